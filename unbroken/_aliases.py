@@ -47,6 +47,7 @@ MOVED = {
     "integrations.lightning_skip": "integrations.lightning.skip",
     "integrations.lightning_state": "integrations.lightning.state",
     "integrations.lightning_step_end": "integrations.lightning.step_end",
+    "integrations.loops.known": "integrations.loops.graph",
     "integrations.megatron_loop": "integrations.megatron.loop",
     "integrations.megatron_state": "integrations.megatron.state",
     "integrations.torchtitan_loop": "integrations.torchtitan.loop",

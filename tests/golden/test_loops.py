@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from tests.scripts.unmodified.loops.common import plain
-from unbroken.integrations.loops.known import Known
+from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.passes import LOADERS
 from unbroken.integrations.loops.position import Resume, position_of
 from unbroken.integrations.loops.saving import capture
@@ -31,7 +31,7 @@ class Variables(dict):
 
 def before_the_loop():
     found = {"step": 0, "args": argparse.Namespace(rate=1.0), "rows": [[1], [2]], "dice": random.Random(0), "numbers": iter(range(9))}
-    known = Known(found, None)
+    known = LoopGraph(found, None)
     return known, Variables(known.variables)
 
 

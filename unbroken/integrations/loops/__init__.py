@@ -9,7 +9,7 @@ Before the loop, without torch:
 In the loop:
 
     run         the adapter                            parts       finds the models and optimizers
-    known       the objects from before the loop       saving      describes what has changed since, for `restoring`
+    graph       the objects from before the loop       saving      describes what has changed since, for `restoring`
     position    the stored form, and its resume        resplit     converts it to another number of ranks
     cursors     puts iterators in position             passes      does so for the loaders below them
     skipping    leaves out a bad step                  digests     what a repeated step is compared by

@@ -12,7 +12,7 @@ import msgspec
 from unbroken.core.errors import Refused
 from unbroken.core.log import logger
 from unbroken.core.trial import trial_in_force
-from unbroken.integrations.loops.known import Known
+from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.saving import Capture
 from unbroken.integrations.loops.sites import SOURCES
 from unbroken.training.config import Options, configure
@@ -38,7 +38,7 @@ class _Stored(msgspec.Struct):
 class Evidence:
     """Create it when the loop begins."""
 
-    def __init__(self, known: Known) -> None:
+    def __init__(self, known: LoopGraph) -> None:
         with_loops = (source for source in SOURCES.values() if any(site.may_train_now() for site in source.sites.values()))
         sources = {os.path.basename(source.path): source.digest for source in with_loops}
         numbers = {name: value for name, value in known.variables.items() if type(value) is int and abs(value) < 1 << 63}

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from unbroken.integrations.loops.known import Known
+from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.state import sharded
 from unbroken.state.deepspeed.engine import is_engine
 from unbroken.state.discovery import entries, origins
@@ -35,7 +35,7 @@ class FoundParts:
         torch_optimizers: The optimizers, and those inside the engines.
     """
 
-    def __init__(self, known: Known) -> None:
+    def __init__(self, known: LoopGraph) -> None:
         self._known = known
         modules = _distinct((path, _without_fabric(module)) for path, module in known.of_type(nn.Module))
         sharded.reshard(modules)

@@ -15,7 +15,7 @@ import torch
 
 from unbroken.core.errors import Damaged
 from unbroken.integrations.loops.cursors import Cursor
-from unbroken.integrations.loops.known import Known
+from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.levels import Level, Stack
 from unbroken.integrations.loops.passes import LOADERS
 from unbroken.integrations.loops.pauses import stop_variables
@@ -62,7 +62,7 @@ class Position(msgspec.Struct):
     version: int = 1
 
 
-def position_of(known: Known, levels: list[Level], now: Capture, *, is_finished: bool) -> tuple[Position, list[torch.Tensor]]:
+def position_of(known: LoopGraph, levels: list[Level], now: Capture, *, is_finished: bool) -> tuple[Position, list[torch.Tensor]]:
     """Describe the position between two iterations of the innermost level, and return it with its tensors."""
     cursors: dict[Cursor, int] = {}
     tensors: list[torch.Tensor] = []
@@ -113,7 +113,7 @@ class Resume:
         missing: What could not be restored.
     """
 
-    def __init__(self, known: Known, stored: bytes, tensors: list[torch.Tensor], device: torch.device) -> None:
+    def __init__(self, known: LoopGraph, stored: bytes, tensors: list[torch.Tensor], device: torch.device) -> None:
         self.position = decode_position(stored)
         self._stop_variables: set[str] = set()
         self._known, self._tensors, self._device = known, tensors, device

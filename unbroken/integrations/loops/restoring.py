@@ -10,7 +10,7 @@ import torch
 from torch.utils.data import Dataset
 
 from unbroken.integrations.loops.cursors import Cursor
-from unbroken.integrations.loops.known import Known
+from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.state.discovery import entries
 from unbroken.state.discovery.decoder import Decoder, Missing, put_state
 from unbroken.state.discovery.graph import ABSENT, Holder
@@ -30,7 +30,7 @@ class Restorer(Decoder):
     """
 
     def __init__(
-        self, known: Known, saved: Mapping[str, Any], goals: Sequence[Mapping[str, Any]], aimed: dict[int, Cursor], device: torch.device
+        self, known: LoopGraph, saved: Mapping[str, Any], goals: Sequence[Mapping[str, Any]], aimed: dict[int, Cursor], device: torch.device
     ) -> None:
         super().__init__(known, saved["tensors"], device)
         self._first_variables = known.variables

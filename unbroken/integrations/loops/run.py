@@ -27,7 +27,7 @@ from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.digests import Sampler, carried_tensors
 from unbroken.integrations.loops.evidence import Evidence, listed
 from unbroken.integrations.loops.gradients import gradient_state, restore_gradients
-from unbroken.integrations.loops.known import Known
+from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.levels import Level, Stack
 from unbroken.integrations.loops.liveness import Names
 from unbroken.integrations.loops.parts import FoundParts
@@ -79,9 +79,9 @@ def open_run(site: Site, frame: FrameType) -> LoopRun | None:
     return run
 
 
-def _find_objects(root: Level) -> tuple[Known, FoundParts]:
+def _find_objects(root: Level) -> tuple[LoopGraph, FoundParts]:
     variables = frames.read(root.frame, root.live_around)
-    known = Known(variables, root.frame.f_globals if isinstance(root.site.scope, ast.Module) else None)
+    known = LoopGraph(variables, root.frame.f_globals if isinstance(root.site.scope, ast.Module) else None)
     frames.write(root.frame, {name: value for name, value in known.variables.items() if value is not variables[name]})
     return known, FoundParts(known)
 
@@ -89,7 +89,7 @@ def _find_objects(root: Level) -> tuple[Known, FoundParts]:
 class LoopRun(Adapter):
     """One training: the outermost training loop, and those that run inside it."""
 
-    def __init__(self, root: Level, known: Known, parts: FoundParts, directory: str) -> None:
+    def __init__(self, root: Level, known: LoopGraph, parts: FoundParts, directory: str) -> None:
         super().__init__(None, directory)
         self.exits = contextlib.ExitStack()
         self._known, self._found, self._evidence = known, parts, Evidence(known)

@@ -10,7 +10,7 @@ import torch
 from torch.utils.data import Dataset
 
 from unbroken.integrations.loops.cursors import Cursor
-from unbroken.integrations.loops.known import Known
+from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.state.discovery.encoder import Encoder, state_of
 from unbroken.state.discovery.entries import are_identical, is_same
 from unbroken.state.discovery.graph import ABSENT, Holder
@@ -40,7 +40,7 @@ class Capture:
     cursor_paths: list[str] = field(default_factory=list)
 
 
-def capture(known: Known, frames: list[dict[str, Any]]) -> Capture:
+def capture(known: LoopGraph, frames: list[dict[str, Any]]) -> Capture:
     """Describe the variables of each frame, from the outermost. Tensors are referenced, not copied."""
     encoder = _LoopEncoder(known)
     data = {
@@ -60,7 +60,7 @@ def lost_of(found: Capture, remade: Container[int]) -> list[str]:
 class _LoopEncoder(Encoder):
     """Adds frames and cursors."""
 
-    def __init__(self, known: Known) -> None:
+    def __init__(self, known: LoopGraph) -> None:
         super().__init__(known)
         self.cursors: list[Cursor] = []
         self.cursor_paths: list[str] = []

@@ -47,7 +47,7 @@ _LIBRARY_ATTRIBUTES = {
 _LOADER_ATTRIBUTES = ("dataset", "collate_fn")
 
 
-class Known(ObjectGraph):
+class LoopGraph(ObjectGraph):
     """Walks a loop's objects. An iterator among them is replaced by a cursor, in its holder or in `variables`.
 
     Args:
