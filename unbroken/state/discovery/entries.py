@@ -7,7 +7,7 @@ import functools
 import operator
 from collections import OrderedDict, deque
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import chain, repeat
+from itertools import chain, compress, repeat
 from types import CellType, FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
 
@@ -22,6 +22,7 @@ class Contents:
     def __init__(self, holders: Sequence[Any]) -> None:
         self._views = [view for holder in holders for view in _live_views(holder)]
         self._lengths = list(map(len, self._views))
+        self._filled = list(compress(self._views, self._lengths))
         self._instances = [holder for holder in holders if type(holder).__dictoffset__ and not issubclass(type(holder), type)]
         self._slotted = [holder for holder in holders if type(holder) is CellType or _slots_of(holder)]
         self._before: list[Any] | None = list(self._read())
@@ -34,13 +35,13 @@ class Contents:
     def clear(self) -> None:
         """Let go of all objects. They count as changed then."""
         self._before = None
-        for held in (self._views, self._instances, self._slotted):
+        for held in (self._views, self._filled, self._instances, self._slotted):
             held.clear()
 
     def _read(self) -> Iterator[Any]:
         dicts = map(object.__getattribute__, self._instances, repeat("__dict__"))  # a script may assign another one
         slots = [(*(read(holder) or {}).values(), holder) for holder in self._slotted]
-        return chain(dicts, *self._views, *slots)
+        return chain(dicts, *self._filled, *slots)
 
 
 def read(value: Any) -> dict[Any, Any] | None:

@@ -110,7 +110,10 @@ class HeldGraph(ObjectGraph):
         self.walk()
         if roots.follows_code:
             self.ignored_ids.update(_ids_in([parts.extras, parts.rank_extras]))
-            self._follow_code(frame_of(roots.loop))
+            try:
+                self._follow_code(frame_of(roots.loop))
+            except Exception:  # noqa: BLE001  a variable may hold anything, and the job would run without us (I23)
+                self.unexplored.append("the script's variables")
         for path, optimizer in self.optimizers.items():
             for number, parameter in enumerate(p for group in optimizer.param_groups for p in group["params"]):
                 self._add_optimized(f"{path} parameter {number}", parameter, path)
