@@ -24,7 +24,7 @@ def command(
     device: Annotated[str, typer.Option(metavar="TYPE", help="Such as cuda or cpu. Fails if there is none.")] = "auto",
     jobs: Annotated[list[str] | None, typer.Option("--job", metavar="NAME", help="ddp, fsdp2, zero3 or qlora. May be repeated.")] = None,
     ranks: Annotated[int | None, typer.Option(min=1, metavar="N", help="By default one per device, or 3 on CPUs.")] = None,
-    steps: Annotated[int | None, typer.Option(min=10, metavar="N", help="By default 200, or 60 with the small model.")] = None,
+    steps: Annotated[int | None, typer.Option(min=10, metavar="N", help="By default 200, or 40 with the small model.")] = None,
     small: Annotated[bool, typer.Option("--small", help="Use the CPUs' small model on accelerators too.")] = False,
     scratch: Annotated[str | None, typer.Option(metavar="DIR", help="Where to put the temporary run folders.")] = None,
     as_json: JsonOption = False,

@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from unbroken.cli.demo.model import VOCABULARY, ByteGPT
-from unbroken.cli.selftest.workload import report_step, report_weights, set_up
+from unbroken.cli.selftest.workload import report_step, report_weights, set_up, slow_down
 
 
 def parallelize(model: ByteGPT, job: str, device: torch.device) -> torch.nn.Module:
@@ -28,6 +28,7 @@ def main() -> None:
     workload, device = set_up()
     dist.init_process_group(dist.get_default_backend_for_device(device))
     model = parallelize(ByteGPT(width=workload.width, depth=workload.depth, context=workload.context).to(device), workload.job, device)
+    slow_down(model, workload)
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-4)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, workload.steps)
     tokens = torch.randint(VOCABULARY, (workload.steps * workload.batch * dist.get_world_size(), workload.context + 1))

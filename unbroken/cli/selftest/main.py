@@ -25,9 +25,9 @@ from unbroken.core.floors import numbers
 CPU_RANKS = 3
 """A sum of two numbers has only one order, so two ranks would prove less."""
 
-SMALL = {"steps": 60, "width": 128, "depth": 2, "context": 128, "batch": 6}
-LARGE = {"steps": 200, "width": 1024, "depth": 8, "context": 512, "batch": 8}
-"""About 0.4 and 100 million parameters."""
+SMALL = {"steps": 40, "width": 128, "depth": 2, "context": 128, "batch": 2, "pause_ms": 100}
+LARGE = {"steps": 200, "width": 1024, "depth": 8, "context": 512, "batch": 8, "pause_ms": 0}
+"""About 0.4 and 100 million parameters. The pause stands for a device's work, and makes a small job last until its first snapshots."""
 
 _VARIABLES = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
 

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from unbroken.cli.demo.model import VOCABULARY
-from unbroken.cli.selftest.workload import Workload, report_step, report_weights, set_up
+from unbroken.cli.selftest.workload import Workload, report_step, report_weights, set_up, slow_down
 
 transformers: Any = importlib.import_module("transformers")
 
@@ -73,6 +73,7 @@ def main() -> None:
     tokens = torch.randint(VOCABULARY, (workload.steps * workload.batch * arguments.world_size, workload.context))
     dataset = [{"input_ids": row, "labels": row} for row in tokens]
     model = load_model(workload, device)
+    slow_down(model, workload)
     transformers.Trainer(model, arguments, train_dataset=dataset, callbacks=[StepReporter()]).train()
     report_weights(model)
     torch.distributed.barrier()

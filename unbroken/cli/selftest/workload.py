@@ -26,6 +26,7 @@ class Workload(Struct, frozen=True, kw_only=True):
     depth: int
     context: int
     batch: int
+    pause_ms: int
 
 
 class Report(Struct, frozen=True, kw_only=True):
@@ -53,6 +54,11 @@ def set_up() -> tuple[Workload, torch.device]:
     index = int(os.environ["LOCAL_RANK"])
     torch.accelerator.set_device_index(index)
     return workload, torch.device(workload.device, index)
+
+
+def slow_down(model: torch.nn.Module, workload: Workload) -> None:
+    """Make each forward pass sleep for the workload's pause."""
+    model.register_forward_pre_hook(lambda *_: time.sleep(workload.pause_ms / 1000))
 
 
 def report_step(step: int, device: torch.device) -> None:
