@@ -235,7 +235,8 @@ class Campaign:
             cluster.start(name)
         idle = cluster.nodes.keys() - {seat.node for seat in cluster.seats}
         fresh = [cluster.nodes[name] for name in idle - out]
-        cluster.until(lambda: sum("as a spare" in node.stderr for node in fresh) >= min(needed, len(fresh)), "spares")
+        is_waiting = re.compile("as a spare|is left out").search  # the board may lag, as after a full disk
+        cluster.until(lambda: sum(bool(is_waiting(node.stderr)) for node in fresh) >= min(needed, len(fresh)), "spares")
 
 
 def folder_bytes(folder: Path) -> int:

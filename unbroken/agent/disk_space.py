@@ -14,6 +14,8 @@ MAX_MARGIN_BYTES = 64 << 20
 MARGIN_SHARE = 0.01
 """No checkpoint is written into the last part of a disk, which the job needs for its logs."""
 
+_EXT4_OWN_BLOCKS = 4096
+
 BALLAST_BYTES = 64 << 10
 """Deleting a checkpoint begins with a log entry, which needs space."""
 
@@ -26,7 +28,9 @@ def usable_bytes(directory: str) -> float:
         return float("inf")
     if not disk.f_blocks:
         return float("inf")
-    free_blocks = disk.f_bavail if os.geteuid() else disk.f_bfree
+    free_blocks = disk.f_bavail
+    if not os.geteuid():  # root may use the reserved blocks, except those that ext4 keeps for itself
+        free_blocks = max(free_blocks, disk.f_bfree - _EXT4_OWN_BLOCKS)
     return free_blocks * disk.f_frsize - min(MAX_MARGIN_BYTES, MARGIN_SHARE * disk.f_blocks * disk.f_frsize)
 
 

@@ -42,11 +42,7 @@ def main(argv: list[str]) -> NoReturn:
         how = "script"
     if not argv:
         sys.exit(USAGE)
-    try:
-        stages.begin()
-    except OSError as error:
-        _write_error_file(error, None)
-        sys.exit(1)
+    stages.begin()
     if (attachment := attachment_in_force()) is not None:
         install_hooks()
         if how == "--exec" or not attachment.is_rank:  # the trainer or its launcher may be in another process

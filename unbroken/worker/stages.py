@@ -5,6 +5,7 @@ from __future__ import annotations
 import _thread
 import contextlib
 import os
+import sys
 import threading
 
 from unbroken.core.mounts import guard_folders, mounts
@@ -18,15 +19,28 @@ SAMPLE_S = 5.0
 _stage: Stage = "start"
 
 
-def begin() -> None:
-    """Call in the main thread before the script runs. Raises OSError while a file system that the job needs is not mounted."""
+def require_mounts() -> bool:
+    """Exit while a file system that the job needs is not mounted. Returns False if no launcher answers.
+
+    Call before anything uses the working directory. A forked worker inherits it, even from a file system that was detached since.
+    """
     launch = tell(Ask())
     if launch is None:
-        return
+        return False
     mounts.expect(launch.lost_mounts)
-    mounts.require(launch.needed_mount)
-    if launch.directory:
-        os.chdir(launch.directory)
+    try:
+        mounts.require(launch.needed_mount)
+        if launch.directory:
+            os.chdir(launch.directory)
+    except OSError as error:
+        sys.exit(f"OSError: {error}")
+    return True
+
+
+def begin() -> None:
+    """Call in the main thread before the script runs."""
+    if not require_mounts():
+        return
     guard_folders()
     with contextlib.suppress(RuntimeError):  # the job has used up its limit on threads
         _thread.start_new_thread(_keep_sampling, (threading.get_ident(),))  # a script that joins all threads does not see this one

@@ -36,7 +36,7 @@ from unbroken.core.errors import UnbrokenError
 from unbroken.core.os import die_with_parent
 from unbroken.core.ports import SystemClock
 from unbroken.core.preload import Warmed
-from unbroken.worker import recording, script
+from unbroken.worker import recording, script, stages
 from unbroken.worker.forkserver import early_environment, imports, preloading
 from unbroken.worker.forkserver.preloading import unsafe
 from unbroken.worker.forkserver.standby import hold, place_of, say
@@ -375,6 +375,7 @@ def _become_worker(order: Order, on_interrupt: Any, park: Callable[[], None] | N
     _use_threads(order.env.get("OMP_NUM_THREADS") or order.env.get(THREADS_VARIABLE, ""))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, GROUP_SIGNALS)
     if "UNBROKEN_LAUNCHER_PID" in order.env:
+        stages.require_mounts()
         early_environment.watch(order.argv)
     # Before the import log, which must take the seeded generators for unseeded ones. `script.main` tries again, and reports an error.
     with contextlib.suppress(UnbrokenError):
