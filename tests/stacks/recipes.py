@@ -69,7 +69,7 @@ class Recipe:
     env: dict = field(default_factory=dict)
 
     def start(self, folder, **options):
-        env = {"DS_ACCELERATOR": "cpu", "HF_DATASETS_CACHE": str(folder / "cache")} | self.env | options.pop("env", {})
+        env = {"DS_ACCELERATOR": "cpu", "HF_DATASETS_CACHE": str(folder / "cache")} | self.env | (options.pop("env", None) or {})
         programs = ENVIRONMENTS / self.stack / "bin"
         assert programs.exists(), f"{self.stack} is not installed: run `make test-stacks`"
         return Job(folder, self.command, env=env, programs=programs, path=[UNMODIFIED], **options)
