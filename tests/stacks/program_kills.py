@@ -3,6 +3,8 @@
 Run this with `make test-stacks`, which installs them. `make test` does not collect it.
 """
 
+import re
+
 import pytest
 
 from tests.stacks import programs
@@ -25,5 +27,5 @@ def test_weights_logs_and_files_equal_the_plain_commands(prepare, tmp_path_facto
         job.finish()
     assert job.outcome["restarts"] == 3
     assert results(program, job.folder) == expected
-    assert job.errors.count("Resumed") >= 3 and "unbroken: WARNING" not in job.errors
+    assert job.errors.count("Resumed") >= 3 and not re.search("inexact|cannot be saved|was recomputed", job.errors)
     assert_certified(job)

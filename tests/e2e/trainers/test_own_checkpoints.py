@@ -77,6 +77,16 @@ def test_lightning_writes_over_the_checkpoints_of_lost_steps_but_not_over_anothe
     assert {path.stem for path in tmp_path.glob("out/*")} == {"last", "step=15"} | kept
 
 
+@pytest.mark.long
+def test_lightning_remembers_its_checkpoints_under_another_name_of_their_folder(directory, tmp_path):
+    first, second = (ModelCheckpoint(tmp_path / name, "{step}", save_last=True) for name in ("12-00-00", "13-00-00"))
+    with pytest.raises(Failure):
+        scripts.lightning(directory, Loading(), 7, callbacks=[first], val_check_interval=1.0)
+    (tmp_path / "13-00-00").symlink_to("12-00-00")
+    scripts.lightning(directory, Loading(), callbacks=[second], val_check_interval=1.0)
+    assert {path.stem for path in tmp_path.glob("12-00-00/*")} == {"last", "step=15"}
+
+
 class Data(pl.LightningDataModule):
     def __init__(self, size=2):
         super().__init__()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import warnings
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -192,7 +193,7 @@ class RankPart:
                 callback.on_load_checkpoint(self._trainer, self._module, checkpoint)
         for callback in self._trainer.callbacks:
             if state := saved["callbacks"].get(callback.state_key):
-                if any(one is callback for one in without_dirpath):
+                if any(one is callback for one in without_dirpath) or _has_renamed_folder(callback, state):
                     callback.dirpath = state["dirpath"]
                 builtin.load_state(callback, state)
         builtin.restore_hidden_state(self._trainer, saved)
@@ -392,3 +393,11 @@ def _plain(value: Any) -> Any:
     if isinstance(value, list):
         return [_plain(one) for one in value]
     return value.detach() if torch.is_tensor(value) else plain(value)
+
+
+def _has_renamed_folder(callback: Any, state: Mapping[str, Any]) -> bool:
+    """A restart may reach its folder through a link that is named after the time. ModelCheckpoint would then forget its best score."""
+    try:
+        return os.path.samefile(callback.dirpath, state["dirpath"])
+    except (AttributeError, KeyError, TypeError, OSError):
+        return False

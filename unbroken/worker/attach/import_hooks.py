@@ -30,6 +30,8 @@ PATCHES = {
     "transformers.modeling_utils": "unbroken.integrations.attaching:patch_pretrained",
     "lightning.fabric.loggers.csv_logs": ".log_files:patch_csv_logger",
     "lightning_fabric.loggers.csv_logs": ".log_files:patch_csv_logger",
+    "lightning.fabric.loggers.tensorboard": ".log_files:patch_logger_version",
+    "lightning_fabric.loggers.tensorboard": ".log_files:patch_logger_version",
     "torch.utils.tensorboard.writer": ".log_files:patch_tensorboard",
     "tensorboardX.writer": ".log_files:patch_tensorboard",
     "wandb": ".trackers:patch_wandb",

@@ -30,6 +30,29 @@ _LOGGED = "_unbroken_logged"
 def patch_csv_logger(module: ModuleType) -> None:
     """Patch Lightning's CSV logger. It writes its whole file again for each new column, so the launch record cannot cut it by length."""
     _patch_csv_writer(module._ExperimentWriter)
+    patch_logger_version(module)
+
+
+def patch_logger_version(module: ModuleType) -> None:
+    """Keep a logger in its first `version_N`. Fabric's loggers choose it at their first row, when the earlier folders are visible again."""
+    kind = getattr(module, "CSVLogger", None) or module.TensorBoardLogger
+    next_version = kind._get_next_version
+
+    @functools.wraps(next_version)
+    def first_version(logger: Any) -> Any:
+        new = next_version(logger)
+        earlier = _logs.call(lambda: _earlier_version(kind.__name__, new))
+        return new if earlier is None else earlier
+
+    Patch(kind, _get_next_version=first_version)
+
+
+def _earlier_version(logger_name: str, new: int) -> Any:
+    if (made := choice("version", logger_name)) is None:
+        return None
+    if made.earlier is None and own_rank() == 0:
+        made.keep(new)
+    return made.earlier
 
 
 def _patch_csv_writer(writer_class: Any) -> None:

@@ -1,5 +1,7 @@
 """Constructs from popular training programs resume exactly, and without a warning."""
 
+import functools
+from collections import Counter
 from types import SimpleNamespace
 
 import pytest
@@ -96,3 +98,20 @@ def test_the_repeated_start_of_an_iteration_logs_nothing(tmp_path, runtime, monk
     script.attached(fail_after=8)
     script.attached()
     assert logged == [0, 1, 2]
+
+
+def test_a_logger_that_numbers_its_folder_in_the_loop_keeps_the_first(tmp_path, runtime, monkeypatch):
+    versions = []
+
+    class TensorBoardLogger:
+        def _get_next_version(self):
+            return len(versions)
+
+    log_files.patch_logger_version(SimpleNamespace(TensorBoardLogger=TensorBoardLogger))
+    script = Script(tmp_path, "for step in range(8):\n    log()\n    update(torch.randn(4, 8))")
+    for fail_after in (5, None):
+        first_row = functools.cache(lambda: versions.append(TensorBoardLogger()._get_next_version()))
+        monkeypatch.setattr("builtins.log", first_row, raising=False)
+        monkeypatch.setattr("unbroken.worker.attach.remembered._times_asked", Counter())
+        script.attached(fail_after)
+    assert versions == [0, 0]
