@@ -195,7 +195,8 @@ class HeldDecoder(Decoder):
             case ["copy", source, layers]:
                 module = self._built[number] = copy.deepcopy(trained_modules(self._models)[source])
                 for layer, parts in zip(module.modules(), layers, strict=False):
-                    for registry, pairs in zip((layer._parameters, layer._buffers, vars(layer)), parts, strict=True):
+                    registries: list[Any] = [layer._parameters, layer._buffers, vars(layer)]
+                    for registry, pairs in zip(registries, parts, strict=True):
                         registry.update(self.pairs(pairs, {}))
                 return module
             case ["tensor", index, is_cpu, strides, False, False]:

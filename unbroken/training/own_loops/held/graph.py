@@ -123,7 +123,7 @@ class HeldGraph(ObjectGraph):
         value = self.tensors[path]
         if kind_of(value) is Kind.ARRAY:
             reversed_axes = [axis for axis, stride in enumerate(value.strides) if stride < 0]  # torch has no negative strides
-            tensor = tensor_of(np.flip(value, reversed_axes) if reversed_axes else value)
+            tensor = tensor_of(np.flip(value, tuple(reversed_axes)) if reversed_axes else value)
             return [] if tensor is None else [tensor]
         found = list(wrappers.leaves(sharded.local(zero3.shard_of(value))).values())
         return found if all(map(is_dense, found)) else []
