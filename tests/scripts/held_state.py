@@ -52,6 +52,22 @@ class Keeper:
         return []
 
 
+class Tokens(Keeper):
+    """Loads a shard of 4 MiB every four steps. Every other one differs between the ranks."""
+
+    count = 0
+    shard = None
+
+    def loss(self, model, x):
+        if self.count % 4 == 0:
+            seed = self.count + self.count % 8 * int(os.environ.get("RANK", "0"))
+            self.shard = torch.randint(9, (1 << 19,), generator=torch.Generator().manual_seed(seed))
+        return (model(x) - self.shard[self.count]).square().mean()
+
+    def stepped(self, model):
+        self.count += 1
+
+
 class Teacher(Keeper):
     """Never changes."""
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import torch
-from msgspec import structs
+from msgspec import UNSET, structs
 from xxhash import xxh3_64_hexdigest
 
 from unbroken.core.records import CONSTANT, Piece
@@ -31,14 +31,31 @@ class ConstantTensors:
         """Relabel the items that an earlier step had too. The sample is part of the label, so the next shard is another piece."""
         first_steps = {}
         for item in items:
-            tensor = item.data
-            if isinstance(tensor, bytes) or tensor.nbytes < MIN_BYTES or not tensor.is_contiguous():
+            piece = _as_constant(item)
+            if piece is None:
                 continue
-            piece = structs.replace(item.piece, kind=CONSTANT, captured=f"sample {_sample_digest(tensor)}")
             first_steps[piece] = self._first_steps.get(piece, step)
             if first_steps[piece] != step:
                 item.piece = piece
         self._first_steps = first_steps
+
+
+def label_token_shards(items: Iterable[Item]) -> None:
+    """Relabel the large integer tensors on the host, among items that replicas may share.
+
+    Replicas must describe a piece alike, but they do not look at the same steps. So the tensor alone decides here.
+    """
+    for item in items:
+        is_tokens = isinstance(item.data, torch.Tensor) and item.data.is_cpu and "int" in item.piece.dtype
+        if is_tokens and item.piece.offsets is UNSET:
+            item.piece = _as_constant(item) or item.piece
+
+
+def _as_constant(item: Item) -> Piece | None:
+    tensor = item.data
+    if isinstance(tensor, bytes) or tensor.nbytes < MIN_BYTES or not tensor.is_contiguous():
+        return None
+    return structs.replace(item.piece, kind=CONSTANT, captured=f"sample {_sample_digest(tensor)}")
 
 
 def _sample_digest(tensor: torch.Tensor) -> str:

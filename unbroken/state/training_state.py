@@ -32,7 +32,7 @@ from unbroken.core.records import Piece
 from unbroken.state import local_shards, names, pointers, settings, sharded, structured
 from unbroken.state.aliases import AliasCheck
 from unbroken.state.compatibility import Fit
-from unbroken.state.constants import ConstantTensors
+from unbroken.state.constants import ConstantTensors, label_token_shards
 from unbroken.state.engine import Engine
 from unbroken.state.flat_shards import FlatShards
 from unbroken.state.flatten import DICTS, OBJECT, has_state
@@ -217,7 +217,9 @@ class TrainingState:
         if parts.extras:
             items += flatten(parts.extras, "/extras", kind="extra", shards=True)
         if parts.held is not None:
-            items += parts.held.items()
+            held = parts.held.items()
+            label_token_shards(held)
+            items += held
         items += flatten(dict(position), "/data", kind="data", layer="scheduling")
         items += flatten(dict(counters), "/counters", kind="counter", layer="scheduling")
         if loader:

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.rigs.scripts_in_process import Script
+from tests.scripts.held_state import Tokens, accelerate, fail
 from unbroken.snapshot.slots import Slot
 from unbroken.state import constants
 from unbroken.state.discovery import sizes
@@ -50,3 +51,9 @@ def test_a_write_that_the_sample_misses_is_saved(tmp_path, copies):
     assert script.attached(fail_after=8, every=1) is None
     assert copies.count("constant") > 1
     assert script.attached() == script.plain()
+
+
+def test_a_shard_of_tokens_beside_a_trainer_is_copied_once(directory, copies):
+    fail(accelerate, directory, Tokens, 7)
+    assert copies == ["constant"] * 2
+    assert accelerate(directory, Tokens) == accelerate(None, Tokens)
