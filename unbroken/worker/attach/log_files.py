@@ -1,6 +1,7 @@
 """Keep each step once in the logs that cannot be cut like text: Lightning's CSV files and TensorBoard's events.
 
 A restart keeps what the earlier starts have logged, and leaves out the values that are there already. A repeated step has the same values.
+A log is identified without the time in its path, because a restart may reach its folder through a link with a later one.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from typing import Any
 
 from unbroken.core.optional_part import OptionalPart
 from unbroken.core.patches import Patch
+from unbroken.core.timestamps import without_time
 from unbroken.loggers.recordio import tf_records
 from unbroken.worker.attach.remembered import choice, own_rank
 from unbroken.worker.attach.repeated_code import REPEATING
@@ -79,7 +81,7 @@ def _continue_csv(writer: Any) -> bool:
     """Make a new writer append to the file of an earlier start. Returns False if there is none."""
     path = writer.metrics_file_path
     files = writer._fs
-    if (made := choice("csv", path)) is None:
+    if (made := choice("csv", without_time(path))) is None:
         return False
     made.keep(True)
     setattr(writer, _LOGGED, set())
@@ -127,7 +129,7 @@ def _is_logged(writer: Any, event_class: Any, summary: Any, step: Any) -> bool:
 
 def _earlier_events(folder: str, event_class: Any) -> set[tuple[str, int]]:
     """Return the tags and steps that earlier starts have logged. The folder may also hold the files of other jobs."""
-    if (made := choice("events", folder, own_rank())) is None:
+    if (made := choice("events", without_time(folder), own_rank())) is None:
         return set()
     paths = [path for path in Path(folder).glob("*tfevents*") if path.is_file()]
     if made.earlier is None:

@@ -115,3 +115,24 @@ def test_a_logger_that_numbers_its_folder_in_the_loop_keeps_the_first(tmp_path, 
         monkeypatch.setattr("unbroken.worker.attach.remembered._times_asked", Counter())
         script.attached(fail_after)
     assert versions == [0, 0]
+
+
+def test_events_are_not_repeated_through_a_link_that_is_named_after_a_later_time(tmp_path, runtime, monkeypatch):
+    first = tmp_path / "ppo__1798585407"
+    first.mkdir()
+    (tmp_path / "ppo__1798585422").symlink_to(first)
+    event = SimpleNamespace(step=3, summary=SimpleNamespace(value=[SimpleNamespace(tag="loss")]))
+    monkeypatch.setattr(log_files, "tf_records", lambda *_: [(event, 0)])
+    folders = iter(sorted(tmp_path.glob("ppo__*")))
+    found = []
+
+    def open_log():
+        monkeypatch.setattr("unbroken.worker.attach.remembered._times_asked", Counter())
+        found.append(log_files._earlier_events(str(next(folders)), SimpleNamespace(FromString=lambda event: event)))
+        (first / "events.out.tfevents").touch()
+
+    monkeypatch.setattr("builtins.open_log", open_log, raising=False)
+    script = Script(tmp_path, "open_log()\nfor step in range(8):\n    update(torch.randn(4, 8))")
+    script.attached(fail_after=5)
+    script.attached()
+    assert found == [set(), {("loss", 3)}]
