@@ -48,7 +48,7 @@ from unbroken.core.floors import warn_of_old_frameworks
 from unbroken.core.hosts import NODE_NAME_VARIABLE, NODE_TIMEOUT_VARIABLE, ROUND_VARIABLE
 from unbroken.core.log import ignore_write_errors
 from unbroken.core.ports import SystemClock, environment
-from unbroken.core.settings import early_run_option
+from unbroken.core.settings import early_option
 from unbroken.core.trial import trial_in_force
 from unbroken.core.unprotected import Unprotected
 from unbroken.diagnosis.causes import Surrender
@@ -296,7 +296,7 @@ def _surroundings(command: Command, links: WorkerLinks, say: Callable[[str], Non
     if command.attachment is not None:
         os.environ[ATTACHMENT] = structs.replace(command.attachment, link=links.path, supervisor=os.getpid()).encoded()
         export_plugins()
-        if early_run_option("launch_record") != "off":  # the order of a set of strings is a random draw too
+        if early_option("launch", "launch_record") != "off":  # the order of a set of strings is a random draw too
             os.environ.setdefault("PYTHONHASHSEED", "1")
     monitor, attachment = ProgressMonitor(links), attachment_in_force()
     attached = "" if attachment is None else attachment.directory_of(attachment.trainings_before + 1)

@@ -211,13 +211,13 @@ def gather(table: Table, given: Mapping[str, Any], file: SettingsFile | None) ->
     return found
 
 
-def early_run_option(name: str) -> Any:
-    """Return a run option as the environment or the file gives it, or None, before a script can. Opening the run checks the value."""
+def early_option(section: str, name: str) -> Any:
+    """Return an option as the environment or the file gives it, or None, before a script can. The value is checked elsewhere."""
     if text := environment(PREFIX + name.upper()):
         return text
     with contextlib.suppress(ValueError, AttributeError):
         file = read_file(find_file())
-        return None if file is None else file.content.get("run", {}).get(name)
+        return None if file is None else file.content.get(section, {}).get(name)
     return None
 
 

@@ -176,6 +176,7 @@ class FollowedRun(Controls):
 
         self._adapter = self._open(directory, parts, options)
         self._loop = self._adapter.own_loop
+        parts = self._loop.parts
         self._evaluation = self._adapter.resume_order.evaluation
         self._resumes_mid_epoch = self._position.done > 0  # before another batch split can round it down to 0
         self._overflows = Overflows(parts.scaler)

@@ -322,11 +322,6 @@ class RunConfig:
     if_changed: Literal["stop", "continue"] = option(
         "stop", choice("stop", "continue"), "Whether a trainer continues a run that was created with other initial weights or other data."
     )
-    launch_record: Literal["on", "off"] = option(
-        "on",
-        choice("on", "off"),
-        "Whether a restart gets the first start's code, settings, random draws and files. Not for a script to set.",
-    )
     anomalies: Anomalies = option(
         "skip", _anomalies, "How to handle steps with NaN or infinity. `unbroken.Anomalies` can also handle loss spikes."
     )

@@ -17,7 +17,7 @@ from unbroken.core.errors import Refused, UnbrokenError
 from unbroken.core.log import logger
 from unbroken.core.optional_part import OptionalPart
 from unbroken.core.ports import environment
-from unbroken.core.settings import early_run_option
+from unbroken.core.settings import early_option
 from unbroken.core.trial import trial_in_force
 from unbroken.worker.attach.trainings import has_run, has_trained, next_directory
 from unbroken.worker.link import LAUNCH_FILE, Ask, Launch, tell
@@ -45,7 +45,7 @@ def begin(argv: Sequence[str], *, is_standby: bool = False, spawned_rank: int | 
     if launch_record() is not None and spawned_rank is None:
         return
     with OptionalPart("the launch record", is_own=lambda error: not isinstance(error, UnbrokenError)).guard():
-        is_off = early_run_option("launch_record") == "off" or trial_in_force() is not None
+        is_off = early_option("launch", "launch_record") == "off" or trial_in_force() is not None
         launch = None if is_off else tell(Ask())
         if launch is None or not launch.round:
             return
@@ -117,7 +117,7 @@ def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process
         directory=directory if exists else launch.awaited,
         must_find=bool(launch.awaited),
         is_attached=attachment is not None,
-        takes_edits=early_run_option("if_changed") == "continue",
+        takes_edits=early_option("run", "if_changed") == "continue",
         launched_s=os.path.getmtime(link),
         slurm_job=environment("SLURM_JOB_ID"),
         is_requeued=environment("SLURM_RESTART_COUNT", "0") != "0",

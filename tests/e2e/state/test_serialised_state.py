@@ -10,6 +10,7 @@ from torch import nn
 
 import unbroken
 from unbroken.core.errors import CheckFailed
+from unbroken.training.own_loops.own_loop import OwnLoop
 
 _calls = itertools.count()
 
@@ -57,13 +58,14 @@ def train(folder, format, steps):
 
 
 @pytest.mark.matrix(quick=1)
-@pytest.mark.parametrize("format", ["pickle", "stream", "stamped"])
+@pytest.mark.parametrize("format", ["pickle", "stream", "stamped", "lossy"])
 def test_a_resume_ends_in_the_bits_of_plain_pytorch(tmp_path, format):
     train(tmp_path, format, 2)
     assert torch.equal(train(tmp_path, format, 4), train(None, format, 4))
 
 
-def test_load_code_that_changes_plain_values_is_still_found(tmp_path):
+def test_load_code_that_changes_plain_values_is_still_found(tmp_path, monkeypatch):
+    monkeypatch.setattr(OwnLoop, "_track_held", lambda *_: None)  # discovery would put the exact value back
     train(tmp_path, "lossy", 2)
     with pytest.raises(CheckFailed, match="changed its state while being loaded"):
         train(tmp_path, "lossy", 4)

@@ -112,6 +112,12 @@ LAUNCH = Table(
             check=choice("stop", "leave"),
         ),
         Setting(
+            name="launch_record",
+            default="on",
+            help="Whether a restart gets the first start's code, settings, random draws and files.",
+            check=choice("on", "off"),
+        ),
+        Setting(
             name="dashboard",
             default=None,
             help="Serve the dashboard and its /metrics on the node of rank 0.",

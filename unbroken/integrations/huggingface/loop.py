@@ -360,6 +360,7 @@ class TrainerLoop(Adapter):
     def _get_batch_samples(self, epoch_iterator: Any, num_batches: int, *args: Any, **given: Any) -> Any:
         """End the previous step, including its logging and evaluation, and fetch the batches of the next."""
         trainer = self.trainer
+        self.require_started()
         self.restart_step()
         if self._done and self._batches is None:
             self._batches = self.resume_order.loader.iterate()

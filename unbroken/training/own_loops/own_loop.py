@@ -262,6 +262,11 @@ class OwnLoop:
         self.streams.write({name: anew(seeded[name])[name] for name in ("python", "numpy")} | {"torch": of_torch})
 
     @property
+    def parts(self) -> Parts:
+        """The live objects, with the optimizers and schedulers that engines bring."""
+        return self._state.parts
+
+    @property
     def is_sharded(self) -> bool:
         """Whether the state is divided among the ranks."""
         return self._state.is_sharded

@@ -13,11 +13,11 @@ from typer.testing import CliRunner
 
 from tests.rigs.monitors import MonitoredJob
 from unbroken.cli.app import app
+from unbroken.cluster.device_check import check_device
 from unbroken.cluster.flags.settings import LAUNCH
 from unbroken.cluster.health.clients import notify
 from unbroken.cluster.health.options import HealthOptions
 from unbroken.cluster.health.supervisor import HealthSupervisor
-from unbroken.cluster.preflight import check_device
 from unbroken.core.failures import NODE_LOST, Failure
 from unbroken.core.settings import gather
 from unbroken.health import drains
