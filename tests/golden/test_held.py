@@ -1,4 +1,4 @@
-"""The stored forms of a trainer's further state and of a job's identity. `python -m tests.golden.test_held` wrote held.json."""
+"""The stored forms of a trainer's further state and of a job's identity. `python -m tests.golden.test_held` writes the newest."""
 
 import json
 import random
@@ -6,6 +6,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import msgspec
+import pytest
 import torch
 from torch import nn
 
@@ -17,7 +18,7 @@ from unbroken.training.own_loops.held.held_state import HeldState
 from unbroken.training.own_loops.held.roots import Roots
 from unbroken.training.own_loops.identity.job import Identity, Job, JobCheck
 
-GOLDEN = Path(__file__).with_name("held.json")
+FORMS = ("held.json", "held2.json")
 
 
 def script():
@@ -40,18 +41,21 @@ def write():
     callback.averages, callback.count = {"a": (torch.tensor([1.5]), 2)}, 7
     held.scan({})
     pieces = msgspec.msgpack.encode([(item.piece, view(item)) for item in held.items()])
-    GOLDEN.write_text(json.dumps({"pieces": pieces.hex(), "record": held.record().hex(), "job": identity().hex()}, indent=1) + "\n")
+    Path(__file__).with_name(FORMS[-1]).write_text(
+        json.dumps({"pieces": pieces.hex(), "record": held.record().hex(), "job": identity().hex()}, indent=1) + "\n"
+    )
 
 
-def stored(name):
-    return bytes.fromhex(json.loads(GOLDEN.read_text())[name])
+def stored(name, form=FORMS[0]):
+    return bytes.fromhex(json.loads(Path(__file__).with_name(form).read_text())[name])
 
 
-def test_held_state_that_a_release_has_stored_is_restored():
+@pytest.mark.parametrize("form", FORMS)
+def test_held_state_that_a_release_has_stored_is_restored(form):
     callback, held = script()
-    pieces = msgspec.msgpack.decode(stored("pieces"), type=list[tuple[Piece, bytes]])
+    pieces = msgspec.msgpack.decode(stored("pieces", form), type=list[tuple[Piece, bytes]])
     held.restore({piece.pointer: (piece, data) for piece, data in pieces})
-    held.resume(stored("record"), is_resharded=False, is_from_older=False)
+    held.resume(stored("record", form), is_resharded=False, is_from_older=False)
     held.settle()
     assert (callback.teacher.weight.tolist(), callback.averages, callback.count) == ([[3, 3]], {"a": (1.5, 2)}, 7)
     assert not held.mismatch
@@ -64,6 +68,7 @@ def test_the_same_job_has_the_identity_that_a_release_has_stored():
     for column in now.rows.columns.values():
         column.exact = []
     assert now == released
+    assert identity() == stored("job", FORMS[-1])
 
 
 if __name__ == "__main__":

@@ -1,0 +1,50 @@
+"""The stored form of a launch record. `python -m tests.golden.test_launch_record` wrote launch_record.json."""
+
+import json
+import os
+import random
+import tempfile
+from datetime import datetime
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from tests.rigs.recorded import RecordedJob
+
+GOLDEN = Path(__file__).with_name("launch_record.json")
+
+
+def set_up():
+    folder = f"out-{datetime.now():%H%M%S%f}"
+    os.mkdir(folder)
+    return [folder, Path("settings.json").read_text(), random.random(), np.random.default_rng().random(), torch.initial_seed()]
+
+
+def write():
+    with tempfile.TemporaryDirectory() as folder:
+        os.chdir(folder)
+        Path("settings.json").write_text("first")
+        job = RecordedJob(Path(folder))
+        with job.start():
+            seen = set_up()
+            job.train()
+        files = {str(path): path.read_text().replace(folder, "FOLDER") for path in Path("run").rglob("*") if path.is_file()}
+    GOLDEN.write_text(json.dumps({"seen": seen, "files": files}, indent=1) + "\n")
+
+
+def test_a_stored_record_gives_the_same_folder_settings_and_draws(tmp_path, monkeypatch):
+    """Other draws would give each existing run of an unseeded script another split of its data."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(globals(), "__name__", "__main__")
+    golden = json.loads(GOLDEN.read_text())
+    for name, text in golden["files"].items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(text.replace("FOLDER", str(tmp_path)))
+    os.mkdir(golden["seen"][0])
+    with RecordedJob(tmp_path).start(round_="restart"):
+        assert set_up() == golden["seen"]
+
+
+if __name__ == "__main__":
+    write()
