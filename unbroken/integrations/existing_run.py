@@ -64,7 +64,7 @@ class ExistingRun:
             return
         is_new = _is_newly_named(named, heads, repository)
         updated = structs.replace(heads or Heads(), named_step=named.step)
-        if named.is_older and is_new:
+        if named.is_older and is_new and not _is_ahead(named, repository):
             branch = Head(run=free_name(self._directory, updated, named.step))
             switch_to(self._directory, self._config, updated, branch, named.path)
         elif updated != heads:
@@ -149,6 +149,13 @@ class ExistingRun:
             if pointer in pieces:
                 return int(rebuild(pieces, pointer))
         return 0
+
+
+def _is_ahead(named: NamedCheckpoint, repository: Repository) -> bool:
+    """Return True if the run has not reached this checkpoint. It then resumes exactly, and from an earlier step."""
+    first = repository.facts.options.get("started_from", {}).get("step") or 0
+    newest = max((commit.step for commit in repository.visible(lossy=True)), default=0)
+    return named.counts_updates and bool(named.step > first + newest)
 
 
 def _is_newly_named(named: NamedCheckpoint, heads: Heads | None, repository: Repository) -> bool:

@@ -25,6 +25,8 @@ class NamedCheckpoint(NamedTuple):
     path: str
     step: int
     is_older: bool
+    counts_updates: bool = True
+    """False if `step` may run ahead of the run's. Lightning counts the calls of each optimizer."""
 
 
 class _Saved(NamedTuple):
@@ -49,7 +51,8 @@ def of_lightning(checkpoint: Any, trainer: Any) -> NamedCheckpoint | None:
         return None
     path = Path(checkpoint)
     folders = [getattr(callback, "dirpath", None) for callback in trainer.checkpoint_callbacks]
-    return _compare(path, _matching("*.ckpt", path.parent, *folders), _read_lightning)
+    named = _compare(path, _matching("*.ckpt", path.parent, *folders), _read_lightning)
+    return None if named is None else named._replace(counts_updates=trainer.lightning_module.automatic_optimization)
 
 
 def lightning_step(path: str) -> int | None:

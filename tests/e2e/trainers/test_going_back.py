@@ -169,4 +169,4 @@ def test_megatrons_tracker_counts_only_if_it_was_written_after_a_later_checkpoin
     tracker.write_text("4\n")
     os.utime(tracker, (written_s, written_s))
     named = named_checkpoints.of_megatron(SimpleNamespace(load=tmp_path, save=tmp_path))
-    assert named == ((str(tmp_path / "iter_0000004"), 4, True) if is_edited else None)
+    assert named == ((str(tmp_path / "iter_0000004"), 4, True, True) if is_edited else None)
