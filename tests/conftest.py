@@ -118,7 +118,8 @@ def directory(tmp_path: Path) -> Iterator[Path]:
     from tests.rigs.tiny_run import end_agent  # imports torch, which most tests do not need
 
     yield tmp_path / "run"
-    end_agent(tmp_path / "run")
+    for folder in (tmp_path / "run", *tmp_path.glob("run/branches/*")):  # the watchdog of a run that is left open would end the tests
+        end_agent(folder)
 
 
 @pytest.fixture
