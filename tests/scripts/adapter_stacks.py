@@ -305,15 +305,15 @@ def attach_to(directory):
 
 def wait_for_a_kill(folder, first):
     """Show this process from its `first` forward pass on. Two steps later, wait."""
-    passes = []
 
     def count():
-        passes.append(None)
-        if len(passes) == first:
+        passes = int(os.environ.get("PASSES", "0")) + 1  # a restart would restore a variable
+        os.environ["PASSES"] = str(passes)
+        if passes == first:
             (folder / "pid.new").write_text(str(os.getpid()))
             (folder / "pid.new").rename(folder / "pid")
-        if len(passes) >= first:
-            time.sleep(0.01 if len(passes) < first + 4 else 120)
+        if passes >= first:
+            time.sleep(0.01 if passes < first + 4 else 120)
 
     on_forward.append(count)
 
