@@ -31,7 +31,8 @@ def install(process: Process, *, seeds: bool = True) -> LaunchRecord:
     _record = LaunchRecord(process)
     _files = _hooks.enter_context(FileHooks(_record))
     if seeds:
-        _hooks.enter_context(Draws(_record.seed, process.rank, _record.is_set_up))
+        draws = _hooks.enter_context(Draws(_record.seed, process.rank, _record.is_set_up))
+        _record.on_rank = draws.change_rank
     return _record
 
 

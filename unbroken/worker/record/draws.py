@@ -33,7 +33,8 @@ class Draws(ExitStack):
 
     def __init__(self, seed: str, rank: int, is_set_up: Callable[[], bool]) -> None:
         super().__init__()
-        self._name = f"{seed} {rank}"
+        self._seed = seed
+        self._rank = rank
         self._is_set_up = is_set_up
         self._num_calls: Counter[str] = Counter()
         self._is_importing = False
@@ -43,8 +44,27 @@ class Draws(ExitStack):
             self._waiting.pop(name)(sys.modules[name])
         self.callback(modules.around_each_load(self._load))
 
+    def change_rank(self, rank: int) -> None:
+        """Give a hot standby the draws of the rank that it has become, in the generators that the script has not seeded."""
+        if rank == self._rank:
+            return
+        unseeded = self._unseeded()
+        has_unseeded_torch = "torch" not in self._waiting and sys.modules["torch"].initial_seed() == self._derived("torch", 63)
+        self._rank = rank
+        if "python" in unseeded:
+            random.seed(self._derived("python", 128))
+        if "numpy" in unseeded:
+            sys.modules["numpy.random"].seed(self._derived("numpy", 32))
+        if has_unseeded_torch:
+            sys.modules["torch"].manual_seed(self._derived("torch", 63))
+        for name in unseeded:
+            self._remember_keys(name)
+
+    def _unseeded(self) -> set[str]:
+        return {name for name, key in modules.twister_keys().items() if hash(key) in self._own_keys.get(name, ())}
+
     def _derived(self, name: str, bits: int) -> int:
-        return xxh3_128_intdigest(f"{self._name} {name}".encode()) % (1 << bits)
+        return xxh3_128_intdigest(f"{self._seed} {self._rank} {name}".encode()) % (1 << bits)
 
     def _next_seed(self, bits: int) -> int | None:
         """Each call site counts its own calls, so a branch that a restart skips, as for a cache, shifts no other seed."""
@@ -108,7 +128,7 @@ class Draws(ExitStack):
 
     def _undo_draws(self, before: dict[str, Any]) -> None:
         """A generator that the script has seeded keeps them, as under the plain command. Such an import is not preloaded."""
-        unseeded = {name for name, key in modules.twister_keys().items() if hash(key) in self._own_keys.get(name, ())}
+        unseeded = self._unseeded()
         if "python" in unseeded:
             random.setstate(before["python"])
         if "numpy" in unseeded and "numpy" in before:

@@ -76,6 +76,7 @@ class LaunchRecord:
         is_replaying: The process is repeating code whose outputs exist already. That ends once the last training's state is restored.
         completed: Returns the number of finished steps.
         on_phase: Called after the hidden paths have changed.
+        on_rank: Called when a hot standby learns its rank.
         after_replay: Is closed when the replay ends.
     """
 
@@ -86,6 +87,7 @@ class LaunchRecord:
         self.has_compared = False
         self.completed: Callable[[], int] = int
         self.on_phase: Callable[[], None] = lambda: None
+        self.on_rank: Callable[[int], None] = lambda rank: None
         self.after_replay = ExitStack()
         self._part = OptionalPart("the launch record", is_own=lambda error: not isinstance(error, Refused))
         self._inside = threading.local()
@@ -175,6 +177,7 @@ class LaunchRecord:
         shown = self.outputs.earlier.keys() - self.outputs.hidden
         self.storage.round = round_
         self.storage.rank = rank
+        self.on_rank(rank)
         self.storage.is_paused = False
         self.storage.add()
         self._load()

@@ -170,3 +170,13 @@ def test_a_library_that_draws_at_its_import_may_be_preloaded_at_a_restart(job, m
         job.train()
     with job.start():
         assert draws() == first
+
+
+def test_a_standby_draws_as_the_rank_that_it_becomes(job):
+    with job.start():
+        job.train()
+    with job.start(rank=2):
+        expected = draws()
+    with job.start(node="spare", is_standby=True):
+        job.record.call(job.record.promoted, "next", 2)
+        assert draws() == expected
