@@ -25,16 +25,20 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
 FOLDER = Path(sys.argv[1])
 PLAN = json.loads((FOLDER / "plan.json").read_text())
-NUMBER = len(list((FOLDER / "struck").iterdir()))
+NUMBER = len(os.listdir(os.open(FOLDER / "struck", os.O_RDONLY)))  # by its path, a restart would find the folder as it was at first
 FOREVER_S = 1e6
 BATCH = 2
-steps_done = 0
+
+
+def steps_done() -> int:
+    """Count the steps of this process. A restart would restore a variable."""
+    return int(os.environ.get("STEPS_DONE", "0"))
 
 
 def is_due(kind: str) -> bool:
     """Return True if the next line is to suffer this start's fault."""
     mark = FOLDER / "struck" / str(NUMBER)
-    if steps_done < PLAN["calm_steps"] or PLAN["faults"][NUMBER : NUMBER + 1] != [[kind, dist.get_rank()]] or mark.exists():
+    if steps_done() < PLAN["calm_steps"] or PLAN["faults"][NUMBER : NUMBER + 1] != [[kind, dist.get_rank()]] or mark.exists():
         return False
     mark.write_text(str(sys._getframe(1).f_lineno + 1))
     return True
@@ -86,11 +90,10 @@ def after_update(device: torch.device) -> None:
 
 
 def log() -> None:
-    global steps_done
     if is_due("logging"):
         time.sleep(FOREVER_S)
     pause_if_due("after the step")
-    steps_done += 1
+    os.environ["STEPS_DONE"] = str(steps_done() + 1)
 
 
 class SlowDisk(io.RawIOBase):

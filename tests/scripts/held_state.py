@@ -210,8 +210,8 @@ class Several(Keeper):
             keeper.begin(model)
 
     def loss(self, model, x):
-        with open(f"worker-{os.environ['RANK']}", "a") as file:
-            file.write(f"{os.getpid()} {self.step + 1}\n")
+        with open(f"worker-{os.environ['RANK']}", "ab") as file:  # a restart would cut a text log
+            file.write(f"{os.getpid()} {self.step + 1}\n".encode())
         out = model(x)
         time.sleep(float(os.environ.get("FORWARD_S", "0")))
         return sum(keeper.loss(Computed(model, out), x) for keeper in self.keepers)
@@ -226,6 +226,10 @@ class Heads(Several):
     """No wrapper reduces their gradients, so each rank trains its own."""
 
     kinds = Classifier, ValueHead
+
+
+class TokenShards(Several):
+    kinds = (Tokens,)
 
 
 def sharded_net():

@@ -14,7 +14,7 @@ def test_I18_replicas_stand_in_for_a_rank_that_is_killed_from_outside(tmp_path, 
     assert any(one.stood_in_for and one.resumed == one.finished for one in found), [one.reasons for one in found]
 
 
-@pytest.mark.parametrize("keeper", ["Heads", "Sharded", "Tokens"])
+@pytest.mark.parametrize("keeper", ["Heads", "Sharded", "TokenShards"])
 def test_I24_held_state_without_a_replica_is_restored_on_each_rank(tmp_path, keeper):
     is_equal, found = campaign(tmp_path, "accelerate", 2, keeper=keeper, env={"UNBROKEN_LOSE_AT_MOST": "1 steps"})
     assert is_equal and len(found) == 2 and all(one.resumed for one in found)
