@@ -17,6 +17,7 @@ from tests.scripts.unmodified.loops.common import Noisy, plain, small_model
 from unbroken.core.attachment import ATTACHMENT, Attachment
 from unbroken.integrations.loops import hooks, sites
 from unbroken.integrations.loops.importer import hooked_code
+from unbroken.training.session import session
 from unbroken.worker.attach import trainings
 
 SETUP = """\
@@ -46,6 +47,7 @@ class Script:
     def __init__(self, folder, text):
         self.folder, self.run, self.path = folder, folder / "run", folder / "train.py"
         self.write(text)
+        session._open_sessions.clear()  # a run that an earlier test has left open would pass for this script's own
         self.num_updates = 0
 
     def write(self, text):
