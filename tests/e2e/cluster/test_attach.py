@@ -247,18 +247,23 @@ print(json.dumps([builtins.SABOTEUR, sitecustomize.__file__, sys.path[1:], ours]
 
 LOOP = """
 import sys, torch
-print("hooks:", [name for name in sys.modules if name.startswith("unbroken.worker.attach")] != [])
-optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
-optimizer.step(), optimizer.step()
+print("hooks:", any(hasattr(finder, "is_unbroken") for finder in sys.meta_path))
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters())
+for _ in range(2):
+    model(torch.ones(1)).backward()
+    optimizer.step()
 """
 
 
 def test_other_python_processes_and_the_users_sitecustomize_are_unaffected(tmp_path):
     (tmp_path / "probe.py").write_text(PROBE)
-    command = shell(tmp_path, "python probe.py")
-    plain = json.loads(Job(tmp_path, command).finish().output)
+    command = shell(tmp_path, "python - < probe.py; python probe.py")
+    plain = json.loads(Job(tmp_path, command).finish().output.splitlines()[0])
     job = Job(tmp_path, command, attach=[]).finish()
-    assert json.loads(job.output.splitlines()[0]) == plain
+    snippet, script = map(json.loads, job.output.splitlines()[:2])
+    assert snippet == plain
+    assert script[:3] == plain[:3] and "torch" not in script[3]  # it may train, so it has the launch record
     assert "has opened no run" in job.errors
 
 
