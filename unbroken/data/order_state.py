@@ -26,6 +26,9 @@ from unbroken.state.packing import SCALARS, decode, encode
 MAX_OBJECTS = 256
 """The search stops after this many objects below the samplers, and again below the dataset and collate function."""
 
+Numbers = dict[str, float]
+"""The samplers' numeric attributes, by the sampler's key and the attribute's name, such as "DistributedSampler 0.epoch"."""
+
 _OPAQUE_TYPES = (type, ModuleType, FunctionType, torch.nn.Module, torch.Tensor, *KINDS)
 _OPAQUE_PACKAGES = {"datasets", "litdata", "lightning", "logging", "multiprocessing", "pandas", "streaming", "threading", "unbroken"}
 
@@ -68,6 +71,20 @@ class OrderState:
     def read_generators(self) -> dict[str, Any]:
         """Return the part of the state that loading a batch may change. It is copied for every batch."""
         return self._generators() | self._own_states(self._stateful.keys() - self.samplers.keys())
+
+    def read_numbers(self) -> Numbers:
+        return {
+            f"{key}.{name}": value
+            for key, sampler in self.samplers.items()
+            for name, value in vars(sampler).items()
+            if type(value) in (int, float)
+        }
+
+    def write_numbers(self, numbers: Numbers) -> None:
+        for path, value in numbers.items():
+            key, _, name = path.rpartition(".")
+            if key in self.samplers:
+                vars(self.samplers[key])[name] = value
 
     def _own_states(self, keys: Container[str]) -> dict[str, Any]:
         found = {}

@@ -10,7 +10,8 @@ Runs that were created with seeded fetches keep them: each fetch is seeded from 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -104,7 +105,7 @@ class PositionedLoader:
         state = {"at_pass": self._at_pass, "generators": self._read_generators(), "order": self._order.read()}
         if self._batches is None:
             return state | {"trace": {}, "epoch_order": {}}
-        return state | {"trace": dict(self._batches.trace), "epoch_order": self._batches.epoch_order}
+        return state | {"trace": self._batches.saved_trace(), "epoch_order": self._batches.epoch_order}
 
     def unmoved(self, saved: Mapping[str, Any]) -> dict[str, Any]:
         """Return the state between `restore` and the next epoch's `begin` or `enter`. Other code may have changed the samplers since."""
@@ -201,6 +202,15 @@ class PositionedLoader:
         if is_replayed:
             replayed = {id(value) for sampler in self._order.samplers.values() for value in vars(sampler).values()}
         self._write_generators(saved["generators"], leave=replayed)
+
+    @contextmanager
+    def entering_late(self, streams: Streams) -> Iterator[None]:
+        """Keep what the script has drawn and set since the restore, while the saved epoch is entered."""
+        generators = streams.read()
+        numbers = self._order.read_numbers()
+        yield
+        self._order.write_numbers(numbers)
+        streams.write(generators)
 
     def restore_objects(self, saved: Mapping[str, Any]) -> None:
         """Restore an iterable dataset that has been read up to the saved position. The script may have changed it on the way."""

@@ -9,7 +9,7 @@ The record, or *trace*, is stored in checkpoints. Its keys:
     batch      a fingerprint of the latest batch
     draws      by batch number, the global generators before the sampler used them
     disturbed  by batch number, the samplers after another iteration has changed them
-    epochs     by batch number, the samplers' `epoch` after the script has set it. Only an endless sampler has any
+    assigned   by batch number, the numbers that the script has assigned to the samplers before it, as `set_epoch` does
     fetch      the latest fetch's number, and the global generators before it
 """
 
@@ -29,7 +29,7 @@ from unbroken.core.errors import EnvironmentChanged
 from unbroken.core.inexact import INEXACT_RESUME
 from unbroken.core.order.streams import stream_seed
 from unbroken.data.epoch_order import Dealer, Record
-from unbroken.data.order_state import OrderState
+from unbroken.data.order_state import Numbers, OrderState
 from unbroken.data.source import seed_streams
 from unbroken.state.packing import fingerprint_of
 from unbroken.state.rng import Streams
@@ -38,7 +38,7 @@ MAX_DRAWS = 64
 """For a sampler that uses the global generators during an epoch, their state is saved for this many of its latest draws (10 KB each)."""
 
 _MAX_DISTURBANCES = 2
-_MAX_EPOCHS = 16
+_MAX_ASSIGNMENTS = 16
 _END = object()
 
 
@@ -95,6 +95,7 @@ class PositionedBatches(BatchSampler):
         self._expected: _Expected | None = None
         self._rng_before_fetch: Any = None
         self._is_disturbed = False
+        self._after_draw: Numbers = {}
         self.dealer = Dealer.of(inner)
         self.epoch_order: Record = {}
         self.trace: dict[str, Any] = {}
@@ -129,6 +130,13 @@ class PositionedBatches(BatchSampler):
         self.trace = {}
         self.has_new_draws = False
 
+    def saved_trace(self) -> dict[str, Any]:
+        """Return a copy of the trace for a snapshot."""
+        trace = dict(self.trace)
+        if "count" in trace:
+            self._note_assignments(trace, trace["count"])
+        return trace
+
     def restore_rng(self) -> None:
         """Restore the process's own global generators after a seeded fetch. Idempotent."""
         if self._rng_before_fetch is None:
@@ -161,7 +169,8 @@ class PositionedBatches(BatchSampler):
 
     def _draw_epoch(self, batches: Iterator[Any], expected: _Expected) -> Iterator[Any]:
         """Return all batches of the epoch, including those that are skipped."""
-        drawn = self._record(batches, 0, self._epochs()) if expected.replay is None else self._replay(expected.replay)
+        self._after_draw = self._numbers()
+        drawn = self._record(batches, 0) if expected.replay is None else self._replay(expected.replay)
 
         # After a change of the batch split, the dealer has the rest of this epoch. The sampler still advances, for the next one.
         is_resplit_epoch = "shift" in self.epoch_order and self.epoch_order["epoch"] == expected.epoch
@@ -189,8 +198,8 @@ class PositionedBatches(BatchSampler):
         else:
             self.trace["fetch"] = {"number": number, "streams": self._globals.read()}
 
-    def _record(self, batches: Iterator[Any], first: int, epochs: dict[str, int]) -> Iterator[Any]:
-        """Yield the sampler's batches from number `first` on, and keep the trace up to date. `epochs` is as after the last one."""
+    def _record(self, batches: Iterator[Any], first: int) -> Iterator[Any]:
+        """Yield the sampler's batches from number `first` on, and keep the trace up to date."""
         trace = self.trace
         for number in count(first):
             # This batch may be fetched ahead of training, and a replay then draws it again from here.
@@ -201,14 +210,13 @@ class PositionedBatches(BatchSampler):
                 trace["disturbed"] = _with_latest(trace["disturbed"], number, self._order.read(), _MAX_DISTURBANCES)
                 self._is_disturbed = False
 
-            if epochs != self._epochs():
-                trace["epochs"] = _with_latest(trace.get("epochs", {}), number, self._epochs(), _MAX_EPOCHS)
+            self._note_assignments(trace, number)
 
             # Only a custom sampler draws after its first batch. Training uses the same generators in between, so a replay needs them.
             may_draw = self._is_custom and number > 0
             before = self._globals.read() if may_draw else None
             batch = next(batches, _END)
-            epochs = self._epochs()
+            self._after_draw = self._numbers()
             if before is not None and fingerprint_of(before) != fingerprint_of(self._globals.read()):
                 trace["draws"] = _with_latest(trace["draws"], number, before, MAX_DRAWS)
                 self.has_new_draws = True
@@ -233,6 +241,8 @@ class PositionedBatches(BatchSampler):
         for number in range(trace["count"]):
             self._before_replay(trace, number)
             batch = next(batches, _END)
+            self._after_draw = self._numbers()
+            self._order.write_numbers(trace.get("assigned", {}).get(number + 1, {}))
             if batch is _END:
                 break
             latest = batch
@@ -240,11 +250,13 @@ class PositionedBatches(BatchSampler):
         if trace.get("batch") not in (None, fingerprint_of(latest)):
             self._warn_of_other_order()
 
-        epochs = self._epochs()
+        # This runs at the first new draw. If the last batch was fetched ahead, the script has gone on since the checkpoint.
+        assigned = self._assigned()
         self._write(saved["order"] | {"streams": saved["streams"]})
+        self._order.write_numbers(assigned)
         self.has_new_draws = self.records_fetches and self.seed is None  # the fetches that follow may draw
         self._is_disturbed = True  # it may have been just before the checkpoint
-        yield from self._record(batches, trace["count"], epochs)
+        yield from self._record(batches, trace["count"])
 
     def _before_replay(self, trace: Mapping[str, Any], number: int) -> None:
         """Restore what the trace has about the moment before this batch was drawn."""
@@ -252,16 +264,20 @@ class PositionedBatches(BatchSampler):
             self._globals.write(trace["draws"][number])
         if number in trace["disturbed"]:
             self._order.write(trace["disturbed"][number])
-        for key, epoch in trace.get("epochs", {}).get(number, {}).items():
-            self._order.samplers[key].epoch = epoch
         if number == trace["count"] - 1:
             self._order.write(trace["latest"])
 
-    def _epochs(self) -> dict[str, int]:
-        """Return what `set_epoch` has stored. Only a custom sampler can start another one anew in the middle of an iteration."""
-        if not self._is_custom:
-            return {}
-        return {key: one.epoch for key, one in self._order.samplers.items() if type(vars(one).get("epoch")) is int}
+    def _numbers(self) -> Numbers:
+        """Return the samplers' numbers. Only a custom sampler reads them, or starts another sampler, in the middle of an iteration."""
+        return self._order.read_numbers() if self._is_custom else {}
+
+    def _assigned(self) -> Numbers:
+        """Return the numbers that have changed since the latest draw."""
+        return {path: value for path, value in self._numbers().items() if self._after_draw.get(path) != value}
+
+    def _note_assignments(self, trace: dict[str, Any], number: int) -> None:
+        if assigned := self._assigned():
+            trace["assigned"] = _with_latest(trace.get("assigned", {}), number, assigned, _MAX_ASSIGNMENTS)
 
     def _warn_of_other_order(self) -> None:
         names = ", ".join(type(one).__name__ for one in self._order.samplers.values())

@@ -464,11 +464,9 @@ class Pass:
         return batch
 
     def _enter_kept(self, saved: Mapping[str, Any]) -> None:
-        streams = self._loaders.streams
-        now = streams.read()
-        replay = Replay(self._tracker, saved, is_direct=True)
-        replay.finish()
-        streams.write(now)
+        with self._tracker.placed.entering_late(self._loaders.streams):
+            replay = Replay(self._tracker, saved, is_direct=True)
+            replay.finish()
         self.resume(replay)
 
     def _replayed(self) -> Any:

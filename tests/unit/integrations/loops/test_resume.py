@@ -269,8 +269,24 @@ def with_loader(kind, options):
 
 
 SHAPES |= {kind: with_loader(kind, "shuffle=True, generator=torch.Generator().manual_seed(1)") for kind in OWN_ITERATORS}
+SHAPES["endless pass with set_epoch"] = with_loader("endless pass from the constructor", "sampler=sampler")
+SHAPES["sampler that the loop steers"] = """
+    class Curriculum:
+        reach = 2
+        def __len__(self):
+            return 20
+        def __iter__(self):
+            return (index % self.reach for index in range(20))
+    sampler = Curriculum()
+    loader = DataLoader(Noisy(20), batch_size=4, sampler=sampler)
+    for epoch in range(3):
+        for batch in loader:
+            sampler.reach += 1
+            update(batch)
+"""
 
 WITH_WORKERS = {
+    "steered sampler of workers": SHAPES["sampler that the loop steers"].replace("batch_size=4", "batch_size=4, num_workers=1"),
     "stateful workers": with_loader("stateful loader", "shuffle=True, num_workers=2"),
     "stateful persistent workers": with_loader("stateful loader", "sampler=sampler, num_workers=2, persistent_workers=True"),
     "endless pass of workers": with_loader("endless pass from the constructor", "sampler=sampler, num_workers=2"),
