@@ -29,6 +29,7 @@ from pathlib import Path
 
 import psutil
 
+import unbroken
 from tests.rigs.faulty_cluster import LOOP, FaultyCluster, plain_weights
 from tests.rigs.faulty_hardware import INFINIBAND, cuda
 from tests.rigs.host_limits import MemoryGroup, SharedDisk
@@ -189,7 +190,13 @@ class Campaign:
         return True
 
     def footprint(self) -> dict[str, int]:
-        """Return what the job's processes and checkpoints take, as the median of several looks."""
+        """Return what the job's processes and checkpoints take, as the median of several looks after the next checkpoint.
+
+        A job deletes what an interrupted write has left only after its next checkpoint.
+        """
+        step = self._cluster.step
+        while max((one.step for one in unbroken.open(self._cluster.run).steps()), default=0) < step:
+            time.sleep(3)
         looks = []
         while len(looks) < 5:
             time.sleep(3)
@@ -289,7 +296,7 @@ def faults(folder: Path, groups: list[list[str]], seed: int) -> dict:
             seconds = campaign.strike(kinds)
             lost_s[kinds[0] if len(kinds) == 1 else "Two at once"].append(round(seconds, 1))
             print(f"{number} of {len(groups)}, step {cluster.step}: {' and '.join(kinds)} cost {seconds:.1f} s", flush=True)
-            if number == 1 + len(groups) // 20:  # the fork servers have learned their imports by now
+            if number == 1 + len(groups) // 5:  # the fork servers have learned their imports, and three checkpoints are kept
                 campaign.repair(spares)
                 before = campaign.footprint()
         campaign.repair(spares)
@@ -302,7 +309,10 @@ def faults(folder: Path, groups: list[list[str]], seed: int) -> dict:
     expected = plain_weights(folder / "plain", [JOB, folder / "plain", "zero3", steps], NODES, plain)
     evicted = [part for part, kind in campaign.blamed.items() if kind == "evict"]
     same_bits = cluster.weights() == expected and len(expected) == NODES
-    grown = [name for name in before if name != "run_folder_bytes" and after[name] > MAX_GROWTH * before[name]]  # the journal must grow
+    bounded = before.keys() - {"run_folder_bytes"}  # the journal must grow
+    if groups[0][0] in CONTROLS:  # too short to have kept three checkpoints at the first look
+        bounded.remove("checkpoint_bytes")
+    grown = sorted(name for name in bounded if after[name] > MAX_GROWTH * before[name])
     strays = disk.strays if disk else []
     false_alarms = cluster.output.count("hang: ") if groups[0][0] in CONTROLS else 0
     return {
