@@ -17,7 +17,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, SequentialSampler
 
-from unbroken.data.order_state import objects_below
+from unbroken.data.loader_graph import objects_below
 from unbroken.data.positioned import generators_of
 from unbroken.data.ray_loader import unwrap_ray
 from unbroken.data.workers import ResumableWorkers

@@ -1,17 +1,15 @@
 """Save and restore the state that a user's samplers, dataset and collate function keep in their attributes.
 
-Random number generators are saved for all of them. For samplers, so is every attribute that has changed since the run was opened, such
-as an epoch counter or a list shuffled in place. Unchanged attributes come from the script. A dataset's other attributes are left alone,
-because they usually describe caches and open files. What an object returns from its own `state_dict` is saved in addition.
+Every random number generator that they can reach is saved. For samplers, so is every attribute that has changed since the run was opened,
+such as an epoch counter or a list shuffled in place. Unchanged attributes come from the script. A dataset's other attributes are left
+alone, because they usually describe caches and open files. What an object returns from its own `state_dict` is saved in addition.
 """
 
 from __future__ import annotations
 
 import warnings
-from collections import Counter, deque
-from collections.abc import Container, Iterator, Mapping
-from functools import partial
-from types import FunctionType, MethodType, ModuleType
+from collections import deque
+from collections.abc import Callable, Container, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -19,18 +17,15 @@ import torch
 from torch.utils.data import Dataset, IterableDataset
 
 from unbroken.core.errors import SaveWarning
+from unbroken.data.loader_graph import LoaderGraph
 from unbroken.data.own_state import has_own_state, read_own_state, write_own_states
 from unbroken.state.generators import BY_NAME, KINDS
 from unbroken.state.packing import SCALARS, decode, encode
 
-MAX_OBJECTS = 256
-"""The search stops after this many objects below the samplers, and again below the dataset and collate function."""
-
 Numbers = dict[str, float]
 """The samplers' numeric attributes, by the sampler's key and the attribute's name, such as "DistributedSampler 0.epoch"."""
 
-_OPAQUE_TYPES = (type, ModuleType, FunctionType, torch.nn.Module, torch.Tensor, *KINDS)
-_OPAQUE_PACKAGES = {"datasets", "litdata", "lightning", "logging", "multiprocessing", "pandas", "streaming", "threading", "unbroken"}
+_NO_OWNER = "others"
 
 
 class OrderState:
@@ -40,9 +35,13 @@ class OrderState:
         """Find the objects. `previous` belongs to a loader that this one replaces, and with which it may share samplers."""
         base = getattr(loader, "base_dataloader", loader)
         self._dataset = getattr(base, "dataset", base)
-        self.samplers = _search([getattr(base, "batch_sampler", None), getattr(base, "sampler", None)], stop_at=self._dataset)
-        sources = _search([self._dataset, getattr(base, "collate_fn", None)])
-        self._objects = self.samplers | {f"data {key}": value for key, value in sources.items()}
+        samplers = LoaderGraph([getattr(base, "batch_sampler", None), getattr(base, "sampler", None)], self._dataset)
+        sources = LoaderGraph([self._dataset, getattr(base, "collate_fn", None)])
+        self.samplers = samplers.members
+        self._objects = self.samplers | _of_data(sources.members)
+        self._other_generators = samplers.other_generators() | _of_data(sources.other_generators())
+        for path in samplers.lost + sources.lost:
+            warnings.warn(f"the loader's random number generators are not saved in {path}", SaveWarning, stacklevel=2)
         given = {id(getattr(base, name, None)) for name in ("dataset", "collate_fn")}
         self._stateful = {
             key: owner
@@ -62,6 +61,10 @@ class OrderState:
         """Return the ids of the objects and of their generators, which nothing else may restore."""
         generators = (value for owner in self._objects.values() for value in vars(owner).values() if type(value) in KINDS)
         return {*map(id, self._objects.values()), *map(id, generators)}
+
+    def leave_generators(self, is_saved: Callable[[Any], object]) -> None:
+        """Drop those generators in globals, closures and containers that the caller saves."""
+        self._other_generators = {path: one for path, one in self._other_generators.items() if not is_saved(one)}
 
     def read(self) -> dict[str, Any]:
         """Return a copy of the state."""
@@ -103,6 +106,9 @@ class OrderState:
             for name, value in vars(owner).items():
                 if kind := KINDS.get(type(value)):
                     found.setdefault(key, {})[name] = kind.name, kind.take(value)
+        for path, generator in self._other_generators.items():
+            kind = KINDS[type(generator)]
+            found.setdefault(_NO_OWNER, {})[path] = kind.name, kind.take(generator)
         return {"generators": found}
 
     def write(self, saved: Mapping[str, Any], *, is_resplit: bool = False) -> None:
@@ -121,6 +127,9 @@ class OrderState:
                     BY_NAME[kind].put(live[name], state)
                 else:
                     live[name] = BY_NAME[kind].make(state)
+        for path, (kind, state) in saved["generators"].get(_NO_OWNER, {}).items():
+            if KINDS.get(type(self._other_generators.get(path))) is BY_NAME[kind]:
+                BY_NAME[kind].put(self._other_generators[path], state)
         states = {key: state for key, state in saved.get("state_dicts", {}).items() if not (is_resplit and key in self.samplers)}
         write_own_states([(owner, states[key]) for key, owner in self._stateful.items() if key in states])
 
@@ -162,45 +171,8 @@ class OrderState:
         return changed
 
 
-def objects_below(loader: Any) -> list[Any]:
-    """Return the loader and the objects that its attributes lead to."""
-    return list(_search([loader]).values())
-
-
-def ids_below(loader: Any) -> set[int]:
-    """Return the ids of a loader's objects, and of the data and the generators in their attributes."""
-    objects = objects_below(loader)
-    values = [value for owner in objects for value in vars(owner).values() if not isinstance(value, torch.nn.Module)]
-    in_tuples = [item for value in values if type(value) is tuple for item in value[:MAX_OBJECTS]]
-    return set(map(id, (loader, *objects, *values, *in_tuples)))
-
-
-def _search(roots: list[Any], stop_at: Any = None) -> dict[str, Any]:
-    """Find objects through attributes. Keys are class names, because frameworks add wrappers when the number of processes changes."""
-    found: dict[str, Any] = {}
-    seen, counts, queue = {id(stop_at)}, Counter[str](), deque(roots)
-    while queue and len(found) < MAX_OBJECTS:
-        value = queue.popleft()
-        if id(value) in seen or isinstance(value, _OPAQUE_TYPES):
-            continue
-        seen.add(id(value))
-        kind = type(value)
-        if isinstance(value, MethodType):
-            queue.append(value.__self__)
-        elif isinstance(value, partial):
-            queue += [value.func, *value.args, *value.keywords.values()]
-        elif isinstance(value, list | tuple | dict):
-            if len(value) <= MAX_OBJECTS:
-                queue += value.values() if isinstance(value, dict) else value
-        elif "Sampler" not in kind.__name__ and (
-            kind.__module__.partition(".")[0] in _OPAQUE_PACKAGES or (stop_at is not None and isinstance(value, Dataset))
-        ):
-            continue
-        elif hasattr(value, "__dict__") and not hasattr(value, "callback_handler"):  # the latter is a whole Hugging Face Trainer
-            found[f"{kind.__name__} {counts[kind.__name__]}"] = value
-            counts[kind.__name__] += 1
-            queue += vars(value).values()
-    return found
+def _of_data(found: Mapping[str, Any]) -> dict[str, Any]:
+    return {f"data {key}": value for key, value in found.items()}
 
 
 def _fill(live: Any, value: Any) -> Any:

@@ -10,7 +10,7 @@ Runs that were created with seeded fetches keep them: each fetch is seeded from 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -99,6 +99,10 @@ class PositionedLoader:
     def member_ids(self) -> set[int]:
         """See `OrderState.member_ids`."""
         return self._order.member_ids()
+
+    def leave_generators(self, is_saved: Callable[[Any], object]) -> None:
+        """See `OrderState.leave_generators`."""
+        self._order.leave_generators(is_saved)
 
     def state(self) -> dict[str, Any]:
         """Return what `enter` needs to resume the current epoch, and `begin` to start the next one."""

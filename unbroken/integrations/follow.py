@@ -25,7 +25,7 @@ from unbroken.core.log import logger
 from unbroken.core.trial import trial_in_force
 from unbroken.data.failed import loaded
 from unbroken.data.foreign import num_samples
-from unbroken.data.order_state import ids_below
+from unbroken.data.loader_graph import ids_below
 from unbroken.data.plain import PlainLoader
 from unbroken.data.split import SplitChange
 from unbroken.diagnosis.batch import current as current_batch

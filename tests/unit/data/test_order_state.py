@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -83,11 +84,11 @@ def test_a_resume_yields_the_batches_of_plain_pytorch(sampler: type, fetch: Call
 
 
 def test_an_order_that_cannot_be_restored_is_reported() -> None:
-    rng = random.Random(0)
+    seeds = itertools.count()
 
     class Hidden(Base):
         def __iter__(self) -> Iterator[int]:
-            return iter(rng.sample(range(SIZE), SIZE))
+            return iter(random.Random(next(seeds)).sample(range(SIZE), SIZE))
 
     _, checkpoints = train(Hidden(), iter, peeks=False)
     with pytest.warns(EnvironmentChanged, match="Hidden.* did not repeat its order"):

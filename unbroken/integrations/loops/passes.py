@@ -12,7 +12,7 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
@@ -76,6 +76,7 @@ class Loaders:
         may_skip: A batch that cannot be loaded becomes a `FailedBatch`. The outermost cursor raises its error, unless `is_dropping`.
         step: The step in progress.
         version: See `Position`.
+        path_of: Returns the path of an object that is saved with the loop's variables.
     """
 
     def __init__(self) -> None:
@@ -89,6 +90,7 @@ class Loaders:
         self.is_resplit = self.may_skip = self.is_dropping = False
         self.step = 0
         self.version = VERSION
+        self.path_of: Callable[[Any], str | None] = lambda _: None
         self._patches: dict[Any, Patch] = {}
         self._owner = 0
 
@@ -110,6 +112,7 @@ class Loaders:
         for tracker in self.trackers.values():
             tracker.placed.remove()
         self.trackers = {}
+        self.path_of = lambda _: None
         self.consumers = []
         self.is_replaying = self.is_resplit = self.may_skip = False
         self.step = 0
@@ -137,6 +140,7 @@ class Loaders:
             self.trackers[id(loader)] = Tracker(self, loader)
         tracker = self.trackers[id(loader)]
         tracker.path = tracker.path or path
+        tracker.placed.leave_generators(self.path_of)
         return tracker
 
     def take(self) -> tuple[str, int]:

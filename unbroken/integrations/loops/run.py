@@ -181,6 +181,7 @@ class LoopRun(Adapter):
     def start(self) -> bool:
         """Open the run, and enter the outermost loop. Returns False if the job trains without a run."""
         LOADERS.install()
+        LOADERS.path_of = self._known.path_of
         for path, loader in self._known.loaders.items():
             LOADERS.track(loader, path)
         if not self.open():

@@ -6,5 +6,5 @@
     encoder    describes the changes as plain data      decoder    applies them to the objects of a restarted script
 
 A restarted script builds its objects again, so a snapshot refers to them by path and holds only what has changed. Callers supply the
-roots: `training.own_loops.held` a trainer and its model, and `integrations.loops` the variables of a loop.
+roots: `training.own_loops.held` a trainer and its model, `integrations.loops` the variables of a loop, and `data.loader_graph` a loader.
 """

@@ -7,6 +7,7 @@ import dis
 import functools
 import glob
 import inspect
+import itertools
 import os
 import sys
 import sysconfig
@@ -94,6 +95,13 @@ def library_attributes(kind: type) -> frozenset[str]:
     """Return the attributes that the library classes among `kind` and its bases assign. Their code tells, for any version."""
     bases = (base for base in kind.__mro__ if _is_defined_by_library(base) and not _is_defined_by_algorithm(base))
     return frozenset().union(*(_assigned_by(base) for base in bases if base not in _NAMESPACES))
+
+
+@functools.lru_cache(maxsize=4096)
+def names_in(code: CodeType) -> tuple[str, ...]:
+    """Return the globals and attributes that some code mentions, also in its nested functions."""
+    nested = (names_in(constant) for constant in code.co_consts if isinstance(constant, CodeType))
+    return tuple(dict.fromkeys(itertools.chain(code.co_names, *nested)))
 
 
 def _is_defined_by_algorithm(kind: type) -> bool:

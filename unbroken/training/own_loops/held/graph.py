@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from unbroken.data.order_state import ids_below
+from unbroken.data.loader_graph import ids_below
 from unbroken.state import names, sharded, wrappers, zero3
 from unbroken.state.discovery import entries, origins
 from unbroken.state.discovery.encoder import is_dense
@@ -29,7 +29,7 @@ from unbroken.state.optimizer_state import members
 from unbroken.state.packing import SCALARS
 from unbroken.state.training_state import Parts
 from unbroken.training.own_loops.deepspeed_engines import layers_of
-from unbroken.training.own_loops.held.roots import Roots, frame_of, names_in, top_level_variables
+from unbroken.training.own_loops.held.roots import Roots, frame_of, top_level_variables
 
 MAX_DEPTH = 32
 """Of the recursion. Deeper objects are visited afterwards."""
@@ -430,7 +430,7 @@ class HeldGraph(ObjectGraph):
     def _add_globals(self, variables: Mapping[str, Any], code: CodeType) -> None:
         module = sys.modules.get(str(variables.get("__name__")))
         modules = [module] if module is not None and vars(module) is variables else []
-        mentioned = [name for name in names_in(code) if not name.startswith("__")]
+        mentioned = [name for name in origins.names_in(code) if not name.startswith("__")]
         for module in modules:
             path = self._add_namespace(module)
             for name in mentioned:

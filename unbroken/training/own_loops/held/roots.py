@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dis
-import functools
 import inspect
 import itertools
 import sys
@@ -58,13 +57,6 @@ def _stack() -> Iterator[FrameType]:
     while frame is not None:
         yield frame
         frame = frame.f_back
-
-
-@functools.lru_cache(maxsize=4096)
-def names_in(code: CodeType) -> tuple[str, ...]:
-    """Return the globals and attributes that some code mentions, also in its nested functions."""
-    nested = (names_in(constant) for constant in code.co_consts if isinstance(constant, CodeType))
-    return tuple(dict.fromkeys(itertools.chain(code.co_names, *nested)))
 
 
 def top_level_variables(code: CodeType) -> set[str]:
