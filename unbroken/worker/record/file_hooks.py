@@ -113,6 +113,8 @@ class FileHooks(ExitStack):
         if "r" not in mode:
             return self.writes.open(functools.partial(original, file, mode, *args, **kwargs), file, mode)
         file = self.view.find(file, for_reading=True)
+        if "/site-packages/" in os.fsdecode(file):  # transformers reads thousands of its own files
+            return original(file, mode, *args, **kwargs)
         if (record.is_set_up() and record.inputs.has_room_for(os.fsdecode(file))) or os.path.basename(file) in record.inputs.names:
             content = None if "+" in mode else record.call(self._read, file)
             if content is not None:

@@ -7,6 +7,7 @@ the program might refuse. The shared copy serves other nodes and later launches.
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import threading
 from collections.abc import Iterable, Iterator
@@ -27,6 +28,7 @@ MAX_RANKS_READ = 64
 
 _CONTENTS = "contents"
 _JOURNAL = ".jsonl"
+_replace = os.replace
 
 
 class Storage:
@@ -96,9 +98,7 @@ class Storage:
             return
         unwritten = list(self._unwritten)
         with contextlib.suppress(OSError, UnicodeError):  # the next call tries again
-            self._private.mkdir(parents=True, exist_ok=True)
-            with open(self._journal, "ab", buffering=0) as file:
-                file.write(_encoded(Line(self.round, self.rank, entry) for entry in unwritten))
+            _write(self._journal, "ab", _encoded(Line(self.round, self.rank, entry) for entry in unwritten))
             del self._unwritten[: len(unwritten)]
         if self._is_sharing:
             self.share_later()
@@ -108,10 +108,9 @@ class Storage:
         if path.exists():
             return path
         with contextlib.suppress(OSError):
-            path.parent.mkdir(parents=True, exist_ok=True)
-            partial = path.with_suffix(f".{os.getpid()}")
-            partial.write_bytes(content)
-            partial.replace(path)
+            partial = f"{path}.{os.getpid()}"
+            _write(partial, "wb", content)
+            _replace(partial, path)
         return path
 
     def keep_cut_text(self, path: str, text: bytes) -> None:
@@ -169,6 +168,17 @@ class Storage:
 
     def _shared_path(self, rank: int, suffix: str) -> str:
         return f"{self._prefix}/{rank:06d}{suffix}"
+
+
+def _write(path: str | Path, mode: str, data: bytes) -> None:
+    """Write past the hooks, and create the folder only if it is missing. A start does this twice for each of the job's modules."""
+    try:
+        file = io.FileIO(path, mode)
+    except FileNotFoundError:
+        Path(path).parent.mkdir(parents=True, exist_ok=True)
+        file = io.FileIO(path, mode)
+    with io.BufferedWriter(file) as buffered:
+        buffered.write(data)
 
 
 def _encoded(values: Iterable[Any]) -> bytes:
