@@ -38,12 +38,8 @@ REPORT = $(BIN)/coverage combine --quiet --append && $(BIN)/coverage report > bu
 endif
 
 BENCH := $(BIN)/python -W ignore -m bench
-# $(call record,NAME[,MODULE AND ARGUMENTS[,VARIABLES]]) runs a benchmark and writes bench/results/NAME.json. The module defaults to NAME.
-# A benchmark that fails prints its output and leaves the published file alone.
-define record
-$3 $(BENCH).$(or $2,$1) > bench/results/$1.json.new || { cat bench/results/$1.json.new; exit 1; }
-mv bench/results/$1.json.new bench/results/$1.json
-endef
+# $(call record,NAME[,MODULE AND ARGUMENTS[,VARIABLES]]) runs a benchmark and writes bench/results/NAME.json with its commit.
+record = $3 $(BENCH).record $1 $2
 
 .DEFAULT_GOAL := help
 .PHONY: setup servers schedulers monitoring demo test test-all stacks test-stacks bench-stacks test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption campaign-diagnosis campaign-fleet campaign-rescue campaign-sharded campaign-integrations bench-random-kills bench-lost-time bench-steering campaigns soak bench-nodes fuzz bench-ettr bench-policies bench-planner bench-dashboard bench-many-runs bench-recovery bench-overhead bench-snapshots bench-store bench-scale bench-predict help

@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-from pathlib import Path
+from bench.record import record
 
-BENCHES = {"reproducible_sums": "reduce.json", "run_step_cost": "step_path.json", "reduction_vs_ddp": "ordered.json"}
+BENCHES = {"reproducible_sums": "reduce", "run_step_cost": "step_path", "reduction_vs_ddp": "ordered"}
 
 
 def main() -> None:
     """Run them in sequence, so that they do not compete for cores."""
-    results = Path(__file__).parent / "results"
-    results.mkdir(exist_ok=True)
-    for name, result in BENCHES.items():
-        print(f"bench/{name}.py ...", flush=True)
-        done = subprocess.run([sys.executable, "-W", "ignore", "-m", f"bench.{name}"], stdout=subprocess.PIPE, text=True, check=True)
-        (results / result).write_text(done.stdout[done.stdout.index("{") :])
-        print(done.stdout)
+    for module, name in BENCHES.items():
+        print(f"bench/{module}.py ...", flush=True)
+        record(name, module)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Compare the speed of the 100 steps after a recovery with that of the 100 before it.
 
-    python -m bench.after_recovery [--layers 56] [--steps 100] [--trials 5] > bench/results/after_recovery.json
+    python -m bench.after_recovery [--layers 56] [--steps 100] [--trials 5]
 
 Each trial is the two-rank job of `bench.restart_time` with a snapshot every 10 steps. The job's first 10 steps are excluded as
 warm-up, but no step after the recovery is. Both windows start with no save in progress, and contain the same number of snapshots.

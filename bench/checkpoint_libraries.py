@@ -1,6 +1,6 @@
 """Compare durable saves and loads of `Store` with the raw disk and with other checkpoint libraries.
 
-    python -m bench.checkpoint_libraries [--rounds 5] [--states fp32,mixed] [--steps 20] > bench/results/store.json
+    python -m bench.checkpoint_libraries [--rounds 5] [--states fp32,mixed] [--steps 20]
 
 The state is a 58.9M-parameter GPT with AdamW, in fp32 (706 MB) or in bf16 with fp32 masters (831 MB). It trains for `--steps`, and one
 more step per round. In each round, every method saves to a new file with fsync, then loads with a cold and a warm page cache. Only

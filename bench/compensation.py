@@ -1,6 +1,6 @@
 """The final loss after 1 and 50 faults under `--compensate reweight` and `extrapolate`, against the uninterrupted run.
 
-    python -m bench.compensation > bench/results/compensation.json
+    python -m bench.compensation
 
 A small GPT learns the standard library's sources, and is scored on text that it has not seen. The faults are simulated in one process:
 in each chosen step, the stepper is handed the deal that 4 replicas make after losing one. Everything after that is the code of a live

@@ -1,6 +1,6 @@
 """Seeded bit flips in a live run on 3 ranks, a clean run, and the delay until a persistently faulty device is found.
 
-    python -m bench.corruption > bench/results/corruption.json
+    python -m bench.corruption
 
 The model is tiny, and has BatchNorm and dropout. Exits with 1 if a flip is missed, a wrong rank is named or a clean run raises an alarm.
 """

@@ -1,7 +1,7 @@
 """Inject faults into a checkpoint writer and check that no acknowledged save is lost.
 
-    python -m bench.crash [--points 3000] [--seed 0] [--kinds power,error] > bench/results/crash.json
-    python -m bench.crash --kinds nodes --points 10000 > bench/results/crash_nodes.json
+    python -m bench.crash [--points 3000] [--seed 0] [--kinds power,error]
+    python -m bench.crash --kinds nodes --points 10000
     python -m bench.crash --point power/pruning/0/812/557302     one point again
 
 tests/rigs/crash_points.py defines the faults, and tests/rigs/crash_oracle.py the checks. As a control, the campaign also runs power

@@ -1,6 +1,6 @@
 """The dashboard of a synthetic job with a million steps and 1,024 nodes that keeps training, in headless Chromium.
 
-python -m bench.dashboard > bench/results/dashboard.json
+python -m bench.dashboard
 python -m bench.dashboard --picture docs/dashboard.png    # a smaller job, for the manual
 """
 

@@ -1,6 +1,6 @@
 """A live fault campaign: `unbroken run` beside torchrun with DCP, on the same schedule of SIGKILLs.
 
-    python -m bench.ettr > bench/results/ettr.json
+    python -m bench.ettr
 
 A short calibration run measures each arm. From it come the fault rate that should leave the baseline 65 %, each arm's best interval,
 and the simulator's prediction. Both arms run at the same time, each on its own half of the cores with one rank per core.

@@ -1,6 +1,6 @@
 """Compare the size, CPU cost and accuracy of the ways to store a checkpoint history.
 
-    python -W ignore -m bench.history_size [--width 256 --depth 4] [--warm 300] > bench/results/history.json
+    python -m bench.history_size [--width 256 --depth 4] [--warm 300]
 
 A byte-level GPT trains in fp32 with AdamW and saves 20 checkpoints, 10 steps apart. The rows are exact deltas; a wider model that trains
 only the norms and biases of its last block; replay from the first checkpoint; and `unbroken quantise`, with the newest checkpoint exact.

@@ -1,6 +1,6 @@
 """Save and restore a sharded JAX state of 706 MB, beside Orbax.
 
-    python -m bench.jax_store [--rounds 5] > bench/results/jax_store.json
+    python -m bench.jax_store [--rounds 5]
 
 The state has the shapes of a GPT with AdamW and random float32 values, and is sharded by rows over four CPU devices. All values change in
 each round, so no chunk is reused. The methods alternate their order, and each ratio is the median of the rounds' ratios.

@@ -1,6 +1,6 @@
 """`status`, `report` and the dashboard on a folder of 200 synthetic runs. One is damaged, and a fifth keep training.
 
-python -m bench.many_runs [--steps 10000] [--picture FILE] > bench/results/many_runs.json
+python -m bench.many_runs [--steps 10000] [--picture FILE]
 
 Exits with 1 if `status` takes more than 5 s, or the page more than 2 s.
 """

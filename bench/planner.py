@@ -1,6 +1,6 @@
 """Time and memory of whole planner commands: one replication of 131,072 GPUs, and a synthetic run of a million steps.
 
-python -m bench.planner > bench/results/planner.json
+python -m bench.planner
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The recovery policies under live SIGKILLs: pauses and throughput beside torchft, and ETTR beside the simulator's prediction.
 
-    python -m bench.policies pauses > bench/results/policies.json
-    python -m bench.policies ettr > bench/results/policies_ettr.json
+    python -m bench.policies pauses
+    python -m bench.policies ettr
 
 All arms train the demo's GPT with one process per replica, and are measured from outside, by the times at which rank 0 finishes its steps.
 A pause is the longest time between two steps around an event, minus the median step. torchft averages one flat gradient buffer through

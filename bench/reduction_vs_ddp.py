@@ -1,6 +1,6 @@
 """Compare the step time and gradient memory of ordered reduction and DDP on a communication-bound model.
 
-    python -m bench.reduction_vs_ddp [--state-mb 70 706 3000] [--ranks 2] [--rounds 9] > bench/results/ordered.json
+    python -m bench.reduction_vs_ddp [--state-mb 70 706 3000] [--ranks 2] [--rounds 9]
 
 Single-threaded ranks use Gloo over loopback, or one accelerator each with `--device cuda`.
 The model is an MLP whose state would have the given size under Adam, so its gradients are a third of that.

@@ -1,6 +1,6 @@
 """Compare two reproducible reductions, the ordered tree and fixed point, with a plain all-reduce.
 
-    python bench/reproducible_sums.py [--numel 8000000] [--rounds 11] > bench/results/reduce.json
+    python -m bench.reproducible_sums [--numel 8000000] [--rounds 11]
 
 Single-threaded ranks use Gloo over loopback, in interleaved rounds. Fixed point agrees on the largest exponent in an extra all-reduce,
 scales and rounds to int64, sums, and scales back.

@@ -1,6 +1,6 @@
 """Measure the overhead of a Run per step and per snapshot on a toy model.
 
-    python -m bench.run_step_cost > bench/results/step_path.json
+    python -m bench.run_step_cost
 
 One single-threaded process alternates between a Run and a plain loop that accumulates the same micro-batches. The Run takes and persists
 a snapshot every 10 steps.

@@ -1,6 +1,6 @@
 """Compare training throughput under a Run with plain training and with torch's checkpoint methods.
 
-    python -m bench.run_throughput [--rounds 15] [--depth 12] [--others] > bench/results/overhead.json
+    python -m bench.run_throughput [--rounds 15] [--depth 12] [--others]
 
 One process trains a 58.9M-parameter GPT in fp32 with AdamW (706 MB of state). The arms alternate every 10 steps and save after the third,
 so background work falls into the arm's own turn. Work left at the end of a turn is reported separately. Ratios compare adjacent turns,

@@ -1,6 +1,6 @@
 """A live run with `--steer` and one without, on the same schedule of SIGKILLs, whose rate rises tenfold.
 
-    python -m bench.steering > bench/results/steering.json
+    python -m bench.steering
 
 Both get the `lose_at_most` that is best for the first rate, from a measured stall. They run at the same time, with one rank and one
 core each. A step is padded with sleep to a fixed length, as if it waited for an accelerator: the noise of CPU steps is as large as the

@@ -1,6 +1,6 @@
 """Simulate checkpoints of 4,096 ranks on 512 nodes against a local S3 server, and a folder of 10,000 checkpoints.
 
-    python -m bench.storage_scale > bench/results/scale.json
+    python -m bench.storage_scale
 
 Nodes are threads with small shards, so this measures requests, metadata and latency, not bandwidth. A proxy counts the requests; times
 are taken without it and need an idle machine. The metadata of 10^12 parameters is extrapolated from real manifests and packs.

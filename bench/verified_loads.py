@@ -1,6 +1,6 @@
 """Compare verified loads and delta checkpoints with their peers, at several sizes.
 
-    python -m bench.verified_loads [--sizes 70,706,3000] [--rounds 5] > bench/results/load.json
+    python -m bench.verified_loads [--sizes 70,706,3000] [--rounds 5]
 
 The state is a GPT with AdamW, trained on real text for one more step in each round. All methods run in every round, in alternating order,
 and each ratio is the median of the rounds' ratios. "Cold" means that the files are not in the page cache, and "warm" that they are.
