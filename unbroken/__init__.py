@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from unbroken.training.step.anomalies import Anomalies as Anomalies
     from unbroken.training.step.anomalies import Spike as Spike
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 _aliases.install()
 

@@ -1,6 +1,6 @@
 # Build in the repository's root:
 #
-#     docker build -f examples/kubernetes/Dockerfile -t unbroken-train:0.1.0 .
+#     docker build -f examples/kubernetes/Dockerfile -t unbroken-train:v1 .
 #
 # PyPI's torch for Linux includes the CUDA libraries. The node provides the driver.
 FROM python:3.11-slim-bookworm

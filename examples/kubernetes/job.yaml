@@ -32,7 +32,7 @@ spec:
               labelSelector: {matchLabels: {batch.kubernetes.io/job-name: train}}
       containers:
         - name: train
-          image: unbroken-train:0.1.0
+          image: unbroken-train:v1
           command: [unbroken, run]
           args: [train.py, /runs/train]
           env:

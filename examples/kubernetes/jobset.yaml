@@ -38,7 +38,7 @@ spec:
                       labelSelector: {matchLabels: {jobset.sigs.k8s.io/jobset-name: train}}
               containers:
                 - name: train
-                  image: unbroken-train:0.1.0
+                  image: unbroken-train:v1
                   command: [unbroken, run]
                   args: [train.py, /runs/train]
                   env:

@@ -40,7 +40,7 @@ spec:
                           matchLabelKeys: [jobset.sigs.k8s.io/jobset-name]
                   containers:
                     - name: node
-                      image: unbroken-train:0.1.0
+                      image: unbroken-train:v1
                       command: [unbroken, run]
                       env:
                         - {name: PET_RDZV_CONF, value: "on_signal=leave,join_timeout=1800"}

@@ -56,14 +56,21 @@ def command(
             if directory is not None and is_object(directory):
                 report = examine_place(directory, SystemClock())
             else:
-                report = examine(
-                    local_path(directory) if directory is not None else None, preload_in_force(), SystemClock(), [_timeouts(), _patches()]
-                )
+                folder = local_path(directory) if directory is not None else None
+                report = examine(folder, preload_in_force(), SystemClock(), [_timeouts(), _patches(), _build()])
         if as_json:
             print_json(report)
         else:
             _print(report)
     raise typer.Exit(0 if report.ok else 1)
+
+
+def _build() -> Finding:
+    from unbroken import __version__
+    from unbroken.core.build import build_id
+    from unbroken.health.doctor.findings import judged
+
+    return judged("unbroken", f"{__version__}, build {build_id()}")
 
 
 def _timeouts() -> Finding:

@@ -14,6 +14,7 @@ import pytest
 from tests.rigs.commands import run_command
 from tests.rigs.synthetic_run import interrupted, uninterrupted
 from tests.rigs.warm import CHECKOUT
+from unbroken import __version__
 from unbroken.core.os import boot_id, hostname
 from unbroken.core.records import Writer
 from unbroken.store.logs.lease import WriterLease
@@ -297,7 +298,7 @@ def test_a_demo_folder_with_files_in_it_is_refused(tmp_path: Path) -> None:
 
 
 def test_version_and_help() -> None:
-    assert unbroken("--version").stdout == "unbroken 0.1.0\n"
+    assert unbroken("--version").stdout == f"unbroken {__version__}\n"
     text = unbroken("--help").stdout
     assert {"run", "demo", *READING} <= set(text.split())
     assert "completion" not in text

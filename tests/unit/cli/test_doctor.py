@@ -14,6 +14,7 @@ import pytest
 
 from tests.rigs.synthetic_run import interrupted
 from unbroken.cluster.flags.settings import LAUNCH
+from unbroken.core.build import build_id
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.config import RUN
 
@@ -107,3 +108,8 @@ def test_I12_timeouts_in_the_wrong_order_get_a_warning(monkeypatch: pytest.Monke
     monkeypatch.setenv("UNBROKEN_NODE_TIMEOUT_S", seconds)
     (found,) = [one for one in doctor()["findings"] if one["name"] == "timeouts"]
     assert found["remedy"].partition(" to ")[0] == remedy
+
+
+def test_the_build_is_shown() -> None:
+    (found,) = [one for one in doctor()["findings"] if one["name"] == "unbroken"]
+    assert found["seen"].endswith(f"build {build_id()}")

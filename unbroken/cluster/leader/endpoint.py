@@ -14,6 +14,7 @@ from torch.distributed.launcher.api import LaunchConfig
 import unbroken
 from unbroken.cluster.leader.job_state import SCRIPT_ARGUMENT, NodeState
 from unbroken.cluster.leader.rules import Rules
+from unbroken.core.build import build_id
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.hosts import TLS_VARIABLE, Timeouts, node_name, require_job_size, require_open_files
 from unbroken.core.os import hostname
@@ -93,7 +94,7 @@ def endpoint_of(
     if has_spares and index == 0:  # torchrun's default, which all nodes have unless --node-rank is given
         index = None
     is_pod = bool(environment("KUBERNETES_SERVICE_HOST"))  # one that exits with 0 counts as completed, and is not replaced
-    same = {"unbroken version": unbroken.__version__, "--rdzv-id": config.run_id}
+    same = {"unbroken version": unbroken.__version__, "unbroken build": build_id(), "--rdzv-id": config.run_id}
     same |= {"--nnodes": f"{least}:{most}" if has_spares else str(most), "node_timeout_s": f"{timeouts.node_s:g}"}
     same[TLS_VARIABLE] = "set" if environment(TLS_VARIABLE) else "unset"
     if conf.get_as_bool("check_args", environment("UNBROKEN_SEVERAL_NODES") != "1"):

@@ -20,6 +20,7 @@ from unbroken.agent.client import AgentClient
 from unbroken.agent.peer_copy import complete_set
 from unbroken.agent.secret import read_secret
 from unbroken.core import os as host
+from unbroken.core.build import build_id
 from unbroken.core.errors import HeldByTask, NoCheckpoint, Refused, UnbrokenError
 from unbroken.core.hosts import ROUND_VARIABLE, own_node_name, require_job_size
 from unbroken.core.limits import REPLY_TIMEOUT_S, TASK_TIMEOUT_S
@@ -51,6 +52,14 @@ class RankInfo(Struct, frozen=True):
     lineage: str
     is_held_by_task: bool = False
     node_name: str = ""
+    build: str = ""
+
+
+def _build_to_compare() -> str:
+    """Return the build on the first rank of each of torchrun's nodes, and "" elsewhere. Our launchers compare theirs when they meet."""
+    if environment(ROUND_VARIABLE) or environment("GROUP_WORLD_SIZE", "1") == "1":
+        return ""
+    return build_id() if environment("LOCAL_RANK") == "0" else ""
 
 
 class Nodes:
@@ -86,6 +95,7 @@ class Nodes:
         is_held = wait_for_other_tasks(unique_name_of(self._directory), self._lineage, self._clock)
         launcher, folders = environment("GROUP_RANK"), (self._directory, identity_of(self._directory))
         own = RankInfo(host.boot_id(), host.hostname(), launcher, unbroken.__version__, *folders, self._lineage, is_held, own_node_name())
+        own = replace(own, build=_build_to_compare())
         infos: list[RankInfo] = self._exchange.share(own, RankInfo)
         if any(info.is_held_by_task for info in infos):  # all ranks raise, so that they take the next folder together
             raise HeldByTask(f"{self._directory} is in use by another task of this Slurm step")
@@ -229,6 +239,8 @@ class Nodes:
             "run folder": (folder, first.folder),
             "lineage": (info.lineage, first.lineage),
         }
+        if info.build and first.build:
+            compared["unbroken build"] = (info.build, first.build)
         for what, (found, expected) in compared.items():
             if found != expected:
                 raise Refused(f"{self._name(rank)} has the {what} {found}, but {self._name(0)} has {expected}. Use the same on all nodes")
