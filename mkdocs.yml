@@ -5,22 +5,17 @@ use_directory_urls: false
 
 nav:
   - Overview: README.md
-  - getting-started.md
-  - support.md
-  - comparison.md
-  - 1. Attach: [attach.md, loops.md, restarts.md, huggingface.md, lightning.md, adapters.md]
-  - 2. Add five lines: [porting.md, sharding.md, engines.md, jax.md]
-  - 3. Use Run: [run.md, data.md, fsdp.md, policies.md]
-  - Clusters: [clusters.md, diagnosis.md, lasting-faults.md, unattended.md, nodes.md, slurm.md, kubernetes.md, devices.md]
-  - Watch and plan: [dashboard.md, metrics.md, planning.md]
-  - Bad hardware: [health.md, draining.md, corruption.md]
-  - Checkpoints: [storage.md, copies.md, importing.md, history.md, dcp.md]
-  - Solve a problem: [troubleshooting.md, rescue.md, bad-steps.md, guarantees.md]
-  - Reference: [api.md, cli.md, configuration.md, format.md, benchmarks.md]
-  - architecture.md
-  - CONTRIBUTING.md
+  - Begin: [getting-started.md, support.md, comparison.md]
+  - Protect a job: [attach.md, loops.md, restarts.md, huggingface.md, lightning.md, engines.md, jax.md, dcp.md, porting.md, sharding.md, run.md, data.md, fsdp.md, policies.md]
+  - Run on a cluster: [clusters.md, nodes.md, slurm.md, kubernetes.md, devices.md]
+  - Operate: [dashboard.md, metrics.md, planning.md, health.md, draining.md, storage.md, copies.md, importing.md, history.md]
+  - Handle a problem: [rescue.md, diagnosis.md, lasting-faults.md, unattended.md, bad-steps.md, corruption.md, troubleshooting.md]
+  - Reference: [cli.md, configuration.md, api.md, guarantees.md, benchmarks.md, SECURITY.md, CHANGELOG.md]
+  - Develop: [CONTRIBUTING.md, architecture.md, adapters.md, format.md]
   - 中文: README.zh.md
-not_in_nav: examples/
+not_in_nav: |
+  bench/
+  examples/
 exclude_docs: |
   hooks.py
   __pycache__/

@@ -13,11 +13,12 @@ from typer.core import TyperGroup
 from unbroken.cli.app import app
 
 ROOT = Path(__file__).parents[1]
+PAGES = ("README.md", "README.zh.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "bench/README.md")
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Add the READMEs, the contributors' guide, the examples and the benchmark results."""
-    added = {name: (ROOT / name).read_text() for name in ("README.md", "README.zh.md", "CONTRIBUTING.md")}
+    """Add the pages outside docs/, the examples and the benchmark results."""
+    added = {name: (ROOT / name).read_text() for name in PAGES}
     for path in (*ROOT.glob("examples/*.py"), *ROOT.glob("examples/unbroken-*/*.py")):
         added[str(path.relative_to(ROOT).with_suffix(".md"))] = f"# {path.name}\n\n```python\n{path.read_text()}```\n"
     for path in (*ROOT.glob("examples/slurm/*"), *ROOT.glob("examples/kubernetes/*"), *ROOT.glob("examples/monitoring/*")):
@@ -31,6 +32,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     """Point links at the added files, and fill in the command-line options."""
+    if page.file.src_uri == "bench/README.md":
+        return markdown.replace("](../docs/", "](../")
     markdown = re.sub(r"\]\((\.\./|docs/)", "](", markdown)
     markdown = re.sub(r"\]\((examples/[\w/-]+)\.py\)", r"](\1.md)", markdown)
     return (

@@ -151,7 +151,7 @@ def test_the_ports_of_launchers_agents_and_monitors_give_strangers_nothing_and_t
             return set()
 
         cluster.until(lambda: len(ports()) >= 9, "2 stores, 1 coordinator, and a launcher, an agent and a monitor on each node")
-        assert [address.ip for address in ports()] == ["127.0.0.1"] * 9, "docs/nodes.md lists every port"
+        assert [address.ip for address in ports()] == ["127.0.0.1"] * 9, "SECURITY.md lists every port"
         for address in ports():
             for request in BAD_REQUESTS:
                 assert len(answer := answer_to(address, request)) <= MAX_GREETING_BYTES and b" 200 " not in answer, (address, answer)
