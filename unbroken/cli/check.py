@@ -22,7 +22,7 @@ CARRIED = (
 )
 UNSAVED_IN_LOOPS = (
     "--loops cannot save {}. Keep that state in Python variables and attributes, or use unbroken.follow and pass it in extras=. "
-    "See docs/loops.md."
+    "See docs/attach.md#loops-without-a-trainer."
 )
 HIDDEN_IN_LOOPS = "some state that it cannot see, such as that in a file or a C extension"
 

@@ -7,7 +7,7 @@
                 ...                                   # backward, optimizer.step(), scheduler.step(), zero_grad()
             run.step(loss)
 
-See docs/huggingface.md for guarantees and limits.
+See docs/frameworks.md#accelerate for guarantees and limits.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ class AcceleratedRun(Controls):
     ) -> None:
         kind = accelerator.distributed_type.value
         if kind in _UNSUPPORTED:
-            raise Refused(f"distributed_type {kind} is not supported: use DDP, FSDP or DeepSpeed, or see docs/engines.md")
+            raise Refused(f"distributed_type {kind} is not supported: use DDP, FSDP or DeepSpeed, or see docs/frameworks.md")
         models = keyed_parts(model, "model")
         if kind != "FSDP":
             models = {key: accelerator.unwrap_model(one) for key, one in models.items()}

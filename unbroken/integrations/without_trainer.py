@@ -27,7 +27,7 @@ The first of these commands tests in a few steps whether --loops resumes it exac
 
 NO_COMMAND = """\
 --loops cannot protect it, because it needs a `for` or `while` statement outside a generator that reaches backward() and the step() of a \
-torch optimizer by name. Make the script resume from its own checkpoints, or use unbroken.follow. See docs/loops.md"""
+torch optimizer by name. Make the script resume from its own checkpoints, or use unbroken.follow. See docs/attach.md"""
 
 KERAS = """\
 WARNING: unbroken cannot attach to Keras. The job gets restarts, health checks and failure reports, but no snapshots: a restart begins at \

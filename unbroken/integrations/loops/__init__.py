@@ -1,4 +1,4 @@
-"""`unbroken run --attach DIR --loops`: protect a training loop that has no trainer, without an edit. See docs/loops.md.
+"""`unbroken run --attach DIR --loops`: protect a training loop that has no trainer, without an edit. See docs/attach.md.
 
 Before the loop, without torch:
 
