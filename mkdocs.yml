@@ -6,7 +6,7 @@ use_directory_urls: false
 nav:
   - Overview: README.md
   - Begin: [getting-started.md, support.md, comparison.md]
-  - Protect a job: [attach.md, frameworks.md, porting.md, sharding.md, run.md, data.md, fsdp.md, policies.md]
+  - Protect a job: [attach.md, frameworks.md, porting.md, run.md]
   - Run on a cluster: [clusters.md, nodes.md, slurm.md, kubernetes.md, devices.md]
   - Operate: [dashboard.md, metrics.md, planning.md, health.md, draining.md, storage.md, copies.md, importing.md, history.md]
   - Handle a problem: [rescue.md, diagnosis.md, lasting-faults.md, unattended.md, bad-steps.md, corruption.md, troubleshooting.md]

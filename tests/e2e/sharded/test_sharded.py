@@ -129,7 +129,7 @@ def root_at(folder: Path, step: int) -> str:
 
 
 def test_I13_I14_a_checkpoint_goes_on_as_any_kind_on_any_number_of_ranks(reference: Path, continued: dict[tuple[str, int], Path]) -> None:
-    """The table of docs/fsdp.md: one root to begin with, and one at the end but for tensor parallelism, which has that of its degree."""
+    """As docs/run.md says: one root to begin with, and one at the end but for tensor parallelism, which has that of its degree."""
     assert {cell: loaded(folder) for cell, folder in continued.items()} == dict.fromkeys(continued, root_at(reference, STEPS))
     ends = {cell: root_at(folder, STEPS + 4) for cell, folder in continued.items()}
     assert ends == {(kind, ranks): ends["tp", 2] if kind == "tp" else ends["ddp", 1] for kind, ranks in ends}
