@@ -9,7 +9,7 @@ nav:
   - Protect a job: [attach.md, frameworks.md, porting.md, run.md]
   - Run on a cluster: [clusters.md, nodes.md, slurm.md, kubernetes.md, devices.md]
   - Operate: [dashboard.md, metrics.md, planning.md, health.md, draining.md, storage.md, copies.md, importing.md, history.md]
-  - Handle a problem: [rescue.md, diagnosis.md, lasting-faults.md, unattended.md, bad-steps.md, corruption.md, troubleshooting.md]
+  - Handle a problem: [failures.md, bad-steps.md, troubleshooting.md]
   - Reference: [cli.md, configuration.md, api.md, guarantees.md, benchmarks.md, SECURITY.md, CHANGELOG.md]
   - Develop: [CONTRIBUTING.md, architecture.md, adapters.md, format.md]
   - 中文: README.zh.md
