@@ -7,7 +7,7 @@ nav:
   - Overview: README.md
   - Begin: [getting-started.md, support.md, comparison.md]
   - Protect a job: [attach.md, frameworks.md, porting.md, run.md]
-  - Run on a cluster: [clusters.md, nodes.md, slurm.md, kubernetes.md, devices.md]
+  - Run on a cluster: [clusters.md, schedulers.md, devices.md]
   - Operate: [dashboard.md, metrics.md, planning.md, health.md, draining.md, storage.md, copies.md, importing.md, history.md]
   - Handle a problem: [failures.md, bad-steps.md, troubleshooting.md]
   - Reference: [cli.md, configuration.md, api.md, guarantees.md, benchmarks.md, SECURITY.md, CHANGELOG.md]
