@@ -1,4 +1,4 @@
-# Prometheus alert rules for `unbroken dashboard`. See docs/dashboard.md.
+# Prometheus alert rules for `unbroken dashboard`. See docs/monitoring.md.
 groups:
   - name: unbroken
     rules:

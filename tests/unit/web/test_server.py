@@ -102,7 +102,7 @@ def test_the_metrics_agree_with_the_run_and_with_their_users(watcher) -> None:
     used = (ROOT / "examples/monitoring/alerts.yml").read_text() + str(json.loads((ROOT / "examples/monitoring/grafana.json").read_text()))
     assert set(re.findall(r"unbroken_\w+", used)) <= names
     of_folder = {one.name for family in FleetCollector({"run": watcher.view}, watcher.view.read_s).collect() for one in family.samples}
-    assert names < of_folder == set(re.findall(r"unbroken_\w+", (ROOT / "docs/dashboard.md").read_text()))
+    assert names < of_folder == set(re.findall(r"unbroken_\w+", (ROOT / "docs/monitoring.md").read_text()))
 
 
 def test_it_waits_for_a_run_and_says_when_it_cannot_read(tmp_path, monkeypatch) -> None:
