@@ -1,4 +1,4 @@
-"""Run the code and commands of the README and the getting-started page in an empty folder."""
+"""Run the code and commands of the tutorial and of the page on `follow` in an empty folder."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ def execute(command: list[str], folder: Path) -> str:
     return done.stdout
 
 
-def test_the_readme_example_survives_a_kill_with_the_losses_of_the_plain_script(tmp_path: Path) -> None:
-    (code,) = blocks("README.md", "python")
+def test_the_example_of_follow_survives_a_kill_with_the_losses_of_the_plain_script(tmp_path: Path) -> None:
+    (code,) = blocks("docs/porting.md", "python")
     plain = re.sub(r"run\.\w+\(\d*\): +# was: (.*)", r"\1:", re.sub(r".*# added\n", "", code))
     assert "unbroken" not in plain
     (tmp_path / "train.py").write_text(code)
     (tmp_path / "plain.py").write_text(plain)
 
-    printed = {command[1]: execute(command, tmp_path) for command in commands("README.md")}
+    printed = {command[1]: execute(command, tmp_path) for command in commands("docs/porting.md")}
 
     assert set(printed["run"].splitlines()) == set(execute(["python", "plain.py"], tmp_path).splitlines())
     certificate = unbroken.open(tmp_path / "runs/sine").certify()
