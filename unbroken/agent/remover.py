@@ -1,4 +1,8 @@
-"""Delete the files of withdrawn checkpoints in a thread, so that neither a commit's report nor the next checkpoint waits for it."""
+"""Delete the files of withdrawn checkpoints in a thread, so that neither a commit's report nor the next checkpoint waits for it.
+
+The files are chosen between saves, because the coordinator cannot see which chunks other nodes are
+writing or reusing.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""Write one node's share of a checkpoint. `Store`, DCP and the agent all save through `NodeWriter`."""
+"""Write one node's share of a checkpoint. `Store`, DCP and the agent all save through `NodeWriter`.
+
+After a pack has failed, the state is hashed again, because keeping the open packs would take up to
+2 GiB when chunks are encoded. Completed packs are not written again.
+
+A node reuses only its own chunks, because the requests for all manifests would grow with the square
+of the job.
+"""
 
 from __future__ import annotations
 

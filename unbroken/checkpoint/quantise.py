@@ -2,6 +2,10 @@
 
 Like pruning, this holds the lease and opens its own generation. Each checkpoint is replaced atomically, so the next call continues an
 interrupted one.
+
+Each is quantised against its restored predecessor, so errors do not accumulate. Non-zero second
+moments never become zero, because Adam divides by them. Nothing is shared with exact checkpoints,
+which would pin their packs.
 """
 
 from __future__ import annotations

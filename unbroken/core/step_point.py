@@ -2,6 +2,12 @@
 
 A step ends at its boundary, after its evaluation and the trainer's own save. These may take long, and they change the small state.
 A trainer therefore also takes an *early* snapshot before them. A restart from that one repeats them, and reaches the same boundary.
+
+Both snapshots are kept. With only the early one, a failure in the next step would repeat the
+evaluation. Replacing it would need a barrier, because ranks end a save at different times.
+
+An early snapshot is stored only after a restart from it, or once no worker is left. A generation
+has one root for each step, and a rescue may still complete the boundary's.
 """
 
 from __future__ import annotations

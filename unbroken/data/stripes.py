@@ -1,4 +1,7 @@
-"""Split a stream into one stripe per unit, each with its own position, so that it resumes at any world size."""
+"""Split a stream into one stripe per unit, each with its own position, so that it resumes at any world size.
+
+A shared stream would be read once per rank, and a row offset would read most of an epoch again.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Plan the memory that a run adds on one node. The functions are pure and accept tensors on the meta device."""
+"""Plan the memory that a run adds on one node. The functions are pure and accept tensors on the meta device.
+
+The last two slots move to disk instead of being dropped. With one slot, a kill during the copy
+would leave no snapshot.
+"""
 
 from __future__ import annotations
 

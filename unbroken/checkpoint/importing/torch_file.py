@@ -3,6 +3,9 @@
 1. Check the zip: uncompressed members only, valid CRCs, no overlaps, no duplicate names.
 2. Parse the pickle into a description (`pickles`), and check its calls and storage sizes.
 3. Build tensors and plain data from the description (`values`).
+
+`torch.load(weights_only=True)` still allows huge allocations, checks no checksums and refuses
+configuration objects.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""What a launcher does while it has no ranks: it prepares to replace a node, or frees the memory of the ranks that it had."""
+"""What a launcher does while it has no ranks: it prepares to replace a node, or frees the memory of the ranks that it had.
+
+Its standbys do not learn their RANK early. Scripts guard their trackers and output files by rank,
+and the node that has the rank is still running.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The launcher's pool of hot standbys: workers that have run the script up to its `Run`. Their own side is in `parking`."""
+"""The launcher's pool of hot standbys: workers that have run the script up to its `Run`. Their own side is in `parking`.
+
+On one node they may start as the next round, and form the script's process group in advance. A
+store with a dead member's address cannot be reused, so all of them are then promoted or none.
+"""
 
 from __future__ import annotations
 

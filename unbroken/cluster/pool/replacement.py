@@ -2,6 +2,8 @@
 
 The launcher announces the loss and starts the replacements. What the survivors do meanwhile is up to them. If they cannot take a further
 loss before the replacements have joined, that loss leads to an ordinary restart of all workers.
+
+The agent cannot announce the loss, because the coordinator may be on the lost node.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@
 
 A save copies each rank's share into the memory of its node agent, which outlives the workers and writes an ordinary DCP checkpoint in the
 background. Call every function on all ranks of the default process group.
+
+This is not a storage plug-in, so that a returned `dcp.save` always means durable. A collective
+inside a plug-in would also hang if one rank failed before it.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A rank sees only the damage in its own data. Each proposes the newest checkpoint that is intact for it, and all take the oldest proposal
 before any tensor changes. A requested step needs no agreement and is read only once.
+
+The data is verified while planning, because DCP's protocol has no later point at which the ranks
+can agree on a fallback.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 DDP and DeepSpeed broadcast rank 0's parameters when they wrap a model. ZeRO 3 does so twice, and gathers them once more. Without that,
 each rank keeps the values that its script has given it until the restore. So the ranks first agree that the restore is certain, and
 that only library code runs before it. Buffers are still sent, because a snapshot need not hold them.
+
+The initialisation is not skipped, because the script can read a weight in ways that no hook sees,
+such as `torch.tensor(weight)`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Decide which pieces a rank stages, and copy them into a slot.
 
 Ranks of a node that hold the same tensors each copy a share. Every rank fingerprints all its tensors, so diverged replicas are detected.
+
+A slot is hashed with XXH3 during the copy, while its bytes are in the cache. A committed snapshot
+whose checksums match has the committed root, so its restore needs no BLAKE3.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Beside a hung collective, an allocation may wait for it: a full device first frees its cache, which synchronises. A new stream comes from
 a small pool, and may be one that waits for the collective. A kernel's first launch loads it, which may synchronise too.
+
+A rescue hashes on the device, because every rank hashes all its state, and on the host that would
+outlast the time to answer.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 The script may write or free a tensor meanwhile. Reading one must not crash the process then, and the caller must find out afterwards
 whether the copy is still that of the boundary.
+
+Host tensors are therefore copied with `pwrite`, which returns an error for freed memory.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 The order hides partial states from other lineages (I2): prune all checkpoints, write the removal mark, then delete the objects, the log,
 the journals and the mark. Repeating an interrupted removal completes it.
+
+Without the mark, a half-deleted log would look corrupt. Orphans are deleted only on request,
+because a missing log may be restored.
 """
 
 from __future__ import annotations

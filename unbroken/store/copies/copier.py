@@ -2,6 +2,9 @@
 
 There is no queue. The next checkpoint follows from the two logs, so a restarted process makes the same choice. Retention spares a
 checkpoint while it is being copied.
+
+Each branch has its own copy, because one lineage's retention could delete what another is about to
+reference.
 """
 
 from __future__ import annotations

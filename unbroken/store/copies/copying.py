@@ -2,6 +2,8 @@
 
 The copy is itself a run, with the same file names and bytes. Its own log has the same generations and a subset of the commits. The usual
 invariants hold there: a commit follows its durable data (I1), and only the newest generation may write (I6).
+
+The log is not mirrored, because a mirrored prune would delete the backup.
 """
 
 from __future__ import annotations

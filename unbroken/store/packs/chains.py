@@ -1,6 +1,8 @@
 """Delta chains. A manifest lists every chunk of a chain, so it alone determines which packs a checkpoint needs.
 
 A chunk refers to its base by a lower number in the same table, which rules out cycles.
+
+Deltas are chained because those against the last full checkpoint would grow with the distance.
 """
 
 from __future__ import annotations

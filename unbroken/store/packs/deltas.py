@@ -1,6 +1,9 @@
 """Encode each chunk as a delta from the same range of the same piece in the previous visible checkpoint.
 
 Beyond `codec.planes`, this costs 0.14 s per GB to verify a base in memory, or a read of its chain, and memory for three more chunks.
+
+A base in memory is copied and hashed, because workers can overwrite its slot at any time, and
+holding the slot would block snapshots.
 """
 
 from __future__ import annotations

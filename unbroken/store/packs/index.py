@@ -1,4 +1,7 @@
-"""The index of a checkpoint that several nodes wrote. It lists the global tensors, their digests and the nodes that store them."""
+"""The index of a checkpoint that several nodes wrote. It lists the global tensors, their digests and the nodes that store them.
+
+It is stored as one more manifest, so copying, repair and garbage collection need no special case.
+"""
 
 from __future__ import annotations
 

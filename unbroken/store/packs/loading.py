@@ -2,6 +2,9 @@
 
 Large pieces are read directly into their final memory. Several threads each take one chunk at a time: they read it, apply its deltas in
 order and hash the result, which verifies the whole chain.
+
+Files are not mapped. A mapped page can be evicted and read again after it was verified, and an I/O
+error there kills the process.
 """
 
 from __future__ import annotations

@@ -125,7 +125,7 @@ class ObjectTier:
         return self._bucket.size(path) or sum(self._part_sizes(path))
 
     def sweep(self) -> list[str]:
-        """Do nothing, because obstore cannot list aborted uploads. A bucket lifecycle rule removes them; see format.md."""
+        """Do nothing, because obstore cannot list aborted uploads. A bucket lifecycle rule removes them; see docs/storage.md."""
         return []
 
     def list(self, prefix: str) -> list[str]:

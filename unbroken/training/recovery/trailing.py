@@ -2,6 +2,9 @@
 
 The step record has the small state by value, and evidence against writes to the large state. The training thread therefore only claims a
 slot. A thread lays it out, copies the large tensors, and marks it READY if the evidence still holds (I18).
+
+Checkpoints are not taken in this way. They are rare, and a copy at the boundary needs no such
+evidence.
 """
 
 from __future__ import annotations

@@ -3,6 +3,12 @@
 The training thread leaves a step record at each boundary. A second thread waits for the agent, because after a failure the training
 thread may be blocked in a collective for good. One lock, the *gate*, keeps them apart: the training thread holds it during a boundary, and
 passes it before each update.
+
+There is no rescue once the update has begun, because a dead rank's random state and the code after
+its update cannot be reconstructed.
+
+The host therefore waits for the gradients first. Under NCCL it would otherwise begin the update
+while the reduction waits for a dead peer.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ How torch handles such a failure is left as the job has configured it. Two conse
 
 - From torch 2.15, NCCL's watchdog ends the process within a second. It first calls the group's abort hooks, and waits for them.
 - An aborted collective returns garbage. With TORCH_NCCL_ASYNC_ERROR_HANDLING=2, the process then lives on.
+
+The mode cannot be changed for a run's sake. It is read when a group is created, before it is known
+that a run will follow, and without a run nothing else would end the worker.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Every rank reads the planned step, and a damaged source leads to a new plan. After loading, the live state is hashed and compared with
 what was saved (I3, I5).
+
+Hashing the live state instead of the slot finds both corrupt memory and load code that changes a
+tensor.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""What a hot standby does in `Run(...)` until it is promoted: it follows the run's checkpoints."""
+"""What a hot standby does in `Run(...)` until it is promoted: it follows the run's checkpoints.
+
+It does not follow the memory slots, because a spare's agent has not joined the job, and the
+training nodes should do no extra work.
+"""
 
 from __future__ import annotations
 

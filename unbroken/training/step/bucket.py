@@ -3,6 +3,9 @@
 A bucket has one flat buffer. It receives the rank's own gradients, is sent from, and finally holds the result, of which `.grad` is a view.
 It is summed inside each host before it crosses the network (see `shares`). Incoming slices land in scratch space that all buckets share.
 Sums are elementwise, so the grouping affects no bits (I14).
+
+A failed collective may still write to the buffer, so its sums are computed again instead of sent
+again.
 """
 
 from __future__ import annotations

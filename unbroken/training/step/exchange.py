@@ -5,6 +5,8 @@ the same store.
 
 NCCL's buffers take device memory that a full job does not have: hundreds of MB for a communicator, and gigabytes once it has run an
 all-to-all. Bulk data in host memory therefore travels over Gloo, and a loop that reduces its own gradients gets one small communicator.
+
+A few CPU ranks exchange by send and receive, because Gloo's all-gather makes two more copies.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Replace FSDP2's gradient reduction with the ordered one for the duration of a run."""
+"""Replace FSDP2's gradient reduction with the ordered one for the duration of a run.
+
+FSDP2 accumulates in sequence, and not along the tree. Dividing in float32 here also avoids rounding
+twice.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Overlap communication with backward: send each bucket once the rank's last unit has produced all of its gradients."""
+"""Overlap communication with backward: send each bucket once the rank's last unit has produced all of its gradients.
+
+Nothing is sent early in the first backward. Re-entrant checkpointing can change a gradient after
+its bucket has left, and must be detected first.
+"""
 
 from __future__ import annotations
 

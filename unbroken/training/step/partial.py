@@ -2,6 +2,9 @@
 
 The power of two in a unit's weight is not multiplied into its loss, where it would overflow half precision and disturb a GradScaler. Each
 sum carries it as `shift`. Before two sums are added, the one with the smaller shift is scaled down, which is exact.
+
+The rest of the weight is applied to the loss, because weighting the gradients would take four more
+passes over them.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ a skipped one are skipped too. Their other dependencies are still loaded, and th
 
 Some libraries read LOCAL_RANK in their logger, which nearly all their modules import. A standby process that is assigned to one local rank
 imports those in advance.
+
+The imports are learned from a worker, because lazy imports cannot be found in the source.
 """
 
 from __future__ import annotations
