@@ -26,7 +26,7 @@ from unbroken.store import paths
 from unbroken.training.config import RUN
 
 ROOT = Path(__file__).resolve().parents[2]
-DOCS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
+DOCS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), ROOT / "bench/README.md"])
 GOLDENS = [ROOT / "tests" / "golden" / name / "run" for name in ("v1", "v1b", "v2", "v5", "v6")]
 GOLDEN = GOLDENS[1]
 NONCE = "0123456789abcdef" * 2
@@ -62,6 +62,10 @@ def anchor(heading: str) -> str:
     return re.sub(r"[^\w\- ]", "", heading.strip().lower()).replace(" ", "-")
 
 
+def anchors_of(page: Path) -> list[str]:
+    return [anchor(heading) for heading in re.findall(r"^#+ (.*)$", page.read_text(encoding="utf-8"), re.M)]
+
+
 @pytest.mark.parametrize("document", DOCS, ids=lambda path: str(path.relative_to(ROOT)))
 def test_links_resolve(document: Path) -> None:
     for target in re.findall(r"\]\(([^)\s]+)\)", document.read_text(encoding="utf-8")):
@@ -71,8 +75,19 @@ def test_links_resolve(document: Path) -> None:
         path = (document.parent / name).resolve() if name else document
         assert path.exists(), f"{document.name}: {target} leads nowhere"
         if place:
-            headings = re.findall(r"^#+ (.*)$", path.read_text(encoding="utf-8"), re.M)
-            assert place in map(anchor, headings), f"{document.name}: {target} names no heading"
+            assert place in anchors_of(path), f"{document.name}: {target} names no heading"
+
+
+def test_every_page_and_anchor_that_the_source_names_exists() -> None:
+    patterns = ("unbroken/**/*.py", "bench/**/*.py", "tests/**/*.py", "examples/**/*.py", "examples/**/*.y*ml", "examples/slurm/*")
+    files = [file for pattern in patterns for file in ROOT.glob(pattern)]
+    reference = re.compile(r"(docs/[\w-]+\.md)(?:#([\w-]+))?")
+    named = [(file, *found) for file in files for found in reference.findall(file.read_text(encoding="utf-8"))]
+    assert named
+    for file, page, place in named:
+        assert (ROOT / page).exists(), f"{file}: there is no {page}"
+        if place:
+            assert place in anchors_of(ROOT / page), f"{file}: {page} has no heading {place}"
 
 
 # -- code and commands -------------------------------------------------------------------------------------------------------
@@ -87,7 +102,7 @@ def test_snippets_use_names_commands_and_flags_that_exist(document: Path) -> Non
                 assert hasattr(unbroken, node.attr)
     commands = typer.main.get_command(app).commands
     targets = re.findall(r"^([a-z-]+):", text_of("Makefile"), re.M)
-    for line in [*"".join(blocks(text, "sh")).splitlines(), *words(text)]:
+    for line in [*"".join(blocks(text, "sh")).replace("\\\n", "").splitlines(), *words(text)]:
         if match := re.match(r"unbroken ([a-z]+)([^#]*)", line):
             command = commands[match[1]]
             command = getattr(command, "commands", {}).get(match[2].strip().partition(" ")[0], command)
@@ -102,7 +117,7 @@ def test_snippets_use_names_commands_and_flags_that_exist(document: Path) -> Non
 @pytest.mark.parametrize("document", DOCS, ids=lambda path: path.name)
 def test_benchmarks_exist_and_only_their_page_links_to_results(document: Path) -> None:
     text = document.read_text(encoding="utf-8")
-    named = set(re.findall(r"\bbench[./](\w+)", text))
+    named = set(re.findall(r"\bbench[./]([a-z_]\w*)", text))
     assert named <= {path.stem for path in (ROOT / "bench").iterdir()}
     if document.name != "benchmarks.md":
         assert not re.findall(r"\]\([./]*bench/results/.*?\)", text)
