@@ -112,11 +112,22 @@ def test_megatron_is_killed_in_a_step_an_evaluation_and_its_own_save(tmp_path, a
     assert_same(checkpoint(job), checkpoint(plain))
     assert_same(checkpoint(job, 8), checkpoint(plain, 8))
     assert validation_losses(job) == validation_losses(plain) != {}
+    assert "extras=" not in job.errors, "an ordinary job has no state that is named as unsaved"
     assert_journalled(job, plain)
     assert_certified(job)
 
     unbroken.open(job.run).export(tmp_path / "exported", format="megatron")
     assert_same(recipes.tensors_in(tmp_path / "exported/iter_0000009"), checkpoint(plain))
+
+
+def test_megatron_restores_the_scripts_closures_globals_callbacks_and_model_attributes(tmp_path):
+    recipe = recipes.megatron(PIPELINE, 2, recipes.UNMODIFIED / "pretrain_with_state.py")
+    plain = recipe.start(tmp_path / "plain").finish()
+    env = {"SABOTAGE_PAUSE_S": "3", "UNBROKEN_SNAPSHOT_EVERY": "1"}
+    job = recipe.start(tmp_path / "killed", attach=[], kills="forward:4:1,evaluate:5:1", env=env).finish()
+    assert job.outcome["restarts"] == 2 and job.steps().count(1) == job.steps().count(5) == 1
+    assert_same(checkpoint(job), checkpoint(plain))
+    assert_certified(job)
 
 
 def test_megatron_on_two_nodes_with_a_spare(tmp_path, alone):

@@ -166,10 +166,10 @@ MEGATRON_FLAGS = """
 """
 
 
-def megatron(flags, ranks):
+def megatron(flags, ranks, script=None):
     """Megatron-LM from its wheel, for 9 steps. With MEGATRON_LM, the `pretrain_gpt.py` and the code of that checkout run instead."""
     checkout = os.environ.get("MEGATRON_LM")
-    script = Path(checkout, "pretrain_gpt.py") if checkout else UNMODIFIED / "pretrain_tokens.py"
+    script = script or (Path(checkout, "pretrain_gpt.py") if checkout else UNMODIFIED / "pretrain_tokens.py")
     launcher = ["torchrun", f"--nproc_per_node={ranks}", "--rdzv_backend", "c10d", "--rdzv_endpoint=localhost:0"]
     env = {"SABOTAGE_CUDA_ON_CPU": "1", "TORCH_COMPILE_DISABLE": "1", "CUDA_DEVICE_MAX_CONNECTIONS": "1"}
     return Recipe("megatron", [*launcher, script, *MEGATRON_FLAGS.split(), *flags.split()], "out/iter_0000009", env)

@@ -141,8 +141,8 @@ def patch_megatron(module: ModuleType) -> None:
             return pretrain(*args, **kwargs)
         from unbroken.integrations.megatron.loop import MegatronLoop
 
-        with training("Megatron-LM", process_rank()) as directory, MegatronLoop(module, directory):
-            return pretrain(*args, **kwargs)
+        with training("Megatron-LM", process_rank()) as directory, MegatronLoop(module, directory) as loop:
+            return loop.pretrain(pretrain, args, kwargs)
 
     Patch(module, pretrain=attached_pretrain)
     give_way_to(module, "save_checkpoint")

@@ -32,10 +32,14 @@ def forward(batches, model):
     return model(tokens, positions, None, labels=labels), sum_losses
 
 
-if __name__ == "__main__":
+def main(forward, **more):
     args = parse_and_validate_args()
     config = pretrain_cfg_container_from_args(args, gpt_config_from_args(args))
     if hasattr(global_vars, "set_run_config"):
         global_vars.set_run_config(config)
     datasets.is_distributed = True
-    pretrain(config, datasets, ModelType.encoder_or_decoder, forward)
+    pretrain(config, datasets, ModelType.encoder_or_decoder, forward, **more)
+
+
+if __name__ == "__main__":
+    main(forward)

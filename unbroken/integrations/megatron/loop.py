@@ -16,7 +16,7 @@ import torch.distributed as dist
 from unbroken.core.errors import Refused, describe
 from unbroken.core.log import logger
 from unbroken.core.patches import Patch
-from unbroken.integrations.adapter import Adapter, TrainingSetup
+from unbroken.integrations.adapter import Adapter, Roots, TrainingSetup
 from unbroken.integrations.existing_run import ExistingRun
 from unbroken.integrations.megatron import state as job
 from unbroken.integrations.megatron.state import RecordedBatches
@@ -26,6 +26,7 @@ from unbroken.state.megatron.engine import EXTRAS_KEY, MegatronEngine
 from unbroken.state.megatron.records import FLOPS
 from unbroken.training.config import Options, configure
 from unbroken.training.context import device_of
+from unbroken.training.own_loops.held.roots import named_by_class
 from unbroken.training.session.safeguard import guarded
 from unbroken.worker.attach.trainings import has_run
 
@@ -33,6 +34,9 @@ UNPROTECTED = (
     "WARNING: unbroken cannot take snapshots of Megatron-LM with {feature}. The job gets restarts, health checks and failure reports. "
     "Give it --save and --load, so that a restart resumes from Megatron's own checkpoints."
 )
+
+_LIBRARIES = frozenset(("apex", "megatron", "transformer_engine"))
+"""The engine and `ModuleState` describe their state. Their other attributes are caches and whole gradient buffers."""
 
 _LOGGED = {"learning_rate": "learning-rate", "grad_norm": "grad-norm", "loss_scale": "loss-scale", "params_norm": "params-norm"}
 
@@ -50,6 +54,11 @@ class MegatronLoop(Adapter):
     _last_step: dict[str, Any] | None = None
     """The counters before the last step and its result. With these, a restart passes through that iteration without computing."""
     _repeated: dict[str, Any] | None = None
+    _is_passing_through = False
+    _functions: Mapping[str, Any] = {}
+    """The script's functions, by the parameter of `pretrain`."""
+    _callbacks: Any = None
+    """The `CallbackManager`. Older versions have none."""
 
     def install(self) -> None:
         self.wrap(
@@ -62,6 +71,23 @@ class MegatronLoop(Adapter):
             evaluate=self._evaluate,
             checkpoint_and_decide_exit=self._decide,
         )
+        if hasattr(self.trainer, "normalize_callbacks"):
+            self.wrap(self.trainer, normalize_callbacks=self._normalize_callbacks)
+
+    def pretrain(self, pretrain: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Call Megatron's `pretrain` with the script's arguments."""
+        given = _bound(pretrain, args, kwargs).arguments
+        self._functions = {name: value for name, value in given.items() if callable(value)}
+        return pretrain(*args, **kwargs)
+
+    def holds(self) -> Mapping[str, Any]:
+        manager = self._callbacks
+        if manager is None:
+            return self._functions
+        hooks = (hook for event in sorted(manager.events) for hook in manager.list_callbacks(event))
+        owners = (getattr(hook, "__self__", hook) for hook in hooks)
+        distinct = {id(owner): owner for owner in owners}
+        return {**self._functions, **named_by_class(distinct.values()), "user_state": manager.user_state}
 
     def describe(self) -> TrainingSetup:
         megatron = self.trainer
@@ -82,6 +108,7 @@ class MegatronLoop(Adapter):
             has_start_hooks=False,
             resplit=self._resplit,
             engines={"": self._engine},
+            discovery=lambda: Roots(ignored_ids=job.global_state_ids(megatron), libraries=_LIBRARIES),
         )
 
     def rank_state(self) -> dict[str, Any]:
@@ -98,6 +125,13 @@ class MegatronLoop(Adapter):
         return 0 if change.now["sampler"] == "single" else None
 
     # -- opening ----------------------------------------------------------------------------------------------------------------
+
+    def _normalize_callbacks(self, *args: Any, **kwargs: Any) -> Any:
+        manager = self.original["normalize_callbacks"](*args, **kwargs)
+        if self._callbacks is None:
+            self._callbacks = manager
+            self.wrap(manager, trigger=self._trigger)
+        return manager
 
     def _load(self, chunks: Any, optimizer: Any, scheduler: Any, *args: Any, **kwargs: Any) -> Any:
         """Restore the run instead, if there is one. That saves reading an older checkpoint at each restart."""
@@ -180,14 +214,27 @@ class MegatronLoop(Adapter):
             return train(*args, **kwargs)
         given = _bound(train, args, kwargs).arguments
         was_finished = self.is_resumed and self._is_finished() and not self.own_loop.resumes_early
-        self._repeated = self.resume_step()  # only now, because the loaders have drawn their seeds
-        self.start_epoch()
+        if self._callbacks is None or not self._callbacks.has_callbacks("on_train_start"):
+            self._start()
         with RecordedBatches(given["train_data_iterator"]) as self._batches:
             result = train(*args, **kwargs)
         self.close()
         if was_finished:
             job.save_if_missing(self.trainer, self._engine.progress, given)
         return result
+
+    def _start(self) -> None:
+        """Finish a resume, once the loaders have drawn their seeds and the callbacks have created their state."""
+        self._repeated = self.resume_step()
+        self._is_passing_through = self._repeated is not None
+        self.start_epoch()
+
+    def _trigger(self, event_name: str) -> None:
+        if self._is_passing_through and event_name in ("on_train_step_start", "on_train_step_end"):  # the restored state includes them
+            return
+        self.original["trigger"](event_name)
+        if event_name == "on_train_start" and not self.loop_phase.has_started:
+            self._start()
 
     def _train_step(self, *args: Any, **kwargs: Any) -> Any:
         train_step = self.original["train_step"]
@@ -270,6 +317,7 @@ class MegatronLoop(Adapter):
     def _decide(self, *args: Any, **kwargs: Any) -> bool:
         """End the step, after its logging, its evaluation and Megatron's own checkpoint."""
         decide = self.original["checkpoint_and_decide_exit"]
+        self._is_passing_through = False
         is_exiting = bool(decide(*args, **kwargs))
         if not self.is_open:
             return is_exiting

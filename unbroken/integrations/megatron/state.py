@@ -99,6 +99,11 @@ def write_progress(megatron: Any, progress: Mapping[str, Any]) -> None:
     megatron.update_num_microbatches(consumed_samples=progress["consumed_train_samples"], verbose=False)
 
 
+def global_state_ids(megatron: Any) -> set[int]:
+    """Return the ids of the objects in which Megatron counts. A script often refers to them, and only `write_progress` may restore them."""
+    return {id(megatron.get_args()), id(_counters(megatron))}
+
+
 def _counters(megatron: Any) -> Any:
     return megatron.get_train_state() if hasattr(megatron, "get_train_state") else megatron.get_args()
 

@@ -66,9 +66,9 @@ def _is_project_module(name: str, path: str | None) -> bool:
     return not glob.glob("*.dist-info", root_dir=path.rsplit(os.sep, depth)[0])
 
 
-def is_open_class(kind: Any) -> bool:
+def is_open_class(kind: Any, libraries: frozenset[str] = LIBRARIES) -> bool:
     """Return True if a script may keep state in the attributes of an instance."""
-    return issubclass(kind, _NAMESPACES) or not is_library_class(kind)
+    return issubclass(kind, _NAMESPACES) or not is_library_class(kind, libraries)
 
 
 @functools.lru_cache(maxsize=4096)
@@ -85,15 +85,15 @@ def belongs_to_process(kind: Any) -> bool:
 
 
 @functools.lru_cache(maxsize=4096)
-def is_library_class(kind: Any) -> bool:
+def is_library_class(kind: Any, libraries: frozenset[str] = LIBRARIES) -> bool:
     """Return True if the class and all of its bases come from Python, PyTorch, a training framework or a tracker."""
-    return all(map(_is_defined_by_library, kind.__mro__))
+    return all(_package_of(base) in libraries for base in kind.__mro__)
 
 
 @functools.lru_cache(maxsize=4096)
-def library_attributes(kind: type) -> frozenset[str]:
+def library_attributes(kind: type, libraries: frozenset[str] = LIBRARIES) -> frozenset[str]:
     """Return the attributes that the library classes among `kind` and its bases assign. Their code tells, for any version."""
-    bases = (base for base in kind.__mro__ if _is_defined_by_library(base) and not _is_defined_by_algorithm(base))
+    bases = (base for base in kind.__mro__ if _package_of(base) in libraries and not _is_defined_by_algorithm(base))
     return frozenset().union(*(_assigned_by(base) for base in bases if base not in _NAMESPACES))
 
 
@@ -108,8 +108,8 @@ def _is_defined_by_algorithm(kind: type) -> bool:
     return f"{kind.__module__}.".startswith(_ALGORITHMS)
 
 
-def _is_defined_by_library(kind: type) -> bool:
-    return str(kind.__module__).partition(".")[0] in LIBRARIES
+def _package_of(kind: type) -> str:
+    return str(kind.__module__).partition(".")[0]
 
 
 @functools.lru_cache(maxsize=1024)

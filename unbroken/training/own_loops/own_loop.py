@@ -181,8 +181,7 @@ class OwnLoop:
         self._session.heartbeat.mark(Phase.OUTSIDE)
 
     def _track_held(self, parts: Parts, holds: Callable[[], Roots] | None, device: torch.device) -> HeldState | None:
-        # An engine that divides the model describes all of its state, and its wrappers hold whole gradient buffers.
-        if holds is None or parts.divider is not None:
+        if holds is None:
             return None
         held = HeldState(parts, holds, device, self._clock)
         parts.held = held

@@ -92,6 +92,7 @@ class HeldGraph(ObjectGraph):
         self.ignored_ids = set(roots.ignored_ids)
         self.loop = roots.loop
         self._discarded = roots.discarded
+        self._libraries = origins.LIBRARIES | roots.libraries
         self._variables: dict[str, Any] = {}
         self._flat_shards: set[str] = set()
         self._ignored_names = dict.fromkeys(map(id, roots.objects.values()), roots.ignored_names)
@@ -198,7 +199,7 @@ class HeldGraph(ObjectGraph):
         if kind_of(value) in (Kind.DICT, Kind.CODE):
             return found
         cls: Any = type(value)
-        theirs = origins.library_attributes(cls)
+        theirs = origins.library_attributes(cls, self._libraries)
         for name in chain(_OF_MODULE if issubclass(cls, nn.Module) else (), self._ignored_names.get(id(value), ())):
             found.pop(name, None)
         return {name: child for name, child in found.items() if name not in theirs or kind_of(child) is Kind.MODULE}
@@ -251,7 +252,7 @@ class HeldGraph(ObjectGraph):
             return False
         if cls is CellType or id(value) in self._ignored_names or origins.is_algorithm_class(cls):
             return True
-        if not origins.is_open_class(cls) or origins.belongs_to_process(cls):
+        if not origins.is_open_class(cls, self._libraries) or origins.belongs_to_process(cls):
             return False
         if not self._is_following_code or origins.is_library_class(cls) or self.is_from_project(cls):
             return True
@@ -313,7 +314,7 @@ class HeldGraph(ObjectGraph):
                 for attribute, parameter in module._parameters.items():
                     if parameter is not None:
                         self.register(f":{path}.{attribute}", parameter)
-            held = map(sharded.local, chain(model.parameters(), model.buffers()))
+            held = map(sharded.local, chain(model.parameters(), nn.Module.buffers(model)))  # Megatron's DDP hides that method
             self._trained_memory |= {tensor.untyped_storage().data_ptr() for tensor in held if is_dense(tensor)} - {0}
         self._optimizer_ids = {id(member) for optimizer in parts.optimizers.values() for member in members(optimizer).values()}
         for key, optimizer in parts.optimizers.items():
@@ -340,7 +341,7 @@ class HeldGraph(ObjectGraph):
     def _visit_attributes(self, path: str, module: nn.Module) -> None:
         cls: Any = type(module)
         self.owners[path].has_caches = bool(module._non_persistent_buffers_set)
-        if origins.is_library_class(cls) and not origins.is_algorithm_class(cls):
+        if origins.is_library_class(cls, self._libraries) and not origins.is_algorithm_class(cls):
             # Only what the script has added. Engines and hooks add private attributes, and more of them during training.
             added = {name for name in self.entries_of(module) or () if not name.startswith(("_", "ds_"))}
             if not added or (path not in self._trained and self.path_of(module._modules.get("module")) in self._trained):

@@ -154,8 +154,9 @@ class HeldState:
 
     def items(self) -> list[Item]:
         """Return the pieces of the tensors, as of the last `scan` or `restore`."""
-        shared = {name: found for name, found in self._tensors.items() if name not in self._own}
-        own = {name: found for name, found in self._tensors.items() if name in self._own}
+        is_divided = self._parts.divider is not None  # such ranks hold different things under one name, and are not compared
+        own = {name: found for name, found in self._tensors.items() if is_divided or name in self._own}
+        shared = {name: found for name, found in self._tensors.items() if name not in own}
         items = flatten(shared, HELD, kind="extra", shards=True) if shared else []
         return items + (flatten(own, RANK_HELD, kind="extra", scope="rank") if own else [])
 

@@ -21,6 +21,7 @@ class Roots(NamedTuple):
         loop: The code that runs the script's own loop, whose variables are roots too.
         follows_code: Whether to look at the class attributes, closures and globals that the objects' methods use.
         discarded: Returns those tensors among the objects that the script no longer refers to.
+        libraries: Further packages whose own state the adapter saves. Only what the script adds to their modules is looked at.
     """
 
     objects: Mapping[str, Any] = {}
@@ -29,6 +30,7 @@ class Roots(NamedTuple):
     loop: CodeType | None = None
     follows_code: bool = True
     discarded: Callable[[], Iterable[Any]] = tuple
+    libraries: Set[str] = frozenset()
 
 
 def named_by_class(objects: Iterable[Any]) -> dict[str, Any]:
