@@ -107,12 +107,20 @@ def test_rules_add_up_and_each_reason_is_given() -> None:
         50: ("the best by m: 0.25",),
         100: ("the first from step 100 on",),
         120: ("rolling back 70 steps may need it",),
+        130: ("rolling back 70 steps may need it",),
         170: ("the newest of the hour 2026-01-31T02Z",),
         180: ("among the newest 2",),
         190: ("among the newest 2", "the newest of the hour 2026-01-31T03Z"),
     }
     alone = [Keep(newest=2), Keep(newest=1, every_steps=100), Keep(newest=1, hours=2), Keep(newest=1, best=Best(metric="m"))]
     assert set(found) == {step for one in (*alone, Keep(newest=1, reach_back=70)) for step in stays(state, one, logged(s50=0.25))}
+
+
+def test_the_checkpoint_for_a_rollback_moves_on_with_the_run() -> None:
+    there: list[int] = []
+    for step in range(0, 1000, 10):
+        there = stays(log(*map(commit, [*there, step])), Keep(newest=2, reach_back=100))
+        assert len(there) <= 4 and step - 200 <= there[0] <= max(0, step - 100)
 
 
 def test_what_goes_is_told_why() -> None:

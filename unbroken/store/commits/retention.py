@@ -136,7 +136,8 @@ def _reach_back(seen: Sequence[CommitEntry], keep: Keep, why: Why) -> None:
     if keep.reach_back:
         exact = [commit for commit in seen if is_exact(commit)]
         old = [commit for commit in exact if commit.step <= seen[-1].step - keep.reach_back]
-        for commit in old[-1:] or exact[:1]:
+        # The next one stays too. Otherwise none would get old enough to take over, and a rollback would go to the start of the run.
+        for commit in exact[max(0, len(old) - 1) : len(old) + 1]:
             why[key_of(commit)].append(f"rolling back {keep.reach_back} steps may need it")
 
 
