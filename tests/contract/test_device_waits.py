@@ -7,6 +7,8 @@ import torch
 
 from tests.contract.test_device import ACCELERATORS, Waits
 from tests.rigs.ranks import run_ranks
+from unbroken.training.integrity.known_answers import wrong_answers
+from unbroken.training.integrity.twice import Recomputation
 from unbroken.training.own_loops.batch_digest import content_digest, digest_later
 
 pytestmark = [pytest.mark.usefixtures("runtime")]
@@ -27,3 +29,19 @@ def test_a_batch_on_the_device_is_fingerprinted_without_a_wait(kind):
         digest = digest_later(moved)
     moved.pop("ids").zero_()
     assert (waits.num, str(digest)) == (0, content_digest(batch))
+
+
+@pytest.mark.parametrize("kind", ACCELERATORS)
+def test_operators_are_checked_without_a_wait(kind):
+    model = torch.nn.Linear(4, 4).to(kind)
+    x = torch.ones(2, 4).to(kind)
+    check = Recomputation(x.device)
+    try:
+        model(x).sum().backward()
+    finally:
+        check.stop()
+    with Waits() as waits:
+        check.run("mm", x.device, lambda: x @ x.T)
+        wrong = wrong_answers({"mm": torch.float32}, x.device, 1)
+    assert check.seen.keys() == {"addmm", "mm"}
+    assert (waits.num, int(check.mismatches.sum()), int(wrong)) == (0, 0, 0)

@@ -18,6 +18,7 @@ from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console,
 from unbroken.core.errors import NoCheckpoint
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.core.records import MAIN_LINEAGE
+from unbroken.core.spikes import SPIKES_FILE, RecentSpikes, SpikeRecord
 from unbroken.planner.quantities import Money, duration
 
 if TYPE_CHECKING:
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
 
 COST_INTERVAL_S = 60.0
 """The cost needs the whole journal, so `--watch` updates it only this often."""
+
+SPIKES_SHOWN = 5
 
 _STYLES = {"running": "bold green", "recovering": "bold yellow", "stopped": "bold", "finished": "bold green", "dead": "bold red"}
 
@@ -75,7 +78,7 @@ def _show_wait_before_run(folder: str, *, watch: bool, as_json: bool) -> bool:
     clock, tier = SystemClock(), tier_at(folder)
     while (status := status_before_run(tier, unix_time(clock)) or _ask_local_agent(folder, unix_time(clock))) is not None:
         if as_json:
-            print_json(asdict(status) | {"health": None, "outlook": None, "cost": None})
+            print_json(asdict(status) | {"health": None, "outlook": None, "cost": None, "spikes": []})
         else:
             _print(status, None, clear=watch)
         if not watch:
@@ -119,10 +122,13 @@ def _show_run(
             health = read_health(folder, repository.lineage, now_s)
             status = read_status(repository, read_lease(folder, repository.lineage), now_s, total_steps)
             outlook = _outlook(repository, Path(folder), health, now_s) if health is not None else None
+            spikes = _recent_spikes(repository, folder)
             if as_json:
-                print_json(asdict(status) | {"health": health, "outlook": outlook, "cost": cost})
+                print_json(asdict(status) | {"health": health, "outlook": outlook, "cost": cost, "spikes": spikes})
             else:
                 _print(status, health, clear=watch)
+                for spike in spikes[-SPIKES_SHOWN:]:
+                    console().print(styled("spike", "bold yellow", f" at {spike}"))
                 if cost is not None:
                     _print_cost(cost)
                 if health is not None:
@@ -133,6 +139,14 @@ def _show_run(
                 return
             clock.sleep(RENEW_S)
             repository.refresh()
+
+
+def _recent_spikes(repository: Repository, folder: str) -> list[SpikeRecord]:
+    from unbroken.health.files import job_directory, read_json
+
+    run_id = repository.facts.run_id
+    recent = read_json(job_directory(folder, repository.lineage) / SPIKES_FILE, RecentSpikes)
+    return recent.spikes if recent is not None and recent.run_id == run_id else []
 
 
 def _outlook(repository: Repository, folder: Path, health: JobHealth, now_s: float) -> Outlook | None:

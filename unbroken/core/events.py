@@ -241,7 +241,8 @@ class Rollback(Reason):
     at_most: str
 
 
-SPIKE = EventType[Reason]("spike")
+SPIKE = EventType[Open]("spike")
+"""The `reason`, and outside `Run` the other fields of `core.spikes.SpikeRecord`."""
 ROLLBACK = EventType[Rollback]("rollback")
 DIVERGED = EventType[Reason]("diverged")
 """A resume is not exact. The reason has the phrase of `core.inexact`."""

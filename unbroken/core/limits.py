@@ -259,3 +259,7 @@ MAX_REASON_CHARS = 300
 
 MAX_SKIPPED_WINDOWS = 16
 """Skipped step ranges kept in the state. Those before the newest checkpoints are not needed."""
+
+MAX_DOUBT_STEPS = 128
+MAX_CHECKS_BACK = 4
+"""Outside `Run`, `verify` explains a mismatch within so many steps, and goes back by at most so many checks before it."""

@@ -21,6 +21,7 @@ from unbroken.core.failures import OUTAGES
 from unbroken.core.rank_ranges import name_ranks
 from unbroken.core.rescues import RescueOutcome, outcome_of
 from unbroken.core.scheduler_job import stop_in_words
+from unbroken.core.spikes import SpikeRecord, spikes_in
 from unbroken.diagnosis.causes import Cause, Surrender, parse
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.quantities import duration
@@ -47,6 +48,7 @@ SLOW_FACTOR = 1.5
 
 _NO_CAUSE = "cause not recorded"
 _CORRUPTIONS_SHOWN = 10
+_SPIKES_SHOWN = 10
 _NEIGHBOURS = 256
 _TIMELINE_BINS = 480
 _OUTAGE = ("detection", "queueing", "startup", "outage", "restart", "restore")
@@ -108,6 +110,7 @@ class Ledger(Struct, frozen=True, kw_only=True):
         steps: Surviving steps that were computed in this period. `step` is the last one.
         timeline: Seconds by cause in equal parts of the wall time.
         corruptions: The silent data corruptions that were detected. `notes` describes the latest ones.
+        spikes: The spikes and divergences, likewise.
         gave_up: Why the last launcher has stopped restarting.
         finished: The script has reached its end. None if its writer does not record that.
     """
@@ -130,6 +133,7 @@ class Ledger(Struct, frozen=True, kw_only=True):
     corruptions: list[Corruption] = []
     gave_up: Surrender | None = None
     finished: bool | None = None
+    spikes: list[SpikeRecord] = []
 
     @property
     def failures(self) -> list[Incident]:
@@ -210,6 +214,7 @@ def account(attempts: Sequence[Attempt], notes: Sequence[str] = (), *, per_step:
     corruptions: list[Corruption] = []
     for event in (event for attempt in attempts for event in attempt.corruption_events):
         collect(corruptions, event)
+    spikes = spikes_in(event for attempt in attempts for event in attempt.spike_events)
     return Ledger(
         started=to_utc(start_s),
         wall_s=wall_s,
@@ -224,8 +229,15 @@ def account(attempts: Sequence[Attempt], notes: Sequence[str] = (), *, per_step:
         ranks=last.generation.world_size,
         nodes=int(last.number(START, "nodes") or 1),
         snapshots=sum(len(attempt.stalls_s) for attempt in attempts),
-        notes=[*notes, *map(str, corruptions[-_CORRUPTIONS_SHOWN:]), *_skip_notes(attempts, surviving), *_steering_notes(attempts)],
+        notes=[
+            *notes,
+            *map(str, corruptions[-_CORRUPTIONS_SHOWN:]),
+            *_spike_notes(spikes),
+            *_skip_notes(attempts, surviving),
+            *_steering_notes(attempts),
+        ],
         corruptions=corruptions,
+        spikes=spikes,
         gave_up=gave_up,
         finished=None if last.number(START, "attempt") is None else is_finished(last.events),
         timeline={name: bins.tolist() for name, bins in book.timeline.items()},
@@ -421,6 +433,13 @@ def _final_incident(attempt: Attempt, cause: Cause, now_s: float, start_s: float
 def _recovery_fact(attempt: Attempt, name: str) -> str:
     recovery = attempt.events.get(RECOVERY.name)
     return str(recovery.facts.get(name, "")) if recovery else ""
+
+
+def _spike_notes(spikes: Sequence[SpikeRecord]) -> list[str]:
+    notes = [f"Spike at {spike}." for spike in spikes[-_SPIKES_SHOWN:]]
+    if len(spikes) > _SPIKES_SHOWN:
+        notes.append(f"`unbroken report --json` lists all {len(spikes):,} spikes.")
+    return notes
 
 
 def _skip_notes(attempts: Sequence[Attempt], surviving: Sequence[int]) -> list[str]:

@@ -22,7 +22,18 @@ from msgspec import structs
 from unbroken.compat.python import parse_time
 from unbroken.core import rescues
 from unbroken.core.errors import Damaged
-from unbroken.core.events import CAPTURED, CONTINUED, CORRUPTION, CORRUPTION_TRACED, EVALUATION, RECOVERY, REGROUPED, START, EventType
+from unbroken.core.events import (
+    CAPTURED,
+    CONTINUED,
+    CORRUPTION,
+    CORRUPTION_TRACED,
+    EVALUATION,
+    RECOVERY,
+    REGROUPED,
+    SPIKE,
+    START,
+    EventType,
+)
 from unbroken.core.records import BeginRecord, CommitEntry, EventRecord, Generation, LogEntry, Record, StepRecord
 from unbroken.store import paths
 from unbroken.store.logs.journal import JournalTail, read_outline
@@ -44,6 +55,7 @@ class Attempt:
         regroups: The changes of the process group that training continued through, by the step that they delayed.
         events: The last event of each name, but the first `recovery`.
         corruption_events: All events about silent data corruption.
+        spike_events: Those about spikes.
         rescue_events: Those of the rescue after its failure.
         skipped: The steps that were left out because of an error or an anomaly.
     """
@@ -58,6 +70,7 @@ class Attempt:
     events: dict[str, EventRecord] = field(default_factory=dict)
     regroups: dict[int, list[EventRecord]] = field(default_factory=dict)
     corruption_events: list[EventRecord] = field(default_factory=list)
+    spike_events: list[EventRecord] = field(default_factory=list)
     rescue_events: list[EventRecord] = field(default_factory=list)
     skipped: list[int] = field(default_factory=list)
 
@@ -80,6 +93,8 @@ class Attempt:
                 self.events[record.name] = record
             if record.name in (CORRUPTION.name, CORRUPTION_TRACED.name):
                 self.corruption_events.append(record)
+            elif record.name == SPIKE.name:
+                self.spike_events.append(record)
             elif record.name in rescues.EVENTS:
                 self.rescue_events.append(record)
             elif record.name == CAPTURED.name:

@@ -67,6 +67,10 @@ class Engine(ABC):
         """Return a parameter's shape if it is read from the modules, and its value or its optimizer state is stored flattened."""
         return None
 
+    def gradient_norm(self) -> torch.Tensor | float | None:
+        """Return the norm that the last step has computed before clipping, if any. Must not wait for the device."""
+        return None
+
     def replica_name(self) -> str:
         """Return a name that is equal on the ranks that hold the same large state, or "" if no other rank does."""
         return ""

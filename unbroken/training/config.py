@@ -19,7 +19,16 @@ from msgspec.structs import replace
 from unbroken.checkpoint.importing.spec import StartFrom, check_start_from
 from unbroken.cluster.flags.settings import LAUNCH
 from unbroken.core.intervals import Interval, to_interval, to_interval_or_both, to_steps
-from unbroken.core.limits import COLLECTIVE_TIMEOUT_S, EVAL_TIMEOUT_S, KEEP_NEWEST, MAX_THREADS, MAX_UNITS, MIN_HANG_TIMEOUT_S
+from unbroken.core.limits import (
+    COLLECTIVE_TIMEOUT_S,
+    EVAL_TIMEOUT_S,
+    KEEP_NEWEST,
+    MAX_CHECKS_BACK,
+    MAX_DOUBT_STEPS,
+    MAX_THREADS,
+    MAX_UNITS,
+    MIN_HANG_TIMEOUT_S,
+)
 from unbroken.core.order.streams import check_seed
 from unbroken.core.ports import environment, whole_environment
 from unbroken.core.records import MAIN_LINEAGE, Best, Keep
@@ -47,7 +56,7 @@ from unbroken.planner.tuning import AutoInterval
 from unbroken.store.commits import retention
 from unbroken.store.paths import check_lineage
 from unbroken.store.tiers.choose import check_place, place_of, shown
-from unbroken.training.step.anomalies import Anomalies
+from unbroken.training.step.anomalies import Anomalies, parse_anomalies
 
 Resume = Literal["auto", "must", "never"]
 Reduce = Literal["ordered", "ring"]
@@ -101,7 +110,7 @@ class Options(TypedDict, total=False):
         grad_norm: How `run.step` computes the norm for clipping. "torch" has the bits of `clip_grad_norm_`, but must gather sharded
             gradients. "sharded" gathers none, and is the default for a sharded model. Fixed when the run is created.
         verify: Checks for silent data corruption. "replicas" (default) compares the replicas at each snapshot. A share such as "2%" also
-            makes `Run` recompute that many units on another rank. "off" does neither.
+            recomputes that many units under `Run`, and the heavy operators of that many steps in other loops. "off" does neither.
         steer: Adapt the snapshot interval and the `verify` budget to the failure rate and to health risks.
         allow_lossy: Allow a quantised checkpoint in `start_from`, or for resuming when no newer exact one is usable. The certificate then
             marks the run as inexact.
@@ -171,9 +180,13 @@ def _hang_timeout(text: Any) -> float | Literal["auto"] | None:
 def _anomalies(value: Any) -> Anomalies:
     if isinstance(value, Anomalies):
         return value
+    if isinstance(value, dict) or (isinstance(value, str) and "=" in value):
+        return parse_anomalies(value)
     value = as_choice(value)
     if value not in ("skip", "stop", "ignore"):
-        raise ValueError('give unbroken.Anomalies(...), or "skip", "stop" or "ignore" for non-finite numbers')
+        raise ValueError(
+            'give unbroken.Anomalies(...), or "skip", "stop" or "ignore" for non-finite numbers, or rules such as "watch=warn"'
+        )
     return Anomalies(nan=value)
 
 
@@ -323,7 +336,7 @@ class RunConfig:
         "stop", choice("stop", "continue"), "Whether a trainer continues a run that was created with other initial weights or other data."
     )
     anomalies: Anomalies = option(
-        "skip", _anomalies, "How to handle steps with NaN or infinity. `unbroken.Anomalies` can also handle loss spikes."
+        "skip", _anomalies, 'How to handle NaN, spikes and divergence: the rules of `unbroken.Anomalies`, such as "divergence=rollback".'
     )
     skip_bad_steps: int = option(
         0,
@@ -349,7 +362,7 @@ class RunConfig:
     verify: float | None = option(
         "replicas",
         _verify,
-        "Checks for silent data corruption. Replicas are compared at each snapshot; a share of the units is also recomputed.",
+        "Checks for silent data corruption. Replicas are compared at each snapshot; a share of the work is also recomputed.",
     )
     """The share of units to recompute, or None if replicas are not compared either."""
     steer: bool = option(
@@ -379,8 +392,15 @@ class RunConfig:
             every_steps=self.keep_every,
             hours=self.keep_hours or 0,
             best=self.keep_best,
-            reach_back=max(self.anomalies.reach_back, 2 * math.ceil(1 / self.verify) if self.verify else 0),
+            reach_back=max(self.anomalies.reach_back, self._unverified_steps()),
         )
+
+    def _unverified_steps(self) -> int:
+        """Return how far a finding of `verify` may go back. External loops are configured with the ring."""
+        if not self.verify:
+            return 0
+        period = math.ceil(1 / self.verify)
+        return MAX_CHECKS_BACK * period + MAX_DOUBT_STEPS + 1 if self.reduce == "ring" else 2 * period
 
     @property
     def copies_to(self) -> str | None:

@@ -37,6 +37,11 @@ class PartedDigest(str):
         return [self[start : start + _PART_DIGITS] for start in range(0, len(self), _PART_DIGITS)]
 
 
+def batches_of(units: Iterable[str]) -> str:
+    """Return the part of a step's digests that depends only on its batches. In a `PartedDigest`, that is the first."""
+    return "".join(unit[:_PART_DIGITS] for unit in units)
+
+
 class RecomputedSteps:
     """Holds the steps that the previous generation had applied after the restored snapshot, as far as its last MiB of journal goes.
 

@@ -39,3 +39,8 @@ def sticky_error() -> RuntimeError | None:
     except RuntimeError as error:
         return RuntimeError(str(error))
     return None
+
+
+def is_tracing() -> bool:
+    """Return True while `torch.compile` or a CUDA graph records operations, so that ours would become part of the script's graph."""
+    return torch.compiler.is_compiling() or (torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing())  # type: ignore[no-untyped-call]

@@ -45,7 +45,7 @@ class Chart(Struct, frozen=True):
 
 
 class Mark(Struct, frozen=True):
-    """An incident. On a time axis, its outage lasts from `x` to `until`."""
+    """An incident or a spike. On a time axis, its outage lasts from `x` to `until`."""
 
     x: float
     until: float
@@ -90,7 +90,8 @@ def metric_panel(history: History, choice: MetricChoice) -> Panel:
         low, high = max(low, first), max(high, last)  # a metric that is logged rarely may have no point this late
     shown = low, max(high, low + 1)
     charts = [_metric_chart(name, curve, shown) for name, curve in curves.items()]
-    return Panel(axis, shown, charts, _marks(history.ledger.incidents, shown, by_time=choice.by_time), more=len(names) - len(curves))
+    marks = _marks(history.ledger.incidents, shown, by_time=choice.by_time) + _spike_marks(history, shown, by_time=choice.by_time)
+    return Panel(axis, shown, charts, marks, more=len(names) - len(curves))
 
 
 def overlay_panel(histories: Mapping[str, History], choice: MetricChoice) -> Panel:
@@ -163,6 +164,11 @@ def _marks(incidents: Sequence[Incident], shown: Range, *, by_time: bool) -> lis
         if x <= shown[1] and until >= shown[0]:
             marks.append(Mark(x, until, incident.kind, f"step {incident.step:,}: {describe(incident)}"))
     return marks[-MAX_MARKS:]
+
+
+def _spike_marks(history: History, shown: Range, *, by_time: bool) -> list[Mark]:
+    placed = [(history.time_of(spike.step) if by_time else spike.step, spike) for spike in history.ledger.spikes]
+    return [Mark(x, x, "spike", str(spike)) for x, spike in placed if shown[0] <= x <= shown[1]][-MAX_MARKS:]
 
 
 def _extent(parts: Iterable[Points]) -> Range:

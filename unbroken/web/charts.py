@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from unbroken.core.spikes import SpikeRecord
 from unbroken.planner.ledger import COLUMNS, Incident, Ledger
 from unbroken.planner.quantities import duration
 from unbroken.web.markup import Child, Html, tag
@@ -95,7 +96,7 @@ def legend(keys: Iterable[tuple[str, str]]) -> Html:
     return tag("div", "legend", (tag("span", "", tag("i", f"key {colour}"), text) for colour, text in keys))
 
 
-def curve_chart(name: str, curve: Curve, incidents: Sequence[Incident]) -> Html | None:
+def curve_chart(name: str, curve: Curve, incidents: Sequence[Incident], spikes: Sequence[SpikeRecord] = ()) -> Html | None:
     """Draw a metric over the steps, with its incidents and rolled-back stretches. Dense points become a median in a min-max band."""
     discarded = curve.discarded[-_MAX_MARKERS:]
     if not len(everything := np.concatenate([curve.kept, *discarded])):
@@ -114,6 +115,7 @@ def curve_chart(name: str, curve: Curve, incidents: Sequence[Incident]) -> Html 
         band = coordinates(x.share(np.append(steps, steps[::-1])), y.share(np.append(high, low[::-1])))
         shapes = [tag("polygon", "band", points=band), *shapes, line("kept", curve.kept)]
     marks = [_marker(float(x.share(one.step)), one) for one in incidents[-_MAX_MARKERS:] if one.step >= x.low - 1]
+    marks += [marker(float(x.share(one.step)), "spike", str(one)) for one in spikes[-_MAX_MARKERS:] if one.step >= x.low]
     return plot(f"{name} by step", x.ticks(5, whole=True), y.ticks(5), shapes, marks)
 
 

@@ -49,9 +49,14 @@ def curve_section(history: History) -> Html | None:
     if not history.series:
         return None
     curves, incidents = {name: history.curve(name) for name in history.series}, history.ledger.incidents
-    charts = [tag("div", "chart", tag("h3", "", name), curve_chart(name, curve, incidents)) for name, curve in curves.items()]
+    charts = [
+        tag("div", "chart", tag("h3", "", name), curve_chart(name, curve, incidents, history.ledger.spikes))
+        for name, curve in curves.items()
+    ]
     keys = [("discarded", "rolled back")] if any(curve.discarded for curve in curves.values()) else []
     keys += [(f"dot {kind}", kind) for kind in sorted({incident.kind for incident in incidents})]
+    if history.ledger.spikes:
+        keys.append(("dot spike", "spike"))
     return card("curve", "Metrics", tag("div", "charts", charts), legend(keys), wide=True)
 
 

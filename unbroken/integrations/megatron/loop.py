@@ -253,10 +253,11 @@ class MegatronLoop(Adapter):
             result = train_step(*args, **kwargs)
             self._record_batches(count, result[0])
 
-        _, is_skipped, _, is_exiting, *_ = result
+        _, is_skipped, _, is_exiting, _, norm, *_ = result
         if is_exiting:  # Megatron's rerun state machine ends the job before the update
             self.abandon()
             return result
+        self._engine.last_norm = norm
         self._engine.updates += not is_skipped
         self.end_step(skipped=bool(is_skipped))
         self._last_step = {"counters": counters, "result": list(result)}

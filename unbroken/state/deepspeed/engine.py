@@ -103,6 +103,9 @@ class DeepSpeedView(Engine):
             for parameter, box, _ in partition.segments:
                 yield self.templates[id(parameter)], box, zero3.full_shape(parameter).numel()
 
+    def gradient_norm(self) -> Any:
+        return self._engine.get_global_grad_norm()
+
     def state_dict(self) -> dict[str, Any]:
         """Return the counters and the loss scale."""
         scaler = self._loss_scaler()

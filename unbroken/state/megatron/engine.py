@@ -49,6 +49,8 @@ class MegatronEngine(Engine):
     """
 
     divides_model = True
+    last_norm: Any = None
+    """Megatron only returns it, so the loop sets this."""
 
     def __init__(
         self, chunks: Sequence[Any], described: Any, optimizer: Any, scheduler: Any, *, args: Any, parallel: records.Parallel
@@ -87,6 +89,9 @@ class MegatronEngine(Engine):
         """Allocate the optimizer's state before its first step."""
         for master in self._masters.values():
             masters.create_moments(master)
+
+    def gradient_norm(self) -> Any:
+        return self.last_norm
 
     def state_dict(self) -> dict[str, Any]:
         scalers = [_as_numbers(scaler.state_dict()) for scaler in self._scalers()[:1]]

@@ -9,7 +9,7 @@ import contextlib
 from collections.abc import Callable, Mapping
 
 import torch
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from unbroken.core.codec.digest import MODULUS
@@ -29,6 +29,7 @@ from unbroken.store.tiers.choose import absolute, local_folder
 from unbroken.training.context import Counters, RunContext
 from unbroken.training.integrity.digests import balanced_term, is_compared, parts_of
 from unbroken.training.integrity.replicas import Dispute, Mismatch, ReplicaComparison
+from unbroken.training.integrity.suspicion import Suspicion
 from unbroken.training.recovery.collective import as_step_lost, together
 from unbroken.training.step.facts import Flags
 from unbroken.worker.link import Fault, tell
@@ -47,6 +48,7 @@ class FaultRecord(Struct, frozen=True, kw_only=True):
         strikes: The devices of the corruptions since training last got past one. "" stands for an unidentified device.
         dispute: The evidence for `last`, while a replay has yet to name the rank.
         evicted: The devices that were found persistently faulty.
+        suspicion: What `OperatorCheck` has found so far. It changes this in place.
     """
 
     run_id: str = ""
@@ -54,6 +56,7 @@ class FaultRecord(Struct, frozen=True, kw_only=True):
     strikes: tuple[str, ...] = ()
     dispute: Dispute | None = None
     evicted: tuple[str, ...] = ()
+    suspicion: Suspicion = field(default_factory=Suspicion)
 
 
 class IntegrityMonitor:
@@ -62,13 +65,15 @@ class IntegrityMonitor:
     Attributes:
         corruption: What has been detected. The driver must call `Session.leave_corruption` before it takes another snapshot.
         record: See `FaultRecord`.
+        folder: Where it is stored.
     """
 
     def __init__(self, context: RunContext, plan: Plan, counters: Counters, journal: Callable[[EventRecord], None]) -> None:
         self.corruption: Corruption | None = None
         self.record = FaultRecord(run_id=plan.run_id)
         self._context, self._exchange, self._counters, self._journal = context, context.exchange, counters, journal
-        self._path = job_directory(local_folder(absolute(context.directory), plan.run_id), context.config.lineage) / RECORD_FILE
+        self.folder = job_directory(local_folder(absolute(context.directory), plan.run_id), context.config.lineage)
+        self._path = self.folder / RECORD_FILE
         self._replicas = ReplicaComparison(context.exchange)
         self._is_comparing = context.compares_replicas
         self._differences = context.differences
@@ -85,8 +90,8 @@ class IntegrityMonitor:
     def load(self) -> None:
         """Read the record of earlier generations. Call on all ranks."""
         config = self._context.config
-        if config.verify and config.reduce == "ring" and self._exchange.rank == 0:
-            logger.warning("WARNING: verify= only compares the replicas here. Recomputing units needs unbroken.Run and its default reduce")
+        if config.verify and config.reduce == "ring" and not self._context.is_followed and self._exchange.rank == 0:
+            logger.warning("WARNING: verify= only compares the replicas here. Recomputing units needs the default reduce")
         stored = read_json(self._path, FaultRecord) if self._exchange.rank == 0 else None
         self.record = self._exchange.share(stored if stored and stored.run_id == self.record.run_id else self.record, FaultRecord)[0]
 
@@ -161,6 +166,11 @@ class IntegrityMonitor:
         """Schedule the rollback for a corruption. Its `devices` are filled in here."""
         self.corruption = self._attribute(corruption, is_new=True)
 
+    def repaired(self, corruption: Corruption) -> None:
+        """Record a corruption that a repeat has already undone, and report its devices as suspect."""
+        self._journal(self._attribute(corruption, is_new=False).event())
+        self.store()
+
     def irreproducible(self, step: int, text: str) -> None:
         """Journal and log a mismatch for which no device is to blame."""
         self._journal(IRREPRODUCIBLE.record(step, {"reason": text}))
@@ -189,7 +199,7 @@ class IntegrityMonitor:
         self._journal(ROLLBACK.record(corruption.step, facts))
         if corruption.persistent:
             self.record = replace(record, evicted=(*record.evicted, *corruption.devices), strikes=())
-        self._store()
+        self.store()
         try:
             with as_step_lost(f"{corruption}. The rollback failed"):
                 step = recover(corruption.verified_step).step
@@ -310,7 +320,7 @@ class IntegrityMonitor:
             self._journal(traced.event(CORRUPTION_TRACED))
             if self._exchange.rank == 0:
                 logger.warning(f"WARNING: {traced}")
-        self._store()
+        self.store()
 
     def _attribute(self, corruption: Corruption, *, is_new: bool) -> Corruption:
         """Look up the devices of the named ranks, count the strike and report them to the health monitor."""
@@ -329,7 +339,8 @@ class IntegrityMonitor:
             tell(Fault(finding, int(environment("RANK", "0"))))
         return corruption
 
-    def _store(self) -> None:
+    def store(self) -> None:
+        """Keep `record` for later generations."""
         if self._exchange.rank == 0:
             with contextlib.suppress(OSError):  # without it a recurring fault is left to the launcher's restart limit
                 self._path.parent.mkdir(parents=True, exist_ok=True)

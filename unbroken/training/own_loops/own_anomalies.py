@@ -1,4 +1,4 @@
-"""Apply the rules for NaN and loss spikes to a loop that belongs to the script or a framework.
+"""Apply the rules for NaN, spikes and divergence to a loop that belongs to the script or a framework.
 
 Such a loop has applied its update before the loss is known, and only a restart can rewind it. So the ranks record what to leave out, roll
 the run back, and exit. A non-finite loss may come from the gradient of an earlier step. Unless the state before the step is known to be
@@ -17,14 +17,16 @@ import torch
 
 from unbroken.core.bad_steps import MAX_RANKS, Skip, num_before
 from unbroken.core.errors import GaveUp, NoCheckpoint, StepLost
-from unbroken.core.events import ROLLBACK, SPIKE
+from unbroken.core.events import ROLLBACK
 from unbroken.core.log import logger
+from unbroken.core.spikes import SpikeRecord
 from unbroken.diagnosis.ranks import name_ranks
 from unbroken.state.finite import first_poison
+from unbroken.training.own_loops.spike_watch import SpikeWatch, StepValues
 from unbroken.training.recovery.collective import as_step_lost, on_rank_0, together
 from unbroken.training.session.causes import Rollback
 from unbroken.training.session.session import Session
-from unbroken.training.step.anomalies import judge, window_of
+from unbroken.training.step.anomalies import Spike, Watch, divergence_rule, judge, window_of
 from unbroken.worker.link import Ask, Blamed, Skippable, tell
 
 MAX_DROPPED = 8
@@ -42,10 +44,15 @@ class OwnAnomalies:
         self._session, self._context, self._abandon = session, session.context, abandon
         self._rules, self._bad_steps = session.context.config.anomalies, session.context.bad_steps
         self._dropped_step, self._num_dropped, self._is_always_own = -1, 0, True
+        self.is_watching = self._rules.watch != "off" and self._rules.nan != "ignore"
+        self.spikes = SpikeWatch(session)
+        self._unsaved_watch = Watch()
+        """Finds a divergence that is only reported. That must not change the state root."""
 
-    def judge(self, loss: float | None, own_loss: Callable[[], float]) -> None:
+    def judge(self, values: StepValues, own_loss: Callable[[], float]) -> None:
         """Check a step that has just been applied, before it is journalled. Raises StepLost to leave it out, or GaveUp."""
         step = self._session.counters.step + 1
+        loss = values.loss
         is_careful = step <= self._bad_steps.check_until
         with as_step_lost(f"step {step} could not be checked"):
             if loss is not None and not math.isfinite(loss):
@@ -53,8 +60,8 @@ class OwnAnomalies:
                     self.dropped(loss, own_loss)
                 elif self._skips_nan or (self._rules.nan == "skip" and self._poison()):  # a batch without labels leaves the state finite
                     self._leave_out(step, f"the loss is {loss}", is_proven=is_careful, is_suspect=not math.isfinite(own_loss()))
-            elif loss is not None and self._rules.spike is not None:
-                self._judge_spike(step, loss)
+            else:
+                self._judge_curve(step, values, own_loss)
             if is_careful and (found := self._poison()):
                 self._leave_out(step, f"its update makes the state non-finite: {found}", is_proven=True)
 
@@ -99,6 +106,16 @@ class OwnAnomalies:
         with as_step_lost(f"the run could not go back from step {step}"):
             self._leave_out(step, why, is_proven=False)
 
+    def distrusted(self, first: int) -> NoReturn:
+        """Discard the steps from `first` on, as steering asks. If no checkpoint is that old, discard those since the newest snapshot."""
+        step = self._session.counters.step
+        reason = "steering: a device has reported memory errors"
+        with as_step_lost(f"the run could not go back from step {step}"):
+            try:
+                self._restart_from(step, first - 1, reason)
+            except GaveUp:
+                self._restart_from(step, step, reason)
+
     def found_alone(self, why: str) -> NoReturn:
         """Handle a non-finite state at a boundary, which other ranks may not have seen."""
         step = self._session.counters.step
@@ -114,21 +131,41 @@ class OwnAnomalies:
     def _skips_nan(self) -> bool:
         return self._rules.nan == "skip" and self._context.config.skip_bad_steps > 0
 
-    def _judge_spike(self, step: int, loss: float) -> None:
-        rules, watch, skips = self._rules, self._session.counters.watch, self._bad_steps.skips
-        assert rules.spike is not None
-        action, reason = judge(loss, watch.losses, rules)
-        if action == "warn":
-            self._session.checkpointer.note(SPIKE.record(step, {"reason": reason}))
-            if self._context.exchange.rank == 0:
-                logger.warning(f"step {step}: {reason}; it is applied")
-        if action in ("apply", "warn"):
-            watch.applied(loss, rules.spike)
+    def _judge_curve(self, step: int, values: StepValues, own_loss: Callable[[], float]) -> None:
+        """Apply the rules for spikes and divergence. The hardware is ruled out before any data is dropped."""
+        rules = self._rules
+        watch = self._session.counters.watch
+        action, reason = judge(values.loss, watch.losses, rules)
+        is_dropped = action in ("skip", "rollback")
+        if self.is_watching and (spike := self.spikes.judge(step, values, own_loss, reason if is_dropped else "")):
+            self._restart_from(step, step - 1, f"{spike.reason}, so the step is repeated")
+        if values.loss is None:
             return
+        if rules.spike is not None:
+            if is_dropped:
+                self._drop(step, rules.spike, reason)
+            if action == "warn" and not self.spikes.has_reported(step):
+                self.spikes.report(SpikeRecord(step=step, reason=reason))
+            watch.applied(values.loss, rules.spike)
+        if rules.divergence == "rollback":
+            if reason := watch.diverges(values.loss, rules.patience):
+                self._drop(step, divergence_rule(rules), reason)
+        elif self.is_watching and (reason := self._unsaved_watch.diverges(values.loss, rules.patience)):
+            self.spikes.report(SpikeRecord(step=step, reason=f"{reason} (UNBROKEN_ANOMALIES=divergence=rollback would go back)"))
+
+    def _restart_from(self, seen: int, at_most: int, reason: str) -> NoReturn:
+        base = self._go_back(seen, at_most, reason)
+        tell(Blamed(seen))  # or the launcher would take several rollbacks to one snapshot for a step that keeps failing
+        self._context.exchange.share(None, None)  # the launcher may end this process as soon as a peer exits
+        # With a cause, no traceback is printed.
+        raise StepLost(f"step {seen}: {reason}. A restart resumes from step {base}") from FloatingPointError(reason)
+
+    def _drop(self, step: int, rule: Spike, reason: str) -> NoReturn:
+        skips = self._bad_steps.skips
         first = last = step
-        if action == "rollback":
-            first, last, _ = window_of(step, rules.spike, [(skip.first, skip.last) for skip in skips if skip.last < step], reason)
-        most = rules.max_rollbacks if action == "rollback" else rules.max_skipped
+        if rule.action == "rollback":
+            first, last, _ = window_of(step, rule, [(skip.first, skip.last) for skip in skips if skip.last < step], reason)
+        most = self._rules.max_rollbacks if rule.action == "rollback" else self._rules.max_skipped
         if num_before(skips, first) >= most:
             self._give_up(reason, f"{most} spikes right before it were left out already")
         self._go_back(step, first - 1, reason)

@@ -19,7 +19,7 @@ import math
 import os
 import warnings
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
 import torch
@@ -48,17 +48,21 @@ from unbroken.training.own_loops.batch_digest import PendingDigest, content_dige
 from unbroken.training.own_loops.best_weights import BestWeights
 from unbroken.training.own_loops.ddp_buckets import BucketOrder, can_replay, ddp_wrappers, skip_next_sync, unsynced
 from unbroken.training.own_loops.deepspeed_engines import adopt_engines
+from unbroken.training.own_loops.gradient_norm import GradientNorm
 from unbroken.training.own_loops.held.held_state import HeldState
 from unbroken.training.own_loops.held.roots import Roots
 from unbroken.training.own_loops.held.trial import write_fingerprints
 from unbroken.training.own_loops.identity.job import Job, JobCheck
 from unbroken.training.own_loops.joins import JoinWatcher
+from unbroken.training.own_loops.operator_check import OperatorCheck
 from unbroken.training.own_loops.own_anomalies import MAX_DROPPED, OwnAnomalies
 from unbroken.training.own_loops.own_data import OwnLoopData, config_of, ranks_per_batch
 from unbroken.training.own_loops.rank_step import MicroBatch, RankStep
 from unbroken.training.own_loops.replica_buffers import track_buffers
+from unbroken.training.own_loops.spike_watch import StepValues
 from unbroken.training.own_loops.step_report import ReportGatherer, StepTotal, add_reports
 from unbroken.training.own_loops.uneven_steps import UnevenSteps
+from unbroken.training.recomputed import batches_of
 from unbroken.training.recovery.attempts import attempt, launch_id
 from unbroken.training.recovery.collective import as_step_lost
 from unbroken.training.recovery.journal_client import JournalClient
@@ -154,8 +158,10 @@ class OwnLoop:
         self._has_computed = False
 
         self._joins = JoinWatcher(self._leaving_join, self._left_join)
+        self._hooks = ExitStack()
+        self._hooks.callback(self._joins.stop)
         context = RunContext(directory, self._config, self._state, data, device, self._clock, moments)
-        hooks = DriverHooks(enter=self._enter, finish=self._finish, hand_over=self.abandon, release=self._joins.stop)
+        hooks = DriverHooks(enter=self._enter, finish=self._finish, hand_over=self.abandon, release=self._hooks.close)
         self._session = Session(context, hooks)
         self._uneven = UnevenSteps(self._session)
         seeded = self.streams.read()
@@ -165,7 +171,7 @@ class OwnLoop:
         self.safeguard = Safeguard(self._session, lambda: self._gave_up, self._turn_off)
         self._bad_steps = context.bad_steps
         self._is_inside = self.resumes_early
-        self._anomalies = OwnAnomalies(self._session, self._stop_saving)
+        self._watch_numbers()
         self.split_change = self._session.generation.split_change
         """How the batch split differs from the checkpoint's, or None. The driver must convert its position before the next snapshot."""
         if data.job is not None:
@@ -179,6 +185,18 @@ class OwnLoop:
         if self._session.exchange.world_size > 1:
             self._joins.start()
         self._session.heartbeat.mark(Phase.OUTSIDE)
+
+    def _watch_numbers(self) -> None:
+        session = self._session
+        with _as_lost("at the start,"):
+            self._anomalies = OwnAnomalies(session, self._stop_saving)
+        self._operators = OperatorCheck(session)
+        self._operators.suspect_step = self._anomalies.spikes.repeated_step
+        self._hooks.callback(self._operators.stop)
+        self._norm = GradientNorm(self._state, session.exchange.rank, session.exchange.world_size)
+        self._hooks.callback(self._norm.close)
+        if self._anomalies.is_watching:
+            self._norm.install()
 
     def _track_held(self, parts: Parts, holds: Callable[[], Roots] | None, device: torch.device) -> HeldState | None:
         if holds is None:
@@ -399,6 +417,8 @@ class OwnLoop:
         """Record that the forward pass of a micro-batch begins."""
         self._has_computed = True
         self._session.heartbeat.mark(Phase.UNIT, len(self._units))
+        self._norm.begin()
+        self._operators.begin(self.completed + 1)
         failpoint("step.forward")
 
     @guarded
@@ -445,12 +465,13 @@ class OwnLoop:
     def _step(self, *, skipped: bool) -> None:
         self._require_open()
         self._bad_steps.computing = 0
-        step = RankStep(self._units, skipped or self.skips_step, self._early_metrics)
+        step = RankStep(self._units, skipped or self.skips_step, self._early_metrics, self._norm.take(self._session.exchange.device))
         self._units = []
         self._early_metrics = {}
         self._has_computed = False
         self._session.heartbeat.mark(Phase.COLLECTIVE)
         if self._joins.has_lost_ranks():  # they take no part in our collective, so `_left_join` records the step
+            self._operators.stop()
             self._uneven.steps.append(step)
         else:
             self._record(step)
@@ -467,14 +488,14 @@ class OwnLoop:
         report, losses = step.report(self._session.exchange.device, flags, wrote_buffers=wrote_buffers)
         failpoint("step.reduce")
         with _as_lost(f"step {counters.step + 1} was applied, but"):
-            total = self._combine(self._session.exchange, report, losses)
+            total = self._combine(self._session.exchange, report, losses, step.norm)
             if total.wrote_buffers and self._buffers is not None:
                 self._buffers.settle()
             self._check_data(counters.step + 1)
         self._flags = total.flags
         applied = self._applied(total, is_uneven=is_uneven)
         if not is_uneven:
-            self._judge_loss(applied, step)
+            self._judge(applied, step, total)
         self.loss = applied.loss
         counters.step += 1
         counters.samples += applied.num_samples
@@ -485,10 +506,14 @@ class OwnLoop:
         self._uneven.has_voted = False
         self.log(step.metrics)
 
-    def _judge_loss(self, applied: Applied, step: RankStep) -> None:
+    def _judge(self, applied: Applied, step: RankStep, total: StepTotal) -> None:
+        self._require_intact(lambda: self._operators.end(self.completed + 1))
+        self._operators.share = total.flags.verify_ppm / 1e6 or self._operators.share
         loss = None if applied.loss_bits == NO_LOSS else applied.loss
         if applied.status == "applied":
-            self._anomalies.judge(loss, step.own_loss)
+            has_overflowed = total.norm == math.inf and self.parts.scaler is not None  # the step includes an update that was dropped
+            values = StepValues(batches_of(total.units), applied.num_samples, loss, None if has_overflowed else total.norm)
+            self._anomalies.judge(values, step.own_loss)
         else:
             self._anomalies.dropped(loss, step.own_loss)
 
@@ -496,6 +521,8 @@ class OwnLoop:
         self._require_intact(lambda: self._session.checkpointer.integrity.check(self._flags))
         if self._config.anomalies.nan != "ignore" and self._flags.poisoned:
             self._anomalies.poisoned()
+        if self._flags.distrusted:
+            self._anomalies.distrusted(self._flags.distrusted)
 
     def _all_go_on(self, *, goes_on: bool) -> bool:
         with _as_lost(f"after step {self.completed},"):
@@ -592,6 +619,7 @@ class OwnLoop:
         if not self.completed:
             return
         if is_final:
+            self._require_intact(lambda: self._operators.conclude(self.completed))
             self._require_intact(checkpointer.integrity.inspect)
         is_awaited = is_final or checkpointer.must_wait
         if is_awaited and self._config.anomalies.nan != "ignore":
@@ -689,6 +717,7 @@ class OwnLoop:
 
     def interrupt(self) -> None:
         """Note that the loop was left at an unknown point, so that `close` does not save the state."""
+        self._operators.stop()
         self._is_inside = True
         self._session.heartbeat.mark(Phase.OUTSIDE)
         self.rescue()
@@ -700,6 +729,7 @@ class OwnLoop:
     def leave(self, error: BaseException) -> None:
         """Report that this rank is exiting with an error, so that the others do not wait for it."""
         with self.safeguard.guard():  # a second error must not hide the script's
+            self._operators.stop()
             self._session.leave(error)
 
     def close(self) -> None:
@@ -742,7 +772,7 @@ class OwnLoop:
 
     def _turn_off(self) -> None:
         self._bad_steps.computing = 0
-        self._joins.stop()
+        self._hooks.close()
         self._stop_saving()
 
     def _stop_saving(self) -> None:

@@ -25,6 +25,7 @@ class RankStep(NamedTuple):
     units: list[MicroBatch]
     skipped: bool
     metrics: dict[str, Any]
+    norm: torch.Tensor | None = None
 
     def own_loss(self) -> float:
         """Return this rank's loss. Waits for the device."""

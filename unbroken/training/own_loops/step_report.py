@@ -3,11 +3,12 @@
 A small job gathers the reports, so that its journal lists every micro-batch. A large job adds them up in one all-reduce of a fixed size.
 All summands are integers, so the result does not depend on the order in which the backend adds them.
 
-The losses are written into the message on the device. The host therefore waits for the device only once, to read the result.
+The losses and the gradient norm are written into the message on the device. The host therefore waits only once, to read the result.
 """
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Sequence
 from fractions import Fraction
@@ -34,6 +35,10 @@ _LOSS_BITS = 1074
 _LOSS_SCALE, _LOSS_LIMBS = 1 << _LOSS_BITS, 66
 """Every finite float64 times this scale is an integer of at most this many limbs."""
 
+_NORM_SCALES = tuple(2.0**power for power in range(42, -70, -7))
+_NORM_LIMIT = 1 << 42
+"""A squared norm is sent as an integer at each of these scales, cut off at the limit. The finest sum below the limit is read."""
+
 _DIGEST_LIMBS = 4
 _FIRST_ROW_WORDS = 64
 _NARROW = (torch.float32, torch.bfloat16, torch.float16)
@@ -52,7 +57,10 @@ class StepReport(Struct, frozen=True, array_like=True):
 
 
 class StepTotal(NamedTuple):
-    """The reports of all ranks. `num_losses` of them had a loss, and a flag is set if any rank has set it."""
+    """The reports of all ranks. `num_losses` of them had a loss, and a flag is set if any rank has set it.
+
+    `norm` is the root mean square of the ranks' gradient norms, or None if that is 0, NaN or unknown.
+    """
 
     units: tuple[str, ...]
     samples: int
@@ -61,6 +69,7 @@ class StepTotal(NamedTuple):
     skipped: bool
     flags: Flags
     wrote_buffers: bool
+    norm: float | None
 
 
 class ReportGatherer:
@@ -69,42 +78,50 @@ class ReportGatherer:
     def __init__(self) -> None:
         self._num_words = _FIRST_ROW_WORDS
 
-    def __call__(self, exchange: Exchange, report: StepReport, losses: torch.Tensor | None = None) -> StepTotal:
-        """Call on all ranks. `losses` is a float32 vector on the device, whose sum stands for `report.loss`."""
+    def __call__(
+        self, exchange: Exchange, report: StepReport, losses: torch.Tensor | None = None, norm: torch.Tensor | None = None
+    ) -> StepTotal:
+        """Call on all ranks. `losses` is a float32 vector on the device, whose sum stands for `report.loss`. `norm` is a scalar there."""
         if exchange.world_size == 1:
-            ranks = [report if losses is None else _with_losses(report, losses.tolist())]
+            rows = [_read_alone(report, losses, norm)]
         else:
-            ranks = self._gather(exchange, msgspec.json.encode(report, enc_hook=str), losses)
+            rows = self._gather(exchange, msgspec.json.encode(report, enc_hook=str), losses, norm)
+        ranks, norms = zip(*rows, strict=True)
         counts = [sum(column) for column in zip(*map(_counts, ranks), strict=True)]
         units = tuple(str(digest) for rank in ranks for digest in rank.units)
-        return _total(counts, units, sum(from_bits(rank.loss) for rank in ranks if rank.loss))
+        return _total(counts, units, sum(from_bits(rank.loss) for rank in ranks if rank.loss), math.hypot(*norms) / math.sqrt(len(norms)))
 
-    def _gather(self, exchange: Exchange, text: bytes, losses: torch.Tensor | None) -> list[StepReport]:
-        """A row holds the number of words that it needs, the number of losses, their bits, the report and a checksum."""
+    def _gather(
+        self, exchange: Exchange, text: bytes, losses: torch.Tensor | None, norm: torch.Tensor | None
+    ) -> list[tuple[StepReport, float]]:
+        """A row holds the number of words that it needs, the number of losses, their bits, the report, the norm's bits and a checksum."""
         num_losses = 0 if losses is None else len(losses)
         words = np.frombuffer(text + b" " * (-len(text) % 8), np.int64)
-        needed = 2 + num_losses + len(words) + 1
+        needed = 2 + num_losses + len(words) + 2
         while True:
             fits = needed <= self._num_words
             own = np.zeros(self._num_words, np.int64)
             own[:2] = needed, num_losses
             if fits:
-                own[2 + num_losses : needed - 1] = words
+                own[2 + num_losses : needed - 2] = words
             row = torch.from_numpy(own).to(exchange.device, non_blocking=True)
             if fits and losses is not None:
                 row[2 : 2 + num_losses] = losses.view(torch.int32)
+            if fits and norm is not None:
+                row[needed - 2] = norm.view(torch.int32)
             table = _read(exchange, exchange.gather(_sealed(row), aside=True), self._num_words, 1)
             if table[:, 0].max() <= self._num_words:
                 return list(map(_decode_row, table))
             self._num_words = 2 * int(table[:, 0].max())
 
 
-def add_reports(exchange: Exchange, report: StepReport, losses: torch.Tensor | None = None) -> StepTotal:
-    """Combine the reports with an all-reduce of 704 bytes. One digest stands for all micro-batches. Otherwise like `ReportGatherer`."""
+def add_reports(exchange: Exchange, report: StepReport, losses: torch.Tensor | None = None, norm: torch.Tensor | None = None) -> StepTotal:
+    """Combine the reports with an all-reduce of 848 bytes. One digest stands for all micro-batches. Otherwise like `ReportGatherer`."""
     if losses is not None:
         report = _with_losses(report, [0.0])
     loss = from_bits(report.loss) if report.loss else 0.0
     sections: list[list[int]] = [
+        [0] * len(_NORM_SCALES),
         _counts(report),
         _digest_limbs(exchange.rank, report.units),
         _split(int(Fraction(loss) * _LOSS_SCALE) if math.isfinite(loss) else 0, _LOSS_LIMBS),
@@ -115,13 +132,32 @@ def add_reports(exchange: Exchange, report: StepReport, losses: torch.Tensor | N
     row = torch.from_numpy(own).to(exchange.device, non_blocking=True)
     if losses is not None:
         row[-(_LOSS_LIMBS + len(_NON_FINITE) + 1) : -1] = _summands(losses)
+    if norm is not None:
+        row[: len(_NORM_SCALES)] = (norm * _norm_scales(norm.device)).square().clamp(max=_NORM_LIMIT).nan_to_num()
     sums = iter(_read(exchange, exchange.add_up(_sealed(row)), len(own), exchange.world_size)[0].tolist())
-    counts, digest, limbs, non_finite, _ = (list(islice(sums, len(section))) for section in sections)
+    squares, counts, digest, limbs, non_finite, _ = (list(islice(sums, len(section))) for section in sections)
     mean = _join(limbs) / (_LOSS_SCALE * exchange.world_size)  # the sum itself could overflow the division
     loss_sum = mean * exchange.world_size + sum(float(name) for name, count in zip(_NON_FINITE, non_finite, strict=True) if count)
+    norms = (math.sqrt(one / exchange.world_size) / scale for one, scale in zip(squares, _NORM_SCALES, strict=True) if one < _NORM_LIMIT)
+    total_norm = next(norms, math.inf)
     if _has_parts(report.units):
-        return _total(counts, (str(PartedDigest.of(text_digest(str(limb)) for limb in digest)),), loss_sum)
-    return _total(counts, (text_digest(str(digest))[:32],), loss_sum)
+        return _total(counts, (str(PartedDigest.of(text_digest(str(limb)) for limb in digest)),), loss_sum, total_norm)
+    return _total(counts, (text_digest(str(digest))[:32],), loss_sum, total_norm)
+
+
+@functools.cache
+def _norm_scales(device: torch.device) -> torch.Tensor:
+    return torch.from_numpy(np.array(_NORM_SCALES, np.float32)).to(device, non_blocking=True)
+
+
+def _read_alone(report: StepReport, losses: torch.Tensor | None, norm: torch.Tensor | None) -> tuple[StepReport, float]:
+    """Read a single rank's values with at most one wait. A step that reports no loss has none, and gets none for its norm."""
+    if losses is None:
+        return report, float(norm) if norm is not None and (norm.is_cpu or report.loss) else 0.0
+    if norm is None:
+        return _with_losses(report, losses.tolist()), 0.0
+    *values, own_norm = torch.cat([losses, norm[None]]).tolist()
+    return _with_losses(report, values), own_norm
 
 
 def _has_parts(units: Sequence[str]) -> bool:
@@ -161,11 +197,12 @@ def _read(exchange: Exchange, result: torch.Tensor, num_words: int, num_summands
     return table
 
 
-def _decode_row(row: NDArray[np.int64]) -> StepReport:
+def _decode_row(row: NDArray[np.int64]) -> tuple[StepReport, float]:
     needed, num_losses = row[:2]
-    report = msgspec.json.decode(row[2 + num_losses : needed - 1].tobytes(), type=StepReport)
+    report = msgspec.json.decode(row[2 + num_losses : needed - 2].tobytes(), type=StepReport)
     losses = row[2 : 2 + num_losses].astype(np.int32).view(np.float32)
-    return _with_losses(report, losses.tolist()) if num_losses else report
+    norm = float(row[needed - 2].astype(np.int32).view(np.float32))
+    return _with_losses(report, losses.tolist()) if num_losses else report, norm
 
 
 def _summands(losses: torch.Tensor) -> torch.Tensor:
@@ -188,6 +225,8 @@ def _counts(report: StepReport) -> list[int]:
     return [
         report.samples,
         bool(report.loss),
+        report.flags.verify_ppm,
+        report.flags.distrusted,
         report.skipped,
         report.wrote_buffers,
         *flags,
@@ -200,14 +239,15 @@ def _counts(report: StepReport) -> list[int]:
     ]
 
 
-def _total(counts: list[int], units: tuple[str, ...], loss_sum: float) -> StepTotal:
-    samples, num_losses = counts[:2]
+def _total(counts: list[int], units: tuple[str, ...], loss_sum: float, norm: float) -> StepTotal:
+    samples, num_losses, verify_ppm, distrusted = counts[:4]
     skipped, wrote_buffers, stop, snapshot_next, agent_lost, poisoned, deferred, is_slow, is_missing, early_deferred = map(
-        bool, counts[2:-2]
+        bool, counts[4:-2]
     )
     flags = Flags(stop, snapshot_next, agent_lost, poisoned, snapshot_sum=counts[-2], replica_sum=counts[-1], memory_deferred=deferred)
     flags = msgspec.structs.replace(flags, storage_slow=is_slow, memory_missing=is_missing, early_deferred=early_deferred)
-    return StepTotal(units, samples, loss_sum, num_losses, skipped, flags, wrote_buffers)
+    flags = msgspec.structs.replace(flags, verify_ppm=verify_ppm, distrusted=distrusted)  # only rank 0 sets them
+    return StepTotal(units, samples, loss_sum, num_losses, skipped, flags, wrote_buffers, norm if norm > 0 else None)
 
 
 def _split(number: int, count: int) -> list[int]:

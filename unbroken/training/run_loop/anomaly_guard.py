@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 import warnings
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
@@ -24,7 +25,7 @@ from unbroken.training.integrity.verifier import Coverage
 from unbroken.training.recovery.collective import as_step_lost, together
 from unbroken.training.session.causes import Rollback
 from unbroken.training.session.session import Session
-from unbroken.training.step.anomalies import Action, Anomalies, Window, judge, window_of
+from unbroken.training.step.anomalies import Action, Anomalies, Watch, Window, divergence_rule, judge, window_of
 from unbroken.training.step.exchange import ExchangeFailed
 from unbroken.training.step.reduce import Reduced
 from unbroken.training.step.update import Applied
@@ -113,13 +114,24 @@ class AnomalyGuard:
             reason += _whose(reduced)
         if action == "stop":
             self._give_up(f"step {step}: {reason}")
-        if action == "rollback" and rules.spike is not None:
-            window = window_of(step, rules.spike, watch.windows, f"step {step}: {reason}")
+        rule = rules.spike
+        if action in ("apply", "warn") and (divergence := self._divergence(loss, replace(watch, high=list(watch.high)))):
+            action = "rollback"
+            reason = divergence
+            rule = divergence_rule(rules)
+        if action == "rollback" and rule is not None:
+            window = window_of(step, rule, watch.windows, f"step {step}: {reason}")
             self._plan_back(_Pending(step, window.first - 1, window.reason, window))
         elif action == "warn":
             self._checkpointer.note(SPIKE.record(step, {"reason": reason}))
             self._say(f"step {step}: {reason}; it is applied", "spike")
         return action, reason
+
+    def _divergence(self, loss: float | None, watch: Watch) -> str:
+        """Add a loss to `watch`, which is a copy until the step is committed. Returns the reason for a rollback, or ""."""
+        if self.rules.divergence != "rollback" or loss is None or not math.isfinite(loss):
+            return ""
+        return watch.diverges(loss, self.rules.patience)
 
     def reduced(self, reduced: Reduced) -> None:
         """Check one pass of a manual update, which cannot be skipped. Raises GaveUp under `nan="stop"`.
@@ -155,6 +167,7 @@ class AnomalyGuard:
         step, watch = self._counters.step, self._counters.watch
         if applied.status == "applied":
             watch.applied(applied.loss, self.rules.spike)
+            self._divergence(applied.loss, watch)
         if not applied.reason:
             return
         if self.rules.nan == "stop" and action != "skip":  # its gradient turned out to be bad; else it was a spike
@@ -217,7 +230,7 @@ class AnomalyGuard:
             if committed > self._best:
                 self._best, self._num_back = committed, 0
             self._num_back += 1
-            if self.rules.nan == "stop" and (self.rules.spike is None or back.window is None):
+            if self.rules.nan == "stop" and ((self.rules.spike is None and self.rules.divergence == "warn") or back.window is None):
                 self._give_up(back.reason)
             if self._num_back > self.rules.max_rollbacks:
                 self._give_up(f"rolling back {self.rules.max_rollbacks} times brought no new checkpoint; step {back.seen}: {back.reason}")

@@ -7,9 +7,10 @@ are applied (I13).
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Literal, NamedTuple, get_args
 
 import numpy as np
@@ -26,6 +27,10 @@ _NORMAL = 1.4826
 
 _FLOOR = 1e-3
 """Minimum deviation as a fraction of the median, so that rounding noise in a flat loss is not a spike."""
+
+HIGH_FACTOR = 1.5
+_USUAL_STEPS = 128
+"""A loss is high at `HIGH_FACTOR` times the median of this many earlier ones."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,9 +78,16 @@ class Anomalies:
     Args:
         nan: "skip" skips a step with a non-finite loss or gradient, and rolls back if the state has become non-finite. "stop" raises GaveUp
             (exit code 5). "ignore" checks nothing, and commits non-finite checkpoints.
-        spike: The rule for loss spikes. By default they are not detected.
+        spike: A rule that may drop the data of a loss spike. By default none is dropped.
         max_skipped: End the run after more than this many consecutive skipped steps.
         max_rollbacks: End the run after more than this many rollbacks without a new checkpoint.
+        watch: What a loop outside `Run` does about a spike of the loss or the gradient norm. "warn" reports it. "repeat" also computes
+            the step again, to rule out the hardware. "off" does neither, and nor does `nan="ignore"`.
+        watch_threshold: Such a spike exceeds the recent level by this many times the noise, and by more on a noisy curve.
+        repeat_budget: The share of the training time for repeats that find no fault.
+        divergence: What to do when the loss stays at 1.5 times its earlier median. "warn" leaves it to `watch`. "rollback" goes back,
+            and skips the data of those steps and of as many before them.
+        patience: The number of such steps in a row that make a divergence.
 
     Raises:
         ValueError: An argument is out of range.
@@ -86,6 +98,11 @@ class Anomalies:
     spike: Spike | None = None
     max_skipped: int = 5
     max_rollbacks: int = 3
+    watch: Literal["repeat", "warn", "off"] = "repeat"
+    watch_threshold: float = 4.0
+    repeat_budget: float = 0.01
+    divergence: Literal["warn", "rollback"] = "warn"
+    patience: int = 50
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "nan", as_choice(self.nan))
@@ -93,17 +110,61 @@ class Anomalies:
             raise ValueError(f'Anomalies(nan={self.nan!r}): give "skip", "stop" or "ignore"')
         if self.spike is not None and not isinstance(self.spike, Spike):
             raise TypeError(f"Anomalies(spike={self.spike!r}): give unbroken.Spike(...), or leave it out")
-        _whole("Anomalies", self, max_skipped=0, max_rollbacks=0)
+        _whole("Anomalies", self, max_skipped=0, max_rollbacks=0, patience=2)
+        for name, words in (("watch", ("repeat", "warn", "off")), ("divergence", ("warn", "rollback"))):
+            object.__setattr__(self, name, as_choice(getattr(self, name)))
+            if getattr(self, name) not in words:
+                raise ValueError(f"Anomalies({name}={getattr(self, name)!r}): give one of {', '.join(words)}")
+        for name, most in (("watch_threshold", 1000), ("repeat_budget", 1)):
+            value = getattr(self, name)
+            if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value <= most:
+                raise ValueError(f"Anomalies({name}={value!r}): give a number above 0, and at most {most}")
 
     def as_facts(self) -> dict[str, Any]:
         """Return the non-default rules that decide which steps are applied, so that a resume can report a change."""
         found: dict[str, Any] = {} if self.nan == "skip" else {"nan": self.nan}
+        if self.divergence == "rollback":
+            found["divergence_patience"] = self.patience
         return found if self.spike is None else found | {"spike": asdict(self.spike)}
 
     @property
     def reach_back(self) -> int:
         """How many steps back retention must keep a checkpoint for rollbacks."""
-        return self.spike.back if self.spike is not None and self.spike.action == "rollback" else 0
+        for_spike = self.spike.back if self.spike is not None and self.spike.action == "rollback" else 0
+        return max(for_spike, 2 * self.patience if self.divergence == "rollback" else 0)
+
+
+def parse_anomalies(given: str | Mapping[str, Any]) -> Anomalies:
+    """Build the rules from a table of unbroken.toml, or from text such as "divergence=rollback,spike.action=skip"."""
+    table = _table_of(given) if isinstance(given, str) else dict(given)
+    if isinstance(table.get("spike"), Mapping):
+        table["spike"] = Spike(**_known(table["spike"], Spike))
+    elif "spike" in table:
+        table["spike"] = Spike(action=table["spike"])
+    return Anomalies(**_known(table, Anomalies))
+
+
+def _table_of(text: str) -> dict[str, Any]:
+    table: dict[str, Any] = {}
+    for part in text.split(","):
+        key, _, word = map(str.strip, part.partition("="))
+        value: Any = word
+        with contextlib.suppress(ValueError):
+            value = int(word) if word.isdecimal() else float(word)
+        section, _, name = key.partition(".")
+        if section == "spike":
+            table.setdefault("spike", {})[name or "action"] = value
+        else:
+            table[key] = value
+    return table
+
+
+def _known(table: Mapping[str, Any], kind: type) -> Mapping[str, Any]:
+    names = [one.name for one in fields(kind)]
+    for key in table:
+        if key not in names:
+            raise ValueError(f"{kind.__name__} has no rule {key!r}: give {', '.join(names)}")
+    return table
 
 
 def _whole(what: str, options: Any, **least: int) -> None:
@@ -130,17 +191,21 @@ class Watch:
         streak: The number of consecutive skipped steps.
         losses: The losses of recent applied steps, for the spike rule.
         windows: The most recent ranges of skipped steps.
+        usual, high: For the divergence rule: the recent losses, and the high ones that have followed them without a gap.
     """
 
     streak: int = 0
     losses: list[float] = field(default_factory=list)
     windows: list[tuple[int, int]] = field(default_factory=list)
+    usual: list[float] = field(default_factory=list)
+    high: list[float] = field(default_factory=list)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the state to checkpoint, or {} if there is none."""
         found: dict[str, Any] = {"streak": self.streak} if self.streak else {}
-        if self.losses:
-            found["losses"] = np.array(self.losses, dtype=np.float64)
+        for name, losses in (("losses", self.losses), ("usual", self.usual), ("high", self.high)):
+            if losses:
+                found[name] = np.array(losses, dtype=np.float64)
         if self.windows:
             found["windows"] = np.array(self.windows, dtype=np.int64)
         return found
@@ -149,7 +214,22 @@ class Watch:
     def restored(cls, kept: Mapping[str, Any]) -> Watch:
         """Rebuild the object from the result of `as_dict`."""
         windows = [(int(first), int(last)) for first, last in kept.get("windows", ())]
-        return cls(int(kept.get("streak", 0)), [float(loss) for loss in kept.get("losses", ())], windows)
+        losses, usual, high = ([float(loss) for loss in kept.get(name, ())] for name in ("losses", "usual", "high"))
+        return cls(int(kept.get("streak", 0)), losses, windows, usual, high)
+
+    def diverges(self, loss: float, patience: int) -> str:
+        """Record a finite loss. Returns the reason if it completes a divergence, whose level is then taken for the usual one."""
+        level = _median(self.usual) if len(self.usual) > 1 else math.inf
+        if loss <= HIGH_FACTOR * level or min(self.usual) <= 0:  # a ratio says nothing about a loss that crosses zero
+            self.usual = [*self.usual, *self.high, loss][-_USUAL_STEPS:]
+            self.high = []
+            return ""
+        self.high.append(loss)
+        if len(self.high) < patience:
+            return ""
+        self.usual = self.high[-_USUAL_STEPS:]
+        self.high = []
+        return f"the loss diverges: it has risen from {level:.4g} to {loss:.4g}, and has been high for {patience} steps"
 
     def applied(self, loss: float, spike: Spike | None) -> None:
         """Record an applied step."""
@@ -200,6 +280,11 @@ def window_of(step: int, spike: Spike, windows: Sequence[tuple[int, int]], reaso
     """Return the steps to skip for a spike at `step`. The window starts after all earlier ones, so that none is entered twice."""
     end = max((last for _, last in windows), default=0)
     return Window(max(step - spike.back + 1, end + 1, 1), step + spike.ahead, reason)
+
+
+def divergence_rule(rules: Anomalies) -> Spike:
+    """Return the rollback after a divergence, as that of a spike in its last step."""
+    return Spike(action="rollback", back=2 * rules.patience, ahead=0)
 
 
 def _median(values: Sequence[float]) -> float:

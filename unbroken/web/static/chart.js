@@ -44,7 +44,7 @@ export class Chart {
       this.#plot.setData(table);
     } else {
       this.#form = form;
-      this.#colours = Object.fromEntries(["axis", "rule", "discarded", "failure", "hang", "rollback", "stop"].map((one) => [one, colourOf(one)]));
+      this.#colours = Object.fromEntries(["axis", "rule", "discarded", "failure", "hang", "rollback", "spike", "stop"].map((one) => [one, colourOf(one)]));
       this.#plot?.destroy();
       this.#plot = new uPlot(this.#options(), table, this.#area);
       const key = (line, index) => element("span", {}, element("i", { className: `key dot line-${index % LINE_COLOURS}` }), line.name);

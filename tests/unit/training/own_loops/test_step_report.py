@@ -45,7 +45,7 @@ def test_one_collective_of_constant_size_gives_what_a_gather_gives(world_size):
     reports = [report(rank, (rank - 600) / 8 if rank else None) for rank in range(world_size)]
     total, sizes = added(reports)
     assert total[1:] == combined(reports, ReportGatherer())[0][1:]
-    assert (sizes, len(total.units)) == ([704], 1)
+    assert (sizes, len(total.units)) == ([848], 1)
     assert added(reports[::-1])[0].units != total.units, "the digest covers which rank had which batch"
 
 
@@ -86,3 +86,17 @@ def test_the_garbage_of_an_aborted_collective_is_not_used(combine):
     exchange = SimpleNamespace(rank=0, world_size=2, device="cpu", gather=garbage, add_up=garbage, require_connected=bool)
     with pytest.raises(ExchangeFailed, match="corrupt"):
         combine(exchange, report(0, 1.0))
+
+
+@pytest.mark.parametrize("make", [lambda: add_reports, ReportGatherer])
+@pytest.mark.parametrize("norms", [(3e-7, 1e-7, None), (1.0, 2.0, 3.0), (1.0, 1e15, 1.0), (1.0, math.inf, 1.0), (None, None, None)])
+def test_the_gradient_norm_and_the_requests_of_steering_reach_all_ranks(make, norms):
+    def act(exchange):
+        exchange.add_up = lambda row: exchange.gather(row).view(3, -1).sum(0)
+        own = norms[exchange.rank]
+        flags = Flags(verify_ppm=500, distrusted=7) if exchange.rank == 0 else Flags()
+        return make()(exchange, StepReport((), 0, "", False, flags, False), None, own and torch.tensor(own))
+
+    expected = math.hypot(*filter(None, norms)) / math.sqrt(3) or None
+    for total in all_ranks(3, act):
+        assert (total.norm, total.flags.verify_ppm, total.flags.distrusted) == (expected and pytest.approx(expected, rel=1e-5), 500, 7)

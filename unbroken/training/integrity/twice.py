@@ -1,0 +1,172 @@
+"""Run the heavy operators of a step twice, and count those whose results differ.
+
+Our kernels sit at the dispatcher's last key before the device. They see plain tensors under DTensor, autocast and activation
+checkpointing, the backward threads, and the library calls of compiled code. A `TorchDispatchMode` would not do: under one, autograd picks
+other formulas, which changes bits, and `torch.compile` recompiles or falls back.
+
+Only a checksum of the first result is kept, so no result is in memory twice. Nothing here waits for the device.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import threading
+import warnings
+from collections.abc import Callable, Collection
+from typing import Any
+
+import torch
+
+from unbroken.training.stream_probe import is_tracing
+
+PRODUCTS = tuple(f"{name}{overload}" for name in ("mm", "addmm", "bmm", "baddbmm") for overload in ("", ".out"))
+_ATTENTION = tuple(
+    f"_scaled_dot_product_{kind}" for kind in ("flash_attention", "efficient_attention", "cudnn_attention", "flash_attention_for_cpu")
+)
+_USE_ATOMICS = ("convolution_backward", *(f"{name}_backward" for name in _ATTENTION))
+"""On an accelerator, these are reproducible only under `torch.use_deterministic_algorithms`."""
+
+OPERATORS = (
+    *PRODUCTS,
+    *("_scaled_mm", "_scaled_mm.out", "convolution"),
+    *_ATTENTION,
+    *_USE_ATOMICS,
+    *("_softmax", "_softmax_backward_data", "_log_softmax", "_log_softmax_backward_data"),
+    *("native_layer_norm", "native_layer_norm_backward", "rsqrt"),
+    *(
+        "gelu",
+        "gelu_backward",
+        "silu",
+        "silu_backward",
+        "tanh",
+        "tanh_backward",
+        "sigmoid",
+        "sigmoid_backward",
+        "relu",
+        "threshold_backward",
+    ),
+)
+
+_KEY = "BackendSelect"
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+class Recomputation:
+    """Recomputes the operators on one device, from its creation until `stop`.
+
+    Attributes:
+        seen: The operators that have run, by name, with the dtype of their last result.
+        mismatches: For each of `OPERATORS`, how often its two results have differed.
+    """
+
+    def __init__(self, device: torch.device, ignored: Collection[str] = ()) -> None:
+        self.seen: dict[str, torch.dtype] = {}
+        self.mismatches = torch.zeros(len(OPERATORS), dtype=torch.int32, device=device)
+        self._ignored = set(ignored)
+        is_deterministic = torch.are_deterministic_algorithms_enabled() and not torch.is_deterministic_algorithms_warn_only_enabled()
+        if device.type != "cpu" and not is_deterministic:
+            self._ignored.update(_USE_ATOMICS)
+        self._pid = os.getpid()
+        self._busy_threads: set[int] = set()
+        _kernels().switch(self)
+
+    def stop(self) -> None:
+        """Return to the plain kernels. Idempotent."""
+        if _kernels().active is self:
+            _kernels().switch(None)
+
+    def run(self, name: str, device: torch.device, compute: Callable[[], Any]) -> Any:
+        """Return the result of an operator. Those that it calls itself are not recomputed once more."""
+        thread = threading.get_ident()
+        is_ours = device == self.mismatches.device and os.getpid() == self._pid  # a loader may fork its workers during the step
+        if not is_ours or name in self._ignored or thread in self._busy_threads or is_tracing():
+            return compute()
+        self._busy_threads.add(thread)
+        try:
+            checksums = list(map(_checksum, _outputs(name, compute())))
+            result = compute()
+            for checksum, output in zip(checksums, _outputs(name, result), strict=True):
+                self.mismatches[OPERATORS.index(name)].add_((checksum != _checksum(output)).any())
+                self.seen[name] = output.dtype
+            return result
+        finally:
+            self._busy_threads.discard(thread)
+
+
+class _Kernels:
+    """Our kernels are never removed, because another thread may be inside one. Fallthroughs hide them, which cost nothing."""
+
+    def __init__(self) -> None:
+        self.active: Recomputation | None = None
+        self._names = [name for name in OPERATORS if _can_intercept(name)]
+        self._library = self._register(self._kernel)
+        self._cover: Any = None
+
+    def switch(self, active: Recomputation | None) -> None:
+        self.active = active
+        if self._cover is not None:
+            self._cover._destroy()
+        self._cover = None if active else self._register(lambda _: torch.library.fallthrough_kernel)
+
+    def _register(self, kernel_of: Callable[[str], Any]) -> Any:
+        library: Any = torch.library.Library("aten", "IMPL")  # type: ignore[no-untyped-call]
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # about overriding a kernel, which `Library.impl` refuses in older versions
+            for name in self._names:
+                library.m.impl(name, _KEY, kernel_of(name), True)
+        return library
+
+    def _kernel(self, name: str) -> Any:
+        operator = operator_named(name)
+        below = torch._C._dispatch_keyset_full_after(getattr(torch._C.DispatchKey, _KEY))
+        parameters = [argument.name for argument in operator._schema.arguments]
+
+        def kernel(keys: Any, *args: Any, **kwargs: Any) -> Any:
+            compute = functools.partial(operator.redispatch, keys & below, *args, **kwargs)
+            active = self.active
+            if active is None or not _is_repeatable(dict(zip(parameters, args, strict=False)) | kwargs):
+                return compute()
+            return active.run(name, args[0].device, compute)
+
+        return torch.compiler.disable(kernel)  # type: ignore[no-untyped-call]
+
+
+_kernels = functools.cache(_Kernels)
+
+
+def operator_named(name: str) -> Any:
+    """Return one of `OPERATORS`, or None if this version of PyTorch lacks it."""
+    packet, _, overload = name.partition(".")
+    return getattr(getattr(torch.ops.aten, packet, None), overload or "default", None)
+
+
+def _can_intercept(name: str) -> bool:
+    operator = operator_named(name)
+    return operator is not None and not torch._C._dispatch_has_kernel_for_dispatch_key(operator.name(), _KEY)
+
+
+def _is_repeatable(arguments: dict[str, Any]) -> bool:
+    """Return False for a call that draws random numbers, or overwrites its own input."""
+    tensors = [value for value in arguments.values() if isinstance(value, torch.Tensor)]
+    if arguments.get("dropout_p") or any(tensor.layout != torch.strided or tensor.is_nested for tensor in tensors):
+        return False
+    out = arguments.get("out")
+    return out is None or sum(torch._C._is_alias_of(out, tensor) for tensor in tensors) == 1  # type: ignore[attr-defined]
+
+
+def _outputs(name: str, result: Any) -> list[torch.Tensor]:
+    outputs = result if isinstance(result, tuple) else (result,)
+    if name in _ATTENTION:  # its further outputs may have uninitialised parts
+        outputs = outputs[:1]
+    return [output for output in outputs if output is not None and output.is_floating_point()]
+
+
+def _checksum(tensor: torch.Tensor) -> torch.Tensor:
+    """Add the bits as integers along the longest dimension, which is exact in any order.
+
+    One total would miss the same bit flipped in two places. A wider integer would first copy the tensor.
+    """
+    longest = max(range(tensor.ndim), key=tensor.size, default=0)
+    integers = _INTEGERS[tensor.element_size()]
+    return tensor.view(integers).sum(longest, dtype=integers)

@@ -1,0 +1,105 @@
+"""`verify` in an external loop, which cannot recompute a micro-batch: check the operators of evenly spaced steps instead.
+
+In `integrity`, `twice` and `known_answers` test the device, `suspicion` judges the results, and `IntegrityMonitor` acts on a finding.
+"""
+
+from __future__ import annotations
+
+import math
+
+import torch
+
+from unbroken.core.corruption import Corruption
+from unbroken.training.integrity.known_answers import wrong_answers
+from unbroken.training.integrity.suspicion import WRONG_ANSWER, Finding, RankCheck, wrong_ranks
+from unbroken.training.integrity.twice import OPERATORS, Recomputation
+from unbroken.training.session.session import Session
+
+
+class OperatorCheck:
+    """All ranks make the same calls, except for `begin` and `stop`. A checked step costs one more small collective.
+
+    Attributes:
+        share: The share of the steps that are checked. Steering may raise it.
+        suspect_step: A step that is repeated because of a spike. Its devices get the known answers even without a share.
+    """
+
+    def __init__(self, session: Session) -> None:
+        self.share = session.context.config.verify or 0.0
+        self.suspect_step = 0
+        self._context = session.context
+        self._monitor = session.checkpointer.integrity
+        self._suspicion = self._monitor.record.suspicion
+        self._recomputation: Recomputation | None = None
+        self._seen = {"mm": torch.float32}
+
+    def begin(self, step: int) -> None:
+        """Start to recompute, if the step is due. Call before each of its forward passes."""
+        if self._recomputation is None and self._is_due(step):
+            self._recomputation = Recomputation(self._context.device, self._suspicion.nondeterministic)
+
+    def stop(self) -> Recomputation | None:
+        """Stop recomputing, and return what was found since `begin`."""
+        recomputation, self._recomputation = self._recomputation, None
+        if recomputation is not None:
+            recomputation.stop()
+        return recomputation
+
+    def end(self, step: int) -> bool:
+        """Judge a step after the wait for its report. Returns True if the run must roll back."""
+        return self._is_due(step) and self._judge(step, is_last=False)
+
+    def conclude(self, step: int) -> bool:
+        """Test the devices after the last step, and settle an open doubt. Returns True if the run must roll back."""
+        return bool(self.share) and self._judge(step, is_last=True)
+
+    def _is_due(self, step: int) -> bool:
+        if step == self.suspect_step:
+            return self._context.config.verify is not None
+        is_sampled = math.floor(step * self.share) > math.floor((step - 1) * self.share)
+        return is_sampled or (bool(self.share) and step <= self._suspicion.until)
+
+    def _judge(self, step: int, *, is_last: bool) -> bool:
+        ranks = self._context.exchange.share(self._own_check(step), RankCheck)
+        if not self.share:  # no older checkpoint is kept, so there is no time to collect evidence
+            wrong = wrong_ranks(ranks)
+            return bool(wrong) and self._act(step, Finding(WRONG_ANSWER, wrong, step, 0))
+        suspicion = self._suspicion
+        known = set(suspicion.nondeterministic)
+        finding = suspicion.add(step, ranks, is_last=is_last)
+        if new := ", ".join(sorted(suspicion.nondeterministic - known)):
+            self._monitor.irreproducible(
+                step, f"the kernels of {new} are nondeterministic. No device is blamed, and they are not recomputed"
+            )
+        if finding is not None and self._act(step, finding):
+            return True
+        if finding is not None or any(any(rank.mismatches.values()) for rank in ranks):
+            self._monitor.store()
+        return False
+
+    def _own_check(self, step: int) -> RankCheck:
+        mismatches = {}
+        if recomputation := self.stop():
+            self._seen |= recomputation.seen
+            counts = dict(zip(OPERATORS, recomputation.mismatches.tolist(), strict=True))
+            mismatches = {name: counts[name] for name in list(recomputation.seen)}
+        return RankCheck(mismatches, int(wrong_answers(self._seen, self._context.device, step)))
+
+    def _act(self, step: int, finding: Finding) -> bool:
+        if not finding.ranks:
+            if self._suspicion.has_rolled_back:  # a kernel with a rare race must not keep the run from advancing
+                self._monitor.irreproducible(step, f"{finding.reason} again, too rarely to blame a device. Training continues")
+                return False
+            self._suspicion.has_rolled_back = True
+        period = math.ceil(1 / (self._context.config.verify or 1))
+        corruption = Corruption(
+            step=step,
+            kind="gradient",
+            reason=finding.reason,
+            verified_step=max(0, finding.first_step - finding.checks_back * period - 1),
+            ranks=finding.ranks,
+            evidence="replay" if finding.ranks else "none",
+            persistent=bool(finding.ranks),
+        )
+        self._monitor.found(corruption)
+        return True

@@ -1,0 +1,261 @@
+"""Report the spikes of an external loop, and repeat a suspect step to tell the hardware from the data.
+
+A repeat is a rollback and a restart, so the first result is stored beside the health reports. The history of the detector is stored only
+then. It is in no checkpoint, because a run must have the same state root with and without the watch.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from unbroken.core.corruption import Corruption
+from unbroken.core.log import logger
+from unbroken.core.ports import environment, unix_time
+from unbroken.core.spikes import SPIKES_FILE, Outcome, RecentSpikes, SpikeRecord
+from unbroken.health.files import read_json, write_json
+from unbroken.training.session.session import Session
+from unbroken.training.step.spike_detector import LEVEL_STEPS, Rise, SpikeDetector
+from unbroken.worker.link import Ask, tell
+
+MAX_RECENT = 20
+MAX_LOGGED = 5
+
+MIN_REPEAT_S = 60.0
+MAX_REPEAT_S = 3600.0
+"""A repeat counts with at least and at most this time. A longer one has waited for something else, such as a queue."""
+
+OVERDRAFT_S = 180.0
+"""A severe spike is repeated until the budget is overdrawn by this much, so that a young run is protected too."""
+
+MIN_RESTARTS = 5
+"""With a smaller `--max-restarts`, repeats could end a healthy job."""
+
+_MAX_VALUE = 3e38
+"""Stands for an infinite norm, which JSON lacks. Finite gradients give one if their squares overflow."""
+
+
+class StepValues(Struct, frozen=True):
+    """What all ranks know of a step: a digest of its batches, and its loss and gradient norm if the loop has them."""
+
+    batches: str
+    num_samples: int
+    loss: float | None
+    norm: float | None
+
+
+class Suspect(Struct, frozen=True, kw_only=True):
+    """The first result of a step that is being repeated.
+
+    Attributes:
+        before: The step before it, which shows whether the replay is reproducible.
+        losses: The loss of each rank.
+        detector: As it was before the step.
+    """
+
+    spike: SpikeRecord
+    values: StepValues
+    before: StepValues | None
+    losses: list[float]
+    detector: SpikeDetector
+    time_s: float
+
+
+class _Stored(RecentSpikes, kw_only=True):
+    suspect: Suspect | None = None
+    spent_s: float = 0.0
+
+
+class Verdict(NamedTuple):
+    """What a repeat has shown, and the ranks whose loss was wrong."""
+
+    outcome: Outcome
+    ranks: tuple[int, ...] = ()
+
+
+def judge_repeat(first: Suspect, values: StepValues, before: StepValues | None, losses: list[float], *, has_spike: bool) -> Verdict:
+    """Compare a repeat with the first result. Nondeterministic kernels change the last bits, but do not remove a spike."""
+    if values.batches != first.values.batches or len(losses) != len(first.losses):
+        return Verdict("inconclusive")
+    pairs = (values.loss, first.values.loss), (values.norm, first.values.norm)
+    if all(math.isclose(now or 0.0, then or 0.0, rel_tol=0.01) for now, then in pairs):
+        return Verdict("data")
+    if has_spike or before not in (None, first.before):
+        return Verdict("inconclusive")
+    changed = tuple(rank for rank, loss in enumerate(losses) if loss != first.losses[rank])
+    if values.loss is not None and len(changed) <= len(losses) / 2:
+        return Verdict("hardware", changed)
+    if before is None:  # nothing was reproduced, so a random generator may be missing from the state
+        return Verdict("inconclusive")
+    return Verdict("hardware", changed if len(losses) == 1 else ())
+
+
+class SpikeWatch:
+    """All ranks make the same calls and reach the same decisions. Only a step with a spike costs collectives."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._context = session.context
+        self._rules = session.context.config.anomalies
+        self._path = session.checkpointer.integrity.folder / SPIKES_FILE
+        self._stored = self._load()
+        self._detector = SpikeDetector()
+        if self._stored.suspect is not None:
+            self._detector = self._stored.suspect.detector
+        self._before: StepValues | None = None
+        self._quiet_until = 0
+        self._num_logged = 0
+        self._first: tuple[int, float] | None = None
+        """The first step of this process, and when it ended."""
+
+    @property
+    def repeated_step(self) -> int:
+        """The step that is being repeated, or 0."""
+        return self._stored.suspect.spike.step if self._stored.suspect else 0
+
+    def judge(self, step: int, values: StepValues, own_loss: Callable[[], float], refusal: str = "") -> SpikeRecord | None:
+        """Check an applied step. Returns its spike if the run must go back to repeat it.
+
+        Args:
+            refusal: Why another rule is about to drop the step's data, or "". That makes it a severe spike.
+        """
+        values = replace(values, loss=_storable(values.loss), norm=_storable(values.norm))
+        self._first = self._first or (step, self._context.clock.monotonic())
+        if step < self.repeated_step:  # the detector has seen it
+            self._before = values
+            return None
+
+        rises = self._detector.judge(values.loss, values.norm, self._rules.watch_threshold)
+        is_severe = bool(refusal) or any(rise.is_severe for rise in rises.values())
+        is_new = is_severe or (bool(rises) and step > self._quiet_until)
+        if is_new or step == self.repeated_step:
+            losses = self._context.exchange.share(_storable(own_loss()) or 0.0, float)
+            if step == self.repeated_step:
+                self._settle(values, losses, has_spike=is_new)
+            elif spike := self._found(step, values, losses, rises, refusal, is_severe=is_severe):
+                return spike
+        if rises:  # the steps in which a spike decays belong to it
+            self._quiet_until = step + LEVEL_STEPS
+        self._detector.add(values.loss, values.norm)
+        self._before = values
+        return None
+
+    def has_reported(self, step: int) -> bool:
+        """Return True if this step is among the recent spikes."""
+        return any(spike.step == step for spike in self._stored.spikes)
+
+    def report(self, spike: SpikeRecord) -> None:
+        """Journal, store and log a spike."""
+        stored = self._stored
+        stored.spikes = [*(one for one in stored.spikes if one.step != spike.step), spike][-MAX_RECENT:]
+        self._session.checkpointer.record(spike.event())
+        if self._context.exchange.rank != 0:
+            return
+        self._store()
+        self._num_logged += 1
+        if self._num_logged <= MAX_LOGGED or spike.outcome != "applied":
+            logger.warning(f"{spike}." + " `unbroken report` lists further spikes." * (self._num_logged == MAX_LOGGED))
+
+    def _found(
+        self, step: int, values: StepValues, losses: list[float], rises: dict[str, Rise], refusal: str, *, is_severe: bool
+    ) -> SpikeRecord | None:
+        explained = [one.step for one in self._stored.spikes if one.outcome in ("data", "inconclusive")]
+        if step in explained or (step <= self._quiet_until and any(0 < step - one <= LEVEL_STEPS for one in explained)):
+            return None
+        first = self._session.counters.samples
+        parts = [f"the {name} spikes from {rise.level:.4g} to {rise.value:.4g}" for name, rise in rises.items()]
+        spike = SpikeRecord(
+            step=step,
+            reason=refusal or ", and ".join(parts),
+            rank=_outlier(losses) if "loss" in rises else None,
+            samples=(first, first + values.num_samples - 1) if values.num_samples else None,
+        )
+        exchange = self._context.exchange
+        now_s = unix_time(self._context.clock)
+        self._stored.suspect = Suspect(
+            spike=spike, values=values, before=self._before, losses=losses, detector=self._detector, time_s=now_s
+        )
+        agrees = self._resumes_exactly() and (exchange.rank != 0 or (self._can_afford(step, is_severe=is_severe) and self._store()))
+        if all(exchange.share(agrees, bool)):
+            spike = replace(spike, outcome="repeating")
+            self.report(spike)
+            return spike
+        self._stored.suspect = None
+        if not refusal:
+            self.report(spike)
+        return None
+
+    def _settle(self, values: StepValues, losses: list[float], *, has_spike: bool) -> None:
+        suspect = self._stored.suspect
+        assert suspect is not None
+        self._stored.suspect = None
+        outcome, ranks = judge_repeat(suspect, values, self._before, losses, has_spike=has_spike)
+        spike = replace(suspect.spike, outcome=outcome, rank=ranks[0] if ranks else suspect.spike.rank)
+        if outcome == "hardware":
+            reason = f"{spike.reason}, but not in a repeat"
+            found = Corruption(step=spike.step, kind="gradient", reason=reason, verified_step=spike.step - 1)
+            self._session.checkpointer.integrity.repaired(replace(found, ranks=ranks, evidence="replay") if ranks else found)
+        else:  # the budget only limits the repeats that find nothing
+            took_s = unix_time(self._context.clock) - suspect.time_s
+            self._stored.spent_s += min(max(took_s, MIN_REPEAT_S), MAX_REPEAT_S)
+        self.report(spike)
+
+    def _resumes_exactly(self) -> bool:
+        """Return True if our launcher would restart this rank, and that would change nothing."""
+        context = self._context
+        if self._rules.watch != "repeat" or context.config.trial is not None or context.source.grade == "order-only":
+            return False
+        return int(environment("TORCHELASTIC_MAX_RESTARTS", "0")) >= MIN_RESTARTS and tell(Ask()) is not None
+
+    def _can_afford(self, step: int, *, is_severe: bool) -> bool:
+        """Return True if a recent state exists to go back to, and the budget allows it. For rank 0."""
+        assert self._first is not None
+        first_step, first_s = self._first
+        step_s = (self._context.clock.monotonic() - first_s) / max(1, step - first_step)
+        committed = self._context.link.committed
+        plan = self._session.generation.plan
+        if committed is None and plan.source == "fresh":
+            return False
+        replay_s = (step - (plan.step if committed is None else committed.step)) * step_s
+        balance_s = self._rules.repeat_budget * step * step_s - self._stored.spent_s
+        if is_severe and replay_s < MAX_REPEAT_S:
+            return balance_s - MIN_REPEAT_S >= -OVERDRAFT_S
+        return balance_s >= MIN_REPEAT_S + replay_s
+
+    def _load(self) -> _Stored:
+        plan = self._session.generation.plan
+        exchange = self._context.exchange
+        empty = _Stored(run_id=plan.run_id)
+        if plan.source == "fresh":
+            return empty
+        stored: _Stored | None = exchange.share(read_json(self._path, _Stored) if exchange.rank == 0 else None, _Stored | None)[0]
+        if stored is None or stored.run_id != plan.run_id:
+            return empty
+        if stored.suspect is not None and stored.suspect.spike.step <= plan.step:
+            stored.suspect = None
+        return stored
+
+    def _store(self) -> bool:
+        try:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            write_json(self._path, self._stored)
+        except OSError:  # a step whose first result is not stored would be repeated for ever
+            return False
+        return True
+
+
+def _storable(value: float | None) -> float | None:
+    """Leave NaN to its own rule."""
+    if value is None or math.isnan(value):
+        return None
+    return max(-_MAX_VALUE, min(value, _MAX_VALUE))
+
+
+def _outlier(losses: list[float]) -> int | None:
+    """Return the rank with the highest loss, unless all have the same."""
+    highest = max(losses)
+    return None if len(losses) > 1 and highest == min(losses) else losses.index(highest)
