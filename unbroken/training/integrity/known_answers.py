@@ -31,7 +31,7 @@ def wrong_answers(seen: Mapping[str, torch.dtype], device: torch.device, seed: i
     left[:, seed % _DEPTH] = 0
     arrays = left, right, left @ right
     wrong = torch.zeros((), dtype=torch.int32, device=device)
-    with torch.no_grad(), torch.autocast(device.type, enabled=False):
+    with torch.no_grad(), torch._C._DisableAutocast():  # `torch.autocast` refuses a device that lacks it
         for name in PRODUCTS:
             if name in seen:
                 tensors = [torch.from_numpy(array).to(seen[name]).to(device, non_blocking=True) for array in arrays]

@@ -12,7 +12,7 @@ import torch
 from unbroken.core.corruption import Corruption
 from unbroken.training.integrity.known_answers import wrong_answers
 from unbroken.training.integrity.suspicion import WRONG_ANSWER, Finding, RankCheck, wrong_ranks
-from unbroken.training.integrity.twice import OPERATORS, Recomputation
+from unbroken.training.integrity.twice import OPERATORS, PRODUCTS, Recomputation
 from unbroken.training.session.session import Session
 
 
@@ -36,7 +36,8 @@ class OperatorCheck:
     def begin(self, step: int) -> None:
         """Start to recompute, if the step is due. Call before each of its forward passes."""
         if self._recomputation is None and self._is_due(step):
-            self._recomputation = Recomputation(self._context.device, self._suspicion.nondeterministic)
+            ignored = self._suspicion.nondeterministic if self.share else set(OPERATORS).difference(PRODUCTS)
+            self._recomputation = Recomputation(self._context.device, ignored)
 
     def stop(self) -> Recomputation | None:
         """Stop recomputing, and return what was found since `begin`."""

@@ -6,6 +6,7 @@ import random
 import pytest
 import torch
 from torch.utils.checkpoint import checkpoint
+from torch.utils.flop_counter import FlopCounterMode
 
 from tests.rigs.faulty_kernels import Mixed, faulty, flip, rounding, seed, stuck
 from tests.rigs.thread_exchange import bits_of
@@ -55,6 +56,39 @@ def test_a_low_bit_in_any_kind_of_operator_is_found(name):
     with faulty(name, flip), recomputing() as check:
         gradients()
     assert mismatched(check) == {name}
+
+
+def penalty(model, x):
+    (slope,) = torch.autograd.grad(model(x.requires_grad_()).sum(), x, create_graph=True)
+    return torch.autograd.grad(slope.square().sum(), model[0].weight)[0]
+
+
+def counted(model, x):
+    with FlopCounterMode(display=False) as counter:
+        model(x)
+    return torch.tensor(counter.get_total_flops())
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        penalty,
+        counted,
+        torch.inference_mode()(lambda model, x: model(x)),
+        lambda model, x: torch.vmap(torch.func.grad(lambda row: model(row).sum()))(x),
+        lambda model, x: torch.func.jvp(model, (x,), (x,))[1],
+        lambda model, x: model(x[:0]).sum().tanh(),
+        lambda model, x: torch.view_as_real((x * 1j).conj() @ (x.T + 1j)),
+    ],
+    ids=["double backward", "dispatch mode", "inference", "vmap", "forward mode", "empty", "complex"],
+)
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_other_uses_of_the_dispatcher_keep_their_result(call):
+    model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Tanh(), torch.nn.Linear(4, 2))
+    x = torch.randn(3, 4)
+    with recomputing() as check:
+        found = call(model, x)
+    assert torch.equal(found, call(model, x)) and not mismatched(check)
 
 
 def test_calls_that_cannot_be_repeated_run_once():

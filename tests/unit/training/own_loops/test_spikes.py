@@ -179,6 +179,32 @@ def test_verify_tests_the_device_after_the_last_step(directory):
         train(directory, steps=6, verify="1%")
 
 
+@pytest.mark.long
+def test_the_watch_adds_nothing_to_a_compiled_update(directory):
+    def graphs(steps):
+        found = []
+        torch.compiler.reset()
+        model = torch.nn.Linear(2, 2)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+
+        @torch.compile(backend=lambda graph, _: found.append(len(graph.graph.nodes)) or graph)
+        def update():
+            torch.nn.utils.clip_grad_norm_(list(model.parameters()), 1.0)
+            optimizer.step()
+
+        for _ in steps(model, optimizer):
+            model(torch.ones(2)).sum().backward()
+            update()
+        return found
+
+    def followed(name, anomalies):
+        return graphs(
+            lambda model, optimizer: unbroken.follow(directory / name, model=model, optimizer=optimizer, anomalies=anomalies).steps(4)
+        )
+
+    assert followed("on", "watch=repeat") == followed("off", "watch=off")
+
+
 FIRST = StepValues("a", 8, 34.0, 50.0)
 CALM = StepValues("a", 8, 1.0, 1.0)
 
