@@ -39,7 +39,7 @@ def execute(command: list[str], folder: Path) -> str:
 
 
 def test_the_example_of_follow_survives_a_kill_with_the_losses_of_the_plain_script(tmp_path: Path) -> None:
-    (code,) = blocks("docs/porting.md", "python")
+    code = blocks("docs/porting.md", "python")[0]
     plain = re.sub(r"run\.\w+\(\d*\): +# was: (.*)", r"\1:", re.sub(r".*# added\n", "", code))
     assert "unbroken" not in plain
     (tmp_path / "train.py").write_text(code)
