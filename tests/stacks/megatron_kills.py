@@ -18,6 +18,7 @@ import unbroken
 from tests.golden.test_megatron import EXPECTED, GOLDEN, digest_of
 from tests.rigs.journals import journal
 from tests.rigs.ports import reserve_port
+from tests.rigs.resizing import shrink_and_grow
 from tests.stacks import recipes
 from tests.stacks.kills import assert_certified, is_listening
 from unbroken.store.logs.ending import last_events, planned_steps
@@ -151,6 +152,19 @@ def test_megatron_on_two_nodes_with_a_spare(tmp_path, alone):
     assert first.steps().count(1) == 1
     assert_same(checkpoint(first), checkpoint(plain))
     assert_certified(first)
+
+
+def test_megatron_shrinks_to_the_largest_size_that_divides_its_default_batch_and_grows_back(tmp_path, alone):
+    flags = f"--use-distributed-optimizer {WITHOUT_DROPOUT}"
+    recipe = recipes.megatron(flags, 1)
+    position = recipe.command.index("--global-batch-size")
+    del recipe.command[position : position + 2]
+    job = shrink_and_grow(functools.partial(recipe.start, tmp_path), 1, 3, lose_in="forward:4", grow_in="forward:6")
+    assert unbroken.open(job.run).certify().world_sizes == [3, 1, 3]
+    assert {record["num_samples"] for record in journal(job.run) if record["type"] == "step"} == {3}
+    found, expected = (checkpoint(one) for one in (job, alone(f"{flags} --global-batch-size 3", 1)))
+    (name,) = (name for name in expected if name.startswith("embedding.position"))
+    torch.testing.assert_close(found[name], expected[name], rtol=0, atol=1e-4)
 
 
 def test_megatron_has_a_step_rescued_a_bad_step_left_out_and_its_last_save_repeated(tmp_path, alone):

@@ -7,13 +7,15 @@ it, even if the script now uses another of these samplers. The next epoch comes 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import count
 from typing import Any
 
 import torch
 from torch.utils.data import BatchSampler, DistributedSampler, RandomSampler, SequentialSampler
+
+from unbroken.data.kept_batch import DealtBatchSampler
 
 Record = Mapping[str, Any]
 """An epoch's order: "epoch", "size", "global_batch" and the "generator" state, which is None without shuffling. After a change of the
@@ -34,6 +36,9 @@ class Dealer:
     @classmethod
     def of(cls, batches: Any) -> Dealer | None:
         """Describe a batch sampler, or return None if its order is unknown. A subclass may have any order."""
+        if isinstance(batches, DealtBatchSampler):
+            present = cls.of(batches._inner)
+            return None if present is None else replace(present, ranks=batches.kept.plan.ranks)
         if _is_accelerates(batches, "BatchSamplerShard"):
             whole, ranks = cls.of(batches.batch_sampler), batches.num_processes
             if whole is None or whole.ranks > 1 or not batches.even_batches:
@@ -81,6 +86,10 @@ class Dealer:
             else:
                 positions = self.rank + self.ranks * torch.arange(min(self.batch, max(self._per_rank(size - start), 1)))
             yield order[(start + positions) % size].tolist()
+
+    def batches_of(self, record: Record, ranks: Sequence[int]) -> list[Iterator[list[int]]]:
+        """Like `batches`, for each of these ranks."""
+        return [replace(self, rank=rank).batches(record) for rank in ranks]
 
     def _per_rank(self, samples: int) -> int:
         drops = self.drop_last if self.fills_batches else getattr(self.sampler, "drop_last", False)

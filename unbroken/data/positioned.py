@@ -55,6 +55,7 @@ class PositionedLoader:
         """The generators at the start of the current epoch."""
         self._is_restored = False
         self._is_resplit = False
+        self._keeps_order = False
 
         is_iterable = isinstance(getattr(loader, "dataset", None), IterableDataset)
         if is_iterable or not isinstance(self._loader, DataLoader):
@@ -142,6 +143,10 @@ class PositionedLoader:
 
         saved["epoch_order"], num_skipped = dealer.convert(record, done)
         return num_skipped
+
+    def keep_order(self) -> None:
+        """Call in place of `resplit` if the samplers draw one order for all ranks, as before. Their whole state is then restored."""
+        self._keeps_order = True
 
     def restore(self, saved: Mapping[str, Any], *, is_resplit: bool = False) -> None:
         """Restore the samplers. Call it before user code that starts a new epoch, such as `sampler.set_epoch`.
@@ -239,7 +244,7 @@ class PositionedLoader:
 
     def _write_order(self, saved: Mapping[str, Any] | None) -> None:
         if saved is not None:  # older checkpoints hold only torch generators
-            self._order.write(saved, is_resplit=self._is_resplit)
+            self._order.write(saved, is_resplit=self._is_resplit and not self._keeps_order)
 
     def _read_generators(self) -> list[torch.Tensor]:
         return [generator.get_state() for generator in generators_of(self._whole)]

@@ -18,6 +18,7 @@ from __future__ import annotations
 import random
 import warnings
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -29,6 +30,7 @@ from unbroken.core.errors import EnvironmentChanged
 from unbroken.core.inexact import INEXACT_RESUME
 from unbroken.core.order.streams import stream_seed
 from unbroken.data.epoch_order import Dealer, Record
+from unbroken.data.kept_batch import DealtBatchSampler
 from unbroken.data.order_state import Numbers, OrderState
 from unbroken.data.source import seed_streams
 from unbroken.state.packing import fingerprint_of
@@ -175,7 +177,10 @@ class PositionedBatches(BatchSampler):
         # After a change of the batch split, the dealer has the rest of this epoch. The sampler still advances, for the next one.
         is_resplit_epoch = "shift" in self.epoch_order and self.epoch_order["epoch"] == expected.epoch
         if self.dealer is not None and is_resplit_epoch:
-            dealt = self.dealer.batches(self.epoch_order)
+            if isinstance(self._inner, DealtBatchSampler):
+                dealt = self._inner.deal(partial(self.dealer.batches_of, self.epoch_order))
+            else:
+                dealt = self.dealer.batches(self.epoch_order)
             return (batch for _, batch in zip(drawn, dealt, strict=False))
 
         if expected.replay is None:

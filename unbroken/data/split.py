@@ -15,11 +15,13 @@ _LABELS = {
     "batches": "batches per epoch",
     "ranks_per_batch": "processes per batch",
 }
+_KEYS = (*_LABELS, "planned_ranks")
+"""With the last one, the accumulation and the batches are those of a planned rank. See `kept_batch`."""
 
 
 def split_of(metadata: Mapping[str, Any]) -> dict[str, int]:
     """Return the entries of a loader's metadata that may change at a restart."""
-    return {name: metadata[name] for name in _LABELS if name in metadata}
+    return {name: metadata[name] for name in _KEYS if name in metadata}
 
 
 @dataclass(frozen=True)
@@ -33,6 +35,33 @@ class SplitChange:
     before: Mapping[str, Any]
     now: Mapping[str, Any]
     converted: int | None = None
+
+    @property
+    def is_dealt(self) -> bool:
+        """Whether the ranks stand in for planned ones, before or now."""
+        return "planned_ranks" in self.before or "planned_ranks" in self.now
+
+    @property
+    def keeps_steps(self) -> bool:
+        """Whether other ranks compute the same micro-batches in the same steps."""
+        has_single = 1 in (self.before.get("world_size"), self.now.get("world_size"))
+        if has_single and self.now.get("loader") == "lightning.Trainer":  # it may shuffle with another sampler there
+            return False
+        is_same = all(self.before.get(name) == self.now.get(name) for name in ("batch", "accumulation", "batches"))
+        return self.is_dealt and is_same and _data_ranks(self.before) == _data_ranks(self.now)
+
+    def batch_warning(self) -> str:
+        """Return what to tell the user if another number of processes has changed the global batch, or ""."""
+        before = _step_size(self.before)
+        now = _step_size(self.now)
+        if before == now or self.before["world_size"] == self.now["world_size"]:
+            return ""
+        unless = "" if "accumulation" in self.now else ", unless the script adjusts its gradient accumulation"
+        return (
+            f"WARNING: on {self.now['world_size']} processes instead of {self.before['world_size']}, the global batch is "
+            f"{now / before:.3g} times as large{unless}. The learning rate is not adapted, so the training changes. "
+            "To avoid that, use a spare node, or keep the product of batch size, accumulation and processes."
+        )
 
     def batches(self, done: int, accumulation: int | None = None) -> int:
         """Convert a rank's number of finished batches in the current epoch.
@@ -63,16 +92,23 @@ class SplitChange:
         before, now = self.before.get, self.now.get
         changes = ", ".join(f"{label} {before(name, 1)} -> {now(name, 1)}" for name, label in _LABELS.items() if before(name) != now(name))
         data = "the current epoch may repeat or omit samples" if self.converted is None else "the data continues at the first unused sample"
+        if self.keeps_steps:
+            data += ", and each step keeps its samples and their weights"
         return f"{INEXACT_RESUME} with another batch split ({changes}): {data}"
 
 
 def with_split(metadata: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, Any]:
     """Return `metadata` with the split of `other`."""
-    return {name: value for name, value in metadata.items() if name not in _LABELS} | split_of(other)
+    return {name: value for name, value in metadata.items() if name not in _KEYS} | split_of(other)
 
 
 def _data_ranks(metadata: Mapping[str, Any]) -> int:
-    return int(metadata["world_size"] // metadata.get("ranks_per_batch", 1))
+    return int(metadata.get("planned_ranks") or metadata["world_size"] // metadata.get("ranks_per_batch", 1))
+
+
+def _step_size(metadata: Mapping[str, Any]) -> int:
+    """Count a step's samples, or its micro-batches if their size is unknown."""
+    return (_global_batch(metadata) or _data_ranks(metadata)) * int(metadata.get("accumulation") or 1)
 
 
 def _global_batch(metadata: Mapping[str, Any]) -> int:

@@ -37,6 +37,7 @@ from typing_extensions import Self
 from unbroken.core.patches import Patch
 from unbroken.data.failed import loaded
 from unbroken.data.foreign import num_samples
+from unbroken.data.kept_batch import KeptBatch
 from unbroken.data.split import SplitChange
 from unbroken.integrations.hooks import do_nothing
 from unbroken.integrations.opening import try_to_open
@@ -107,6 +108,7 @@ class TrainingSetup:
         discovery: Returns what the search for further state adds to `Adapter.holds`, and what it leaves out.
         engines: The libraries that keep shards of their own, by the key of their optimizer.
         stages: The pipeline, if `model` has the modules of its stages instead of the stages.
+        kept_batch: How the adapter keeps each step's samples on another number of ranks. Without it, such a change causes a warning.
     """
 
     model: Any
@@ -137,6 +139,7 @@ class TrainingSetup:
     discovery: Callable[[], Roots] = Roots
     engines: Mapping[str, Engine] = field(default_factory=dict)
     stages: Stages | None = None
+    kept_batch: KeptBatch | None = None
 
 
 class LoopPhase(enum.Enum):
@@ -544,6 +547,7 @@ class Adapter:
             resplit=setup.resplit,
             mismatch=lambda: order.loader.mismatch() if order.has_loader else setup.mismatch(),
             max_steps=setup.max_steps,
+            kept_batch=setup.kept_batch,
         )
         origin = setup.origin
         return OwnLoop(

@@ -104,7 +104,15 @@ def patch_lightning(module: ModuleType) -> None:
             finally:
                 trainer.callbacks = [other for other in trainer.callbacks if other is not callback]
 
-    Patch(module.Trainer, _fit_impl=_fit_impl)
+    launch = module.Trainer.fit
+
+    @functools.wraps(launch)
+    def elastic_fit(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        if attachment_in_force() is not None:
+            _adopt_num_nodes(trainer.strategy)
+        return launch(trainer, *args, **kwargs)
+
+    Patch(module.Trainer, fit=elastic_fit, _fit_impl=_fit_impl)
     give_way_to(module.Trainer, "save_checkpoint")
 
 
@@ -146,6 +154,14 @@ def patch_megatron(module: ModuleType) -> None:
 
     Patch(module, pretrain=attached_pretrain)
     give_way_to(module, "save_checkpoint")
+
+
+def _adopt_num_nodes(strategy: Any) -> None:
+    """Follow a job that has shrunk or grown. Lightning would refuse a `num_nodes` that is not the launcher's."""
+    num_nodes = int(environment("GROUP_WORLD_SIZE") or 0)
+    per_node = getattr(strategy, "num_processes", 0)
+    if num_nodes and str(num_nodes * per_node) == environment("WORLD_SIZE"):
+        strategy.num_nodes = num_nodes
 
 
 def _managers_directory(manager: Any) -> str:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, cast
 
+import msgspec
 import torch
 import torch.distributed as dist
 from msgspec import structs
@@ -17,6 +18,7 @@ from unbroken.checkpoint.reader import read_commit
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.log import logger
 from unbroken.core.records import MAIN_LINEAGE
+from unbroken.data.kept_batch import KEPT_BATCH, StepSplit
 from unbroken.integrations.named_checkpoints import NamedCheckpoint
 from unbroken.state.rebuild import rebuild
 from unbroken.store.heads import Head, Heads, free_name, holds_run, read_heads, write_heads
@@ -29,6 +31,8 @@ from unbroken.training.recovery.moved_folder import earlier_folder
 
 _BATCH_SIZES = "/loader/split/batch", "/options/data/batch"
 """Where a checkpoint holds the batch size: once it has changed, and when the run was created."""
+
+_NO_PLAN = StepSplit(0, 0, 0)
 
 
 class ExistingRun:
@@ -102,13 +106,22 @@ class ExistingRun:
         """Return the batch size per process at the newest checkpoint, or 0 if it is unknown."""
         return self._on_rank_0(self._read_batch_size)
 
+    def planned_split(self, given: StepSplit) -> StepSplit | None:
+        """Return the split whose steps the run keeps, or None. `given` is the script's."""
+        if self._config.batch_scaling != "keep" or self._config.resume == "never":
+            return None
+        plan = StepSplit(*self._numbers_of_rank_0(lambda: structs.astuple(self._read_plan(given) or _NO_PLAN), 3))
+        return None if plan == _NO_PLAN else plan
+
     def _on_rank_0(self, read: Callable[[], int]) -> int:
+        return self._numbers_of_rank_0(lambda: [int(read())], 1)[0]
+
+    def _numbers_of_rank_0(self, read: Callable[[], Sequence[int]], count: int) -> Sequence[int]:
         if not dist.is_initialized():
             return read()
-        answer = int(read()) if dist.get_rank() == 0 else 0
-        shared = torch.tensor([answer], device=self._device)
+        shared = torch.tensor(read() if dist.get_rank() == 0 else [0] * count, device=self._device)
         dist.broadcast(shared, 0)
-        return int(shared)
+        return shared.tolist()
 
     def _current_branch(self) -> tuple[list[str], RunConfig]:
         """Return the folders that may hold the branch on which the run continues, and its options."""
@@ -137,18 +150,32 @@ class ExistingRun:
             yield repository
 
     def _read_batch_size(self) -> int:
+        return int(self._read_newest(*_BATCH_SIZES) or 0)
+
+    def _read_plan(self, given: StepSplit) -> StepSplit | None:
+        repository = next(self._repositories(), None)
+        if repository is None or KEPT_BATCH not in repository.facts.options:
+            return None
+        try:
+            created = msgspec.convert(repository.facts.options[KEPT_BATCH], StepSplit)
+            if created == given:  # an ordinary restart reads no checkpoint for this
+                return created
+            return msgspec.convert(self._read_newest(f"/loader/{KEPT_BATCH}") or created, StepSplit)
+        except msgspec.ValidationError:
+            return None
+
+    def _read_newest(self, *pointers: str) -> Any:
+        """Return the first of these values that the newest checkpoint has, or None."""
         repository = self._find_checkpoints()
         if repository is None:
-            return 0
+            return None
+        prefixes = tuple(f"{pointer}/" for pointer in pointers)
         try:
             newest = repository.visible(lossy=True)[-1]
-            pieces = read_commit(repository, newest, lambda stored: stored.piece.pointer in _BATCH_SIZES)
+            pieces = read_commit(repository, newest, lambda stored: f"{stored.piece.pointer}/".startswith(prefixes))
         except (UnbrokenError, OSError):
-            return 0
-        for pointer in _BATCH_SIZES:
-            if pointer in pieces:
-                return int(rebuild(pieces, pointer))
-        return 0
+            return None
+        return next((rebuild(pieces, pointer) for pointer in pointers if pointer in pieces), None)
 
 
 def _is_ahead(named: NamedCheckpoint, repository: Repository) -> bool:

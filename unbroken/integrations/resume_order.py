@@ -9,6 +9,7 @@ import torch.distributed as dist
 
 from unbroken.data.evaluation import EvaluationLoaders
 from unbroken.data.framework import FrameworkLoader
+from unbroken.data.split import SplitChange
 from unbroken.training.own_loops.batch_digest import content_digest
 from unbroken.training.own_loops.own_loop import OwnLoop
 from unbroken.training.rewind import Rewind
@@ -124,6 +125,17 @@ class ResumeOrder:
             return None
         saved: Mapping[str, Any] = self._moved_position or self._loop.rank_state["place"]
         return self.loader.unmoved(saved) if self._is_unplaced else saved
+
+    def resplit(self, saved: dict[str, Any], change: SplitChange, epoch: int, done: int) -> int | None:
+        """Implement `TrainingSetup.resplit` for the tracked loader, after `done` batches of `epoch`."""
+        if change.keeps_steps:
+            self.loader.keep_order()
+            return min(done, int(change.now["batches"]))
+        converted = self.loader.resplit(saved["place"], epoch, done)
+        is_inside_step = converted not in (None, change.now["batches"]) and converted % change.now["accumulation"]
+        if is_inside_step and "planned_ranks" in change.now:  # only whole steps are dealt
+            return None
+        return converted
 
     def restore_loader(self) -> None:
         """Restore the state of the samplers and the dataset."""

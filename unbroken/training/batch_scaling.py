@@ -11,11 +11,14 @@ from torch.utils.hooks import RemovableHandle
 
 from unbroken.core.order.scaling import BatchScaling
 from unbroken.data.loader import OrderedSource, Source
+from unbroken.training.external_source import ExternalSource
 
 
-def scaling_options(rule: Literal["keep", "linear", "sqrt"], source: Source, units: int, world_size: int) -> dict[str, Any]:
+def scaling_options(rule: Literal["keep", "linear", "sqrt", "per_rank"], source: Source, units: int, world_size: int) -> dict[str, Any]:
     """Return what a new run stores about its rule. Raises ValueError if the data cannot follow it."""
-    if rule == "keep":
+    if rule == "per_rank" and not isinstance(source, ExternalSource):
+        raise ValueError('batch_scaling="per_rank" is for loops outside unbroken.Run: use "linear" or "sqrt", or leave it out')
+    if rule == "keep" or rule == "per_rank":  # noqa: PLR1714  narrows the type
         return {}
     if not isinstance(source, OrderedSource):
         raise ValueError(f"batch_scaling={rule!r} needs unbroken.Run with unbroken.Batches or unbroken.Sampler: use those, or leave it out")

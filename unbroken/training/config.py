@@ -106,7 +106,7 @@ class Options(TypedDict, total=False):
         start_from: Initial state of a new run: another tool's checkpoint, or DIR@STEP. Pass `{"source": ..., "take": ["model"]}` to load
             only some parts.
         batch_scaling: On another number of ranks, "keep" the global batch (default, exact), or scale it and the learning rate by the
-            "linear" or "sqrt" rule. Fixed when the run is created.
+            "linear" or "sqrt" rule. Fixed when the run is created. Outside `Run`, "per_rank" keeps each rank's batch instead.
         grad_norm: How `run.step` computes the norm for clipping. "torch" has the bits of `clip_grad_norm_`, but must gather sharded
             gradients. "sharded" gathers none, and is the default for a sharded model. Fixed when the run is created.
         verify: Checks for silent data corruption. "replicas" (default) compares the replicas at each snapshot. A share such as "2%" also
@@ -146,7 +146,7 @@ class Options(TypedDict, total=False):
     allow_lossy: bool
     verify: str
     steer: bool
-    batch_scaling: Literal["keep", "linear", "sqrt"]
+    batch_scaling: Literal["keep", "linear", "sqrt", "per_rank"]
     grad_norm: Literal["torch", "sharded"] | None
 
 
@@ -349,10 +349,10 @@ class RunConfig:
     start_from: StartFrom | None = option(
         None, check_start_from, "Checkpoint that initialises a new run. An existing run resumes from its own checkpoints and reports that."
     )
-    batch_scaling: Literal["keep", "linear", "sqrt"] = option(
+    batch_scaling: Literal["keep", "linear", "sqrt", "per_rank"] = option(
         "keep",
-        choice("keep", "linear", "sqrt"),
-        "Keep the global batch on another number of ranks, or scale it with this learning-rate rule. Fixed at creation.",
+        choice("keep", "linear", "sqrt", "per_rank"),
+        "On another number of ranks, keep the global batch or each rank's, or scale it with a learning-rate rule (fixed at creation).",
     )
     grad_norm: Literal["torch", "sharded"] | None = option(
         None,

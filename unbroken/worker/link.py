@@ -115,6 +115,13 @@ class Paced(Struct, frozen=True, tag=True):
     pace: Pace
 
 
+class Fits(Struct, frozen=True, tag=True):
+    """The world sizes at which the job keeps its global batch, or none if all do. If one `is_required`, it cannot run at any other."""
+
+    sizes: tuple[int, ...] = ()
+    is_required: bool = False
+
+
 class Parked(Struct, frozen=True, tag=True):
     """A hot standby has begun to wait."""
 
@@ -169,7 +176,7 @@ class Report(Struct, frozen=True, tag=True):
 
 Request = (
     Ask | Subscribe | Opening | Opened | Closed | Fault | Skippable | Stepped | Paced | Parked | Report
-    | Joined | Trained | Launching | OpenedInside | Stopped | Ended | Blamed | Staged | Sampled
+    | Joined | Trained | Launching | OpenedInside | Stopped | Ended | Blamed | Staged | Sampled | Fits
 )  # fmt: skip
 
 

@@ -75,12 +75,14 @@ class LeaderContact:
                 self._say_once(job.reason)
 
     def publish_progress(self, end_signal: signal.Signals | None) -> None:
-        """Tell the leader of a stop signal, and of the run's folder once it is known."""
+        """Tell the leader of a stop signal, and of the run's folder and the sizes that fit once they are known."""
         meeting, monitor = self._meeting, self._around.monitor
         if end_signal is not None and not meeting.node.signal:
             meeting.publish(signal=int(end_signal), is_leaving=meeting.endpoint.leaves_on_signal)
         if not self._is_alone and meeting.node.index == 0 and not meeting.node.run and monitor.progress().generation is not None:
             meeting.publish(run=monitor.directory)
+        if self._pool.links.attempt.fits != meeting.node.fits:
+            meeting.publish(fits=self._pool.links.attempt.fits)
 
     def publish_paces(self) -> None:
         """Tell the leader how long the start has taken, and the ranks' speeds when they change."""

@@ -13,7 +13,7 @@ from unbroken.core.board import Waiting
 from unbroken.core.failures import Failure, Move
 from unbroken.core.pace import Pace
 from unbroken.diagnosis.hangs import Late
-from unbroken.worker.link import Stage
+from unbroken.worker.link import Fits, Stage
 
 NODE_TEST_S = 60.0
 """A launcher ends its part in a node test after this long."""
@@ -113,6 +113,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
         tested: Its last result. `can_test` is False for a launcher that takes part in no tests.
         paces, start_s: Those of its workers, if the job has spares, and how long they took to reach their first step.
         has_looped: Its workers have entered their training loop in `round`.
+        fits: What its rank 0 has reported.
         beat: Changes for as long as the launcher lives.
     """
 
@@ -148,6 +149,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
     start_s: float = 0.0
     has_looped: bool = False
     idleness: Idleness | None = None
+    fits: Fits | None = None
     beat: int = 0
 
     def __str__(self) -> str:
@@ -237,6 +239,7 @@ class JobState(Struct, frozen=True, kw_only=True):
         absent: The nodes that the next round waits for.
         rejected: The launchers that must exit, with the reason.
         run: The location of the first run that the job opened. The lease is there by default.
+        fits: The world sizes that keep the global batch.
     """
 
     leader: Leader = field(default_factory=Leader)
@@ -262,6 +265,7 @@ class JobState(Struct, frozen=True, kw_only=True):
     absent: str = ""
     rejected: dict[str, str] = field(default_factory=dict)
     run: str = ""
+    fits: Fits = Fits()
 
     @property
     def world_size(self) -> int:

@@ -105,6 +105,8 @@ class Membership:
         if roster.job.phase == "running":
             forget_old_moves(roster)
             roster.job = self._standstills.update(roster.job, [node.state for node in busy], roster.now_s - self._started_s)
+        if (fits := members[0].state.fits) is not None:
+            roster.job = replace(roster.job, fits=fits)
         if not roster.job.run:
             roster.job = replace(roster.job, run=members[0].state.run)
         if roster.job.phase == "running" and (reason := self._resizing.reason(waiting, is_training=len(busy) == len(members))):
@@ -157,7 +159,7 @@ class Membership:
         absent = [index for index in gone if members[index] is roster.members[index]]
         seated = set(members.values())
         has_misfit = any(not node.state.drain and node not in seated for node in not_evicted(roster, waiting))
-        can_shrink = len(members) - len(absent) >= roster.rules.min_nodes and roster.knows_spares
+        can_shrink = len(members) - len(absent) >= roster.min_nodes and roster.knows_spares
         must_restart_all = bool(absent) and (has_misfit or can_shrink)
         must_pause = verdict.outage is not None and verdict.outage.pause_s > 0
         if verdict.decision != "restart" or verdict.move or verdict.undone or must_pause or must_restart_all:
@@ -260,7 +262,7 @@ class Membership:
         beyond = [node for index, node in sorted(roster.members.items()) if index >= count]
         nodes = [roster.members.get(index) or beyond.pop() for index in range(count)]
         is_known = roster.knows_spares and (roster.job.round >= 0 or roster.is_settled(nodes))
-        is_enough = count == rules.max_nodes or (count >= rules.min_nodes and is_known)
+        is_enough = count == rules.max_nodes or (count >= roster.min_nodes and is_known)
         roster.job = replace(roster.job, absent="" if is_enough else named, first=nodes[0].state.id if is_enough else "")
         is_ready = is_enough and may_start and self._is_ready(nodes)
         if not is_ready:

@@ -37,14 +37,14 @@ class Resizing:
             return f"{leaving} leaves the job"
         if not is_training or roster.asked_to_end():
             return ""
-        drained = [state for state in states if state.drain and (spares or len(states) > roster.rules.min_nodes)]
+        drained = [state for state in states if state.drain and (spares or len(states) > roster.min_nodes)]
         is_ready = self._prepare(drained, spares)
         if drained:
             late = "" if is_ready or not roster.job.preparing else " (without waiting for its spare to be ready)"
             return f"{drained[0]} is drained{late}: {drained[0].drain}" if is_ready or self._is_overdue(drained) else ""
-        room = roster.rules.max_nodes - len(states)
-        if room and spares and (len(spares) >= room or roster.is_settled(spares)):
-            return f"the job grows from {len(states)} to {len(states) + min(room, len(spares))} nodes"
+        size = roster.largest_fit(len(states) + len(spares))
+        if size > len(states) and (size == roster.rules.max_nodes or roster.is_settled(spares)):
+            return f"the job grows from {len(states)} to {size} nodes"
         return self._replace_slow_part(states, waiting)
 
     def _replace_slow_part(self, states: list[NodeState], waiting: list[Node]) -> str:

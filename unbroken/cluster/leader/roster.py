@@ -83,6 +83,24 @@ class Roster:
         return next((node.state for node in self.members.values() if node.state.signal and not node.state.is_leaving), None)
 
     @property
+    def min_nodes(self) -> int:
+        """The fewest nodes that the job can run on."""
+        counts = self._fitting_counts() if self.job.fits.is_required else []
+        return min(counts, default=self.rules.min_nodes)
+
+    def largest_fit(self, available: int) -> int:
+        """Return how many of the available nodes should train: the most that keep the global batch, or else all."""
+        available = min(available, self.rules.max_nodes)
+        return max((count for count in self._fitting_counts() if count <= available), default=available)
+
+    def _fitting_counts(self) -> list[int]:
+        workers = self.own.state.workers
+        if not self.job.fits.sizes or any(member.workers != workers for member in self.job.members):
+            return []
+        counts = (size // workers for size in self.job.fits.sizes if size % workers == 0)
+        return [count for count in counts if self.rules.min_nodes <= count <= self.rules.max_nodes]
+
+    @property
     def knows_spares(self) -> bool:
         """False while spares may still be looking for a new leader."""
         return self.now_s - self.own.arrived_s > 4 * self.rules.beat_s

@@ -22,7 +22,9 @@ def assign(roster: Roster, waiting: list[Node]) -> None:
     nodes = [node for node in nodes if not roster.is_suspect(node) and not node.state.is_leaving]
     unwanted = {node for node in nodes if node.state.drain or node.state.id in out}
     nodes.sort(key=lambda node: (node in unwanted, node not in held, _preference(node)))
-    del nodes[max(rules.min_nodes, len(nodes) - len(unwanted)) :]  # those only serve to reach the minimum
+    del nodes[max(roster.min_nodes, len(nodes) - len(unwanted)) :]  # those only serve to reach the minimum
+    if (count := roster.largest_fit(len(nodes))) < min(len(nodes), rules.max_nodes):
+        nodes = sorted(nodes, key=lambda node: held.get(node, rules.max_nodes))[:count]
     roster.members, others = {}, []
     for node in nodes:
         index = held.get(node, node.state.index)
@@ -63,7 +65,7 @@ def room_of(roster: Roster, index: int, waiting: list[Node]) -> Room:
     """Describe where else the ranks of this member could run."""
     spares = sorted((node for node in waiting if roster.rules.has_spares and not node.state.drain), key=_preference)
     members = [node.state for node in roster.members.values()]
-    return room_for(index, members, [node.state for node in spares], roster.job.moves, min_nodes=roster.rules.min_nodes)
+    return room_for(index, members, [node.state for node in spares], roster.job.moves, min_nodes=roster.min_nodes)
 
 
 def forget_old_moves(roster: Roster) -> None:

@@ -28,6 +28,7 @@ class Attempt:
         blamed: The step in which one has failed, if the run was rolled back since.
         corrupt: The ranks whose device keeps computing wrong results, each with the evidence.
         paces: By rank.
+        fits: What rank 0 has reported, if anything.
     """
 
     skippable: int | None = None
@@ -35,6 +36,7 @@ class Attempt:
     corrupt: dict[int, str] = field(default_factory=dict)
     has_stepped: bool = False
     paces: dict[int, Pace] = field(default_factory=dict)
+    fits: link.Fits | None = None
 
 
 class WorkerLinks:
@@ -154,6 +156,8 @@ class WorkerLinks:
                 self.attempt.has_stepped = True
             case link.Paced(rank, pace):
                 self.attempt.paces[rank] = pace
+            case link.Fits():
+                self.attempt.fits = request
             case link.Parked():
                 self.parked.add(pid)
             case link.Joined(role):

@@ -19,6 +19,7 @@ from unbroken.core.errors import Refused
 from unbroken.core.patches import Patch
 from unbroken.integrations.existing_run import ExistingRun, must_resume
 from unbroken.integrations.hooks import CallbackOptions
+from unbroken.integrations.huggingface.kept_batch import TrainerBatch
 from unbroken.integrations.huggingface.legacy import LegacyLoop
 from unbroken.integrations.huggingface.loop import TrainerLoop
 from unbroken.integrations.huggingface.state import NEEDED
@@ -65,6 +66,7 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
     """
 
     _loop: TrainerLoop | None = None
+    _batch: TrainerBatch | None = None
     _must_resume = False
 
     def _install(self) -> None:
@@ -84,6 +86,10 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
         run.go_back_to(lambda: of_trainer(named, trainer.args.output_dir))
         if trainer.args.auto_find_batch_size and (found := run.batch_size()):
             trainer._train_batch_size = min(found, trainer._train_batch_size)
+        if self._batch is not None:
+            self._batch.close()
+        self._batch = TrainerBatch(trainer)
+        self._batch.install(run.planned_split)
         if not resume_from_checkpoint:
             return resume_from_checkpoint
         name = "the Trainer's checkpoint" if resume_from_checkpoint is True else resume_from_checkpoint
@@ -97,10 +103,12 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
         if self._loop is not None:  # the last one was left by an error
             self._loop.abandon()
         trainer = _trainer_of(self)
+        batch = self._batch or TrainerBatch(trainer)
+        batch.begin()
         _refuse(trainer)
         kind = LegacyLoop if _is_legacy(trainer) else TrainerLoop
         options = must_resume(self._options) if self._must_resume else self._options
-        self._loop = kind(trainer, self._directory, given["train_dataloader"], self._extras, options)
+        self._loop = kind(trainer, self._directory, given["train_dataloader"], self._extras, options, batch=batch)
         if not self._loop.open():
             self._loop = None
 

@@ -46,8 +46,8 @@ class LegacyLoop(TrainerLoop):
 
     _wrapped = WRAPPED[1:]
 
-    def __init__(self, trainer: Any, *args: Any) -> None:
-        super().__init__(trainer, *args)
+    def __init__(self, trainer: Any, *args: Any, **named: Any) -> None:
+        super().__init__(trainer, *args, **named)
         self._engine = self_stepping_engine(trainer.accelerator)
         self._num_groups = 0
         self._num_trained = 0

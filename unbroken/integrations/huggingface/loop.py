@@ -20,6 +20,7 @@ from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, Origin, Roots, TrainingSetup
 from unbroken.integrations.best_model import restore_for_trainer
 from unbroken.integrations.hooks import do_nothing, has_user_hooks, length_of
+from unbroken.integrations.huggingface.kept_batch import TrainerBatch
 from unbroken.integrations.huggingface.state import SAVED_BY_NAME, WRAPPED, Progress, RankPart
 from unbroken.integrations.huggingface.step_end import STEP_END, StepEnd, is_long
 from unbroken.integrations.stop_flags import watch_stop_flag
@@ -41,10 +42,19 @@ class TrainerLoop(Adapter):
     _wrapped: tuple[str, ...] = WRAPPED
 
     def __init__(
-        self, trainer: Any, directory: str | os.PathLike[str], loader: Any, extras: dict[str, Any], options: dict[str, Any]
+        self,
+        trainer: Any,
+        directory: str | os.PathLike[str],
+        loader: Any,
+        extras: dict[str, Any],
+        options: dict[str, Any],
+        *,
+        batch: TrainerBatch,
     ) -> None:
         super().__init__(trainer, directory, **_best(trainer.args) | options)
         self._train_loader = loader
+        self._batch = batch
+        self.exit_stack.callback(batch.close)
         self._extras = extras
         self._progress = Progress(trainer)
         self._own = RankPart(trainer)
@@ -78,7 +88,8 @@ class TrainerLoop(Adapter):
             loader=self._train_loader,
             dataset=trainer.train_dataset,
             model_source=str(getattr(trainer.model, "name_or_path", "")),
-            settings=_settings(trainer, self._train_loader),
+            settings=_settings(trainer, self._train_loader) | (self._batch.dealt.settings() if self._batch.dealt else {}),
+            kept_batch=self._batch.kept,
             batches_per_step=trainer.args.gradient_accumulation_steps * trainer.args.world_size,
             max_steps=trainer.state.max_steps,
             origin=Origin(f"checkpoint-{step}", "huggingface", step) if step else None,
@@ -160,7 +171,7 @@ class TrainerLoop(Adapter):
 
     def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
         done = self._progress.updates * change.before["accumulation"]
-        return self.resume_order.loader.resplit(saved["place"], self._progress.epoch, done)
+        return self.resume_order.resplit(saved, change, self._progress.epoch, done)
 
     # -- the epochs -------------------------------------------------------------------------------------------------------------
 
@@ -374,7 +385,8 @@ class TrainerLoop(Adapter):
         else:
             if self.own_loop.may_skip:
                 source = map(loaded, source)
-            batches = self.original["get_batch_samples"](source, count, *args, **given)
+            fetch = self.original["get_batch_samples"]
+            batches = self._batch.fetch(lambda *part: fetch(*part, *args, **given), source, count, self._progress.updates)
         self.after_fetch()
 
         if self._omitted:  # the Trainer calls this hook only at the first batch of a whole update
@@ -397,8 +409,8 @@ class TrainerLoop(Adapter):
         return [{} for _ in batches], None
 
     def _training_step(self, model: Any, inputs: Any, *args: Any, **given: Any) -> Any:
-        self.begin_batch(inputs)
-        loss = self.original["training_step"](model, inputs, *args, **given)
+        self.begin_batch(inputs, 0 if self._batch.is_filler else None)
+        loss = self._batch.train(self.original["training_step"], model, inputs, *args, **given)
         self.end_batch(loss)
         return loss
 

@@ -26,6 +26,7 @@ from unbroken.integrations.adapter import Adapter, LoopPhase, Origin, TrainingSe
 from unbroken.integrations.best_model import restore_for_lightning
 from unbroken.integrations.existing_run import ExistingRun, must_resume
 from unbroken.integrations.hooks import CallbackOptions, has_user_hooks, length_of
+from unbroken.integrations.lightning.kept_batch import LightningBatch
 from unbroken.integrations.lightning.repeated_saves import replacing_lost_saves
 from unbroken.integrations.lightning.skip import SkippedStep
 from unbroken.integrations.lightning.step_end import ends_epoch, repeat_step_end, saves_after_batch
@@ -119,7 +120,7 @@ class UnbrokenCallback(CallbackOptions, Callback):  # type: ignore[misc]
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
         if self._loop is not None:
-            self._loop.begin_batch(batch)
+            self._loop.begin_batch(batch, None if self._loop.batch.weight else 0)
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
         if self._loop is not None:
@@ -160,6 +161,7 @@ class FittedLoop(Adapter):
         self._progress = Progress(trainer)
         self._own = RankPart(trainer)
         self._skipped_step = SkippedStep(trainer, self._skipped)
+        self.batch = LightningBatch(trainer, self.exit_stack)
         self.has_no_run = False
         self._is_running = False
         self._is_resuming = False
@@ -204,7 +206,8 @@ class FittedLoop(Adapter):
             scaler=getattr(trainer.precision_plugin, "scaler", None),
             extras={"trainer": self._progress, "callbacks": self._models} | self._extras,
             loader=loader,
-            settings=_settings(trainer, loader),
+            settings=_settings(trainer, loader) | (self.batch.dealt.settings() if self.batch.dealt else {}),
+            kept_batch=self.batch.kept,
             batches_per_step=trainer.accumulate_grad_batches * trainer.world_size,
             max_steps=_max_steps(trainer, loader),
             has_start_hooks=False,  # `_continue_run` decides, from the restored position
@@ -234,7 +237,10 @@ class FittedLoop(Adapter):
     def computed(self, outputs: Any, callback: UnbrokenCallback) -> None:
         """Record the end of a batch, and of the step if an optimizer was called."""
         trainer = self.trainer
-        self.end_batch(outputs.get("loss") if isinstance(outputs, Mapping) else outputs)
+        loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
+        if loss is not None and self.batch.dealt is not None:
+            loss = loss * self.batch.weight
+        self.end_batch(loss)
         if _updates(trainer) == self._num_updates:
             return
         earlier_scale = self._scale
@@ -298,7 +304,7 @@ class FittedLoop(Adapter):
         if self.own_loop.completed or change is not None:  # at step 0, Lightning's first `iter()` must draw what it drew before
             self.resume_order.restore_loader()
         if change is not None:
-            self._progress.resplit(change)
+            self._progress.resplit(change, is_kept=self.batch.has_plan)
         if self._progress.is_mid and self._has_start_hooks():
             self.resume_order.remember()
         self._progress.step_back()
@@ -326,9 +332,10 @@ class FittedLoop(Adapter):
     def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
         limit = self.trainer.limit_train_batches
         is_whole_pass = not (self.trainer.reload_dataloaders_every_n_epochs or isinstance(limit, int) or limit < 1)
-        if self._progress.batches and not is_whole_pass:
+        if self._progress.batches and not is_whole_pass and not change.keeps_steps:
             return None
-        return self.resume_order.loader.resplit(saved["place"], self._progress.epoch, self._progress.batches)
+        done = self._progress.as_planned(self._progress.batches, change)
+        return self.resume_order.resplit(saved, change, self._progress.epoch, done)
 
     def _begin_order(self) -> None:
         """Prepare the loader to draw this epoch's order, or to replay the saved one."""
@@ -410,6 +417,10 @@ class FittedLoop(Adapter):
         loaders = self._fit._combined_loader.flattened
         if len(loaders) != 1:
             raise Refused(f"{len(loaders)} training loaders at once are not supported: combine the datasets in one loader")
+        if not self.resume_order.has_loader:
+            run = ExistingRun(self.directory, self.run_options, self.trainer.strategy.root_device)
+            self.batch.adapt(loaders[0], run.planned_split)
+            self._progress.accumulation = self.trainer.accumulate_grad_batches
         self.resume_order.track_loader(loaders[0])
         streams = Streams(0, self.trainer.strategy.root_device)
         if not self._is_running:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import warnings
 from collections import Counter
@@ -40,7 +41,7 @@ class Progress:
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._fit = trainer.fit_loop
-        self._accumulation = trainer.accumulate_grad_batches
+        self.accumulation = trainer.accumulate_grad_batches
         self._saved: Mapping[str, Any] = {}
 
     @property
@@ -93,14 +94,33 @@ class Progress:
         """Let a training that was paused go on."""
         self.load_state_dict({**self._saved, "stopped": False})
 
-    def resplit(self, change: SplitChange) -> None:
-        """Convert the restored position to another batch split."""
+    def resplit(self, change: SplitChange, *, is_kept: bool) -> None:
+        """Convert the restored position to another batch split. `is_kept` means that the run keeps its global batch."""
         saved = deepcopy(dict(self._saved))
-        if change.before["accumulation"] != change.now["accumulation"]:
-            saved["accumulation"] = self._accumulation
-        current = saved["loops"]["batch_progress"]["current"]
-        current.update(dict.fromkeys(current, change.batches(current["ready"], saved["accumulation"])))
+        if change.is_dealt or change.before["accumulation"] != change.now["accumulation"]:
+            saved["accumulation"] = self.accumulation
+        counters = saved["loops"]["batch_progress"]
+        done = self.as_planned(counters["current"]["ready"], change)
+        if "planned_ranks" in change.now:
+            done = math.ceil(change.batches(done) / change.now["accumulation"]) * self.accumulation
+        else:
+            done = change.batches(done, saved["accumulation"])
+        counters["current"] = dict.fromkeys(counters["current"], done)
+
+        # `val_check_interval` may count the batches of all epochs.
+        if change.keeps_steps:
+            total = self.epoch * self._fit._combined_loader.limits[0] + done
+        else:
+            total = counters["total"]["ready"] * saved["accumulation"] // self._saved["accumulation"]
+        if change.keeps_steps or is_kept:
+            counters["total"] = dict.fromkeys(counters["total"], total)
         self.load_state_dict(saved)
+
+    def as_planned(self, done: int, change: SplitChange) -> int:
+        """Convert a restored number of batches to that of a planned rank, if they were dealt."""
+        if "planned_ranks" not in change.before:
+            return done
+        return int(min(done // self._saved["accumulation"] * change.before["accumulation"], change.before["batches"]))
 
     def reload_loader(self) -> None:
         """Create the loader again as in the epoch of its last reload. `train_dataloader()` may depend on the epoch."""
@@ -117,7 +137,7 @@ class Progress:
         """Mark the interrupted epoch as not started, so that Lightning starts it and calls its hooks. `enter` follows."""
         for counted in (self._fit.epoch_progress.total, self._fit.epoch_progress.current):
             counted.ready = counted.started = counted.processed
-        self._trainer.accumulate_grad_batches = self._accumulation  # a GradientAccumulationScheduler insists on it, and sets its own
+        self._trainer.accumulate_grad_batches = self.accumulation  # a GradientAccumulationScheduler insists on it, and sets its own
 
     def allow_epoch(self) -> None:
         """Make Lightning start that epoch even if the restored step is the last. `enter` follows."""

@@ -16,9 +16,11 @@ import torch.distributed as dist
 from unbroken.core.errors import Refused, describe
 from unbroken.core.log import logger
 from unbroken.core.patches import Patch
+from unbroken.data.kept_batch import StepSplit
 from unbroken.integrations.adapter import Adapter, Roots, TrainingSetup
 from unbroken.integrations.existing_run import ExistingRun
 from unbroken.integrations.megatron import state as job
+from unbroken.integrations.megatron.kept_batch import keep_default_batch, kept_batch
 from unbroken.integrations.megatron.state import RecordedBatches
 from unbroken.integrations.named_checkpoints import of_megatron
 from unbroken.integrations.plain_values import filled
@@ -49,6 +51,7 @@ class MegatronLoop(Adapter):
 
     _engine: MegatronEngine
     _chunks: list[Any]
+    _plan: StepSplit | None = None
     _has_tried = False
     _has_loaded = False
     _last_step: dict[str, Any] | None = None
@@ -78,6 +81,7 @@ class MegatronLoop(Adapter):
         """Call Megatron's `pretrain` with the script's arguments."""
         given = _bound(pretrain, args, kwargs).arguments
         self._functions = {name: value for name, value in given.items() if callable(value)}
+        self._plan = keep_default_batch(given.get("cfg_container"), ExistingRun(self.directory, self.run_options).planned_split)
         return pretrain(*args, **kwargs)
 
     def holds(self) -> Mapping[str, Any]:
@@ -107,6 +111,7 @@ class MegatronLoop(Adapter):
             seed=args.seed,
             has_start_hooks=False,
             resplit=self._resplit,
+            kept_batch=kept_batch(megatron, self._plan),
             engines={"": self._engine},
             discovery=lambda: Roots(ignored_ids=job.global_state_ids(megatron), libraries=_LIBRARIES),
         )

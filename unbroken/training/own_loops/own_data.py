@@ -12,8 +12,10 @@ from msgspec import msgpack, structs
 from torch.nn.parallel import DistributedDataParallel
 
 from unbroken.core.errors import Refused
+from unbroken.core.log import logger
 from unbroken.core.messages import Plan
 from unbroken.core.records import Piece
+from unbroken.data.kept_batch import KEPT_BATCH, KeptBatch
 from unbroken.data.source import Grade, Unit
 from unbroken.data.split import SplitChange, split_of, with_split
 from unbroken.state import sharded
@@ -26,6 +28,7 @@ from unbroken.training.own_loops.ddp_buckets import BucketOrder, can_replay, uns
 from unbroken.training.own_loops.identity.job import JobCheck
 from unbroken.training.own_loops.step_report import MAX_GATHERED_RANKS
 from unbroken.training.step.exchange import Exchange
+from unbroken.worker.link import Fits, tell
 
 _NOT_OURS = ("total_steps", "reduce", "units")
 """Options that only `Run` supports."""
@@ -82,6 +85,8 @@ class OwnLoopData(ExternalSource):
     pause: dict[str, str] = dataclasses.field(default_factory=dict)
     """What has paused the training, and in which launch."""
     log_lengths: Callable[[], bytes] = bytes
+    kept_batch: KeptBatch | None = None
+    """How the loop keeps its steps on another number of ranks. None if it cannot, or if the run was created without that."""
 
     @property
     def grade(self) -> Grade:
@@ -124,6 +129,8 @@ class OwnLoopData(ExternalSource):
         state |= self.rank_state()
         if self.is_resplit:
             state["split"] = split_of(self.given)
+        if self.is_resplit and self.kept_batch is not None:
+            state[KEPT_BATCH] = structs.asdict(self.kept_batch.plan)
         if self.held is not None:
             self.held.scan(state)  # it leaves out the tensors that are in `state` already
             if record := self.held.record():
@@ -155,12 +162,16 @@ class OwnLoopData(ExternalSource):
             options["buckets"] = "moving"
         if self.origin:
             options["started_from"] = self.origin
+        if self.kept_batch is not None:
+            options[KEPT_BATCH] = structs.asdict(self.kept_batch.plan)
         return options
 
     def accept_split(self, plan: Plan) -> Plan:
         """Return the plan as if the run had today's batch split and number of processes. `convert_position` reports a change."""
         if plan.options.get("loop") != "foreign":
             return plan
+        if KEPT_BATCH not in plan.options:
+            self.kept_batch = None
         created = plan.options["data"]
         now = self.facts()
         data = with_split(created, now)
@@ -180,7 +191,7 @@ class OwnLoopData(ExternalSource):
     def convert_position(self, plan: Plan, saved: dict[str, Any], exchange: Exchange) -> tuple[dict[str, Any], SplitChange | None]:
         """Return this rank's position under today's batch split, and how that split differs from the saved one. Call on all ranks."""
         if exchange.world_size > plan.stored_world_size:  # the new ranks have no position of their own
-            of_rank_0 = _broadcast(saved, exchange)
+            of_rank_0 = broadcast_state(saved, exchange)
             if exchange.rank >= plan.stored_world_size:
                 saved = of_rank_0
         self.is_resplit |= "split" in saved
@@ -192,8 +203,23 @@ class OwnLoopData(ExternalSource):
         converted = self.resplit(saved, SplitChange(before, now)) if self.resplit else None
         return saved, SplitChange(before, now, converted)
 
+    def announce_batch(self, change: SplitChange | None, config: RunConfig, world_size: int) -> None:
+        """Tell the user what has become of the global batch, and the launcher which sizes keep it. Call on rank 0."""
+        kept = self.kept_batch
+        sizes = () if kept is None or config.batch_scaling != "keep" else kept.world_sizes(world_size)
+        if kept is not None:
+            tell(Fits(sizes, is_required=bool(kept.required_sizes)))
+        if kept is not None and kept.is_resized:
+            logger.info(str(kept))
+        if change is None or (kept is not None and kept.is_global):
+            return
+        if sizes:
+            logger.info(f"The global batch fits {', '.join(map(str, sizes))} processes. An elastic job takes the largest that it can.")
+        if warning := change.batch_warning():  # not a Python warning, which many scripts turn off
+            logger.warning(warning)
 
-def _broadcast(state: dict[str, Any], exchange: Exchange) -> Any:
+
+def broadcast_state(state: dict[str, Any], exchange: Exchange) -> Any:
     """Return rank 0's `state` on every rank, without pickling it."""
     encoded = msgpack.encode([(item.piece, view(item)) for item in flatten(state, "/state")])
     size = exchange.share(len(encoded), int)[0]

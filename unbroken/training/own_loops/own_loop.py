@@ -56,7 +56,7 @@ from unbroken.training.own_loops.identity.job import Job, JobCheck
 from unbroken.training.own_loops.joins import JoinWatcher
 from unbroken.training.own_loops.operator_check import OperatorCheck
 from unbroken.training.own_loops.own_anomalies import MAX_DROPPED, OwnAnomalies
-from unbroken.training.own_loops.own_data import OwnLoopData, config_of, ranks_per_batch
+from unbroken.training.own_loops.own_data import OwnLoopData, broadcast_state, config_of, ranks_per_batch
 from unbroken.training.own_loops.rank_step import MicroBatch, RankStep
 from unbroken.training.own_loops.replica_buffers import track_buffers
 from unbroken.training.own_loops.spike_watch import StepValues
@@ -180,6 +180,10 @@ class OwnLoop:
             self._resume_held(self._held)
         if self.split_change is not None and self._ranks_per_batch > 1:
             self._reseed_like(seeded)
+        if self.split_change is not None and self.split_change.keeps_steps:
+            self._share_host_streams(seeded)
+        if self._session.exchange.rank == 0:
+            data.announce_batch(self.split_change, self._config, self._session.exchange.world_size)
         self._resume_ddp()
         self._track_logs()
         if self._session.exchange.world_size > 1:
@@ -261,6 +265,15 @@ class OwnLoop:
         if self.version > 1:
             self._data.wrappers = self._wrappers
             skip_next_sync(self._wrappers, self.rank_state.get("unsynced", []))
+
+    def _share_host_streams(self, seeded: dict[str, Any]) -> None:
+        """Give rank 0's generators to the ranks that the script has seeded like it. A sampler may draw the order for all from them."""
+        exchange = self._session.exchange
+        host = Streams(0, torch.device("cpu"))
+        seeds = exchange.share(content_digest(seeded["torch"]["cpu"]), str)
+        of_rank_0 = broadcast_state(host.read(), exchange)
+        if seeds[exchange.rank] == seeds[0]:
+            host.write(of_rank_0)
 
     def _reseed_like(self, seeded: dict[str, Any]) -> None:
         """Start new random streams, equal on those ranks that the script has seeded equally.

@@ -122,7 +122,8 @@ def adopt_options(context: RunContext, plan: Plan) -> None:
     if config.grad_norm not in (None, grad_norm):
         wrong.append(f"grad_norm: created with {grad_norm!r}, now {config.grad_norm!r}")
     scaling = BatchScaling.of(created_options)
-    if (rule := scaling.rule if scaling else "keep") != config.batch_scaling:
+    rule = scaling.rule if scaling else "keep"
+    if config.batch_scaling not in (rule, "per_rank"):  # any launch may choose the latter
         wrong.append(f"batch_scaling: created with {rule!r}, now {config.batch_scaling!r}")
     if config.reduce == "ring" and plan.stored_world_size not in (0, context.exchange.world_size):
         wrong.append(f"world size: {plan.stored_world_size} at the checkpoint, now {context.exchange.world_size} (reduce='ring' keeps it)")
