@@ -51,8 +51,9 @@ def zero3():
     trainer = Trainer(hf.LlamaForCausalLM(hf.LlamaConfig(vocab_size=len(ROWS), **sizes)), args, collate, ROWS)
     trainer.train()
     assert trainer.model_wrapped.zero_optimization_stage() == 3
+    trainer.model.eval()
     with torch.no_grad():
-        return trainer.model_wrapped.eval()(**collate(ROWS)).loss
+        return trainer.model(**collate(ROWS)).loss
 
 
 def lightning():

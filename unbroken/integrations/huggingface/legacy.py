@@ -110,7 +110,9 @@ class LegacyLoop(TrainerLoop):
             self._num_groups = done // self.trainer.args.gradient_accumulation_steps
             self._num_trained = done
             self._rest = []
-            if self._omitted and hasattr(self.trainer, "_total_batched_samples"):
+            change = None if self.loop_phase.has_started else self.own_loop.split_change
+            is_regrouped = change is not None and change.before["accumulation"] != change.now["accumulation"]
+            if (self._omitted or is_regrouped) and hasattr(self.trainer, "_total_batched_samples"):
                 self.trainer._total_batched_samples = self._omitted
             return done
         self._rest, self._num_items = filled(None, [saved["rest"], saved["items"]], self.trainer.args.device)
