@@ -22,6 +22,8 @@ from unbroken.training.own_loops import spike_watch
 from unbroken.training.own_loops.spike_watch import StepValues, Suspect, judge_repeat
 from unbroken.training.session.checkpointer import Checkpointer
 from unbroken.training.step.spike_detector import MIN_LOSS_RISE, Curve, SpikeDetector
+from unbroken.web.chart_data import MetricChoice, metric_panel
+from unbroken.web.watcher import Options, read_history
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 
@@ -85,6 +87,8 @@ def test_without_a_launcher_a_spike_is_only_shown(directory, tmp_path):
     assert json.loads(CliRunner().invoke(app, ["status", str(directory), "--json"]).output)["spikes"][0]["samples"] == [304, 319]
     CliRunner().invoke(app, ["report", str(directory), "--html", str(tmp_path / "report.html")])
     assert 'class="marker spike"' in (tmp_path / "report.html").read_text()
+    panel = metric_panel(read_history(str(directory), Options(), with_metrics=True), MetricChoice())
+    assert [(mark.x, mark.kind) for mark in panel.marks] == [(20, "spike")]
 
 
 @pytest.mark.usefixtures("launcher")
