@@ -114,7 +114,7 @@ def with_lightning(folder, setup, batch, note, options):
         def __init__(self):
             super().__init__()
             self.net = Net(lambda ids: note(self.global_step, ids))
-            self.register_buffer("validations", torch.zeros(20))
+            self.register_buffer("validations", torch.zeros(SIZE))
 
         def configure_optimizers(self):
             optimizer = torch.optim.SGD(self.parameters(), 0.3)

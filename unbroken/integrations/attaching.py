@@ -161,7 +161,9 @@ def _adopt_num_nodes(strategy: Any) -> None:
     num_nodes = int(environment("GROUP_WORLD_SIZE") or 0)
     per_node = getattr(strategy, "num_processes", 0)
     if num_nodes and str(num_nodes * per_node) == environment("WORLD_SIZE"):
-        strategy.num_nodes = num_nodes
+        for owner in (strategy, strategy.launcher):
+            if hasattr(owner, "num_nodes"):
+                owner.num_nodes = num_nodes
 
 
 def _managers_directory(manager: Any) -> str:
