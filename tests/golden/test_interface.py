@@ -1,6 +1,7 @@
 """Programs written against a release keep working: its signatures, flags, options, JSON keys, exit codes, metrics and journal order."""
 
 import contextlib
+import enum
 import inspect
 import json
 import pkgutil
@@ -67,7 +68,7 @@ def signatures(name):
         yield from parameters(name, found)
         return
     yield name
-    if inspect.isclass(found) and inspect.isfunction(found.__init__):
+    if inspect.isclass(found) and inspect.isfunction(found.__init__) and not issubclass(found, enum.Enum):  # that one is Python's
         yield from parameters(name, found)
     for key, member in inspect.getmembers(found):
         is_ours = str(getattr(getattr(member, "fget", member), "__module__", "")).startswith("unbroken")
