@@ -1,6 +1,6 @@
 """What the search for a script's further state costs at each step.
 
-    python -m bench.discovery --parameters 1000 4000        one JSON line per model and size
+    python -m bench.discovery --parameters 1000 4000        one result per model and size
 
 The figure is the median CPU time of 50 scans, in each of which a callback has a new count and a new best loss. "own" consists of
 the script's classes, "llama" of a library's, "lora" adds peft's layers to that, and "teacher" is "llama" with a constant copy.
@@ -65,9 +65,8 @@ def measure(name: str, num_parameters: int) -> dict[str, object]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--parameters", type=int, nargs="+", default=[1000, 4000])
-    for size in parser.parse_args().parameters:
-        for name in ("own", "llama", "lora", "teacher"):
-            print(json.dumps(measure(name, size)), flush=True)
+    sizes = parser.parse_args().parameters
+    print(json.dumps([measure(name, size) for size in sizes for name in ("own", "llama", "lora", "teacher")], indent=1))
 
 
 if __name__ == "__main__":

@@ -122,6 +122,7 @@ class Campaign:
     def __init__(self, cluster: FaultyCluster, seed: int, spares: int, disk: SharedDisk | None, memory: MemoryGroup | None) -> None:
         self._disk = disk
         self._memory = memory
+        self._training_bytes = 0
         self._conditions: dict[int, contextlib.ExitStack] = {}
         self._cluster, self._dice, self._ids = cluster, random.Random(seed), itertools.count()
         self._down: set[str] = set()
@@ -136,6 +137,7 @@ class Campaign:
         """Inject faults at a random moment, each during the recovery from the one before. Returns the time lost."""
         cluster = self._cluster
         time.sleep(self._dice.uniform(1, 3))
+        self._training_bytes = self._memory.used_bytes if self._memory else 0
         first, began_s, faults = cluster.step, time.time(), []
         for kind, seat in zip(kinds, self._dice.sample(cluster.seats, len(kinds)), strict=True):
             time.sleep(self._dice.uniform(0, 3) * bool(faults))
@@ -176,7 +178,8 @@ class Campaign:
             case "unmount":
                 condition.enter_context(self._disk.unmounted())
             case "leak":
-                condition.enter_context(self._memory.limited(256 << 20))
+                freed_bytes = max(0, self._training_bytes - self._memory.used_bytes)  # an earlier fault may have ended the workers
+                condition.enter_context(self._memory.limited(freed_bytes + (256 << 20)))
         return self._cluster.enter_context(condition)
 
     def _ends(self, fault: dict) -> bool:
