@@ -296,3 +296,8 @@ def test_I20_a_full_run_folder_is_held_against_no_node():
 def test_I20_a_lack_of_host_memory_is_held_against_no_device():
     fleet = Fleet(on_rank(1, KILL | {"kind": "host_memory"})).run()
     assert (fleet.job.exit_code, set(fleet.rounds)) == (5, {"aw ax"})
+
+
+def test_I20_a_lack_of_host_memory_that_stays_after_an_exchange_is_the_nodes():
+    fleet = Fleet(on("b", KILL | {"kind": "host_memory"}), nodes="abc", size=(2, 3), workers=1).run()
+    assert (fleet.job.exit_code, fleet.left_out) == (0, {"b": "evict"})

@@ -151,7 +151,8 @@ def _stayed(streak: Sequence[Failure], room: Room) -> tuple[Place, str] | None:
         if move is None or move.kind != "exchange" or move not in room.moves:
             continue
         if move.part.contains(last.place) and last.rank != before.rank and last.kind == before.kind:
-            part = last.place if last.place is not None and last.place == before.place else move.part
+            may_be_device = last.place == before.place and last.kind != "host_memory"
+            part = last.place if last.place is not None and may_be_device else move.part
             return part, f"rank {before.rank} and then rank {last.rank} failed on it"
     return None
 
