@@ -46,17 +46,14 @@ def test_a_command_that_starts_fewer_processes_than_asked_for_is_refused(attach)
 
 def test_a_trainer_gets_our_callback_for_one_training_unless_it_has_its_own(attach, tmp_path):
     from transformers import Trainer as RealTrainer
-    from transformers import TrainerCallback
+    from transformers import TrainerCallback, TrainingArguments
 
     from unbroken.integrations.huggingface import UnbrokenCallback
 
-    class Trainer:
-        args = SimpleNamespace(process_index=0, device=torch.device("cpu"), auto_find_batch_size=False, output_dir="out")
-        add_callback, remove_callback = RealTrainer.add_callback, RealTrainer.remove_callback
-
+    class Trainer(RealTrainer):
         def __init__(self, *callbacks):
-            found = list(callbacks)
-            self.callback_handler = SimpleNamespace(callbacks=found, add_callback=found.append, remove_callback=found.remove)
+            super().__init__(torch.nn.Linear(1, 1), TrainingArguments(tmp_path / "out", use_cpu=True, report_to="none"))
+            self.callback_handler.callbacks = list(callbacks)
 
         def train(self, resume_from_checkpoint=None, trial=None):
             return [os.path.basename(callback._directory) for callback in self.callback_handler.callbacks]
