@@ -95,7 +95,7 @@ def __getattr__(name: str) -> Any:
         return import_module(f"unbroken.{name}")
     if name not in _HOME:
         raise AttributeError(f"module 'unbroken' has no attribute {name!r}")
-    if _HOME[name].startswith(("unbroken.training", "unbroken.data")):
+    if _HOME[name].startswith(("unbroken.training", "unbroken.data", "unbroken.integrations")):
         import_module("unbroken.core.floors").require_torch()
     return getattr(import_module(_HOME[name]), name)
 
