@@ -463,10 +463,9 @@ def test_workers_come_out_of_a_warm_server_which_a_restart_uses_again(tmp_path: 
 mark("born", torch="torch" in sys.modules, parent=os.getppid())
 wait_for(lambda: len([m for m in marks("born") if m["attempt"] == ATTEMPT]) == 2)
 if ATTEMPT == 1 and RANK == 0:
-    def is_server(pid):
-        with open(f"/proc/{pid}/cmdline", "rb") as line, open(f"/proc/{pid}/stat") as stat:
-            return line.read().startswith(b"unbroken: warm fork server") and int(stat.read().rpartition(")")[2].split()[1]) == os.getppid()
-    (server,) = [int(p) for p in os.listdir("/proc") if p.isdigit() and is_server(p)]
+    import psutil
+    siblings = [one for one in psutil.process_iter(["ppid", "cmdline"]) if one.info["ppid"] == os.getppid()]
+    (server,) = [one.pid for one in siblings if " ".join(one.info["cmdline"] or ()).startswith("unbroken: warm fork server")]
     os.kill(server, signal.SIGKILL)
     mark("struck")
 if ATTEMPT == 1:
