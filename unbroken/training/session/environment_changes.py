@@ -37,6 +37,8 @@ def _own_changes(stored: Pieces, items: list[Item]) -> list[str]:
         now = _value(live[pointer].piece, view(live[pointer])) if pointer in live else None
         if before is _CONTAINER or now is _CONTAINER:  # its entries are pieces of their own
             continue
+        if pointer == "/environment/versions/unbroken":  # each release resumes an earlier one's run to the same bits
+            continue
         if before != now:
             changes.append(_shortened(f"{pointer[1:]}: ", before, now))
     return changes
