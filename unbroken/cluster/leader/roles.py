@@ -13,6 +13,7 @@ import socket
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
+from concurrent.futures import Future, wait
 from datetime import timedelta
 from typing import Any, Protocol
 
@@ -27,7 +28,7 @@ from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.rules import BEAT_S, Rules
 from unbroken.compat.pytorch import ADOPTED_SOCKET_OPTIONS
 from unbroken.core.hosts import Timeouts, is_loopback, listen
-from unbroken.core.os import raise_open_files_limit
+from unbroken.core.os import raise_open_files_limit, wait_any
 from unbroken.core.ports import Clock
 from unbroken.worker.restarting import StoreThread
 
@@ -242,9 +243,23 @@ def serve(host: str, port: int, timeouts: Timeouts) -> Any:
 
 def _connect(host: str, port: int, timeouts: Timeouts) -> tuple[Any, str]:
     """Return a leader's store, and this host's address on the route to it."""
-    with socket.create_connection((host, port), timeouts.suspect_s) as probe:  # TCPStore would retry for its whole timeout
+    opening: Future[Any] = Future()
+
+    def open_store() -> None:
+        try:
+            opening.set_result(TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timedelta(seconds=timeouts.suspect_s)))
+        except ERRORS as error:
+            opening.set_exception(error)
+
+    # TCPStore retries a refused connection for its whole timeout, which would delay the election. A plain connection shows at once
+    # that the leader has exited, also if its port was still open a moment ago.
+    with socket.create_connection((host, port), timeouts.suspect_s) as probe:
         address = probe.getsockname()[0]
-    store: Any = TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timedelta(seconds=timeouts.suspect_s))
+        StoreThread(open_store, name="rendezvous").start()
+        while not wait([opening], POLL_S).done:
+            if wait_any([probe.fileno()], 0):
+                raise ConnectionResetError("the connection was closed")
+    store = opening.result()
     if not store.check([VERSION]):
         raise ConnectionError("the store there does not belong to `unbroken run`")
     store.set_timeout(timedelta(seconds=timeouts.node_s))
