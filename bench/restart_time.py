@@ -35,7 +35,7 @@ from bench.restart_time_job import WIDTH
 from unbroken.cli.demo.story import read_accounts
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
-from unbroken.worker.parking import TITLE
+from unbroken.worker.standby.parking import TITLE
 
 NODE_TIMEOUT_S = 4
 """For unbroken and torchrun. ft_launcher's is fixed at 15 s."""

@@ -317,10 +317,12 @@ def _pool(command: Command, links: WorkerLinks, around: Surroundings) -> WorkerP
     server = standbys = None
     if command.preload:
         server = ForkServer(command.preload, f"{links.path}.imports" if command.learns_imports else "")
-        # Without `--standby N` there are none, except on a spare that is about to replace a drained node.
+        # By default there are none, except on a spare that is about to replace a drained node.
         if count := 0 if isinstance(command.standby, str) else command.standby:
             around.say(f"--standby {count}: {STANDBY_COST}")
-        standbys = HotStandbys(server, count, command.program, links, around.say)
+        fits_job = command.standby == "hot"
+        count = command.config.nproc_per_node if fits_job else count
+        standbys = HotStandbys(server, count, command.program, links, around.say, fits_job=fits_job)
     setup = Setup(
         config=command.config,
         python=environment("PYTHON_EXEC", sys.executable),

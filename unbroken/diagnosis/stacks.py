@@ -94,6 +94,11 @@ def current_stack(thread_id: int) -> Stack:
     return training_stack(stacks.pop(thread_id, ()), stacks.values())
 
 
+def own_stack() -> Stack:
+    """Return the stack of the calling thread."""
+    return _walk(sys._getframe(1))
+
+
 def parse_dump(text: str) -> Stack:
     """Return the `training_stack` from the output of `faulthandler`, which writes the main thread last."""
     threads: list[list[Frame]] = [[]]

@@ -25,6 +25,7 @@ from unbroken.core.spikes import SpikeRecord, spikes_in
 from unbroken.diagnosis.causes import Cause, Surrender, parse
 from unbroken.planner.formulas import HOUR_S
 from unbroken.planner.quantities import duration
+from unbroken.planner.restarts import restart_notes, restart_stages
 from unbroken.planner.timeline import Attempt, AttemptReader, entries_of, has_steps, to_unix, to_utc
 from unbroken.store.logs.ending import is_finished
 from unbroken.store.repository import Repository
@@ -81,6 +82,8 @@ class Incident(Struct, frozen=True, kw_only=True):
     evicted: str = ""
     is_corruption: bool = False
     """Whether it is the rollback after a silent data corruption."""
+    stages_s: dict[str, float] = {}
+    """See `restart_stages`."""
 
     @property
     def text(self) -> str:
@@ -181,32 +184,7 @@ def account(attempts: Sequence[Attempt], notes: Sequence[str] = (), *, per_step:
     book.start(first, "startup")
     book.train(first, surviving[0], "startup")
     for (before, attempt), survives_to in zip(itertools.pairwise(attempts), surviving[1:], strict=True):
-        kind, detail = _classify(before, attempt)
-        at_s, totals = book.now_s, dict(book.totals)
-        cause = book.interrupt(before, attempt, kind)
-        book.start(attempt, cause)
-        lost_s = {name: book.totals[name] - totals[name] for name in CAUSES}
-        lost_s["recomputed"] += book.discard_after(attempt.generation.base_step)
-        lost_s[cause] += book.train(attempt, survives_to, cause)
-        incidents.append(
-            Incident(
-                time=to_utc(at_s),
-                at_s=at_s - start_s,
-                kind=kind,
-                detail=detail,
-                step=before.last_step,
-                resumed_step=attempt.generation.base_step,
-                outage_s=sum(lost_s[name] for name in _OUTAGE),
-                lost_s={name: seconds for name, seconds in lost_s.items() if seconds},
-                node=_recovery_fact(attempt, "node") if kind in ("failure", "hang") else "",
-                rescue=outcome_of(before.rescue_events, attempt.generation.base_step),
-                cause=_cause_of(before, attempt) if kind in ("failure", "hang") else None,
-                evicted=_recovery_fact(attempt, "evicted"),
-                is_corruption=kind == "rollback" and _ended_in_corruption(before),
-                ranks=before.generation.world_size,
-                stop_cause=str(before.events[STOPPED.name].facts.get("cause", "")) if STOPPED.name in before.events else "",
-            )
-        )
+        incidents.append(_book_incident(book, before, attempt, survives_to, start_s))
     gave_up = _surrender_of(last)
     if gave_up is not None and gave_up.cause is not None:
         incidents.append(_final_incident(last, gave_up.cause, book.now_s, start_s))
@@ -235,12 +213,44 @@ def account(attempts: Sequence[Attempt], notes: Sequence[str] = (), *, per_step:
             *_spike_notes(spikes),
             *_skip_notes(attempts, surviving),
             *_steering_notes(attempts),
+            *restart_notes([incident.stages_s for incident in incidents], attempts),
         ],
         corruptions=corruptions,
         spikes=spikes,
         gave_up=gave_up,
         finished=None if last.number(START, "attempt") is None else is_finished(last.events),
         timeline={name: bins.tolist() for name, bins in book.timeline.items()},
+    )
+
+
+def _book_incident(book: _Book, before: Attempt, attempt: Attempt, survives_to: int, start_s: float) -> Incident:
+    """Book an interruption and the generation that follows it."""
+    kind, detail = _classify(before, attempt)
+    has_failed = kind in ("failure", "hang")
+    at_s, totals = book.now_s, dict(book.totals)
+    cause = book.interrupt(before, attempt, kind)
+    book.start(attempt, cause)
+    lost_s = {name: book.totals[name] - totals[name] for name in CAUSES}
+    lost_s["recomputed"] += book.discard_after(attempt.generation.base_step)
+    warm_up_s = book.train(attempt, survives_to, cause)
+    lost_s[cause] += warm_up_s
+    return Incident(
+        time=to_utc(at_s),
+        at_s=at_s - start_s,
+        kind=kind,
+        detail=detail,
+        step=before.last_step,
+        resumed_step=attempt.generation.base_step,
+        outage_s=sum(lost_s[name] for name in _OUTAGE),
+        lost_s={name: seconds for name, seconds in lost_s.items() if seconds},
+        stages_s=restart_stages(attempt, warm_up_s),
+        node=_recovery_fact(attempt, "node") if has_failed else "",
+        rescue=outcome_of(before.rescue_events, attempt.generation.base_step),
+        cause=_cause_of(before, attempt) if has_failed else None,
+        evicted=_recovery_fact(attempt, "evicted"),
+        is_corruption=kind == "rollback" and _ended_in_corruption(before),
+        ranks=before.generation.world_size,
+        stop_cause=str(before.events[STOPPED.name].facts.get("cause", "")) if STOPPED.name in before.events else "",
     )
 
 

@@ -18,6 +18,7 @@ from unbroken.training.context import RunContext
 from unbroken.training.external_source import ExternalSource
 from unbroken.training.recovery.attempts import attempt
 from unbroken.training.recovery.recorded_launch import has_compared_inputs
+from unbroken.worker.standby.parking import was_standby
 
 MIN_PAUSE_S = 0.05
 _MIN_STALLS = 3
@@ -33,6 +34,8 @@ def start_facts(context: RunContext, origin: dict[str, Any] | None = None) -> di
     facts: dict[str, Any] = {"attempt": attempt(), "nodes": _nodes(), "total_steps": _planned_steps(context), **job_facts()}
     if has_compared_inputs():
         facts["inputs_compared"] = True
+    if was_standby():
+        facts["was_standby"] = True
     # A run counts from 0, but a trainer that has loaded its own checkpoint does not. After an import, its count is not known here.
     is_imported = bool(origin and origin["root"])
     if isinstance(context.source, ExternalSource) and context.source.max_steps and not is_imported:

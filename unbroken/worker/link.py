@@ -125,6 +125,8 @@ class Fits(Struct, frozen=True, tag=True):
 class Parked(Struct, frozen=True, tag=True):
     """A hot standby has begun to wait."""
 
+    free_device_share: float = 1.0
+
 
 class Joined(Struct, frozen=True, tag=True):
     """A process of an attached command wants the stop signals."""

@@ -52,7 +52,8 @@ def begin(argv: Sequence[str], *, is_standby: bool = False, spawned_rank: int | 
         is_forked = is_inherited()
         end()
         process = _describe(launch, argv, is_child=is_helper or spawned_rank is not None)
-        process.is_standby = is_standby or is_helper
+        process.is_standby = is_standby
+        process.is_helper = is_helper
         process.is_attached &= not is_helper
         if spawned_rank is not None:
             process.rank = spawned_rank

@@ -17,7 +17,7 @@ from unbroken.core.patches import Patch
 from unbroken.core.policy_options import policy_in_force
 from unbroken.core.ports import environment, temporary_environment
 from unbroken.worker.link import ATTEMPT_VARIABLE, REPLACED_VARIABLE
-from unbroken.worker.parking import parking
+from unbroken.worker.standby.parking import parking
 
 LAZY_GLOO = "TORCH_GLOO_LAZY_INIT"
 

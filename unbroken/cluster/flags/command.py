@@ -126,9 +126,9 @@ def parser() -> ArgumentParser:
         "--standby",
         default=None,
         type=str.lower,
-        metavar="{plain,context,N}",
-        help="What waits for a restart: plain processes (default), ones that hold a device context, or N hot standbys per node, which have "
-        "built the model and hold the newest checkpoint. Each hot standby takes the memory of one more copy of the state.",
+        metavar="{plain,context,hot,N}",
+        help="What waits for a restart: plain processes (default), ones that hold a device context, or hot standbys, which run the "
+        "set-up while the job trains. N keeps that many hot standbys per node, each with a copy of the state on the device.",
     )
     made.add_argument("--dashboard", metavar="[HOST:]PORT", help="Serve the dashboard and its /metrics on the node of rank 0.")
     made.add_argument(
@@ -185,7 +185,7 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         policy, timeouts = policy_options(settings), Timeouts(settings["node_timeout_s"].value)
         step = fill_flags(args, given, whole_environment(), is_one_job=is_one_job)
         _fill_rendezvous(args)
-        options = _restart_options(args, settings)
+        options = _restart_options(args, settings, is_command=is_command)
         named(newer_option(args, "signals_to_handle"))
         _require_event_handler(newer_option(args, "event_log_handler"))
         config, _, _ = config_from_args(args)
@@ -258,14 +258,17 @@ def _settings(args: Namespace, *, is_command: bool) -> dict[str, Found]:
         os.environ["UNBROKEN_STEER"] = "true"
     given = {name: value for name in _LAUNCH_FLAGS if (value := getattr(args, name)) is not None}
     if is_command:
-        given |= {"survivors": "restart", "standby": "plain"}
+        is_hot = gather(LAUNCH, given, read_file(find_file()))["standby"].value == "hot" and not args.no_python
+        given |= {"survivors": "restart", "standby": "hot" if is_hot else "plain"}
     if is_command and args.no_python:  # it cannot be forked
         given |= {"preload": ""}
     settings = gather(LAUNCH, given, read_file(find_file()))
     if dashboard := settings["dashboard"].value:
         require_dashboard(dashboard[0])
     if _has_hot_standbys(settings) and (args.no_python or not modules(settings["preload"].value)):
-        raise ValueError("--standby N forks its workers, so it cannot be used with --no-python or an empty --preload")
+        raise ValueError("hot standbys are forked, so they cannot be used with --no-python or an empty --preload")
+    if settings["standby"].value == "hot" and settings["launch_record"].value == "off":
+        raise ValueError("--standby hot needs the launch record to keep the standbys from the job's files: remove launch_record=off")
     return settings
 
 
@@ -287,7 +290,7 @@ def _fill_rendezvous(args: Namespace) -> None:
     args.master_port = args.master_port or 29500
 
 
-def _restart_options(args: Namespace, settings: Mapping[str, Found]) -> Options:
+def _restart_options(args: Namespace, settings: Mapping[str, Found], *, is_command: bool) -> Options:
     """Read --max-restarts and --nproc-per-node, and leave them in `args` in the form that torchrun accepts."""
     budget = settings["max_restarts"].value if args.max_restarts is None else args.max_restarts
     options = Options() if budget is None else Options(max_restarts=budget, same_start=None)
@@ -299,7 +302,7 @@ def _restart_options(args: Namespace, settings: Mapping[str, Found]) -> Options:
     min_workers = max_workers if least is None else int(least) if least.isdecimal() else 0
     if not 1 <= min_workers <= max_workers:
         raise ValueError(f"--nproc-per-node: MIN:MAX needs 1 <= MIN <= MAX, not {least}:{args.nproc_per_node}")
-    if max_workers > 1 or _has_hot_standbys(settings):  # workers are only forked if it is set
+    if max_workers > 1 or (_has_hot_standbys(settings) and not is_command):  # workers are only forked if it is set
         os.environ.setdefault("OMP_NUM_THREADS", "1" if max_workers > 1 else str(torch.get_num_threads()))
     return structs.replace(options, min_workers=min_workers, max_workers=max_workers, outage_s=settings["outage_timeout_s"].value)
 
@@ -313,7 +316,8 @@ def _survivors(args: Namespace, settings: Mapping[str, Found], policy: PolicyOpt
     if policy.continues and args.survivors == "restart":
         raise ValueError(f"--policy {policy.name} keeps the survivors running: remove --survivors restart")
     chosen = settings["survivors"]
-    return "stay" if policy.continues or (_has_hot_standbys(settings) and chosen.origin == "default") else str(chosen.value)
+    has_count = _has_hot_standbys(settings) and settings["standby"].value != "hot"
+    return "stay" if policy.continues or (has_count and chosen.origin == "default") else str(chosen.value)
 
 
 def _given_flags(made: ArgumentParser, argv: Sequence[str]) -> set[str]:

@@ -41,8 +41,8 @@ def _node_timeout(value: Any) -> float:
 def _standby(value: Any) -> str | int:
     if isinstance(value, str) and not value.isdecimal():
         with suppress(ValueError):
-            return choice("plain", "context")(value)
-        raise ValueError('give "plain", "context" or a number of hot standbys')
+            return choice("plain", "context", "hot")(value)
+        raise ValueError('give "plain", "context", "hot" or a number of hot standbys')
     return whole(int(value) if isinstance(value, str) else value, at_least=0, at_most=MAX_HOT_STANDBYS)
 
 
@@ -84,13 +84,13 @@ LAUNCH = Table(
         Setting(
             name="survivors",
             default="restart",
-            help="After a failure, restart all workers, or only the lost ones while the others stay. Hot standbys make 'stay' the default.",
+            help="After a failure, restart all workers, or only the lost ones while the others stay. standby=N makes 'stay' the default.",
             check=choice("restart", "stay"),
         ),
         Setting(
             name="standby",
             default="plain",
-            help='What waits for a restart: "plain" processes, ones that hold a device "context", or this many hot standbys per node.',
+            help='What waits for a restart: "plain" processes, ones with a device "context", "hot" standbys, or N of those per node.',
             check=_standby,
         ),
         Setting(

@@ -8,6 +8,7 @@ from unbroken.cluster.launcher.announcer import Announcer
 from unbroken.cluster.launcher.leader_contact import LeaderContact
 from unbroken.cluster.launcher.rounds import Rounds
 from unbroken.cluster.launcher.spare import Spare
+from unbroken.cluster.launcher.standbys import StandbyKeeper
 from unbroken.cluster.launcher.stop_request import StopRequest
 from unbroken.cluster.launcher.surroundings import LOOK_INTERVAL_S, Surroundings
 from unbroken.cluster.leader.job_state import JobState
@@ -22,6 +23,7 @@ class Idle:
 
     Attributes:
         tester: Runs this node's part in node tests, if it takes part.
+        standbys: None unless the user has asked for hot standbys.
     """
 
     def __init__(
@@ -43,6 +45,8 @@ class Idle:
         self._around = around
         self._now = around.clock.monotonic
         self.spare = Spare(pool, around.monitor, around.clock)
+        standbys = pool.setup.hot_standbys
+        self.standbys = StandbyKeeper(standbys, meeting, pool, rounds) if standbys is not None and standbys.count else None
         self.tester = around.tester and around.tester(pool, around.clock)
         self._idle_since_s = self._now()
 
@@ -50,6 +54,14 @@ class Idle:
         """Note that the workers have just stopped. The waits for the leader and for the other nodes count from here."""
         self._idle_since_s = self._now()
         self._leader.reset_silence()
+        if self.standbys is not None:
+            self.standbys.confirm()
+
+    def end(self, job: JobState) -> None:
+        """Note that workers have just started, and end the standbys that were meant for this round."""
+        self.spare.started()
+        if self.standbys is not None:
+            self.standbys.started(job)
 
     def get_ready(self, job: JobState, *, is_skipped: bool) -> None:
         """Do what the next round needs of this node, or wait as a spare. `is_skipped`: the current round runs without this node."""
@@ -70,7 +82,10 @@ class Idle:
             is_excluded = node.id in excluded_nodes(job.moves)
             role = "is left out" if is_excluded else "waits as a spare"
             self._say_once("this node is drained" if node.drain else f"this node {role}")
-            meeting.publish(is_prepared=self.spare.wait(node, job, is_wanted=not (node.drain or is_excluded)))
+            is_wanted = not (node.drain or is_excluded)
+            meeting.publish(is_prepared=self.spare.wait(node, job, is_wanted=is_wanted))
+            if self.standbys is not None:
+                self.standbys.as_spare(job, is_wanted=is_wanted)
         if not self.spare.has_released:
             self._around.monitor.look()
 

@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import signal
-
-from msgspec import structs
 
 from unbroken.cluster.launcher.announcer import Announcer
 from unbroken.cluster.launcher.evidence import Evidence
@@ -25,7 +24,6 @@ from unbroken.cluster.launcher.surroundings import LOOK_INTERVAL_S, Surroundings
 from unbroken.cluster.leader.job_state import JobState, action_for
 from unbroken.cluster.leader.meeting import Meeting
 from unbroken.cluster.pool.forked import ServerLost
-from unbroken.cluster.pool.hot_standby import Team
 from unbroken.cluster.pool.replacement import WorkerReplacer
 from unbroken.cluster.pool.workers import WorkerPool
 from unbroken.core.errors import Refused
@@ -38,6 +36,9 @@ LAST_WORDS_S = 2.0
 
 PAUSE_S = 300.0
 """How long workers may take to reach a step boundary and commit when the job is resized. No scheduler is waiting for them."""
+
+FIRST_START_S = 60.0
+"""After this long, a restart is prepared although the workers have not opened a run. They may never do so."""
 
 TRAINING_S = 60.0
 """An outage is shown as over once the workers have finished a step, or have run for this long."""
@@ -128,31 +129,28 @@ class Launcher:
         fds = [around.inbox.fd, pool.links.fd, *self.meeting.fds]
         if pool.wait(fds, min(LOOK_INTERVAL_S, max(0.001, self._stop.kill_at_s - self._now()))):
             return
-        pool.prepare_restart()
-        self._fill_standbys()
+        if self._may_prepare():
+            pool.prepare_restart()
+        self._keep_standbys()
         self._offer_imports()
+
+    def _may_prepare(self) -> bool:
+        """The fork server repeats the workers' imports, which must not take a core from a first start."""
+        has_free_core = len(os.sched_getaffinity(0)) > len(self._pool.processes)
+        is_late = self._rounds.job.round > 0 or self._now() - self._rounds.started_s > FIRST_START_S
+        return has_free_core or is_late or self._pool.links.has_looped
 
     def _offer_imports(self) -> None:
         imports, job = self._idle.spare.imports, self.meeting.peek()
         if imports is not None and job is not None and self.meeting.endpoint.rules.has_spares:
             imports.offer(self.meeting.node, job)
 
-    def _fill_standbys(self) -> None:
-        pool, standbys = self._pool, self._pool.setup.hot_standbys
-        if standbys is None or not pool.is_forked or self.end_signal is not None or self._replacer.notice is not None:
+    def _keep_standbys(self) -> None:
+        keeper, job = self._idle.standbys, self.meeting.peek()
+        if keeper is None or job is None or self.end_signal is not None or self._replacer.notice is not None:
             return
-        if pool.links.launch.lacks_memory:
-            return
-        # The workers' first step is more urgent, and a script that opens no run would never park.
-        if not standbys.is_short() or not self._evidence.has_stepped():
-            return
-        if self._is_alone and standbys.count >= len(pool.processes) and not self._can_stay():
-            # Any failure restarts all workers, so nothing about the next round is unknown.
-            store = self.meeting.open_store()
-            following = structs.replace(pool.assignment, round=self._rounds.job.round + 1, store=(self._rounds.job.store[0], store.port))
-            standbys.start_team(pool.environments(following), Team(following, store))
-        else:
-            standbys.fill(pool.environments(pool.assignment))
+        if job.phase == "running" and job.round == self._rounds.job.round:
+            keeper.beside_workers(job, has_stepped=self._evidence.has_stepped(), can_stay=self._can_stay())
 
     # While this node has no workers
 
@@ -198,7 +196,7 @@ class Launcher:
         if is_moved and not self._is_alone:
             self._say(f"node {index} of {len(job.members)}: ranks {ranks[0]} to {ranks[-1]} of {job.world_size}")
         self._rounds.place_workers(job)
-        if is_moved and before.members and not self._idle.spare.has_released:
+        if is_moved and before.members and not self._idle.spare.has_released and not job.promotes:
             pool.clear_standbys()
         self._replacer.reset(notice)
         self._idle_workers.reset()
@@ -209,7 +207,7 @@ class Launcher:
         pool.start(assignment)
         self._evidence.started()
         self._around.launches.started(ranks=job.world_size, nodes=len(job.members), node=index)
-        self._idle.spare.started()
+        self._idle.end(job)
         if before.members and not was_drained:
             self._recovered(has_coordinator=node.holds_run)
         else:

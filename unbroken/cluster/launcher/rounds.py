@@ -10,6 +10,7 @@ from unbroken.cluster.leader.job_state import JobState
 from unbroken.cluster.leader.meeting import Meeting
 from unbroken.cluster.pool.torchrun import Assignment
 from unbroken.cluster.pool.workers import WorkerPool
+from unbroken.core.devices import Devices
 from unbroken.core.hosts import NODE_NAME_VARIABLE, ROUND_VARIABLE
 from unbroken.core.ports import Clock
 from unbroken.worker.link import REPLACED_VARIABLE, Notice
@@ -50,21 +51,9 @@ class Rounds:
         self._stores.append(self._next_store)
         self._next_store = None
         del self._stores[1:-2]
-        env = {REPLACED_VARIABLE: ",".join(map(str, job.lost))}
         if job.leader.job:  # only on several nodes
             os.environ[NODE_NAME_VARIABLE] = name
-            env[ROUND_VARIABLE] = f"{job.leader.job}/{job.leader.term:09d}/{job.round:09d}"
-        assignment = Assignment(
-            index=index,
-            num_nodes=len(job.members),
-            ranks=job.ranks_of(index),
-            world_size=job.world_size,
-            role_rank=job.members[index].role_rank,
-            role_size=job.members[index].role_size,
-            round=job.round,
-            store=job.store,
-            env=env,
-        )
+        assignment = assignment_in(job, index)
         if not job.lost:
             return assignment, None
         return assignment, Notice(attempt=job.round, lost=job.lost, store=job.survivors_store, env=assignment.round_variables())
@@ -75,9 +64,13 @@ class Rounds:
             self._next_store = self._meeting.open_store()
             self._meeting.publish(store_port=self._next_store.port)
 
+    def devices_in(self, job: JobState) -> Devices:
+        """Return the devices of the workers that start next."""
+        return self._devices.moved(job.moves, self._meeting.node.id)
+
     def place_workers(self, job: JobState) -> None:
         """Choose the devices and the network interface of the workers that start next."""
-        devices = self._devices.moved(job.moves, self._meeting.node.id)
+        devices = self.devices_in(job)
         if devices != self._pool.devices:
             self._pool.use(devices)
         if not self._is_alone:
@@ -86,3 +79,22 @@ class Rounds:
     def close_stores(self) -> None:
         """Drop the stores of earlier rounds. Call only when no worker is left that uses them."""
         self._stores.clear()
+
+
+def assignment_in(job: JobState, index: int) -> Assignment:
+    """Return the part of the node with this index in the job's round."""
+    env = {REPLACED_VARIABLE: ",".join(map(str, job.lost))}
+    if job.leader.job:
+        env[ROUND_VARIABLE] = f"{job.leader.job}/{job.leader.term:09d}/{job.round:09d}"
+    return Assignment(
+        index=index,
+        num_nodes=len(job.members),
+        ranks=job.ranks_of(index),
+        world_size=job.world_size,
+        role_rank=job.members[index].role_rank,
+        role_size=job.members[index].role_size,
+        round=job.round,
+        store=job.store,
+        env=env,
+        standby_group=job.promotes,
+    )

@@ -41,6 +41,8 @@ class Shortages:
         if has_run_out:
             self._lacked_s = now_s
             self._pool.clear_standbys()
+        if failure.kind == "device_memory" and self._pool.setup.hot_standbys is not None:
+            self._pool.setup.hot_standbys.free_devices()
         if is_new and failure.run:
             self._around.say(GIVEN_BACK)
         launch.lacks_memory = now_s - self._lacked_s < LACK_S

@@ -1,7 +1,6 @@
 """What a launcher does while it has no ranks: it prepares to replace a node, or frees the memory of the ranks that it had.
 
-Its standbys do not learn their RANK early. Scripts guard their trackers and output files by rank,
-and the node that has the rank is still running.
+Its single standbys do not know which ranks they will get, so they wait when the script asks. `standbys.py` has those that do know.
 """
 
 from __future__ import annotations
@@ -48,6 +47,8 @@ class Spare:
         server.stand_by(node.workers, [])
         if is_asked:
             server.warm_up()
+        if standbys.fits_job and (job.last_standby_group or not node.stays):
+            return is_asked and standbys.is_ready()
         standbys.reserve(node.workers if is_asked and self._pool.can_fork else 0)
         if job.run and is_wanted and standbys.is_short():  # a script that opens no run would train instead of waiting
             standbys.fill(self._pool.environments(likely), PER_ATTEMPT + PER_NODE)

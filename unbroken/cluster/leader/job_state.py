@@ -82,6 +82,38 @@ class Standstill(Struct, frozen=True, kw_only=True):
         return Waiting(subject=f"{who} to {self.cause.stage}", error=late.text, lasted_s=self.lasted_s, limit_s=self.limit_s)
 
 
+class StandbyGroup(Struct, frozen=True, kw_only=True):
+    """Hot standbys for all ranks of a likely next round, which meet at `store`.
+
+    It has the present nodes, except that the launcher `spare`, if any, takes the index `replaced`.
+    """
+
+    number: int
+    spare: str = ""
+    replaced: int = -1
+    store: tuple[str, int] | None = None
+
+    def index_of(self, launcher: str, job: JobState) -> int | None:
+        """Return a launcher's node index in that round, or None if it has no part in it."""
+        if launcher == self.spare:
+            return self.replaced
+        index = job.index_of(launcher)
+        return None if index == self.replaced else index
+
+
+class StandbyPart(Struct, frozen=True, kw_only=True):
+    """One node's standbys in a group. The node with index 0 hosts the store."""
+
+    index: int
+    devices: tuple[str, ...] = ()
+    store_port: int = 0
+    stage: Literal["planned", "started", "waiting", "ended"] = "planned"
+
+    @property
+    def is_running(self) -> bool:
+        return self.stage in ("started", "waiting")
+
+
 class NodeState(Struct, frozen=True, kw_only=True):
     """What one launcher publishes.
 
@@ -114,6 +146,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
         paces, start_s: Those of its workers, if the job has spares, and how long they took to reach their first step.
         has_looped: Its workers have entered their training loop in `round`.
         fits: What its rank 0 has reported.
+        standbys: Its part in each of the job's `standby_groups`, by number. It `wants_standbys` if it has room for one more.
         beat: Changes for as long as the launcher lives.
     """
 
@@ -150,6 +183,8 @@ class NodeState(Struct, frozen=True, kw_only=True):
     has_looped: bool = False
     idleness: Idleness | None = None
     fits: Fits | None = None
+    standbys: dict[int, StandbyPart] = field(default_factory=dict)
+    wants_standbys: bool = False
     beat: int = 0
 
     def __str__(self) -> str:
@@ -240,6 +275,8 @@ class JobState(Struct, frozen=True, kw_only=True):
         rejected: The launchers that must exit, with the reason.
         run: The location of the first run that the job opened. The lease is there by default.
         fits: The world sizes that keep the global batch.
+        standby_groups: Those that prepare the next round. `last_standby_group` is the highest number so far.
+        promotes: The number of the group that has become the workers of `round`, or 0.
     """
 
     leader: Leader = field(default_factory=Leader)
@@ -266,6 +303,9 @@ class JobState(Struct, frozen=True, kw_only=True):
     rejected: dict[str, str] = field(default_factory=dict)
     run: str = ""
     fits: Fits = Fits()
+    standby_groups: tuple[StandbyGroup, ...] = ()
+    last_standby_group: int = 0
+    promotes: int = 0
 
     @property
     def world_size(self) -> int:

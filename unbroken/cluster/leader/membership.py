@@ -20,6 +20,7 @@ from unbroken.cluster.leader.resizing import Resizing
 from unbroken.cluster.leader.roster import Node, Roster
 from unbroken.cluster.leader.rules import Rules
 from unbroken.cluster.leader.seating import assign, forget_old_moves, not_evicted, room_of, spares_for
+from unbroken.cluster.leader.standby_groups import group_for, plan_groups
 from unbroken.cluster.leader.standstills import Standstills
 from unbroken.core.board import Waiting, subject_of
 from unbroken.core.errors import GaveUp
@@ -72,6 +73,8 @@ class Membership:
         # Each phase may lead into the next, so that one call can take the job from a failure to its next round.
         if roster.job.phase in ("running", "resizing"):
             self._supervise(waiting)
+        if roster.job.phase == "running":
+            plan_groups(roster, waiting)
         if roster.job.phase == "replacing":
             self._replace(waiting, may_start=may_start)
         if roster.job.phase == "stopping":
@@ -298,12 +301,16 @@ class Membership:
         self._resizing.restarted()
         for node in nodes:
             node.is_tested = False
+        next_round = 1 + max(roster.job.round, *(state.round for state in states))
+        group = group_for(roster.job, states, next_round)
         roster.job = replace(
             roster.job,
             phase="running",
-            round=1 + max(roster.job.round, *(state.round for state in states)),
+            round=next_round,
             members=members_of(states),
-            store=(states[0].address, states[0].store_port),
+            store=group.store if group else (states[0].address, states[0].store_port),
+            promotes=group.number if group else 0,
+            standby_groups=(),
             peer=next((state.address for state in states if state.address != states[0].address), ""),
             preparing=(),
             gone=(),

@@ -49,6 +49,7 @@ class NodeTesting:
             known = {member.id for member in roster.job.members}
             # The workers of a prepared spare have already run the script on its devices.
             new = [node for node in nodes if node.state.id not in known and node.state.can_test and not node.state.is_prepared]
+            new = [node for node in new if not any(part.stage == "waiting" for part in node.state.standbys.values())]
             if new := [node for node in new if not node.is_tested]:
                 self._tests = self._new_tests([node.state.id for node in new])
             for node in new:

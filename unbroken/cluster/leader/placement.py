@@ -22,7 +22,7 @@ def place_of(state: NodeState, device: str = "") -> Place:
 
 def place_of_worker(state: NodeState, local_rank: int, moves: Sequence[Move]) -> Place:
     """Return a worker's device, or its node if it has no device of its own."""
-    devices = _devices_of(state, moves)
+    devices = devices_of(state, moves)
     return place_of(state, devices[local_rank] if local_rank < len(devices) else "")
 
 
@@ -31,7 +31,7 @@ def with_workers(states: Sequence[NodeState], moves: Sequence[Move]) -> list[Nod
     changed = {move.part.launcher for move in moves if move.part.device}
 
     def fitted(state: NodeState) -> NodeState:
-        return replace(state, workers=min(state.workers, len(_devices_of(state, moves))))
+        return replace(state, workers=min(state.workers, len(devices_of(state, moves))))
 
     return [fitted(state) if state.id in changed else state for state in states]
 
@@ -45,7 +45,7 @@ def room_for(index: int, members: Sequence[NodeState], spares: Sequence[NodeStat
     """Describe the alternatives to the node with this index. `spares` are in order of preference."""
     members = with_workers(members, moves)
     state, out = members[index], excluded_nodes(moves)
-    devices = _devices_of(state, moves)
+    devices = devices_of(state, moves)
     suspects = [move.part for move in excluded(moves) if move.kind == "set_aside"]
 
     idle_devices = [place_of(state, name) for name in devices[state.workers :]]
@@ -88,7 +88,8 @@ def moved(job: JobState, move: Move | None, undone: Collection[Move] = ()) -> Jo
     return _exchange_nodes(replace(job, moves=(*moves, move)), move)
 
 
-def _devices_of(state: NodeState, moves: Sequence[Move]) -> tuple[str, ...]:
+def devices_of(state: NodeState, moves: Sequence[Move]) -> tuple[str, ...]:
+    """Return a node's devices as the moves leave them."""
     return after_moves(state.devices, moves, state.id, has_fixed_order=state.has_fixed_order)
 
 

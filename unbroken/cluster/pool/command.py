@@ -70,6 +70,11 @@ class CommandPool(WorkerPool):
     def can_fork(self) -> bool:
         return super().can_fork and not self._has_stood_down
 
+    @property
+    def can_stand_by(self) -> bool:
+        """Only for a command that trains in its own process, and in its first training. A launcher inside it has its own standbys."""
+        return self.can_fork and self._known == {self.processes[0].pid} and not self.links.launch.num_trained
+
     def start(self, assignment: Assignment) -> None:
         self._has_delegated, self.links.inner_paths = False, []
         self.links.members, self.links.outcomes, self.links.launch.num_trained = [], [], 0

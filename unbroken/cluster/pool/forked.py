@@ -155,6 +155,11 @@ class ForkServer:
             self._is_ready = True
 
     @property
+    def is_learning(self) -> bool:
+        """True while imports are on their way into the server."""
+        return bool(self._pending) or self._successor is not None
+
+    @property
     def num_learned(self) -> int:
         """The length of `portable_imports`."""
         return len(self._learned)

@@ -1,30 +1,40 @@
-"""The launcher's pool of hot standbys: workers that have run the script up to its `Run`. Their own side is in `parking`.
+"""The launcher's pool of hot standbys: workers that run the script's set-up ahead of time. `worker/standby` has their own side.
 
-On one node they may start as the next round, and form the script's process group in advance. A
-store with a dead member's address cannot be reused, so all of them are then promoted or none.
+A single standby replaces one worker while the survivors stay. The standbys of a *group* form the script's process group in advance, so
+they are promoted all together or not at all.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from multiprocessing.connection import Connection
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import msgspec
 
 from unbroken.cluster.pool.forked import END_TIMEOUT_S, ForkedProcess, ForkServer, ServerLost
 from unbroken.cluster.pool.links import WorkerLinks
-from unbroken.cluster.pool.torchrun import ERROR_FILE, Assignment, arguments
+from unbroken.cluster.pool.torchrun import ERROR_FILE, arguments
+from unbroken.core.attachment import ATTACHMENT
 from unbroken.core.failures import describe
 from unbroken.core.hosts import ROUND_VARIABLE
-from unbroken.core.os import descendants, kill_group
+from unbroken.core.os import descendants, kill_group, process_facts
+from unbroken.core.priority import lower_priority, restore_priority
 from unbroken.worker.forkserver.server import Order, Park
 from unbroken.worker.link import ATTEMPT_VARIABLE, REPLACED_VARIABLE
+from unbroken.worker.standby.parking import Rules
 
 PER_ATTEMPT = ("MASTER_ADDR", "MASTER_PORT", ATTEMPT_VARIABLE, REPLACED_VARIABLE, ROUND_VARIABLE)
 PER_NODE = ("RANK", "ROLE_RANK", "GROUP_RANK")
 """Variables that a standby cannot know: on any node, and on a spare."""
+
+PER_START = ("TORCHELASTIC_TIMER_FILE", ROUND_VARIABLE)
+"""Those that not even a group can know."""
+
+SINGLE = 0
+"""The group number of the single standbys."""
 
 ANSWER_TIMEOUT_S = 2.0
 """A standby answers in a thread, so only native code that holds the GIL delays it."""
@@ -36,35 +46,47 @@ MAX_LOG_CHARS = 300
 class _Standby(NamedTuple):
     process: ForkedProcess
     orders: Connection
+    group: int
     slot: int
     order: Order
-
-
-class Team(NamedTuple):
-    """Standbys that have been started as the next round. They meet at a store of their own, so a script's process group forms early."""
-
-    assignment: Assignment
-    store: object
+    log: str
 
 
 class HotStandbys:
-    """Keeps `count` hot standbys, and offers them each order that `server` gets.
+    """Keeps `count` single standbys, and offers them each order that `server` gets. It also runs the groups.
 
     Args:
         command: The arguments of `python -m unbroken.worker`.
-
-    Attributes:
-        team: Set if the standbys can only become workers all together.
+        fits_job: `--standby hot`. They take only the CPU time and the memory that the job leaves.
     """
 
-    def __init__(self, server: ForkServer, count: int, command: Sequence[str], links: WorkerLinks, say: Callable[[str], None]) -> None:
-        self._server, self.count, self._command, self._links, self._say = server, count, tuple(command), links, say
-        self._log = f"{links.path}.standby"  # takes their output until they are promoted
+    def __init__(
+        self,
+        server: ForkServer,
+        count: int,
+        command: Sequence[str],
+        links: WorkerLinks,
+        say: Callable[[str], None],
+        *,
+        fits_job: bool = False,
+    ) -> None:
+        self.count = count
+        self.fits_job = fits_job
+        self._server = server
+        self._command = tuple(command)
+        self._links = links
+        self._say = say
         self._permanent = count
-        self.team: Team | None = None
         self._waiting: list[_Standby] = []
         self._num_exits = 0
+        self._has_waited = False
+        self._has_lacked_room = False
         server.promote = self.promote
+
+    @property
+    def may_start(self) -> bool:
+        """False after too many exits, and while the fork server lacks the imports, which each standby would repeat."""
+        return self._num_exits < MAX_EXITS and not self._server.is_learning
 
     @property
     def pids(self) -> list[int]:
@@ -76,7 +98,7 @@ class HotStandbys:
         if (count := max(count, self._permanent)) > self.count:
             self._num_exits = 0
         self.count = count
-        for one in [one for one in self._waiting if one.slot >= count]:
+        for one in [one for one in self._of_group(SINGLE) if one.slot >= count]:
             self._end(one)
 
     def is_ready(self) -> bool:
@@ -84,69 +106,142 @@ class HotStandbys:
         return all(one.process.pid in self._links.parked for one in self._waiting)
 
     def is_short(self) -> bool:
-        """Return True if `fill` has work. Reports the standbys that have exited, and gives up if that keeps happening."""
-        while one := next((one for one in self._waiting if one.process.poll() is not None), None):
-            self._end(one)
-            self._num_exits += 1
-            then = "no more are started" if self._num_exits >= MAX_EXITS else "another is started"
-            self._say(f"a hot standby ended with {describe(one.process.returncode or 0)}{self._last_words(one)}; {then}")
-            if self.team is not None:  # the others would wait for it
-                self.clear()
-        return self.team is None and len(self._waiting) < self.count and self._num_exits < MAX_EXITS
-
-    def start_team(self, environments: Sequence[Mapping[str, str]], team: Team) -> None:
-        """Replace all standbys by one for each environment."""
-        self.clear()
-        self.team = team
-        self.fill(environments, ())
+        """Return True if `fill` has work."""
+        for one in self._of_group(SINGLE):
+            if one.process.poll() is not None:
+                self._count_exit(f"a hot standby ended with {_describe_end(one)}")
+                self._end(one)
+        return len(self._of_group(SINGLE)) < self.count and self._num_exits < MAX_EXITS
 
     def fill(self, environments: Sequence[Mapping[str, str]], unknown: Collection[str] = PER_ATTEMPT) -> None:
-        """Start the missing standbys, best effort. They take the environments of the local ranks from the last to the first."""
-        count = self.count if self.team is None else len(environments)
-        for slot in sorted(set(range(count)) - {one.slot for one in self._waiting}):
-            local = (-1 - slot) % len(environments)
-            env = {name: value for name, value in environments[local].items() if name not in unknown and name != ERROR_FILE}
-            is_first = env.get("LOCAL_RANK") == "0" and not self._server.has_forked  # no worker has shown this server its imports
-            order = Order(argv=arguments(self._command, local), env=env, import_log=self._server.import_log if is_first else "")
-            request = Park(order=order, unknown=tuple(unknown), log=f"{self._log}-{slot}")
-            try:
-                pid, orders = self._server.park(request)
-            except ServerLost:  # the next start of a worker reports it
-                self._num_exits = MAX_EXITS
-                return
-            self._waiting.append(_Standby(ForkedProcess(pid), orders, slot, order))
+        """Start the missing single standbys, best effort. They take the environments of the local ranks from the last to the first."""
+        with contextlib.suppress(ServerLost):
+            for slot in sorted(set(range(self.count)) - {one.slot for one in self._of_group(SINGLE)}):
+                local = (-1 - slot) % len(environments)
+                self._start(SINGLE, slot, local, environments[local], unknown)
+
+    def start_group(self, number: int, environments: Sequence[Mapping[str, str]]) -> None:
+        """Start a standby for each local rank."""
+        self.end_group(SINGLE)
+        try:
+            for local, env in enumerate(environments):
+                self._start(number, local, local, env, PER_START)
+        except ServerLost:
+            self.end_group(number)
+
+    def stage_of(self, number: int) -> Literal["started", "waiting", "ended"]:
+        """Return how far a group has got on this node. It ends with any of its standbys, because the others would wait for that one."""
+        group = self._of_group(number)
+        for one in group:
+            if one.process.poll() is not None or process_facts(one.process.pid).state == "T":
+                self.end_group(number)
+                self._count_exit(f"a hot standby ended with {_describe_end(one)}")
+                return "ended"
+        if not group:
+            return "ended"
+        is_waiting = all(one.process.pid in self._links.parked for one in group)
+        self._has_waited |= is_waiting
+        return "waiting" if is_waiting else "started"
+
+    def promote_member(self, number: int, local: int, order: Order) -> int | None:
+        """Make a worker of a group's standby, and return its pid. It does not answer, because it may be busy with its set-up."""
+        one = next((one for one in self._of_group(number) if one.slot == local), None)
+        if one is None:
+            return None
+        with contextlib.suppress(OSError):  # the pool sees its exit
+            one.orders.send_bytes(msgspec.json.encode(order))
+        self._release(one)
+        self._num_exits = 0
+        return one.process.pid
 
     def promote(self, order: Order) -> int | None:
-        """Return the pid of a standby that has taken the order, or None."""
-        fitting = [one for one in self._waiting if one.order.argv == order.argv]  # the arguments may contain the local rank
+        """Return the pid of a single standby that has taken the order, or None."""
+        fitting = [one for one in self._of_group(SINGLE) if one.order.argv == order.argv]  # the arguments may contain the local rank
         for one in sorted(fitting, key=lambda one: one.order.env.get("LOCAL_RANK") != order.env.get("LOCAL_RANK")):
             with contextlib.suppress(OSError, EOFError):
                 one.orders.send_bytes(msgspec.json.encode(order))
                 if one.orders.poll(ANSWER_TIMEOUT_S):
                     if not one.orders.recv_bytes():
                         continue
-                    self._waiting.remove(one)
-                    one.orders.close()
+                    self._release(one)
                     self._num_exits = 0
                     return one.process.pid
             self._end(one)
         return None
 
+    def give_way(self) -> None:
+        """End the newest standbys, because host memory is short."""
+        self._count_exit("hot standbys are ended, because host memory is short")
+        self.end_group(self._waiting[-1].group)
+
+    def free_devices(self) -> None:
+        """End the standbys for good, because the job has run out of device memory beside them."""
+        if self.fits_job and self._waiting:
+            self._num_exits = MAX_EXITS
+            self._count_exit("hot standbys are ended, because the job has run out of device memory")
+            self.clear()
+
+    def report_no_room(self, missing_bytes: int) -> None:
+        """Say once that there are no standbys."""
+        if not self._has_lacked_room:
+            self._has_lacked_room = True
+            self._say(f"hot standbys need {missing_bytes / 1e6:,.0f} MB more host memory. Until then, a restart repeats the set-up")
+
+    def end_group(self, number: int) -> None:
+        """End a group's standbys."""
+        self._end(*self._of_group(number))
+
     def clear(self) -> None:
         """End all standbys."""
-        self.team = None
-        for one in list(self._waiting):
-            self._end(one)
+        self._end(*self._waiting)
 
-    def _end(self, one: _Standby) -> None:
+    def _of_group(self, number: int) -> list[_Standby]:
+        return [one for one in self._waiting if one.group == number]
+
+    def _start(self, group: int, slot: int, local: int, environment: Mapping[str, str], unknown: Collection[str]) -> None:
+        env = {name: value for name, value in environment.items() if name not in unknown and name != ERROR_FILE}
+        is_first = env.get("LOCAL_RANK") == "0" and not self._server.has_forked  # no worker has shown this server its imports
+        order = Order(argv=arguments(self._command, local), env=env, import_log=self._server.import_log if is_first else "")
+        logs = (f"{self._links.path}.standby-{number}" for number in itertools.count())
+        rules = Rules(
+            log=next(log for log in logs if all(log != one.log for one in self._waiting)),
+            unknown=tuple(unknown),
+            is_in_group=group != SINGLE,
+            is_guarded=self.fits_job or ATTACHMENT in env,
+            spares_device=self.fits_job,
+            is_quiet=self.fits_job and self._has_waited,
+        )
+        try:
+            pid, orders = self._server.park(Park(order=order, rules=rules))
+        except ServerLost:  # the next start of a worker reports it
+            self._num_exits = MAX_EXITS
+            raise
+        if self.fits_job:
+            lower_priority(pid)
+        self._waiting.append(_Standby(ForkedProcess(pid), orders, group, slot, order, rules.log))
+
+    def _count_exit(self, text: str) -> None:
+        self._num_exits += 1
+        self._say(f"{text}; no more are started" if self._num_exits >= MAX_EXITS else text)
+
+    def _release(self, one: _Standby) -> None:
+        if self.fits_job and one.process.returncode is None:
+            restore_priority(one.process.pid)
         self._waiting.remove(one)
-        self._links.parked.discard(one.process.pid)
+        self._links.parked.pop(one.process.pid, None)
         one.orders.close()
-        kill_group(one.process.pid)
-        with contextlib.suppress(Exception):  # init reaps a process that is stuck in the kernel
-            one.process.wait(END_TIMEOUT_S)
 
-    def _last_words(self, one: _Standby) -> str:
-        with contextlib.suppress(OSError, IndexError), open(f"{self._log}-{one.slot}.2", encoding="utf-8", errors="replace") as file:
-            return f" ({file.read().splitlines()[-1][:MAX_LOG_CHARS]})"
-        return ""
+    def _end(self, *standbys: _Standby) -> None:
+        for one in standbys:
+            self._release(one)
+            kill_group(one.process.pid)
+        for one in standbys:
+            with contextlib.suppress(Exception):  # init reaps a process that is stuck in the kernel
+                one.process.wait(END_TIMEOUT_S)
+
+
+def _describe_end(one: _Standby) -> str:
+    how = describe(one.process.returncode or 0)
+    with contextlib.suppress(OSError, IndexError), open(f"{one.log}.2", encoding="utf-8", errors="replace") as file:
+        return f"{how} ({file.read().splitlines()[-1][:MAX_LOG_CHARS]})"
+    return how

@@ -48,7 +48,7 @@ class WorkerLinks:
         reports: The newest report of each process, by pid.
         stages, samples: The newest of each process, by pid.
         has_looped: A worker has entered its training loop since all were started.
-        parked: The pids of the hot standbys that have begun to wait.
+        parked: The hot standbys that have begun to wait, by pid.
         wanted: The runs that workers have asked for while the launch was undecided.
         members: The pids and roles of an attached command's launchers and trainers.
         outcomes: How those launchers have ended.
@@ -67,7 +67,7 @@ class WorkerLinks:
         self.has_looped = False
         self.detects_hangs = environment("UNBROKEN_HANG_TIMEOUT") != "off"
         self.hang_timeout_s = 0.0
-        self.parked: set[int] = set()
+        self.parked: dict[int, link.Parked] = {}
         self.wanted: list[bytes] = []
         self.members: list[tuple[int, str]] = []
         self.outcomes: list[str] = []
@@ -159,7 +159,7 @@ class WorkerLinks:
             case link.Fits():
                 self.attempt.fits = request
             case link.Parked():
-                self.parked.add(pid)
+                self.parked[pid] = request
             case link.Joined(role):
                 self.members.append((pid, role))
             case link.Trained(number):

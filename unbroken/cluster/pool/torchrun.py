@@ -42,6 +42,7 @@ class Assignment(Struct, frozen=True, kw_only=True):
         role_rank, role_size: The first of those ranks and the number of all, counting only the nodes with its `--role`.
         store: The host and port at which all workers meet.
         env: Further variables for its workers.
+        standby_group: The hot standbys that become its workers, or 0.
     """
 
     index: int
@@ -53,6 +54,7 @@ class Assignment(Struct, frozen=True, kw_only=True):
     round: int = 0
     store: tuple[str, int] = ("", 0)
     env: dict[str, str] = {}
+    standby_group: int = 0
 
     def round_variables(self) -> dict[str, str]:
         """Return the variables that change with each round."""

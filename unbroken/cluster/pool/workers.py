@@ -10,12 +10,11 @@ import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from msgspec import structs
 from torch.distributed.launcher.api import LaunchConfig
 
 from unbroken.cluster.pool.events import Events
 from unbroken.cluster.pool.forked import ForkedProcess, ForkServer, ServerLost
-from unbroken.cluster.pool.hot_standby import HotStandbys, Team
+from unbroken.cluster.pool.hot_standby import HotStandbys
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.pool.no_run import NoRunWarning
 from unbroken.cluster.pool.orphans import end_strays, wait_for_exits
@@ -109,7 +108,6 @@ class WorkerPool:
         self._events = Events(setup.config, setup.python, clock)
         self._exported: dict[str, str] = {}
         self._envs: dict[int, dict[str, str]] = {}
-        self._team: Team | None = None  # keeps its store open
         self._share_devices()
 
     @property
@@ -128,6 +126,11 @@ class WorkerPool:
     def can_fork(self) -> bool:
         return self.setup.can_fork(self._inherited())
 
+    @property
+    def can_stand_by(self) -> bool:
+        """True if a hot standby would run what a restart runs."""
+        return self.is_forked
+
     def warm_up(self) -> None:
         """Wait for the fork server's imports, so that `start` does not block."""
         if self.setup.server is not None and self.can_fork:
@@ -145,8 +148,9 @@ class WorkerPool:
         self._output = Output(self.logs.files, self.links.path)
         self.logs.callback(self._output.close)
         self.is_started, self.is_forked, self.has_unkillable = True, self.can_fork, False
-        self._team = self._promote_team()
         try:
+            if assignment.standby_group and self.setup.hot_standbys is not None:
+                self._promote_group(self.setup.hot_standbys)
             self._start_all()
         except ServerLost as error:
             self._say(f"the warm fork server is gone ({error}): workers are started without it")
@@ -159,8 +163,6 @@ class WorkerPool:
 
     def replace(self, local: int, env: dict[str, str]) -> None:
         """Start a dead worker again with these further variables. Raises ServerLost if it cannot be forked."""
-        if self.setup.hot_standbys is not None and self.setup.hot_standbys.team is not None:
-            self.clear_standbys()  # they were started as this round, with all ranks
         with contextlib.suppress(OSError):
             if (error_file := self.logs.files.error_files[local]) != os.devnull:
                 os.unlink(error_file)  # left by the previous worker
@@ -294,22 +296,15 @@ class WorkerPool:
     def _argv(self, local: int) -> tuple[str, ...]:
         return arguments(self.setup.argv, local)
 
-    def _promote_team(self) -> Team | None:
-        """Make workers of all standbys that were started as this round, or of none."""
-        standbys = self.setup.hot_standbys
-        if standbys is None or (team := standbys.team) is None:
-            return None
-        if structs.replace(team.assignment, store=self.assignment.store) == self.assignment:
-            for local, env in self._envs.items():
-                if pid := standbys.promote(self._order(local, env | team.assignment.round_variables())):
-                    self.processes[local] = Process(ForkedProcess(pid))
-        standbys.clear()
-        if len(self.processes) == len(self._envs):
-            return team
-        # Their store has the addresses of the missing ones, so ordinary workers start on the round's own.
-        self._reap_all()
-        self.processes = {}
-        return None
+    def _promote_group(self, standbys: HotStandbys) -> None:
+        """A new worker cannot join a process group that has formed already. So a standby that is gone counts as a worker that has died."""
+        for local, env in self._envs.items():
+            pid = standbys.promote_member(self.assignment.standby_group, local, self._order(local, env))
+            if pid is not None:
+                self.processes[local] = Process(ForkedProcess(pid))
+            else:
+                self.processes[local] = self._create(local, env)
+                self.processes[local].send(signal.SIGKILL)
 
     def _order(self, local: int, env: dict[str, str], *, appends: bool = False) -> Order:
         server, (stdout, stderr) = self.setup.server, self._output.streams(local)

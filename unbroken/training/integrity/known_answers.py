@@ -11,7 +11,8 @@ from collections.abc import Mapping
 import numpy as np
 import torch
 
-from unbroken.training.integrity.twice import PRODUCTS, operator_named
+from unbroken.compat.kernels import operator_named
+from unbroken.training.integrity.twice import PRODUCTS
 
 TRIALS = 32
 _TILE = 32

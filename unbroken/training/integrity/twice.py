@@ -12,12 +12,12 @@ from __future__ import annotations
 import functools
 import os
 import threading
-import warnings
 from collections.abc import Callable, Collection
 from typing import Any
 
 import torch
 
+from unbroken.compat.kernels import Interception
 from unbroken.training.stream_probe import is_tracing
 
 PRODUCTS = tuple(f"{name}{overload}" for name in ("mm", "addmm", "bmm", "baddbmm") for overload in ("", ".out"))
@@ -48,7 +48,6 @@ OPERATORS = (
     ),
 )
 
-_KEY = "BackendSelect"
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -69,16 +68,19 @@ class Recomputation:
             self._ignored.update(_USE_ATOMICS)
         self._pid = os.getpid()
         self._busy_threads: set[int] = set()
-        _kernels().switch(self)
+        _kernels().switch(self._run)
 
     def stop(self) -> None:
         """Return to the plain kernels. Idempotent."""
-        if _kernels().active is self:
+        if _kernels().handler == self._run:
             _kernels().switch(None)
 
-    def run(self, name: str, device: torch.device, compute: Callable[[], Any]) -> Any:
+    def _run(self, name: str, arguments: dict[str, Any], compute: Callable[[], Any]) -> Any:
         """Return the result of an operator. Those that it calls itself are not recomputed once more."""
+        if not _is_repeatable(arguments):
+            return compute()
         thread = threading.get_ident()
+        device = next(iter(arguments.values())).device
         is_ours = device == self.mismatches.device and os.getpid() == self._pid  # a loader may fork its workers during the step
         if not is_ours or name in self._ignored or thread in self._busy_threads or is_tracing():
             return compute()
@@ -94,56 +96,9 @@ class Recomputation:
             self._busy_threads.discard(thread)
 
 
-class _Kernels:
-    """Our kernels are never removed, because another thread may be inside one. Fallthroughs hide them, which cost nothing."""
-
-    def __init__(self) -> None:
-        self.active: Recomputation | None = None
-        self._names = [name for name in OPERATORS if _can_intercept(name)]
-        self._library = self._register(self._kernel)
-        self._cover: Any = None
-
-    def switch(self, active: Recomputation | None) -> None:
-        self.active = active
-        if self._cover is not None:
-            self._cover._destroy()
-        self._cover = None if active else self._register(lambda _: torch.library.fallthrough_kernel)
-
-    def _register(self, kernel_of: Callable[[str], Any]) -> Any:
-        library: Any = torch.library.Library("aten", "IMPL")  # type: ignore[no-untyped-call]
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # about overriding a kernel, which `Library.impl` refuses in older versions
-            for name in self._names:
-                library.m.impl(name, _KEY, kernel_of(name), True)
-        return library
-
-    def _kernel(self, name: str) -> Any:
-        operator = operator_named(name)
-        below = torch._C._dispatch_keyset_full_after(getattr(torch._C.DispatchKey, _KEY))
-        parameters = [argument.name for argument in operator._schema.arguments]
-
-        def kernel(keys: Any, *args: Any, **kwargs: Any) -> Any:
-            compute = functools.partial(operator.redispatch, keys & below, *args, **kwargs)
-            active = self.active
-            if active is None or not _is_repeatable(dict(zip(parameters, args, strict=False)) | kwargs):
-                return compute()
-            return active.run(name, args[0].device, compute)
-
-        return torch.compiler.disable(kernel)  # type: ignore[no-untyped-call]
-
-
-_kernels = functools.cache(_Kernels)
-
-
-def operator_named(name: str) -> Any:
-    """Return one of `OPERATORS`, or None if this version of PyTorch lacks it."""
-    packet, _, overload = name.partition(".")
-    return getattr(getattr(torch.ops.aten, packet, None), overload or "default", None)
-
-
-def _can_intercept(name: str) -> bool:
-    operator = operator_named(name)
-    return operator is not None and not torch._C._dispatch_has_kernel_for_dispatch_key(operator.name(), _KEY)
+@functools.cache
+def _kernels() -> Interception:
+    return Interception("aten", OPERATORS)
 
 
 def _is_repeatable(arguments: dict[str, Any]) -> bool:

@@ -23,6 +23,7 @@ from unbroken.store.tiers.choose import local_folder, tier_at
 from unbroken.training.config import RunConfig, told_strange_variables
 from unbroken.training.context import RunContext
 from unbroken.training.memory_plan import MemoryPlan
+from unbroken.training.recovery.attempts import attempt
 from unbroken.training.schedulers import warn_of_unsaved_plateau
 from unbroken.training.session.generation import Generation
 
@@ -59,7 +60,8 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
         logger.info(f"Repeating the evaluation or save that follows step {plan.step}.")
     if plan.source != "fresh" and plan.last_step > plan.step:
         logger.info(f"Repeating {_count(plan.last_step - plan.step, 'step')}, up to step {plan.last_step}: {_why_repeated(context, plan)}.")
-    if not context.has_logged_settings:  # a process that rolls back or outlives another has logged them already
+    is_restart = bool(attempt()) and plan.source != "fresh" and plan.stored_world_size == context.exchange.world_size
+    if not context.has_logged_settings and not is_restart:  # a process that rolls back or outlives another has logged them too
         context.has_logged_settings = True
         _log_settings(context, plan, memory, local)
     if plan.source == "fresh":

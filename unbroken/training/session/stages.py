@@ -42,7 +42,7 @@ from unbroken.training.session.restore import Restorer
 from unbroken.training.session.standby import follow_until_promoted
 from unbroken.training.session.start_from import take_over
 from unbroken.training.step.exchange import leave_world
-from unbroken.worker.parking import parking
+from unbroken.worker.standby.parking import end_set_up, parking
 
 REMOVED = "the run folder has been removed or replaced: training continues unsaved, and the folder is not recreated"
 
@@ -250,6 +250,7 @@ class Stages:
             folder, lineage = locate(context.directory, context.config.lineage)
             self._resident = follow_until_promoted(parked, folder, lineage, context.state, device=context.device, clock=context.clock)
             self._mark("process")
+        end_set_up()
 
     def _wait_for_replacements(self) -> None:
         context = self._context

@@ -19,7 +19,7 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.recovery.heap import prefault_heap
 from unbroken.training.recovery.resident import Resident
-from unbroken.worker.parking import Parking
+from unbroken.worker.standby.parking import Parking
 
 POLL_S = 0.5
 PAUSE_FACTOR = 3
@@ -31,7 +31,7 @@ def follow_until_promoted(
 ) -> Resident | None:
     """Load each new checkpoint into this process's tensors, and return them when the process has become a worker."""
     # `Resident` loads whole tensors, and knows no engine's own buffers.
-    if state.is_sharded or state.is_staged or state.parts.engines:
+    if state.is_sharded or state.is_staged or state.parts.engines or parking.rules.spares_device:
         parking.report("with its model built, and loads the state only as a worker", _device_memory(device))
         parking.is_promoted.wait()
         return None

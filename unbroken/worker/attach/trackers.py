@@ -13,6 +13,7 @@ from unbroken.core.patches import Patch
 from unbroken.core.ports import environment
 from unbroken.worker.attach.remembered import Choice, choice, own_rank
 from unbroken.worker.attach.repeated_code import REPEATING
+from unbroken.worker.standby.parking import wait_for_promotion
 
 _wandb = OptionalPart("the continuation of W&B runs")
 _mlflow = OptionalPart("the continuation of MLflow runs")
@@ -28,6 +29,7 @@ def patch_wandb(module: ModuleType) -> None:
 
     @functools.wraps(init)
     def continuing_init(*args: Any, **kwargs: Any) -> Any:
+        wait_for_promotion("before it starts a W&B run")
         made = _wandb.call(lambda: _wandb_choice(kwargs))
         if made is not None and made.earlier is not None:
             # A script may derive its id from the time, so the earlier one counts even if it gives one.
@@ -112,6 +114,7 @@ def patch_mlflow(module: ModuleType) -> None:
 
     @functools.wraps(create_run)
     def continue_run(client: Any, *args: Any, **kwargs: Any) -> Any:
+        wait_for_promotion("before it starts an MLflow run")
         is_our_sink = any(str(tag).startswith("unbroken") for tag in kwargs.get("tags") or ())
         made = None if is_our_sink else _mlflow.call(lambda: choice("mlflow", own_rank()))
         if made is not None and made.earlier is not None and (run := _mlflow.call(lambda: _reopen(client, made.earlier))):
@@ -141,6 +144,7 @@ def _without_repeats(log: Callable[..., Any], is_left: Callable[[_ContinuedRun, 
 
     @functools.wraps(log)
     def log_new(*args: Any, **kwargs: Any) -> Any:
+        wait_for_promotion("before it logs to MLflow")
         if not _continued:
             return log(*args, **kwargs)
         if REPEATING.is_set():

@@ -17,6 +17,7 @@ from unbroken.core.ports import environment
 from unbroken.core.trial import trial_in_force
 from unbroken.worker.attach.supervisor import join
 from unbroken.worker.link import Ask, Joined, Trained, tell
+from unbroken.worker.standby.parking import wait_for_promotion
 
 
 class Training(NamedTuple):
@@ -96,13 +97,14 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
     attachment = attachment_in_force()
     assert attachment is not None, "the patches check this first"
     if not attachment.is_rank:
+        wait_for_promotion("before the training begins")
         _require_one_process(attachment)
         join(attachment, Joined("trainer"))
     directory = own_directory or next_directory(attachment)
     _last_number = number = _next_number(attachment)
     if rank == 0 and own_directory:
         logger.info(f"{trainer} already uses unbroken, so its run stays in {directory}.")
-    elif rank == 0:
+    elif rank == 0 and not (_is_restart() and is_resumed(directory)):
         logger.info(f"Attached to {trainer}.")
     del os.environ[ATTACHMENT]
     _current = Training(attachment, number, directory)

@@ -15,7 +15,7 @@ from typing import Any
 
 from unbroken.core.log import logger
 from unbroken.core.patches import Patch
-from unbroken.worker.parking import parking
+from unbroken.worker.standby.parking import parking
 
 READ_BY_NATIVE_CODE = ("TORCH_", "PYTORCH_", "ATEN_", "C10_", "OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_")
 """Prefixes of variables that libraries may read when they are loaded, where Python cannot observe it."""

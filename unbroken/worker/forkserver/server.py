@@ -41,7 +41,7 @@ from unbroken.worker.forkserver import early_environment, imports, preloading
 from unbroken.worker.forkserver.preloading import unsafe
 from unbroken.worker.forkserver.standby import hold, place_of, say
 from unbroken.worker.last_words import keep_stacks
-from unbroken.worker.parking import Parking
+from unbroken.worker.standby.parking import Parking, Rules
 
 ADOPTION_TIMEOUT_S = 5.0
 """How long a worker waits to be reparented to the launcher. It takes microseconds unless the launcher has died."""
@@ -93,8 +93,7 @@ class Park(Struct, frozen=True, kw_only=True, tag=True):
     """A request to start a hot standby; see `Parking`. The descriptor on which it gets its orders follows."""
 
     order: Order
-    unknown: tuple[str, ...]
-    log: str
+    rules: Rules
 
 
 class StandBy(Struct, frozen=True, kw_only=True, tag=True):
@@ -292,9 +291,22 @@ def _park(leave: Callable[[], None], request: Park, orders: Connection, on_inter
         recording.promote()
 
     def begin() -> None:
-        Parking(request.unknown, request.log).begin(orders, lambda data: _with_exported(msgspec.json.decode(data, type=Order)), promote)
+        parking = Parking(request.rules)
+        _hook_torch(parking)
+        parking.begin(orders, lambda data: _with_exported(msgspec.json.decode(data, type=Order)), promote)
 
     _become_worker(request.order, on_interrupt, begin)
+
+
+def _hook_torch(parking: Parking) -> None:
+    from unbroken.compat.pytorch import current_accelerator
+    from unbroken.worker.standby.allocations import AllocationLimit
+    from unbroken.worker.standby.collectives import CollectiveGate
+
+    if parking.rules.is_in_group:
+        CollectiveGate(parking)
+    if parking.rules.spares_device and (device := current_accelerator()) is not None:
+        AllocationLimit(parking, device.type)
 
 
 def _with_exported(order: Order) -> Order:

@@ -5,15 +5,27 @@ from __future__ import annotations
 import sys
 from types import FrameType
 
-_SELF_MANAGED = tuple(
+from unbroken.worker.modules import is_installed
+
+CACHES = tuple(
     f"{name}."
     for name in (
         *("unbroken", "tempfile", "uuid", "multiprocessing.util", "importlib.metadata", "filelock", "psutil", "coverage"),
-        *("huggingface_hub", "datasets.builder", "datasets.fingerprint", "streaming", "botocore", "google", "azure", "opentelemetry"),
+        *("huggingface_hub", "datasets.builder", "datasets.fingerprint", "deepspeed.ops"),
         *("triton", "torch._dynamo", "torch._inductor", "torch.hub", "torch.utils.cpp_extension", "torch.distributed.elastic"),
-        *("deepspeed.ops", "wandb", "mlflow", "swanlab", "aim", "neptune", "comet_ml", "clearml", "sentry_sdk"),
     )
 )
+"""Several jobs can use these at once."""
+
+_SERVICES = tuple(
+    f"{name}."
+    for name in (
+        *("streaming", "botocore", "google", "azure", "opentelemetry"),
+        *("wandb", "mlflow", "swanlab", "aim", "neptune", "comet_ml", "clearml", "sentry_sdk"),
+    )
+)
+
+_SELF_MANAGED = CACHES + _SERVICES
 
 _WRAPPERS = (
     "unbroken.worker.record.",
@@ -26,16 +38,35 @@ _WRAPPERS = (
 
 def job_caller() -> FrameType | None:
     """Return the innermost frame outside the standard library, or None if the call is not the job's."""
-    frame: FrameType | None = sys._getframe(1)
+    frame, module = _caller(_WRAPPERS)
+    return None if module.startswith(_SELF_MANAGED) else frame
+
+
+def calling_module(skipped: tuple[str, ...] = ()) -> str:
+    """Return the name of the module that has made this call, with a final dot. The `skipped` packages do not count."""
+    return _caller(_WRAPPERS + skipped)[1]
+
+
+def _caller(skipped: tuple[str, ...]) -> tuple[FrameType | None, str]:
+    frame: FrameType | None = sys._getframe(2)
     while frame is not None:
         module = f"{frame.f_globals.get('__name__')}."
-        if not module.startswith(_WRAPPERS):
-            if module.startswith(_SELF_MANAGED):
-                return None
-            if module.partition(".")[0] not in sys.stdlib_module_names:
-                return frame
+        is_standard = module.partition(".")[0] in sys.stdlib_module_names
+        if not module.startswith(skipped) and (not is_standard or module.startswith(_SELF_MANAGED)):
+            return frame, module
         frame = frame.f_back
-    return None
+    return None, ""
+
+
+def is_importing_library() -> bool:
+    """Return True if the innermost module that is being run is an installed library, and not the program."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and frame.f_code.co_name != "<module>":
+        frame = frame.f_back
+    if frame is None or frame.f_globals.get("__name__") == "__main__":
+        return False
+    spec = frame.f_globals.get("__spec__")
+    return spec is not None and is_installed(spec)
 
 
 def call_site(frame: FrameType) -> str:

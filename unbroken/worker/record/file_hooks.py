@@ -47,8 +47,11 @@ class FileHooks(ExitStack):
         self.enter_context(Patch(builtins, open=opening))
         self.enter_context(Patch(io, open=opening, open_code=Hook(io.open_code, self._open_code)))
         self._hook_imports()
-        if record.has_outputs:
+        if record.process.is_standby:
+            self.enter_context(record.effects).watch()
+        if record.has_outputs or record.process.is_standby:
             hook_os(self, open=self._open_descriptor, mkdir=self._mkdir, rename=self._rename, replace=self._rename, symlink=self._symlink)
+        if record.has_outputs:
             self.enter_context(Patch(time, strftime=Hook(time.strftime, self._strftime)))
         if accessor := getattr(pathlib, "_NormalAccessor", None):  # Python 3.10
             self.enter_context(Patch(accessor, open=opening))
@@ -112,6 +115,10 @@ class FileHooks(ExitStack):
             return original(file, mode, *args, **kwargs)
         if "r" not in mode:
             return self.writes.open(functools.partial(original, file, mode, *args, **kwargs), file, mode)
+        if "+" in mode:
+            self.view.before_change(file)
+        if record.effects.postponed:
+            record.effects.before_read(self.view.path_of(file))
         file = self.view.find(file, for_reading=True)
         if "/site-packages/" in os.fsdecode(file):  # transformers reads thousands of its own files
             return original(file, mode, *args, **kwargs)
@@ -139,11 +146,14 @@ class FileHooks(ExitStack):
                 path = target.name
                 if target.was_hidden:
                     flags &= ~os.O_EXCL
+        elif flags & (os.O_WRONLY | os.O_RDWR):
+            self.view.before_change(path, kwargs.get("dir_fd"))
         return original(path, flags, *args, **kwargs)
 
     def _mkdir(self, original: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
         if kwargs.get("dir_fd") is None and self._record.call(self.writes.reuse_folder, path):
             return
+        self.view.before_change(path, kwargs.get("dir_fd"), if_exists=False)
         original(path, *args, **kwargs)
         if kwargs.get("dir_fd") is None:
             self._record.call(self.writes.made_folder, path)
@@ -152,6 +162,7 @@ class FileHooks(ExitStack):
         if not kwargs and os.path.lexists(src):
             if self.view.pretends_to_remove(src):
                 return
+            self.view.before_change(src)
             self.writes.prepare(dst, replaces=True)
         original(src, dst, **kwargs)
 

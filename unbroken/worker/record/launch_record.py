@@ -24,6 +24,7 @@ from unbroken.worker.record.history import History
 from unbroken.worker.record.inputs import Inputs, has_changed, installed_packages, recorded_inputs
 from unbroken.worker.record.logs import Length, Logs
 from unbroken.worker.record.outputs import Outputs
+from unbroken.worker.record.side_effects import SideEffects
 from unbroken.worker.record.storage import Storage
 from unbroken.worker.record.timestamps import Timestamps
 
@@ -43,6 +44,7 @@ class Process:
         directory: The folder of an existing run that the process is expected to open, or "".
         must_find: An earlier attempt has opened that run, so its record must be readable.
         is_attached: The program knows nothing of restarts, so its outputs are recorded too.
+        is_standby, is_helper: Neither a hot standby nor a child of `multiprocessing` adds to the record.
         takes_edits: `if_changed` is "continue".
         launched_s: When this node's launcher began.
         slurm_job, is_requeued: A job that Slurm has requeued continues its launch, because no person has started it.
@@ -60,6 +62,7 @@ class Process:
     must_find: bool = False
     is_attached: bool = False
     is_standby: bool = False
+    is_helper: bool = False
     takes_edits: bool = False
     has_other_nodes: bool = False
     launched_s: float = math.inf
@@ -78,6 +81,7 @@ class LaunchRecord:
         on_phase: Called after the hidden paths have changed.
         on_rank: Called when a hot standby learns its rank.
         after_replay: Is closed when the replay ends.
+        effects: Holds back a hot standby.
     """
 
     def __init__(self, process: Process) -> None:
@@ -89,6 +93,7 @@ class LaunchRecord:
         self.on_phase: Callable[[], None] = lambda: None
         self.on_rank: Callable[[int], None] = lambda rank: None
         self.after_replay = ExitStack()
+        self.effects = SideEffects()
         self._part = OptionalPart("the launch record", is_own=lambda error: not isinstance(error, Refused))
         self._inside = threading.local()
         self._directory = ""
@@ -97,7 +102,7 @@ class LaunchRecord:
 
         now_s = unix_time(SystemClock())
         self.storage = Storage(process.private, process.program, process.round, process.rank)
-        self.storage.is_paused = process.is_standby
+        self.storage.is_paused = process.is_standby or process.is_helper
         self._load()
         self.seed = [process.seed, *(opened.seed for opened in self.history.entries(Opened))][-1]
         self.inputs = Inputs(self.storage, self.history, takes_edits=process.takes_edits, started_s=process.launched_s)
@@ -179,6 +184,7 @@ class LaunchRecord:
         self.storage.rank = rank
         self.on_rank(rank)
         self.storage.is_paused = False
+        self.process.is_standby = False
         self.storage.add()
         self._load()
         self.outputs.hidden -= shown

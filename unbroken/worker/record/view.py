@@ -16,6 +16,7 @@ from unbroken.worker.record.callers import job_caller
 from unbroken.worker.record.entries import Output
 from unbroken.worker.record.hook import Hook
 from unbroken.worker.record.launch_record import LaunchRecord
+from unbroken.worker.record.side_effects import exists
 
 _NOT_FILES = ("/proc/", "/sys/", "/dev/fd/", "/dev/std", "/dev/null", "/dev/tty", "/dev/pts/")
 
@@ -53,7 +54,7 @@ class View(ExitStack):
     def _update_hooks(self) -> None:
         record = self._record
         replays_inputs = record.inputs.is_restart and not record.phase
-        is_needed = bool(record.outputs.hidden or self.aliases) or record.is_replaying or replays_inputs
+        is_needed = bool(record.outputs.hidden or self.aliases) or record.is_replaying or replays_inputs or record.process.is_standby
         if is_needed and not self._is_hooked:
             hook_os(self, stat=self._stat, lstat=self._stat, access=self._access, listdir=self._listdir, scandir=self._scandir)
             hook_os(self, utime=self._stat, remove=self._remove, unlink=self._remove, rmdir=self._remove)
@@ -87,6 +88,15 @@ class View(ExitStack):
         if not may_be_cache and record.call(self.is_hidden, path):
             raise absent(file)
         return path if path in self.aliases.values() else file
+
+    def before_change(self, file: Any, dir_fd: int | None = None, *, if_exists: bool | None = None) -> None:
+        """See `SideEffects`. With `if_exists`, the call changes nothing unless the path does, or does not, exist."""
+        record = self._record
+        if record.is_inside or not (record.process.is_standby or record.effects.postponed):
+            return
+        path = self.path_of(file, dir_fd)
+        if if_exists is None or exists(path) == if_exists:
+            record.effects.before_change(path)
 
     def is_hidden(self, path: str) -> bool:
         record = self._record
@@ -144,6 +154,7 @@ class View(ExitStack):
 
     def _remove(self, original: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
         if not self.pretends_to_remove(path, kwargs.get("dir_fd")):
+            self.before_change(path, kwargs.get("dir_fd"), if_exists=True)
             original(path, *args, **kwargs)
 
     def _listdir(self, original: Callable[..., list[Any]], path: Any = None) -> list[Any]:

@@ -5,19 +5,26 @@ from __future__ import annotations
 import atexit
 import contextlib
 import os
+import shutil
+import tempfile
+import weakref
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from unbroken.worker.parking import parking
-from unbroken.worker.record.callers import job_caller
+from unbroken.worker.record.callers import calling_module, job_caller
 from unbroken.worker.record.entries import is_training
+from unbroken.worker.record.inputs import MAX_FILE_BYTES
 from unbroken.worker.record.launch_record import LaunchRecord
+from unbroken.worker.record.side_effects import guarded_standby
 from unbroken.worker.record.view import View
 
 KEPT_SUFFIX = ".unbroken-kept"
 """Of a result while the set-up's own version has its name, as when a script saves its initial model as the best one."""
 
-_OWN_CONTINUATION = ".loggers.csv_logs"
+MAX_POSTPONED = 256
+"""A standby waits before it opens more logs than this. Each holds a descriptor."""
+
+_OWN_CONTINUATION = ".loggers.csv_logs."
 """Lightning's CSV logger writes its file again for each new column. `attach/log_files.py` continues it."""
 
 
@@ -36,6 +43,14 @@ class Target(NamedTuple):
     continues: bool
     may_be_log: bool
 
+    def open(self, flags: int) -> int:
+        """Return a descriptor. `flags` are the job's."""
+        if self.continues:
+            flags &= ~(os.O_TRUNC | os.O_EXCL)
+        elif self.was_hidden and flags & os.O_EXCL:
+            flags = flags & ~os.O_EXCL | os.O_TRUNC
+        return _open(self.name, flags, 0o666)
+
 
 class Writes:
     """The writes of one process."""
@@ -48,47 +63,89 @@ class Writes:
 
     def open(self, open_file: Callable[..., Any], file: Any, mode: str) -> Any:
         """Open a file for writing. `open_file` has the job's arguments."""
-        record = self._record
+        if self._can_postpone(file, mode):
+            return self._postpone(open_file, self._view.path_of(file), mode)
         target = self.prepare(file, replaces="w" in mode, is_text="b" not in mode)
         if target is None:
             return open_file()
+        opened = open_file(opener=lambda _, flags: target.open(flags))
+        self._follow(target, opened, mode)
+        return opened
 
-        def opener(name: Any, flags: int) -> int:
-            if target.continues:
-                flags &= ~(os.O_TRUNC | os.O_EXCL)
-            elif target.was_hidden and flags & os.O_EXCL:
-                flags = flags & ~os.O_EXCL | os.O_TRUNC
-            return _open(target.name, flags, 0o666)
-
-        opened = open_file(opener=opener)
+    def _follow(self, target: Target, opened: Any, mode: str) -> None:
+        record = self._record
         if target.continues:
             opened.seek(0, os.SEEK_END)
         if target.may_be_log:
             appends = target.continues or "a" in mode
             step = record.completed()
             record.call(record.logs.opened, target.path, opened, record.phase, step, appends=appends, is_replaying=record.is_replaying)
+
+    def _can_postpone(self, file: Any, mode: str) -> bool:
+        """A standby may log, and write its settings again. Other writes may be large, or be read back by native code."""
+        effects = self._record.effects
+        if guarded_standby() is None or mode not in ("a", "at", "ab", "w", "wt") or len(effects.postponed) >= MAX_POSTPONED:
+            return False
+        path = self._view.path_of(file)
+        is_small_or_log = self._record.call(self._is_small_or_log, path, mode)
+        return bool(is_small_or_log) and effects.disturbs(path) and job_caller() is not None
+
+    def _is_small_or_log(self, path: str, mode: str) -> bool:
+        if not os.path.isfile(path):
+            return False
+        return "a" in mode or self._record.logs.was_log(path) or os.path.getsize(path) <= MAX_FILE_BYTES
+
+    def _postpone(self, open_file: Callable[..., Any], path: str, mode: str) -> Any:
+        """Collect what a standby writes. After its promotion, that is added to the real file, which takes over the descriptor."""
+        record = self._record
+        caller = calling_module()
+        record.outputs.hidden.discard(path)
+        start = (record.call(os.path.getsize, path) or 0) if "a" in mode else 0
+        held = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
+        held.truncate(start)  # a script writes its header only into an empty file
+        opened = open_file(opener=lambda *_: os.dup(held.fileno()))
+        reference = weakref.ref(opened)
+
+        def write() -> None:
+            target = record.call(self._prepare, path, caller, replaces="w" in mode, is_text="b" not in mode)
+            target = target or Target(path, path, was_hidden=False, continues=False, may_be_log=False)
+            with held, open(path, f"{mode[0]}b", opener=lambda _, flags: target.open(flags)) as real:
+                file = reference()
+                if file is None or file.closed:
+                    file = real
+                else:
+                    file.flush()
+                    os.dup2(real.fileno(), file.fileno(), inheritable=False)
+                real.seek(0, os.SEEK_END)
+                self._follow(target, file, mode)
+                held.seek(start)
+                shutil.copyfileobj(held, real)
+
+        record.effects.postponed.append((path, write))
+        if (standby := guarded_standby()) is not None:
+            standby.after_set_up.callback(record.effects.catch_up)
+        record.effects.catch_up()  # the promotion may have come meanwhile
         return opened
 
     def prepare(self, file: Any, *, replaces: bool, is_text: bool = False) -> Target | None:
         """Call before a file is created, replaced or appended to. Returns None if that is not recorded."""
-        return self._record.call(self._prepare, file, replaces=replaces, is_text=is_text)
+        self._view.before_change(file)
+        caller = job_caller()
+        if caller is None:
+            return None
+        return self._record.call(self._prepare, file, f"{caller.f_globals.get('__name__')}.", replaces=replaces, is_text=is_text)
 
-    def _prepare(self, file: Any, *, replaces: bool, is_text: bool) -> Target | None:
+    def _prepare(self, file: Any, caller: str, *, replaces: bool, is_text: bool) -> Target | None:
         record = self._record
         path = self._job_path(file)
-        caller = job_caller()
-        if not path or caller is None:
+        if not path:
             return None
         path = self._first_name(path)
-        if (standby := parking()) is not None and record.outputs.is_own(path):
-            standby.report(f"before it writes to {path}")
-            standby.is_promoted.wait()
-
         exists = os.path.lexists(path)
         if exists and not (os.path.isfile(path) or os.path.islink(path)):
             return None
         was_hidden = exists and record.outputs.is_hidden(path, record.phase)
-        is_text = is_text and not str(caller.f_globals.get("__name__")).endswith(_OWN_CONTINUATION)
+        is_text = is_text and not caller.endswith(_OWN_CONTINUATION)
         continues = exists and is_text and record.logs.continues(path, is_replaying=record.is_replaying)
         if replaces and not continues and self._is_result(path):
             self._kept.add(path)

@@ -70,7 +70,7 @@ def test_the_local_rank_is_substituted_as_by_torchrun_but_not_in_an_attached_com
 def test_a_hot_standby_with_its_local_rank_in_its_arguments_becomes_no_other_rank():
     parked, accepting = [], SimpleNamespace(send_bytes=len, poll=bool, recv_bytes=lambda: b"accepted", close=bool)
     server = SimpleNamespace(has_forked=True, park=lambda request: parked.append(request.order.argv) or (123, accepting))
-    standbys = HotStandbys(server, 1, ("train.py", "${local_rank}"), SimpleNamespace(path="launch"), print)
+    standbys = HotStandbys(server, 1, ("train.py", "${local_rank}"), SimpleNamespace(path="launch", parked={}), print)
     standbys.fill([{"LOCAL_RANK": "0"}, {"LOCAL_RANK": "1"}])
     assert parked == [("train.py", "1")]
     assert [standbys.promote(Order(argv=("train.py", rank), env={"LOCAL_RANK": rank})) for rank in "01"] == [None, 123]

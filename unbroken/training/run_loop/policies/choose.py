@@ -14,7 +14,7 @@ from unbroken.training.run_loop.policies.shadow import Shadow
 from unbroken.training.session.session import Session
 from unbroken.training.step.extrapolation import has_momentum
 from unbroken.training.step.sharded import max_shards
-from unbroken.worker.parking import parking
+from unbroken.worker.standby.parking import end_set_up, parking
 
 
 def choose_policy(session: Session) -> Policy:
@@ -26,6 +26,7 @@ def choose_policy(session: Session) -> Policy:
         parked.report(f"at Run, and holds no state under --policy {context.policy.name}")
         parked.is_promoted.wait()
         context.moments["process"] = context.clock.monotonic()
+    end_set_up()
     options, shards = context.policy, max_shards(context.state)
     if reason := _obstacle(context) or (_sharded_obstacle(context, shards) if context.state.is_sharded else ""):
         raise Refused(f"--policy {options.name} {reason}")

@@ -10,14 +10,14 @@ SCRIPT = """
 import multiprocessing, os, subprocess, sys
 from pathlib import Path
 from types import SimpleNamespace
-from unbroken.worker.parking import Parking
+from unbroken.worker.standby.parking import Parking, Rules
 
 def show():
     print(*(int(Path(f"/proc/{pid}/oom_score_adj").read_text()) for pid in (os.getpid(), child.pid)), flush=True)
 
 Path("/proc/self/oom_score_adj").write_text(sys.argv[2])
 order, (launcher, orders) = SimpleNamespace(env=dict(os.environ)), multiprocessing.Pipe()
-parking = Parking((), sys.argv[1])
+parking = Parking(Rules(log=sys.argv[1]))
 parking.begin(orders, lambda _: order, lambda _: None)
 with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
     show()

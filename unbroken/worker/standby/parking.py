@@ -1,8 +1,8 @@
 """The process of a hot standby: it runs the script ahead of time, and waits where it needs to be a real worker.
 
-That is where the script opens its run, or earlier if it looks up a variable that is not known yet, as `init_process_group` does with
-MASTER_ADDR. The other variables are those of one likely rank. The process can become any rank that has the same value in those that the
-script has read.
+That is where the script opens its run, or earlier if it looks up a variable that is not known yet. A standby in a group knows its rank and
+its peers. A single one has the variables of one likely rank, without MASTER_ADDR. It can become any rank that has the same value in those
+that the script has read.
 """
 
 from __future__ import annotations
@@ -11,16 +11,19 @@ import os
 import shutil
 import sys
 import threading
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from multiprocessing.connection import Connection
 from types import FrameType
 from typing import Any
 
+from msgspec import Struct
 from setproctitle import setproctitle
 
 from unbroken.core.devices import VARIABLES
 from unbroken.core.os import set_oom_score
 from unbroken.core.patches import Patch
+from unbroken.diagnosis.stacks import own_stack, script_line
 from unbroken.worker.link import LAUNCH_FILE, Parked, tell
 
 TITLE = "unbroken: hot standby"
@@ -32,25 +35,48 @@ _MAPPING_MODULES = ("os", "collections.abc", "unbroken.core.ports")
 _current: Parking | None = None
 
 
+class Rules(Struct, frozen=True, kw_only=True):
+    """What a standby may do.
+
+    Attributes:
+        log: The file that takes the script's output until the promotion.
+        unknown: The variables whose lookup waits for the promotion.
+        is_in_group: It forms a process group with other standbys, and cannot decline its order.
+        is_guarded: It waits before a side effect.
+        spares_device: It waits before a large allocation on a device.
+        is_quiet: An earlier one has said where the script waits.
+    """
+
+    log: str
+    unknown: tuple[str, ...] = ()
+    is_in_group: bool = False
+    is_guarded: bool = False
+    spares_device: bool = False
+    is_quiet: bool = False
+
+
 class Parking:
     """Observes this process's lookups in `os.environ`, and takes the launcher's order in a background thread.
 
-    Args:
-        unknown: The variables whose lookup waits for the promotion.
-        log: The file that takes the script's output until then.
-
     Attributes:
         is_promoted: Set once this process is a worker.
+        after_set_up: Is closed by `end_set_up`.
+        free_device_share: Returns how much of its device's memory is free.
     """
 
-    def __init__(self, unknown: Collection[str], log: str) -> None:
+    def __init__(self, rules: Rules) -> None:
+        self.rules = rules
         self.is_promoted = threading.Event()
-        self._pid, self._given = os.getpid(), dict(os.environ)
-        self._unknown, self._read = set(unknown), set(VARIABLES)
+        self.after_set_up = ExitStack()
+        self.free_device_share: Callable[[], float] = lambda: 1.0
+        self._pid = os.getpid()
+        self._given = dict(os.environ)
+        self._read = set(VARIABLES)
         self._lock = threading.RLock()
         self._has_reported = False
         self._usual_oom_score: int | None = None
-        self._log, self._streams = log, {number: os.dup(number) for number in (1, 2)}
+        self._log = rules.log
+        self._streams = {number: os.dup(number) for number in (1, 2)}
         self._kind: Any = type(os.environ)
         self._getitem = self._kind.__getitem__
 
@@ -66,27 +92,41 @@ class Parking:
         self._patch = Patch(self._kind, __getitem__=lambda environ, name: self._look_up(environ, name))  # noqa: PLW0108  a method of `environ`
         threading.Thread(target=self._serve, args=(orders, decode, redirect), name="unbroken-standby", daemon=True).start()
 
+    def wait(self, where: str) -> None:
+        """Name the script's line, and return once this process is a worker."""
+        if not self.is_promoted.is_set():
+            line = script_line(own_stack())
+            self.report(f"{where}, at {line}" if line else where)
+            self.is_promoted.wait()
+
+    def settle(self, where: str) -> None:
+        """Tell the launcher that this process waits, and show where in its title."""
+        parked = Parked(self.free_device_share())
+        with self._lock:
+            if not self.is_promoted.is_set():
+                setproctitle(f"{TITLE} {where}")
+                tell(parked, self._given.get(LAUNCH_FILE, ""))
+
     def report(self, where: str, more: str = "") -> None:
-        """Show in the process title where this process waits. The first call also prints that, with the memory that it takes."""
+        """Like `settle`. The first call also prints the place, with the memory that this process takes."""
         import psutil
 
-        size = psutil.Process().memory_full_info().uss if not self._has_reported else 0
+        self.settle(where)
+        if self._has_reported or self.rules.is_quiet:
+            return
+        self._has_reported = True
+        size = psutil.Process().memory_full_info().uss
         with self._lock:
-            if self.is_promoted.is_set():
-                return
-            setproctitle(f"{TITLE} {where}")
-            if not self._has_reported:
-                bound = ", ".join(f"{name}={self._given[name]}" for name in ("RANK", "LOCAL_RANK") if name in self._read & set(self._given))
+            if not self.is_promoted.is_set():
+                known = self._given.keys() & ({"RANK"} if self.rules.is_in_group else self._read)
+                bound = ", ".join(f"{name}={self._given[name]}" for name in ("RANK", "LOCAL_RANK") if name in known)
                 text = f"a hot standby for {bound or 'any rank'} waits {where}. It takes {size / 1e6:,.0f} MB of host memory{more}"
-                os.write(self._streams[2], f"unbroken: {text}\n".encode())
-                tell(Parked(), self._given.get(LAUNCH_FILE, ""))
-            self._has_reported = True
+                os.write(self._streams[2], os.fsencode(f"unbroken: {text}\n"))
 
     def _look_up(self, environ: Any, name: str) -> Any:
         if os.getpid() == self._pid and not self.is_promoted.is_set() and environ is os.environ:
-            if name in self._unknown and name not in self._names():
-                self.report(f"at the script's lookup of {name}")
-                self.is_promoted.wait()
+            if name in self.rules.unknown and name not in self._names():
+                self.wait(f"at the script's lookup of {name}")
             with self._lock:
                 if not _is_own_copy(sys._getframe(2)):
                     self._read.add(name)
@@ -105,8 +145,10 @@ class Parking:
                     os._exit(0)
                 with self._lock:
                     changed = {name for name, _ in self._given.items() ^ order.env.items()}
-                    orders.send_bytes(b"" if changed & self._read else b"accepted")
-                    if not changed & self._read:
+                    accepts = self.rules.is_in_group or not changed & self._read
+                    if not self.rules.is_in_group:
+                        orders.send_bytes(b"accepted" if accepts else b"")
+                    if accepts:
                         self._promote(order, changed, redirect)
 
     def _promote(self, order: Any, changed: set[str], redirect: Callable[[Any], None]) -> None:
@@ -127,6 +169,23 @@ class Parking:
 def parking() -> Parking | None:
     """Return this process's parking if it is a hot standby that has not been promoted."""
     return _current if _current is not None and _current._pid == os.getpid() and not _current.is_promoted.is_set() else None
+
+
+def wait_for_promotion(where: str) -> None:
+    """See `Parking.wait`. A worker returns at once."""
+    if (standby := parking()) is not None:
+        standby.wait(where)
+
+
+def was_standby() -> bool:
+    """Return True if this process has begun as a hot standby."""
+    return _current is not None
+
+
+def end_set_up() -> None:
+    """Remove a former standby's hooks. Call in the script's thread, because the promotion may come in the middle of an operator."""
+    if _current is not None:
+        _current.after_set_up.close()
 
 
 def _update(names: set[str], given: Mapping[str, str], wanted: Mapping[str, str]) -> None:

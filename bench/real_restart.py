@@ -1,0 +1,222 @@
+"""Measure how long a kill stops a fine-tuning job with a real set-up, with and without hot standbys, beside the plain command's start.
+
+    python -m bench.real_restart [--arms default hot two_nodes early_wait long_set_up spare] [--kills 6] [--seed 0]
+
+The unchanged Trainer script tokenizes 8 MB of text and loads SmolLM2-135M, which has 1.6 GB of state under ZeRO 3 on two CPU ranks. Each
+step also sleeps for 2 s. A random rank is killed at a random moment of a step. The job is *stopped* from then until its next step begins.
+
+On a small machine, standbys get the CPUs only while the steps sleep. Only the arm "hot" waits for that, and its time lost runs until the
+next standbys are ready. It ends with one more kill while they start. The other arms pause the job until then, to save time.
+
+The plain command runs last. Every step of every arm must have its weights.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import random
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from itertools import pairwise
+from pathlib import Path
+from statistics import mean
+from typing import Any, NamedTuple
+
+import psutil
+from huggingface_hub import snapshot_download
+
+from bench.random_kills import ENVIRONMENT, RANKS, Job, attempts_of, usual_step_s
+from tests.rigs.nodes import Node
+from tests.rigs.paths import ROOT
+from tests.rigs.ports import reserve_port
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+VARIABLES = ENVIRONMENT | {"TOKENIZERS_PARALLELISM": "false", "UNBROKEN_HANG_TIMEOUT": "10m"}  # a pause is no hang
+
+LEARN_S = 25.0
+"""The fork server gets this long to learn the imports."""
+
+
+class Arm(NamedTuple):
+    """How the job runs. It has `standbys` processes that wait, and a third node is a spare."""
+
+    standbys: int = RANKS
+    nodes: int = 1
+    text_mb: float = 8
+    saves_data: bool = False
+
+
+ARMS = {
+    "default": Arm(standbys=0),
+    "hot": Arm(),
+    "two_nodes": Arm(nodes=2),
+    "early_wait": Arm(saves_data=True),
+    "long_set_up": Arm(text_mb=32),
+    "spare": Arm(standbys=3 * RANKS, nodes=3),
+}
+
+
+class FineTuning(Job):
+    """The job of one arm, or the plain command. With a spare, a kill takes the whole node, which comes back as the next spare."""
+
+    def __init__(self, folder: Path, model: str, arm: Arm, *, is_attached: bool) -> None:
+        self.folder = folder
+        self.arm = arm
+        self.killed_s = []
+        self.launched_s = time.time()
+        tools = Path(sys.executable).parent
+        self._script = [str(ROOT / "bench/real_restart_job.py"), str(folder), model, str(arm.text_mb), str(arm.saves_data)]
+        self._command = [f"{tools}/torchrun", "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={RANKS}"]
+        if arm.nodes > 1:
+            self._command[1:] = [f"--nnodes={RANKS}:{RANKS}", "--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{reserve_port()}"]
+        if is_attached:
+            flags = ["--standby=hot"] if arm.standbys else []
+            self._command[:0] = [f"{tools}/unbroken", "run", "--attach", str(folder / "run"), *flags, "--"]
+        self._nodes: list[Node] = []
+        self.add_nodes()
+
+    def add_nodes(self) -> None:
+        while sum(node.process.poll() is None for node in self._nodes) < self.arm.nodes:
+            self._nodes.append(Node(self.folder / f"node-{len(self._nodes)}", self._script, VARIABLES, self._command))
+            self.process = self._nodes[-1].process
+
+    @property
+    def log(self) -> str:
+        return "".join(node.stderr for node in self._nodes)
+
+    def close(self) -> None:
+        with contextlib.redirect_stdout(sys.stderr):
+            for node in self._nodes:
+                node.close()
+
+    def _strike(self, rank: int) -> None:
+        pid = self.steps(rank)[-1].pid
+        if self.arm.nodes <= RANKS:
+            os.kill(pid, signal.SIGKILL)
+            return
+        lost = next(node for node in self._nodes if pid in (process.pid for process in node.processes()))
+        lost.freeze()
+        self.killed_s[-1] = time.time()
+        lost.kill()
+        self.process = next(node.process for node in self._nodes if node.process.poll() is None)
+
+    def wait_for_standbys(self, *titles: str) -> None:
+        while sum(any(f"hot standby{title}" in line for title in titles) for line in self._command_lines()) < self.arm.standbys:
+            assert self.process.poll() is None and "a hot standby ended" not in self.log, self.log[-3000:]
+            time.sleep(1)
+
+    def _command_lines(self) -> Iterator[str]:
+        for node in self._nodes:
+            with contextlib.suppress(psutil.Error):
+                yield from (" ".join(one.cmdline()) for one in psutil.Process(node.process.pid).children(recursive=True))
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Hold the job at the end of its next step."""
+        os.mkfifo(turn := self.folder / "turn")
+        with turn.open("wb"):
+            turn.unlink()
+            yield
+
+    def began_s(self) -> list[float]:
+        """Return when each attempt's first step began."""
+        marks = [line.rsplit(maxsplit=2) for line in (self.folder / "phases-0").read_text().splitlines()]
+        return [float(time_s) for name, time_s, _ in marks if name == "engine and restore"]
+
+    def weights(self) -> set[tuple[int, str]]:
+        return {(rank, line) for rank in range(RANKS) for line in (self.folder / f"weights-{rank}").read_text().splitlines()}
+
+
+@contextlib.contextmanager
+def running(model: str, arm: Arm, *, is_attached: bool = True) -> Iterator[FineTuning]:
+    with tempfile.TemporaryDirectory(prefix="real-restart-") as folder:
+        job = FineTuning(Path(folder), model, arm, is_attached=is_attached)
+        with contextlib.closing(job):
+            job.until(bool)
+            yield job
+
+
+def kill_after_pauses(job: FineTuning, kills: int, draw: random.Random) -> dict[str, Any]:
+    for number in range(kills):
+        with job.paused():
+            job.add_nodes()
+            job.wait_for_standbys(" with", " before")
+            if not job.arm.standbys and not number:
+                time.sleep(LEARN_S)
+        step_s = min(after.time_s - before.time_s for before, after in pairwise(job.steps()))
+        job.kill(draw.randrange(RANKS), time.time() + draw.random() * step_s)
+    return {}
+
+
+def kill_while_training(job: FineTuning, kills: int, draw: random.Random) -> dict[str, Any]:
+    """A usual step is one between the moment at which the standbys are ready and the kill."""
+    usual_s, spans = [], []
+    for number in range(kills + 1):
+        job.wait_for_standbys(" with")
+        count = len(job.steps())
+        job.until(lambda steps, count=count: len(steps) >= count + 2)
+        ready, following = job.steps()[count : count + 2]
+        usual_s.append(following.time_s - ready.time_s)
+        if number:
+            spans.append((attempts_of(job.steps())[-2][-1], ready))
+        job.kill(draw.randrange(RANKS), time.time() + draw.random() * usual_s[-1])
+    job.wait_for_standbys("")
+    job.kill(draw.randrange(RANKS), time.time() + draw.random() * usual_s[-1])
+    step_s = mean(usual_s)
+    lost_s = [ready.time_s - last.time_s - (ready.number - last.number) * step_s for last, ready in spans]
+    return {
+        "step_s": round(step_s, 2),
+        "lost_s": [round(seconds, 1) for seconds in lost_s],
+        "mean_lost_s": round(mean(lost_s), 1),
+        "stopped_while_standbys_start_s": round(job.began_s()[-1] - job.killed_s[-1], 2),
+    }
+
+
+def measure(job: FineTuning, name: str, kills: int, draw: random.Random) -> dict[str, Any]:
+    more = (kill_while_training if name == "hot" else kill_after_pauses)(job, kills, draw)
+    first_s, *later_s = job.began_s()
+    stopped_s = [began_s - killed_s for killed_s, began_s in zip(job.killed_s, later_s, strict=True)][:kills]
+    return {
+        "first_start_s": round(first_s - job.launched_s, 1),
+        "stopped_s": [round(seconds, 2) for seconds in stopped_s],
+        "mean_stopped_s": round(mean(stopped_s), 2),
+        "steps_repeated": [before[-1].number + 1 - after[0].number for before, after in pairwise(attempts_of(job.steps()))],
+        **more,
+    }
+
+
+def main() -> None:
+    """Print one JSON document."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--arms", nargs="+", choices=ARMS, default=list(ARMS))
+    parser.add_argument("--kills", type=int, default=6)
+    parser.add_argument("--seed", type=int, default=0)
+    options = parser.parse_args()
+    model = snapshot_download(MODEL, allow_patterns=["config.json", "tokenizer*.json", "model.safetensors"])
+    draw = random.Random(options.seed)
+    found, weights, last_step = {}, {}, 4
+    for name in options.arms:
+        with running(model, ARMS[name]) as job:
+            found[name] = measure(job, name, options.kills, draw)
+            weights[name] = job.weights()
+            last_step = max(last_step, job.steps()[-1].number + 1)
+        print(name, found[name], file=sys.stderr)
+    with running(model, Arm(), is_attached=False) as plain:
+        for step in range(last_step):
+            plain.until(lambda steps, step=step: len(steps) > step)
+        start_s = plain.began_s()[0] - plain.launched_s
+        for name, result in found.items():
+            result["plain_start_over_stop"] = round(start_s / result["mean_stopped_s"], 1)
+            result["has_plain_bits"] = weights[name] <= plain.weights()
+        found["plain"] = {"first_start_s": round(start_s, 1), "step_s": round(usual_step_s(plain.steps()), 2)}
+    print(json.dumps({"command": " ".join(["python -m bench.real_restart", *sys.argv[1:]]), "cpus": os.cpu_count(), **found}, indent=1))
+
+
+if __name__ == "__main__":
+    main()

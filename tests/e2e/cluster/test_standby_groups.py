@@ -1,0 +1,109 @@
+"""`--standby hot`: an unchanged script's next workers form their process group on all nodes while it trains."""
+
+import os
+import signal
+
+import psutil
+import pytest
+
+from tests.e2e.cluster.test_elastic import start_in_order
+from tests.rigs.launched import WARM
+from tests.rigs.nodes import Cluster
+
+pytestmark = [pytest.mark.timeout(900), pytest.mark.long]
+
+SCRIPT = """
+import datetime, os, sys, time, torch
+import torch.distributed as dist
+from pathlib import Path
+folder, mode = Path(sys.argv[1]), sys.argv[2]
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+log = open(folder / f"log-{rank}.txt", "w")
+print("step,loss", file=log)
+if mode == "tracker":
+    impatient = dist.new_group(timeout=datetime.timedelta(seconds=15))
+    if rank == 0:
+        (folder / f"tracker-{os.getpid()}").touch()
+    dist.barrier(impatient)
+torch.manual_seed(0)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(torch.nn.Linear(9, 9), torch.nn.Dropout()))
+optimizer = torch.optim.AdamW(model.parameters())
+for step in range(12):
+    loss = model(torch.randn(4, 9) + rank).square().mean()
+    while step in (4, 8) and (folder / f"hold-{step}").exists():
+        time.sleep(0.1)
+    loss.backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    print(step, loss.item(), file=log, flush=True)
+print(os.getpid(), os.nice(0), os.sched_getscheduler(0), file=open(folder / f"last-{rank}", "w"))
+"""
+
+
+def cluster_in(folder, mode="", **options):
+    (folder / "train.py").write_text(SCRIPT)
+    return Cluster(folder, [folder / "train.py", folder, mode], env={"UNBROKEN_HANG_TIMEOUT": "10m"}, **options)
+
+
+def flags(folder):
+    return [*WARM, "--attach", str(folder / "run"), "--loops", "--standby", "hot"]
+
+
+def logs(folder):
+    return [(folder / f"log-{rank}.txt").read_text() for rank in range(3)]
+
+
+def titled(nodes, text):
+    own = {process.pid for node in nodes for process in node.processes()}
+    return {one.pid for one in psutil.process_iter(["cmdline"]) if one.pid in own and text in " ".join(one.info["cmdline"] or ())}
+
+
+def waiting(cluster, nodes, count, where="hot standby with"):
+    cluster.until(lambda: len(titled(nodes, where)) == count, "the standbys wait")
+    return titled(nodes, "hot standby")
+
+
+def assert_finished_by(standbys, folder):
+    for rank in range(3):
+        pid, *priority = map(int, (folder / f"last-{rank}").read_text().split())
+        assert pid in standbys and priority == [os.nice(0), os.sched_getscheduler(0)]
+
+
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory):
+    with cluster_in(folder := tmp_path_factory.mktemp("plain"), workers=3, torchrun=True) as cluster:
+        assert cluster.start(0, "--standalone", "--local-addr", "127.0.0.1", nodes=1).wait() == 0
+    return logs(folder)
+
+
+def test_I19_standbys_on_three_nodes_follow_a_kill_and_with_the_spare_the_loss_of_node_0(tmp_path, plain):
+    for step in (4, 8):
+        (tmp_path / f"hold-{step}").touch()
+    with cluster_in(tmp_path, workers=1) as cluster:
+        nodes = start_in_order(cluster, 4, "3:3", *flags(tmp_path))
+        first = waiting(cluster, nodes, 12)
+        os.kill(*titled(nodes, "(rank 1)"), signal.SIGKILL)
+        cluster.until(lambda: len(titled(nodes, "(rank ") & first) == 3, "the promotion")
+        (tmp_path / "hold-4").unlink()
+        second = waiting(cluster, nodes, 12)
+        nodes[0].kill()
+        (tmp_path / "hold-8").unlink()
+        assert [node.wait() for node in nodes[1:]] == [0, 0, 0]
+    assert_finished_by(second, tmp_path)
+    assert logs(tmp_path) == plain
+
+
+def test_the_other_standbys_stay_out_of_a_collective_while_rank_0_waits_before_its_tracker(tmp_path, plain):
+    (tmp_path / "hold-4").touch()
+    with cluster_in(tmp_path, "tracker", workers=3) as cluster:
+        node = cluster.start(0, *flags(tmp_path), nodes=1)
+        standbys = waiting(cluster, [node], 2, "for the other standbys")  # by then the barrier would have timed out
+        assert len(list(tmp_path.glob("tracker-*"))) == 1 and "train.py:13" in node.stderr
+        assert {os.sched_getscheduler(pid) for pid in standbys} == {os.SCHED_BATCH}
+        os.kill(*titled([node], "(rank 2)"), signal.SIGKILL)
+        (tmp_path / "hold-4").unlink()
+        assert node.wait() == 0
+    assert_finished_by(standbys, tmp_path)
+    assert logs(tmp_path) == plain
+    assert node.stderr.count("This adds") == 1, "a restart does not repeat the banner"

@@ -1,0 +1,43 @@
+"""A standby waits before it fills a device. The meta device stands in for one."""
+
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+
+from tests.rigs.standing_by import standing_by
+from unbroken.worker.standby.allocations import BUDGET_BYTES, AllocationLimit
+
+
+def as_default_device():
+    with torch.device("meta"):
+        torch.nn.Linear(4096, 4096)
+
+
+def in_a_pool():
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(torch.empty(BUDGET_BYTES).to, "meta").result()
+
+
+ALLOCATIONS = {
+    "to": lambda: torch.empty(BUDGET_BYTES).to("meta"),
+    "factory": lambda: torch.zeros(BUDGET_BYTES, device="meta"),
+    "many small": lambda: [torch.empty(1 << 18, device="meta") for _ in range(33)],
+    "a result": lambda: torch.ones(4096, 1, device="meta").repeat(1, 4096),
+    "default device": as_default_device,
+    "thread pool": in_a_pool,
+}
+
+
+@pytest.mark.parametrize("how", ALLOCATIONS)
+def test_a_standby_waits_at_its_first_large_allocation_and_then_runs_without_the_mode(how):
+    with standing_by() as standby:
+        AllocationLimit(standby, "meta")
+        torch.empty(BUDGET_BYTES)
+        torch.ones(8, device="meta").add_(1).expand(BUDGET_BYTES, 8)
+        assert not standby.waited
+        ALLOCATIONS[how]()
+        assert len(standby.waited) == 1 and "allocation on meta" in standby.waited[0]
+        torch.ones(1)
+        assert torch._C._len_torch_dispatch_stack() == 0 and sys.getprofile() is None

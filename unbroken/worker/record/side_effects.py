@@ -1,0 +1,131 @@
+"""Make a hot standby wait before it changes something that the running job uses: a file, a tracker, a port.
+
+Its set-up may still use the caches of libraries and its own temporary files, and run programs that only read. `Writes` also lets it log.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+import socket
+import subprocess
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack
+from multiprocessing.process import BaseProcess
+from typing import Any
+
+from unbroken.core.patches import Patch
+from unbroken.worker.record.callers import CACHES, calling_module, is_importing_library
+from unbroken.worker.standby.parking import Parking, parking
+
+_CLIENTS = ("requests.", "urllib3.", "httpx.", "httpcore.", "httpx2.", "httpcore2.", "multiprocess.")
+"""These act for their caller."""
+
+_FRAMEWORKS = ("torch.", "transformers.", "accelerate.", "deepspeed.", "datasets.", "megatron.", "bitsandbytes.", "numpy.", "cpuinfo.")
+"""The programs that these start only examine the machine, build kernels or load data."""
+
+_READS_ONLY = re.compile(
+    r"(\S*/)?(git( -C \S+)? (rev-parse|status|diff|log|show|describe|version)|nvidia-smi|rocm-smi|nvcc|uname|hostname|lscpu|ldconfig|df)"
+    r"( [^;&|>`$\n]*)?"
+)
+
+
+_access = os.access
+
+
+def exists(path: str) -> bool:
+    """Return True also for a path that is hidden from the job."""
+    return _access(path, os.F_OK)
+
+
+def guarded_standby() -> Parking | None:
+    """Return this process's parking while it must leave the job alone."""
+    standby = parking()
+    return standby if standby is not None and standby.rules.is_guarded else None
+
+
+class SideEffects(ExitStack):
+    """The file hooks call `before_change`. `watch` adds hooks for processes and sockets.
+
+    Attributes:
+        postponed: The writes that are made after the promotion, each with its path.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._main_thread = threading.get_native_id()
+        self.postponed: list[tuple[str, Callable[[], None]]] = []
+        self._temporary: tuple[str, ...] = ()
+
+    def disturbs(self, path: str) -> bool:
+        """Return True if this is a standby, and the caller must not change that path yet."""
+        if guarded_standby() is None or not path:
+            return False
+        caller = calling_module()
+        if caller == "tempfile." and not exists(path):
+            self._temporary += (path + os.sep,)
+        if caller.startswith(CACHES) or (path + os.sep).startswith(self._temporary):
+            return False
+        is_cache = "/.cache/" in path or caller.startswith("datasets.") or is_importing_library()
+        return not is_cache or exists(path)
+
+    def before_change(self, path: str) -> None:
+        """Call before a path is created, written, renamed or removed."""
+        if self.disturbs(path) and (standby := parking()) is not None:
+            standby.wait(f"before it changes {path}")
+        self.catch_up()
+
+    def before_read(self, path: str) -> None:
+        """Call before a file is read, if any write is postponed."""
+        if any(path == written for written, _ in self.postponed):
+            if (standby := parking()) is not None:
+                standby.wait(f"before it reads back {path}")
+            self.catch_up()
+
+    def catch_up(self) -> None:
+        """Make the postponed writes, if this process has been promoted. Only the script's thread may touch their open files."""
+        if self.postponed and parking() is None and threading.get_native_id() == self._main_thread:
+            postponed, self.postponed = self.postponed, []
+            for _, write in postponed:
+                write()
+
+    def watch(self) -> None:
+        """Install the hooks. They do nothing after the promotion."""
+        self._guard(subprocess.Popen, "__init__", lambda _, args, *__, **___: _describe_program(args))
+        self._guard(os, "system", _describe_program)
+        self._guard(BaseProcess, "start", lambda _: "starts a process")
+        self._guard(socket.socket, "connect", lambda one, address: _describe_socket("connects to", one, address))
+        self._guard(socket.socket, "bind", lambda one, address: _describe_socket("listens on", one, address))
+
+    def _guard(self, owner: Any, name: str, describe: Callable[..., str]) -> None:
+        original = getattr(owner, name)
+
+        @functools.wraps(original)
+        def guarded(*args: Any, **kwargs: Any) -> Any:
+            standby = guarded_standby()
+            if standby is not None and not _is_trusted() and (action := describe(*args, **kwargs)):
+                standby.wait(f"before it {action}")
+            return original(*args, **kwargs)
+
+        self.enter_context(Patch(owner, **{name: guarded}))
+
+
+def _is_trusted() -> bool:
+    return calling_module(_CLIENTS).startswith((*CACHES, *_FRAMEWORKS)) or is_importing_library()
+
+
+def _describe_program(command: Any) -> str:
+    """Name only the program, because its arguments may hold a secret."""
+    words = [command] if isinstance(command, str | bytes | os.PathLike) else command
+    line = " ".join(map(os.fsdecode, words))
+    return "" if _READS_ONLY.fullmatch(line) else f"runs {line.partition(' ')[0].partition('=')[0]}"
+
+
+def _describe_socket(action: str, connection: socket.socket, address: Any) -> str:
+    """A free port, and the route that a datagram socket would take, are only looked up."""
+    if not isinstance(address, tuple):
+        return f"{action} a local socket"
+    host, port = address[:2]
+    return f"{action} {host}:{port}" if port and connection.type == socket.SOCK_STREAM else ""

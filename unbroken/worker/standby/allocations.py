@@ -1,0 +1,108 @@
+"""Make a standby wait before its first large allocation on a device, whose memory belongs to the job.
+
+Only a dispatch mode sees the operators that allocate. A mode also changes how some operators are computed and compiled, so it is removed
+at the first one after the promotion.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import sys
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import torch
+from torch.utils._python_dispatch import TorchDispatchMode, _get_current_dispatch_mode
+from torch.utils._pytree import tree_leaves, tree_map_only
+
+from unbroken.core.patches import Patch
+from unbroken.worker.standby.parking import Parking
+
+BUDGET_BYTES = 32 << 20
+"""For the tensors of barriers and small broadcasts. Freed ones still count."""
+
+
+class AllocationLimit:
+    """Covers the main thread and thread pools, in which transformers loads weights."""
+
+    def __init__(self, parking: Parking, device_type: str) -> None:
+        self.parking = parking
+        self._device_type = device_type
+        self._num_bytes = 0
+        submit: Any = ThreadPoolExecutor.submit
+
+        @functools.wraps(submit)
+        def submit_limited(executor: ThreadPoolExecutor, task: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+            return submit(executor, self._run, functools.partial(task, *args, **kwargs))
+
+        parking.after_set_up.enter_context(Patch(ThreadPoolExecutor, submit=submit_limited))
+        parking.after_set_up.callback(_Mode(self).leave)
+
+    def admit(self, operator: Any, args: Any, kwargs: dict[str, Any]) -> None:
+        """Return once there is room for the operator's results."""
+        devices = [one.device for one in tree_leaves(args) if isinstance(one, torch.Tensor)]
+        if kwargs.get("device") is not None:
+            devices = [torch.device(kwargs["device"])]
+        device = next((one for one in devices if one.type == self._device_type), None)
+        if device is None:
+            return
+        self._num_bytes += _new_bytes(operator, args, kwargs)
+        if self._num_bytes > BUDGET_BYTES:
+            self.parking.wait(f"before its first large allocation on {device}")
+        self.parking.free_device_share = functools.partial(_free_share, device)
+
+    def _run(self, task: Callable[[], Any]) -> Any:
+        if self.parking.is_promoted.is_set():
+            return task()
+        mode = _Mode(self)
+        try:
+            return task()
+        finally:
+            mode.leave()
+
+
+class _Mode(TorchDispatchMode):
+    """Is active in the thread that creates it. It bypasses `__enter__`, whose flags are global although modes are not."""
+
+    def __init__(self, limit: AllocationLimit) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._limit = limit
+        torch._C._push_on_torch_dispatch_stack(self)
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None) -> Any:
+        kwargs = kwargs or {}
+        is_promoted = self._limit.parking.is_promoted
+        if not is_promoted.is_set():
+            self._limit.admit(func, args, kwargs)
+        if is_promoted.is_set() and sys.getprofile() is None:
+            sys.setprofile(self.leave)  # PyTorch holds this mode until the call returns
+        return func(*args, **kwargs)
+
+    def leave(self, *_: Any) -> None:
+        if _get_current_dispatch_mode() is self:
+            torch._C._pop_torch_dispatch_stack(None)
+            if sys.getprofile() == self.leave:
+                sys.setprofile(None)
+
+
+def _new_bytes(operator: Any, args: Any, kwargs: dict[str, Any]) -> int:
+    """Return the size of an operator's new tensors, without computing them."""
+    is_view_or_in_place = any(result.alias_info is not None for result in operator._schema.returns)
+    if is_view_or_in_place or operator.namespace != "aten":
+        return 0
+    results = args  # stands in if the shapes depend on the values
+    with contextlib.suppress(Exception):
+        args, kwargs = tree_map_only(torch.Tensor, lambda one: torch.empty_like(one, device="meta"), (args, kwargs))
+        if "device" in kwargs:
+            kwargs["device"] = "meta"
+        results = operator(*args, **kwargs)
+    return sum(one.numel() * one.element_size() for one in tree_leaves(results) if isinstance(one, torch.Tensor))
+
+
+def _free_share(device: torch.device) -> float:
+    with contextlib.suppress(AttributeError, RuntimeError):
+        free_bytes, total_bytes = torch.get_device_module(device).mem_get_info(device)
+        return float(free_bytes / total_bytes)
+    return 0.0
