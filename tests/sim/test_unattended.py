@@ -79,7 +79,9 @@ def test_a_worker_that_cannot_exit_is_killed_and_keeps_its_exit_code(tmp_path, f
             yield from ticks()
 
     with simulated(tmp_path, script, flags, names) as job:
+        job.launchers["a"].monitor.send = (to_agent := []).append
         assert job.finish(130).exit_code == 0
+    assert not to_agent, "the agent would tell `status` that the finished job still waits"
     assert len(job.workers) == 4
     assert "Rank 3 has reached the end of the script" in job.launchers[names[-1]].said[-1]
 

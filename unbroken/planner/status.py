@@ -121,9 +121,11 @@ def read_status(
         attempt: The newest generation's journal, if the caller has already read it.
     """
     board = read_board(repository.tier, now_s)
-    if board.waiting is None and lease is not None and _is_live(lease, now_s):  # a full disk still lets the lease be overwritten
+    status = _read_run(repository, lease, now_s, total_steps, attempt)
+    # A full disk still lets the lease be overwritten. The agent outlives a launcher that has given up.
+    if board.waiting is None and status.gave_up is None and lease is not None and _is_live(lease, now_s):
         board = msgspec.structs.replace(board, waiting=_posted(lease.status, now_s).waiting)
-    return with_board(_read_run(repository, lease, now_s, total_steps, attempt), board)
+    return with_board(status, board)
 
 
 def status_from_agent(facts: dict[str, Any], now_s: float) -> Status | None:
@@ -180,14 +182,8 @@ def _read_run(repository: Repository, lease: LeaseRecord | None, now_s: float, t
     state: State
     if gave_up is not None:
         state, detail = "dead", "its launcher gave up"
-    elif (stopped := attempt.events.get(STOPPED.name)) and is_live and "restart" in stopped.facts:
-        state, detail = "recovering", str(stopped.facts["restart"])
-    elif stopped and "paused_by" in stopped.facts:
-        state, detail = "stopped", f"paused by {stopped.facts['paused_by']}"
-    elif stopped:
-        state, detail = "stopped", f"stopped by {stopped.facts.get('signal') or 'a signal'}"
-        if "to" in stopped.facts:
-            detail += f" to {stopped.facts['to']}"
+    elif stopped := attempt.events.get(STOPPED.name):
+        state, detail = _after_stop(stopped, is_live=is_live)
     elif CLOSED.name in attempt.events:
         state, detail = "stopped", "all steps are done" if step == total_steps else "the script ended"
     elif not is_live:
@@ -236,6 +232,16 @@ def _read_run(repository: Repository, lease: LeaseRecord | None, now_s: float, t
         job=_job(events.get(START.name)),
         stop_cause=str(events[STOPPED.name].facts.get("cause", "")) if state == "stopped" and STOPPED.name in events else "",
     )
+
+
+def _after_stop(stopped: EventRecord, *, is_live: bool) -> tuple[State, str]:
+    facts = stopped.facts
+    if is_live and "restart" in facts:
+        return "recovering", str(facts["restart"])
+    if "paused_by" in facts:
+        return "stopped", f"paused by {facts['paused_by']}"
+    receiver = f" to {facts['to']}" if "to" in facts else ""
+    return "stopped", f"stopped by {facts.get('signal') or 'a signal'}{receiver}"
 
 
 def _job(start: EventRecord | None) -> str:

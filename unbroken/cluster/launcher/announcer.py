@@ -68,7 +68,9 @@ class Announcer:
         if (waiting, self.excluded) != (self._board.waiting, self._board.excluded):
             self._board = Board(time_s=unix_time(self._clock), waiting=waiting, excluded=self.excluded)
         self._launches.post(self._board)
-        self._post_to_agent()
+        # The agent would still show a wait for an exit when this launcher has gone.
+        if job.standstill is None or job.standstill.cause.stage != "exit":
+            self._post_to_agent()
         # An empty board removes the stored one. A launcher that supervises another would remove that one's.
         has_news = self._board != Board() or self._monitor.has_own_run
         if self._bulletin is not None:
