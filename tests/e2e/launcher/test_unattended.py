@@ -9,8 +9,11 @@ import sys
 import pytest
 from typer.testing import CliRunner
 
+import unbroken
 from tests.rigs.faulty_cluster import LOOP, FaultyCluster, plain_weights
 from tests.rigs.host_limits import SharedDisk
+from tests.rigs.launch import start_job
+from tests.rigs.launched import WARM
 from tests.rigs.waiting import wait_until
 from tests.rigs.warm import search_path
 from unbroken.cli.app import app
@@ -85,3 +88,36 @@ def test_a_job_under_nohup_without_room_for_its_output_waits_for_its_working_dir
         assert launcher.wait(300) == 0
     assert seen.weights() == expected
     assert not disk.strays
+
+
+RUN = """
+import os, sys, torch, unbroken
+torch.manual_seed(0)
+model, device = torch.nn.Linear(4, 1), os.environ["CUDA_VISIBLE_DEVICES"].split(",")[int(os.environ["LOCAL_RANK"])]
+data = unbroken.Batches(torch.utils.data.TensorDataset(torch.randn(96, 4)), global_batch=6, seed=1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+run = unbroken.Run(sys.argv[1], model=model, optimizer=optimizer, data=data, units=3, total_steps=14)
+for batch in run:
+    for micro in batch:
+        is_bad = batch.step > 3 and sys.argv[2] in (f"device {device}", f"unit {micro.unit}")
+        micro.backward(model(micro.x).square().mean() * (torch.nan if is_bad else 1))
+    run.step()
+"""
+
+
+def test_a_run_tries_another_device_before_it_gives_up_on_nan(tmp_path):
+    (tmp_path / "train.py").write_text(RUN)
+
+    def train(bad):
+        (folder := tmp_path / bad).mkdir()
+        env = {"CUDA_VISIBLE_DEVICES": "0,1,2,3"}
+        process = start_job("--nproc-per-node", "3", *WARM, tmp_path / "train.py", folder / "run", bad, folder=folder, env=env)
+        return process.communicate(240)[1], process.returncode
+
+    for bad in ("nothing", "device 1"):
+        errors, code = train(bad)
+        assert code == 0, errors
+    certificate = unbroken.open(tmp_path / "device 1/run").certify(tmp_path / "nothing/run")
+    assert certificate.certified and certificate.state_root_equal
+    errors, code = train("unit 1")
+    assert code == 5 and "GaveUp: 6 steps in a row" in errors, errors

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 import warnings
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 
@@ -29,15 +29,20 @@ from unbroken.training.step.anomalies import Action, Anomalies, Watch, Window, d
 from unbroken.training.step.exchange import ExchangeFailed
 from unbroken.training.step.reduce import Reduced
 from unbroken.training.step.update import Applied
+from unbroken.worker.link import Skippable, tell
 
 
 class _Pending(NamedTuple):
-    """A rollback to step `at_most` or earlier, for an anomaly detected at step `seen`. The replay skips `window`."""
+    """A rollback to step `at_most` or earlier, for an anomaly detected at step `seen`. The replay skips `window`.
+
+    With `suspects`, those ranks fail afterwards, so that the launcher tries the steps again and then on other devices.
+    """
 
     seen: int
     at_most: int
     reason: str
     window: Window | None = None
+    suspects: frozenset[int] = frozenset()
 
 
 class AnomalyGuard:
@@ -62,6 +67,8 @@ class AnomalyGuard:
         self._planned: list[Window] = []
         self._num_back = 0
         self._best = -1
+        self._suspects: frozenset[int] | None = None
+        """The ranks whose loss has not been finite in any step since the last applied one."""
         self._warned: set[str] = set()
 
     def enter(self, session: Session) -> None:
@@ -112,6 +119,8 @@ class AnomalyGuard:
                 return "rollback", ""
         if action in ("skip", "stop") and loss is not None:
             reason += _whose(reduced)
+            ranks = frozenset(_not_finite(reduced)["rank"].tolist())
+            self._suspects = ranks if self._suspects is None else self._suspects & ranks
         if action == "stop":
             self._give_up(f"step {step}: {reason}")
         rule = rules.spike
@@ -166,6 +175,7 @@ class AnomalyGuard:
         """Record a committed step and the `action` that `judge` chose. Raises GaveUp after too many consecutive skipped steps."""
         step, watch = self._counters.step, self._counters.watch
         if applied.status == "applied":
+            self._suspects = None
             watch.applied(applied.loss, self.rules.spike)
             self._divergence(applied.loss, watch)
         if not applied.reason:
@@ -174,13 +184,24 @@ class AnomalyGuard:
             self._give_up(f"step {step}: {applied.reason}")
         watch.streak += 1
         if watch.streak > self.rules.max_skipped:
-            self._give_up(f"{watch.streak} steps in a row could not be applied, the last is step {step}: {applied.reason}")
+            why = f"{watch.streak} steps in a row could not be applied, the last is step {step}: {applied.reason}"
+            if not self._suspects or not self._may_be_hardware(step, self._suspects):
+                self._give_up(why)
+            self._plan_back(_Pending(step, step - watch.streak, why, suspects=self._suspects))
+            return
         if self._context.state.parts.scaler is not None and not math.isfinite(applied.loss):
             return  # occasional overflows are normal with a GradScaler
         most = f"at most {self.rules.max_skipped} in a row"
         self._say(
             f"step {step} is not applied: {applied.reason}. The weights are unchanged, and its data counts as used ({most})", "skipped"
         )
+
+    def _may_be_hardware(self, step: int, suspects: frozenset[int]) -> bool:
+        context = self._context
+        if len(suspects) > context.exchange.world_size / 2:
+            return False
+        with as_step_lost(f"step {step} could not be checked"):
+            return all(context.exchange.share(context.bad_steps.may_be_hardware(step), bool))
 
     def passed_over(self) -> None:
         """Record a step that was committed without being computed."""
@@ -243,12 +264,28 @@ class AnomalyGuard:
         except NoCheckpoint as error:
             self._give_up(f"step {back.seen}: {back.reason}; {error}. Raise keep= to retain older checkpoints")
         failpoint("rollback.opened")
+        if back.suspects:
+            self._try_elsewhere(back)
         self._careful_until = max(self._careful_until, back.seen)
         windows = [*self._planned, back.window] if back.window is not None else self._planned
         self._planned = [window for window in windows if window.last > generation.plan.step]
         self._back, self._distrusted = None, 0
         if context.exchange.rank == 0:
             logger.warning(f"step {back.seen}: {back.reason}: back to step {generation.plan.step}")
+
+    def _try_elsewhere(self, back: _Pending) -> NoReturn:
+        """If the failure follows the data, the launcher names the step as bad, and the next attempt gives up."""
+        context = self._context
+        self.gave_up = True
+        context.launcher.report("leaves")
+        is_suspect = context.exchange.rank in back.suspects
+        if is_suspect:
+            tell(Skippable(back.seen))
+        with as_step_lost(f"step {back.seen} is tried again"):
+            context.exchange.share(None, None)  # the launcher may end this process as soon as a peer exits
+        if is_suspect:
+            raise FloatingPointError(back.reason)
+        raise StepLost(f"step {back.seen} is tried again: {back.reason}")
 
     def _go_back_as_precaution(self) -> None:
         """Discard the steps that steering distrusts or, if no checkpoint is that old, those since the newest snapshot."""
@@ -272,7 +309,7 @@ class AnomalyGuard:
         texts = context.exchange.share(mine, str)
         return next((f"{text} on rank {rank}" if not all(texts) else text for rank, text in enumerate(texts) if text), "")
 
-    def _give_up(self, why: str) -> None:
+    def _give_up(self, why: str) -> NoReturn:
         self.gave_up = True
         raise GaveUp(f"{why}. The newest checkpoint is from before it; pass anomalies= to change this behaviour")
 
@@ -283,10 +320,14 @@ class AnomalyGuard:
             warnings.warn(f"{text}; further ones are journalled without a warning", AnomalyWarning, stacklevel=5)
 
 
+def _not_finite(reduced: Reduced) -> Any:
+    units = reduced.facts.units
+    return units[(units["weight"] > 0) & ~np.isfinite(units["loss"])]
+
+
 def _whose(reduced: Reduced) -> str:
     """Name the unit whose loss is not finite, and the rank that computed it."""
-    units = reduced.facts.units
-    found = units[(units["weight"] > 0) & ~np.isfinite(units["loss"])]
+    found = _not_finite(reduced)
     if not len(found):
         return ""
     first, more = found[0], f" and of {len(found) - 1} more" if len(found) > 1 else ""
