@@ -28,9 +28,10 @@ def make_forward(decay):
         args = get_args()
         output, sum_losses = pretrain_tokens.forward(batches, model)
         num_passes += 1
+        args.loss_weight = 0.99 * getattr(args, "loss_weight", 1.0)
         model.module.temperature *= 1.01
         mean.lerp_(output.detach().abs().mean(), 0.1)
-        return output * (decay.factor * model.module.temperature * (1 + num_passes / 100) / mean.item()), sum_losses
+        return output * (args.loss_weight * decay.factor * model.module.temperature * (1 + num_passes / 100) / mean.item()), sum_losses
 
     return forward
 

@@ -17,13 +17,14 @@ from unbroken.core.errors import Refused, describe
 from unbroken.core.log import logger
 from unbroken.core.patches import Patch
 from unbroken.data.kept_batch import StepSplit
-from unbroken.integrations.adapter import Adapter, Roots, TrainingSetup
+from unbroken.integrations.adapter import Adapter, TrainingSetup
 from unbroken.integrations.existing_run import ExistingRun
 from unbroken.integrations.megatron import state as job
 from unbroken.integrations.megatron.kept_batch import keep_default_batch, kept_batch
 from unbroken.integrations.megatron.state import RecordedBatches
 from unbroken.integrations.named_checkpoints import of_megatron
 from unbroken.integrations.plain_values import filled
+from unbroken.state.discovery.origins import assigned_in
 from unbroken.state.megatron.engine import EXTRAS_KEY, MegatronEngine
 from unbroken.state.megatron.records import FLOPS
 from unbroken.training.config import Options, configure
@@ -64,6 +65,7 @@ class MegatronLoop(Adapter):
     """The `CallbackManager`. Older versions have none."""
 
     def install(self) -> None:
+        self._assigned = assigned_in("megatron.training")  # before its functions are replaced
         self.wrap(
             self.trainer,
             setup_model_and_optimizer=self._setup,
@@ -113,7 +115,7 @@ class MegatronLoop(Adapter):
             resplit=self._resplit,
             kept_batch=kept_batch(megatron, self._plan),
             engines={"": self._engine},
-            discovery=lambda: Roots(ignored_ids=job.global_state_ids(megatron), libraries=_LIBRARIES),
+            discovery=lambda: job.global_roots(megatron, self._assigned)._replace(libraries=_LIBRARIES),
         )
 
     def rank_state(self) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +14,7 @@ from typing_extensions import Self
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Refused
-from unbroken.integrations.adapter import Origin
+from unbroken.integrations.adapter import Origin, Roots
 from unbroken.state.megatron.engine import MegatronEngine
 from unbroken.state.megatron.records import FLOPS, SAMPLE_COUNTERS, TRACKER_FILE, Parallel
 
@@ -99,9 +99,11 @@ def write_progress(megatron: Any, progress: Mapping[str, Any]) -> None:
     megatron.update_num_microbatches(consumed_samples=progress["consumed_train_samples"], verbose=False)
 
 
-def global_state_ids(megatron: Any) -> set[int]:
-    """Return the ids of the objects in which Megatron counts. A script often refers to them, and only `write_progress` may restore them."""
-    return {id(megatron.get_args()), id(_counters(megatron))}
+def global_roots(megatron: Any, assigned: Set[str]) -> Roots:
+    """Return `args`, where a script may keep state, without the attributes that Megatron has `assigned` or `write_progress` restores."""
+    args = megatron.get_args()
+    theirs = assigned | read_progress(megatron).keys()
+    return Roots({"args": args}, shared={"args": theirs}, ignored_ids={id(_counters(megatron))} - {id(args)})
 
 
 def _counters(megatron: Any) -> Any:

@@ -104,6 +104,14 @@ def names_in(code: CodeType) -> tuple[str, ...]:
     return tuple(dict.fromkeys(itertools.chain(code.co_names, *nested)))
 
 
+def assigned_in(package: str) -> set[str]:
+    """Return the attributes that the functions of a package's loaded modules assign, on any object."""
+    modules = [module for name, module in list(sys.modules.items()) if f"{name}.".startswith(f"{package}.")]
+    functions = {inspect.unwrap(value) for module in modules for value in vars(module).values() if inspect.isfunction(value)}
+    own = (one for one in functions if inspect.isfunction(one) and str(one.__module__).startswith(package))
+    return {name for function in own for name in _stored_names(function.__code__)}
+
+
 def _is_defined_by_algorithm(kind: type) -> bool:
     return f"{kind.__module__}.".startswith(_ALGORITHMS)
 

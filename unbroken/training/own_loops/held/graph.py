@@ -95,7 +95,7 @@ class HeldGraph(ObjectGraph):
         self._libraries = origins.LIBRARIES | roots.libraries
         self._variables: dict[str, Any] = {}
         self._flat_shards: set[str] = set()
-        self._ignored_names = dict.fromkeys(map(id, roots.objects.values()), roots.ignored_names)
+        self._ignored_names = {id(root): roots.shared.get(name, roots.ignored_names) for name, root in roots.objects.items()}
         self._only_names: dict[int, set[str]] = {}
         self._depth = 0
         self._code: deque[Any] = deque()

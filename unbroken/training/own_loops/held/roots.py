@@ -22,6 +22,7 @@ class Roots(NamedTuple):
         follows_code: Whether to look at the class attributes, closures and globals that the objects' methods use.
         discarded: Returns those tensors among the objects that the script no longer refers to.
         libraries: Further packages whose own state the adapter saves. Only what the script adds to their modules is looked at.
+        shared: For an object in which both the script and a library keep state, the library's attributes.
     """
 
     objects: Mapping[str, Any] = {}
@@ -31,6 +32,7 @@ class Roots(NamedTuple):
     follows_code: bool = True
     discarded: Callable[[], Iterable[Any]] = tuple
     libraries: Set[str] = frozenset()
+    shared: Mapping[str, Set[str]] = {}
 
 
 def named_by_class(objects: Iterable[Any]) -> dict[str, Any]:
