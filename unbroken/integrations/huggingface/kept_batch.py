@@ -11,6 +11,7 @@ import torch
 from torch.utils.data import IterableDataset
 
 from unbroken.core.floors import installed, numbers
+from unbroken.core.optional_part import OptionalPart
 from unbroken.core.patches import Patch
 from unbroken.data.kept_batch import DealtBatchSampler, KeptBatch, StepSplit
 
@@ -42,7 +43,10 @@ class TrainerBatch:
         # TRL's online trainers compare completions across the ranks.
         if hasattr(trainer.args, "num_generations") or trainer.args.n_gpu > 1:
             return
-        given = self._given()
+        # A subclass may have changed what this reads. Its job then runs as it would without us (I23).
+        given = OptionalPart("keeping the global batch").call(self._given)
+        if given is None:
+            return
         if trainer.accelerator.split_batches:
             self.kept = KeptBatch(given, given.ranks, is_global=True)
             return
@@ -128,7 +132,8 @@ class TrainerBatch:
         plan = KeptBatch.choose(self._stored, given).plan
         with Patch(self._trainer.args, gradient_accumulation_steps=plan.accumulation):  # it decides the order of `group_by_length`
             loader = self._create_loader(*args, **named)
-        kept = self.kept = KeptBatch(plan, given.ranks, self._can_deal(loader, given.ranks))
+        can_deal = OptionalPart("keeping each step's samples").call(lambda: self._can_deal(loader, given.ranks))
+        kept = self.kept = KeptBatch(plan, given.ranks, bool(can_deal))
         if not kept.is_resized:
             return loader
         self._accumulate(kept)
