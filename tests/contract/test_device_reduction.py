@@ -16,6 +16,8 @@ from tests.rigs.ranks import run_ranks
 from tests.rigs.torture_runs import launch, reference
 from tests.scripts.device_ranks import DEPTH
 
+pytestmark = pytest.mark.long
+
 RANKS = min(3, torch.accelerator.device_count())
 STEPS = 6
 
