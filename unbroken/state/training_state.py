@@ -397,6 +397,7 @@ class TrainingState:
         boxes = local_shards.boxes(local, items, owners) | self._flat.boxes(local, owners)
         return {stages.stored_pointer(pointer) if stages else pointer: box for pointer, box in boxes.items()}
 
+    @unchanging()
     def _to_local(self, pieces: Pieces) -> Pieces:
         """Return stored pieces as a checkpoint of only what this rank holds."""
         for division in (self.parts.stages, self._divider):

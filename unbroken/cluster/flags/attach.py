@@ -108,8 +108,15 @@ def _wants_ranks(given: Collection[str]) -> bool:
 
 
 def _is_launcher(args: Namespace) -> bool:
-    launchers = ("torch.distributed.", "accelerate.commands.", "deepspeed.launcher.", "llamafactory.cli", "trl.cli", "swift.cli.main")
-    return bool(args.module and args.training_script.startswith(launchers))
+    may_launch = ("llamafactory.cli", "trl.cli", "swift.cli.main")
+    return bool(args.module and (only_launches(args) or args.training_script.startswith(may_launch)))
+
+
+def only_launches(args: Namespace) -> bool:
+    """Return True if the program never trains in its own process."""
+    if args.module:
+        return bool(args.training_script.startswith(("torch.distributed.", "accelerate.commands.", "deepspeed.launcher.")))
+    return os.path.basename(args.training_script) in ("torchrun", "accelerate", "deepspeed")
 
 
 def _drop_interpreter(args: Namespace) -> None:

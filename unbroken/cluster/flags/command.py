@@ -16,7 +16,7 @@ from torch.distributed.launcher.api import LaunchConfig
 from torch.distributed.run import config_from_args, determine_local_world_size, get_args_parser, parse_min_max_nnodes
 
 from unbroken.cluster.dashboard import require_dashboard
-from unbroken.cluster.flags.attach import as_one_job, attach, tasks_to_compare
+from unbroken.cluster.flags.attach import as_one_job, attach, only_launches, tasks_to_compare
 from unbroken.cluster.flags.settings import LAUNCH, modules
 from unbroken.cluster.health.options import HealthOptions, health_options
 from unbroken.cluster.launcher.signals import named
@@ -258,10 +258,11 @@ def _settings(args: Namespace, *, is_command: bool) -> dict[str, Found]:
         os.environ["UNBROKEN_STEER"] = "true"
     given = {name: value for name in _LAUNCH_FLAGS if (value := getattr(args, name)) is not None}
     if is_command:
-        is_hot = gather(LAUNCH, given, read_file(find_file()))["standby"].value == "hot" and not args.no_python
+        is_forked = not (args.no_python or only_launches(args))  # a launcher brings its own fork server, and would only wait for this one
+        is_hot = is_forked and gather(LAUNCH, given, read_file(find_file()))["standby"].value == "hot"
         given |= {"survivors": "restart", "standby": "hot" if is_hot else "plain"}
-    if is_command and args.no_python:  # it cannot be forked
-        given |= {"preload": ""}
+        if not is_forked:
+            given["preload"] = ""
     settings = gather(LAUNCH, given, read_file(find_file()))
     if dashboard := settings["dashboard"].value:
         require_dashboard(dashboard[0])

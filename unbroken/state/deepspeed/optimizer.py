@@ -116,7 +116,7 @@ class PartitionedOptimizerState(OptimizerState):
                 continue
             flat = master if key == MASTER else live.get(key)
             if flat is None or (flat.shape, flat.dtype) != (master.shape, tensors.DTYPES[piece.dtype]):
-                flat = torch.zeros_like(master, dtype=tensors.DTYPES[piece.dtype], requires_grad=False)
+                flat = partition.new_moment(tensors.DTYPES[piece.dtype])
             for segment in partition.segments:
                 _, stored, data = builder.target(f"{self._state_pointer(segment.parameter)}/{token}")
                 tensors.fill(segment.of(flat), stored.dtype, stored.shape, data)

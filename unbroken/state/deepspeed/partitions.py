@@ -12,7 +12,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from unbroken.core.boxes import Box
-from unbroken.state import zero3
+from unbroken.state import tensors, zero3
 
 
 class Segment(NamedTuple):
@@ -33,6 +33,19 @@ class Partition(NamedTuple):
     master: torch.Tensor
     group: int
     segments: list[Segment]
+
+    def new_moment(self, dtype: torch.dtype) -> torch.Tensor:
+        """Return a tensor like the master whose segments are about to be filled. The padding around them is zero."""
+        if not self.master.is_cpu:
+            return torch.zeros_like(self.master, dtype=dtype, requires_grad=False)
+        moment = tensors.empty_host(tuple(self.master.shape), dtype)
+        end = 0
+        for start, size in sorted((segment.start, segment.box.volume) for segment in self.segments):
+            if end < start:
+                moment.view(-1)[end:start] = 0
+            end = max(end, start + size)
+        moment.view(-1)[end:] = 0
+        return moment
 
 
 class Partitioning(NamedTuple):

@@ -64,6 +64,8 @@ def from_own_slot(snapshot: NodeSnapshot, rank: int, shares: Shares, *, root: st
     boxes = shares(whole_piece(one.piece) for one in staged)
     if any(boxes.get(one.piece.pointer) != box_of(one.piece) for one in staged):
         return None
+    for slot in {one.slot for one in staged if one.slot is not None and one.rank == rank}:
+        slot.populate()
     loaded = Loaded({}, own=True, root=root)  # the agent computed the root from bytes with the same checksums
     for one in staged:
         pointer = one.piece.pointer

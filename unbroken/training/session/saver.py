@@ -134,8 +134,7 @@ class Saver:
         self.grace.expect(items, future)
         slot_bytes = plan_slots(context, self.snapshots, items, future, rank=self._rank, gradient_bytes=gradient_bytes)
 
-        # A new run takes its first snapshot at once. A resumed one can train while the slots are allocated.
-        self.snapshots.reserve(slot_bytes, wait=self.plan.source == "fresh")
+        self.snapshots.reserve(slot_bytes, wait=False)
         self.snapshots.pin_for(items)
         self.integrity.load()
         return self.snapshots.memory
