@@ -42,7 +42,7 @@ BENCH := $(BIN)/python -W ignore -m bench
 record = $3 $(BENCH).record $1 $2
 
 .DEFAULT_GOAL := help
-.PHONY: setup servers schedulers monitoring demo test test-all stacks test-stacks bench-stacks test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption campaign-diagnosis campaign-fleet campaign-rescue campaign-sharded campaign-integrations bench-random-kills bench-lost-time bench-steering campaigns soak bench-nodes fuzz bench-ettr bench-policies bench-planner bench-dashboard bench-many-runs bench-recovery bench-overhead bench-snapshots bench-store bench-scale bench-predict help
+.PHONY: setup servers schedulers monitoring demo test test-all stacks test-stacks bench-stacks test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption campaign-diagnosis campaign-fleet campaign-rescue campaign-sharded campaign-integrations bench-random-kills bench-real-restart bench-lost-time bench-steering campaigns soak bench-nodes fuzz bench-ettr bench-policies bench-planner bench-dashboard bench-many-runs bench-recovery bench-overhead bench-snapshots bench-store bench-scale bench-predict help
 
 setup: $(STAMP) ## Make .venv and install everything that is needed, pinned.
 
@@ -225,6 +225,9 @@ bench-recovery: $(NVRX) ## Time lost to a dead worker, a dead node and a silent 
 
 bench-random-kills: $(STAMP) $(ENGINES) ## Kills at random moments in an unchanged Trainer job with ZeRO 3 and DDP, against torchrun. An hour.
 	$(call record,random_kills,random_kills --span 8)
+
+bench-real-restart: $(STAMP) $(ENGINES) ## Kills of a fine-tuning job with a real set-up, with and without hot standbys. Downloads a 270 MB model.
+	$(call record,real_restart)
 
 bench-lost-time: $(STAMP) ## All the time that six kinds of failure cost `follow` at 706 MB, against torchrun. 40 minutes.
 	$(call record,lost_time)
