@@ -6,6 +6,7 @@ import contextlib
 import os
 import re
 import runpy
+import signal
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -23,7 +24,7 @@ from unbroken.worker.attach.trainings import has_run, has_trained, next_director
 from unbroken.worker.link import LAUNCH_FILE, Ask, Launch, tell
 from unbroken.worker.record import shell_tools
 from unbroken.worker.record.current import end, install, is_inherited, launch_record
-from unbroken.worker.record.inputs import NOT_AVAILABLE
+from unbroken.worker.record.inputs import NOT_AVAILABLE, NOT_USED
 from unbroken.worker.record.launch_record import Process, short_digest
 
 _RANK_ARGUMENT = re.compile(r"--local[-_]rank=\d+")
@@ -85,8 +86,17 @@ def _run_recorded(event: str, args: tuple[Any, ...]) -> None:
 
 def promote() -> None:
     """Call when a hot standby has become a worker."""
-    if (record := launch_record()) is not None and (launch := tell(Ask())) is not None:
-        record.call(record.promoted, launch.round, _rank())
+    record, launch = launch_record(), tell(Ask())
+    if record is None or launch is None:
+        return
+    record.call(record.promoted, launch.round, _rank())
+    if environment("LOCAL_RANK", "0") != "0":
+        return
+    for path in record.call(record.inputs.edited_since_read) or ():
+        if record.process.takes_edits:
+            logger.warning(f"{path} has changed since the hot standby read it, so the workers start once more")
+            os.kill(os.getpid(), signal.SIGKILL)
+        logger.warning(NOT_USED.format(path=path))
 
 
 def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process:

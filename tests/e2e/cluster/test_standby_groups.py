@@ -7,6 +7,7 @@ import psutil
 import pytest
 
 from tests.e2e.cluster.test_elastic import start_in_order
+from tests.rigs.attached import Job
 from tests.rigs.launched import WARM
 from tests.rigs.nodes import Cluster
 
@@ -107,3 +108,20 @@ def test_the_other_standbys_stay_out_of_a_collective_while_rank_0_waits_before_i
     assert_finished_by(standbys, tmp_path)
     assert logs(tmp_path) == plain
     assert node.stderr.count("This adds") == 1, "a restart does not repeat the banner"
+
+
+@pytest.mark.parametrize("if_changed", ["", "continue"])
+def test_I26_an_edit_after_the_standby_of_a_single_process_has_started_is_named_or_taken(tmp_path, if_changed):
+    script = SCRIPT.replace('("gloo")', '("gloo", store=dist.HashStore(), rank=0, world_size=1)')
+    (tmp_path / "train.py").write_text(script)
+    (tmp_path / "hold-4").touch()
+    env = {"UNBROKEN_HANG_TIMEOUT": "10m", "UNBROKEN_IF_CHANGED": if_changed or None}
+    job = Job(tmp_path, ["python", "train.py", ".", "alone"], attach=[*WARM, "--loops", "--standby", "hot"], env=env)
+    job.wait_for(lambda: "a hot standby for" in job.errors, "the standby waits")
+    (tmp_path / "train.py").write_text(f"{script}print('edited')\n")
+    titles = {one: " ".join(one.cmdline()) for one in psutil.Process(job.process.pid).children()}
+    next(one for one, title in titles.items() if "train.py . alone" in title).kill()
+    (tmp_path / "hold-4").unlink()
+    assert ("edited" in job.finish().output) == bool(if_changed) and "train.py has changed" in job.errors
+    (standby,) = (one.pid for one, title in titles.items() if "hot standby" in title)
+    assert (int((tmp_path / "last-0").read_text().split()[0]) == standby) == (not if_changed)

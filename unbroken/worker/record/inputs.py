@@ -110,6 +110,10 @@ class Inputs:
                 self._record(path, "", may_hold=is_settings and is_older)
         return None
 
+    def edited_since_read(self) -> list[str]:
+        """Return the held files that this process has read, and that differ on disk now."""
+        return [path for path, entry in list(self._seen.items()) if entry.is_held and path not in self._polled and has_changed(entry)]
+
     def has_room_for(self, path: str) -> bool:
         """Return False once a set-up has read so many files that this one would not be recorded."""
         return self._num_compared < MAX_COMPARED_FILES or (path.endswith(SETTINGS) and self._num_settings < MAX_SETTINGS_FILES)
