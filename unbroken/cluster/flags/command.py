@@ -81,6 +81,33 @@ def parser() -> ArgumentParser:
     made.prog = "unbroken run"
     made.description = "Start a training script like torchrun does, and start it again when a worker dies."
     made.add_argument("--json", action="store_true", help="Print how it ended as one JSON object on the last line.")
+    _add_attach_flags(made)
+    _add_restart_flags(made)
+    made.add_argument("--dashboard", metavar="[HOST:]PORT", help="Serve the dashboard and its /metrics on the node of rank 0.")
+    made.add_argument(
+        "--steer",
+        action="store_true",
+        help="Adapt the snapshot interval and the verify budget to the failure rate and to health risks.",
+    )
+    if "PET_MAX_RESTARTS" not in os.environ:
+        made.set_defaults(max_restarts=None)
+    helps = {
+        "nnodes": "Number of nodes. With MIN:MAX, launchers beyond MAX wait as spares, and without a spare the job shrinks down to MIN.",
+        "max_restarts": "Restarts without a new checkpoint before giving up (default: 100, and 3 equal errors before any step).",
+        "nproc_per_node": "Workers per node: a number, auto, cpu, gpu or xpu. MIN:MAX starts MAX, and continues with fewer, down to MIN, "
+        "when a device is broken and has no spare.",
+    }
+    for action in made._actions:
+        action.help = helps.get(action.dest, action.help)
+
+    def refuse(message: str) -> NoReturn:
+        raise UsageError(f"{message}; unbroken run --help lists all flags")
+
+    made.error = refuse  # type: ignore[method-assign]
+    return made
+
+
+def _add_attach_flags(made: ArgumentParser) -> None:
     made.add_argument(
         "--attach",
         metavar="DIR",
@@ -99,6 +126,9 @@ def parser() -> ArgumentParser:
         metavar="PACKAGE",
         help="With --loops, also look for the loop in this installed package. The job prints this flag if it needs it. Repeatable.",
     )
+
+
+def _add_restart_flags(made: ArgumentParser) -> None:
     made.add_argument(
         "--requeue",
         action="store_true",
@@ -130,28 +160,6 @@ def parser() -> ArgumentParser:
         help="What waits for a restart: plain processes (default), ones that hold a device context, or hot standbys, which run the "
         "set-up while the job trains. N keeps that many hot standbys per node, each with a copy of the state on the device.",
     )
-    made.add_argument("--dashboard", metavar="[HOST:]PORT", help="Serve the dashboard and its /metrics on the node of rank 0.")
-    made.add_argument(
-        "--steer",
-        action="store_true",
-        help="Adapt the snapshot interval and the verify budget to the failure rate and to health risks.",
-    )
-    if "PET_MAX_RESTARTS" not in os.environ:
-        made.set_defaults(max_restarts=None)
-    helps = {
-        "nnodes": "Number of nodes. With MIN:MAX, launchers beyond MAX wait as spares, and without a spare the job shrinks down to MIN.",
-        "max_restarts": "Restarts without a new checkpoint before giving up (default: 100, and 3 equal errors before any step).",
-        "nproc_per_node": "Workers per node: a number, auto, cpu, gpu or xpu. MIN:MAX starts MAX, and continues with fewer, down to MIN, "
-        "when a device is broken and has no spare.",
-    }
-    for action in made._actions:
-        action.help = helps.get(action.dest, action.help)
-
-    def refuse(message: str) -> NoReturn:
-        raise UsageError(f"{message}; unbroken run --help lists all flags")
-
-    made.error = refuse  # type: ignore[method-assign]
-    return made
 
 
 def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Command:

@@ -56,9 +56,10 @@ from unbroken.training.own_loops.identity.job import Job, JobCheck
 from unbroken.training.own_loops.joins import JoinWatcher
 from unbroken.training.own_loops.operator_check import OperatorCheck
 from unbroken.training.own_loops.own_anomalies import MAX_DROPPED, OwnAnomalies
-from unbroken.training.own_loops.own_data import OwnLoopData, broadcast_state, config_of, ranks_per_batch
+from unbroken.training.own_loops.own_data import OwnLoopData, config_of, ranks_per_batch
 from unbroken.training.own_loops.rank_step import MicroBatch, RankStep
 from unbroken.training.own_loops.replica_buffers import track_buffers
+from unbroken.training.own_loops.resized_streams import reseed_like, share_host_streams
 from unbroken.training.own_loops.spike_watch import StepValues
 from unbroken.training.own_loops.step_report import ReportGatherer, StepTotal, add_reports
 from unbroken.training.own_loops.uneven_steps import UnevenSteps
@@ -178,12 +179,7 @@ class OwnLoop:
             data.job.end()
         if self._held is not None and self.is_resumed:
             self._resume_held(self._held)
-        if self.split_change is not None and self._ranks_per_batch > 1:
-            self._reseed_like(seeded)
-        if self.split_change is not None and self.split_change.keeps_steps:
-            self._share_host_streams(seeded)
-        if self._session.exchange.rank == 0:
-            data.announce_batch(self.split_change, self._config, self._session.exchange.world_size)
+        self._follow_split(seeded)
         self._resume_ddp()
         self._track_logs()
         if self._session.exchange.world_size > 1:
@@ -266,30 +262,15 @@ class OwnLoop:
             self._data.wrappers = self._wrappers
             skip_next_sync(self._wrappers, self.rank_state.get("unsynced", []))
 
-    def _share_host_streams(self, seeded: dict[str, Any]) -> None:
-        """Give rank 0's generators to the ranks that the script has seeded like it. A sampler may draw the order for all from them."""
-        exchange = self._session.exchange
-        host = Streams(0, torch.device("cpu"))
-        seeds = exchange.share(content_digest(seeded["torch"]["cpu"]), str)
-        of_rank_0 = broadcast_state(host.read(), exchange)
-        if seeds[exchange.rank] == seeds[0]:
-            host.write(of_rank_0)
-
-    def _reseed_like(self, seeded: dict[str, Any]) -> None:
-        """Start new random streams, equal on those ranks that the script has seeded equally.
-
-        Ranks that compute one batch together must draw the same dropout masks, but their saved streams may belong to different batches.
-        """
-        exchange = self._session.exchange
-        generation = self._session.checkpointer.generation
-
-        def anew(initial: Any) -> dict[str, Any]:
-            digests = exchange.share(content_digest(initial), str)
-            self.streams.start_anew(generation, digests.index(digests[exchange.rank]))
-            return self.streams.read()
-
-        of_torch = {device: anew(state)["torch"][device] for device, state in seeded["torch"].items()}
-        self.streams.write({name: anew(seeded[name])[name] for name in ("python", "numpy")} | {"torch": of_torch})
+    def _follow_split(self, seeded: dict[str, Any]) -> None:
+        """`seeded` has the random streams as the script's set-up has left them."""
+        change, exchange = self.split_change, self._session.exchange
+        if change is not None and self._ranks_per_batch > 1:
+            reseed_like(seeded, self.streams, exchange, self._session.checkpointer.generation)
+        if change is not None and change.keeps_steps:
+            share_host_streams(seeded, exchange)
+        if exchange.rank == 0:
+            self._data.announce_batch(change, self._config, exchange.world_size)
 
     @property
     def parts(self) -> Parts:

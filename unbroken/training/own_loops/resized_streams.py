@@ -1,0 +1,36 @@
+"""After a change of the batch split, keep the random streams equal on those ranks that the script has seeded equally."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from unbroken.state.rng import Streams
+from unbroken.training.own_loops.batch_digest import content_digest
+from unbroken.training.own_loops.own_data import broadcast_state
+from unbroken.training.step.exchange import Exchange
+
+
+def share_host_streams(seeded: dict[str, Any], exchange: Exchange) -> None:
+    """Give rank 0's generators to the ranks that the script has seeded like it. A sampler may draw the order for all from them."""
+    host = Streams(0, torch.device("cpu"))
+    seeds = exchange.share(content_digest(seeded["torch"]["cpu"]), str)
+    of_rank_0 = broadcast_state(host.read(), exchange)
+    if seeds[exchange.rank] == seeds[0]:
+        host.write(of_rank_0)
+
+
+def reseed_like(seeded: dict[str, Any], streams: Streams, exchange: Exchange, generation: int) -> None:
+    """Start new random streams, equal on those ranks that the script has seeded equally.
+
+    Ranks that compute one batch together must draw the same dropout masks, but their saved streams may belong to different batches.
+    """
+
+    def anew(initial: Any) -> dict[str, Any]:
+        digests = exchange.share(content_digest(initial), str)
+        streams.start_anew(generation, digests.index(digests[exchange.rank]))
+        return streams.read()
+
+    of_torch = {device: anew(state)["torch"][device] for device, state in seeded["torch"].items()}
+    streams.write({name: anew(seeded[name])[name] for name in ("python", "numpy")} | {"torch": of_torch})
