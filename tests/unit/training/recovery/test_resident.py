@@ -18,6 +18,7 @@ from unbroken.training.recovery.rank_reader import RankReader
 from unbroken.training.recovery.resident import Resident
 from unbroken.training.recovery.sources import InMemory
 from unbroken.training.session import standby
+from unbroken.worker.standby.parking import Rules
 
 CPU = torch.device("cpu")
 LARGE_BYTES = 96 * 96 * 4
@@ -75,7 +76,7 @@ def test_a_standby_keeps_its_frozen_tensors_if_a_drain_commits_just_before_the_p
     monkeypatch.setattr(standby, "_newest", lambda *_: next(commits))
     monkeypatch.setattr(standby, "tier_at", lambda _: process.tier)
     monkeypatch.setattr(standby, "prefault_heap", lambda *_: None)
-    parking = SimpleNamespace(is_promoted=SimpleNamespace(wait=lambda _: next(promoted), is_set=bool), report=print)
+    parking = SimpleNamespace(rules=Rules(log=""), is_promoted=SimpleNamespace(wait=lambda _: next(promoted), is_set=bool), report=print)
     resident = standby.follow_until_promoted(parking, "", "main", process.stack, device=CPU, clock=SystemClock())
     assert process.restore(resident)[1]["standby"] == LARGE_BYTES
     torch.testing.assert_close(values(process.model, process.optimizer), trained[2], rtol=0, atol=0)
