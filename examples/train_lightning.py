@@ -1,7 +1,7 @@
 """Make a Lightning Trainer resumable with one callback.
 
     python examples/train_lightning.py runs/pl
-    unbroken run --nproc-per-node 2 --preload torch,unbroken.training.run_loop.run,lightning.pytorch examples/train_lightning.py runs/pl
+    unbroken run --nproc-per-node 2 examples/train_lightning.py runs/pl
 
 Check the result with `unbroken certify runs/pl`.
 """

@@ -40,7 +40,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 2
     directory, lineage = identity_of(args[0]), check_lineage(args[1] if args[1:] else MAIN_LINEAGE)
     first_rank = int(args[2]) if args[2:] else 0
-    path, lock, clock = address(directory, lineage, first_rank), AgentLock(), SystemClock()
+    path = address(directory, lineage, first_rank)
+    lock = AgentLock()
+    clock = SystemClock()
     if not lock.take(path, clock, LOCK_WAIT_S):
         return 0
     listener = listen(path)

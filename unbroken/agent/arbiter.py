@@ -18,7 +18,8 @@ class _Members:
     """The connected workers of all nodes."""
 
     def __init__(self, server: Server, followers: Followers) -> None:
-        self._server, self._remote = server, followers.ranks
+        self._server = server
+        self._remote = followers.ranks
 
     def __contains__(self, rank: object) -> bool:
         return rank in self._remote or rank in self._server.ranks
@@ -28,7 +29,9 @@ class RetryArbiter:
     """Answers the workers. Whether a message is of the generation in progress is for the caller to check."""
 
     def __init__(self, server: Server, followers: Followers, registry: SnapshotRegistry, clock: Clock) -> None:
-        self._server, self._registry, self._clock = server, registry, clock
+        self._server = server
+        self._registry = registry
+        self._clock = clock
         self._followers = followers
         self._members = _Members(server, followers)
         self._refusals = RetryVotes()
@@ -56,7 +59,8 @@ class RetryArbiter:
     def turn(self) -> None:
         """Apply the vote's timeouts, and send the verdicts: one message to each node."""
         self._pass_on(self._refusals.expire(self._clock.monotonic()))
-        unsent, self._unsent = self._unsent, {}
+        unsent = self._unsent
+        self._unsent = {}
         for verdict, ranks in unsent.items():
             self._followers.tell(verdict, ranks)
             for rank in set(self._server.ranks).intersection(ranks):
@@ -73,7 +77,8 @@ class RetryArbiter:
         verdict = decision.verdict
         self._unsent.setdefault(verdict, []).extend(decision.ranks)
         if self._attempt != (decision.step, decision.attempt):
-            self._attempt, self._num_events = (decision.step, decision.attempt), 0
+            self._attempt = (decision.step, decision.attempt)
+            self._num_events = 0
         self._num_events += 1
         if self._num_events > MAX_EVENTS_PER_ATTEMPT:
             return

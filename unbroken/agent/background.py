@@ -78,7 +78,8 @@ class BackgroundTasks:
             return
         self._task = None
         if self._next is not None:
-            coming, self._next = self._next, None
+            coming = self._next
+            self._next = None
             self._begin(coming)
             return
         if self._server.worker(task.client.rank) is not task.client:  # it is gone

@@ -135,14 +135,16 @@ class AgentClient:
         self.failures: list[Failed] = []
         self.superseded: list[Failed] = []
         self._retaken_step = -1
-        self.poison, self.poisoned_step = "", 0
+        self.poison = ""
+        self.poisoned_step = 0
         self._newest: dict[bool, int] = {}
         self._refusal = ""
         self.lost: str | None = None
         self.is_silent = False
         self.is_aloud = False
         self.compares_replicas = False
-        self.agent_id, self.agent_pid = "", 0
+        self.agent_id = ""
+        self.agent_pid = 0
         self.before_close: Callable[[], object] = lambda: None
         self.fenced = ""
         self._wants_snapshot = False
@@ -226,12 +228,14 @@ class AgentClient:
 
     def take_snapshot_request(self) -> bool:
         """Return True once after the health monitor has asked for a snapshot."""
-        wanted, self._wants_snapshot = self._wants_snapshot, False
+        wanted = self._wants_snapshot
+        self._wants_snapshot = False
         return wanted
 
     def forget_poison(self) -> None:
         """Clear the reports of non-finite snapshots after a rollback."""
-        self.poison, self.poisoned_step = "", 0
+        self.poison = ""
+        self.poisoned_step = 0
         self.failures = [failure for failure in self.failures if not failure.poisoned]
 
     def poll(self) -> None:
@@ -330,7 +334,8 @@ class AgentClient:
     def hand_off(self) -> AgentClient:
         """Return a client that takes over the connection. This one then counts as closed."""
         successor = copy.copy(self)
-        self._is_handed_off, self.lost = True, "the connection to the node agent is closed"
+        self._is_handed_off = True
+        self.lost = "the connection to the node agent is closed"
         return successor
 
     def close(self) -> None:
@@ -370,7 +375,8 @@ class AgentClient:
                 return
             if message.poisoned:  # the rollback reports it
                 if not self.poison or message.step < self.poisoned_step:
-                    self.poison, self.poisoned_step = message.text, message.step
+                    self.poison = message.text
+                    self.poisoned_step = message.step
                 return
             if message.diverged and self.compares_replicas and sum(one.diverged for one in self.failures) == 1:
                 return  # likewise. A second one shows that no rollback has followed

@@ -104,7 +104,8 @@ class ClusterTable(SlotTable):
         """Return the generation and step of each rank's newest snapshot, or of its newest copy on a peer."""
         local = {snapshot: self.memory.parts(snapshot) for snapshot in self.memory.update(self)}
         if self._clocks_of != (local, self.inventories.parts_version):
-            self._clocks_of, self._clocks = (local, self.inventories.parts_version), {}
+            self._clocks_of = (local, self.inventories.parts_version)
+            self._clocks = {}
         if of_copies not in self._clocks:
             self._clocks[of_copies] = self._clock(local, of_copies=of_copies)
         return self._clocks[of_copies]
@@ -142,7 +143,8 @@ class ClusterTable(SlotTable):
 
     def sweep(self, needed: Collection[MemoryCut], world_size: int) -> None:
         """Also withdraw the holds that were not requested again since the last call."""
-        kept, self._requested = self._requested | set(needed), set()
+        kept = self._requested | set(needed)
+        self._requested = set()
         for cut in self._unconfirmed - kept:
             self.release(cut)
         self._unconfirmed = kept - set(needed)

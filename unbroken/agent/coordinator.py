@@ -157,7 +157,8 @@ class Coordinator(NodeAgent):
 
     def _node_facts(self) -> dict[str, Any]:
         if (now_s := self._clock.monotonic()) >= self._clocks_due_s:  # this visits every rank, so not at every step
-            clock, self._clocks_due_s = self._registry.table.clock, now_s + self._followers.heartbeat_s
+            clock = self._registry.table.clock
+            self._clocks_due_s = now_s + self._followers.heartbeat_s
             self._clocks = {"memory": clock()[:MAX_CLOCK_ENTRIES], "peer": clock(of_copies=True)[:MAX_CLOCK_ENTRIES]}
         nodes = self._followers.nodes
         shown = nodes[: MAX_HOSTS_SHOWN - 1]
@@ -262,12 +263,14 @@ class Coordinator(NodeAgent):
     def _retain(self, client: Client, message: m.Retain | m.Begin) -> None:
         only_rank_0(client)
         if client is not self._retained_by:  # an earlier rank 0 may have died before its `Begin`
-            self._retained, self._retained_by = set(), client
+            self._retained = set()
+            self._retained_by = client
         self._retained.update(message.followers)
 
     def _begin(self, client: Client, message: m.Begin) -> None:
         self._retain(client, message)
-        followers, self._retained = self._retained, set()
+        followers = self._retained
+        self._retained = set()
         require_job_size(message.world_size)
         self._hear_followers()
         self._followers.retain(followers)
@@ -349,7 +352,8 @@ class Coordinator(NodeAgent):
         facts["members"] = heapq.nsmallest(MAX_MEMBERS_SHOWN, [*self._server.ranks, *self._followers.ranks])
         facts["workers"] = self._num_workers()
         facts |= self._troubles() | {"is_busy": self._tasks.is_under_way or self._registry.persisting is not None}
-        facts["rank_times"], facts["copies_from"] = self._watchdog.rank_times(), self._memory.copies_from
+        facts["rank_times"] = self._watchdog.rank_times()
+        facts["copies_from"] = self._memory.copies_from
         client.send(
             m.StatusReply(
                 phase=self._registry.phase,

@@ -65,7 +65,8 @@ class DiskSpace:
 
     def drop_ballast(self) -> None:
         """Free a few blocks."""
-        ballast, self._ballast = self._ballast, None
+        ballast = self._ballast
+        self._ballast = None
         if ballast is not None:
             os.close(ballast)
 

@@ -122,7 +122,10 @@ class RunFolder:
         self._forget()
 
     def _forget(self) -> None:
-        self._repository, self._facts_raw, self._start, self._live_journal = None, b"", None, None
+        self._repository = None
+        self._facts_raw = b""
+        self._start = None
+        self._live_journal = None
         self.close(wait_s=0)
 
     def looks_at_copy(self, request: Begin) -> bool:
@@ -219,7 +222,8 @@ class RunFolder:
         entry = journal.generation
         if entry.number != plan.generation:
             raise Refused(f"generation {plan.generation} was planned but {entry.number} opened: another process wrote to {self.directory}")
-        self._start, self._is_starting = None, False
+        self._start = None
+        self._is_starting = False
         self._live_journal = journal
         return journal
 

@@ -76,7 +76,8 @@ class Follower(NodeAgent):
             return
         for message in self._socket.receive():
             if isinstance(message, Directive):
-                self._directive, self._memory.gate.cancelled = message, message.cancelled
+                self._directive = message
+                self._memory.gate.cancelled = message.cancelled
                 self._watchdog.obey(message.alarm)
                 self._hold(message.hold)
             elif isinstance(message, Task):
@@ -159,7 +160,8 @@ class Follower(NodeAgent):
         self._hold(self._directive.hold)
 
     def _retire(self) -> None:
-        self._is_retired, self._has_resumed = True, False
+        self._is_retired = True
+        self._has_resumed = False
 
     def _require_member(self, client: Client) -> None:
         if not self._is_retired:
@@ -178,7 +180,9 @@ class Follower(NodeAgent):
         self._require_member(client)
         assert client.hello is not None
         if client.rank >= 0:
-            self._world_size, self._is_training, self._is_retired = client.hello.world_size, True, False
+            self._world_size = client.hello.world_size
+            self._is_training = True
+            self._is_retired = False
         if self._socket is None or self._socket.invitation != message or not self._socket.is_connected:
             self._disconnect()
             self._socket = FollowerSocket(self._directory, message, self._id, self._clock)
@@ -191,7 +195,8 @@ class Follower(NodeAgent):
 
     def _resumed(self, client: Client, message: m.Resumed) -> None:
         self._require_member(client)
-        self.generation, self._has_resumed = message.generation, True
+        self.generation = message.generation
+        self._has_resumed = True
         self._table.discard_after(message.keep_step)
         self._hold(self._directive.hold)
         client.send(message)
@@ -209,5 +214,6 @@ class Follower(NodeAgent):
         own = {"pid": os.getpid(), "members": self._server.ranks, "hang": self._watchdog.facts}
         own["slots_bytes"] = self._table.total_bytes + self._memory.copy_bytes
         own["is_busy"] = bool(self._tasks)
-        own["rank_times"], own["copies_from"] = self._watchdog.rank_times(), self._memory.copies_from
+        own["rank_times"] = self._watchdog.rank_times()
+        own["copies_from"] = self._memory.copies_from
         client.send(m.StatusReply(phase=self._directive.phase, facts=shared | own))

@@ -161,13 +161,17 @@ class Followers:
         self._unreachable.discard(agent)
 
     def _direct(self, judge: HangJudge) -> None:
-        registry, known, now_s = self._registry, self._inventories.by_agent, self._clock.monotonic()
+        registry = self._registry
+        known = self._inventories.by_agent
+        now_s = self._clock.monotonic()
         hold, phase = registry.table.to_hold, registry.phase
         cancelled = registry.table.memory.gate.cancelled
         state = (hold, cancelled, phase, registry.generation, judge.alarm)
         receivers: Iterable[str] = self._newcomers
         if state != self._published or now_s - self._published_s >= self.heartbeat_s:
-            self._published, self._published_s, receivers = state, now_s, known
+            self._published = state
+            self._published_s = now_s
+            receivers = known
         directive = Directive(hold=hold, cancelled=cancelled, alarm=judge.alarm, phase=phase, facts=registry.facts() | judge.facts())
         for agent in receivers:
             self._send(agent, directive)

@@ -80,7 +80,8 @@ class Heartbeat:
         """Set when an evaluation or a trainer's save begins."""
         self.on_loop: Callable[[bool], None] = lambda is_inside: None
         """Called when the rank enters or leaves its loop."""
-        self.phase, self.num_units = Phase.OUTSIDE, 0
+        self.phase = Phase.OUTSIDE
+        self.num_units = 0
         """For other threads of this process: the newest mark, and the units of the last step."""
         self.spent_s = [0.0] * len(Phase)
         """Total time inside `within`, by phase."""
@@ -128,8 +129,12 @@ class Heartbeat:
         self._page[_STEP] = step
         tracer = sys.gettrace()  # a debugger suspends hang detection; coverage.py must not
         self._page[_TRACED] = tracer is not None and not type(tracer).__module__.startswith("coverage")
-        self._began_s, self._paused_s, self._is_timed = self._now_s(), 0.0, True
-        self._marked_s, self._phase_s, self._units = self._began_s, [0.0] * len(Phase), set()
+        self._began_s = self._now_s()
+        self._paused_s = 0.0
+        self._is_timed = True
+        self._marked_s = self._began_s
+        self._phase_s = [0.0] * len(Phase)
+        self._units = set()
 
     def done(self) -> None:
         """The step has been applied: note how long it took, without the evaluations and saves in it."""

@@ -173,7 +173,8 @@ class FollowerSocket(_Endpoint):
         self.secret = read_secret(directory, invitation.secret_file, clock)
         super().__init__(zmq.DEALER)
         self.invitation = invitation
-        self._sent, self._received = Repeats(), Repeats()
+        self._sent = Repeats()
+        self._received = Repeats()
         self._socket.routing_id = f"{agent_id}/{next(_connections):012d}".encode()
         self._socket.immediate = True
         connect(self._socket, invitation.host, invitation.port, self.secret)

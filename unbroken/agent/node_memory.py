@@ -102,7 +102,8 @@ class NodeMemory:
             self._server = SnapshotServer(address_towards(invitation.host), secret, self.source)
             named = None if is_loopback(invitation.host) else named_interface()
             self._named_host = "" if named is None else named.address
-            self._secret, self.secret_file = secret, invitation.secret_file
+            self._secret = secret
+            self.secret_file = invitation.secret_file
 
     def update(self, table: SlotTable) -> list[SnapshotId]:
         """Offer the snapshots that the slots now hold, and return them."""
@@ -112,7 +113,8 @@ class NodeMemory:
             found[SnapshotId.of(cut)] = known if known and known.slots == slots else _Snapshot(tuple(s.rank for s in cut.slots), slots)
         while self._copies_cpu_s:
             table.charge(self._copies_cpu_s.pop())
-        self._snapshots, self._has_room = found, table.keeps_copies
+        self._snapshots = found
+        self._has_room = table.keeps_copies
         return list(found)
 
     def parts(self, snapshot: SnapshotId) -> tuple[SnapshotPart, ...]:
@@ -158,7 +160,9 @@ class NodeMemory:
         self.copies_from = parts[order.source].ranks[0] if order.total else None
         for snapshot, found in self._snapshots.items():
             if snapshot.point < order.keeps_from and found.copies:
-                found.copies, found.changing_bytes, found.frozen_bytes = {}, 0, 0
+                found.copies = {}
+                found.changing_bytes = 0
+                found.frozen_bytes = 0
                 self._has_news = True
         self._copier.submit(self._copy, replace(order, parts=parts, ends=()))
 
@@ -168,7 +172,8 @@ class NodeMemory:
 
     def take_news(self) -> bool:
         """Return True if a copy has ended or was dropped since the last call."""
-        has_news, self._has_news = self._has_news, False
+        has_news = self._has_news
+        self._has_news = False
         return has_news
 
     def take_events(self) -> list[EventRecord]:
@@ -190,7 +195,8 @@ class NodeMemory:
             self._fetch(order, found)
             self._copies_cpu_s.append(time.process_time() - began_s)
         found.num_orders_done += 1
-        found.is_copy_done, self._has_news = found.num_orders_done >= order.total, True
+        found.is_copy_done = found.num_orders_done >= order.total
+        self._has_news = True
         self._wake()
 
     def _fetch(self, order: CopyPart, found: _Snapshot) -> None:

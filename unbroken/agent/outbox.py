@@ -44,7 +44,8 @@ class Outbox:
 
     def take(self) -> Relay | None:
         """Empty the outbox, and return what it held."""
-        messages, self._messages = self._messages, []
+        messages = self._messages
+        self._messages = []
         self._announced.clear()
         self._senders.clear()
         self.due_s = math.inf

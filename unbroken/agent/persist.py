@@ -121,8 +121,10 @@ class Persister:
         while True:
             with self._turn:
                 self._turn.wait_for(lambda: self._job is not None or self._unsynced or self._ending, IDLE_WAIT_S)
-                job, self._job = self._job, None
-                journals, self._unsynced = list(self._unsynced.values()), {}
+                job = self._job
+                self._job = None
+                journals = list(self._unsynced.values())
+                self._unsynced = {}
                 is_ending = self._ending  # read with the journals, so that none is handed over in between
             self._make_room()
             for journal in journals:

@@ -101,7 +101,8 @@ class ReceiptBox:
     def send(self, tasks: Sequence[tuple[str, Task]]) -> None:
         """Start a round. Each task comes with the id of its follower."""
         with self._changed:
-            self._round, self._reports = next(self._rounds), {}
+            self._round = next(self._rounds)
+            self._reports = {}
             self._awaited = {task.node: agent for agent, task in tasks}
             self._nodes_of = {}
             for agent, task in tasks:
@@ -120,7 +121,8 @@ class ReceiptBox:
     def take_requests(self) -> list[tuple[str, Task]]:
         """Return the tasks to send, each with its follower."""
         with self._changed:
-            unsent, self._unsent = self._unsent, []
+            unsent = self._unsent
+            self._unsent = []
             return unsent
 
     def put(self, agent: str, done: Done) -> None:

@@ -148,7 +148,9 @@ class SnapshotRegistry:
         self.table.discard_after(journal.generation.base_step)
         if self._current is not None:
             self.persister.sync(self._current)
-        self._current, self._has_lost_rank, self._has_closed = journal, False, False
+        self._current = journal
+        self._has_lost_rank = False
+        self._has_closed = False
         self._restart_ends_s = None
         self._bases &= {stamp[:2] for stamp in self._held}
         self._bases.add((journal.generation.base_step, journal.generation.parent if base is None else base.generation))
@@ -164,14 +166,17 @@ class SnapshotRegistry:
     def inherit(self, journal: LiveJournal, *, after_step: int) -> None:
         """Use the snapshots of a lost coordinator's generation. Those up to `after_step` are committed or superseded."""
         self._journals[journal.generation.number] = journal
-        self.table.inherited, self._inherited_after = journal.generation.number, after_step
+        self.table.inherited = journal.generation.number
+        self._inherited_after = after_step
         self.settle()
 
     def forget(self) -> None:
         """The run is gone: nothing in memory belongs to what is in the folder now."""
         self.table.discard_after(-1)
-        self.witnessed, self.table.inherited = False, -1
-        self._current, self._journals = None, {}
+        self.witnessed = False
+        self.table.inherited = -1
+        self._current = None
+        self._journals = {}
         self._announced.clear()
         self._fates.clear()
         self._bases.clear()
@@ -240,7 +245,8 @@ class SnapshotRegistry:
         now_s = self._folder.clock.monotonic()
         self._sync_due_s = min(self._sync_due_s, now_s + SYNC_INTERVAL_S)
         if now_s >= self._sync_due_s:
-            self._unsynced, self._sync_due_s = 0, math.inf
+            self._unsynced = 0
+            self._sync_due_s = math.inf
             self.persister.sync(self._current)
 
     def expect_restart(self) -> None:
@@ -304,7 +310,9 @@ class SnapshotRegistry:
 
     def drained(self, outcome: Outcome) -> None:
         """Record and broadcast the outcome of a persist job."""
-        step, generation, milestone = outcome.cut.point.last_boundary, outcome.cut.generation, outcome.cut.milestone
+        step = outcome.cut.point.last_boundary
+        generation = outcome.cut.generation
+        milestone = outcome.cut.milestone
         left_behind = outcome.cut is self._forgotten or (generation < self.generation and outcome.cut.step > self._base_step)
         # a save that spanned a restart may have failed with a lost node, whose share can now be written from its copy
         is_retried = self._submitted_in < self.generation and self._is_base(_stamp(outcome.cut)) and not outcome.is_poisoned

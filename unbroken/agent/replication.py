@@ -67,7 +67,8 @@ class Copier:
         if self._thread.ident is None:
             self._thread.start()
         with self._turn:
-            self._woken, self._is_settled = True, False
+            self._woken = True
+            self._is_settled = False
             self._turn.notify()
 
     def finish(self) -> None:
@@ -119,7 +120,8 @@ class Copier:
                 continue
             try:
                 while self._copy_next():
-                    self._error, self._pause_s = "", FIRST_PAUSE_S
+                    self._error = ""
+                    self._pause_s = FIRST_PAUSE_S
                 self._error = ""
                 with self._turn:
                     self._is_settled = not self._woken
@@ -139,14 +141,17 @@ class Copier:
         if commit is None:
             self._last = ends.newest
             return False
-        began_s, self._copying = self._clock.monotonic(), commit.step
+        began_s = self._clock.monotonic()
+        self._copying = commit.step
         sent_bytes = ends.carry(commit, lambda: self._ending)
         if sent_bytes is not None:
             self._copied(ends, commit, sent_bytes, self._clock.monotonic() - began_s)
         return True
 
     def _reach(self) -> Ends:
-        folder, repository, url = self._folder, self._folder.repository, self._folder.rules.copy_to
+        folder = self._folder
+        repository = self._folder.repository
+        url = self._folder.rules.copy_to
         if self._ends is None or self._ends.repository is not repository or self._ends.url != url:
             self._ends = Ends(folder.directory, repository, url, writer=folder.writer, clock=folder.clock)
             if self._ends.note and url not in self._warned:
@@ -169,7 +174,8 @@ class Copier:
         text = describe(error)[:MAX_REASON_CHARS]
         self._ends = None  # the cached state of the destination may have caused the error
         if isinstance(error, Refused):
-            self._is_refused, self._error = True, text
+            self._is_refused = True
+            self._error = text
             self._tell(COPY_REFUSED, text)
             return
         if not self._error:

@@ -50,7 +50,9 @@ class RetryVotes:
         attempt = (message.generation, message.step, message.attempt)
         is_first = self._open is None
         if is_first:
-            self._open, self._reasons, self._deadline_s = attempt, {}, now_s + VERDICT_TIMEOUT_S
+            self._open = attempt
+            self._reasons = {}
+            self._deadline_s = now_s + VERDICT_TIMEOUT_S
         assert self._open is not None
         self._reasons[message.rank] = message.reason[:MAX_REASON_CHARS]
         if is_first and attempt in self._denied:
@@ -91,7 +93,8 @@ class RetryVotes:
 
     def opened(self) -> None:
         """Discard all votes, because a new generation begins."""
-        self._open, self._applied = None, (-1, -1)
+        self._open = None
+        self._applied = (-1, -1)
         self._denied.clear()
         self._why_gone.clear()
 

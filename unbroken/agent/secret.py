@@ -66,7 +66,8 @@ class _SecretObject:
     """Replaces the lineage's secret in a bucket, and stands in for its `Path`."""
 
     def __init__(self, url: str, lineage: str, secret: bytes) -> None:
-        self._tier, self._prefix = tier_at(url), f".secret-{lineage}"
+        self._tier = tier_at(url)
+        self._prefix = f".secret-{lineage}"
         for stale in self._tier.list(self._prefix):
             self._tier.delete(stale)
         self.name = f"{self._prefix}/{secrets.token_hex(8)}"

@@ -54,7 +54,8 @@ class NodeAgent(ABC):
 
     def __init__(self, folder: RunFolder, lock: AgentLock, listener: socket.socket, first_rank: int) -> None:
         self._folder = folder
-        self._directory, self._clock = folder.directory, folder.clock
+        self._directory = folder.directory
+        self._clock = folder.clock
         self._first_rank = first_rank
         self._id = SystemNonces().nonce()
         self._place = lock

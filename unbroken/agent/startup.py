@@ -40,7 +40,8 @@ class StartHandler:
             self._say("the run folder was removed or replaced, so its memory snapshots are discarded")
             self._registry.forget()
         self._tried.clear()
-        self._request, self._followers = message, frozenset(followers)
+        self._request = message
+        self._followers = frozenset(followers)
         if self._cuts()[:1] != self._registry.cuts()[:1]:  # this job can only get the newest step from the disk
             self._registry.end_restart()
         writing = self._registry.persisting

@@ -22,7 +22,8 @@ class PromptSync:
 
     def __init__(self) -> None:
         self._journal: LiveJournal | None = None
-        self._is_wanted, self._is_stopped = threading.Event(), threading.Event()
+        self._is_wanted = threading.Event()
+        self._is_stopped = threading.Event()
         self._thread = threading.Thread(target=self._work, name="journal-sync", daemon=True)
 
     def request(self, journal: LiveJournal) -> None:

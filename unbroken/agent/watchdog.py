@@ -95,7 +95,8 @@ class Watchdog:
         self.left(rank)
         size, times = self._times.get(rank, (0, ()))
         watched = self._watched[rank] = WatchedRank(hello, client.pid, message, times if size == hello.world_size else ())
-        self.facts, self.stall = {}, None
+        self.facts = {}
+        self.stall = None
         client.send(Watched(), [watched.page.fd, watched.far_end.fileno()])
 
     def left(self, rank: int) -> None:
@@ -114,7 +115,8 @@ class Watchdog:
         """Act on an alarm if it names a rank of this node. The node that `is_default` acts on one that names none."""
         if alarm is None or alarm == self._obeyed or self._sounding is not None:
             return
-        self._obeyed, named = alarm, alarm.diagnosis.ranks
+        self._obeyed = alarm
+        named = alarm.diagnosis.ranks
         if self.stall is not None and (not self._watched.keys().isdisjoint(named) or (is_default and not named)):
             self._sounding, self._resume_s = self._sound(alarm), self._clock.monotonic()
 
@@ -146,7 +148,9 @@ class Watchdog:
         idle_s = min(one.idle_s for one in ranks)
         late_s = max(late_after(one.reading.times, self._timeout_s) for one in ranks) if idle_s else 0.0
         if idle_s <= late_s:
-            self.stall, self._has_asked, self._sampled_s = None, False, 0.0
+            self.stall = None
+            self._has_asked = False
+            self._sampled_s = 0.0
             for one in ranks:
                 one.forget_samples()
         elif self._has_asked:
@@ -155,7 +159,8 @@ class Watchdog:
                 one.examine(now_s)
             self.stall = self._stall(ranks, idle_s)
         elif now_s - self._sampled_s >= min(late_s / 2, MAX_SAMPLE_GAP_S):
-            self._has_asked, self._sampled_s = True, now_s
+            self._has_asked = True
+            self._sampled_s = now_s
             for one in ranks:
                 one.ask()
 

@@ -65,9 +65,12 @@ class WatchedRank:
     """
 
     def __init__(self, hello: Hello, pid: int, watch: Watch, times: tuple[float, ...]) -> None:
-        self.rank, self.world_size, self.stays = hello.rank, hello.world_size, hello.stays
+        self.rank = hello.rank
+        self.world_size = hello.world_size
+        self.stays = hello.stays
         self.pid = pid
-        self.timeout_s, self.aloud = watch.timeout_s, watch.aloud
+        self.timeout_s = watch.timeout_s
+        self.aloud = watch.aloud
         self.page = HeartbeatPage(hello.rank, times)
         self.reading = self.page.read()
         self.idle_s = 0.0
@@ -85,7 +88,8 @@ class WatchedRank:
 
     def look(self, since_s: float) -> None:
         """Read the heartbeat, `since_s` seconds after the last time."""
-        before, self.reading = self.reading, self.page.read()
+        before = self.reading
+        self.reading = self.page.read()
         self.idle_s += since_s
         if self.reading.marks != before.marks:
             if before.phase != Phase.OUTSIDE and (before.steps >= FIRST_STEPS or self._is_pausing):
@@ -115,7 +119,8 @@ class WatchedRank:
     def examine(self, now_s: float) -> None:
         """Update `stall` from the requested sample."""
         answer = self._receive()
-        before, self._sample = self._sample, answer or self._without_answer()
+        before = self._sample
+        self._sample = answer or self._without_answer()
         usage, is_first = self._read_usage(), self._usage is None
         since_s, earlier = self._usage or (now_s, usage)
         may_await_child = not self._sample.stack or self._sample.stack[0].is_standard

@@ -90,7 +90,8 @@ class WriteGate:
             if self.space is not None and self.space.is_short():  # a paused write would keep what it has written
                 raise SaveFailed("the disk is nearly full, so the write has given way to the script's own save")
             if snapshot != self._paused:
-                self._pause_until_s, self._paused = self._clock.monotonic() + MAX_PAUSE_S, snapshot
+                self._pause_until_s = self._clock.monotonic() + MAX_PAUSE_S
+                self._paused = snapshot
             if self._clock.monotonic() >= self._pause_until_s:
                 return
             self._clock.sleep(POLL_S)

@@ -43,7 +43,8 @@ class Background:
                 job()
             except BaseException:  # raised again: a defect of ours ends this thread, and must not keep `join` waiting for it
                 with self._changed:
-                    self._is_running, self._num_awaited = False, 0
+                    self._is_running = False
+                    self._num_awaited = 0
                     self._changed.notify_all()
                 raise
             del job  # its staging memory must not be held by a waiting thread

@@ -72,7 +72,8 @@ class LiveJournal:
     @classmethod
     def taken_over(cls, tier: Tier, lineage: str, generation: Generation) -> LiveJournal:
         """Continue the journal of a writer that is gone. Raises Damaged or StoreError unless it ends with an intact line."""
-        journal, tail = cls(tier, lineage, generation), JournalTail(tier, lineage, generation.number, generation.nonce)
+        journal = cls(tier, lineage, generation)
+        tail = JournalTail(tier, lineage, generation.number, generation.nonce)
         for line in tail.read():
             if isinstance(line.record, StepRecord):
                 journal.last_applied = line.record.step

@@ -104,7 +104,8 @@ class Shared:
         self._under_way = None
         self.loaded = Loaded()
         saving.collect(Keep(newest=keep))
-        notes, saving.notes = saving.notes, []
+        notes = saving.notes
+        saving.notes = []
         return notes
 
     def leave(self) -> None:

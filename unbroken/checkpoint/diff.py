@@ -159,7 +159,9 @@ def _blocks(mine: _Side, other: _Side, item: int) -> Iterator[tuple[int, bytes, 
     """Whole elements of both pieces, block by block, without the chunks that are the same on both sides."""
     if mine.stored.size_bytes != other.stored.size_bytes:
         raise Damaged(mine.stored.piece.pointer, "has the same dtype and shape in both checkpoints, but different sizes")
-    offset, x, y = 0, b"", b""
+    offset = 0
+    x = b""
+    y = b""
     for span in _spans(mine, other):
         here, there = span.mine, span.other
         if not x and span.length % item == 0 and (here.id, here.start) == (there.id, there.start):
@@ -169,7 +171,9 @@ def _blocks(mine: _Side, other: _Side, item: int) -> Iterator[tuple[int, bytes, 
         y += there.read(other, span.length)
         whole = len(x) - len(x) % item
         yield offset, x[:whole], y[:whole]
-        offset, x, y = offset + whole, x[whole:], y[whole:]
+        offset = offset + whole
+        x = x[whole:]
+        y = y[whole:]
 
 
 class _At(NamedTuple):

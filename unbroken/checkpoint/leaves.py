@@ -88,7 +88,8 @@ def _runs(placement: Placement, manifest: Manifest) -> Iterator[tuple[str, Tilin
     sharded = {tensor_pointer(stored.piece) for stored in manifest.pieces if stored.piece.offsets is not UNSET}
     stored_leaves = _stored_leaves(manifest)
     for piece, layout in (pair for pair in placement.pieces if pair[0].pointer in sharded):
-        tiling, known = tiling_of(replace(piece, pointer=""), layout), stored_leaves.get(piece.pointer, {})
+        tiling = tiling_of(replace(piece, pointer=""), layout)
+        known = stored_leaves.get(piece.pointer, {})
         for span in tiling.spans(piece.pointer, manifest.node):
             if any(tiling.holders[shard] != (manifest.node,) for shard in tiling.needs(span)):
                 yield piece.pointer, tiling, span, b""

@@ -179,7 +179,9 @@ def _share(state: NodeState, placement: Placement, node: int, tiled: bool) -> It
         elif pointer in planned:
             boxes = [half for box in boxes for half in split_at_leaf(box, piece)]
         for box in boxes:
-            shard, read, segments = _shard(piece, box), partial(state.read_box, pointer, box), state.segments(pointer, box)
+            shard = _shard(piece, box)
+            read = partial(state.read_box, pointer, box)
+            segments = state.segments(pointer, box)
             yield (
                 LatePart(shard, size_of(shard), read, None if tiled else LEAVES, segments),
                 segments[0].data if len(segments) == 1 else None,

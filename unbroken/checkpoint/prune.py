@@ -69,7 +69,8 @@ def prune(tier: DiskTier, lineage: str, keep: Keep | None, *, dry_run: bool, clo
         repository = Repository.open(tier, lineage, nonces)
         require_log(repository.log)
         rules = rules_of(repository, keep)
-        forecast, temporaries = foresee(tier, repository.log, rules, is_written=False), tier.temporaries()
+        forecast = foresee(tier, repository.log, rules, is_written=False)
+        temporaries = tier.temporaries()
         if not forecast.objects and not temporaries and all(verdict.stays for verdict in forecast.verdicts):
             return _pruning(lineage, rules, forecast, {}, dry_run=False)
         begin(repository, verified_newest(repository), writer, clock, nonces)

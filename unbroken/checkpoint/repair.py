@@ -18,7 +18,9 @@ def repair_place(url: str, source: str, lineage: str, *, dry_run: bool) -> Repai
 
     Raises NoCheckpoint if either has no run, Refused if they are different runs, and Fenced while the folder is being written.
     """
-    tier, other, clock = tier_at(url), tier_at(source), SystemClock()
+    tier = tier_at(url)
+    other = tier_at(source)
+    clock = SystemClock()
     for place in (tier, other):
         with naming(name_of(place)):
             if facts_at(place) is None:

@@ -224,7 +224,9 @@ class Copies:
 
     def _in_turn(self, work: Callable[[], T], timeout_s: float) -> T:
         """Run an action that may need the lease, retrying while another local process holds it."""
-        begin_s, num_tries, is_told = self._clock.monotonic(), 0, False
+        begin_s = self._clock.monotonic()
+        num_tries = 0
+        is_told = False
         while True:
             num_tries += 1
             waited_s = self._clock.monotonic() - begin_s

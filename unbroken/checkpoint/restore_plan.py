@@ -134,7 +134,9 @@ def read_newest(
         if not is_withdrawn(repository, commit):
             commits = commits[: commits.index(commit)]
         elif tries < MAX_TRIES:
-            passed, commits, tries = {}, repository.visible(lossy=lossy), tries + 1
+            passed = {}
+            commits = repository.visible(lossy=lossy)
+            tries = tries + 1
         else:
             break
     return None, tuple(passed.values())

@@ -58,7 +58,8 @@ class Staging:
             self._memory = mmap.mmap(-1, max(total, mmap.PAGESIZE))
         view = memoryview(self._memory)
         self._jobs = [(item, view[start : start + item.nbytes]) for item, start in zip(in_order, starts, strict=True)]
-        self._num_copied, self._is_given_up = 0, False
+        self._num_copied = 0
+        self._is_given_up = False
         return [Part(item.piece, place, self._ready(n)) for n, (item, place) in enumerate(self._jobs)]
 
     def copy(self, write_item: Callable[[Any, memoryview], None] | None = None) -> None:
@@ -67,7 +68,8 @@ class Staging:
             from unbroken.state import tree
 
             write_item = tree.write_item
-        jobs, self._jobs = self._jobs, []
+        jobs = self._jobs
+        self._jobs = []
         for item, place in jobs:
             write_item(item, place)
             with self._changed:

@@ -304,7 +304,8 @@ class Store:
         Raises:
             SaveFailed: A save or the copy failed.
         """
-        was_closed, self._is_closed = self._is_closed, True
+        was_closed = self._is_closed
+        self._is_closed = True
         try:
             self._settle()
         except SaveFailed as failure:
@@ -424,13 +425,15 @@ class Store:
 
     def _raise_failures(self) -> None:
         if self._failures:
-            failures, self._failures[:] = list(self._failures), []
+            failures = list(self._failures)
+            self._failures[:] = []
             raise saves_failed(failures) from failures[0][1]
 
     def _show_notes(self) -> None:
         for holder in (self._saving, self._copies):
             if holder is not None and holder.notes:
-                notes, holder.notes = holder.notes, []
+                notes = holder.notes
+                holder.notes = []
                 _warn(notes, 2)
 
     def _pass_over(self, found: Found[Any], damage: Sequence[str]) -> None:
@@ -447,7 +450,8 @@ class Store:
         saving = self._saving
         if saving is None or not self._damaged:
             return
-        bad, self._damaged = self._damaged, []
+        bad = self._damaged
+        self._damaged = []
 
         def condemn() -> None:
             try:

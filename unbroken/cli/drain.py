@@ -98,7 +98,8 @@ def _drain(base: Path, name: str, reason: str, scheduler: str | None, wait_s: fl
     from unbroken.health import drains
     from unbroken.health.records import MAX_MESSAGE_CHARS
 
-    earlier, reason = drains.read_drains(base).get(name), " ".join(reason.split())[:MAX_MESSAGE_CHARS] or "no reason given"
+    earlier = drains.read_drains(base).get(name)
+    reason = " ".join(reason.split())[:MAX_MESSAGE_CHARS] or "no reason given"
     request = drains.Drain(name, reason, "user", _now_s(), scheduler=earlier.scheduler if earlier else "")
     if scheduler:
         schedulers.cordon(scheduler, name, reason)

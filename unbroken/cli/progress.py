@@ -27,7 +27,9 @@ class Display:
         from rich.live import Live
         from rich.spinner import Spinner
 
-        self._meter, self._began_s, self._spinner = meter, time.monotonic(), Spinner("dots")
+        self._meter = meter
+        self._began_s = time.monotonic()
+        self._spinner = Spinner("dots")
         terminal = Console(stderr=True, soft_wrap=True)
         self._is_enabled = is_enabled and terminal.is_interactive
         self._live = Live(

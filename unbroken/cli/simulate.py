@@ -53,7 +53,9 @@ def command(
         if html is not None and sweep is None:
             raise ValueError("--html plots a sweep: also pass one, such as --sweep gpus=1024,16384,131072")
         given = planning.given_inputs(settings, gpus=gpus, params=params, days=days, spares=spares)
-        recorded, summary, traced = None, None, {}
+        recorded = None
+        summary = None
+        traced = {}
         if trace is not None:
             recorded = read_trace(trace, trace_nodes)
             summary = summarize(recorded)

@@ -44,7 +44,8 @@ def replicate(
         from unbroken.checkpoint.sites import open_replica, site_at
         from unbroken.store.tiers.choose import identity_of, named
 
-        interval_s, timeout_s = seconds("--interval", interval, at_most_h=1), seconds("--timeout", timeout, at_most_h=1)
+        interval_s = seconds("--interval", interval, at_most_h=1)
+        timeout_s = seconds("--timeout", timeout, at_most_h=1)
         if spool is not None and not os.path.isdir(spool):
             raise ValueError(f"--spool {spool} is not a directory. Create it first.")
         source, lineage = chosen_lineage(source, lineage)

@@ -29,7 +29,9 @@ class DashboardSupervisor:
     """Keeps a dashboard running while this node has rank 0. Until the script opens a run, it shows `log_dir`, if there is one."""
 
     def __init__(self, address: tuple[str, int], links: WorkerLinks, log_dir: str | None) -> None:
-        self._address, self._links, self._log_dir = address, links, log_dir
+        self._address = address
+        self._links = links
+        self._log_dir = log_dir
         self._closing = threading.Event()
         arguments = "dashboard", self._serve, self._closing, POLL_S, "it stays off"
         threading.Thread(target=supervise, args=arguments, name="dashboard supervisor", daemon=True).start()

@@ -84,7 +84,9 @@ def _check_product(device: torch.device, size: int) -> float:
     """Return the best rate. Products of small integers are exact in any order, so the row sums can be verified on the host."""
     left, right = torch.randint(-4, 5, (2, size, size), generator=torch.Generator().manual_seed(0), dtype=torch.float32)
     expected = left.double() @ right.double().sum(1)
-    left, right, seconds = left.to(device), right.to(device), []
+    left = left.to(device)
+    right = right.to(device)
+    seconds = []
     clock = time.thread_time if device.type == "cpu" else time.monotonic  # CPU time does not depend on other processes
     for _ in range(REPEATS):
         began_s = clock()

@@ -105,8 +105,9 @@ def current_step(env: Mapping[str, str]) -> Step | None:
             return None
         counts = re.findall(r"(\d+)(?:\(x(\d{1,6})\))?", env["SLURM_STEP_TASKS_PER_NODE"])  # such as 8(x3),4
         names = _expand(env["SLURM_STEP_NODELIST"])
+        restarts = env.get("SLURM_RESTART_COUNT", "0")
         step = Step(
-            name=f"slurm-{env['SLURM_JOB_ID']}.{env['SLURM_STEP_ID']}.{env.get('SLURM_RESTART_COUNT', '0')}",
+            name=f"slurm-{env['SLURM_JOB_ID']}.{env['SLURM_STEP_ID']}.{restarts}",
             first_node=names[0],
             tasks=tuple(int(count) for count, times in counts for _ in range(int(times or 1))),
             node=_position(names, env),

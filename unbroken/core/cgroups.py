@@ -91,7 +91,8 @@ def _memory(folder: str) -> tuple[int, int] | None:
         ("memory.max", "memory.current", ""),
         ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
     ):
-        limit, used = _number(os.path.join(folder, limit_name)), _number(os.path.join(folder, used_name))
+        limit = _number(os.path.join(folder, limit_name))
+        used = _number(os.path.join(folder, used_name))
         if limit is not None and used is not None:
             # A file that was read twice is on the active list. Shared memory, such as a slot, is on neither.
             stat = os.path.join(folder, "memory.stat")
@@ -108,7 +109,8 @@ def _processors(folder: str) -> float | None:
 
 
 def _processes(folder: str) -> int | None:
-    limit, used = _number(os.path.join(folder, "pids.max")), _number(os.path.join(folder, "pids.current"))
+    limit = _number(os.path.join(folder, "pids.max"))
+    used = _number(os.path.join(folder, "pids.current"))
     return None if limit is None or used is None else max(0, limit - used)
 
 

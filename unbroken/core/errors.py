@@ -2,29 +2,29 @@
 
     UnbrokenError                    exit 1
     ├── CheckFailed                  exit 1   a verification found a problem; the object is named
-    │   └── Damaged                  exit 1   bytes that do not match their checksum, or are truncated
+    │   └── Damaged                  exit 1   bytes with a wrong checksum or length
     │       └── Unreadable           exit 1   bytes that the system or the device refuses to give
     ├── NoCheckpoint                 exit 3   a checkpoint had to be there and none is usable
     ├── Refused                      exit 4   the operation would be unsafe
-    │   ├── Fenced                   exit 4   a newer generation exists, or another writer holds the run
+    │   ├── Fenced                   exit 4   a newer generation or another writer has the run
     │   │   └── HeldByTask           exit 4   the writer is another task of the Slurm step
     │   ├── NewerFormat              exit 4   written by a newer version
     │   ├── ForeignFolder            exit 4   not a run folder
     │   ├── BelowFloor               exit 4   a library is older than the lowest supported version
     │   └── LayoutMismatch           exit 4   stored state cannot be mapped onto the live one
-    ├── GaveUp                       exit 5   restart budget, same-step rule, or anomalies without end
-    ├── SaveFailed                   exit 1   a save did not become durable (also an OSError when the disk said so)
+    ├── GaveUp                       exit 5   restart budget, same-step rule, or endless anomalies
+    ├── SaveFailed                   exit 1   a save did not become durable; may be an OSError too
     └── StoreError                            a storage operation failed
         ├── Permanent                         trying again cannot help
         └── Transient                         trying again may help
 
     warnings (UserWarning): training continues, and a guarantee is weakened
     ├── SaveWarning                           an automatic save failed or could not start
-    ├── AnomalyWarning                        a step was not applied, or the run rolled back, after NaN or a spike
+    ├── AnomalyWarning                        NaN or a spike has caused a skip or a rollback
     ├── EnvironmentChanged                    the environment changed since the checkpoint
-    └── CheckpointWarning                     stored checkpoints were skipped, or a folder was taken over
+    └── CheckpointWarning                     checkpoints were skipped, or a folder was taken over
 
-    StepLost (RuntimeError)                   this process must end; the launcher starts all ranks again
+    StepLost (RuntimeError)                   this process must end; the launcher restarts all ranks
 
 Invalid arguments raise ValueError or TypeError with the fix in the message. An AssertionError is a bug in unbroken.
 """

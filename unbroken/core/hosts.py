@@ -80,7 +80,8 @@ def require_job_size(num_ranks: int, num_nodes: int = 1) -> None:
 
 def require_open_files(num_ranks: int, num_nodes: int) -> None:
     """Raise Refused if this process could not host the stores of a job: one connection per rank, and two per node."""
-    needed, limit = num_ranks + 2 * num_nodes + SPARE_FILES, resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    needed = num_ranks + 2 * num_nodes + SPARE_FILES
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     if 0 <= limit < needed:
         raise Refused(
             f"a job of {num_ranks:,} ranks needs {needed:,} open files on a node, but the hard limit here is {limit:,}. Raise it with "

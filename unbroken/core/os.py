@@ -36,7 +36,10 @@ NETWORK_FILE_SYSTEMS = ("nfs", "cifs", "smb", "fuse", "9p", "lustre", "gpfs", "b
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
 MFD_CLOEXEC, MFD_ALLOW_SEALING = 1, 2
-F_ADD_SEALS, F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW = 1033, 1, 2, 4
+F_ADD_SEALS = 1033
+F_SEAL_SEAL = 1
+F_SEAL_SHRINK = 2
+F_SEAL_GROW = 4
 AT_FDCWD, RENAME_NOREPLACE = -100, 1
 
 _COMMON_CALLS = {"pidfd_send_signal": 424, "pidfd_open": 434}
@@ -442,7 +445,8 @@ def heed_watchdog(fd: int) -> None:
     _heeded[:] = [fd]
     faulthandler.register(DUMP_SIGNAL, file=fd, all_threads=True)
     libc = ctypes.CDLL(None)
-    libc.signal.argtypes, libc.signal.restype = (ctypes.c_int, ctypes.c_void_p), ctypes.c_void_p
+    libc.signal.argtypes = (ctypes.c_int, ctypes.c_void_p)
+    libc.signal.restype = ctypes.c_void_p
     libc.signal(HANG_EXIT_CODE, ctypes.cast(libc._exit, ctypes.c_void_p))  # a handler is called with its signal's number
 
 

@@ -164,7 +164,8 @@ class Tiling:
     def assemble(self, boxes: Sequence[Box], read: ReadShard) -> memoryview:
         """Return the bytes of these boxes, one after another. Nothing is copied if they are one range of one shard."""
         parts = [self.overlaps(box) for box in boxes]
-        flat, size = [one for found in parts for one in found], sum(box.volume for box in boxes) * self._item
+        flat = [one for found in parts for one in found]
+        size = sum(box.volume for box in boxes) * self._item
         if len({one.shard for one in flat}) == 1 and flat[-1].end - flat[0].start == size:
             return memoryview(read(flat[0].shard, flat[0].start, flat[-1].end))
         out, at = np.empty(size, np.uint8), 0

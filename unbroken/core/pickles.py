@@ -144,7 +144,9 @@ class _Machine:
                 args, kind = self._pop(), self._pop()
                 stack.append(Made(kind, args))
             case "NEWOBJ_EX":
-                named, args, kind = self._pop(), self._pop(), self._pop()
+                named = self._pop()
+                args = self._pop()
+                kind = self._pop()
                 stack.append(Made(kind, (args, named)))
             case "BUILD":
                 state, target = self._pop(), self._top()

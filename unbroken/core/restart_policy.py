@@ -203,6 +203,8 @@ def _spent(history: Sequence[Failure], moves: Sequence[Move]) -> tuple[int, floa
     used, since = 0, history[0].at_s
     for failure in history:
         if failure.committed is not None and failure.committed > best.get(failure.run, -1):
-            best[failure.run], used, since = failure.committed, 0, failure.at_s
+            best[failure.run] = failure.committed
+            used = 0
+            since = failure.at_s
         used += id(failure) in counted
     return used, since

@@ -10,12 +10,18 @@ _CLOCK = r"(?:[01]\d|2[0-3])[-_:.]?[0-5]\d"
 _SECONDS = r"[-_:.]?[0-5]\d(?:[-_.]\d{6}|\.\d{3})?"
 _TIME = re.compile(
     rf"""
-    (?:v\d+-)?                                                                # ms-swift counts its starts too
+    # ms-swift counts its starts too
+    (?:v\d+-)?
     (?<![\d.])
-    (?: 20\d\d[-_./]?{_MONTH}[-_./]?{_DAY}[-_T/\ ]?{_CLOCK}(?:{_SECONDS})?    # 2026-03-01/14-05-09, 20260301_1405
-      | (?:\d\d[-_.]?)?{_MONTH}[-_.]?{_DAY}[-_T/\ ]{_CLOCK}{_SECONDS}         # Mar01_14-05-09, 260301-140509
-      | (?<=/)\d\d[-:]\d\d(?=[-:]){_SECONDS}(?=/|$)                           # a folder named 14-05-09
-      | 1[6-9]\d{{8}}(?:\d{{3}}){{0,3}}(?:\.\d+)?                             # Unix time
+    (?:
+        # 2026-03-01/14-05-09, 20260301_1405
+        20\d\d[-_./]?{_MONTH}[-_./]?{_DAY}[-_T/\ ]?{_CLOCK}(?:{_SECONDS})?
+        # Mar01_14-05-09, 260301-140509
+      | (?:\d\d[-_.]?)?{_MONTH}[-_.]?{_DAY}[-_T/\ ]{_CLOCK}{_SECONDS}
+        # A folder named 14-05-09
+      | (?<=/)\d\d[-:]\d\d(?=[-:]){_SECONDS}(?=/|$)
+        # Unix time
+      | 1[6-9]\d{{8}}(?:\d{{3}}){{0,3}}(?:\.\d+)?
     )
     (?!\d)
     | (?<=lightning_logs/version_)\d+

@@ -24,14 +24,17 @@ class Cursor:
         """Start at `step`. `state` is the loader's state at the preceding boundary, or {} if it needs none."""
         if state:
             self._source.load_state(state, step - 1)
-            self._units, self._ahead = self._source.units(), None
+            self._units = self._source.units()
+            self._ahead = None
         else:
             self.repeat(step)
 
     def repeat(self, step: int) -> None:
         """Rewind to the first unit of `step`."""
         self._source.seek(step)
-        self._units, self._ahead, self.is_broken = self._source.units(), None, False
+        self._units = self._source.units()
+        self._ahead = None
+        self.is_broken = False
 
     def has_step(self) -> bool:
         """Return False when the data has ended. This loads the step's first unit and moves the position, so call it after the boundary."""
@@ -47,7 +50,8 @@ class Cursor:
             raise RuntimeError(
                 f"the data ended inside step {step}, before unit {number}: make its length a whole number of steps, or use unbroken.Batches"
             )
-        unit, self._ahead = self._ahead, None
+        unit = self._ahead
+        self._ahead = None
         assert unit is not None
         assert (unit.step, unit.unit) == (step, number), f"loader gave {unit.step, unit.unit}, due was {step, number}"
         return unit

@@ -19,7 +19,8 @@ class FailedBatch:
     """Stands for a batch whose samples could not be loaded. Indexing it raises the loader's error."""
 
     def __init__(self, error: Exception | ExceptionWrapper, indices: Any) -> None:
-        self._error, self.indices = error, indices
+        self._error = error
+        self.indices = indices
 
     def __getitem__(self, _: Any) -> NoReturn:
         self.reraise()

@@ -242,7 +242,8 @@ class StatefulLoader(_Share):
     def seek(self, step: int) -> None:
         """Move to the current step, to repeat it, or to the next. Other positions need `load_state`."""
         if step == self._step + 1 and len(self._held) == len(self.block):
-            self._step, self._held = step, []
+            self._step = step
+            self._held = []
         if step != self._step:
             raise ValueError(f"{type(self._loader).__name__} is at step {self._step} and can go to step {step} only by load_state")
         self._handed_out = 0
@@ -264,7 +265,8 @@ class StatefulLoader(_Share):
                 yield self._held[number]
                 if turn != self._turn:
                     return
-            self._step, self._held = self._step + 1, []
+            self._step = self._step + 1
+            self._held = []
 
     def _pull(self, unit: int) -> Unit:
         for _ in range(2):
@@ -283,7 +285,8 @@ class StatefulLoader(_Share):
 
     def _load_again(self) -> None:
         """Return to the restored position, which a look at one batch would have used up."""
-        restored, self._restored = self._restored, None
+        restored = self._restored
+        self._restored = None
         is_unused = getattr(self._loader, "next_iter_state", None) or getattr(self._loader, "_initial_iter_for_state_dict", False)
         if restored is not None and not is_unused:
             self._set_epoch()
@@ -345,13 +348,17 @@ class StatefulLoader(_Share):
 
     def load_state(self, state: Mapping[str, Any], step: int) -> None:
         self.close()
-        self._epoch, self._batches_in_epoch, self._samples = state["epoch"], state["batches_in_epoch"], state["samples"]
+        self._epoch = state["epoch"]
+        self._batches_in_epoch = state["batches_in_epoch"]
+        self._samples = state["samples"]
         # Otherwise the state of step 0 may be that of a look at the loader, which the restarted script repeats.
         is_trainings = bool(self._samples or state.get("was_probed"))
         self._restored = copy.deepcopy(state) if is_trainings else None
         self._set_epoch()  # a loader may build its pass while its state is loaded or asked for
         self._loader.load_state_dict(state["loader"])
-        self._step, self._held, self._handed_out = step + 1, [], 0
+        self._step = step + 1
+        self._held = []
+        self._handed_out = 0
         self._turn += 1
 
     def close(self) -> None:
@@ -360,7 +367,8 @@ class StatefulLoader(_Share):
         torchdata's loader keeps its iterator until an empty state is loaded. Other loaders get none: it could raise or involve other ranks.
         """
         self._turn += 1
-        iterator, self._iterator = self._iterator, None
+        iterator = self._iterator
+        self._iterator = None
         if isinstance(self._loader, DataLoader):
             end_workers(iterator)
         if hasattr(self._loader, "next_iter_state"):

@@ -34,7 +34,8 @@ class FrameworkLoader(PositionedLoader):
         self, loader: Any, seed: int, rank: int, previous: FrameworkLoader | None = None, *, digest_of: Callable[[Any], str]
     ) -> None:
         super().__init__(loader, None, rank, previous)
-        base, self._seed = self._loader, seed
+        base = self._loader
+        self._seed = seed
         self.starts_early = bool(self.inexact)
         self.unskipped = 0
         self._skips_all = False
@@ -92,7 +93,8 @@ class FrameworkLoader(PositionedLoader):
         self.unskipped = skip if self._reads_again else 0
         self._skips_all = self._is_end(skip)
         super().begin(number, streams, saved, skip - self.unskipped)
-        restored, self._restored = self._restored, None
+        restored = self._restored
+        self._restored = None
         if restored is not None:
             self._drop_first_iterator(number)
         if self._fetches is not None:
@@ -204,7 +206,9 @@ class _Fetches:
     """
 
     def __init__(self, loader: Any, batches_per_fetch: int, digest_of: Callable[[Any], str]) -> None:
-        self._loader, self._stride, self._digest_of = loader, batches_per_fetch, digest_of
+        self._loader = loader
+        self._stride = batches_per_fetch
+        self._digest_of = digest_of
         self.mismatch = ""
         self._host = Streams(0, torch.device("cpu"))
         self._saved: Mapping[str, Any] = {}
@@ -217,7 +221,9 @@ class _Fetches:
         """Track the next iteration. With a `saved` record, repeat its fetches and call `catch_up` before the first new one."""
         self._saved = saved or {}
         self._catch_up = catch_up if self._saved.get("count") else None
-        self.record, self._is_expected, self.has_caught_up = {"count": 0}, True, False
+        self.record = {"count": 0}
+        self._is_expected = True
+        self.has_caught_up = False
         if getattr(self._loader, "_initial_iter_for_state_dict", False):  # torchdata hands this one out next
             self._loader._iterator = self._track(self._loader._iterator)
 
@@ -241,7 +247,8 @@ class _Fetches:
             self._host.write(self._saved["streams"])
         elif self._catch_up is not None and number == self._saved["count"]:
             self._catch_up()
-            self._catch_up, self.has_caught_up = None, True
+            self._catch_up = None
+            self.has_caught_up = True
         self.record["count"] = number + 1
         if number % self._stride:
             return next(batches)
@@ -259,7 +266,8 @@ class _Observed:
     """Stands in for a DataLoader's iterator, and fetches through a function."""
 
     def __init__(self, inner: Any, fetch: Callable[[Any], Any]) -> None:
-        self._inner, self._fetch = inner, fetch
+        self._inner = inner
+        self._fetch = fetch
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_inner"), name)

@@ -138,9 +138,11 @@ class Sampler(torch.utils.data.Sampler[int]):
 
     def __iter__(self) -> Iterator[int]:
         if self._followed is not None:
-            followed, self._followed = self._followed, None
+            followed = self._followed
+            self._followed = None
             return self._rank_ids(*followed)
-        epoch, self._next_epoch = self._next_epoch, self._next_epoch + 1
+        epoch = self._next_epoch
+        self._next_epoch = self._next_epoch + 1
         return self._epoch_keys(epoch)
 
     def _rank_ids(self, order: SampleOrder, units_of: UnitsOf, first_step: int) -> Iterator[int]:
@@ -244,7 +246,8 @@ class OrderedSource(IndexedUnits):
 
     def extend(self, stored: Any) -> None:
         """Adopt the number of epochs that the run was created with, if the script now asks for more."""
-        first, now = stored.get("epochs") if isinstance(stored, Mapping) else None, self._order.end_epoch
+        first = stored.get("epochs") if isinstance(stored, Mapping) else None
+        now = self._order.end_epoch
         if isinstance(first, int) and len(self._order.parts) == 1 and (now is None or now > first):
             self._order = self._sampler._order(self._order.units, first)
 

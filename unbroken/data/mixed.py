@@ -173,7 +173,9 @@ def _as_array(given: Any, where: str) -> NDArray[np.int64]:
         given = [given]
     if not isinstance(given, Iterable) or isinstance(given, Mapping | bytes):
         raise TypeError(f"{where}: give ids, ranges of ids, or the path of a text file, not {given!r:.100}")
-    numbers, parts, num = [], [], 0
+    numbers = []
+    parts = []
+    num = 0
     for item in given:
         if isinstance(item, range):
             num += len(item)

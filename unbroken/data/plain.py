@@ -173,7 +173,8 @@ class PlainLoader:
 
     def take(self, batches: Iterator[tuple[Any, str]], streams: Streams) -> tuple[Any, str] | None:
         """Return the next batch and its digest, or None at the end of the epoch."""
-        ahead, self._ahead = self._ahead, None
+        ahead = self._ahead
+        self._ahead = None
         if ahead is None:
             return next(batches, None)
         streams.write(ahead.streams)

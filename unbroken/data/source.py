@@ -135,7 +135,9 @@ def seed_streams(seed: int) -> None:
 @contextmanager
 def kept_streams() -> Iterator[None]:
     """Restore the Python, NumPy and torch CPU generators on exit. About 120 microseconds."""
-    python, numpy, cpu = random.getstate(), np.random.get_state(), torch.default_generator.get_state()
+    python = random.getstate()
+    numpy = np.random.get_state()
+    cpu = torch.default_generator.get_state()
     try:
         yield
     finally:
@@ -297,7 +299,8 @@ class UnitStream:
 
     def close(self) -> None:
         """Stop the workers now instead of at garbage collection."""
-        iterator, self._iterator = self._iterator, None
+        iterator = self._iterator
+        self._iterator = None
         end_workers(iterator)
 
 

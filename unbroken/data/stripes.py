@@ -22,7 +22,10 @@ class Stripes:
 
     For a Hugging Face stream:
 
-        Stripes(lambda u, units: split_dataset_by_node(stream, u, units).batch(8).with_format("torch"), units=16)
+        Stripes(
+            lambda u, units: split_dataset_by_node(stream, u, units).batch(8).with_format("torch"),
+            units=16,
+        )
 
     A rank opens only the stripes of its own units, and each stripe starts its next epoch independently. Random numbers drawn in this
     process while loading a batch depend only on its position in the stripe. Costs 0.2 ms per unit, plus each stripe's seek at startup.

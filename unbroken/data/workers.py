@@ -102,7 +102,8 @@ class _Batches:
     """Stands in for a DataLoader's iterator. Yields plain batches, and writes the workers' generators to `states`."""
 
     def __init__(self, inner: Any, states: WorkerStates) -> None:
-        self._inner, self.states = inner, states
+        self._inner = inner
+        self.states = states
         # This keeps `inner` out of garbage cycles, where its queues would close first and torch would wait 5 s for each worker.
         weakref.finalize(self, _end_own_workers, inner, os.getpid())
 
@@ -182,7 +183,8 @@ class ResumableWorkers:
         """Give the next workers these generators. Persistent ones are replaced, and end when nobody holds their iterator."""
         self.states = WorkerStates(states)
         if self.loader.persistent_workers:
-            self.loader._iterator, self._were_running = None, are_running
+            self.loader._iterator = None
+            self._were_running = are_running
 
     def read(self) -> dict[int, bytes]:
         """Return the generators with which persistent workers would begin their next iteration."""
@@ -202,7 +204,8 @@ class ResumableWorkers:
                 "The training loader's persistent workers were started before the run and are replaced, so their random augmentation "
                 "differs from that of the script without unbroken."
             )
-            self.loader._iterator, self._were_running = self._start_idle(), False
+            self.loader._iterator = self._start_idle()
+            self._were_running = False
         self.drain()
         self.states.begin(position)
 
@@ -216,7 +219,9 @@ class ResumableWorkers:
         if not (loader.persistent_workers or self._is_expected):
             return type(loader)._get_iterator(loader)
         self.before_start()
-        were_running, self._were_running, self._is_expected = self._were_running, False, False
+        were_running = self._were_running
+        self._were_running = False
+        self._is_expected = False
         if not were_running:
             return self._start()
         if isinstance(loader.dataset, IterableDataset):  # idle workers would call its `__iter__` once too often

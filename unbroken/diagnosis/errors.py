@@ -21,7 +21,8 @@ MAX_TEXT_CHARS = 8000
 _LOADER_FILES = ("/torch/utils/data/", "/unbroken/data/", "-packages/datasets/", "-packages/torchdata/")
 _SOCKET_FILES = ("/socket.py", "/ssl.py", "/http/client.py", "/asyncio/", "/urllib3/", "/httpcore")
 _QUOTED = re.compile(
-    r"""(?<!\w)(?<!failure )(?<!failure \d )(?<!failure \d\d )(?<!failure \d\d\d )(?<!t error )(?<!r error )"""
+    r"""(?<!\w)(?<!failure )(?<!failure \d )(?<!failure \d\d )(?<!failure \d\d\d )"""
+    r"""(?<!t error )(?<!r error )"""
     r"""b?('(\\.|[^'\\\n])*'|"(\\.|[^"\\\n])*")(?!\w)"""
 )
 """A quoted value. NCCL quotes CUDA's error after "Cuda failure [N]", and httpx the status after "Client error" or "Server error"."""

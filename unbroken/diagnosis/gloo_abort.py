@@ -44,7 +44,8 @@ def _runtime(symbol: str) -> Any:
 
 def _set_terminate(handler: Any) -> Any:
     function = _runtime("_ZSt13set_terminatePFvvE")
-    function.argtypes, function.restype = (_Handler,), _Handler
+    function.argtypes = (_Handler,)
+    function.restype = _Handler
     return function(handler)
 
 

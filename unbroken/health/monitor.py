@@ -24,7 +24,9 @@ class Monitor:
     """
 
     def __init__(self, clock: Clock, predictor: Predictor, recorder: Recorder | None = None, model_path: Path | None = None) -> None:
-        self._clock, self._predictor, self._recorder = clock, predictor, recorder
+        self._clock = clock
+        self._predictor = predictor
+        self._recorder = recorder
         self._estimator = None
         if model_path is not None:
             from unbroken.health.learning.model import Model, RiskEstimator

@@ -37,7 +37,9 @@ class Recorder:
 
     def __init__(self, directory: Path, node: str, max_bytes: int) -> None:
         self.root = directory
-        self._directory, self._node, self._max_bytes = node_directory(directory, node), node, max_bytes
+        self._directory = node_directory(directory, node)
+        self._node = node
+        self._max_bytes = max_bytes
         self._directory.mkdir(parents=True, exist_ok=True)
         self._segment: Path | None = None
 
@@ -65,7 +67,9 @@ class Recorder:
         Raises:
             OSError: The file cannot be written.
         """
-        header, limit, rows = ",".join(COLUMNS).encode(), self._max_bytes // NUM_SEGMENTS, b""
+        header = ",".join(COLUMNS).encode()
+        limit = self._max_bytes // NUM_SEGMENTS
+        rows = b""
         for segment in self._files("telemetry"):
             first, _, body = segment.read_bytes().partition(b"\n")
             if first != header:  # another version wrote it

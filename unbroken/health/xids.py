@@ -78,7 +78,9 @@ def xid_event(device: str, code: int, detail: str = "") -> Event:
     if earlier := re.search(r"previous Xid (\d{1,6})", detail):
         cause = _triage(int(earlier[1]), "")
         if VERDICTS.index(cause[0]) > VERDICTS.index(severity):
-            severity, meaning, remedy = cause[0], f"follows Xid {earlier[1]}, {cause[1]}", cause[2]
+            severity = cause[0]
+            meaning = f"follows Xid {earlier[1]}, {cause[1]}"
+            remedy = cause[2]
             origin = int(earlier[1])
     return Event("xid", device, severity, f"Xid {code}: {meaning}", remedy, xid=code, is_ecc=origin in UNCORRECTED_ECC or UNSET)
 

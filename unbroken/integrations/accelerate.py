@@ -1,6 +1,7 @@
 """Fault tolerance for Hugging Face Accelerate loops. `prepare`, `accumulate` and `backward` are used as usual.
 
-    run = follow("runs/gpt", accelerator, model=model, optimizer=optimizer, scheduler=scheduler, loader=loader)
+    run = follow("runs/gpt", accelerator, model=model, optimizer=optimizer,
+                 scheduler=scheduler, loader=loader)
     for epoch in run.epochs(3):
         for batch in run.batches():
             with accelerator.accumulate(model):

@@ -138,6 +138,7 @@ class Feed:
         self._held = catch_up(self._sink, self._rows, self._held)
 
     def _close(self) -> None:
-        sink, self._sink = self._sink, None
+        sink = self._sink
+        self._sink = None
         if sink is not None:
             sink.close()

@@ -11,7 +11,10 @@ from collections.abc import Callable, Iterator
 
 _BLOCK_BYTES = 1 << 15
 _HEADER_BYTES = 7
-_FULL, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4
+_FULL = 1
+_FIRST = 2
+_MIDDLE = 3
+_LAST = 4
 _MAX_RECORD_BYTES = 64 << 20
 
 

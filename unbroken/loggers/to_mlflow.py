@@ -46,7 +46,8 @@ class MLflow:
             self._client.log_batch(self._run_id, metrics=waiting[start : start + _MAX_BATCH])
 
     def close(self) -> None:
-        run_id, self._run_id = self._run_id, ""
+        run_id = self._run_id
+        self._run_id = ""
         if run_id:
             self._client.set_terminated(run_id)
 

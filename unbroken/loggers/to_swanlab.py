@@ -50,7 +50,8 @@ class SwanLab:
             self._run.log(numbers, step=row.step)
 
     def close(self) -> None:
-        run, self._run = self._run, None
+        run = self._run
+        self._run = None
         if run is not None:
             run.finish()
 

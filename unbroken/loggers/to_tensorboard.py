@@ -73,7 +73,8 @@ class TensorBoard:
             self._file.close()
         if self._lock >= 0:
             os.close(self._lock)
-        self._file, self._lock = None, -1
+        self._file = None
+        self._lock = -1
 
     def _put(self, event: Any) -> None:
         self._writer.write(event.SerializeToString())

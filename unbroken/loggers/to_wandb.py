@@ -53,7 +53,8 @@ class Wandb:
             self._run.log(row.values, step=row.step, commit=True)
 
     def close(self) -> None:
-        run, self._run = self._run, None
+        run = self._run
+        self._run = None
         if run is not None:
             run.finish()
 

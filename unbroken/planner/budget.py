@@ -30,7 +30,8 @@ def cost_of(ledger: Ledger, price: Money, budget: Money | None = None, total_ste
     if budget and budget.currency not in ("", currency):
         raise ValueError(f"--price is in {currency} and --budget in {budget.currency}: write the same currency in both")
     spent = price.amount * sum(ledger.device_hours.values())
-    per_step, total_steps = spent / ledger.steps if ledger.steps else 0.0, total_steps or ledger.total_steps
+    per_step = spent / ledger.steps if ledger.steps else 0.0
+    total_steps = total_steps or ledger.total_steps
     forecast = spent + per_step * max(0, total_steps - ledger.step) if total_steps and ledger.steps else None
     last_step = ledger.step + int((budget.amount - spent) // per_step) if budget and per_step else None
     warning = None

@@ -136,7 +136,8 @@ def synthesize(scenario: Scenario, span_s: float, rng: np.random.Generator) -> l
     starts = arrivals(scenario.node_faults_per_s * (1 - scenario.relapse), warm_up_s + span_s, rng) - warm_up_s
     faults: list[Fault] = []
     while size := len(starts):
-        is_switch, is_burst = rng.random(size) < scenario.switch_share, rng.random(size) < scenario.burst_share
+        is_switch = rng.random(size) < scenario.switch_share
+        is_burst = rng.random(size) < scenario.burst_share
         counts = np.select([is_switch, is_burst], [scenario.switch_nodes, scenario.burst_nodes], 1).clip(max=scenario.nodes)
         repairs = scenario.repair_s * rng.lognormal(-(scenario.repair_sigma**2) / 2, scenario.repair_sigma, size)
         ends = starts + np.where(is_switch, scenario.switch_repair_s, repairs)

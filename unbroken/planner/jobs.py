@@ -64,7 +64,9 @@ def read_jobs(path: str, now_s: float) -> list[Job]:
 
     jobs: dict[str, Job] = {}
     for row in rows:
-        name, nodes, hours = _unique(row, "job", jobs), row.number("nodes"), row.number("hours")
+        name = _unique(row, "job", jobs)
+        nodes = row.number("nodes")
+        hours = row.number("hours")
         if not 1 <= nodes <= MAX_NODES or not nodes.is_integer():
             raise row.error("nodes", f"give a whole number from 1 to {MAX_NODES:,}")
         if not hours:
@@ -119,7 +121,8 @@ def place_jobs(jobs: Sequence[Job], risks: Mapping[str, float], capacity: int | 
                 promoted.add(job)
     assigned: dict[Job, list[str]] = {}
     for job in sorted((job for job in starts if starts[job] == 0), key=lambda job: -job.value / job.hours):
-        assigned[job], safest = safest[: job.nodes], safest[job.nodes :]
+        assigned[job] = safest[: job.nodes]
+        safest = safest[job.nodes :]
 
     unsafe = ",".join(sorted(node for node in risks if risks[node] > MAX_RISK))
     placements = []
@@ -153,7 +156,8 @@ def _start_times(order: Sequence[Job], free: int) -> dict[Job, float]:
         while free < job.nodes:
             now_s, released = heapq.heappop(running)
             free += released
-        starts[job], free = now_s, free - job.nodes
+        starts[job] = now_s
+        free = free - job.nodes
         heapq.heappush(running, (now_s + job.hours * HOUR_S, job.nodes))
     return starts
 

@@ -100,7 +100,9 @@ class LaunchRecorder:
 
     def ended(self, exit_code: int, signal: str | None, gave_up: Surrender | None = None) -> None:
         """Record how the launch ended."""
-        self.launch.exit_code, self.launch.signal, self.launch.gave_up = exit_code, signal, gave_up
+        self.launch.exit_code = exit_code
+        self.launch.signal = signal
+        self.launch.gave_up = gave_up
         self._save()
 
     def _now_s(self) -> float:
@@ -147,7 +149,8 @@ def launch_status(launch: Launch, now_s: float) -> Status:
         is_live = now_s - last.ended_s < 3 * SAVE_INTERVAL_S
         state, detail = ("running", f"start {len(launch.rounds)}") if is_live else ("dead", "its launcher no longer reports")
     elif launch.signal or launch.exit_code == 0:
-        state, detail = "stopped", f"stopped by {launch.signal}" if launch.signal else "the script ended"
+        state = "stopped"
+        detail = f"stopped by {launch.signal}" if launch.signal else "the script ended"
     else:
         state, detail = "dead", f"its launcher ended with exit code {launch.exit_code}"
     finished = launch.exit_code == 0 and not launch.signal

@@ -145,7 +145,8 @@ class Ledger(Struct, frozen=True, kw_only=True):
 
     def summary(self) -> str:
         """Describe the failures and the lost time in one line."""
-        count, cost_s = len(self.failures), sum(sum(incident.lost_s.values()) for incident in self.failures)
+        count = len(self.failures)
+        cost_s = sum(sum(incident.lost_s.values()) for incident in self.failures)
         failures = f"{count} failure{'s' * (count != 1)} cost {duration(cost_s)}" if count else "no failures"
         return f"Effective training time (ETTR) {self.ettr:.1%}: {duration(self.productive_s)} of {duration(self.wall_s)}; {failures}"
 
@@ -335,7 +336,8 @@ class _Book:
             absent = {rank for rank in lists[-1] if isinstance(rank, int)}
             lost = sorted({rank for ranks in lists for rank in ranks if isinstance(rank, int)} - before)
             if lost:
-                at_s, detail = float(times_s[index]), f"rank {', '.join(map(str, lost))}: lost while the others kept training"
+                at_s = float(times_s[index])
+                detail = f"rank {', '.join(map(str, lost))}: lost while the others kept training"
                 where = {"time": to_utc(at_s), "at_s": at_s - float(self._edges_s[0]), "step": step - 1, "resumed_step": step - 1}
                 where["ranks"] = self._ranks
                 self.survived.append(Incident(kind="failure", detail=detail, outage_s=0.0, lost_s={}, **where))  # type: ignore[arg-type]

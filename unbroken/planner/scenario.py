@@ -181,7 +181,9 @@ def _checked(name: str, value: float) -> Any:
         hint = "".join(f"did you mean {close}? " for close in difflib.get_close_matches(name[:64], _FIELDS, 1))
         raise ValueError(f"unknown input {name!r}: {hint}--explain lists all inputs")
     spec = _FIELDS[name]
-    low, high, is_whole = spec.metadata["low"], spec.metadata["high"], isinstance(spec.default, int)
+    low = spec.metadata["low"]
+    high = spec.metadata["high"]
+    is_whole = isinstance(spec.default, int)
     if not low <= value <= high or (is_whole and value != int(value)):
         raise ValueError(f"{name}={value:.10g}: give a {'whole ' * is_whole}number from {low:g} to {high:,.10g}")
     return int(value) if is_whole else float(value)

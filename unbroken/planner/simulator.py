@@ -65,7 +65,9 @@ def simulate(scenario: Scenario, policy: str, *, seed: int = 0, replications: in
         raise ValueError(
             f"--days {scenario.days:g}: the trace covers {trace.span_s / DAY_S:.2f} days; leave --days out to replay all of it"
         )
-    chosen, spares, jobs = policy_for(policy, scenario), spares_for(scenario, trace), []
+    chosen = policy_for(policy, scenario)
+    spares = spares_for(scenario, trace)
+    jobs = []
     for replication in progress.track(f"Simulating {policy} on {scenario.gpus:,} GPUs", range(replications), replications):
         rng = np.random.default_rng([seed, replication])
         faults = synthesize(scenario, scenario.wall_s, rng) if trace is None else resample(trace, scenario.nodes, rng)
@@ -96,7 +98,9 @@ class Job:
         self.productive_s = -scenario.unsaved_s  # earlier work is no gain, but a failure can lose it
         self.lost_s: dict[str, float] = defaultdict(float)
         self.failures = 0
-        self._scenario, self._policy, self._rng = scenario, policy, rng
+        self._scenario = scenario
+        self._policy = policy
+        self._rng = rng
         self._free_nodes = spares  # negative while the job is short of nodes
         self._now_s = 0.0
         self._running_s = scenario.unsaved_s  # since the last interruption; not yet booked

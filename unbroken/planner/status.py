@@ -159,7 +159,8 @@ def with_board(status: Status, board: Board) -> Status:
 
 
 def _read_run(repository: Repository, lease: LeaseRecord | None, now_s: float, total_steps: int | None, attempt: Attempt | None) -> Status:
-    generation, is_live = newest_generation(repository.log.state), lease is not None and _is_live(lease, now_s)
+    generation = newest_generation(repository.log.state)
+    is_live = lease is not None and _is_live(lease, now_s)
     if generation is None:
         return Status(state="running" if is_live else "stopped", detail="nothing has been recorded yet", step=0)
     if attempt is None:
@@ -185,13 +186,15 @@ def _read_run(repository: Repository, lease: LeaseRecord | None, now_s: float, t
     elif stopped := attempt.events.get(STOPPED.name):
         state, detail = _after_stop(stopped, is_live=is_live)
     elif CLOSED.name in attempt.events:
-        state, detail = "stopped", "all steps are done" if step == total_steps else "the script ended"
+        state = "stopped"
+        detail = "all steps are done" if step == total_steps else "the script ended"
     elif not is_live:
         records_end = attempt.number(START, "attempt") is not None  # older versions and `Store` do not
         is_orderly = lease is None and not records_end and step == durable
         state, detail = ("stopped", "no process is writing") if is_orderly else ("dead", "its processes ended without closing the run")
     elif progress.workers is not None and progress.workers < generation.world_size:
-        state, detail = "recovering", f"{progress.workers} of {generation.world_size} ranks are connected"
+        state = "recovering"
+        detail = f"{progress.workers} of {generation.world_size} ranks are connected"
     elif generation.parent is not None and step == generation.base_step and has_steps(repository):
         state, detail = "recovering", "restored, waiting for the first step"
     else:

@@ -181,7 +181,8 @@ def _forecast(scenario: Scenario, policy: Policy, shares: NDArray[np.float64], p
     peer_copies = 2 if scenario.replicas == 1 and scenario.nodes > 1 else 1
     memory_bytes = NUM_SLOTS * peer_copies * scenario.state_bytes * scenario.replicas / scenario.nodes
     gpu_cost = scenario.days * 24 * price
-    lost_time_cost, spares_cost = gpu_cost * scenario.gpus * (1 - ettr), gpu_cost * spares * scenario.gpus_per_node
+    lost_time_cost = gpu_cost * scenario.gpus * (1 - ettr)
+    spares_cost = gpu_cost * spares * scenario.gpus_per_node
     storage_cost = scenario.days / 30 * scenario.storage_price * stored * scenario.state_bytes / 1e9
     return Strategy(
         name=policy.name,

@@ -189,7 +189,9 @@ class AttemptReader:
     """
 
     def __init__(self, repository: Repository, since_s: float = 0.0, observe: Callable[[int, Record], None] | None = None) -> None:
-        self._repository, self._since_s, self._observe = repository, since_s, observe
+        self._repository = repository
+        self._since_s = since_s
+        self._observe = observe
         self._journals: dict[int, _Journal] = {}
         self._finished: set[int] = set()
         self._offsets_s: dict[str, float] = {}
@@ -219,7 +221,8 @@ class AttemptReader:
                 ends_s = array("d", (unix_s - attempt.offset_s for unix_s in journal.commits.values()))
                 attempt = replace(attempt, steps=array("q", journal.commits), ends_s=ends_s)
             if CONTINUED.name in attempt.events and attempts:
-                attempts[-1], is_copy = attempts[-1] if is_copy else _copy(attempts[-1]), True
+                attempts[-1] = attempts[-1] if is_copy else _copy(attempts[-1])
+                is_copy = True
                 _extend(attempts[-1], attempt)
             elif attempt.steps or START.name in attempt.events or (number == newest and RECOVERY.name in attempt.events):
                 attempts.append(attempt)  # branching and maintenance also open generations
@@ -262,7 +265,8 @@ class AttemptReader:
         except Damaged as error:
             self._notes[number] = f"Later steps of this journal are left out: {error}."
         if not attempt.offset_s or attempt.begin_s != begin_s:
-            offset_s, boot = to_unix(journal.opening.time) - attempt.begin_s, journal.opening.writer.boot_id
+            offset_s = to_unix(journal.opening.time) - attempt.begin_s
+            boot = journal.opening.writer.boot_id
             if abs(self._offsets_s.get(boot, math.inf) - offset_s) <= _SAME_CLOCK_S:
                 offset_s = self._offsets_s[boot]
             elif attempt.begin_s:  # otherwise the first line has not been written yet
@@ -273,7 +277,8 @@ class AttemptReader:
         for entry in entries_of(self._repository, number, max(journal.last_entry, journal.opening.n) + 1):
             journal.last_entry = entry.n
             if isinstance(entry.entry, CommitEntry) and entry.entry.step > next(reversed(journal.commits), attempt.last_step):
-                journal.commits[entry.entry.step], has_news = to_unix(entry.time), True
+                journal.commits[entry.entry.step] = to_unix(entry.time)
+                has_news = True
         return has_news
 
 

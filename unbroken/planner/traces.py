@@ -89,7 +89,8 @@ def _infinitehbd(path: str, events: Sequence[_NodeEvent]) -> Trace:
 def _bamboo(path: str, text: str, first_row: re.Match[str]) -> Trace:
     """Read rows of milliseconds, "add" or "remove", and a node. The format has no header."""
     columns = ("milliseconds", "action", "node")
-    table, skipped = f"{first_row[1].join(columns)}\n{text[first_row.start() :]}", text.count("\n", 0, first_row.start())
+    table = f"{first_row[1].join(columns)}\n{text[first_row.start() :]}"
+    skipped = text.count("\n", 0, first_row.start())
     rows = read_rows(path, table, dict.fromkeys(columns, ()), required=columns, max_rows=MAX_ROWS, first_line=skipped)
     held: set[str] = set()
     capacity = [(0.0, 0)]

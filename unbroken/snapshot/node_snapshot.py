@@ -49,7 +49,9 @@ class Verifier:
     """Verifies a piece block by block, while other threads scan and hash the same blocks. They may come in any order."""
 
     def __init__(self, staged: Staged) -> None:
-        self._staged, self._hasher, self._done = staged, xxh3_128(), 0
+        self._staged = staged
+        self._hasher = xxh3_128()
+        self._done = 0
         self._lock = threading.Lock()
 
     def advance(self, end: int) -> None:

@@ -43,5 +43,6 @@ class Layouts:
         for number, (name, source) in enumerate(zip(ids, sources, strict=True)):
             layouts[number] = known[name] = known[name] if name and name in known else source.layout(like)
         shards = ShardMap(layouts)
-        self._known, self._last = {name: known[name] for name in ids}, (ids, shards)
+        self._known = {name: known[name] for name in ids}
+        self._last = (ids, shards)
         return shards

@@ -36,7 +36,8 @@ class SnapshotReader:
     """
 
     def __init__(self, sources: Sequence[Source], stored: StoredState | None) -> None:
-        self._sources, self._stored = sources, stored
+        self._sources = sources
+        self._stored = stored
         self.bytes_from: Counter[str] = Counter()
         layouts: dict[int, Layout] = {}
         by_id: dict[str, Layout] = {}  # replicas have the same layout, so one of them is asked for it

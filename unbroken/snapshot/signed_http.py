@@ -60,7 +60,9 @@ def tls_context(*, is_server: bool) -> ssl.SSLContext | None:
     if not (folder := environment(TLS_VARIABLE)):
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
-    context.minimum_version, context.check_hostname, context.verify_mode = ssl.TLSVersion.TLSv1_3, False, ssl.CERT_REQUIRED
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_REQUIRED
     try:
         context.load_verify_locations(os.path.join(folder, "ca.crt"))
         context.load_cert_chain(os.path.join(folder, "tls.crt"), os.path.join(folder, "tls.key"), password="")
@@ -90,7 +92,8 @@ class HttpServer:
     """
 
     def __init__(self, host: str, secret: bytes, new_answer: Callable[[], Answer]) -> None:
-        self.secret, self.new_answer = secret, new_answer
+        self.secret = secret
+        self.new_answer = new_answer
         self._tls = tls_context(is_server=True)
         self.host = "127.0.0.1" if is_loopback(host) else host
         self._listener = listen(self.host, 0)
@@ -219,7 +222,9 @@ class HttpClient:
     """
 
     def __init__(self, host: str, port: int, secret: bytes, tls: ssl.SSLContext | None, pace: Callable[[int], None]) -> None:
-        self._secret, self._pace, timeout_s = secret, pace, node_timeout_s()
+        self._secret = secret
+        self._pace = pace
+        timeout_s = node_timeout_s()
         self._http = HTTPSConnection(host, port, timeout=timeout_s, context=tls) if tls else HTTPConnection(host, port, timeout=timeout_s)
 
     def post(self, request: bytes, into: memoryview | None = None) -> memoryview:

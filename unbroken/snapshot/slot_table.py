@@ -86,14 +86,17 @@ class SlotTable:
         Raises:
             UnbrokenError: There is not enough memory or disk space.
         """
-        size_bytes, num, self.keeps_copies = request.size_bytes, request.num, request.keeps_copies
+        size_bytes = request.size_bytes
+        num = request.num
+        self.keeps_copies = request.keeps_copies
         if request.frozen and not num:
             return [self._frozen[self._newest_frozen[rank]]] if rank in self._newest_frozen else []
         if not (0 < num <= MAX_SLOTS_PER_RANK and size_bytes >= HEADER_BYTES):
             raise ValueError(f"{num} slots of {size_bytes} bytes: ask for 1 to {MAX_SLOTS_PER_RANK} of at least {HEADER_BYTES}")
         if request.frozen:
             slot = self._create(rank, request, on_disk=request.on_disk > 0)
-            self._frozen[slot.frozen_id], self._newest_frozen[rank] = slot, slot.frozen_id
+            self._frozen[slot.frozen_id] = slot
+            self._newest_frozen[rank] = slot.frozen_id
             return [slot]
         had = sorted(self._given.get(rank, []), key=lambda number: not self._entries[number].slot.is_ready)
         if request.on_disk >= num:  # the job needs the memory
@@ -103,7 +106,8 @@ class SlotTable:
             self._entries[self._next] = _Entry(rank, self._create(rank, request, on_disk=len(given) >= num - request.on_disk))
             given.append(self._next)
             self._next += 1
-        self._given[rank], self.num_slots = given, num
+        self._given[rank] = given
+        self.num_slots = num
         self.charge(0.0)  # new slots start from the same count
         return [self._entries[number].slot for number in given]
 

@@ -45,9 +45,17 @@ HEADROOM = 0.2
 _FILL_BYTES = 32 << 20
 _LONG_HASH_BYTES = 1 << 20
 _MADV_POPULATE_READ = 22
-_FREE, _WRITING, _READY = 0, 1, 2
-_STATE_WORD, _HOLD_WORD, _MILESTONE_WORD = 5, 6, 7
-_FROZEN_ID_WORD, _DEPENDS_ON_WORD, _ON_DISK_WORD, _AGENT_CPU_WORD, _EARLY_WORD = 32, 33, 34, 35, 36
+_FREE = 0
+_WRITING = 1
+_READY = 2
+_STATE_WORD = 5
+_HOLD_WORD = 6
+_MILESTONE_WORD = 7
+_FROZEN_ID_WORD = 32
+_DEPENDS_ON_WORD = 33
+_ON_DISK_WORD = 34
+_AGENT_CPU_WORD = 35
+_EARLY_WORD = 36
 _HASHES = struct.Struct("16s16s")
 _FACTS = struct.Struct("<QQQQQQQ32s")
 _FACTS_OFFSET = 32
@@ -196,7 +204,8 @@ class Slot:
 
     def label(self, *, frozen_id: int, is_on_disk: bool) -> None:
         """Agent: set the properties that never change."""
-        self._words[_FROZEN_ID_WORD], self._words[_ON_DISK_WORD] = frozen_id, is_on_disk
+        self._words[_FROZEN_ID_WORD] = frozen_id
+        self._words[_ON_DISK_WORD] = is_on_disk
 
     def report_cpu(self, seconds: float) -> None:
         """Agent: set `agent_cpu_ms`. The worker reads it without a message."""
@@ -243,7 +252,8 @@ class Slot:
         assert self._words[_STATE_WORD] == _WRITING, "finish without begin"
         start = HEADER_BYTES + self._facts()[4]
         if hashes is None:
-            pieces, data = msgspec.json.decode(self._view[HEADER_BYTES:start], type=SlotIndex).pieces, self.data()
+            pieces = msgspec.json.decode(self._view[HEADER_BYTES:start], type=SlotIndex).pieces
+            data = self.data()
             hashes = [Hashes(found, found) for found in (checksum(data[p.offset : p.offset + p.size_bytes]) for p in pieces)]
         self._view[start : start + len(hashes) * _HASHES.size] = b"".join(itertools.starmap(_HASHES.pack, hashes))
         self._words[_STATE_WORD] = _READY

@@ -111,9 +111,11 @@ class PeerSource:
     def __init__(
         self, secret: bytes, snapshot: SnapshotId, part: SnapshotPart, tls: ssl.SSLContext | None, pace: Callable[[int], None]
     ) -> None:
-        self.ranks, self.layout_id = part.ranks, part.layout_id
+        self.ranks = part.ranks
+        self.layout_id = part.layout_id
         self._another = partial(PeerSource, secret, snapshot, part, tls, pace)
-        self._snapshot, self._part = snapshot, part
+        self._snapshot = snapshot
+        self._part = part
         hosts = filter(None, dict.fromkeys((part.faster_host, part.host)))
         self._clients = [HttpClient(host, part.port, secret, tls, pace) for host in hosts]
         self._cause = "it has no address"

@@ -35,7 +35,10 @@ Kind = Literal["parameters", "buffers"]
 KINDS: tuple[Kind, ...] = ("parameters", "buffers")
 Form = tuple[tuple[int, ...], torch.dtype] | None
 
-_CUSTOM, _SUMMED, _CACHES, _RANK_BUFFERS = "/model/custom_state", "/model/summed_buffers", "/caches", "/rank_buffers"
+_CUSTOM = "/model/custom_state"
+_SUMMED = "/model/summed_buffers"
+_CACHES = "/caches"
+_RANK_BUFFERS = "/rank_buffers"
 
 Option = bool | int | float | None
 _OPTIONS = {_DropoutNd: ("p",), _NormBase: ("momentum", "track_running_stats")}
@@ -78,7 +81,8 @@ class ModelState:
 
     @unchanging()
     def __init__(self, models: Mapping[str, nn.Module], device: torch.device) -> None:
-        self.models, self.device = models, device
+        self.models = models
+        self.device = device
         fp8_scales.allow_loading()
         self.extended = True
         self.summed: set[str] = set()
@@ -343,7 +347,9 @@ class ModelState:
         wanted = self._in_stored_order(pieces, kind)
         if not wanted:
             return
-        builder, modules, listed = Builder(pieces), self.modules(), set(_optional(pieces, f"/model/lazy_{kind}"))
+        builder = Builder(pieces)
+        modules = self.modules()
+        listed = set(_optional(pieces, f"/model/lazy_{kind}"))
         created: dict[str, torch.Tensor] = {}
         for name, pointer in wanted:
             path, _, attribute = name.rpartition(".")
@@ -381,7 +387,8 @@ class ModelState:
         if is_lazy(live):
             live.materialize(shape, dtype=dtype)
         elif form_of(sharded.local(live)) != (shape, dtype):
-            live.data, live.grad = torch.empty(shape, dtype=dtype, device=live.device), None
+            live.data = torch.empty(shape, dtype=dtype, device=live.device)
+            live.grad = None
         return live
 
     def _remove(self, module: Any, registry: dict[str, Any], attribute: str) -> None:
@@ -392,7 +399,8 @@ class ModelState:
         if module not in self._lazy or tensor is None:
             registry[attribute] = None
             return
-        tensor.data, tensor.grad = tensor.new_empty(0), None
+        tensor.data = tensor.new_empty(0)
+        tensor.grad = None
         tensor.__class__ = nn.UninitializedParameter if isinstance(tensor, nn.Parameter) else nn.UninitializedBuffer
         module.__class__ = self._lazy[module][0]
         if not hasattr(module, "_initialize_hook"):

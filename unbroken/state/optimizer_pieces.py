@@ -41,7 +41,9 @@ class OptimizerPieces:
     """
 
     def __init__(self, optimizers: Mapping[str, OptimizerState], arrange: Callable[[list[Item]], list[Item]], *, extended: bool) -> None:
-        self._optimizers, self._arrange, self._extended = optimizers, arrange, extended
+        self._optimizers = optimizers
+        self._arrange = arrange
+        self._extended = extended
         self._is_flat = all(isinstance(view, PartitionedOptimizerState) for view in optimizers.values())
         self._known: tuple[list[Any], list[_Source] | None] = [], None
 

@@ -71,8 +71,10 @@ class OptimizerState:
         if is_zero(optimizer) and vars(optimizer)["_overlap_with_ddp"]:
             raise Refused("ZeroRedundancyOptimizer(overlap_with_ddp=True) has no state to restore into before its third step: pass False")
         self.is_partitioned = is_flat or is_zero(optimizer)
-        self._key, self._optimizer = key, optimizer
-        self._parameters, self._names = dict(parameters), {id(p): name for name, p in parameters.items()}
+        self._key = key
+        self._optimizer = optimizer
+        self._parameters = dict(parameters)
+        self._names = {id(p): name for name, p in parameters.items()}
         self._members = members(optimizer)
         self._private: dict[str, torch.Tensor] = {}  # parameters of wrapped optimizers only, such as float32 master weights
         for path, member in self._members.items():

@@ -347,7 +347,8 @@ class _Load:
                 self._compare_inside(place, child, (*path, pointers.Index(i)))
 
     def _compare_optimizer(self, pointer: str, optimizer: torch.optim.Optimizer, state: Any, path: Path) -> None:
-        names, live = self.order.get(pointer, []), [group["params"] for group in optimizer.param_groups]
+        names = self.order.get(pointer, [])
+        live = [group["params"] for group in optimizer.param_groups]
         saved = self.builder.build(f"{pointer}/param_groups") if "param_groups" in self.builder.tokens(pointer) else None
         saved = [g for g in saved if isinstance(g, dict) and "params" in g] if isinstance(saved, list) else []
         where = (*path, "param_groups")

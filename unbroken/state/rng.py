@@ -56,7 +56,8 @@ class Streams:
     def leave(self) -> None:
         """Restore the rank's own RNG state."""
         if self._own is not None:
-            own, self._own = self._own, None
+            own = self._own
+            self._own = None
             self._set_raw(*own)
 
     @contextmanager

@@ -20,7 +20,9 @@ from unbroken.state.flatten import has_state
 Settings = dict[str, str]
 """The repr of each value by label, such as {"scheduler: step_size": "8"}."""
 
-_MAX_DEPTH, _MAX_ITEMS, _MAX_CHARS = 6, 256, 200
+_MAX_DEPTH = 6
+_MAX_ITEMS = 256
+_MAX_CHARS = 200
 _DERIVED = frozenset({"params", "param_names", "base_lrs", "_last_lr", "_step_count", "last_epoch", "optimizer"})
 
 

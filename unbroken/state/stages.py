@@ -90,7 +90,8 @@ def undo_shape_inference(stage: Any, streams: Streams) -> None:
 
     def prepare(*args: Any, **kwargs: Any) -> Any:
         del stage._prepare_forward_infra
-        random_state, buffers = streams.read(), {name: buffer.clone() for name, buffer in stage.submod.named_buffers()}
+        random_state = streams.read()
+        buffers = {name: buffer.clone() for name, buffer in stage.submod.named_buffers()}
         result = stage._prepare_forward_infra(*args, **kwargs)
         streams.write(random_state)
         for name, buffer in stage.submod.named_buffers():

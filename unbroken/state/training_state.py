@@ -175,7 +175,8 @@ class TrainingState:
         try:
             self._script = _Origin(capture=2, layouts=self._layouts(), settings=self._settings())
         except Exception as error:  # noqa: BLE001  `collect` raises it, once the ranks have met and can all fail together
-            self._script, self._unreadable = _Origin(), error
+            self._script = _Origin()
+            self._unreadable = error
         self._origin = self._script
 
     @property

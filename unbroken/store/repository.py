@@ -207,7 +207,8 @@ class Repository:
         """
         whose = Share(step, generation, nonce, node, world_size)
         with self._lock:
-            is_first, self._last = whose != self._last, whose
+            is_first = whose != self._last
+            self._last = whose
             later = is_first and self._opened is None and traits_of(self.tier).listed_sizes  # the committer checks the packs
             index = self._catalog.index(self.log.state, self._condemned_elsewhere, node, is_looked_at_later=later)
             hold = Hold(step, generation, borrowed=set(index.commits), pace=pace)
@@ -230,7 +231,8 @@ class Repository:
 
     def write_index(self, whose: Share, index: CheckpointIndex, parts: Sequence[Part]) -> ManifestRef:
         """Durably write the last manifest of a checkpoint, which holds its index and `parts`."""
-        hold, origin = Hold(whose.step, whose.generation), self._origin(whose.generation, whose.nonce)
+        hold = Hold(whose.step, whose.generation)
+        origin = self._origin(whose.generation, whose.nonce)
         with self._lock:
             self.holds.begin(hold)
         return self._writing.write(whose, parts, {}, index=None, hold=hold, origin=origin, partial=True, summary=index)[1]
@@ -319,7 +321,8 @@ class Repository:
             base, seen = Base(source, base_step, base_root), self.visible()
 
             def make(state: LogState) -> GenerationEntry:
-                basis, self._basis = self._basis, newest_number(state)
+                basis = self._basis
+                self._basis = newest_number(state)
                 check_base(state, base, basis, seen)
                 newest = newest_generation(state)
                 has_parent = newest is not None and source not in ("fresh", "branch")

@@ -60,7 +60,8 @@ class BadSteps:
 
     def __init__(self, directory: str, config: RunConfig) -> None:
         self.computing = 0
-        self._directory, self._limit = directory, config.skip_bad_steps
+        self._directory = directory
+        self._limit = config.skip_bad_steps
         self._is_replay = config.replay is not None
         self._folder = paths.skipped_folder(config.lineage if config.replay is None else config.replay.source)
         self._generation = self._rank = 0
@@ -91,7 +92,9 @@ class BadSteps:
 
     def enter(self, exchange: Exchange, generation: int, step: int) -> None:
         """Learn the decisions, and skip a step after `step` that has now failed twice. Call on all ranks."""
-        self._generation, self._rank, self.computing = generation, exchange.rank, 0
+        self._generation = generation
+        self._rank = exchange.rank
+        self.computing = 0
         self._known = exchange.share(on_rank_0(exchange, lambda: self._decide(step)), _Known | None)[0]
 
     def reason(self, step: int) -> str:
@@ -105,7 +108,8 @@ class BadSteps:
 
     def failed(self, error: BaseException) -> None:
         """Record the exception with which this rank exits, if the step in progress may be its cause."""
-        step, self.computing = self.computing, 0
+        step = self.computing
+        self.computing = 0
         if not (step and self._limit) or not isinstance(error, Exception) or isinstance(error, UnbrokenError):
             return
         message = original_error(f"{type(error).__name__}: {error}")

@@ -53,7 +53,8 @@ class Outline:
     """
 
     def __init__(self, context: RunContext) -> None:
-        self._context, state = context, context.state
+        self._context = context
+        state = context.state
         self._optimizers = state.optimizer_views()
         self._arrange = state.arrangement(self._optimizers)
         self._optimizer_pieces = OptimizerPieces(self._optimizers, self._arrange, extended=state.models.extended)

@@ -37,7 +37,8 @@ class PaceMeter:
     """Call `stepped` in the training thread after each step, and `close` at the end."""
 
     def __init__(self, heartbeat: Heartbeat, clock: Clock) -> None:
-        self._heartbeat, self._clock = heartbeat, clock
+        self._heartbeat = heartbeat
+        self._clock = clock
         self._is_started = False
         self._closing = threading.Event()
         self._num_samples = self._num_own = self._num_steps = 0
@@ -85,16 +86,21 @@ class PaceMeter:
             probe_s=median_low(self._probes_s or [0.0]),
             left_s=None if steps_left is None else steps_left * window_s / self._num_steps,
         )
-        self._since_s, self._num_samples, self._num_own, self._num_steps = self._clock.monotonic(), 0, 0, 0
+        self._since_s = self._clock.monotonic()
+        self._num_samples = 0
+        self._num_own = 0
+        self._num_steps = 0
         # The launcher answers in a thread, but its host may be the slow one.
         threading.Thread(target=link.tell, args=(link.Paced(int(environment("RANK", "0")), pace),), daemon=True).start()
 
     def _time_device(self, device: torch.device) -> None:
         """Read the last window's probe, and queue the next. The host never waits for either."""
-        probe, self._probe = self._probe, None
+        probe = self._probe
+        self._probe = None
         if probe is not None and probe[1].query():
             self._probes_s.append(probe[0].elapsed_time(probe[1]) / 1000)
-        began, ended = torch.Event(device, enable_timing=True), torch.Event(device, enable_timing=True)
+        began = torch.Event(device, enable_timing=True)
+        ended = torch.Event(device, enable_timing=True)
         with torch.no_grad(), torch.autocast(device.type, enabled=False):
             factor = torch.ones(PROBE_SIZE, PROBE_SIZE, dtype=torch.float32, device=device)
             product = torch.mm(factor, factor)  # keeps the device busy while the host queues the timed one

@@ -71,7 +71,8 @@ class Protection:
         link = self._context.link
         newest = next(reversed(link.failures), None)
         if self._unconfirmed is None and newest is not None and newest != self._newest_failure:
-            self._newest_failure, self._unconfirmed = newest, (newest, step)
+            self._newest_failure = newest
+            self._unconfirmed = (newest, step)
         if self._unconfirmed is None:
             return
 

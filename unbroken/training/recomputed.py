@@ -49,7 +49,10 @@ class RecomputedSteps:
     """
 
     def __init__(self, tier: Tier, lineage: str, plan: Plan, clock: Clock) -> None:
-        self._tier, self._lineage, self._plan, self._clock = tier, lineage, plan, clock
+        self._tier = tier
+        self._lineage = lineage
+        self._plan = plan
+        self._clock = clock
         self._before: dict[int, StepRecord] = {}
         self._is_complete = False
         self._reads_left = MAX_READS
@@ -88,7 +91,8 @@ class RecomputedSteps:
         differing = _differing(fold_digests(before.units), fold_digests(applied.units), parts)
         if not differing and (before.loss, before.status) == (applied.loss_bits, applied.status):
             return ""
-        self._before, self._is_complete = {}, True
+        self._before = {}
+        self._is_complete = True
         if before.status != applied.status:  # an anomaly rule has skipped one of them
             return ""
         return f"{INEXACT_RESUME}: step {step} was recomputed with a different {differing or 'loss'}"

@@ -28,7 +28,9 @@ class ReplayChecker:
     """
 
     def __init__(self, context: RunContext, replay: Replay, step: int, differences: tuple[str, ...]) -> None:
-        self._context, self._replay, self._differences = context, replay, differences
+        self._context = context
+        self._replay = replay
+        self._differences = differences
         self._check = Check(Repository.open(tier_at(context.directory), replay.source), step, replay.step)
 
     def stepped(self, step: int, applied: Applied, world_size: int) -> None:

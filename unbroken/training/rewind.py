@@ -44,7 +44,8 @@ class Rewind:
     """Remembers this rank's training state until `apply` is called. Whatever `source` does not hold is copied to host memory."""
 
     def __init__(self, state: TrainingState, source: RestoreSource | None = None) -> None:
-        self._state, self._source = state, source or _NO_SOURCE
+        self._state = state
+        self._source = source or _NO_SOURCE
         items = [*self._items(), *flatten(state.naming(), "/naming", role="recorded")]
         hashes = self._source.hashes
         large = [item for item in items if torch.is_tensor(item.data) and item.nbytes >= LARGE_BYTES and item.piece.pointer in hashes]
@@ -64,7 +65,8 @@ class Rewind:
             expected, intact = len(intact), self._intact(intact.keys())
             if len(intact) == expected:
                 break
-        self._copies, self._in_source = {}, {}
+        self._copies = {}
+        self._in_source = {}
 
     def _items(self) -> list[Item]:
         return self._state.collect({}, {"step": 1}, {})  # any step but 0

@@ -56,7 +56,10 @@ class Steering:
 
     def __init__(self, context: RunContext, plan: Plan, counters: Counters, timings: Timings) -> None:
         self.verify_ppm = self.distrusted = 0
-        self._context, self._counters, self._timings, self._run_id = context, counters, timings, plan.run_id
+        self._context = context
+        self._counters = counters
+        self._timings = timings
+        self._run_id = plan.run_id
         self._local = local_folder(absolute(context.directory), plan.run_id)
         self._path = job_directory(self._local, context.config.lineage) / HISTORY_FILE
         self._recovery_s = context.clock.monotonic() - context.moments["process"]

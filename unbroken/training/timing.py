@@ -99,11 +99,14 @@ class Timings:
 
     def observed(self, step: int, restarts: int, *, min_stalls: int = _MIN_STALLS) -> Observed | None:
         """Return the medians, or None while too little has been measured."""
-        stalls_s, writes_s, ends_s = list(self.stalls_s), list(self.writes_s), list(self.ends_s)
+        stalls_s = list(self.stalls_s)
+        writes_s = list(self.writes_s)
+        ends_s = list(self.ends_s)
         if len(stalls_s) < min_stalls or len(ends_s) < 2:
             return None
         step_s = statistics.median(after - before for before, after in itertools.pairwise(ends_s))
-        stall_s, write_s = statistics.median_low(stalls_s or [0.0]), statistics.median(writes_s or [0.0])
+        stall_s = statistics.median_low(stalls_s or [0.0])
+        write_s = statistics.median(writes_s or [0.0])
         return Observed(stall_s=stall_s, write_s=write_s, step_s=step_s, restarts=restarts, trained_s=step * step_s, nodes=_nodes())
 
 

@@ -26,7 +26,9 @@ def dashboard_page(view: View, now_s: float, colour_by: str | None = None, *, ha
 
     With `has_overview`, the page is two levels below that of its folder, and links to it.
     """
-    nodes, status, history = view.nodes(), view.status, view.history
+    nodes = view.nodes()
+    status = view.status
+    history = view.history
     concerns = concerns_of(view, nodes, now_s)
     state = state_of(view, concerns)
     top = [tag("h1", "", view.directory), tag("span", f"pill {state}", state), tag("p", "", _size(status), _age(view))]

@@ -43,7 +43,9 @@ class Fleet:
     """The runs below `directory`. Any thread may call `views` and `watcher`."""
 
     def __init__(self, directory: str, runs: dict[str, str], options: Options, clock: Clock) -> None:
-        self.directory, self.options, self._clock = directory, options, clock
+        self.directory = directory
+        self.options = options
+        self._clock = clock
         self.opened_s = clock.monotonic()
         self._members: dict[str, _Member] = {}
         self._adopt(runs)

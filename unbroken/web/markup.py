@@ -79,7 +79,8 @@ def document(title: str, *sections: Child, is_live: bool = False) -> str:
         tag("style", "", Html(asset("style.css"))),
     ]
     script = [tag("script", src="static/uplot/uPlot.iife.min.js"), tag("script", src="static/live.js", type="module")] if is_live else None
-    return f"<!doctype html>{tag('html', '', tag('head', '', head), tag('body', '', tag('main', '', sections), script), lang='en')}\n"
+    body = tag("body", "", tag("main", "", sections), script)
+    return f"<!doctype html>{tag('html', '', tag('head', '', head), body, lang='en')}\n"
 
 
 def content_security_policy() -> str:

@@ -28,7 +28,8 @@ class RunCollector(Collector):
     """The metrics of one view at the Unix time `now_s`. A figure that is not known is left out."""
 
     def __init__(self, view: View, now_s: float) -> None:
-        self._view, self._now_s = view, now_s
+        self._view = view
+        self._now_s = now_s
 
     def collect(self) -> Iterable[Metric]:
         view, nodes = self._view, self._view.nodes()
@@ -50,7 +51,8 @@ class FleetCollector(Collector):
     """The metrics of many runs. Each has the series of `RunCollector`, with its folder as the label `run`."""
 
     def __init__(self, views: Mapping[str, View], now_s: float) -> None:
-        self._views, self._now_s = views, now_s
+        self._views = views
+        self._now_s = now_s
 
     def collect(self) -> Iterable[Metric]:
         merged: dict[str, Metric] = {}

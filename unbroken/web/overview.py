@@ -68,7 +68,8 @@ class Overview(Struct, frozen=True):
 
     def headline(self) -> str:
         """Count the runs that need a person, then all runs by state."""
-        levels, states = Counter(run.level for run in self.runs), Counter(run.state for run in self.runs)
+        levels = Counter(run.level for run in self.runs)
+        states = Counter(run.state for run in self.runs)
         urgent = f"{levels['act']:,} need{'s' * (levels['act'] == 1)} action" if levels["act"] else "none needs action"
         watched = f", {levels['watch']:,} worth a look" if levels["watch"] else ""
         counts = ", ".join(f"{states[state]:,} {state}" for state in _STATES if states[state])
@@ -93,7 +94,9 @@ def overview_of(views: Mapping[str, View], now_s: float) -> Overview:
 
 
 def _summary(name: str, view: View, now_s: float) -> RunSummary:
-    concerns, status, ledger = concerns_of(view, view.nodes(), now_s), view.status, view.history and view.history.ledger
+    concerns = concerns_of(view, view.nodes(), now_s)
+    status = view.status
+    ledger = view.history and view.history.ledger
     return RunSummary(
         name=name,
         directory=view.directory,

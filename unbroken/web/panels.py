@@ -19,7 +19,8 @@ def metric_section(history: History) -> Html | None:
     if not history.series:
         return None
     ranges = tag("nav", "", (choice("last", steps, text) for steps, text in RANGES.items()), aria_label="range")
-    version = f"{len(history.ledger.incidents)}-{history.ledger.wall_s}-{sum(map(len, history.series.values()))}"
+    num_points = sum(map(len, history.series.values()))
+    version = f"{len(history.ledger.incidents)}-{history.ledger.wall_s}-{num_points}"
     return _panel("curve", "Metrics", "metrics", version, [_metric_controls(), ranges], wide=True)
 
 

@@ -31,7 +31,9 @@ def sweep_page(name: str, values: Sequence[str], results: Mapping[str, Sequence[
     """Plot the ETTR of each policy over the values of the input `name`."""
     y = Axis(min(0.96, math.floor(min(one.ci95[0] for series in results.values() for one in series) * 25) / 25), 1)
     ticks = {(index + 0.5) / len(values): value for index, value in enumerate(values)}
-    lines, marks, keys = [], [], []
+    lines = []
+    marks = []
+    keys = []
     for index, series in enumerate(results.values()):
         colour = f"policy-{index}"
         keys.append((colour, series[0].policy))

@@ -48,7 +48,8 @@ def curve_section(history: History) -> Html | None:
     """Return a static chart of each metric."""
     if not history.series:
         return None
-    curves, incidents = {name: history.curve(name) for name in history.series}, history.ledger.incidents
+    curves = {name: history.curve(name) for name in history.series}
+    incidents = history.ledger.incidents
     charts = [
         tag("div", "chart", tag("h3", "", name), curve_chart(name, curve, incidents, history.ledger.spikes))
         for name, curve in curves.items()

@@ -73,9 +73,11 @@ class Metrics:
     """Collects the loss, the step time and the first `MAX_SERIES` logged metrics from journal records."""
 
     def __init__(self, max_points: int = MAX_POINTS, exact_points: int = EXACT_POINTS) -> None:
-        self._max_points, self._num_pending = max_points, 0
+        self._max_points = max_points
+        self._num_pending = 0
         self._exact = exact_points
-        self._loss, self._step_time = Series(), Series()
+        self._loss = Series()
+        self._step_time = Series()
         self._logged: dict[str, Series] = {}
         self._previous = (-1, 0.0)
         self._times_s: dict[int, float] = {}  # of each generation's latest record. Events have no time of their own.
@@ -86,7 +88,8 @@ class Metrics:
             self._loss.add(record.step, _loss(record), generation, record.time_s)
             if self._previous[0] == generation:
                 self._step_time.add(record.step, record.time_s - self._previous[1], generation, record.time_s)
-            self._previous, self._times_s[generation] = (generation, record.time_s), record.time_s
+            self._previous = (generation, record.time_s)
+            self._times_s[generation] = record.time_s
             self._num_pending += 2
         elif isinstance(record, BeginRecord):
             self._times_s[generation] = record.time_s
@@ -106,7 +109,8 @@ class Metrics:
         return {name: series.points for name, series in found.items() if len(series.points)}
 
     def _flush(self) -> None:
-        everything, self._num_pending = [self._loss, self._step_time, *self._logged.values()], 0
+        everything = [self._loss, self._step_time, *self._logged.values()]
+        self._num_pending = 0
         for series in everything:
             series.flush()
         for series in sorted(everything, key=lambda series: -len(series.points)):
@@ -140,7 +144,8 @@ def curve_of(points: Points, survives_to: Mapping[int, int], rolled_back: frozen
 
 def within(points: Points, first: float, last: float) -> Points:
     """Return the rows from x = `first` to `last`, and one more on each side, so that a line reaches the edges."""
-    start, end = np.searchsorted(points[:, 0], first), np.searchsorted(points[:, 0], last, side="right")
+    start = np.searchsorted(points[:, 0], first)
+    end = np.searchsorted(points[:, 0], last, side="right")
     return points[max(0, start - 1) : end + 1]
 
 

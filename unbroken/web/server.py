@@ -194,7 +194,8 @@ class _Guard:
     """Checks the token, or else the Host header. The latter keeps a web site from reading the page through DNS rebinding."""
 
     def __init__(self, app: ASGIApp, token: str | None) -> None:
-        self._app, self._token = app, token
+        self._app = app
+        self._token = token
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         headers, app = Headers(scope=scope), self._app

@@ -138,7 +138,8 @@ class View(Struct, frozen=True, kw_only=True):
             return []
         status, health = self.status, self.health or JobHealth(0)
         per_node, outage_s = max(1, status.ranks // status.nodes), self._mean_outage_s()
-        drains, verdicts = {drain.node: drain.reason for drain in health.drains}, {one.node: one for one in health.nodes}
+        drains = {drain.node: drain.reason for drain in health.drains}
+        verdicts = {one.node: one for one in health.nodes}
 
         def node(name: str, state: str, first_rank: int | None) -> Node:
             verdict = verdicts.get(name)

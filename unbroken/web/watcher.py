@@ -54,7 +54,9 @@ class Watcher:
     """Reads a run folder, or the log directory of a launcher. Any thread may read `view`, and one thread updates it."""
 
     def __init__(self, directory: str, options: Options, clock: Clock) -> None:
-        self._directory, self._options, self._clock = directory, options, clock
+        self._directory = directory
+        self._options = options
+        self._clock = clock
         self._tier = tier_at(directory)
         self._run: _Run | None = None
         shown = directory if options.lineage == MAIN_LINEAGE else f"{directory}@{options.lineage}"
@@ -114,12 +116,15 @@ class _Run:
     """The position in the records of one open run."""
 
     def __init__(self, repository: Repository, options: Options, clock: Clock) -> None:
-        self.repository, self._options, self._clock = repository, options, clock
+        self.repository = repository
+        self._options = options
+        self._clock = clock
         exact_points = min(EXACT_POINTS, 1 + options.max_points // (2 * MAX_SERIES))  # half of the points are left for old steps
         self._metrics = Metrics(options.max_points, exact_points)
         self._reader = AttemptReader(repository, observe=self._metrics.observe if options.max_points else None)
         self._history: History | None = None
-        self._has_news, self._due_s = False, -math.inf
+        self._has_news = False
+        self._due_s = -math.inf
         self._phase: tuple[object, ...] = ()
         self._progress: tuple[int | None, int, float] = None, -1, 0.0
 
@@ -131,7 +136,9 @@ class _Run:
         repository.refresh()
         if with_history:
             self._has_news |= self._reader.read()
-        now_s, journals, generations = unix_time(self._clock), self._reader.journals(), repository.log.state.generations
+        now_s = unix_time(self._clock)
+        journals = self._reader.journals()
+        generations = repository.log.state.generations
         newest = journals.get(generations[-1].number) if generations else None
         if generations and not with_history:
             newest = outline_of(repository, generations[-1])
@@ -141,7 +148,8 @@ class _Run:
             began_s = self._clock.monotonic()
             with contextlib.suppress(NoCheckpoint):  # the run is still starting
                 self._history = _history(repository, self._reader, self._metrics, self._options)
-            self._has_news, self._phase = False, phase
+            self._has_news = False
+            self._phase = phase
             self._due_s = began_s + (self._clock.monotonic() - began_s) / MAX_BUSY_SHARE
         health = read_health(folder, repository.lineage, now_s)
         last_step_s = self._last_step_s(status, newest, lease, now_s) if has_steps(repository) else None

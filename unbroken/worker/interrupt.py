@@ -63,7 +63,8 @@ class Interrupt:
             self._is_held = False
             if signal.getsignal(signal.SIGINT) == self._arrive:  # otherwise a debugger or similar has replaced it
                 signal.signal(signal.SIGINT, signal.default_int_handler)
-        came, self._has_come = self._has_come, False
+        came = self._has_come
+        self._has_come = False
         return came
 
     def _arrive(self, number: int, frame: FrameType | None) -> None:

@@ -284,10 +284,12 @@ class LauncherLink:
     def __init__(self, path: str) -> None:
         self.on_notice: Callable[[Notice], None] = lambda notice: None
         self.is_connected = False
-        self._path, self._attempt = path, 0
+        self._path = path
+        self._attempt = 0
         self._newest: Notice | None = None
         self._seen: Notice | None = None
-        self._changed, self._reporting = threading.Condition(), threading.Lock()
+        self._changed = threading.Condition()
+        self._reporting = threading.Lock()
         # A worker that cannot reach the launcher, for example from another container, is restarted with its peers.
         with contextlib.suppress(OSError, msgspec.MsgspecError), contextlib.ExitStack() as stack:
             launch, connection, stream = stack.enter_context(_requested(Subscribe(), path))

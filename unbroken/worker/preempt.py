@@ -185,7 +185,8 @@ class StopRequest:
         if self._listening and self._wake < 0:
             reading, self._wake = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
             threading.Thread(target=self._watch, args=(reading,), name="unbroken-stop", daemon=True).start()
-        outer, self._evaluation = self._evaluation, (self._clock.monotonic(), unsaved)
+        outer = self._evaluation
+        self._evaluation = (self._clock.monotonic(), unsaved)
         try:
             yield
         finally:

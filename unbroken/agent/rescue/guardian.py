@@ -68,7 +68,8 @@ class Guardian:
     def __init__(self, host: str, secret: bytes, wake: Callable[[], None]) -> None:
         self.kept: dict[int, RecordFile] = {}
         self.is_asked = False
-        self._secret, self._wake = secret, wake
+        self._secret = secret
+        self._wake = wake
         self._pair: Pair | None = None
         self._outlines: dict[int, bytes] = {}
         self._changed = threading.Condition()
@@ -148,7 +149,8 @@ class Guardian:
             if isinstance(question, _Keep):
                 self._keep(question)
             elif isinstance(question, _AskLeftOut):
-                self._left_out, self.is_asked = None, True
+                self._left_out = None
+                self.is_asked = True
                 self._wake()
                 self._changed.wait_for(lambda: self._left_out is not None, 2 * RESCUE_ANSWER_S)
             return [msgspec.msgpack.encode(self._left_out or ())], lambda: None

@@ -52,9 +52,14 @@ class NodeRescue:
     def __init__(
         self, server: Server, table: SlotTable, memory: NodeMemory, journal: EventSink, clock: Clock, *, slots_changed: Callable[[], None]
     ) -> None:
-        self._server, self._table, self._memory = server, table, memory
-        self._journal, self._clock, self._slots_changed = journal, clock, slots_changed
-        self._run_id, self._generation = "", -1
+        self._server = server
+        self._table = table
+        self._memory = memory
+        self._journal = journal
+        self._clock = clock
+        self._slots_changed = slots_changed
+        self._run_id = ""
+        self._generation = -1
         self._ranks: tuple[int, ...] = ()
         self._files: dict[int, RecordFile] = {}
         self._rescuers: dict[int, Client] = {}
@@ -81,7 +86,8 @@ class NodeRescue:
             return
         point = max((record.point for record in self._read(self._files).values()), default=_NOTHING)
         if point > self._tried:
-            self._tried, self._left_out = point, None
+            self._tried = point
+            self._left_out = None
             self._running = self._rescue(point)
 
     def wait(self) -> Iterator[float]:
@@ -130,8 +136,12 @@ class NodeRescue:
             file.close()
         if self._guardian is not None:
             self._guardian.close()
-        self._files, self._rescuers, self._guardian = {}, {}, None
-        self._running, self._tried, self._left_out = None, _NOTHING, ()
+        self._files = {}
+        self._rescuers = {}
+        self._guardian = None
+        self._running = None
+        self._tried = _NOTHING
+        self._left_out = ()
         self._gone = ()
 
     # The procedure
@@ -247,7 +257,9 @@ class NodeRescue:
         if (message.run_id, message.generation) != (self._run_id, self._generation):  # the folder may have been replaced
             self.close()
             self._table.end_loans()
-            self._run_id, self._generation, self._ranks = message.run_id, message.generation, message.node_ranks
+            self._run_id = message.run_id
+            self._generation = message.generation
+            self._ranks = message.node_ranks
         if self._guardian is None and (access := self._memory.peer_access) is not None:
             from unbroken.agent.rescue.guardian import Guardian
 

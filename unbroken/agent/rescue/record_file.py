@@ -63,7 +63,8 @@ class RecordFile:
 
     def __init__(self, fd: int) -> None:
         self.fd = fd
-        self._outline, self._outline_checksum = b"", checksum(b"")
+        self._outline = b""
+        self._outline_checksum = checksum(b"")
 
     @classmethod
     def create(cls, rank: int) -> RecordFile:

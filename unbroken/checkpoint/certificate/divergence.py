@@ -37,7 +37,9 @@ def part_ways(a: Repository, b: Repository, until: tuple[int, int]) -> Parting:
     Cost: one pass over both journals; memory: one root per snapshot.
     """
     ours, theirs = _Told(a, until[0]), _Told(b, until[1])
-    steps, samples, losses = 0, None, None
+    steps = 0
+    samples = None
+    losses = None
     mine, other = next(ours, None), next(theirs, None)
     while mine is not None and other is not None:
         if mine.step != other.step:

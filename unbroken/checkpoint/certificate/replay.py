@@ -64,7 +64,8 @@ class Surviving:
         self.roots: dict[int, str] = {}
         self.differences: list[str] = []
         self._repository = repository
-        self._after, self._last = after, last
+        self._after = after
+        self._last = last
         self._steps = self._read()
 
     def __iter__(self) -> Iterator[StepRecord]:

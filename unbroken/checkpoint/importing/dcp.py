@@ -61,7 +61,8 @@ class _Reader:
     """One folder's metadata."""
 
     def __init__(self, folder: str) -> None:
-        self._folder, self._path = folder, os.path.join(folder, METADATA)
+        self._folder = folder
+        self._path = os.path.join(folder, METADATA)
         described = describe_pickle(read_bytes(member(folder, METADATA, named_by=folder)), self._path)
         wanted = sorted({one.name for one in everything(described) if isinstance(one, Global)} - _KNOWN)
         if wanted:
@@ -115,7 +116,9 @@ class _Reader:
         found: dict[str, dict[tuple[int, ...] | None, _Place]] = defaultdict(dict)
         for key, value in pairs:
             index, info = self._fields(key, "MetadataIndex"), self._fields(value, "_StorageInfo")
-            name, offset, length = index.get("fqn"), info.get("offset"), info.get("length")
+            name = index.get("fqn")
+            offset = info.get("offset")
+            length = info.get("length")
             if not isinstance(name, str) or type(offset) is not int or type(length) is not int or min(offset, length) < 0:
                 raise self._damaged("a place without a name, an offset or a length")
             if info.get("transform_descriptors"):

@@ -223,7 +223,8 @@ def _optimizers(training_state: TrainingState, parts: Parts, spec: StartFrom, pl
         saved, listed = parts.optimizers[key], parts.names.get(key, [])
         fit, put = partial(fitted, optimizer), partial(_put_optimizer, optimizer)
         if (engine := _deepspeed_engines(training_state).get(key)) is not None and engine.partitions:
-            fit, put = partial(into_deepspeed.fitted_to_engine, engine), partial(into_deepspeed.put_optimizer, engine)
+            fit = partial(into_deepspeed.fitted_to_engine, engine)
+            put = partial(into_deepspeed.put_optimizer, engine)
         try:
             state = fit(training_state.names, saved, listed, notes)
         except Unfit as error:

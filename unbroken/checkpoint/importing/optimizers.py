@@ -44,7 +44,8 @@ def fitted(
         raise Unfit(["its param_groups are not a list of groups with params"])
     if not isinstance(state, Mapping):
         raise Unfit(["its state is not a dict"])
-    sizes, here = [len(group["params"]) for group in groups], [len(group["params"]) for group in live]
+    sizes = [len(group["params"]) for group in groups]
+    here = [len(group["params"]) for group in live]
     if sizes != here:
         raise Unfit([f"groups of {sizes} parameters in the source, of {here} live"])
     wrong: list[str] = []

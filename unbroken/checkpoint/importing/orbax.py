@@ -185,7 +185,8 @@ def _read_tree(folder: str, not_stored: list[str]) -> Any:
             continue
         parent, last = top, ""
         for key in leaf.key_metadata:
-            parent, last = parent.setdefault(last, _Items() if key.key_type == _SEQUENCE_KEY else {}), key.key
+            parent = parent.setdefault(last, _Items() if key.key_type == _SEQUENCE_KEY else {})
+            last = key.key
             if not isinstance(parent, dict):
                 raise Damaged(os.path.join(folder, _TREE), f"lists {name!r} inside a leaf")
         parent[last] = value
@@ -241,7 +242,8 @@ def _parts(value: Any, pointer: str, depth: int) -> list[AnyPart]:
     if isinstance(value, dict):
         dtype, children = "py:dict", {pointers.token(key): child for key, child in value.items()}
     elif isinstance(value, list | tuple):
-        dtype, children = f"py:{type(value).__name__}", {str(index): child for index, child in enumerate(value)}
+        dtype = f"py:{type(value).__name__}"
+        children = {str(index): child for index, child in enumerate(value)}
     else:
         encoded = scalars.encode(value)
         assert encoded is not None, "JSON and Orbax have no other leaves"

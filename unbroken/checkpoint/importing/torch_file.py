@@ -174,7 +174,8 @@ def _check_storage(told: Any, members: dict[str, range], path: str) -> None:
     _, kind, key, _, num = told
     if kind.name not in STORAGE_DTYPES or not isinstance(key, str) or type(num) is not int:
         raise Damaged(path, f"has a storage of an unknown kind ({kind.name[:60]})")
-    claimed, there = num * STORAGE_DTYPES[kind.name].itemsize, len(members[f"data/{key}"]) if f"data/{key}" in members else None
+    claimed = num * STORAGE_DTYPES[kind.name].itemsize
+    there = len(members[f"data/{key}"]) if f"data/{key}" in members else None
     if claimed != there:
         raise Damaged(path, f"storage {key[:40]!r} claims {claimed} bytes, and {there if there is not None else 'none'} are there")
 

@@ -69,7 +69,8 @@ def peeled(given: Mapping[str, str]) -> Iterator[tuple[dict[str, str], str]]:
         prefix = next((w for w in WRAPPERS if current and all(name.startswith(w) for name in current)), None)
         if prefix is None:
             break
-        current, gone = {name.removeprefix(prefix): value for name, value in current.items()}, gone + prefix
+        current = {name.removeprefix(prefix): value for name, value in current.items()}
+        gone = gone + prefix
     inside = {_INNER.sub("", name): value for name, value in given.items()}
     if len(inside) == len(given) and inside != given:
         yield inside, "module. and _orig_mod. inside names"

@@ -16,7 +16,8 @@ PHASE_COLOURS = dict(zip(PHASES, ("detection", "restart", "snapshot", "restore",
 def losses(reference: Sequence[Curve], attempts: Sequence[Curve], episodes: Sequence[Episode]) -> Html:
     """Draw the loss of both runs over the steps, with the numbered faults."""
     last = max(curve.first_step + len(curve.losses) - 1 for curve in reference)
-    x, y = Axis(0, last), Axis.around(np.array([loss for curve in (*reference, *attempts) for loss in curve.losses]), 0.05)
+    x = Axis(0, last)
+    y = Axis.around(np.array([loss for curve in (*reference, *attempts) for loss in curve.losses]), 0.05)
 
     def line(colour: str, points: Mapping[int, float]) -> Html:
         return tag("polyline", colour, points=coordinates(x.share(list(points)), y.share(list(points.values()))))

@@ -56,7 +56,9 @@ class Job(ExitStack):
         self.nodes: dict[str, subprocess.Popen[bytes]] = {}
         self.step = 0
         self._script = ["-m", "unbroken.cli.demo.train", str(directory), *script_args]
-        self._tell, self._clock, self._read_bytes = tell, SystemClock(), 0
+        self._tell = tell
+        self._clock = SystemClock()
+        self._read_bytes = 0
         self._scratch = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="demo", dir="/tmp")))  # socket paths must be short
         (self._scratch / "unbroken.toml").touch()
         self.callback(lambda: self.kill(self.nodes))

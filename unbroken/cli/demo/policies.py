@@ -68,10 +68,8 @@ def _await_kill(job: Job, number: int) -> list[Struck]:
 
 def _prove(root: Path, policy: str, kills: int, tell: Tell) -> PolicyDemoResult:
     interrupted = DiskTier(str(root / "interrupted"))
-    certificate, failures = (
-        certify(interrupted, against=DiskTier(str(root / "reference"))),
-        read_ledger(Repository.open(interrupted)).failures,
-    )
+    certificate = certify(interrupted, against=DiskTier(str(root / "reference")))
+    failures = read_ledger(Repository.open(interrupted)).failures
     restarts = (root / "interrupted-output.txt").read_text(errors="replace").count("workers started again")
     own = {"No survivor was restarted.": not restarts, "No completed step was lost.": not certificate.steps_lost_total}
     for told in claim_lines(certificate, own):

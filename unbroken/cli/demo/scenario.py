@@ -32,10 +32,14 @@ class Scenario:
     def __init__(self, job: Job, plan: Plan, exporter: Exporter, tell: Tell) -> None:
         self.episodes: list[Episode] = []
         self.recoveries: list[Recovery] = []
-        self._job, self._plan, self._exporter, self._tell = job, plan, exporter, tell
+        self._job = job
+        self._plan = plan
+        self._exporter = exporter
+        self._tell = tell
         self._clock = SystemClock()
         self._names = [f"node{rank}" for rank in range(plan.ranks)]
-        self._spare, self._port = "", 0
+        self._spare = ""
+        self._port = 0
         self._trigger = job.fault_log.with_suffix(".trigger")
         self._may_flip = job.fault_log.with_suffix(".flip")
 
@@ -78,7 +82,8 @@ class Scenario:
         rank = self._plan.lost_rank
         self._add_spare()
         self._train()
-        lost, self._names[rank] = self._names[rank], self._spare
+        lost = self._names[rank]
+        self._names[rank] = self._spare
         # The node's worker halts first, so that the node dies at a known point of the step.
         earlier = len(self._job.strikes())
         self._trigger.touch()
@@ -105,7 +110,9 @@ class Scenario:
         self._say("good", f"Started again, the job {skipped}{_resumed(recovery)}.")
 
     def _fail_node(self) -> None:
-        job, node, generation = self._job, self._names[self._plan.failing_rank], self._generation()
+        job = self._job
+        node = self._names[self._plan.failing_rank]
+        generation = self._generation()
         began_s = unix_time(self._clock)
         self._may_flip.touch()
         self._add_spare([replace(flip, trigger=str(self._may_flip)) for flip in self._plan.flips], migrate=True)
@@ -164,7 +171,9 @@ class Scenario:
 
     def _cut_power(self, at: str, nodes: list[str], rank: int) -> tuple[Struck, int]:
         """Kill these nodes and log it as a fault. Also returns the number of killed processes."""
-        job, generation, time_s = self._job, self._generation(), self._clock.monotonic()
+        job = self._job
+        generation = self._generation()
+        time_s = self._clock.monotonic()
         pid, kills = job.nodes[nodes[0]].pid, job.kill(nodes)
         job.read_progress()
         struck = Struck(at=at, step=job.step + 1, rank=rank, generation=generation, action="kill", time_s=time_s, pid=pid)
@@ -199,7 +208,8 @@ class Scenario:
         self._mark(struck.step, unix_time(self._clock) - self._clock.monotonic() + struck.time_s)
 
     def _mark(self, step: int, time_s: float) -> None:
-        self.episodes[-1].step, self.episodes[-1].time_s = step, time_s
+        self.episodes[-1].step = step
+        self.episodes[-1].time_s = time_s
 
     def _say(self, kind: Kind, text: str) -> None:
         self.episodes[-1].lines.append(text)

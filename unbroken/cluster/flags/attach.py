@@ -127,9 +127,12 @@ def _drop_interpreter(args: Namespace) -> None:
     if words[:1] == ["-u"]:  # workers are unbuffered anyway
         del words[0]
     if len(words) > 1 and words[0] == "-m":
-        args.module, args.training_script, args.training_script_args = True, words[1], words[2:]
+        args.module = True
+        args.training_script = words[1]
+        args.training_script_args = words[2:]
     elif words and words[0].endswith(".py"):
-        args.training_script, args.training_script_args = words[0], words[1:]
+        args.training_script = words[0]
+        args.training_script_args = words[1:]
 
 
 def _find_program(args: Namespace) -> None:

@@ -59,7 +59,9 @@ class Drainer:
     """
 
     def __init__(self, options: HealthOptions, publish: Callable[[Standing], None], clock: Clock) -> None:
-        self._options, self._publish, self._clock = options, publish, clock
+        self._options = options
+        self._publish = publish
+        self._clock = clock
         self._notices = NoticeReader(options.preemption_url) if options.preemption_url else None
         self._notice = ""
         self._published = self._standing(None, "healthy")
@@ -87,7 +89,9 @@ class Drainer:
         if gap_s > POLL_S and self._notice == known and self._clock.monotonic() - self._polled_s < gap_s:
             return
         self._polled_s = self._clock.monotonic()
-        base, node, now_s = placement.shared_directory(self._options), placement.node, unix_time(self._clock)
+        base = placement.shared_directory(self._options)
+        node = placement.node
+        now_s = unix_time(self._clock)
         drain = stored = read_new_json(drains.drain_path(base, node), Drain) if base else None
         if drain is not None and drain.launcher and (drain.launcher != placement.launcher or not self._notice):
             drain = None
@@ -126,7 +130,8 @@ class Drainer:
             self._withdraw()
         if (base, entry) != self._entry or abs(now_s - self._renewed_s) >= drains.RENEW_S:
             drains.write(base, replace(entry, time_s=now_s))
-            self._entry, self._renewed_s = (base, entry), now_s
+            self._entry = (base, entry)
+            self._renewed_s = now_s
 
     def _withdraw(self) -> None:
         if self._entry is not None:
@@ -134,7 +139,8 @@ class Drainer:
                 drains.launcher_path(self._entry[0], self._entry[1].node).unlink()
 
     def _journal(self, base: Path, placement: Placement, now_s: float) -> None:
-        requests, done = drains.read_drains(base), read_json(base / JOURNALLED_FILE, dict[str, str]) or {}
+        requests = drains.read_drains(base)
+        done = read_json(base / JOURNALLED_FILE, dict[str, str]) or {}
         for node in sorted(requests.keys() | done.keys()):
             entry = read_json(drains.launcher_path(base, node), Launcher)
             if (drain := requests.get(node)) is None:
@@ -142,10 +148,12 @@ class Drainer:
             elif entry is None:
                 continue
             elif done.get(node) is None or (done[node] == "drained" and entry.index is not None):
-                action, text = "drain", _announcement(drain, entry, drains.read_roster(base, now_s), requests)
+                action = "drain"
+                text = _announcement(drain, entry, drains.read_roster(base, now_s), requests)
             elif done[node] == "drain" and entry.index is None:
                 undo = "" if drain.launcher else f" After its repair, run: unbroken drain {base} {node} --undo"
-                action, text = "drained", f"{node} is drained, and training continues without it.{undo}"
+                action = "drained"
+                text = f"{node} is drained, and training continues without it.{undo}"
             else:
                 continue
             facts = {"action": action, "text": text, "nodes": [node], "snapshot": action == "drain" and placement.run is not None}

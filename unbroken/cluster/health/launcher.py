@@ -31,16 +31,21 @@ class _Locator:
     """Returns this node's position in the job, or None before the rendezvous. The node's name never changes, whatever its index."""
 
     def __init__(self, options: HealthOptions, config: LaunchConfig, meeting: Meeting, links: WorkerLinks) -> None:
-        self._options, self._meeting, self._links = options, meeting, links
+        self._options = options
+        self._meeting = meeting
+        self._links = links
         self._job = text_digest(config.run_id, config.rdzv_endpoint, hostname() if config.max_nodes == 1 else "")[:16]
-        self._id, self._max_nodes = SystemNonces().nonce(), config.max_nodes
+        self._id = SystemNonces().nonce()
+        self._max_nodes = config.max_nodes
 
     def __call__(self) -> Placement | None:
         meeting, run = self._meeting, self._links.run
         job, rules = meeting.peek(), meeting.endpoint.rules
         if job is None or not job.members:
             return None
-        index, size, master = job.index_of(meeting.node.id), len(job.members), job.store[0]
+        index = job.index_of(meeting.node.id)
+        size = len(job.members)
+        master = job.store[0]
         ranks = [] if index is None else list(job.ranks_of(index))
         folder = run[0] if run else job.run
         min_nodes = rules.min_nodes if rules.has_spares else None

@@ -60,7 +60,8 @@ class NodeMonitor:
 
     def __init__(self, options: HealthOptions, placement: Placement, clock: Clock, root: Path = Path("/")) -> None:
         self.tick_s = max(MIN_TICK_S, options.interval_s / PROBES_PER_SAMPLE)
-        self._options, self._clock = options, clock
+        self._options = options
+        self._clock = clock
         checks = [options.check] if options.check else []
         self._collectors = node_collectors(
             clock, timeout_s=SOURCE_TIMEOUT_S, since_s=KERNEL_LOG_S, dcgm_url=options.dcgm, checks=checks, root=root

@@ -47,7 +47,11 @@ class Reviewer:
     """Reviews a job whose monitors meet in `directory`, and keeps the nodes' verdicts under `nodes`."""
 
     def __init__(self, options: HealthOptions, placement: Placement, directory: Path, nodes: Path, clock: Clock) -> None:
-        self._options, self._placement, self._directory, self._nodes, self._clock = options, placement, directory, nodes, clock
+        self._options = options
+        self._placement = placement
+        self._directory = directory
+        self._nodes = nodes
+        self._clock = clock
         self._history = read_json(directory / HISTORY_FILE, AlertHistory) or AlertHistory()
         earlier = read_json(directory / SUMMARY_FILE, JobHealth) or JobHealth(0)
         self._verdicts = {verdict.node: verdict for verdict in earlier.nodes}
@@ -176,7 +180,8 @@ class Reviewer:
         verdicts = [self._verdicts[report.node] for report in reports]
         if base is None or all(verdict.state in ("healthy", "probation") for verdict in verdicts):
             return
-        requests, drained_s = drains.read_drains(base), read_json(self._directory / DRAINED_FILE, dict[str, float]) or {}
+        requests = drains.read_drains(base)
+        drained_s = read_json(self._directory / DRAINED_FILE, dict[str, float]) or {}
         training = {report.node for report in reports}
         spares = drains.spares(drains.read_roster(base, now_s, without=training), requests) if options.migrate else []
         decision = decide_drain(

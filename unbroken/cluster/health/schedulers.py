@@ -50,7 +50,8 @@ def _patch_from_pod(node: str, patch: bytes) -> int:
     from http.client import HTTPException, HTTPSConnection
 
     headers = {"Authorization": f"Bearer {(SERVICE_ACCOUNT / 'token').read_text().strip()}", "Content-Type": "application/merge-patch+json"}
-    host, port = environment("KUBERNETES_SERVICE_HOST"), int(environment("KUBERNETES_SERVICE_PORT", "443"))
+    host = environment("KUBERNETES_SERVICE_HOST")
+    port = int(environment("KUBERNETES_SERVICE_PORT", "443"))
     connection = HTTPSConnection(host, port, timeout=TIMEOUT_S, context=ssl.create_default_context(cafile=SERVICE_ACCOUNT / "ca.crt"))
     try:
         connection.request("PATCH", f"/api/v1/nodes/{quote(node, safe='')}", patch, headers)

@@ -40,7 +40,9 @@ class HealthSupervisor:
         failures: Callable[[], Sequence[Failure]],
         publish: Callable[[Standing], None],
     ) -> None:
-        self._options, self._placement, self._failures = options, placement, failures
+        self._options = options
+        self._placement = placement
+        self._failures = failures
         self._sent_failures: set[float] = set()
         self._process: subprocess.Popen[bytes] | None = None
         self._closing = threading.Event()

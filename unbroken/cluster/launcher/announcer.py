@@ -38,7 +38,11 @@ class Announcer:
     ) -> None:
         self.num_restarts = 0
         self.excluded: tuple[Move, ...] = ()
-        self._monitor, self._launches, self._bulletin, self._clock, self._say = monitor, launches, bulletin, clock, say
+        self._monitor = monitor
+        self._launches = launches
+        self._bulletin = bulletin
+        self._clock = clock
+        self._say = say
         self._said: set[str] = set()
         self._board = Board()
         self._posted = Posted(time_s=0.0, waiting=None)
@@ -56,7 +60,8 @@ class Announcer:
 
     def show(self, job: JobState, node: NodeState, *, is_training: bool) -> None:
         """Keep the board up to date. The node of rank 0 does that."""
-        before, self.excluded = self.excluded, tuple(excluded(job.moves))
+        before = self.excluded
+        self.excluded = tuple(excluded(job.moves))
         for move in self.excluded:
             if move not in before and (job.failure is None or move != job.failure.move) and move.outcome not in job.reason:
                 self._say(f"{move.outcome}: {move.reason}")

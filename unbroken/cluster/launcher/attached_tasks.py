@@ -28,14 +28,19 @@ POLL_S = 0.1
 PATIENCE = 4
 """In units of `node_timeout_s`. The tasks start together, but import torch at different speeds."""
 
-_TOGETHER, _APART, _LATE = "together", "apart", "late"
+_TOGETHER = "together"
+_APART = "apart"
+_LATE = "late"
 
 
 class AttachedTasks:
     """One task's part in the decision."""
 
     def __init__(self, step: Step, argv: Sequence[str], directory: str, timeouts: Timeouts, clock: Clock) -> None:
-        self._step, self._directory, self._timeouts, self._clock = step, directory, timeouts, clock
+        self._step = step
+        self._directory = directory
+        self._timeouts = timeouts
+        self._clock = clock
         self._command = text_digest(*map(ascii, (directory, *argv)))
         self._patience_s = PATIENCE * timeouts.node_s
         self._deadline_s = clock.monotonic() + self._patience_s

@@ -29,7 +29,9 @@ class Bulletin:
     """
 
     def __init__(self, location: Callable[[], str], notify: Callable[[object], None] | None, clock: Clock) -> None:
-        self._location, self._notify, self._clock = location, notify, clock
+        self._location = location
+        self._notify = notify
+        self._clock = clock
         self._board: Board | None = None
         self._is_closed = False
         self._news = threading.Event()
@@ -58,7 +60,9 @@ class Bulletin:
         while not is_last:
             self._news.wait(RENEW_S)
             self._news.clear()
-            is_last, board, location = self._is_closed, self._board, self._location()
+            is_last = self._is_closed
+            board = self._board
+            location = self._location()
             if board is None:
                 continue
             self._alert(board, announced, location)

@@ -48,16 +48,19 @@ class Evidence:
     """Collects what the leader's restart policy needs to know of this node. Call `started` whenever workers have been started."""
 
     def __init__(self, pool: WorkerPool, monitor: ProgressMonitor) -> None:
-        self._pool, self._monitor = pool, monitor
+        self._pool = pool
+        self._monitor = monitor
         self._before = self._latest = Progress()
         self.paths = LostPaths()
-        self._looked_s, self._is_hung = 0.0, False
+        self._looked_s = 0.0
+        self._is_hung = False
         self._oom_kills = oom_kills()
 
     def started(self) -> None:
         """Note that a generation which the agent has shown before is not that of the present workers."""
         self._before = self._latest
-        self._pool.links.attempt, self._is_hung = Attempt(), False
+        self._pool.links.attempt = Attempt()
+        self._is_hung = False
         self._oom_kills = oom_kills()
 
     def has_stepped(self) -> bool:
@@ -102,7 +105,9 @@ class Evidence:
         `hang` is the diagnosis of workers that were ended outside their loop.
         """
         pool, progress = self._pool, self._monitor.progress()
-        ranks, files, is_new = pool.assignment.ranks, pool.logs.files.error_files, self._is_new(progress)
+        ranks = pool.assignment.ranks
+        files = pool.logs.files.error_files
+        is_new = self._is_new(progress)
         causes = causes | {local: 1 for local, path in files.items() if local not in pool.codes and has_error(path)}
         failed = {ranks[local]: (code, files.get(local, "")) for local, code in causes.items()}
         rank, error = root_cause(failed) if failed else (-1, "")

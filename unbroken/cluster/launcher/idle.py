@@ -91,7 +91,9 @@ class Idle:
 
     def test(self, job: JobState) -> None:
         """Take part in the test that the leader has asked for, and in no other."""
-        tester, test, node = self.tester, job.test, self._meeting.node
+        tester = self.tester
+        test = job.test
+        node = self._meeting.node
         if tester is None:
             return
         if tester.name and (test is None or test.name != tester.name):
@@ -122,7 +124,9 @@ class Idle:
 
     def give_up_on_leader(self) -> JobState | None:
         """Return the job's last state if the leader has been silent for too long."""
-        meeting, endpoint, silent_s = self._meeting, self._meeting.endpoint, self._leader.silent_s
+        meeting = self._meeting
+        endpoint = self._meeting.endpoint
+        silent_s = self._leader.silent_s
         timeout_s = endpoint.rules.join_timeout_s if self._leader.has_reached else endpoint.connect_timeout_s
         if silent_s > timeout_s:
             fix = "Check that node 0 is running and that the address and port are right"

@@ -66,7 +66,8 @@ class IdleWorkers:
         now_s = self._around.clock.monotonic()
         if now_s - self._looked_s < LOOK_S:
             return
-        samples, self._pool.links.samples = self._pool.links.samples, {}
+        samples = self._pool.links.samples
+        self._pool.links.samples = {}
         idleness = self._examine(samples, now_s) if self._is_watching(job) else None
         self._looked_s = now_s
         if idleness != node.idleness:

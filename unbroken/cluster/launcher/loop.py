@@ -49,8 +49,11 @@ class Launcher:
 
     def __init__(self, meeting: Meeting, pool: WorkerPool, around: Surroundings) -> None:
         self.announcer = Announcer(around.monitor, around.launches, around.bulletin, around.clock, around.say)
-        self.meeting, self._pool, self._around = meeting, pool, around
-        self._now, self._say = around.clock.monotonic, around.say
+        self.meeting = meeting
+        self._pool = pool
+        self._around = around
+        self._now = around.clock.monotonic
+        self._say = around.say
         self._say_once = self.announcer.say_once
         self._is_alone = pool.setup.config.max_nodes == 1
         self._keeps_survivors = pool.links.launch.keeps_survivors
@@ -187,7 +190,9 @@ class Launcher:
             launch.awaited = job.run
 
     def _start_workers(self, job: JobState) -> None:
-        pool, node, before = self._pool, self.meeting.node, self._rounds.job
+        pool = self._pool
+        node = self.meeting.node
+        before = self._rounds.job
         was_drained = job.round > node.round + 1  # it has waited as a spare since its workers stopped
         self._rounds.close_stores()
         assignment, notice = self._rounds.enter(job)
@@ -245,7 +250,9 @@ class Launcher:
 
     def _stop_workers(self) -> None:
         """End this node's part in the round, and report how it went. Every node comes here after a failure anywhere in the job."""
-        pool, meeting, was_pausing = self._pool, self.meeting, self._is_pausing
+        pool = self._pool
+        meeting = self.meeting
+        was_pausing = self._is_pausing
         self._detected_s = self._detected_s or self._now()
         if self._replacer.why_not:
             self._say(self._replacer.why_not)

@@ -41,7 +41,8 @@ class NodeTester:
     """
 
     def __init__(self, pool: WorkerPool, clock: Clock) -> None:
-        self._pool, self._clock = pool, clock
+        self._pool = pool
+        self._clock = clock
         self._processes: list[Process] = []
         self._deadline_s = 0.0
         self.name = ""
@@ -83,7 +84,8 @@ class NodeTester:
         is_computing = any(not ended and report.stage != "collective" for ended, report in zip(has_ended, reports, strict=True))
         if is_computing or not (own or all(has_ended)):
             return None
-        name, failed = self.name, [reports[local] for local in own] or [report for report in reports if report.stage != "passed"]
+        name = self.name
+        failed = [reports[local] for local in own] or [report for report in reports if report.stage != "passed"]
         self.stop()
         if not failed:
             return TestResult(name)
@@ -98,7 +100,8 @@ class NodeTester:
         wait_for_exits((process.fd for process in self._processes), REAP_S, self._clock)
         for process in self._processes:
             process.reap()
-        self.name, self._processes = "", []
+        self.name = ""
+        self._processes = []
 
     def _path(self, local: int) -> Path:
         return Path(f"{self._pool.links.path}.test-{local}")

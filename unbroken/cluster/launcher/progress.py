@@ -148,7 +148,8 @@ class ProgressMonitor:
 
     def close(self) -> None:
         """Disconnect. A later call reconnects."""
-        client, self._client = self._client, None
+        client = self._client
+        self._client = None
         if client is not None:
             client.close()
 

@@ -67,7 +67,8 @@ class SignalInbox:
                 pass
         except BlockingIOError:
             pass
-        arrived, self._arrived = self._arrived, []
+        arrived = self._arrived
+        self._arrived = []
         return arrived
 
     def _arrive(self, number: int, frame: FrameType | None) -> None:

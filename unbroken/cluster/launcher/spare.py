@@ -27,11 +27,14 @@ class Spare:
     def __init__(self, pool: WorkerPool, monitor: ProgressMonitor, clock: Clock) -> None:
         self.has_released = False
         self.imports = None if pool.setup.server is None else SharedImports(pool.setup.server, clock)
-        self._pool, self._monitor = pool, monitor
+        self._pool = pool
+        self._monitor = monitor
 
     def wait(self, node: NodeState, job: JobState, *, is_wanted: bool) -> bool:
         """Keep standby processes if the node `is_wanted`. Returns True if the leader has asked for workers, and they are ready."""
-        server, standbys, is_asked = self._pool.setup.server, self._pool.setup.hot_standbys, node.id in job.preparing
+        server = self._pool.setup.server
+        standbys = self._pool.setup.hot_standbys
+        is_asked = node.id in job.preparing
         if node.round >= 0 and not self.has_released:
             self.has_released = True
             self._monitor.release()

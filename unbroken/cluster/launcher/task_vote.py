@@ -53,11 +53,16 @@ class TaskVote:
 
     def __init__(self, step: Step, argv: Sequence[str], links: WorkerLinks, timeouts: Timeouts, clock: Clock) -> None:
         self.is_one_job = False
-        self._step, self._timeouts, self._clock = step, timeouts, clock
+        self._step = step
+        self._timeouts = timeouts
+        self._clock = clock
         self._command = text_digest(*map(ascii, argv))
-        self._launch, self._wanted = links.launch, links.wanted
+        self._launch = links.launch
+        self._wanted = links.wanted
         self._opened_s: float | None = None
-        self._has_ended, self._has_failed, self._is_decided = threading.Event(), threading.Event(), threading.Event()
+        self._has_ended = threading.Event()
+        self._has_failed = threading.Event()
+        self._is_decided = threading.Event()
         self._thread = StoreThread(self._run, name="task-vote")
 
     def start(self) -> None:
@@ -84,7 +89,8 @@ class TaskVote:
                 self.is_one_job = self._decide(store) == _TOGETHER
             finally:
                 if not self.is_one_job:
-                    self._launch.refused, self._launch.is_undecided = b"", False
+                    self._launch.refused = b""
+                    self._launch.is_undecided = False
                 self._is_decided.set()
             informed, deadline_s = store.add("informed", 1), self._clock.monotonic() + TASK_TIMEOUT_S
             while self._step.is_first and informed < sum(self._step.tasks) and self._clock.monotonic() < deadline_s:
@@ -208,7 +214,8 @@ class TaskOfItsOwn(JobOfOne):
 
 def process_state() -> Callable[[], None]:
     """Return a function that restores the present environment variables and signal handlers."""
-    variables, handlers = dict(os.environ), {number: signal.getsignal(number) for number in signal.valid_signals()}
+    variables = dict(os.environ)
+    handlers = {number: signal.getsignal(number) for number in signal.valid_signals()}
 
     def restore() -> None:
         os.environ.clear()

@@ -9,7 +9,8 @@ from unbroken.core.errors import Refused
 
 def screen_newcomers(roster: Roster) -> list[Node]:
     """Reject the launchers that do not fit this job, and return those that wait for an index."""
-    own, known = roster.own.state, {node.state.id for node in roster.members.values()} | roster.job.rejected.keys()
+    own = roster.own.state
+    known = {node.state.id for node in roster.members.values()} | roster.job.rejected.keys()
     waiting = []
     for node in [node for node in roster.nodes.values() if node.state.id not in known and not roster.is_suspect(node)]:
         state = node.state

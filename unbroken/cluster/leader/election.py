@@ -74,7 +74,8 @@ class Election:
             return
         version, holder = (0, None) if register is None else _read(register)
         if version != self._version:
-            self._version, self._changed_s = version, now_s
+            self._version = version
+            self._changed_s = now_s
         is_lost = silent_s > self._timeouts.node_s
         if register is None or holder is None:
             self.leader = self._entry if is_closed or is_lost else self.leader
@@ -83,7 +84,8 @@ class Election:
         elif may_lead and (is_closed or (is_lost and now_s - self._changed_s > self._timeouts.lease_s)):
             own = replace(self._candidate(), job=holder.job, term=holder.term + 1)
             if register.swap(version, msgspec.json.encode(own)):
-                self.leader, self._confirmed_s = own, now_s
+                self.leader = own
+                self._confirmed_s = now_s
 
 
 def _read(register: Register) -> tuple[int, Leader | None]:

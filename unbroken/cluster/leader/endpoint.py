@@ -79,7 +79,9 @@ def endpoint_of(
         ValueError: A flag is invalid.
         Refused: The job is too large.
     """
-    least, most, is_static = config.min_nodes, config.max_nodes, config.rdzv_backend == "static"
+    least = config.min_nodes
+    most = config.max_nodes
+    is_static = config.rdzv_backend == "static"
     if most == 1:
         return None
     conf = RendezvousParameters(config.rdzv_backend, config.rdzv_endpoint, config.run_id, least, most, **config.rdzv_configs)

@@ -28,7 +28,11 @@ NUM_DEPUTIES = 32
 ERRORS = (OSError, RuntimeError, ValueError, msgspec.MsgspecError)
 
 IDS, VERSION = "unbroken/nodes", "unbroken/version"
-_JOB, _SIZES, _MEMBERS, _SEATS, _BEATS = "unbroken/job", "unbroken/sizes", "unbroken/members", "unbroken/seats", "unbroken/beats"
+_JOB = "unbroken/job"
+_SIZES = "unbroken/sizes"
+_MEMBERS = "unbroken/members"
+_SEATS = "unbroken/seats"
+_BEATS = "unbroken/beats"
 
 _decode_state = msgspec.json.Decoder(NodeState).decode
 
@@ -108,7 +112,8 @@ class FollowerMailbox:
     """One launcher's end of a connection to the store."""
 
     def __init__(self, store: Any, launcher: str) -> None:
-        self._store, self._id = store, launcher
+        self._store = store
+        self._id = launcher
         self._seat = f"{_SEATS}/{launcher}"
         self._version = 0
         self._job: JobState | None = None
@@ -122,7 +127,8 @@ class FollowerMailbox:
         """Return the job's state. While a new one is being written, that is the previous one, or None."""
         version = self._store.add(VERSION, 0)  # `get` would take two round trips
         if version != self._version and (job := self._read()) is not None:
-            self._job, self._version = job, version
+            self._job = job
+            self._version = version
         return self._job
 
     def send(self, state: NodeState) -> None:

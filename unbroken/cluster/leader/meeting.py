@@ -37,7 +37,8 @@ class Meeting(ABC):
     """
 
     def __init__(self, endpoint: Endpoint, options: Options, clock: Clock) -> None:
-        self.endpoint, self.clock = endpoint, clock
+        self.endpoint = endpoint
+        self.clock = clock
         self.node = replace(endpoint.node, min_workers=options.min_workers)
         self.fds: list[int] = []
         self._options = options
@@ -121,7 +122,9 @@ class ElasticRendezvous(JobOfOne):
         where = config.rdzv_backend, config.rdzv_endpoint, config.run_id
         parameters = RendezvousParameters(*where, config.min_nodes, config.max_nodes, config.local_addr, **config.rdzv_configs)
         self._handler = get_rendezvous_handler(parameters)
-        self._max_nodes, self._waiting, self._say = config.max_nodes, waiting, say
+        self._max_nodes = config.max_nodes
+        self._waiting = waiting
+        self._say = say
         self._store: Any = None
         self._met = JobState()
 

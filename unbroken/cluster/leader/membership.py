@@ -113,7 +113,8 @@ class Membership:
         if not roster.job.run:
             roster.job = replace(roster.job, run=members[0].state.run)
         if roster.job.phase == "running" and (reason := self._resizing.reason(waiting, is_training=len(busy) == len(members))):
-            roster.job, self._is_planned = replace(roster.job, phase="resizing", reason=reason, failure=None), True
+            roster.job = replace(roster.job, phase="resizing", reason=reason, failure=None)
+            self._is_planned = True
         asked = roster.asked_to_end()
         if not busy and (asked or not self._is_planned):
             because = f"{signal.Signals(asked.signal).name} on {asked}: " if asked and not roster.is_alone else ""
@@ -244,7 +245,9 @@ class Membership:
 
     def _remember(self, failure: Failure, verdict: Verdict) -> None:
         """Put a verdict into effect."""
-        failure, outage, awaited = verdict.applied_to(failure), verdict.outage, None
+        failure = verdict.applied_to(failure)
+        outage = verdict.outage
+        awaited = None
         if outage is not None:
             self._paused_until_s = failure.at_s + outage.pause_s
             error = failure.summary or failure.error
@@ -296,8 +299,10 @@ class Membership:
     def _start_round(self, nodes: list[Node]) -> None:
         roster = self._roster
         states = with_workers([node.state for node in nodes], roster.job.moves)
-        roster.members, self._is_planned = dict(enumerate(nodes)), False
-        self._started_s, self._stopped_s = roster.now_s, None
+        roster.members = dict(enumerate(nodes))
+        self._is_planned = False
+        self._started_s = roster.now_s
+        self._stopped_s = None
         self._resizing.restarted()
         for node in nodes:
             node.is_tested = False

@@ -46,7 +46,8 @@ class NodeTests:
     def __init__(self, name: str, store: tuple[str, int], newcomers: Sequence[str] = ()) -> None:
         self.faults: dict[Place, str] = {}
         self.has_failures = False
-        self._name, self._store = name, store
+        self._name = name
+        self._store = store
         self._doubted = list(newcomers)
         self._passed: set[str] = set()
         self._failed_with: defaultdict[str, dict[str, str]] = defaultdict(dict)

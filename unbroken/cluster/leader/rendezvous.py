@@ -141,7 +141,8 @@ class Rendezvous(Meeting):
             return
         self._run_known_s = min(self._run_known_s, now_s)
         if not self._election.is_leader or now_s - self._run_known_s > 2 * BEAT_S:
-            self._lease, self._lease_job = lease_at(job.run, job.leader.job, self._timeouts), job.leader.job
+            self._lease = lease_at(job.run, job.leader.job, self._timeouts)
+            self._lease_job = job.leader.job
 
     def _elect(self, role: Role, now_s: float) -> None:
         election, is_over = self._election, not role.thread.is_alive()

@@ -56,7 +56,9 @@ class Roster:
                 self.nodes[state.id] = Node(state, now_s, now_s)
             node = self.nodes[state.id]
             if state != node.state:
-                node.state, node.heard_s, node.is_closed = state, now_s, False
+                node.state = state
+                node.heard_s = now_s
+                node.is_closed = False
         for name in closed:
             self.nodes[name].is_closed = True
 

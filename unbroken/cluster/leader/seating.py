@@ -25,7 +25,8 @@ def assign(roster: Roster, waiting: list[Node]) -> None:
     del nodes[max(roster.min_nodes, len(nodes) - len(unwanted)) :]  # those only serve to reach the minimum
     if (count := roster.largest_fit(len(nodes))) < min(len(nodes), rules.max_nodes):
         nodes = sorted(nodes, key=lambda node: held.get(node, rules.max_nodes))[:count]
-    roster.members, others = {}, []
+    roster.members = {}
+    others = []
     for node in nodes:
         index = held.get(node, node.state.index)
         if index is not None and index < rules.max_nodes and index not in roster.members:

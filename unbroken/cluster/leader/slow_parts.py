@@ -63,7 +63,8 @@ class SlowParts:
         slow = _slowest(members, self._acquitted)
         watched = slow and (slow.node, slow.local_ranks[0] if len(slow.local_ranks) == 1 else -1)
         if watched != self._watched:
-            self._watched, self._since_s = watched, now_s
+            self._watched = watched
+            self._since_s = now_s
         if slow is None or not _is_worth_it(slow, members[slow.node], now_s - self._since_s):
             return None, ()
 

@@ -1,4 +1,4 @@
-"""Plan the next round while the job trains, so that hot standbys can form its process group in advance.
+"""Plan the next round, so that hot standbys can form its process group in advance.
 
 A process group cannot exchange a member, so each likely next round has standbys of its own. The first has the present nodes. Each further
 one has the spare in place of one node: of those at risk, and in a small job of every node.
@@ -40,7 +40,8 @@ def plan_groups(roster: Roster, waiting: list[Node]) -> None:
             is_settled = False
             continue
         is_settled &= stages == {"waiting"}
-        groups.append(group if parts[0] is None else replace(group, store=(states[0].address, parts[0].store_port)))
+        store = None if parts[0] is None else (states[0].address, parts[0].store_port)
+        groups.append(replace(group, store=store))
 
     number = job.last_standby_group
     for (spare, replaced), states in likely.items():

@@ -76,11 +76,15 @@ class CommandPool(WorkerPool):
         return self.can_fork and self._known == {self.processes[0].pid} and not self.links.launch.num_trained
 
     def start(self, assignment: Assignment) -> None:
-        self._has_delegated, self.links.inner_paths = False, []
-        self.links.members, self.links.outcomes, self.links.launch.num_trained = [], [], 0
+        self._has_delegated = False
+        self.links.inner_paths = []
+        self.links.members = []
+        self.links.outcomes = []
+        self.links.launch.num_trained = 0
         for fd in self._members.values():
             os.close(fd)
-        self._known, self._members = set(), {}
+        self._known = set()
+        self._members = {}
         super().start(assignment)
 
     def poll(self) -> None:

@@ -30,7 +30,9 @@ class Events:
 
     def __init__(self, config: LaunchConfig, python: str, clock: Clock) -> None:
         self.restarts = 0
-        self._config, self._entry_point, self._clock = config, os.path.basename(python), clock
+        self._config = config
+        self._entry_point = os.path.basename(python)
+        self._clock = clock
         self._assignment: Assignment | None = None
         self._began_s = self._idle_since_s = clock.monotonic()
 
@@ -40,7 +42,8 @@ class Events:
 
     def assigned(self, assignment: Assignment) -> None:
         """Record that the wait has ended, and that this node has ranks."""
-        self._assignment, self.restarts = assignment, assignment.round
+        self._assignment = assignment
+        self.restarts = assignment.round
         self.launcher("RENDEZVOUS", duration_ms=1000 * (self._clock.monotonic() - self._idle_since_s))
         self.launcher("ASSIGN_WORKER_RANKS", duration_ms=0.0)
 

@@ -126,7 +126,8 @@ class ForkServer:
         self._pending += entries
         if entries or not self._pending or self._successor is not None:
             return
-        entries, self._pending = self._pending, []
+        entries = self._pending
+        self._pending = []
         self._num_successors += 1
         if self._num_successors >= MAX_SUCCESSORS:
             self.import_log = ""
@@ -197,13 +198,17 @@ class ForkServer:
                 self._fallback = self._process, self._connection
                 self._process = self._connection = None
             self._stop()
-            self._process, self._connection, self._is_ready, self._successor = successor.process, successor.connection, True, None
+            self._process = successor.process
+            self._connection = successor.connection
+            self._is_ready = True
+            self._successor = None
             self._report(warmed.dropped, say)
             return
         self._drop_successor()
         if self._is_careful:
             say(f"restarts will import {warmed.spoiled_by} and later libraries again, because it {warmed.dropped[warmed.spoiled_by]}")
-            self.import_log, self._pending = "", []
+            self.import_log = ""
+            self._pending = []
         else:
             self._is_careful, self._pending = True, [*successor.entries, *self._pending]
 
@@ -227,7 +232,10 @@ class ForkServer:
             _kill(self._process)
         for pid in self.standby:
             _kill(ForkedProcess(pid))
-        self._process, self._connection, self._is_ready, self.standby = None, None, False, ()
+        self._process = None
+        self._connection = None
+        self._is_ready = False
+        self.standby = ()
 
     def fork(self, order: Order) -> int:
         """Start one worker as a child of this process and return its pid. Raises ServerLost on failure."""

@@ -59,7 +59,8 @@ class WorkerLinks:
     """
 
     def __init__(self, path: str, *, keeps_survivors: bool = False) -> None:
-        self.path, self.launch = path, link.Launch(keeps_survivors=keeps_survivors)
+        self.path = path
+        self.launch = link.Launch(keeps_survivors=keeps_survivors)
         self.reports: dict[int, link.Report] = {}
         self.attempt = Attempt()
         self.stages: dict[int, link.Staged] = {}
@@ -195,7 +196,8 @@ class WorkerLinks:
         """Serve one request. Each has its own thread, because its sender may be frozen."""
         with connection, contextlib.suppress(OSError, ValueError, msgspec.MsgspecError), connection.makefile("rb") as stream:
             connection.settimeout(link.TIMEOUT_S)
-            pid, request = peer_credentials(connection)[0], msgspec.json.decode(stream.readline(), type=link.Request)
+            pid = peer_credentials(connection)[0]
+            request = msgspec.json.decode(stream.readline(), type=link.Request)
             with self._lock:
                 if self._is_closed:
                     return

@@ -21,7 +21,9 @@ class NoRunWarning:
     """Says so once for each launch. A launcher inside the command does it for its own workers."""
 
     def __init__(self, links: WorkerLinks, clock: Clock, say: Callable[[str], None]) -> None:
-        self._links, self._clock, self._say = links, clock, say
+        self._links = links
+        self._clock = clock
+        self._say = say
         self._due_s = clock.monotonic() + PATIENCE_S
 
     def started(self) -> None:

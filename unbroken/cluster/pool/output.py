@@ -42,7 +42,8 @@ class Output(contextlib.ExitStack):
 
     def __init__(self, files: LogsDest, prefix: str) -> None:
         super().__init__()
-        self._files, self._prefix = files, prefix
+        self._files = files
+        self._prefix = prefix
         self._channels: dict[int, str] | None = None
         self._control: socket.socket | None = None
         self._offsets: dict[int, int] = {}

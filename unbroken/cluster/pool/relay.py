@@ -38,7 +38,9 @@ def copy_window_size(terminal: int) -> None:
 class _Channel:
     def __init__(self, fd: int) -> None:
         os.set_blocking(fd, False)
-        self.fd, self.is_open, self._is_terminal = fd, True, os.isatty(fd)
+        self.fd = fd
+        self.is_open = True
+        self._is_terminal = os.isatty(fd)
         self._recent: list[tuple[float, bytearray]] = []
         """The output in portions of a second, each with the time of its first byte."""
 
@@ -61,7 +63,8 @@ class _Channel:
         for _ in range(MAX_DRAIN_READS):
             if not self.forward():
                 break
-        recent, self._recent = self._recent, []
+        recent = self._recent
+        self._recent = []
         return b"".join(data for moment_s, data in recent if time.monotonic() - moment_s < TAIL_S)[-TAIL_BYTES:]
 
     def _remember(self, data: bytes) -> None:

@@ -27,7 +27,9 @@ class WorkerReplacer:
     """
 
     def __init__(self, pool: WorkerPool, clock: Clock) -> None:
-        self._pool, self._links, self._clock = pool, pool.links, clock
+        self._pool = pool
+        self._links = pool.links
+        self._clock = clock
         self._reports = pool.links.reports
         self._continues = policy_in_force().continues
         self._told: set[int] = set()
@@ -115,7 +117,10 @@ class WorkerReplacer:
     def reset(self, notice: Notice | None = None) -> None:
         """Forget all workers, because new ones start. With `notice`, they are the replacements of a lost node."""
         self._links.forget()
-        self.notice, self._told, self.why_not, self.cancelled = notice, set(), "", set()
+        self.notice = notice
+        self._told = set()
+        self.why_not = ""
+        self.cancelled = set()
 
     def _pending(self) -> set[int]:
         is_meeting = self.notice is not None and self.notice.is_started

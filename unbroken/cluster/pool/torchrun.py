@@ -111,7 +111,8 @@ class Logs(contextlib.ExitStack):
     def __init__(self, config: LaunchConfig, ranks: range, envs: dict[int, dict[str, str]], on_timer: Callable[..., None]) -> None:
         super().__init__()
         assert config.logs_specs is not None, "torchrun's config always has them"
-        self._config, self._ranks = config, ranks
+        self._config = config
+        self._ranks = ranks
         self.files = self._create_files(config.logs_specs, envs)
         if environment("TORCHELASTIC_ENABLE_FILE_TIMER") == "1":
             path = environment("TORCHELASTIC_TIMER_FILE") or os.path.join(tempfile.gettempdir(), f"watchdog_timer_{uuid.uuid4()}")

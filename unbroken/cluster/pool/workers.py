@@ -66,7 +66,9 @@ class Process:
     """
 
     def __init__(self, child: subprocess.Popen[bytes] | ForkedProcess) -> None:
-        self.pid, self.fd, self._child = child.pid, pidfd(child.pid), child
+        self.pid = child.pid
+        self.fd = pidfd(child.pid)
+        self._child = child
 
     def exit_code(self) -> int | None:
         return peek_exit(self.pid)
@@ -97,13 +99,16 @@ class WorkerPool:
     _output: Output
 
     def __init__(self, setup: Setup, clock: Clock, say: Callable[[str], None]) -> None:
-        self.setup, self.links, self.devices = setup, setup.links, setup.devices
+        self.setup = setup
+        self.links = setup.links
+        self.devices = setup.devices
         self.processes: dict[int, Process] = {}
         self.codes: dict[int, int] = {}
         self.vacant: set[int] = set()
         self.left_early: list[int] = []
         self.is_started = self.is_forked = self.has_unkillable = False
-        self._clock, self._say = clock, say
+        self._clock = clock
+        self._say = say
         self._no_run = NoRunWarning(self.links, clock, say)
         self._events = Events(setup.config, setup.python, clock)
         self._exported: dict[str, str] = {}
@@ -138,7 +143,10 @@ class WorkerPool:
 
     def start(self, assignment: Assignment) -> None:
         """Start all workers, from the fork server if possible."""
-        self.assignment, self.processes, self.codes, self.vacant = assignment, {}, {}, set()
+        self.assignment = assignment
+        self.processes = {}
+        self.codes = {}
+        self.vacant = set()
         self.left_early = []
         self.links.launch.awaited = self.links.launch.awaited or self.links.unfinished
         self._envs = {local: self._variables(assignment, local) for local in range(len(assignment.ranks))}
@@ -155,7 +163,8 @@ class WorkerPool:
         except ServerLost as error:
             self._say(f"the warm fork server is gone ({error}): workers are started without it")
             self._reap_all()
-            self.processes, self.is_forked = {}, False
+            self.processes = {}
+            self.is_forked = False
             self._start_all()
         self.logs.follow()
         for local, process in self.processes.items():
@@ -166,7 +175,8 @@ class WorkerPool:
         with contextlib.suppress(OSError):
             if (error_file := self.logs.files.error_files[local]) != os.devnull:
                 os.unlink(error_file)  # left by the previous worker
-        dead, self.processes[local] = self.processes[local], self._create(local, self._envs[local] | env, appends=True)
+        dead = self.processes[local]
+        self.processes[local] = self._create(local, self._envs[local] | env, appends=True)
         dead.reap()
         del self.codes[local]
         self.vacant.discard(local)

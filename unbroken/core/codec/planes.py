@@ -1,6 +1,7 @@
 """Lossless chunk compression: split numbers, or their deltas from an older chunk, into byte planes and compress each with zstd.
 
-    width u8, then for each plane: mode u8 (0 as it is, 1 zstd, 2 one value), length u32, bytes; then trailing bytes
+    width u8, then for each plane: mode u8 (0 as it is, 1 zstd, 2 one value), length u32, bytes;
+    then trailing bytes
 
 The low bytes of trained values look random and the high bytes hardly vary, so planes separate what compresses from what does not. Deltas
 are integer differences of bit patterns, zigzag-encoded so that small ones have zero high bytes. The entropy of a sample selects the codec.
@@ -22,14 +23,19 @@ import zstandard
 
 from unbroken.core.ports import Buffer
 
-IDENTITY, PLANES, DIFFERENCE, XOR = 0, 1, 2, 3
+IDENTITY = 0
+PLANES = 1
+DIFFERENCE = 2
+XOR = 3
 """The registry of codecs: the numbers that files hold. Those that lose something are in `core.codec.lossy`."""
 
 QUANTISED, QUANTISED_DIFFERENCE = 4, 5
 
 NEEDS_BASE = frozenset({DIFFERENCE, XOR, QUANTISED_DIFFERENCE})
 
-_RAW, _ZSTD, _CONSTANT = 0, 1, 2
+_RAW = 0
+_ZSTD = 1
+_CONSTANT = 2
 _PLANE = struct.Struct("<BI")
 _WIDTHS = (1, 2, 4, 8)
 _SAMPLES, _SAMPLE_BYTES = 8, 1 << 10

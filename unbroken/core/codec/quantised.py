@@ -1,7 +1,8 @@
 """Block-wise quantisation of float tensors, with a measured and stored error bound.
 
     scheme u8, domain u8, width of a scale u8, zero u8, elements u64, exact elements u64, bound f64,
-    then scales, codes, places of exact elements, exact elements, each: codec u8, bytes u64, as `core.codec.planes` makes it
+    then scales, codes, places of exact elements, exact elements,
+    each: codec u8, bytes u64, as `core.codec.planes` makes it
 
 Each block of 128 values is scaled to the range of the code and rounded to FP8 (e4m3) or to an integer of 8, 7, 4 or 3 bits. Weights are
 quantised as deltas from the previous decoded checkpoint, so errors do not accumulate. Second moments are quantised as square roots, or

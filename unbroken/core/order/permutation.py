@@ -21,7 +21,9 @@ _ROUNDS = 8
 _ROUNDS_SMALL = 32
 _SMALL_BITS = 6
 _SPREAD, _MULTIPLY_1, _MULTIPLY_2 = (np.uint64(c) for c in (0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB))
-_SHIFT_1, _SHIFT_2, _SHIFT_3 = np.uint64(30), np.uint64(27), np.uint64(31)
+_SHIFT_1 = np.uint64(30)
+_SHIFT_2 = np.uint64(27)
+_SHIFT_3 = np.uint64(31)
 
 Words = NDArray[np.uint64]
 

@@ -64,7 +64,9 @@ class Schedule:
         *,
         dealt: Sequence[Sequence[int]] = (),
     ) -> None:
-        self.num_units, self.world_size, self.shards = num_units, world_size, shards
+        self.num_units = num_units
+        self.world_size = world_size
+        self.shards = shards
         self.blocks: Sequence[Sequence[int]] = dealt or blocks(num_units, world_size, interleave or shards)
         self.num_rounds = max(map(len, self.blocks))
         self.dropped = join((Node(0, unit) for unit in set(range(num_units)).difference(*self.blocks)), num_units)

@@ -136,7 +136,8 @@ class SampleOrder:
         _check_count("units", units, MAX_UNITS)
         _check_count("global_batch", units * unit_size, self.walks[0].length if self.drop_last else MAX_GLOBAL_BATCH)
         other = copy.copy(self)
-        other.units, other.global_batch = units, units * unit_size
+        other.units = units
+        other.global_batch = units * unit_size
         other._base_step, other._base_batch = step, (self._batch(step)[0], self._batch(step + 1)[0])  # a finished epoch stays finished
         return other
 

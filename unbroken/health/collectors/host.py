@@ -65,7 +65,8 @@ def read_ports(root: Path) -> Sample:
             device.put(indicator, _read(port, name))
         if not is_used_by_nccl(device.id, environment("NCCL_IB_HCA") or ""):
             device.put("link_required", False)
-        is_ethernet, is_disabled = _read(port, "link_layer") != "InfiniBand", "Disabled" in _read(port, "phys_state")
+        is_ethernet = _read(port, "link_layer") != "InfiniBand"
+        is_disabled = "Disabled" in _read(port, "phys_state")
         rdma_ports.append(Port(device, is_ethernet, is_disabled, _read(adapter, "sys_image_guid"), _read(port, "sm_lid")))
     sample = Sample(classify(rdma_ports))
     for port in sorted(root.glob("sys/class/net/*")):
@@ -94,9 +95,12 @@ class KernelLogReader:
     """Follows /dev/kmsg and reports the errors that last occurred within `since_s` seconds."""
 
     def __init__(self, path: Path, since_s: float, clock: Clock) -> None:
-        self._path, self._since_s, self._clock = path, since_s, clock
+        self._path = path
+        self._since_s = since_s
+        self._clock = clock
         self._fd: int | None = None
-        self._parser, self._recent = kernel_log.LogParser(), RecentEvents(since_s)
+        self._parser = kernel_log.LogParser()
+        self._recent = RecentEvents(since_s)
 
     def is_readable(self) -> bool:
         """Return False if this process may not read the log, as in an unprivileged container."""

@@ -17,7 +17,8 @@ from unbroken.health.xids import RECOVERY_ACTION, xid_event
 SOURCE = "NVML"
 MAX_EVENTS_PER_SAMPLE = 10_000
 _RECOVERY_ACTION_FIELD = 230  # NVML_FI_DEV_GET_GPU_RECOVERY_ACTION, which nvidia-ml-py has from 12.570
-_CORRECTED, _UNCORRECTED = nvml.NVML_MEMORY_ERROR_TYPE_CORRECTED, nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED
+_CORRECTED = nvml.NVML_MEMORY_ERROR_TYPE_CORRECTED
+_UNCORRECTED = nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED
 
 
 def _field(gpu: Any, *field_ids: int) -> int:
@@ -130,7 +131,8 @@ class XidListener:
     """Receives Xids from NVML, which needs no privileges. It reports those of the last `since_s` seconds."""
 
     def __init__(self, since_s: float, clock: Clock) -> None:
-        self._clock, self._recent = clock, RecentEvents(since_s)
+        self._clock = clock
+        self._recent = RecentEvents(since_s)
         self._event_set: Any = None
         self._names: dict[int | None, str] = {}
 

@@ -30,7 +30,10 @@ class Collector:
     """
 
     def __init__(self, name: str, read: Callable[[], Sample], *, period_s: float = 0, required: bool = False) -> None:
-        self._name, self._read, self._period_s, self._required = name, read, period_s, required
+        self._name = name
+        self._read = read
+        self._period_s = period_s
+        self._required = required
         self._thread = threading.Thread()
         self._started = -math.inf
         self._sample = Sample()
@@ -60,7 +63,8 @@ class Collector:
                 is_renumbered = name in present.values()
                 sample.events.append(device_lost(key if is_renumbered else name, f"{key} vanished from {self._name}"))
         self._seen |= present
-        self._sample, self._required = sample, True
+        self._sample = sample
+        self._required = True
 
     def _failure(self, error: Exception) -> Sample:
         sample = Sample(unavailable={self._name: str(error)})

@@ -97,7 +97,8 @@ def file_size(limit_bytes: int | None) -> Finding:
     """ulimit -f; None: no limit. A pack has up to PACK_BYTES, a journal grows."""
     if limit_bytes is None:
         return judged("file size", "no limit")
-    seen, remedy = f"at most {size(limit_bytes)} per file", "ulimit -f unlimited before the start: packs and journals need room"
+    seen = f"at most {size(limit_bytes)} per file"
+    remedy = "ulimit -f unlimited before the start: packs and journals need room"
     return judged("file size", seen, problem=remedy if limit_bytes < 2 * PACK_BYTES else "", warning=remedy)
 
 

@@ -28,7 +28,8 @@ class CallTraces:
     def parse_line(self, line: str) -> Event | None:
         """Return an event for the first frame of a trace that is in the driver of an accelerator or a network adapter."""
         if boundary := _BOUNDARY.search(line):
-            self._problem, self._lines_left = boundary.lastgroup, MAX_TRACE_LINES
+            self._problem = boundary.lastgroup
+            self._lines_left = MAX_TRACE_LINES
         self._lines_left -= 1
         if self._problem is None or self._lines_left < 0:
             return None

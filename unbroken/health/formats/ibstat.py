@@ -23,7 +23,8 @@ def parse(text: str) -> Sample:
             device = Device(f"{name}:{number}", "infiniband", "ibstat", _field(head, "CA type") or None)
             device.put("link_up", state == "Active")
             device.put("link_rate_gbps", rate)
-            is_ethernet, is_disabled = _field(body, "Link layer") == "Ethernet", _field(body, "Physical state") == "Disabled"
+            is_ethernet = _field(body, "Link layer") == "Ethernet"
+            is_disabled = _field(body, "Physical state") == "Disabled"
             ports.append(Port(device, is_ethernet, is_disabled, _field(head, "System image GUID"), _field(body, "SM lid")))
     return Sample(classify(ports))
 

@@ -81,7 +81,9 @@ class LogParser:
 
     def _classify(self, line: str) -> Event | None:
         if match := _XID.search(line):
-            device, code, detail = pci_address(match[2]) or match[2], int(match[3]), match[4]
+            device = pci_address(match[2]) or match[2]
+            code = int(match[3])
+            detail = match[4]
             if match[1] == "Xid":
                 return xid_event(device, code, detail)
             is_continuation = detail.startswith((", Severity", ", Data"))

@@ -53,7 +53,8 @@ def decide(now_s: float, history: AlertHistory, problems: Sequence[Problem], num
     many = max(WIDESPREAD_NODES, WIDESPREAD_SHARE * num_nodes)
     isolated = [problem for problem in new if len(affected[problem.finding.rule, problem.finding.severity]) < many]
     reported = isolated or new
-    severity, nodes = worst(problem.finding for problem in reported), sorted({problem.node for problem in reported} - {""})
+    severity = worst(problem.finding for problem in reported)
+    nodes = sorted({problem.node for problem in reported} - {""})
     last_s, gap_s = (history.alerted_s, MIN_GAP_S[severity]) if isolated else (history.widespread_s, FORGET_S)
     if last_s is not None and abs(now_s - last_s) < gap_s:
         return None, history

@@ -43,7 +43,8 @@ def stragglers(reports: Sequence[NodeReport]) -> Iterator[Problem]:
     if len(ranks) < 2:
         return
     busy_s = median_low(times.compute_s + times.loader_s for times in ranks)
-    compute_s, loader_s = median_low(times.compute_s for times in ranks), median_low(times.loader_s for times in ranks)
+    compute_s = median_low(times.compute_s for times in ranks)
+    loader_s = median_low(times.loader_s for times in ranks)
     units = max(1, median_low(times.units for times in ranks))
     is_saturated = median(report.cpu_busy_pct for report in reports) >= SATURATED_PCT
     limit_s = max(MIN_DELAY_S, busy_s * (SATURATED_DELAY_SHARE if is_saturated else MIN_DELAY_SHARE))
@@ -52,10 +53,12 @@ def stragglers(reports: Sequence[NodeReport]) -> Iterator[Problem]:
             load = max(1, times.units / units)
             if times.loader_s / load - loader_s > limit_s:
                 reason = f"straggler: waits {times.loader_s:.3f} s per step for data; the median rank waits {loader_s:.3f} s"
-                rule, remedy = "straggler:loader", "Check the node's storage and data loader workers."
+                rule = "straggler:loader"
+                remedy = "Check the node's storage and data loader workers."
             elif (times.compute_s + times.loader_s) / load - busy_s > limit_s:  # under DDP, compute includes waiting for a slow loader
                 reason = f"straggler: computes for {times.compute_s:.3f} s per step; the median rank needs {compute_s:.3f} s"
-                rule, remedy = "straggler:compute", "Check the device's clocks, and look for other processes on the node."
+                rule = "straggler:compute"
+                remedy = "Check the device's clocks, and look for other processes on the node."
             else:
                 continue
             yield Problem(report.node, Finding(f"rank {rank}", "suspect", rule, reason, remedy))

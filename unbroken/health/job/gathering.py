@@ -22,7 +22,9 @@ class Gatherer:
     """One node's part. `since_s` is as in `read_reports`. The methods that write raise OSError if that fails."""
 
     def __init__(self, directory: Path, index: int, num_nodes: int) -> None:
-        self._directory, self._index, self._num_nodes = directory, index, num_nodes
+        self._directory = directory
+        self._index = index
+        self._num_nodes = num_nodes
         self._first = index - index % GROUP_NODES
         self._news: str | None = None
 
@@ -42,7 +44,8 @@ class Gatherer:
 
     def take_news(self) -> bool:
         """Return True if a report was announced since the last call. Call on node 0 and on the nodes that relay, before reading."""
-        known, self._news = self._news, read_json(self._news_path(self._first), str)
+        known = self._news
+        self._news = read_json(self._news_path(self._first), str)
         return known != self._news
 
     def relay(self, since_s: float, *, is_due: bool) -> None:

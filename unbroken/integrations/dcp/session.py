@@ -68,7 +68,9 @@ class DcpSession:
     """One rank's part in saving to a folder through the agents. All ranks call the public methods together."""
 
     def __init__(self, directory: str, lineage: str) -> None:
-        self._tier, self._lineage, self._directory = DiskTier(directory), lineage, directory
+        self._tier = DiskTier(directory)
+        self._lineage = lineage
+        self._directory = directory
         self._clock = SystemClock()
         self._plain = shared(self._directory, lineage)
         peer_mb_per_s = gather(RUN, {}, read_file(find_file()))["peer_mb_per_s"].value
@@ -134,7 +136,8 @@ class DcpSession:
                 if is_retry or has_agents:
                     raise
         self._plain.forget()
-        self._step, self._unconfirmed = step, (step, milestone)
+        self._step = step
+        self._unconfirmed = (step, milestone)
 
     def wait(self) -> None:
         """Wait until the last snapshot is durable, or raise SaveFailed."""

@@ -90,7 +90,8 @@ def save_checkpoint(
     files = _Files({f"tag of {engine.world_size} ranks": tag, _client(engine.global_rank): _plain(dict(client_state or {}))})
     with _seam(engine, files) as folder:
         engine.save_checkpoint(folder, tag, {}, False, exclude_frozen_parameters)
-    step, planner = engine.global_steps, DefaultSavePlanner(flatten_state_dict=False, flatten_sharded_tensors=False)
+    step = engine.global_steps
+    planner = DefaultSavePlanner(flatten_state_dict=False, flatten_sharded_tensors=False)
     if memory:
         dcp_memory.save(files.states, save_dir, step=step, keep=keep, milestone=milestone, planner=planner)
     else:
@@ -196,7 +197,8 @@ class _Files(CheckpointEngine):  # type: ignore[misc]
 @contextmanager
 def _seam(engine: Any, files: _Files) -> Iterator[str]:
     """Redirect the engine's checkpoint I/O to `files`, and yield a temporary folder for its other output."""
-    before, engine.checkpoint_engine = engine.checkpoint_engine, files
+    before = engine.checkpoint_engine
+    engine.checkpoint_engine = files
     try:
         with tempfile.TemporaryDirectory(prefix="unbroken-") as folder:
             yield folder

@@ -56,7 +56,8 @@ class Recut:
     """Reshards from `before` to `after` ranks for one live optimizer. Raises Refused if element order depends on the world size."""
 
     def __init__(self, optimizer: Any, module: Any, rank: int, before: int, after: int) -> None:
-        self._rank, self._after = rank, after
+        self._rank = rank
+        self._after = after
         self._frozen: dict[str, Group] = {}
         self._groups: list[list[Stretch]]
         self._lengths: list[list[int]]  # of the flat tensors of each group
@@ -67,19 +68,23 @@ class Recut:
             self._groups = [[] for _ in optimizer.optimizer.param_groups]
             self._lengths = [[] for _ in self._groups]
             for number, params in enumerate(optimizer.fp16_groups):
-                of_group, stretches = optimizer.sub_group_to_group_id[number], [evenly[param] for param in params]
+                of_group = optimizer.sub_group_to_group_id[number]
+                stretches = [evenly[param] for param in params]
                 self._groups[of_group] += stretches
                 self._lengths[of_group].append(sum(stretch.after for stretch in stretches))
             self._frozen = {name: [evenly[param]] for name, param in module.named_parameters()}
-            self._masters, self._moments = "fp32_flat_groups", "optimizer_state_dict"
+            self._masters = "fp32_flat_groups"
+            self._moments = "optimizer_state_dict"
         else:
             if getattr(optimizer, "round_robin_gradients", False) or getattr(optimizer, "parameter_alignment", False):
                 raise Refused(f"round_robin_gradients and parameter_alignment prevent resharding: load on {before} ranks, as saved")
             groups = optimizer.bf16_groups if hasattr(optimizer, "bf16_groups") else optimizer.bit16_groups
-            sizes, grain = [sum(param.numel() for param in group) for group in groups], optimizer.nccl_start_alignment_factor
+            sizes = [sum(param.numel() for param in group) for group in groups]
+            grain = optimizer.nccl_start_alignment_factor
             self._groups = [[Stretch(size, *(-(-size // (grain * num)) * grain for num in (before, after)))] for size in sizes]
             self._lengths = [[stretch.after] for (stretch,) in self._groups]
-            self._masters, self._moments = "single_partition_of_fp32_groups", "base_optimizer_state"
+            self._masters = "single_partition_of_fp32_groups"
+            self._moments = "base_optimizer_state"
         found = set().union(*(holders(group, rank) for group in (*self._groups, *self._frozen.values())))
         self.holders = sorted(found or {min(rank, before - 1)})
 

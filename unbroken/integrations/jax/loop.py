@@ -169,7 +169,9 @@ class FollowedRun:
             loss = jnp.mean(loss)  # also a new buffer, which the next step cannot donate
         digest, samples = _describe(batch) if self._store.pytrees.is_leader else ("", 0)
         self._journal_step()
-        self.completed, self._is_iterating, self._unsaved = self.completed + 1, False, [state]
+        self.completed = self.completed + 1
+        self._is_iterating = False
+        self._unsaved = [state]
         self._unjournalled = _Step(self.completed, loss, digest, samples, {})
         if self._shardings:
             self._compare_shardings(state)
@@ -244,7 +246,9 @@ class FollowedRun:
 
     def _agree(self) -> tuple[bool, bool]:
         """Return whether a timed checkpoint is due and whether any process must stop, and plan when to ask again."""
-        processes, now_s, num_steps = self._store.pytrees.processes, self._clock.monotonic(), self.completed - self._agreed_step
+        processes = self._store.pytrees.processes
+        now_s = self._clock.monotonic()
+        num_steps = self.completed - self._agreed_step
         step_s = max((now_s - self._agreed_s) / num_steps, 1e-6)
 
         def choose(requests: list[bool]) -> tuple[bool, bool, int]:
@@ -271,13 +275,15 @@ class FollowedRun:
         self._store.record(CAPTURED.record(self.completed, {"stall_s": self._saved_s - began_s}))
 
     def _journal_step(self) -> None:
-        step, self._unjournalled = self._unjournalled, None
+        step = self._unjournalled
+        self._unjournalled = None
         if step is not None and self._store.pytrees.is_leader:
             self._store.record_step(step.number, None if step.loss is None else float(step.loss), step.digest, step.samples, step.metrics)
 
     def _compare_shardings(self, state: Any) -> None:
         """Warn if the step has resharded the state. A restart would compile another program for its first step."""
-        expected, self._shardings = self._shardings, []
+        expected = self._shardings
+        self._shardings = []
         for before, (path, leaf) in zip(expected, jax.tree_util.tree_leaves_with_path(state), strict=False):
             now = sharding_of(leaf)
             if now is not None and not (now.is_fully_replicated if before is None else before.is_equivalent_to(now, leaf.ndim)):

@@ -66,7 +66,10 @@ def _match(
     leaves: list[tuple[str, Any]], pieces: Mapping[str, Piece], *, strict: bool, cast: bool
 ) -> tuple[dict[str, Any], dict[str, Piece]]:
     """Return the template's leaves that the checkpoint can replace, and the pieces that this needs."""
-    matched, used, missing, mismatched = {}, dict[str, Piece](), [], {}
+    matched = {}
+    used = dict[str, Piece]()
+    missing = []
+    mismatched = {}
     names = sorted(pieces)
     for pointer, leaf in leaves:
         piece = pieces.get(pointer)

@@ -69,7 +69,8 @@ class _JournalledPytrees(Pytrees):
         if journal is not self.journal:  # a failure has ended the generation, so the new one repeats the steps since the checkpoint
             self.waiting.extendleft(reversed(self._uncommitted))
             num_steps = sum(isinstance(record, StepRecord) for record in self._uncommitted)
-            self.journal, self._uncommitted = journal, deque()
+            self.journal = journal
+            self._uncommitted = deque()
             journal.add([CONTINUED.record(covered, {"steps": num_steps})])
         self._append(journal)
 
@@ -103,7 +104,8 @@ class RunStore(Store):
         is_resumed = processes.decide(lambda: None, type(None), lambda _: self._take_folder(resume), bool)
         met_s = self._clock.monotonic()
         state = processes.together(lambda: template if init is None else init()) if not is_resumed else self.load(into=template)
-        base, self._loaded = self._loaded, None
+        base = self._loaded
+        self._loaded = None
         step = 0 if base is None else base.step
         processes.together(lambda: self._begin(base, state))
         moments = {"process": began_s, "rendezvous": met_s, "align": self._clock.monotonic()}

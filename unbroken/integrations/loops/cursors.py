@@ -38,13 +38,15 @@ class Cursor:
     """
 
     def __init__(self, origin: Any = None) -> None:
-        self.origin, self.count = origin, 0
+        self.origin = origin
+        self.count = 0
         self.goal: Mapping[str, Any] | None = None
         self.is_left = False
         self.reading_s = 0.0
         self._taken = (0, 0)
         self._iterator: Any = None
-        self._start, self._is_plain = LOADERS.streams.read(), False
+        self._start = LOADERS.streams.read()
+        self._is_plain = False
         self._draws: dict[int, dict[str, Any]] = {}
         self._digest = ""
         self._fetches: dict[Tracker, int] = {}
@@ -162,7 +164,8 @@ class Cursor:
 
     def aim(self, goal: Mapping[str, Any]) -> None:
         """Begin to repeat the saved cursor. Call before `start`, if the iterator is still to be made."""
-        self.goal, self._start = goal, goal["start"]
+        self.goal = goal
+        self._start = goal["start"]
         self._fetches = {tracker: number for tracker, number in self._fetches.items() if not tracker.is_dropped}
         if self._iterator is None:
             LOADERS.streams.write(goal["start"])
@@ -195,7 +198,8 @@ class Cursor:
                 newest.resume(replay)
         self._taken = goal.get("taken", (0, 0))
         has_same_fetches = list(self._fetches.values()) == [saved["fetches"] for saved in goal["loaders"]]
-        self.goal, self._draws = None, dict(goal["draws"])
+        self.goal = None
+        self._draws = dict(goal["draws"])
         return has_same_fetches and self.count == goal["count"] and self._digest == goal["digest"]
 
 

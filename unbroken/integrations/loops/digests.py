@@ -39,7 +39,8 @@ class Sampler:
         sizes = list(map(torch.Tensor.numel, given))
         if sizes != self._sizes or not all(map(operator.is_, given, self._tensors)):
             self._plan(given)
-            self._tensors, self._sizes = given, sizes
+            self._tensors = given
+            self._sizes = sizes
         with torch.no_grad():
             samples = [tensors.host_bytes(torch.cat(list(map(torch.Tensor.as_strided, *group)))) for group in self._groups]
         return blake3(b"".join(samples)).hexdigest(length=16)

@@ -84,7 +84,8 @@ def patch_data_loader(module: ModuleType) -> None:
 
 class _Entered:
     def __init__(self, site: Site, frame: FrameType) -> None:
-        self._site, self._frame = site, frame
+        self._site = site
+        self._frame = frame
         self._is_root = self._is_level = False
 
     def __enter__(self) -> None:

@@ -57,7 +57,8 @@ class Liveness:
     def _block(self, statements: Sequence[ast.stmt], live: Names, exits: _Exits) -> Names:
         for statement in reversed(statements):
             before = self._statement(statement, live, exits) | exits.after_error
-            self._around[statement], self._after[statement] = before | live, live
+            self._around[statement] = before | live
+            self._after[statement] = live
             live = before
         return live
 

@@ -48,7 +48,8 @@ class FoundParts:
         self.wrappers = list(_distinct(ddp_wrappers(modules).items()).values())
         self.schedulers = _keyed(self._schedulers(optimizers))
         scalers = [scaler for _, scaler in known.of_type(torch.amp.GradScaler) if scaler.is_enabled()]
-        self.scaler, self.other_scalers = next(iter(scalers), None), {str(number): one for number, one in enumerate(scalers[1:])}
+        self.scaler = next(iter(scalers), None)
+        self.other_scalers = {str(number): one for number, one in enumerate(scalers[1:])}
 
         self._trained = {id(parameter) for model in self.models.values() for parameter in model.parameters()}
         self._held_modules = {path: module for path, module in modules.items() if not self._is_trained(module)}
@@ -138,7 +139,8 @@ def _covering(modules: dict[str, nn.Module], optimized: set[int]) -> dict[str, n
         path = max(modules, key=lambda one: (len(parameters[one] & optimized), -len(parameters[one]), len(list(modules[one].modules()))))
         if not parameters[path] & optimized:
             break
-        chosen[path], optimized = modules[path], optimized - parameters[path]
+        chosen[path] = modules[path]
+        optimized = optimized - parameters[path]
     return chosen
 
 

@@ -84,7 +84,8 @@ class Loaders:
         self.consumers: list[Consumer] = []
         self.trackers: dict[int, Tracker] = {}
         self.is_replaying = self.is_fetching = False
-        self.digest, self.samples = "", 0
+        self.digest = ""
+        self.samples = 0
         self.mismatch = ""
         self.num_fetches = 0
         self.is_resplit = self.may_skip = self.is_dropping = False
@@ -144,7 +145,9 @@ class Loaders:
         return tracker
 
     def take(self) -> tuple[str, int]:
-        taken, self.digest, self.samples = (self.digest, self.samples), "", 0
+        taken = (self.digest, self.samples)
+        self.digest = ""
+        self.samples = 0
         return taken
 
     def _forget_unused(self) -> None:
@@ -220,7 +223,9 @@ class Tracker:
     """
 
     def __init__(self, loaders: Loaders, loader: Any) -> None:
-        self.loaders, self.loader, self.path = loaders, loader, ""
+        self.loaders = loaders
+        self.loader = loader
+        self.path = ""
         self.placed = FrameworkLoader(loader, 0, process_rank(), digest_of=batch_digest)
         self.placed.show_sampler_state()
         self.is_dropped = False
@@ -285,7 +290,9 @@ class Tracker:
         if self.loaders.may_skip:
             self.placed.tolerate_errors()
         self.placed.begin(self._number, self.loaders.streams)
-        self._number, self.fetched, self._restored = self._number + 1, 0, None
+        self._number = self._number + 1
+        self.fetched = 0
+        self._restored = None
         self._latest = {"digest": "", "chain": "", "streams": {}}
         self.adopt(new)
         batches: Iterator[Any] = _plain_iter(self.loader)
@@ -322,7 +329,9 @@ class Tracker:
 
     def enter(self, saved: Mapping[str, Any], skip: int, streams: Streams) -> Iterator[Any]:
         """Return the saved pass without its first `skip` batches."""
-        self._number, self.fetched, self.length = saved["number"], saved["fetched"], saved["length"]
+        self._number = saved["number"]
+        self.fetched = saved["fetched"]
+        self.length = saved["length"]
         self._latest = {key: saved[key] for key in self._latest}
         self._restored = None
         if self.loaders.may_skip:
@@ -355,11 +364,14 @@ class Replay:
     """
 
     def __init__(self, tracker: Tracker, saved: Mapping[str, Any], *, is_direct: bool) -> None:
-        self._tracker, self.saved = tracker, saved
+        self._tracker = tracker
+        self.saved = saved
         self._first = max(0, saved["fetched"] - 1) if is_direct else 0
         self.streams = _LateStreams(tracker.loaders.streams)
         self.batches = tracker.enter(saved, self._first, self.streams)
-        self._chain, self._loaded, self._is_done = "", 0, False
+        self._chain = ""
+        self._loaded = 0
+        self._is_done = False
         self._held: Any = self._load() if saved["fetched"] else None
         self.placeholder = self._held if isinstance(self._held, FailedBatch) else copy.deepcopy(self._held)  # a consumer may write to it
 
@@ -396,8 +408,10 @@ class Pass:
     """Stands in for a DataLoader's iterator."""
 
     def __init__(self, tracker: Tracker) -> None:
-        self._tracker, self._loaders = tracker, tracker.loaders
-        self._fetched, self.has_ended = 0, False
+        self._tracker = tracker
+        self._loaders = tracker.loaders
+        self._fetched = 0
+        self.has_ended = False
         self._replay: Replay | None = None
         self._placeholder: Any = _END
         self._batches: Iterator[Any] | None = None
@@ -424,7 +438,8 @@ class Pass:
         loaders = self._loaders
         if self._tracker.is_dropped and self._batches is not None:
             return next(self._batches)
-        was_fetching, loaders.is_fetching = loaders.is_fetching, True
+        was_fetching = loaders.is_fetching
+        loaders.is_fetching = True
         try:
             batch = self._replayed() if loaders.is_replaying and loaders.consumers else _END
             if batch is _END:
@@ -440,7 +455,9 @@ class Pass:
 
     def resume(self, replay: Replay) -> None:
         """Continue as the saved pass."""
-        self._replay, self._batches, self._is_replayed = replay, replay.batches, False
+        self._replay = replay
+        self._batches = replay.batches
+        self._is_replayed = False
         self._tracker.adopt(self)
 
     def _count(self, number: int) -> None:

@@ -116,7 +116,9 @@ class Resume:
     def __init__(self, known: LoopGraph, stored: bytes, tensors: list[torch.Tensor], device: torch.device) -> None:
         self.position = decode_position(stored)
         self._stop_variables: set[str] = set()
-        self._known, self._tensors, self._device = known, tensors, device
+        self._known = known
+        self._tensors = tensors
+        self._device = device
         self._goals = packing.decode(self.position.cursors)
         self._aimed: dict[int, Cursor] = {}
         self.missing: list[str] = []

@@ -39,7 +39,8 @@ def compile_with_hooks(text: bytes, path: str) -> CodeType | None:
 
 class _Rewriter(ast.NodeTransformer):
     def __init__(self, source: Source, iterators: set[tuple[int, int]]) -> None:
-        self._source, self._iterators = source, iterators
+        self._source = source
+        self._iterators = iterators
         self._exits = {_span(one.condition): (line, number) for line, site in source.sites.items() for number, one in enumerate(site.exits)}
 
     def visit(self, node: ast.AST) -> Any:

@@ -92,7 +92,9 @@ class LoopRun(Adapter):
     def __init__(self, root: Level, known: LoopGraph, parts: FoundParts, directory: str) -> None:
         super().__init__(None, directory)
         self.exits = contextlib.ExitStack()
-        self._known, self._found, self._evidence = known, parts, Evidence(known)
+        self._known = known
+        self._found = parts
+        self._evidence = Evidence(known)
         self._levels = [root]
         self._num_unfollowed = 0
         """The running loops inside the innermost level that are no levels."""
@@ -460,7 +462,8 @@ class LoopRun(Adapter):
             level.updates_before = self._saved_updates
 
     def _after_hooks(self) -> None:
-        resume, self._resuming = self._resuming, None
+        resume = self._resuming
+        self._resuming = None
         if resume is None:  # a new run with `start_from`
             return
         assert self._live is not None
@@ -484,7 +487,8 @@ class _Iterations:
     """What a `for` statement iterates over."""
 
     def __init__(self, run: LoopRun, cursor: Cursor) -> None:
-        self._run, self._cursor = run, cursor
+        self._run = run
+        self._cursor = cursor
 
     def __iter__(self) -> _Iterations:
         return self

@@ -108,7 +108,8 @@ class Source:
     """
 
     def __init__(self, path: str, tree: ast.Module) -> None:
-        self.path, self._tree = path, tree
+        self.path = path
+        self._tree = tree
         self.functions: dict[str, list[Summary]] = defaultdict(list)
         self.sites: dict[int, Site] = {}
         self.ordinary: list[Scope] = []
@@ -251,7 +252,9 @@ def _trains(summaries: Iterable[Summary]) -> bool:
 
 
 def _reached(start: Summary, sources: Iterable[Source]) -> Iterator[Summary]:
-    sources, todo, seen = list(sources), [start], set[str]()
+    sources = list(sources)
+    todo = [start]
+    seen = set[str]()
     for summary in todo:
         yield summary
         names = summary.names - seen

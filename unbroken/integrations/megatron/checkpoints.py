@@ -1,6 +1,6 @@
 """Atomic, verified checkpoints without pickle for Megatron-Core.
 
-    save(sharded_state_dict, "checkpoints", step=100)        # replaces dist_checkpointing.save(sharded_state_dict, "checkpoints/100")
+    save(sharded_state_dict, "checkpoints", step=100)        # replaces dist_checkpointing.save(...)
     state_dict = load(sharded_state_dict, "checkpoints")     # replaces dist_checkpointing.load(...)
 
 Megatron-Core still describes, validates and merges the shards. The DCP integration stores them.
@@ -95,7 +95,9 @@ class _Load(LoadShardedStrategy, LoadCommonStrategy):  # type: ignore[misc]
     """Loads everything at once, so that all of it comes from the same checkpoint."""
 
     def __init__(self, url: Url, step: int | None, *, memory: bool) -> None:
-        self._url, self._step, self._memory = url, step, memory
+        self._url = url
+        self._step = step
+        self._memory = memory
 
     can_handle_sharded_objects = True
 

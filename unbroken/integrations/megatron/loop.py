@@ -280,7 +280,8 @@ class MegatronLoop(Adapter):
 
     @guarded
     def _keep_step(self, iteration: int) -> None:
-        step, self._last_step = self._last_step, None
+        step = self._last_step
+        self._last_step = None
         if step is None or not job.evaluates_or_saves(self.trainer, iteration) or job.counts_warm_up(self.trainer):
             return
         flops = self._engine.progress[FLOPS]

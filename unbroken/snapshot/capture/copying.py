@@ -149,7 +149,8 @@ class Capture:
         overlap: bool = False,
         copied: Callable[[], None] = lambda: None,
     ) -> None:
-        self._targets, self._copied = dict(targets), copied
+        self._targets = dict(targets)
+        self._copied = copied
         self._devices: dict[torch.device, DeviceCopy | ReservedCopy] = {}
         self._checksums: dict[Piece, bytes] = {}
         self._on_device: dict[Piece, bytes] | None = None
@@ -247,7 +248,9 @@ def _copy_small(tensor: torch.Tensor, target: memoryview | None) -> bytes:
 def _copy_and_hash(source: memoryview, target: memoryview | None) -> bytes:
     if target is None:
         return checksum(source)
-    hasher, out, values = xxh3_128(), np.frombuffer(target, np.uint8), np.frombuffer(source, np.uint8)
+    hasher = xxh3_128()
+    out = np.frombuffer(target, np.uint8)
+    values = np.frombuffer(source, np.uint8)
     for start in range(0, len(source), _BLOCK_BYTES):
         block = slice(start, start + _BLOCK_BYTES)
         out[block] = values[block]  # numpy releases the GIL

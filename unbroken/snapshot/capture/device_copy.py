@@ -175,7 +175,8 @@ class BackgroundCopy:
     """
 
     def __init__(self, step: int, device: torch.device, finish: Callable[[], None], copied: threading.Event) -> None:
-        self.step, self.copied = step, copied
+        self.step = step
+        self.copied = copied
         self.delay_s = self.cpu_s = 0.0
         began_s = time.monotonic()
         self.result: Future[None] = Future()

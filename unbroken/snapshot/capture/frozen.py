@@ -24,7 +24,8 @@ class FrozenSlot:
     """One rank's write-once slot. `request(size_bytes, num)` gets a new one from the agent or, with `num` 0, the existing one."""
 
     def __init__(self, rank: int, request: Callable[[int, int], list[Slot]]) -> None:
-        self._rank, self._request = rank, request
+        self._rank = rank
+        self._request = request
         self._slot: Slot | None = None
         self._changed: set[Piece] = set()
 

@@ -33,7 +33,8 @@ class SlotPages:
     """
 
     def __init__(self, slot: Slot, device: torch.device | None) -> None:
-        self._slot, self._device = slot, None if slot.is_on_disk else device
+        self._slot = slot
+        self._device = None if slot.is_on_disk else device
         self.is_queued = False
         self._lock = threading.Lock()
         self._unpin: Callable[[], object] | None = None
@@ -82,7 +83,8 @@ class SlotPages:
         """Unpin the pages. Call before the slot is closed."""
         self._is_closed = True
         with self._lock:
-            unpin, self._unpin = self._unpin, None
+            unpin = self._unpin
+            self._unpin = None
         if unpin is not None:
             unpin()
 

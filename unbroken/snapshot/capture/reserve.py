@@ -113,7 +113,8 @@ class ReservedCopy:
         self._fingerprinted.add(piece)
 
     def copy(self, piece: Piece, tensor: torch.Tensor, target: memoryview, *, later: bool) -> None:
-        self._tensors[piece], self._targets[piece] = tensor, target
+        self._tensors[piece] = tensor
+        self._targets[piece] = target
 
     def submit(self) -> None:
         pass

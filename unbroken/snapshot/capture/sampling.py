@@ -107,7 +107,8 @@ class _Gather:
         self.addresses = addresses
         start, end = int(elements.min()), int(elements.max()) + dtype.itemsize
         self._indices = ((elements - start) // dtype.itemsize).to(device)
-        self._extent, self._dtype = (start, device, end - start), dtype
+        self._extent = (start, device, end - start)
+        self._dtype = dtype
 
     def read(self) -> bytes:
         # The span has gaps, so a tool that inspects all tensors would crash on it. It is neither kept nor shown to the script's modes.

@@ -54,7 +54,8 @@ class Destination:
     def __init__(self, slot: Slot, index: SlotIndex, depends_on: int) -> None:
         self._data = slot.begin(index, depends_on)
         self._placed = {one.piece: one for one in index.pieces if one.is_stored}
-        self._fd, self._offset = slot.fd, slot.data_offset
+        self._fd = slot.fd
+        self._offset = slot.data_offset
 
     def memory(self, piece: Piece) -> memoryview | None:
         """Return None for a piece that the slot does not store."""
@@ -81,13 +82,17 @@ class Reading:
     def __init__(self, items: Sequence[Item], destination: Destination | None, device: torch.device | None) -> None:
         self.fingerprints: dict[Piece, bytes] = {}
         self.python_s = 0.0
-        self._items, self._destination, self._device = items, destination, device
+        self._items = items
+        self._destination = destination
+        self._device = device
         self._on_host: dict[Piece, bytes] = {}
 
     def read(self) -> Work:
         """Read the items. Raises OSError, RuntimeError or ValueError if the script has freed or resized one."""
         began_s = time.thread_time()
-        small, large, on_device = [], [], []
+        small = []
+        large = []
+        on_device = []
         for item in self._items:
             if isinstance(item.data, bytes):
                 small.append(item)

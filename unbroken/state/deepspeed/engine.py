@@ -43,7 +43,8 @@ class DeepSpeedView(Engine):
     def __init__(self, engine: Any) -> None:
         if reason := _unsupported(engine):
             raise Refused(f"DeepSpeed with {reason} is not supported here. {_REMEDY}")
-        self._engine, self._wrapper = engine, engine.optimizer
+        self._engine = engine
+        self._wrapper = engine.optimizer
         self.module: nn.Module = engine.module
         self.stage = int(engine.zero_optimization_stage())
         self.optimizer: Optimizer | None = None

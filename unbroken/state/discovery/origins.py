@@ -16,9 +16,11 @@ from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 _PACKAGES = """
-    accelerate aim botocore clearml codecarbon comet_ml datasets deepspeed dvclive fsspec httpx huggingface_hub jinja2 lightning
-    lightning_fabric lightning_utilities matplotlib mlflow neptune numpy omegaconf openai pandas peft pyarrow pytorch_lightning ray requests
-    rich scipy swanlab tensorboard tensorboardX tokenizers torch torchdata torchtitan tqdm trackio transformers unbroken vllm wandb
+    accelerate aim botocore clearml codecarbon comet_ml datasets deepspeed dvclive fsspec httpx
+    huggingface_hub jinja2 lightning lightning_fabric lightning_utilities matplotlib mlflow neptune
+    numpy omegaconf openai pandas peft pyarrow pytorch_lightning ray requests rich scipy swanlab
+    tensorboard tensorboardX tokenizers torch torchdata torchtitan tqdm trackio transformers
+    unbroken vllm wandb
 """
 LIBRARIES = frozenset(_PACKAGES.split()) | sys.stdlib_module_names
 """The objects of all other packages are looked into like the script's own."""
@@ -27,8 +29,9 @@ _ALGORITHMS = ("peft.", "torch.ao.", "torch.distributions.", "torch.nn.utils.", 
 """The parts of those libraries whose objects may hold training state that no adapter saves, such as AdaLoRA's importance scores."""
 
 _OF_THE_PROCESS = """
-    _thread aim clearml comet_ml concurrent contextlib csv _csv logging matplotlib mlflow neptune PIL rich swanlab tempfile tensorboardX
-    threading torch.amp torch.autograd torch.cuda torch.distributed torch.futures torch.profiler torch.utils.tensorboard tqdm wandb
+    _thread aim clearml comet_ml concurrent contextlib csv _csv logging matplotlib mlflow neptune
+    PIL rich swanlab tempfile tensorboardX threading torch.amp torch.autograd torch.cuda
+    torch.distributed torch.futures torch.profiler torch.utils.tensorboard tqdm wandb
 """.split()  # noqa: SIM905
 """Modules whose objects do not affect the training. A restart keeps those that it has."""
 

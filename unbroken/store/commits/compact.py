@@ -73,7 +73,8 @@ def survey(tier: Tier, log: Log) -> Plan:
     """Plan a compaction from the manifests and pack sizes. Raises Damaged or Transient."""
     state, limits = log.state, reach(log.state)
     others = OtherLineages(tier, log.lineage)
-    bad, condemned = condemned_objects(state) | others.condemned(), {key_of(entry) for entry in state.condemned}
+    bad = condemned_objects(state) | others.condemned()
+    condemned = {key_of(entry) for entry in state.condemned}
     held, pinned = [], set(others.needed())
     for commit in sorted(state.commits, key=key_of):
         try:

@@ -119,7 +119,8 @@ def _classify(manifests: Sequence[Manifest]) -> dict[str, _Class]:
     is_dcp = any(map(is_dcp_index, pieces.values()))
     found = {}
     for pointer, stored in pieces.items():
-        piece, parent = _from_flat_name(stored) if is_dcp else stored, pieces.get(pointer.rpartition("/")[0])
+        piece = _from_flat_name(stored) if is_dcp else stored
+        parent = pieces.get(pointer.rpartition("/")[0])
         if group := group_of(piece, "" if parent is None else parent.dtype):
             found[pointer] = group, domain_of(piece) != "plain"
     return found

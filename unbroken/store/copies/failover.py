@@ -67,7 +67,9 @@ def keep_as_branch(source: Log, old: Log, name: str, *, writer: Writer, clock: C
     Raises:
         Refused: The name is taken, the log is damaged or being written, or another branch depends on the diverged generations.
     """
-    tier, head, diverged = old.tier, old.head, _unknown(old, source)
+    tier = old.tier
+    head = old.head
+    diverged = _unknown(old, source)
     opened = _generation_entries(old)
     if old.damage or len(opened) < len(old.state.generations):
         raise Refused(f"The log of {name_of(tier)} is damaged. Replicate to an empty location instead.")
@@ -108,7 +110,8 @@ def _clone(old: Log, branch: Log, generations: list[GenerationEntry], writer: Wr
         clone_journal(old.tier, old.lineage, branch.lineage, entry.generation.number, entry.generation.nonce)
         if entry.generation not in branch.state.generations:
             append(entry)
-    limits, done = reach(branch.state), max((commit.step for commit in branch.state.commits), default=-1)
+    limits = reach(branch.state)
+    done = max((commit.step for commit in branch.state.commits), default=-1)
     for commit in visible(old.state, lossy=True):
         if done < commit.step <= limits.get(commit.generation, -1):
             append(commit)

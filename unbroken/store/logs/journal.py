@@ -71,7 +71,8 @@ class JournalWriter:
         self._tier = tier
         self._path = paths.journal(paths.check_lineage(lineage), generation)
         self._waiting = bytearray(_header_line(lineage, generation, nonce))
-        self._adding, self._syncing = threading.Lock(), threading.Lock()
+        self._adding = threading.Lock()
+        self._syncing = threading.Lock()
         self._durable_bytes = 0
         self._is_sure = False
 
@@ -100,7 +101,8 @@ class JournalWriter:
         """
         with self._syncing:
             with self._adding:
-                lines, self._waiting = self._waiting, bytearray()
+                lines = self._waiting
+                self._waiting = bytearray()
             if not lines:
                 return
             try:

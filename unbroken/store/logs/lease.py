@@ -180,7 +180,8 @@ class WriterLease:
         """Overwrite the record in one write, padded and never truncated: an empty file means that the lease is free."""
         record = _encode(self._writer, self._renewals, self.status, self._round)
         raw = (msgspec.json.format(record) + b"\n").ljust(min(self._size_bytes, _MAX_BYTES))
-        self._renewals, self._size_bytes = self._renewals + 1, len(raw)
+        self._renewals = self._renewals + 1
+        self._size_bytes = len(raw)
         os.pwrite(self._fd, raw, 0)
         os.fsync(self._fd)
 

@@ -123,7 +123,10 @@ def fold(state: LogState, line: LogEntry) -> LogState:
     """Apply one entry to the state. Each entry carries the lineage table, which makes up for lost generation entries."""
     entry = line.entry
     generations = {g.number: g for g in (*line.lineage, *state.generations)}
-    commits, condemned, pruned, branch = state.commits, state.condemned, state.pruned, state.branch
+    commits = state.commits
+    condemned = state.condemned
+    pruned = state.pruned
+    branch = state.branch
     if isinstance(entry, GenerationEntry):
         generations.setdefault(entry.generation.number, entry.generation)
     elif isinstance(entry, CommitEntry):
@@ -240,7 +243,8 @@ class Log:
                 before = None
                 bad.setdefault(path, "missing")
             except Damaged as e:
-                bad[path], before = e.reason, None
+                bad[path] = e.reason
+                before = None
             else:
                 if before is not None and line.previous not in ("", before):
                     bad[before_path] = "not the file that its successor was written after"
@@ -340,7 +344,8 @@ class Log:
                 except (FileNotFoundError, Damaged):
                     continue
                 if line.summary is not None:
-                    self.state, self.head = line.summary, n - 1
+                    self.state = line.summary
+                    self.head = n - 1
                     return
 
     def _load(self, n: int) -> tuple[LogEntry, bytes]:

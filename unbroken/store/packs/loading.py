@@ -270,7 +270,9 @@ def assemble(stored: StoredPiece, chunks: Chunks) -> Buffer:
     """A piece's bytes, verified."""
     check_claim(stored, chunks)
     memory = fresh(stored.size_bytes) if stored.size_bytes >= OWN_PAGES_BYTES else bytearray(stored.size_bytes)
-    piece, start, leaves = memoryview(memory)[: stored.size_bytes], 0, []
+    piece = memoryview(memory)[: stored.size_bytes]
+    start = 0
+    leaves = []
     for extent in stored.extents:
         data, of_chunk = chunks.get(extent.chunk)
         piece[start : start + extent.length] = memoryview(data)[extent.offset : extent.offset + extent.length]

@@ -85,7 +85,8 @@ def _read_keys(name: str = "") -> dict[str, Any]:
 def _settings(name: str = "") -> dict[str, str] | None:
     name, found = name or environment("AWS_PROFILE") or "default", None
     for variable, default in (("AWS_CONFIG_FILE", "~/.aws/config"), ("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials")):
-        parser, path = configparser.RawConfigParser(strict=False), os.path.expanduser(environment(variable) or default)
+        parser = configparser.RawConfigParser(strict=False)
+        path = os.path.expanduser(environment(variable) or default)
         try:
             parser.read(path, encoding="utf-8")
         except (configparser.Error, UnicodeError):  # the error quotes the line, which may hold a secret

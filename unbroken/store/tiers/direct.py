@@ -98,7 +98,10 @@ class BlockWriter:
             done += count
             self._queue = _without(self._queue, count)
         self._size += self._queued
-        self._queue, self._queued, self._start, self._filled = [], 0, 0, 0
+        self._queue = []
+        self._queued = 0
+        self._start = 0
+        self._filled = 0
 
     def _use_direct(self, wanted: bool) -> bool:
         """Set or clear O_DIRECT. Returns True if it is set."""

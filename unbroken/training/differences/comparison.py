@@ -75,7 +75,8 @@ class Differences:
             wrappers: The DDP wrappers of an external loop, or None under `Run`.
             distrust: What this rank's restored record says.
         """
-        stages, self._rank = self._state.parts.stages, exchange.rank
+        stages = self._state.parts.stages
+        self._rank = exchange.rank
         self.separate, self._members, self._ranks = set(), {}, range(exchange.world_size)
         if stages is not None:  # only the ranks of one stage are compared
             self._ranks = [rank for rank, prefix in enumerate(exchange.share(stages.prefix, str)) if prefix == stages.prefix]

@@ -71,7 +71,10 @@ class IntegrityMonitor:
     def __init__(self, context: RunContext, plan: Plan, counters: Counters, journal: Callable[[EventRecord], None]) -> None:
         self.corruption: Corruption | None = None
         self.record = FaultRecord(run_id=plan.run_id)
-        self._context, self._exchange, self._counters, self._journal = context, context.exchange, counters, journal
+        self._context = context
+        self._exchange = context.exchange
+        self._counters = counters
+        self._journal = journal
         self.folder = job_directory(local_folder(absolute(context.directory), plan.run_id), context.config.lineage)
         self._path = self.folder / RECORD_FILE
         self._replicas = ReplicaComparison(context.exchange)
@@ -152,7 +155,8 @@ class IntegrityMonitor:
 
     def take_snapshot_request(self) -> bool:
         """Return True, once and on all ranks, if the newest snapshot was unusable because it held a new difference."""
-        is_wanted, self._wants_snapshot = self._wants_snapshot, False
+        is_wanted = self._wants_snapshot
+        self._wants_snapshot = False
         return is_wanted
 
     def inspect(self) -> bool:
@@ -334,7 +338,8 @@ class IntegrityMonitor:
         corruption = replace(corruption, devices=devices)
         self.record = replace(record, last=corruption)
         if self._exchange.rank in corruption.ranks:
-            remedy, reason = "Drain the node and run the vendor's diagnostics.", str(corruption)[:MAX_MESSAGE_CHARS]
+            remedy = "Drain the node and run the vendor's diagnostics."
+            reason = str(corruption)[:MAX_MESSAGE_CHARS]
             finding = Finding(str(self._context.device), "failing" if corruption.persistent else "suspect", "corruption", reason, remedy)
             tell(Fault(finding, int(environment("RANK", "0"))))
         return corruption

@@ -39,7 +39,8 @@ class GradientTap:
     """
 
     def __init__(self, state: TrainingState, update: Update) -> None:
-        self._state, self._update = state, update
+        self._state = state
+        self._update = update
         self._reducers = fsdp.reducers_of(state.parts.models) if state.is_sharded else []
         self._thread: CommThread | None = None
         self._hooks: list[Any] = []
@@ -53,7 +54,8 @@ class GradientTap:
         self.close()
         self.is_open = True
         for reducer in self._reducers:
-            reducer.observer, reducer.discards = self._scattering, discard
+            reducer.observer = self._scattering
+            reducer.discards = discard
         if self._state.is_sharded:
             return
         for parameter in self._state.parameters().values():
@@ -86,9 +88,13 @@ class GradientTap:
             self._thread.abandon()
         while self._hooks:
             self._hooks.pop().remove()
-        self.is_open, self._thread, self._scattered, self._pending = False, None, [], {}
+        self.is_open = False
+        self._thread = None
+        self._scattered = []
+        self._pending = {}
         for reducer in self._reducers:
-            reducer.observer, reducer.discards = None, False
+            reducer.observer = None
+            reducer.discards = False
 
     def _accumulated(self, parameter: torch.Tensor) -> None:
         if (gradient := parameter.grad) is not None and not gradient.is_sparse:

@@ -86,8 +86,13 @@ class Verifier:
         deal: Deal,
         padding: Callable[[int], Unit],
     ) -> None:
-        self._context, self._monitor, self._coverage, self._update = context, monitor, coverage, update
-        self._roles, self._blocks, self._padding = roles, deal.units, padding
+        self._context = context
+        self._monitor = monitor
+        self._coverage = coverage
+        self._update = update
+        self._roles = roles
+        self._blocks = deal.units
+        self._padding = padding
         self._tap = GradientTap(context.state, update)
         self._most_units = max(map(len, deal.units))
         self._positions: list[int] = []
@@ -100,7 +105,9 @@ class Verifier:
 
     def begin(self, step: int, turn: int = 0, *, skip: bool = False) -> None:
         """Choose the units to verify in this pass over the batch. With `skip`, choose none."""
-        coverage, state, self._positions = self._coverage, self._context.state, []
+        coverage = self._coverage
+        state = self._context.state
+        self._positions = []
         self._tap.close()
         if skip or not coverage.budget or coverage.compares == "nothing" or self._monitor.corruption is not None:
             return
@@ -109,7 +116,8 @@ class Verifier:
         if not rounds or any(map(is_lazy, state.parameters().values())):
             return
         draw = random.Random(stream_seed(state.streams.seed, step, 0, "verify"))
-        self._step, self._turn = step, turn
+        self._step = step
+        self._turn = turn
         self._positions = draw.sample(range(self._most_units), rounds)
         self._offset = draw.randint(1, max(1, self._roles.world_size - 1))
         self._chosen = self._units_of(self._roles.rank)
@@ -148,7 +156,9 @@ class Verifier:
         self._update.start_unit()
 
     def _check(self) -> Iterator[Micro]:
-        rank, size, degree = self._roles.rank, self._roles.world_size, self._roles.degree
+        rank = self._roles.rank
+        size = self._roles.world_size
+        degree = self._roles.degree
         own = msgpack.encode([self._encoded.get(unit, b"") for unit in self._chosen] or [b""] * len(self._positions))
         received = msgpack.decode(self._send(own, [(rank - self._offset) % size], (rank + self._offset) % size))
         results: list[int] = []
@@ -166,7 +176,9 @@ class Verifier:
 
     def _replay(self, checker: int, position: int, table: NDArray[np.int64]) -> Iterator[Micro]:
         """Have the owner of a disputed unit, its checker and a third rank compute it again, and report the verdict."""
-        rank, size, degree = self._roles.rank, self._roles.world_size, self._roles.degree
+        rank = self._roles.rank
+        size = self._roles.world_size
+        degree = self._roles.degree
         owner = (checker + self._offset) % size
         unit = self._units_of(owner)[position]
         panel = list(dict.fromkeys([owner, checker, *range(min(size, 3))]))[:3]
@@ -177,7 +189,8 @@ class Verifier:
         replayed, trusts_steady = self._gather(results), self._runs_same_kernels()
         verdicts = []
         for lane in range(degree):  # tensor-parallel ranks hold different parts of the gradient
-            by_owner, by_checker = table[owner * degree + lane, 0, position], table[checker * degree + lane, 1, position]
+            by_owner = table[owner * degree + lane, 0, position]
+            by_checker = table[checker * degree + lane, 1, position]
             replays = {member * degree + lane: replayed[member * degree + lane].tolist() for member in panel}
             first = {checker * degree + lane: by_checker, owner * degree + lane: by_owner}
             if size == 1 and by_owner == replays[lane][0]:
@@ -256,7 +269,8 @@ class Verifier:
         self._context.watchdog.heartbeat.mark(Phase.COLLECTIVE)
         sizes = exchange.gather_rows(np.array(len(data)))
         frames = torch.from_numpy(np.tile(np.frombuffer(bytearray(data), np.uint8), len(targets))).to(exchange.device)
-        sent, received = [len(data) * (rank in targets) for rank in ranks], [int(sizes[rank]) * (rank == source) for rank in ranks]
+        sent = [len(data) * (rank in targets) for rank in ranks]
+        received = [int(sizes[rank]) * (rank == source) for rank in ranks]
         out = exchange.scatter(frames, sent, received)
         exchange.confirm()
         return out.cpu().numpy().tobytes()

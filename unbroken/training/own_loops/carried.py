@@ -29,7 +29,9 @@ class CarriedVariables:
     def __init__(self, frame: FrameType, saved: list[Mapping[str, Any]], path: str) -> None:
         while frame.f_back is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:  # ours, and wrappers such as tqdm
             frame = frame.f_back
-        self._frame, self._saved, self._path = frame, saved, path
+        self._frame = frame
+        self._saved = saved
+        self._path = path
         self._before = {name: _arrays(value) for name, value in frame.f_locals.items()}
 
     def write(self) -> None:

@@ -44,7 +44,8 @@ def adopt_engines(parts: Parts, wrapped: Iterable[Any] = ()) -> None:
             raise ValueError(
                 "optimizer= does not include the optimizer of the DeepSpeed engine: leave it out, or pass all of them in a dict"
             )
-        parts.optimizers[key], parts.engines[key] = engine.optimizer, engine
+        parts.optimizers[key] = engine.optimizer
+        parts.engines[key] = engine
         _add_scheduler(parts, engine, key, label)
 
 

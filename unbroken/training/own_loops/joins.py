@@ -35,7 +35,8 @@ class JoinWatcher:
 
     def __init__(self, leaving: Callable[[], None], left: Callable[[], None]) -> None:
         self.is_inside = False
-        self._leaving, self._left = leaving, left
+        self._leaving = leaving
+        self._left = left
         self._deferred: list[Callable[[], None]] = []
         self._roll_call: Any = None
         self._num_ranks = 0
@@ -65,8 +66,10 @@ class JoinWatcher:
         self.is_inside, self._roll_call, self._num_ranks = True, None, join._process_group.size()
 
     def _exit(self, *, has_met: bool) -> None:
-        deferred, self._deferred = self._deferred, []
-        self.is_inside, self._roll_call = False, None
+        deferred = self._deferred
+        self._deferred = []
+        self.is_inside = False
+        self._roll_call = None
         if has_met:
             self._left()
             for action in deferred:
@@ -77,7 +80,9 @@ class JoinWatcher:
 def _wrap_join() -> None:
     kind: Any = Join
     in_block = ExitStack()
-    enter, leave, notify = kind.__enter__, kind.__exit__, kind.notify_join_context
+    enter = kind.__enter__
+    leave = kind.__exit__
+    notify = kind.notify_join_context
 
     def notify_and_keep(joinable: Any) -> Any:
         """Keep the all-reduce with which `Join` counts the ranks that still have data."""

@@ -41,7 +41,8 @@ class OperatorCheck:
 
     def stop(self) -> Recomputation | None:
         """Stop recomputing, and return what was found since `begin`."""
-        recomputation, self._recomputation = self._recomputation, None
+        recomputation = self._recomputation
+        self._recomputation = None
         if recomputation is not None:
             recomputation.stop()
         return recomputation

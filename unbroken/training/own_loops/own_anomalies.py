@@ -41,9 +41,14 @@ class OwnAnomalies:
     """
 
     def __init__(self, session: Session, abandon: Callable[[], None]) -> None:
-        self._session, self._context, self._abandon = session, session.context, abandon
-        self._rules, self._bad_steps = session.context.config.anomalies, session.context.bad_steps
-        self._dropped_step, self._num_dropped, self._is_always_own = -1, 0, True
+        self._session = session
+        self._context = session.context
+        self._abandon = abandon
+        self._rules = session.context.config.anomalies
+        self._bad_steps = session.context.bad_steps
+        self._dropped_step = -1
+        self._num_dropped = 0
+        self._is_always_own = True
         self.is_watching = self._rules.watch != "off" and self._rules.nan != "ignore"
         self.spikes = SpikeWatch(session)
         self._unsaved_watch = Watch()
@@ -71,7 +76,8 @@ class OwnAnomalies:
         if loss is None or math.isfinite(loss):
             return
         if step != self._dropped_step + 1:
-            self._num_dropped, self._is_always_own = 0, True
+            self._num_dropped = 0
+            self._is_always_own = True
         self._dropped_step = step
         self._num_dropped += 1
         self._is_always_own &= not math.isfinite(own_loss())

@@ -1,6 +1,6 @@
 """The driver for a loop that belongs to the script or a framework. `unbroken.follow` and the trainer integrations build on it.
 
-    own_loop = OwnLoop("runs/gpt", parts=Parts(...), data=OwnLoopData({...}, per_step=8), lose_at_most="30s")
+    own_loop = OwnLoop("runs/gpt", parts=Parts(...), data=OwnLoopData({...}, per_step=8))
     own_loop.enter()                                 # the state is restored; resume at own_loop.completed
     for each step:
         own_loop.begin()                             # before fetching the data

@@ -31,7 +31,9 @@ class BroadcastBuffers:
     """For DDP with `broadcast_buffers=True`: broadcasts rank 0's buffers at the end of a step, as DDP would at the next forward pass."""
 
     def __init__(self, models: ModelState, exchange: Exchange) -> None:
-        self._models, self._exchange, self._live = models, exchange, LiveBuffers(models)
+        self._models = models
+        self._exchange = exchange
+        self._live = LiveBuffers(models)
         self._written: list[bool] = []
 
     def were_written(self) -> bool:
@@ -56,7 +58,8 @@ class OwnBuffers:
     """
 
     def __init__(self, models: ModelState, exchange: Exchange) -> None:
-        self._models, self._exchange = models, exchange
+        self._models = models
+        self._exchange = exchange
         self._forms = _forms(self._live())
         self._copies = {name: buffer.clone() for name, buffer in sorted(self._live().items())}
         self._written: list[bool] = []
@@ -74,7 +77,8 @@ class OwnBuffers:
         is_replaced, *written = _on_any_rank(exchange, self._written)
         names = [name for name, flag in zip(self._copies, written, strict=True) if flag]
         if is_replaced:  # rare: a buffer has appeared, disappeared or changed its form
-            self._forms, self._copies = _forms(live), {}
+            self._forms = _forms(live)
+            self._copies = {}
             ranks = exchange.share(self._forms, dict[str, str])
             names = sorted(name for name, form in self._forms.items() if all(forms.get(name) == form for forms in ranks))
         self._models.first_ranks_buffers = {}

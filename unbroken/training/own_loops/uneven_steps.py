@@ -46,7 +46,8 @@ class UnevenSteps:
     def meet(self, *, has_gradients: bool, has_boundary: bool) -> BlockEnd:
         """Call on all ranks at the end of a block."""
         checkpointer = self._session.checkpointer
-        steps, self.steps = self.steps, []
+        steps = self.steps
+        self.steps = []
         self.has_voted = False
         own = len(steps), has_gradients, has_boundary, checkpointer.wanted
         ranks = self._session.exchange.share(own, tuple[int, bool, bool, SaveRequest | None])

@@ -42,7 +42,8 @@ class Updates:
 
     def watch(self, optimizers: Iterable[Any], on_any_rank: Callable[[bool], bool]) -> None:
         """Begin to watch. `on_any_rank` combines the findings of ranks that hold different weights."""
-        self._optimizers, self._on_any_rank = list(optimizers), on_any_rank
+        self._optimizers = list(optimizers)
+        self._on_any_rank = on_any_rank
         self._hooks = [_after_step(optimizer, self._optimizer_stepped) for optimizer in self._optimizers]
 
     @property
@@ -88,12 +89,14 @@ class Updates:
         """Remove the hooks."""
         for hook in filter(None, self._hooks):
             hook.remove()
-        self._sampled, self._samples = [], None
+        self._sampled = []
+        self._samples = None
 
     def _optimizer_stepped(self, *_: Any) -> None:
         if self._iterations and self.interval is not None:  # several optimizers may step in one iteration
             self.interval = self._iterations
-        self._has_stepped, self._iterations = True, 0
+        self._has_stepped = True
+        self._iterations = 0
 
 
 def _after_step(optimizer: Any, hook: Any) -> Any:

@@ -29,7 +29,9 @@ class _Outcome(Struct, frozen=True):
 
 def together(exchange: Exchange, action: Callable[[], T]) -> T:
     """Run `action` on this rank, then gather every rank's outcome. Use it only for start-up and recovery."""
-    outcome, failure, result = _Outcome(), None, None
+    outcome = _Outcome()
+    failure = None
+    result = None
     try:
         result = action()
     except Exception as error:  # noqa: BLE001  (kept and raised below, after the others have been told)
@@ -70,7 +72,9 @@ def within_memory(exchange: Exchange, action: Callable[[], T], need_bytes: int, 
     hosts = exchange.share((boot_id(), available_memory_bytes() // max(1, need_bytes)), tuple[str, int])
     local = [rank for rank, (host, _) in enumerate(hosts) if host == hosts[exchange.rank][0]]
     before = local.index(exchange.rank) - max(1, hosts[local[0]][1])
-    store, key, deadline_s = exchange.store, f"turn {name} of", clock.monotonic() + TASK_TIMEOUT_S
+    store = exchange.store
+    key = f"turn {name} of"
+    deadline_s = clock.monotonic() + TASK_TIMEOUT_S
 
     def wait_for(who: str) -> bytes:
         while not store.check([f"{key} {who}"]):

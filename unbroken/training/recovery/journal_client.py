@@ -42,7 +42,8 @@ class JournalClient:
         self._link = link
         self._plan = plan
         self._rank = rank
-        self.keeps_backlog, self.is_muted = rank == 0, False
+        self.keeps_backlog = rank == 0
+        self.is_muted = False
         self._world_size = world_size
         self._aligned_s = 0.0
         self._compensated_s = 0.0

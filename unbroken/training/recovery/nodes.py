@@ -93,7 +93,8 @@ class Nodes:
     def discover(self) -> None:
         """Learn which ranks share a node. Raises Refused, naming the node, if versions or run folders differ, or if there are too many."""
         is_held = wait_for_other_tasks(unique_name_of(self._directory), self._lineage, self._clock)
-        launcher, folders = environment("GROUP_RANK"), (self._directory, identity_of(self._directory))
+        launcher = environment("GROUP_RANK")
+        folders = (self._directory, identity_of(self._directory))
         own = RankInfo(host.boot_id(), host.hostname(), launcher, unbroken.__version__, *folders, self._lineage, is_held, own_node_name())
         own = replace(own, build=_build_to_compare())
         infos: list[RankInfo] = self._exchange.share(own, RankInfo)
@@ -102,7 +103,8 @@ class Nodes:
         groups: dict[object, list[int]] = {}
         for rank, info in enumerate(infos):
             groups.setdefault((info.boot_id, info.host, info.launcher), []).append(rank)
-        self.groups, self._hosts = [tuple(ranks) for ranks in groups.values()], [info.node_name or info.host for info in infos]
+        self.groups = [tuple(ranks) for ranks in groups.values()]
+        self._hosts = [info.node_name or info.host for info in infos]
         require_job_size(len(infos), len(self.groups))
         for rank, info in enumerate(infos):
             self._require_same(rank, info, infos[0])

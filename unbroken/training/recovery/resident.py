@@ -93,7 +93,8 @@ class Resident:
                     return reader.read(plan, memory)
                 loaded.root = plan.state_root
                 for pointer, (piece, _, hashes) in self._loaded.items():
-                    loaded.pieces[pointer], loaded.hashes[pointer] = (piece, tensors.host_bytes(self.tensors[pointer])), hashes
+                    loaded.pieces[pointer] = (piece, tensors.host_bytes(self.tensors[pointer]))
+                    loaded.hashes[pointer] = hashes
                     loaded.bytes_from["standby"] += self.tensors[pointer].nbytes
                 return loaded
             if plan.source == "disk" and memory.slots and plan.stored_generation == self.generation:  # this process took that snapshot

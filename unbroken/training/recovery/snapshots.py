@@ -106,7 +106,9 @@ class Snapshots:
     def move(self, link: AgentClient, generation: int) -> None:
         """Switch to a new agent, which supplies new slots at the next `take`."""
         self.close()
-        self._link, self._generation, self._has_opened_frozen = link, generation, False
+        self._link = link
+        self._generation = generation
+        self._has_opened_frozen = False
 
     def pin_for(self, items: Sequence[Item]) -> None:
         """Pin the slots, now and when they are replaced, if any of these items is on an accelerator."""
@@ -129,7 +131,8 @@ class Snapshots:
             return
         is_growing = 0 < self.slot_bytes < size_bytes
         self._close_slots()
-        spare, on_disk = spare_bytes(size_bytes) * (4 if is_growing else 1), self.memory.slots_on_disk
+        spare = spare_bytes(size_bytes) * (4 if is_growing else 1)
+        on_disk = self.memory.slots_on_disk
         request = NeedSlots(size_bytes=size_bytes, num=self.memory.num_slots, spare_bytes=spare, most_bytes=most_bytes, on_disk=on_disk)
         self._slots = self._request(request, wait=wait)
         self._agent_cpu_ms = self._slots[0].agent_cpu_ms
@@ -178,7 +181,8 @@ class Snapshots:
 
     def take_hidden_cost(self) -> HiddenCost:
         """Return the costs that have become known since the last call."""
-        hidden, self._hidden = self._hidden, HiddenCost()
+        hidden = self._hidden
+        self._hidden = HiddenCost()
         before_ms = self._agent_cpu_ms
         if self._slots:
             self._agent_cpu_ms = self._slots[0].agent_cpu_ms
@@ -369,7 +373,9 @@ class Snapshots:
         for slot in self._slots:
             self._pages.pop(slot).close()
             slot.close()
-        self._slots, self._newest, self._awaited_until = [], None, {}
+        self._slots = []
+        self._newest = None
+        self._awaited_until = {}
 
     def _request_frozen(self, size_bytes: int, num: int) -> list[Slot]:
         return self._request(NeedSlots(size_bytes=size_bytes, num=num, on_disk=int(self.memory.frozen_on_disk), frozen=True))

@@ -83,12 +83,19 @@ class TrailingSnapshot:
         publish: Callable[[SlotIndex, Mapping[Piece, bytes], dict[Piece, bytes]], None],
         digest: Callable[[Mapping[Piece, bytes]], None],
     ) -> None:
-        self.step, self.early = recorded.step, early
+        self.step = recorded.step
+        self.early = early
         self.python_s = self.capture_s = 0.0
         self.size_bytes = 0
-        self._recorded, self._slot, self._pages, self._frozen = recorded, slot, pages, frozen
-        self._generation, self._device = generation, device
-        self._layout_for, self._publish, self._digest = layout_for, publish, digest
+        self._recorded = recorded
+        self._slot = slot
+        self._pages = pages
+        self._frozen = frozen
+        self._generation = generation
+        self._device = device
+        self._layout_for = layout_for
+        self._publish = publish
+        self._digest = digest
         self._began_s = time.monotonic()
         list_items = recorded.keep()
         follow_training(device)  # after `keep`, which queues copies

@@ -74,7 +74,8 @@ class WatchdogClient:
         ignore_watchdog(self._fd)
         self.heartbeat.detach()
         os.close(self._fd)
-        self._fd, self._sampler = -1, None
+        self._fd = -1
+        self._sampler = None
 
 
 def _report_stage(hang_timeout: float | None, is_inside: bool) -> None:
@@ -89,7 +90,8 @@ class _Sampler:
         connection.set_inheritable(False)
         self._connection = connection
         self._probe = probe
-        self._training_thread, self._pid = threading.get_ident(), os.getpid()
+        self._training_thread = threading.get_ident()
+        self._pid = os.getpid()
         self._thread = threading.Thread(target=self._serve, name="unbroken-sampler", daemon=True)
         self._thread.start()
 

@@ -47,7 +47,8 @@ class Division:
     """Divides the tensors of an outline into those that a record holds by value, and those that it watches."""
 
     def __init__(self, outline: Outline, rewritten: Set[str]) -> None:
-        self.outline, self.rewritten = outline, rewritten
+        self.outline = outline
+        self.rewritten = rewritten
         self.copied, self.watched = _divide(outline.model_tensors, rewritten)
         self.encoded = msgspec.msgpack.encode([*_by_value(outline.fixed), *_by_reference(self.watched)])
         self.tensors = _tensors_of(self.watched)
@@ -64,7 +65,9 @@ class Boundary:
     """
 
     def __init__(self, division: Division, counters: Counters, optimizer_values: Values) -> None:
-        self.step, self._division, self.outline = counters.step, division, division.outline
+        self.step = counters.step
+        self._division = division
+        self.outline = division.outline
         self.audit: Mapping[str, Hashes] = {}
         self.is_audited = False
         self._moving = moving = self.outline.moving(counters)
@@ -221,5 +224,6 @@ def to_host(vectors: Sequence[torch.Tensor]) -> list[memoryview]:
         joined, start = tensors.host_bytes(torch.cat([vectors[number] for number in numbers])), 0
         for number in numbers:
             end = start + vectors[number].nbytes
-            found[number], start = joined[start:end], end
+            found[number] = joined[start:end]
+            start = end
     return found

@@ -31,14 +31,16 @@ class Budget:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._left_s, self._looked_s = ALLOWANCE_S, clock.monotonic()
+        self._left_s = ALLOWANCE_S
+        self._looked_s = clock.monotonic()
         self._is_paused = False
         self._charge_s = 0.0
 
     def allows(self) -> bool:
         now_s = self._clock.monotonic()
         refill_s = min(ALLOWANCE_S - self._left_s, RECORD_SHARE * (now_s - self._looked_s))
-        self._left_s, self._looked_s = self._left_s + refill_s, now_s
+        self._left_s = self._left_s + refill_s
+        self._looked_s = now_s
         self._is_paused = self._left_s < (0.99 * ALLOWANCE_S if self._is_paused else 0)
         self._charge_s += refill_s if self._is_paused else REPORT_S
         return not self._is_paused
@@ -52,7 +54,8 @@ class Budget:
 
         A pause is charged the records' share and no reports, because snapshots are then the only protection.
         """
-        charge_s, self._charge_s = self._charge_s, 0.0
+        charge_s = self._charge_s
+        self._charge_s = 0.0
         return charge_s
 
 
@@ -65,13 +68,16 @@ class Recorder:
 
     def __init__(self, context: RunContext, budget: Budget) -> None:
         self.boundary: Boundary | None = None
-        self._context, self._clock, self._budget = context, context.clock, budget
+        self._context = context
+        self._clock = context.clock
+        self._budget = budget
         self._division: Division | None = None
         self._rewritten: frozenset[str] = frozenset()
         self._objection = ""
         self._audited: dict[str, Hashes] = {}
         self._is_auditing = False
-        self._audit_s, self._audit_due_s = 0.0, -math.inf
+        self._audit_s = 0.0
+        self._audit_due_s = -math.inf
 
     def mark(self, counters: Counters, *, may_audit: bool = True) -> Boundary:
         """Remember this boundary. Raises InDoubt if it cannot be rescued, and whatever reading the state raises."""
@@ -95,15 +101,18 @@ class Recorder:
             if not (is_first and self._division):
                 self._budget.spend(marked_s - began_s)
         if is_audit_due:
-            self._audited, self._is_auditing = hash_items(list(boundary.audited().values())), True
+            self._audited = hash_items(list(boundary.audited().values()))
+            self._is_auditing = True
             self._audit_s = self._clock.monotonic() - marked_s
-        boundary.audit, boundary.is_audited = self._audited, self._is_auditing
+        boundary.audit = self._audited
+        boundary.is_audited = self._is_auditing
         self.boundary = boundary
         return boundary
 
     def update_begins(self) -> None:
         """Forget the boundary, and complete its audit."""
-        boundary, self.boundary = self.boundary, None
+        boundary = self.boundary
+        self.boundary = None
         if boundary is None or not self._is_auditing:
             return
         began_s = self._clock.monotonic()

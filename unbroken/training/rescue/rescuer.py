@@ -112,7 +112,8 @@ class Rescuer:
 
     def resign(self, *, has_failed: bool = False) -> None:
         """Leave the generation. The step record stays only after a failure."""
-        client, self._client = self._client, None
+        client = self._client
+        self._client = None
         if client is not None and client.pid == os.getpid():
             with self._gate:
                 client.close(keeps_record=has_failed)
@@ -122,14 +123,19 @@ class _RescueClient:
     """The connection, the record file and the thread of one generation."""
 
     def __init__(self, context: RunContext, plan: Plan, recorder: Recorder, gate: threading.Condition) -> None:
-        self._context, self._generation, self.recorder, self._gate = context, plan.generation, recorder, gate
+        self._context = context
+        self._generation = plan.generation
+        self.recorder = recorder
+        self._gate = gate
         self.pid = os.getpid()
         self.has_guardian = self.has_left = self._has_told = self._is_closed = False
         self._has_seen_update = False
         self.unique_ranks: frozenset[int] = frozenset()
         self.reserve: Reserve | None = None
         self._checkpointer: RescueHost | None = None
-        self._counters, self._recorded, self._refusal = Counters(), StepPoint(-1), ""
+        self._counters = Counters()
+        self._recorded = StepPoint(-1)
+        self._refusal = ""
         self.link = _connect(context)
         try:
             enlisted, fds = self.link.ask(
@@ -139,7 +145,8 @@ class _RescueClient:
         except BaseException:
             self.link.close()
             raise
-        self.address, self._file = enlisted.address, RecordFile(fds[0])
+        self.address = enlisted.address
+        self._file = RecordFile(fds[0])
         self._hook = register_optimizer_step_pre_hook(after_gradients(self._before_update))
         self._abort_hooks = AbortHooks(context.device, partial(_await_rescue, context))
         threading.Thread(target=self._serve, name="unbroken-rescue", daemon=True).start()
@@ -148,9 +155,11 @@ class _RescueClient:
 
     def record(self, checkpointer: RescueHost, *, is_resumable: bool, early: bool = False) -> None:
         counters = checkpointer.counters
-        self._checkpointer, self._counters = checkpointer, counters
+        self._checkpointer = checkpointer
+        self._counters = counters
         self._recorded = StepPoint.of(counters.step, early=early)
-        self.has_left, self._refusal = False, ""
+        self.has_left = False
+        self._refusal = ""
         has_seen_update = self._has_seen_update
         if not early:
             self._has_seen_update = False
@@ -178,7 +187,8 @@ class _RescueClient:
                 self.link.send(Recorded())
 
     def close(self, *, keeps_record: bool) -> None:
-        self._is_closed, self.recorder.boundary = True, None
+        self._is_closed = True
+        self.recorder.boundary = None
         self._hook.remove()
         self._abort_hooks.remove()
         if not keeps_record:
@@ -188,7 +198,8 @@ class _RescueClient:
         self._gate.notify_all()
 
     def _refuse(self, reason: str) -> None:
-        self.recorder.boundary, self._refusal = None, reason
+        self.recorder.boundary = None
+        self._refusal = reason
         with contextlib.suppress(OSError):
             part = StepPart(self._generation, self._recorded.step, refusal=reason, early=self._recorded.early)
             self._file.write(Record(b"", msgspec.msgpack.encode(part)))

@@ -26,12 +26,14 @@ class AbortHooks:
     """Has `hook` called before a backend aborts, from any thread and possibly more than once."""
 
     def __init__(self, device: torch.device, hook: Callable[[], None]) -> None:
-        self._device, self._hook = device, hook
+        self._device = device
+        self._hook = hook
         self._backends: dict[Any, Any] = {}
 
     def refresh(self) -> None:
         """Cover the groups that exist now."""
-        known, self._backends = self._backends, _backends(self._device)
+        known = self._backends
+        self._backends = _backends(self._device)
         for group in self._backends.keys() - known.keys():
             with contextlib.suppress(AttributeError, RuntimeError):  # this backend has no such hooks
                 self._backends[group].register_abort_hook(id(self), self._hook)

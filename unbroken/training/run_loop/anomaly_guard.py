@@ -74,7 +74,10 @@ class AnomalyGuard:
     def enter(self, session: Session) -> None:
         """Attach to a new generation, at startup or after a rollback."""
         context, counters = session.context, session.counters
-        self._session, self._context, self._counters, self._checkpointer = session, context, counters, session.checkpointer
+        self._session = session
+        self._context = context
+        self._counters = counters
+        self._checkpointer = session.checkpointer
         if not self._keeps_coverage:  # a new rank may have joined, and all ranks must schedule the same checks
             self.coverage = Coverage(context.config.verify or 0.0)
         elif self.coverage.verified_step is not None:
@@ -105,7 +108,9 @@ class AnomalyGuard:
 
     def judge(self, reduced: Reduced) -> tuple[Action, str]:
         """Return the action for the current step, and the reason. May raise GaveUp, or ExchangeFailed if a collective fails."""
-        step, rules, watch = self._counters.step + 1, self.rules, self._counters.watch
+        step = self._counters.step + 1
+        rules = self.rules
+        watch = self._counters.watch
         if self._is_told(reduced):
             return "rollback", ""
         loss = reduced.loss
@@ -219,7 +224,9 @@ class AnomalyGuard:
         with as_step_lost(f"the replicas could not be compared after step {self._counters.step}"):
             if self.must_go_back or (asked and self._checkpointer.integrity.inspect()):  # a manual update only schedules its rollback
                 return True
-        step, asked, self._doubt = self._counters.step, asked or self._doubt, False
+        step = self._counters.step
+        asked = asked or self._doubt
+        self._doubt = False
         is_careful = 0 < step <= self._careful_until
         is_before_window = bool(self.passes_over(step + 1)) and not self.passes_over(step)
         if self.rules.nan == "ignore" or not step or not (is_careful or is_before_window or asked):
@@ -240,7 +247,8 @@ class AnomalyGuard:
         if (corruption := self._checkpointer.integrity.corruption) is not None:
             self._back, self._distrusted, self.gave_up = None, 0, True  # if it raises, nothing more may be saved
             self._session.leave_corruption()
-            self.gave_up, self.coverage.full_until = False, corruption.step
+            self.gave_up = False
+            self.coverage.full_until = corruption.step
             return
         if back is None:
             self._go_back_as_precaution()
@@ -249,7 +257,8 @@ class AnomalyGuard:
             known = context.link.committed
             committed = context.exchange.share(-1 if known is None else known.step, int)[0]  # all ranks use rank 0's value
             if committed > self._best:
-                self._best, self._num_back = committed, 0
+                self._best = committed
+                self._num_back = 0
             self._num_back += 1
             if self.rules.nan == "stop" and ((self.rules.spike is None and self.rules.divergence == "warn") or back.window is None):
                 self._give_up(back.reason)
@@ -269,7 +278,8 @@ class AnomalyGuard:
         self._careful_until = max(self._careful_until, back.seen)
         windows = [*self._planned, back.window] if back.window is not None else self._planned
         self._planned = [window for window in windows if window.last > generation.plan.step]
-        self._back, self._distrusted = None, 0
+        self._back = None
+        self._distrusted = 0
         if context.exchange.rank == 0:
             logger.warning(f"step {back.seen}: {back.reason}: back to step {generation.plan.step}")
 
@@ -289,7 +299,9 @@ class AnomalyGuard:
 
     def _go_back_as_precaution(self) -> None:
         """Discard the steps that steering distrusts or, if no checkpoint is that old, those since the newest snapshot."""
-        step, at_most, self._distrusted = self._counters.step, self._distrusted - 1, 0
+        step = self._counters.step
+        at_most = self._distrusted - 1
+        self._distrusted = 0
         self._checkpointer.note(ROLLBACK.record(step, {"reason": "steering: a device has reported memory errors", "at_most": str(at_most)}))
         with as_step_lost(f"the run could not roll back from step {step}"):
             try:

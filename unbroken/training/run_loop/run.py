@@ -1,6 +1,7 @@
 """`unbroken.Run`: a training loop that gives the same bits after any failure and at any world size.
 
-    run = unbroken.Run("runs/gpt", model=model, optimizer=optimizer, data=unbroken.Batches(dataset, global_batch=64))
+    data = unbroken.Batches(dataset, global_batch=64)
+    run = unbroken.Run("runs/gpt", model=model, optimizer=optimizer, data=data)
     for batch in run:
         for micro in batch:
             micro.backward(loss_of(run.model, micro))
@@ -300,7 +301,8 @@ class Run:
 
     def _require_unchanged(self) -> None:
         """Raise RuntimeError if parameters changed between Run() and the loop. After a resume, that would overwrite the restored state."""
-        versions, self._versions = self._versions, None
+        versions = self._versions
+        self._versions = None
         if versions is not None and versions != self._state.versions():
             changed = self._session.changed_parameters()
             if changed:

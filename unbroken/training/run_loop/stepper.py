@@ -45,13 +45,20 @@ class Stepper:
     """Runs one step at a time on this rank. All ranks call the same methods in the same order."""
 
     def __init__(self, session: Session, guard: AnomalyGuard, policy: Policy, first: FirstAttempt) -> None:
-        context, counters, checkpointer = session.context, session.counters, session.checkpointer
-        self._source, self._policy, self._first = context.source, policy, first
+        context = session.context
+        counters = session.counters
+        checkpointer = session.checkpointer
+        self._source = context.source
+        self._policy = policy
+        self._first = first
         self._counters = counters
         self._checkpointer = checkpointer
-        self._guard, self._bad_steps = guard, context.bad_steps
-        self._state, self._streams = context.state, context.state.streams
-        self._exchange, self._heartbeat = context.exchange, context.watchdog.heartbeat
+        self._guard = guard
+        self._bad_steps = context.bad_steps
+        self._state = context.state
+        self._streams = context.state.streams
+        self._exchange = context.exchange
+        self._heartbeat = context.watchdog.heartbeat
         self._is_ring = context.config.reduce == "ring"
         roles = roles_of(self._state, self._exchange)
         interleave = context.interleave(roles.world_size)
@@ -61,7 +68,9 @@ class Stepper:
         self._update.optimizers.clipper = Clipper(self._exchange if self._sharded else None, context.clip_version)
         self._lr_hooks = scale_learning_rates(self._state.parts.optimizers.values(), context.lr_factor)
         self._undo = Undo(self._state.parts.extras)
-        self._roles, rank, world_size = roles, roles.rank, roles.world_size
+        self._roles = roles
+        rank = roles.rank
+        world_size = roles.world_size
         self._deal = self._regular = regular_deal(context.num_units, world_size, interleave)
         block = self._regular.units[rank]
         assert isinstance(block, range)
@@ -137,7 +146,8 @@ class Stepper:
         """Roll buffers, gradients, extras, RNG state and the data position back to the last boundary."""
         self._streams.leave()
         if self.is_inside:
-            self.is_inside, self._outcome = False, None
+            self.is_inside = False
+            self._outcome = None
             self.is_whole = self.is_whole and not self._undo.changed()
             self._start_over()
             self._put_back()
@@ -213,7 +223,8 @@ class Stepper:
         except ExchangeFailed as error:
             self._refuse(error)
             return True
-        self._outcome, self.is_inside = True, False
+        self._outcome = True
+        self.is_inside = False
         self._commit(passed_over(facts, reason), Reduced(facts), now_s())
         self._guard.passed_over()
         failpoint("step.applied")
@@ -234,7 +245,9 @@ class Stepper:
         Raises:
             StepLost: The loop has changed state that cannot be restored, although `run.step()` returned False.
         """
-        step, finished, self.is_whole = self._counters.step + 1, self._finished, False
+        step = self._counters.step + 1
+        finished = self._finished
+        self.is_whole = False
         if self.must_regroup and self._policy.options.continues:
             if changed := self._undo.changed() or ["scheduler"] * (self._scheduler_steps != self._read_schedulers()):
                 raise StepLost(f"step {step} was undone, but the loop has updated {changed}: do that only if run.step() returns True")
@@ -401,18 +414,23 @@ class Stepper:
         self._start_over()
 
     def _start_over(self) -> None:
-        self.is_own, self._turn, self._reduced = False, 0, None
+        self.is_own = False
+        self._turn = 0
+        self._reduced = None
         self._held.clear()
         self._batch = Batch(self._counters.step + 1, self._micros)
 
     def _require_all_units(self, what: str) -> None:
         rank = self._roles.rank
-        done, due = self._update.num_done, len(self._deal.units[rank]) + len(self._deal.mirrored.get(rank, ()))
+        done = self._update.num_done
+        due = len(self._deal.units[rank]) + len(self._deal.mirrored.get(rank, ()))
         if done != due or self._rounds_left() or (self.is_own and not self._batch.begun):
             raise RuntimeError(f"{what} after {done} of {due} units: iterate over the whole batch")
 
     def _done(self, applied: Applied, reduced: Reduced, action: Action, now_s: Callable[[], float]) -> Applied:
-        self._outcome, self.is_inside, self.is_own = True, False, False
+        self._outcome = True
+        self.is_inside = False
+        self.is_own = False
         self._commit(applied, reduced, now_s())
         self.is_whole = True
         self._heartbeat.done()
@@ -438,18 +456,21 @@ class Stepper:
 
     def _refuse(self, error: ExchangeFailed) -> None:
         """Undo a step whose collective has failed, and ask the policy what follows. It may have succeeded on other ranks."""
-        step, self._outcome = self._counters.step + 1, False
+        step = self._counters.step + 1
+        self._outcome = False
         with self._heartbeat.within(Phase.VERDICT):
             self._exchange.abandon()
             if changed := self._undo.changed():
                 raise StepLost(
                     f"step {step} was refused ({error}) and extras {changed} have changed in it, so it cannot be retried in place"
                 )
-            attempt, self._finished = self._policy.step_failed(step, self._attempt, error), self._update.finished
+            attempt = self._policy.step_failed(step, self._attempt, error)
+            self._finished = self._update.finished
             self._put_back()
             self.must_regroup, self._scheduler_steps = attempt is None, self._read_schedulers()
             if attempt is not None:
-                self._attempt, self._finished = attempt, None
+                self._attempt = attempt
+                self._finished = None
                 self._exchange.connect(f"{self._checkpointer.generation}/{step}/{attempt}")
                 self._repeat()
         self._heartbeat.mark(Phase.BODY)

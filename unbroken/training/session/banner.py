@@ -153,7 +153,9 @@ def _summary(context: RunContext, memory: MemoryPlan) -> str:
 
 def _log_details(context: RunContext, plan: Plan, memory: MemoryPlan, disk: Finding | None) -> None:
     config, world_size = context.config, context.exchange.world_size
-    units, ranks, threads = _count(context.num_units, "unit"), _count(world_size, "rank"), _count(plan.options["threads"], "thread")
+    units = _count(context.num_units, "unit")
+    ranks = _count(world_size, "rank")
+    threads = _count(plan.options["threads"], "thread")
     logger.info(f"generation {plan.generation}; {units} per step on {ranks}, {threads} each")
     if (idle := world_size - context.num_units) > 0:
         logger.info(f"{idle} of {world_size} ranks have nothing to compute: units={context.num_units} was fixed when the run was created")

@@ -298,7 +298,8 @@ class Checkpointer:
 
     def save_wanted(self, *, milestone: bool = False) -> None:
         """Serve the request of `want`, if there is one."""
-        wanted, self._wanted = self._wanted, None
+        wanted = self._wanted
+        self._wanted = None
         if wanted is not None:
             self.save(wanted.milestone or milestone, wanted.wait, explicit=wanted.explicit)
 

@@ -41,7 +41,8 @@ class FreeCores:
             idle_s = self._read_idle_s()
             period_s = now_s - self._looked_s
             self._exist = min((idle_s - self._idle_s) / period_s, self._unused_quota(period_s)) >= MIN_IDLE_CORES
-            self._looked_s, self._idle_s = now_s, idle_s
+            self._looked_s = now_s
+            self._idle_s = idle_s
         return self._exist
 
     def _unused_quota(self, period_s: float) -> float:

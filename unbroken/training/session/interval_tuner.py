@@ -40,7 +40,10 @@ class IntervalTuner:
         self, context: RunContext, plan: Plan, counters: Counters, schedule: SnapshotSchedule, journal: Callable[[EventRecord], None]
     ) -> None:
         config, is_first = context.config, context.exchange.rank == 0
-        self._context, self._counters, self._schedule, self._journal = context, counters, schedule, journal
+        self._context = context
+        self._counters = counters
+        self._schedule = schedule
+        self._journal = journal
         self.timings = Timings()
         steers = config.steer and is_first and config.replay is None and config.trial is None
         self.steering = Steering(context, plan, counters, self.timings) if steers else None
@@ -64,13 +67,15 @@ class IntervalTuner:
         """Fit the default interval to the newest write. `growth` is the size of later checkpoints relative to that of step 0."""
         committed = self._context.link.committed
         if committed is not None and committed is not self._measured:
-            self._measured, self.write_s = committed, committed.seconds * (growth if committed.step == 0 else 1.0)
+            self._measured = committed
+            self.write_s = committed.seconds * (growth if committed.step == 0 else 1.0)
         if not self._is_pacing or self.steering is not None or committed is self._paced:
             return
         if (seen := self.timings.observed(self._counters.step, generation, min_stalls=0)) is None:
             return
         self._paced = committed
-        default_s, current_s = self._context.config.interval.seconds or 0.0, self._schedule.interval.seconds or 0.0
+        default_s = self._context.config.interval.seconds or 0.0
+        current_s = self._schedule.interval.seconds or 0.0
         interval_s = INTERVAL_STEP_S * math.ceil(paced_interval_s(default_s, replace(seen, write_s=self.write_s)) / INTERVAL_STEP_S)
         if current_s / HYSTERESIS < interval_s <= current_s:
             return

@@ -85,14 +85,17 @@ class Membership:
 
     def __init__(self, context: RunContext, replica_size: int) -> None:
         self.view = View(attempt())
-        self.rank, self.world_size, self.replica_size = int(environment("RANK")), int(environment("WORLD_SIZE")), replica_size
+        self.rank = int(environment("RANK"))
+        self.world_size = int(environment("WORLD_SIZE"))
+        self.replica_size = replica_size
         self.store: Any = None
         self.connected_s = 0.0
         self._context = context
         self._is_outside = bool(environment(REPLACED_VARIABLE))
         self._notice: Notice | None = None
         self._changed = threading.Condition()
-        self._address, self._round = _master({}), 0
+        self._address = _master({})
+        self._round = 0
         self._lookup: tuple[View, Future[Any]] | None = None
 
     @property
@@ -111,7 +114,9 @@ class Membership:
             logger.warning(f"rank {self.rank} exits, because its replica has lost a rank")
             os._exit(1)  # FSDP2's own collectives cannot be interrupted
         with self._changed:
-            exchange, view, self._notice = self._context.exchange, self.view, notice
+            exchange = self._context.exchange
+            view = self.view
+            self._notice = notice
             self._changed.notify_all()
         self._context.launcher.acknowledge(notice)
         if view.after(notice.attempt, notice.lost) != view:
@@ -123,7 +128,9 @@ class Membership:
         if not view.lost or notice is None or not notice.is_started or self.has_news:
             return False
         if self._lookup is None or self._lookup[0] != view:
-            address, key, size = _master(notice.env), f"{View(view.attempt)}/0", self.world_size - len(self.ranks)
+            address = _master(notice.env)
+            key = f"{View(view.attempt)}/0"
+            size = self.world_size - len(self.ranks)
             self._lookup = view, self._start(lambda: self._count(address, key, 0, size, view))
         return self._lookup[1].done() and self._lookup[1].exception() is None
 
@@ -143,7 +150,9 @@ class Membership:
             self._changed.wait_for(self._are_replicas_gone, REPLICA_EXIT_S)
             notice = self._notice
         if notice is not None and (view := self.view.after(notice.attempt, notice.lost)) != self.view:
-            self.view, self._address, self._round = view, notice.store, 0
+            self.view = view
+            self._address = notice.store
+            self._round = 0
         are_coming = notice is not None and notice.is_started and 0 < len(self.view.lost) == self.world_size - len(self.ranks)
         if self._roll_call(1 + _ADMIT * (admit and are_coming)) < _ADMIT:
             self._connect()
@@ -171,7 +180,8 @@ class Membership:
             renew_world(self._context.exchange, PrefixStore("world", self.store))
 
     def _connect_all(self) -> None:
-        self._address, self._round = _master({}), 0
+        self._address = _master({})
+        self._round = 0
         self._roll_call(1)
         self._connect()
 
@@ -182,13 +192,17 @@ class Membership:
 
     def _roll_call(self, amount: int) -> int:
         """Add to a counter, and return its value once all members have."""
-        address, view, size = self._address, self.view, len(self.ranks)
-        key, self._round = f"{view}/{self._round}", self._round + 1
+        address = self._address
+        view = self.view
+        size = len(self.ranks)
+        key = f"{view}/{self._round}"
+        self._round = self._round + 1
         self.store, total = self._result(self._start(lambda: self._count(address, key, amount, size, view)))
         return total
 
     def _count(self, address: Address, key: str, amount: int, size: int, view: View) -> tuple[Any, int]:
-        clock, timeout = self._context.clock, datetime.timedelta(seconds=self._context.config.collective_timeout)
+        clock = self._context.clock
+        timeout = datetime.timedelta(seconds=self._context.config.collective_timeout)
         store = PrefixStore(f"unbroken/regroup/{key}", TCPStore(*address, timeout=timeout))
         total, began_s = store.add("count", amount), clock.monotonic()
         while total % _ADMIT < size:

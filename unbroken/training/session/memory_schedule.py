@@ -73,8 +73,10 @@ class MemorySchedule:
         has_replicas: bool = True,
         on_accelerator: bool = False,
     ) -> None:
-        self._every, self._clock = every, clock
-        self._num_nodes, self._cores = num_nodes, cores
+        self._every = every
+        self._clock = clock
+        self._num_nodes = num_nodes
+        self._cores = cores
         self._costs_s: dict[bool, deque[float]] = {trails: deque(maxlen=_NUM_COSTS) for trails in (False, True)}
         self._has_trailed = False  # the last snapshot did
         self._ended_s = clock.monotonic()
@@ -140,7 +142,9 @@ class MemorySchedule:
 
     def took(self, step: int, stall_s: float, *, trails: bool = False) -> None:
         """Record a snapshot whose stall has just ended."""
-        self._ended_s, self._has_failed, self._spent_s = self._clock.monotonic(), False, 0.0
+        self._ended_s = self._clock.monotonic()
+        self._has_failed = False
+        self._spent_s = 0.0
         self._has_trailed = trails
         self._step_kind = "trailed" if trails else "other"
         # The first trailing snapshot also lays out the state, so its cost alone must not delay the second.

@@ -65,8 +65,12 @@ class MemorySnapshots:
         self.outline: Outline | None = None
         self.recorded: Recorded | None = None
         self.refusal = ""
-        self._snapshots, self._counters, self._clock = snapshots, counters, context.clock
-        self._walk, self._journal, self._digest = walk, journal, digest
+        self._snapshots = snapshots
+        self._counters = counters
+        self._clock = context.clock
+        self._walk = walk
+        self._journal = journal
+        self._digest = digest
         self._is_automatic = context.config.snapshot_every is None
         self._is_off = context.config.snapshot_every == "off"
         on_accelerator = context.device.type != "cpu"
@@ -149,7 +153,8 @@ class MemorySnapshots:
         if point == self._due:
             return
         self.collect()
-        self._due, self._is_missing = point, True
+        self._due = point
+        self._is_missing = True
         if not self._snapshots.has_spare_slot():
             return
         if self.recorded is not None and self._may_trail() and not self._needs_slots:

@@ -46,7 +46,9 @@ def _require_reducible(context: RunContext) -> None:
 
 def require_place(context: RunContext) -> None:
     """Raise Refused if a replay opens another folder, or ordinary training opens a replay's lineage. Reads the lineage's log."""
-    directory, lineage, replay = context.directory, context.config.lineage, context.config.replay
+    directory = context.directory
+    lineage = context.config.lineage
+    replay = context.config.replay
     if replay is not None and os.path.realpath(directory) != os.path.realpath(replay.directory):
         raise Refused(
             f"this process recomputes step {replay.step} of {replay.directory}, but the script opens a Run in {directory}: "
@@ -62,7 +64,9 @@ def require_place(context: RunContext) -> None:
 
 def new_run_options(context: RunContext) -> dict[str, Any]:
     """Return the options to store if the run is new. An existing run keeps its stored ones. Call on all ranks."""
-    config, source, world_size = context.config, context.source, context.exchange.world_size
+    config = context.config
+    source = context.source
+    world_size = context.exchange.world_size
     of_loop = {}
     if isinstance(source, ExternalSource):
         source.agree_on_length(context.exchange)

@@ -275,7 +275,8 @@ class Restorer:
 
     def _restore_resident(self, plan: Plan, loaded: Loaded) -> set[str] | None:
         """See `Resident.restore`. It is tried only once, because afterwards the tensors no longer hold the step that it knows."""
-        resident, self._resident = self._resident, None
+        resident = self._resident
+        self._resident = None
         if resident is None:
             return None
         return resident.restore(self.state, plan, loaded)

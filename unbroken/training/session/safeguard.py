@@ -58,7 +58,9 @@ class Safeguard(OptionalPart):
 
     def __init__(self, session: Session, has_given_up: Callable[[], bool], stop_driver: Callable[[], None]) -> None:
         super().__init__("unbroken", is_own=self._counts, on_off=self._leave)
-        self._session, self._has_given_up, self._stop_driver = session, has_given_up, stop_driver
+        self._session = session
+        self._has_given_up = has_given_up
+        self._stop_driver = stop_driver
 
     def _counts(self, error: Exception) -> bool:
         if self._has_given_up() and not self.is_off:

@@ -241,7 +241,8 @@ class Session:
     def evaluating(self, boundary: int) -> Iterator[None]:
         """Run an evaluation that follows the boundary of step `boundary`. See `Run.eval`."""
         state, clock = self.context.state, self.context.clock
-        obeying, began_s = self.stop.evaluating(lambda: self.checkpointer.num_unsaved), clock.monotonic()
+        obeying = self.stop.evaluating(lambda: self.checkpointer.num_unsaved)
+        began_s = clock.monotonic()
         with obeying, self.heartbeat.within(Phase.EVAL), state.streams.aside(), state.evaluating(), torch.no_grad():
             yield
         self.heartbeat.has_paused = True

@@ -37,7 +37,8 @@ class SnapshotSchedule:
     def saved(self) -> None:
         """Record that a snapshot was taken."""
         self.saved_s = self._clock.monotonic()
-        self.is_behind, self.is_overdue = self.is_overdue, False
+        self.is_behind = self.is_overdue
+        self.is_overdue = False
 
     def missed(self) -> None:
         """Record that a due snapshot found no free slot in time."""

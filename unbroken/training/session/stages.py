@@ -81,7 +81,8 @@ class Stages:
                 membership.connect(admit=admit)
                 if checkpointer is None:  # a replacement
                     membership.meet(Member(report))
-                    self._run_id, self._newest_tried = membership.group.identity.run_id, -1
+                    self._run_id = membership.group.identity.run_id
+                    self._newest_tried = -1
                 else:
                     membership.meet(Member(report, checkpointer.owed(), Identity(self._run_id, previous.root, previous.origin)))
 
@@ -153,7 +154,8 @@ class Stages:
     def load(self, plan: Plan) -> tuple[Plan, Restorer]:
         """Load the planned step into the live objects, or an older one if it is damaged. A new run loads its `start_from`, if any."""
         context = self._context
-        restorer, self._resident = Restorer(context, self._resident), None
+        restorer = Restorer(context, self._resident)
+        self._resident = None
         plan = restorer.load(context.link, plan, partial(adopt_options, context))
         if context.config.start_from is not None:
             plan = take_over(context, restorer, plan, context.config.start_from, is_first=not self._run_id)
@@ -164,8 +166,12 @@ class Stages:
     @without_collections()
     def verify(self, plan: Plan, restorer: Restorer, previous: Generation) -> Generation:
         """Find what has changed since the state was saved, and check that all ranks hold what was read (I3, I5)."""
-        context, source, counters = self._context, self._context.source, restorer.counters
-        loader_state, split_change, differences = restorer.loader_state, None, tuple[str, ...]()
+        context = self._context
+        source = self._context.source
+        counters = restorer.counters
+        loader_state = restorer.loader_state
+        split_change = None
+        differences = tuple[str, ...]()
         if plan.source != "fresh":
             # Settings that an older version did not store are not differences.
             known = [i for i in context.facts() if i.piece.pointer in restorer.stored or not i.piece.pointer.startswith("/environment/")]
@@ -220,7 +226,8 @@ class Stages:
         match cause:
             case Start() | Rejoin():
                 self._tell_launcher()
-                self._run_id, self._has_saved = plan.run_id, plan.source != "fresh"
+                self._run_id = plan.run_id
+                self._has_saved = plan.source != "fresh"
             case Rollback():
                 context.link.poll()
                 context.link.forget_poison()  # of the generation that was left

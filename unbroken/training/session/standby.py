@@ -35,7 +35,9 @@ def follow_until_promoted(
         parking.report("with its model built, and loads the state only as a worker", _device_memory(device))
         parking.is_promoted.wait()
         return None
-    resident, done, pause_s = Resident.of(state), None, 0.0
+    resident = Resident.of(state)
+    done = None
+    pause_s = 0.0
     while not parking.is_promoted.wait(pause_s):
         began_s = clock.monotonic()
         with contextlib.suppress(UnbrokenError, OSError):  # for example, it was pruned meanwhile; the restore reads what is missing

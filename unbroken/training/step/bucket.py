@@ -68,7 +68,8 @@ class Bucket:
         self.indices = tuple(indices)
         self.nodes: dict[Node, Partial] = {}
         self._forms = [forms[index] for index in indices]
-        self._shares, self._device = shares, device
+        self._shares = shares
+        self._device = device
         self._dtype = self._forms[0].dtype
         self._sum_type = sum_type(self._dtype)
         self._wire_type = self._dtype if shares.most_units == 1 else self._sum_type  # a single gradient is exact in its own dtype
@@ -92,7 +93,9 @@ class Bucket:
     @property
     def size_bytes(self) -> int:
         """The peak size of the buffer, the other partial sums and the gradients of the current unit."""
-        own, wide, held = self._dtype.itemsize, self._sum_type.itemsize, self._shares.most_held
+        own = self._dtype.itemsize
+        wide = self._sum_type.itemsize
+        held = self._shares.most_held
         if self._shares.world_size == 1:
             return self._layout.size * ((held + 1) * wide + (own if own < wide else 0))
         return self._layout.size * ((held + 1) * wide + (2 * own if own < wide else 0) if held else own)
@@ -195,7 +198,8 @@ class Bucket:
             for turn, target in enumerate(rows.split(hop.sends.sum(axis=1).tolist())):  # type: ignore[no-untyped-call]
                 source = next(sources, rows.view(-1)[:0])
                 stays = can_stay and turn == 0 and len(source) > 0
-                sent, received = [source.nbytes // over.world_size] * over.world_size, (hop.sends[turn] * rows[0].nbytes).tolist()
+                sent = [source.nbytes // over.world_size] * over.world_size
+                received = (hop.sends[turn] * rows[0].nbytes).tolist()
                 over.scatter(source.view(torch.uint8), sent, received, target.view(-1).view(torch.uint8), skip_own=stays)
                 if stays:
                     stayed = source.view(-1, width)[over.rank]

@@ -46,7 +46,9 @@ class BufferMerge:
     """Builds this rank's report and applies the reports of all ranks. Buffers that no unit wrote are not sent."""
 
     def __init__(self, models: ModelState, buffers: LiveBuffers, *, warns: bool) -> None:
-        self._models, self._buffers, self._warns = models, buffers, warns
+        self._models = models
+        self._buffers = buffers
+        self._warns = warns
         self._warned: set[str] = set()
 
     def report(self, units: Sequence[dict[int, torch.Tensor]], replaced: Replacements) -> bytes:

@@ -42,7 +42,8 @@ class Clipper:
     """
 
     def __init__(self, exchange: Exchange | None = None, version: int = TORCH_NORM) -> None:
-        self._exchange, self._version = exchange, version
+        self._exchange = exchange
+        self._version = version
         self._gatherers: dict[tuple[int, ...], ShardGatherer] = {}
         self._is_counted: dict[int, bool] = {}
 
@@ -121,7 +122,8 @@ def _sum_squares(flats: Sequence[torch.Tensor], scale: torch.Tensor) -> torch.Te
     numel = sum(flat.numel() for flat in flats)
     size = min(numel + -numel % _ROW, _CPU_CHUNK if scale.device.type == "cpu" else _DEVICE_CHUNK)
     floats, integers = scale.new_empty(size), scale.new_empty(size, dtype=torch.int64)
-    limbs, shifts = integers.new_zeros(3), torch.arange(3, device=scale.device)[:, None] * _LIMB_BITS
+    limbs = integers.new_zeros(3)
+    shifts = torch.arange(3, device=scale.device)[:, None] * _LIMB_BITS
     for pieces in _chunks(flats, size):
         used = sum(piece.numel() for piece in pieces)
         torch.cat(pieces, out=floats[:used])

@@ -157,7 +157,10 @@ def new_group(device: torch.device, store: Any, rank: int, world_size: int, time
         if not is_extended:
             return make(store, rank, world_size, timeout)
         given = c10d._DistributedBackendOptions()  # type: ignore[attr-defined]
-        given.store, given.group_rank, given.group_size, given.timeout = store, rank, world_size, timeout
+        given.store = store
+        given.group_rank = rank
+        given.group_size = world_size
+        given.timeout = timeout
         return make(given, _options(name, timeout, is_small) if name == "NCCL" else None)
 
 

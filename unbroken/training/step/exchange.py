@@ -118,7 +118,9 @@ class Exchange:
     def among(cls, device: torch.device, timeout_s: float, store: Any, rank: int, world_size: int) -> Exchange:
         """Return an unconnected exchange among processes that meet in `store`, or in that of the default group if it is None."""
         made = cls(device, timeout_s)
-        made._root_store, made.rank, made.world_size = store, rank, world_size
+        made._root_store = store
+        made.rank = rank
+        made.world_size = world_size
         made._uses_all_to_all = True  # it is connected in the middle of training, when its members may be in different places
         return made
 
@@ -315,7 +317,8 @@ class Exchange:
             return part
         out = torch.empty(part.numel() * self.world_size, dtype=part.dtype, device=part.device) if out is None else out
         if self._is_direct:
-            sources, targets = [part] * self.world_size, out.view(self.world_size, part.numel()).unbind()
+            sources = [part] * self.world_size
+            targets = out.view(self.world_size, part.numel()).unbind()
             is_in_place = part.data_ptr() == targets[self.rank].data_ptr()
             self._wait("exchange.gather", lambda group: self._send_directly(group, sources, targets, 1 + aside, is_in_place))
         else:

@@ -59,7 +59,10 @@ class OrderedReduceScatter:
     """
 
     def __init__(self, name: str, parameters: Sequence[torch.Tensor], current: Round, sums: ShardSums) -> None:
-        self._name, self.parameters, self._round, self._sums = name, parameters, current, sums
+        self._name = name
+        self.parameters = parameters
+        self._round = current
+        self._sums = sums
         self.observer: Callable[[list[torch.Tensor]], None] | None = None
         self.discards = False
         self._rounds_done = self._size = 0

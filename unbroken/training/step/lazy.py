@@ -23,7 +23,8 @@ class LazyModules:
     """
 
     def __init__(self, state: TrainingState, buffers: LiveBuffers) -> None:
-        self._streams, self._buffers = state.streams, buffers
+        self._streams = state.streams
+        self._buffers = buffers
         self._modules = state.models.lazy_modules()
         self.pending: dict[str, Any] = {}
         for name, module in self._modules.items():

@@ -88,7 +88,11 @@ class LiveBuffers:
     def remember(self) -> None:
         """Mark the beginning of a step."""
         self.settle()
-        self._slots, self._began, self.floats, self.integers, self.names = {}, {}, [], [], {}
+        self._slots = {}
+        self._began = {}
+        self.floats = []
+        self.integers = []
+        self.names = {}
         self.track()
 
     def track(self, module: torch.nn.Module | None = None) -> None:

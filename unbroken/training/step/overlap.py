@@ -44,7 +44,9 @@ class EarlyStart:
         if not self._is_enabled:
             yield
             return
-        self._unit, self._shift, self._weight = unit, shift, weight
+        self._unit = unit
+        self._shift = shift
+        self._weight = weight
         self._buckets = self._reduction.gradient_buckets if turn in self._rehearsed else []
         self._places = {index: (number, at) for number, bucket in enumerate(self._buckets) for at, index in enumerate(bucket)}
         self._missing = [{index for index in bucket if self._parameters[index].requires_grad} for bucket in self._buckets]

@@ -160,8 +160,12 @@ class OrderedReduction:
         """Abandon the collectives in flight, and the memory that they may still write to. Idempotent."""
         if self._thread is not None:
             self._thread.abandon()
-        self._thread, self._scaling, self._num_sent, self._queued = None, None, 0, {}
-        self.buckets, self._newcomers = [self._bucket(bucket.indices) for bucket in self.buckets], []
+        self._thread = None
+        self._scaling = None
+        self._num_sent = 0
+        self._queued = {}
+        self.buckets = [self._bucket(bucket.indices) for bucket in self.buckets]
+        self._newcomers = []
         self._scratch = Scratch(self._exchange.device)
 
     @torch.no_grad()
@@ -182,7 +186,9 @@ class OrderedReduction:
             node: Partial(shift, [None if value is None else value.to(sum_type(value.dtype)) for value in sums])
             for node, (shift, sums) in held.nodes.items()
         }
-        self._present, self._shifts, self._weights = bytearray(held.present), dict(held.shifts), dict(held.weights)
+        self._present = bytearray(held.present)
+        self._shifts = dict(held.shifts)
+        self._weights = dict(held.weights)
 
     def held(self) -> HeldSums:
         """Return the sums of the units added so far. They are valid only while no bucket has been exchanged."""
@@ -239,7 +245,9 @@ class OrderedReduction:
             self.close()
             raise
         shift = int(self._scaling.result().shifts[-1].max()) if self._scaling else 0
-        self._scaling, self._num_sent, self._loose_nodes = None, 0, {}
+        self._scaling = None
+        self._num_sent = 0
+        self._loose_nodes = {}
         views = {i: view for bucket in (*self.buckets, *self._newcomers) for i, view in zip(bucket.indices, bucket.views, strict=True)}
         return Reduced(step, [views[index].detach() if present else None for index, present in enumerate(step.present)], shift)
 
@@ -252,21 +260,25 @@ class OrderedReduction:
         if loose != self._loose:
             allocated = {bucket.indices: bucket for bucket in (*self.buckets, *self._newcomers)}
             wanted = self._grouped(np.flatnonzero(self._idle_passes < IDLE_PASSES).tolist())
-            self.buckets, self._newcomers, self._loose = [allocated.get(bucket.indices, bucket) for bucket in wanted], [], loose
+            self.buckets = [allocated.get(bucket.indices, bucket) for bucket in wanted]
+            self._newcomers = []
+            self._loose = loose
 
     @cached_property
     def _groups(self) -> list[Exchange]:
         return [self._exchange.stage(stage) for stage in self.shares.stages]
 
     def _grouped(self, indices: Sequence[int]) -> list[Bucket]:
-        gradients, others = [i for i in indices if i < self._num_gradients], [i for i in indices if i >= self._num_gradients]
+        gradients = [i for i in indices if i < self._num_gradients]
+        others = [i for i in indices if i >= self._num_gradients]
         return [self._bucket(group) for kind in (gradients, others) for group in split(kind, self.forms, self._bucket_bytes)]
 
     def _bucket(self, indices: Sequence[int]) -> Bucket:
         return Bucket(indices, self.forms, self.shares, self._exchange.device, self._bucket_bytes)
 
     def _note(self, unit: int, indices: Sequence[int], values: Sequence[torch.Tensor | None], shift: int, weight: int) -> None:
-        self._shifts[unit], self._weights[unit] = shift, weight
+        self._shifts[unit] = shift
+        self._weights[unit] = weight
         for index, value in zip(indices, values, strict=True):
             self._present[index] |= value is not None
 
@@ -295,7 +307,9 @@ class OrderedReduction:
     def _send(self, bucket: Bucket) -> None:
         groups = [group.as_connected() for group in self._groups]
         self._queued[bucket] = bucket.nodes
-        scratch, nodes, queued = self._scratch, bucket.take_nodes(), self._queued
+        scratch = self._scratch
+        nodes = bucket.take_nodes()
+        queued = self._queued
         self._thread = self._thread or CommThread(self._exchange.device)
         self._scaling = scaling = self._scaling or self._send_weights(self._thread, self._exchange.as_connected())
         self._num_sent += 1

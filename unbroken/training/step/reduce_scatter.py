@@ -31,7 +31,10 @@ class ShardSums:
     """
 
     def __init__(self, schedule: Schedule, rank: int, groups: Mapping[Stage, Any], shifts: NDArray[Any]) -> None:
-        self._schedule, self._rank, self._groups, self._shifts = schedule, rank, groups, shifts
+        self._schedule = schedule
+        self._rank = rank
+        self._groups = groups
+        self._shifts = shifts
         self._held: dict[Node, Partial] = {}
 
     def clear(self) -> None:
@@ -78,14 +81,16 @@ class ShardSums:
         self, stage: Stage, number: int, values: Sequence[torch.Tensor], shape: tuple[int, int, int], like: torch.Tensor
     ) -> dict[Node, Partial]:
         """Send `value.view(shape)[:, i]` of each value to member i, and merge what arrives."""
-        senders, num_units = self._schedule.senders(stage, self._rank, number), self._schedule.num_units
+        senders = self._schedule.senders(stage, self._rank, number)
+        num_units = self._schedule.num_units
         nodes, size = [node for sender in senders for node in sender], shape[0] * shape[2]
         if not nodes:
             return {}
         parts = [value.view(shape).transpose(0, 1) for value in values] or [like.new_empty(0)]
         outgoing = (torch.stack(parts, dim=1) if len(parts) > 1 else parts[0]).contiguous()
         arrived = like.new_empty(len(nodes), size)
-        received, sent = [size * len(sender) for sender in senders], [size * len(values)] * stage.size
+        received = [size * len(sender) for sender in senders]
+        sent = [size * len(values)] * stage.size
         self._groups[stage].alltoall_base(arrived.view(-1), outgoing.view(-1), received, sent).wait()
         shifts = [int(self._shifts[units.start : units.stop].max()) for units in (span(node, num_units) for node in nodes)]
         return merge({node: Partial(shift, [part]) for node, shift, part in zip(nodes, shifts, arrived, strict=True)}, add, num_units)

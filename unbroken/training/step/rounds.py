@@ -36,7 +36,9 @@ def agree(store: Any, rank: int, world_size: int) -> str:
         nonces = get_many(store, [f"{_CURRENT}/{nonce}/{other}" for other in range(1, world_size)])
         set_many(store, {f"{_CURRENT}/{other.decode()}": nonce for other in nonces})
         return nonce
-    answered, pause_s, deadline_s = "", FIRST_POLL_S, clock.monotonic() + COLLECTIVE_TIMEOUT_S
+    answered = ""
+    pause_s = FIRST_POLL_S
+    deadline_s = clock.monotonic() + COLLECTIVE_TIMEOUT_S
     while clock.monotonic() < deadline_s:
         proposed = store.get(_CURRENT).decode()
         if store.check([f"{_CURRENT}/{nonce}"]):  # after the read: rank 0 may already have made its next proposal

@@ -114,11 +114,13 @@ class ShardedUpdate(Update):
         self._private: dict[Stage, PrivateGroup] = {}
         self._connected: set[Any] = set()
         sharded.reshard(state.parts.models)
-        self._roles, self._world = roles, exchange
+        self._roles = roles
+        self._world = exchange
         self._per_host = per_host
         self._sums: dict[int, list[ShardSums]] = {}  # by the number of shards
         self._round = fsdp.Round()
-        self._shifts, self._weights = np.full(num_units, NO_SHIFT), np.zeros(num_units, np.int64)
+        self._shifts = np.full(num_units, NO_SHIFT)
+        self._weights = np.zeros(num_units, np.int64)
         named = fsdp.distinct_modules(state.parts.models)
         self._modules = [module for _, module in named]
         self._sharded = {id(p): p for module in self._modules if fsdp.num_shards(module) > 1 for p in fsdp.own_parameters(module)}
@@ -173,7 +175,8 @@ class ShardedUpdate(Update):
     def _plan_rounds(self, computed: tuple[Sequence[int], ...]) -> None:
         self._computed = computed
         self._units = np.array(list(zip_longest(*computed, fillvalue=-1)))  # by round and rank
-        self._shifts[:], self._weights[:] = NO_SHIFT, 0
+        self._shifts[:] = NO_SHIFT
+        self._weights[:] = 0
         self.num_rounds = len(self._units) if self._sharded else 0
 
     @property
@@ -187,7 +190,9 @@ class ShardedUpdate(Update):
     def begin_pass(self) -> None:
         """Discard the units collected so far."""
         super().begin_pass()
-        self._round.number, self._round.unclaimed, self._round.gradients = 0, (), {}
+        self._round.number = 0
+        self._round.unclaimed = ()
+        self._round.gradients = {}
         for reducer in self._reducers:
             reducer.reset()
 
@@ -198,7 +203,8 @@ class ShardedUpdate(Update):
             RuntimeError: A sharded parameter has a gradient in some rounds only.
         """
         current = self._round
-        before, current.gradients = current.gradients, {}
+        before = current.gradients
+        current.gradients = {}
         current.weight, current.is_last = weight, current.number == self.num_rounds - 1
         if self._sharded:
             self._share_weights(shift_of(weight, weight if samples is None else samples), weight)

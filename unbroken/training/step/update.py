@@ -104,7 +104,9 @@ class Update:
         per_host: int = 0,
     ) -> None:
         self._state = state
-        self._num_units, self._interleave, self._per_host = num_units, interleave, per_host
+        self._num_units = num_units
+        self._interleave = interleave
+        self._per_host = per_host
         self._full_weight = full_weight or num_units
         self._exchange = exchange
         self._dealt: Sequence[Sequence[int]] = ()
@@ -143,7 +145,8 @@ class Update:
         reduced, sparse = self._to_reduce(self._parameters), self.optimizers.sparse_parameters()
         layout = [[(t.shape, t.dtype) for t in tensors] for tensors in (reduced, self._buffers.floats, sparse)]
         is_same = layout == self._layout and all(map(operator.is_, reduced, self._reduced))
-        self._reduced, self._sparse = reduced, sparse
+        self._reduced = reduced
+        self._sparse = sparse
         if is_same:
             return
         if self._layout is not None:
@@ -223,7 +226,9 @@ class Update:
         self._early.was_late = False
         self.reduction.reset()
         self.collected.clear()
-        self._mirror, self._mirrored, self.finished = None, [], None
+        self._mirror = None
+        self._mirrored = []
+        self.finished = None
         self._deferred.clear()
         self._is_layout_checked = False
         self._buffers.remember()

@@ -53,7 +53,9 @@ def variables_read() -> Iterator[set[str]]:
 
 def watch(argv: Sequence[str]) -> None:
     """Check the environment at the script's first import of a preloaded package. `argv` is the worker's command line."""
-    original, before, directory = builtins.__import__, dict(os.environ), os.getcwd()
+    original = builtins.__import__
+    before = dict(os.environ)
+    directory = os.getcwd()
 
     def checked_import(name: str, *args: Any, **kwargs: Any) -> Any:
         if name.partition(".")[0] in _packages and builtins.__import__ is checked_import:

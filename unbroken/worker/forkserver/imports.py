@@ -78,7 +78,9 @@ class _Recorder:
     """Follows one outermost import at a time. Those that other threads make meanwhile are not logged."""
 
     def __init__(self, path: str, own_package: str) -> None:
-        self._path, self._own_package, self._pid = path, own_package, os.getpid()
+        self._path = path
+        self._own_package = own_package
+        self._pid = os.getpid()
         self._lock = threading.RLock()
         self._entry = Import()
         self._stack: list[Loaded] = []
@@ -92,7 +94,8 @@ class _Recorder:
     def _note_variable(self, name: Any, value: Any) -> None:
         """Notice a script that sets LOCAL_RANK. It may give all ranks the value 0, which this rank has anyway."""
         if os.fsdecode(name) == "LOCAL_RANK":
-            self._has_own_rank, self._environment = True, {}
+            self._has_own_rank = True
+            self._environment = {}
         self._putenv(name, value)
 
     def load(self, load: Callable[[ModuleSpec], Any], spec: ModuleSpec) -> Any:

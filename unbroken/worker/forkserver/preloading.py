@@ -232,7 +232,8 @@ class _Checker:
     """Compares each module's load with the worker's. An offence does not raise, because libraries catch the errors of their imports."""
 
     def __init__(self, read: set[str], on_offence: Callable[[Offence], NoReturn]) -> None:
-        self._read, self._on_offence = read, on_offence
+        self._read = read
+        self._on_offence = on_offence
         self._stack: list[str] = []
 
     def load(self, load: Callable[[ModuleSpec], Any], spec: ModuleSpec) -> Any:

@@ -1,6 +1,6 @@
 """The warm fork server: imports the workers' modules once, then forks each worker in milliseconds.
 
-    python -u -c 'from unbroken.worker.forkserver.server import main; main([descriptor, module, ...])'
+    python -u -c 'from unbroken.worker.forkserver.server import main; main([fd, module, ...])'
 
 Threads and an initialised accelerator do not survive a fork, so the server checks for them after each import. An offending module is
 dropped and reported. Workers are double-forked and adopted by the launcher, a subreaper, which can then wait for and signal them as its own

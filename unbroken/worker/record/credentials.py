@@ -10,7 +10,10 @@ import re
 
 _NAMES = rb"passw(?:or)?d|passphrase|secret|credential|token(?![is])|key(?![sw])|auth(?!or[^i])|webhook|cookie|pwd|pass\b|dsn\b"
 
-_SEPARATOR = rb"""["'\]]*[ \t]{0,40}(?::[ \t]*str[ \t]*)?(?:[:=]|,[^\n]{0,40}default=|, *(?=["'])| (?=\S{0,40}\d))"""
+_SEPARATOR = (
+    rb"""["'\]]*[ \t]{0,40}(?::[ \t]*str[ \t]*)?"""
+    rb"""(?:[:=]|,[^\n]{0,40}default=|, *(?=["'])| (?=\S{0,40}\d))"""
+)
 _ASSIGNMENT = re.compile(rb"(?:%s)(?=[\w-]{0,40}%s\s*([^\n]{0,200}))" % (_NAMES, _SEPARATOR))
 _QUOTED = re.compile(rb"""[\[(\s]*[bfr]?["']+([^"']*)""")
 _BARE = re.compile(rb"[^\s()\[\]{},]+(?=\s|$)")

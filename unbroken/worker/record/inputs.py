@@ -245,7 +245,8 @@ def _sampled_digest(path: str) -> str:
     with contextlib.suppress(OSError), open(path, "rb", buffering=0) as file:
         size = os.fstat(file.fileno()).st_size
         offsets = (0, max(0, size - SAMPLE_BYTES) // 2, max(0, size - SAMPLE_BYTES))
-        return f"{size} {_digest(b''.join(os.pread(file.fileno(), SAMPLE_BYTES, offset) for offset in offsets))}"
+        samples = b"".join(os.pread(file.fileno(), SAMPLE_BYTES, offset) for offset in offsets)
+        return f"{size} {_digest(samples)}"
     return ""
 
 

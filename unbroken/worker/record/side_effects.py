@@ -87,7 +87,8 @@ class SideEffects(ExitStack):
     def catch_up(self) -> None:
         """Make the postponed writes, if this process has been promoted. Only the script's thread may touch their open files."""
         if self.postponed and parking() is None and threading.get_native_id() == self._main_thread:
-            postponed, self.postponed = self.postponed, []
+            postponed = self.postponed
+            self.postponed = []
             for _, write in postponed:
                 write()
 

@@ -54,7 +54,8 @@ class DataSketcher:
 
     def __init__(self, dataset: Any, clock: Clock, *, reads_all: bool = True) -> None:
         self._reads_all = reads_all
-        self._clock, self._deadline_s = clock, clock.monotonic() + READING_S
+        self._clock = clock
+        self._deadline_s = clock.monotonic() + READING_S
         self._hashes: dict[str, set[int]] = {}
         self._has_only_rows = is_table(dataset) or type(dataset) in (list, tuple, TensorDataset)
         columns = {column.name: self._read(column) for column in islice(columns_of(dataset), MAX_COLUMNS) if column.length}

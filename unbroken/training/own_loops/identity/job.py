@@ -83,11 +83,17 @@ class JobCheck:
     def __init__(
         self, job: Job, directory: str, read_weights: Callable[[], list[Item]], clock: Clock, *, continues: bool, has_loaded: bool
     ) -> None:
-        self._job, self._directory, self._read_weights, self._clock = job, directory, read_weights, clock
+        self._job = job
+        self._directory = directory
+        self._read_weights = read_weights
+        self._clock = clock
         self.may_refuse = job.may_refuse
         self._is_restart = any(without_time(folder) == without_time(directory) for _, folder in opened_so_far() or ())
-        self._now, self._sketcher, self.stored = Identity(), None, b""
-        self._continues, self._has_compared = continues, False
+        self._now = Identity()
+        self._sketcher = None
+        self.stored = b""
+        self._continues = continues
+        self._has_compared = False
         if dist.is_initialized() and dist.get_rank():
             return
         try:
@@ -137,7 +143,8 @@ class JobCheck:
 
     def end(self) -> None:
         """Free the hashes of the rows, once the run is open."""
-        self._sketcher, self._has_compared = None, True
+        self._sketcher = None
+        self._has_compared = True
 
     def _findings_of_restart(self, created: Identity) -> Findings:
         """The weights are restored, but the set-up has built the data again, perhaps with a seed from the clock."""

@@ -86,7 +86,9 @@ class Async(Policy):
         return first
 
     def _deal_first(self, reports: list[Report], finished: Finished | None) -> FirstAttempt:
-        replay, num_units, replica_size = self.options.compensate == "replay", self._context.num_units, self._membership.replica_size
+        replay = self.options.compensate == "replay"
+        num_units = self._context.num_units
+        replica_size = self._membership.replica_size
         if replica_size > 1:
             return FirstAttempt(None if replay else approximate_deal(reports, num_units, replica_size))
         deal = recovery_deal(reports, num_units, replay=replay)
@@ -98,7 +100,9 @@ class Async(Policy):
             raise StepLost(f"step {step} has failed {self._failures[1]} times: {error}") from error
 
     def _announce(self, joined: list[int], num_kept: int, began_s: float) -> None:
-        ranks, world_size, step = self._membership.ranks, self._membership.world_size, self._session.counters.step + 1
+        ranks = self._membership.ranks
+        world_size = self._membership.world_size
+        step = self._session.counters.step + 1
         absent = sorted(set(range(world_size)) - set(ranks))
         at = {"begin": began_s, "end": self._context.clock.monotonic()}
         facts: Regrouped = {"absent": absent, "joined": joined, "kept_units": num_kept}

@@ -29,7 +29,8 @@ class ShadowCheck:
     """Call `begin` for each attempt at a step, `watch` and `computed` for each unit, and `must_repeat` after the reduction."""
 
     def __init__(self, context: RunContext, monitor: IntegrityMonitor, update: Update) -> None:
-        self._context, self._monitor = context, monitor
+        self._context = context
+        self._monitor = monitor
         self._tap = GradientTap(context.state, update)
         self._owners: dict[int, int] = {}  # by shadow
         self._weight = self._digest = 0
@@ -52,7 +53,8 @@ class ShadowCheck:
         """Start an attempt."""
         rank = self._context.exchange.rank
         self._owners = {shadow: deal.units.index(units) for shadow, units in deal.mirrored.items()} if self._is_enabled else {}
-        self._weight, self._digest = (rank in self._owners) - list(self._owners.values()).count(rank), 0
+        self._weight = (rank in self._owners) - list(self._owners.values()).count(rank)
+        self._digest = 0
         self._period = math.ceil((len(deal.units) - len(deal.mirrored)) / max(1, len(deal.mirrored)))
 
     def watch(self, micro: Micro) -> None:
