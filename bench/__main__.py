@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from bench.record import record
 
-BENCHES = {"reproducible_sums": "reduce", "run_step_cost": "step_path", "reduction_vs_ddp": "ordered"}
+BENCHES = {
+    "reproducible_sums": "reduce",
+    "run_step_cost": "step_path",
+    "reduction_vs_ddp": "ordered",
+}
 
 
 def main() -> None:

@@ -1,4 +1,6 @@
-"""Check speed bounds that hold on an idle machine: `make bench-bounds`. Prints JSON and exits with 1 if a bound is missed.
+"""Check speed bounds that hold on an idle machine: `make bench-bounds`.
+
+Prints JSON and exits with 1 if a bound is missed.
 
 The test suite asserts no elapsed time, so such bounds live here.
 """
@@ -54,7 +56,11 @@ def heartbeat_us_per_step(folder: Path) -> float:
 def order_us_per_sample(folder: Path) -> float:
     """Draw sample ids from a data set of a trillion samples."""
     order = SampleOrder(10**12, 4096, 4, seed=7)
-    return best_s(lambda: [order.unit_ids(step, unit) for step in range(1, 101) for unit in range(4)]) / 409_600 * 1e6
+    return (
+        best_s(lambda: [order.unit_ids(step, unit) for step in range(1, 101) for unit in range(4)])
+        / 409_600
+        * 1e6
+    )
 
 
 def certify_us_per_step(folder: Path) -> float:
@@ -66,7 +72,9 @@ def certify_us_per_step(folder: Path) -> float:
     return best_s(lambda: certify(tier)) / 20_000 * 1e6
 
 
-def growth(save_and_load: Callable[[dict[str, torch.Tensor], str], None], folder: Path, size: int) -> float:
+def growth(
+    save_and_load: Callable[[dict[str, torch.Tensor], str], None], folder: Path, size: int
+) -> float:
     """Return how much longer four times as many tensors take: 4 is linear, 16 quadratic."""
 
     def seconds(num: int) -> float:
@@ -103,7 +111,9 @@ def restart_s(folder: Path) -> float:
 
 def stop_s(folder: Path) -> float:
     """Time from SIGTERM to the end of a job of two ranks, with its last step committed."""
-    with launched(folder, SCRIPT, *WARM, "--nproc-per-node", "2", env=environment(Strike("", "launcher"), 400)) as job:
+    with launched(
+        folder, SCRIPT, *WARM, "--nproc-per-node", "2", env=environment(Strike("", "launcher"), 400)
+    ) as job:
         job.wait_for_marks("applied", 2)
         began = time.monotonic()
         job.signal(signal.SIGTERM)
@@ -129,7 +139,10 @@ def main() -> int:
     results = {}
     for measure, bound in BOUNDS.items():
         with tempfile.TemporaryDirectory() as folder:
-            results[measure.__name__] = {"measured": round(measure(Path(folder)), 3), "bound": bound}
+            results[measure.__name__] = {
+                "measured": round(measure(Path(folder)), 3),
+                "bound": bound,
+            }
     print(json.dumps(results, indent=2))
     return int(any(result["measured"] > result["bound"] for result in results.values()))
 

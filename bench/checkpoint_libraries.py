@@ -2,15 +2,18 @@
 
     python -m bench.checkpoint_libraries [--rounds 5] [--states fp32,mixed] [--steps 20]
 
-The state is a 58.9M-parameter GPT with AdamW, in fp32 (706 MB) or in bf16 with fp32 masters (831 MB). It trains for `--steps`, and one
-more step per round. In each round, every method saves to a new file with fsync, then loads with a cold and a warm page cache. Only
-`Store` verifies what it reads. "ours, differences" stores a delta from the previous round.
+The state is a 58.9M-parameter GPT with AdamW, in fp32 (706 MB) or in bf16 with fp32 masters (831
+MB). It trains for `--steps`, and one more step per round. In each round, every method saves to a
+new file with fsync, then loads with a cold and a warm page cache. Only `Store` verifies what it
+reads. "ours, differences" stores a delta from the previous round.
 
-Ratios are relative to O_DIRECT I/O of the same size in the same round. `cpu_s` covers all threads, and `stored_bytes` a whole delta
-chain. Peak memory is measured in a separate process. Memory is touched beforehand, because a virtual machine's first touch can cost seven
-times as much as later ones.
+Ratios are relative to O_DIRECT I/O of the same size in the same round. `cpu_s` covers all threads,
+and `stored_bytes` a whole delta chain. Peak memory is measured in a separate process. Memory is
+touched beforehand, because a virtual machine's first touch can cost seven times as much as later
+ones.
 
-torchsnapshot is installed into a temporary folder, without dependencies. If that fails, the result gives the reason.
+torchsnapshot is installed into a temporary folder, without dependencies. If that fails, the result
+gives the reason.
 """
 
 from __future__ import annotations
@@ -49,27 +52,37 @@ REST_S = 1.0
 
 
 class Way(NamedTuple):
-    """`save(folder, state, step)` is durable on return; `load(folder)` gives the state back into memory."""
+    """`save(folder, state, step)` is durable on return; `load(folder)` gives the state back into
+    memory.
+    """
 
     save: Callable[[Path, Any, int], None]
     load: Callable[[Path], Any]
 
 
 def trained(kind: str, steps: int) -> tuple[dict[str, Any], Callable[[], None]]:
-    """Return a state trained on real text, and a function that advances it by one step. `kind` is fp32 or mixed."""
+    """Return a state trained on real text, and a function that advances it by one step.
+
+    `kind` is fp32 or mixed.
+    """
     torch.manual_seed(0)
     model = ByteGPT(width=WIDTH, depth=DEPTH, heads=10, context=CONTEXT)
     computed = dict(model.named_parameters()) if kind == "mixed" else {}
     masters = {name: parameter.detach().clone() for name, parameter in computed.items()}
     halves = {name: master.bfloat16() for name, master in masters.items()}
-    optimizer = torch.optim.AdamW(list(masters.values()) or model.parameters(), lr=3e-4 if masters else 1e-3)
+    optimizer = torch.optim.AdamW(
+        list(masters.values()) or model.parameters(), lr=3e-4 if masters else 1e-3
+    )
     data = ByteWindows(library_text(), CONTEXT)
     number = itertools.count()
 
     def step() -> None:
         """Train one step, computing in fp32 because bf16 takes minutes on CPUs without it."""
         start = next(number) * BATCH % (len(data) - BATCH)
-        x, y = (torch.stack(column) for column in zip(*(data[start + i] for i in range(BATCH)), strict=True))
+        x, y = (
+            torch.stack(column)
+            for column in zip(*(data[start + i] for i in range(BATCH)), strict=True)
+        )
         optimizer.zero_grad()
         model.zero_grad()
         for name, parameter in computed.items():
@@ -86,7 +99,10 @@ def trained(kind: str, steps: int) -> tuple[dict[str, Any], Callable[[], None]]:
     state = {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
     if masters:
         half_of = {parameter.data_ptr(): halves[name] for name, parameter in computed.items()}
-        state |= {"model": {name: half_of[tensor.data_ptr()] for name, tensor in state["model"].items()}, "masters": masters}
+        state |= {
+            "model": {name: half_of[tensor.data_ptr()] for name, tensor in state["model"].items()},
+            "masters": masters,
+        }
     return state, step
 
 
@@ -94,7 +110,13 @@ def tensors_of(state: Any, prefix: str = "") -> dict[str, torch.Tensor]:
     found: dict[str, torch.Tensor] = {}
     if torch.is_tensor(state):
         return {prefix: state.contiguous()}
-    items = state.items() if isinstance(state, dict) else enumerate(state) if isinstance(state, list) else ()
+    items = (
+        state.items()
+        if isinstance(state, dict)
+        else enumerate(state)
+        if isinstance(state, list)
+        else ()
+    )
     for key, value in items:
         found |= tensors_of(value, f"{prefix}.{key}" if prefix else str(key))
     return found
@@ -195,7 +217,9 @@ def blank(state: Any) -> Any:
 def save_safetensors(folder: Path, state: Any, step: int) -> None:
     from safetensors.torch import save_file
 
-    unique = {name: tensor for name, tensor in tensors_of(state).items() if name != "model.head.weight"}
+    unique = {
+        name: tensor for name, tensor in tensors_of(state).items() if name != "model.head.weight"
+    }
     save_file(unique, str(folder / "state.safetensors"))
     sync_tree(folder)
 
@@ -225,12 +249,16 @@ def installed(folder: Path) -> str:
     ]
     done = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)
     if done.returncode:
-        return f"cannot be installed: {(done.stderr.strip().splitlines() or ['pip says nothing'])[-1]}"
+        return (
+            f"cannot be installed: {(done.stderr.strip().splitlines() or ['pip says nothing'])[-1]}"
+        )
     sys.path.append(str(folder))  # last: what is there keeps its version
     try:
         import torchsnapshot  # noqa: F401
     except Exception as error:  # noqa: BLE001  whatever it cannot stand in this torch is the reason
-        return f"cannot be imported beside torch {torch.__version__}: {type(error).__name__}: {error}"
+        return (
+            f"cannot be imported beside torch {torch.__version__}: {type(error).__name__}: {error}"
+        )
     return ""
 
 
@@ -279,12 +307,14 @@ Columns = dict[str, dict[str, list[float]]]
 def measure(base: Path, rounds: int, one_step: Callable[[], None]) -> Columns:
     """Collect the times of each method and operation."""
     found: Columns = {name: {} for name in WAYS}
-    for number in range(-1, rounds):  # the first is not counted: it makes folders, buffers and pages
+    # The first is not counted: it makes folders, buffers and pages.
+    for number in range(-1, rounds):
         one_step()
         for name, way in WAYS.items() if number % 2 else reversed(WAYS.items()):
             folder = base / name
             folder.mkdir(exist_ok=True, parents=True)
-            took = {"save": timed(lambda: way.save(folder, STATE, number + 2))}  # noqa: B023  (called at once)
+            # Called at once.
+            took = {"save": timed(lambda: way.save(folder, STATE, number + 2))}  # noqa: B023
             time.sleep(REST_S)
             drop_from_cache(folder)
             took["load_cold"] = timed(lambda: way.load(folder))  # noqa: B023
@@ -303,19 +333,36 @@ def summed(base: Path, told: Columns, kind: str) -> dict[str, Any]:
     for name, columns in told.items():
         ways[name] = {what: statistics.median(values) for what, values in columns.items()}
         for what in ("save", "load_cold", "load_warm"):
-            ratios = [mine / raw for mine, raw in zip(columns[what], told["raw"][what], strict=True)]
+            ratios = [
+                mine / raw for mine, raw in zip(columns[what], told["raw"][what], strict=True)
+            ]
             ways[name][f"{what}_of_raw"] = statistics.median(ratios)
             ways[name][f"{what}_worst"] = max(columns[what])
-        ways[name]["stored_bytes"] = sum(path.stat().st_size for path in (base / name).rglob("*") if path.is_file())
+        ways[name]["stored_bytes"] = sum(
+            path.stat().st_size for path in (base / name).rglob("*") if path.is_file()
+        )
         ways[name]["peak_bytes"] = 0 if name.startswith("raw") else peak(name, kind)
     return ways
 
 
 def peak(name: str, kind: str) -> int:
     """Measure the peak extra memory of one save, in a separate process."""
-    command = [sys.executable, "-W", "ignore", "-m", "bench.checkpoint_libraries", "--peak", name, "--states", kind]
-    paths = os.pathsep.join([*filter(None, [os.environ.get("PYTHONPATH")]), *sys.path[-1:]])  # torchsnapshot's folder
-    done = subprocess.run(command, capture_output=True, text=True, check=True, env={**os.environ, "PYTHONPATH": paths})
+    command = [
+        sys.executable,
+        "-W",
+        "ignore",
+        "-m",
+        "bench.checkpoint_libraries",
+        "--peak",
+        name,
+        "--states",
+        kind,
+    ]
+    # Torchsnapshot's folder.
+    paths = os.pathsep.join([*filter(None, [os.environ.get("PYTHONPATH")]), *sys.path[-1:]])
+    done = subprocess.run(
+        command, capture_output=True, text=True, check=True, env={**os.environ, "PYTHONPATH": paths}
+    )
     return int(done.stdout.split()[-1])
 
 
@@ -336,19 +383,31 @@ def close_stores() -> None:
 
 
 def resident_bytes(field: str) -> int:
-    return next(int(line.split()[1]) << 10 for line in Path("/proc/self/status").read_text().splitlines() if line.startswith(field))
+    return next(
+        int(line.split()[1]) << 10
+        for line in Path("/proc/self/status").read_text().splitlines()
+        if line.startswith(field)
+    )
 
 
 def touch_memory() -> dict[str, float]:
     """Touch half of the free memory, up to 8 GB, and return the kernel time per GB."""
-    available = next(int(line.split()[1]) << 10 for line in Path("/proc/meminfo").read_text().splitlines() if line.startswith("MemAvail"))
+    available = next(
+        int(line.split()[1]) << 10
+        for line in Path("/proc/meminfo").read_text().splitlines()
+        if line.startswith("MemAvail")
+    )
     block, blocks, costs = 128 << 20, [], []
     for _ in range(min(8 << 30, available // 2) // block):
         began = resource.getrusage(resource.RUSAGE_SELF).ru_stime
         blocks.append(mmap.mmap(-1, block, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))
         torch.frombuffer(blocks[-1], dtype=torch.uint8)[:: mmap.PAGESIZE] = 1
         costs.append((resource.getrusage(resource.RUSAGE_SELF).ru_stime - began) / block * 1e9)
-    return {"gigabytes": len(costs) * block / 1e9, "median_s_per_gb": statistics.median(costs), "worst_s_per_gb": max(costs)}
+    return {
+        "gigabytes": len(costs) * block / 1e9,
+        "median_s_per_gb": statistics.median(costs),
+        "worst_s_per_gb": max(costs),
+    }
 
 
 def one_state(base: Path, kind: str, rounds: int, steps: int) -> dict[str, Any]:
@@ -359,7 +418,12 @@ def one_state(base: Path, kind: str, rounds: int, steps: int) -> dict[str, Any]:
     told = measure(base, rounds, one_step)
     close_stores()
     size = sum(tensor.nbytes for tensor in tensors_of(STATE).values())
-    found = {"state_bytes": size, "steps": steps + rounds + 1, "load": os.getloadavg(), "ways": summed(base, told, kind)}
+    found = {
+        "state_bytes": size,
+        "steps": steps + rounds + 1,
+        "load": os.getloadavg(),
+        "ways": summed(base, told, kind),
+    }
     shutil.rmtree(base)
     return found
 
@@ -384,12 +448,28 @@ def main() -> None:
             print(f"torchsnapshot {reason}", file=sys.stderr, flush=True)
             left_out["torchsnapshot"] = reason
             del WAYS["torchsnapshot"]
-        states = {kind: one_state(base / kind, kind, options.rounds, options.steps) for kind in options.states.split(",")}
+        states = {
+            kind: one_state(base / kind, kind, options.rounds, options.steps)
+            for kind in options.states.split(",")
+        }
     finally:
         shutil.rmtree(base, ignore_errors=True)
-    machine = {"cpus": os.cpu_count(), "machine": platform.machine(), "python": platform.python_version(), "torch": torch.__version__}
+    machine = {
+        "cpus": os.cpu_count(),
+        "machine": platform.machine(),
+        "python": platform.python_version(),
+        "torch": torch.__version__,
+    }
     json.dump(
-        {"rounds": options.rounds, "machine": machine, "memory": memory, "left_out": left_out, "states": states}, sys.stdout, indent=1
+        {
+            "rounds": options.rounds,
+            "machine": machine,
+            "memory": memory,
+            "left_out": left_out,
+            "states": states,
+        },
+        sys.stdout,
+        indent=1,
     )
     print()
 

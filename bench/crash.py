@@ -4,8 +4,8 @@
     python -m bench.crash --kinds nodes --points 10000
     python -m bench.crash --point power/pruning/0/812/557302     one point again
 
-tests/rigs/crash_points.py defines the faults, and tests/rigs/crash_oracle.py the checks. As a control, the campaign also runs power
-losses against stores that are broken on purpose.
+tests/rigs/crash_points.py defines the faults, and tests/rigs/crash_oracle.py the checks. As a
+control, the campaign also runs power losses against stores that are broken on purpose.
 """
 
 from __future__ import annotations
@@ -30,7 +30,18 @@ from tests.rigs.crash_faults import MUTANTS  # noqa: E402
 from tests.rigs.store_child import in_child  # noqa: E402
 from unbroken.core.errors import UnbrokenError  # noqa: E402
 
-SHARES = {"power": 10, "nodes": 5, "again": 3, "moment": 5, "failpoint": 4, "error": 5, "timer": 2, "s3": 2, "s3kill": 1, "agent": 1}
+SHARES = {
+    "power": 10,
+    "nodes": 5,
+    "again": 3,
+    "moment": 5,
+    "failpoint": 4,
+    "error": 5,
+    "timer": 2,
+    "s3": 2,
+    "s3kill": 1,
+    "agent": 1,
+}
 """Relative number of fault points of each kind."""
 
 MUTANT_POINTS = 60
@@ -42,7 +53,8 @@ def skipped(kind: str) -> str:
         return powerloss.missing()
     if kind.startswith("s3"):
         try:
-            from tests.rigs.s3_server import weed  # imports the client, which this process does not use
+            # Imports the client, which this process does not use.
+            from tests.rigs.s3_server import weed
         except ImportError as error:
             return str(error)
         return "" if weed() else "weed is not installed: run `make servers`"
@@ -86,13 +98,19 @@ def _alone(name: str, mutant: str = "") -> str:
     said, status = in_child(act)
     if status == 0:
         return ""
-    told = [number for number, line in enumerate(said) if (line[:1].strip() and "Error" in line.split(":")[0]) or ".Loss:" in line]
+    told = [
+        number
+        for number, line in enumerate(said)
+        if (line[:1].strip() and "Error" in line.split(":")[0]) or ".Loss:" in line
+    ]
     return " ".join(" ".join(said[told[-1] if told else -3 :]).split()) or f"wait status {status}"
 
 
 def _in_bucket(names: list[str]) -> Iterator[tuple[str, str]]:
     command = [sys.executable, "-m", "tests.rigs.crash_object"]
-    with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(
+        command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as process:
         assert process.stdin is not None and process.stdout is not None
         process.stdin.write("".join(f"{name}\n" for name in names))
         process.stdin.close()
@@ -113,10 +131,14 @@ def mutants(kind: str, history: str, count: int, seed: int) -> dict[str, dict[st
         chance, losses = random.Random(f"{mutant} {seed}"), 0
         for _ in range(count):
             recording = crash_points.trace(history, seed, mutant)
-            name = f"{kind}/{history}/{seed}/{chance.randint(1, len(recording.events))}/{chance.randrange(1 << 30)}"
+            name = f"{kind}/{history}/{seed}/{chance.randint(1, len(recording.events))}/{chance.randrange(1 << 30)}"  # noqa: E501
             losses += bool(_alone(name, mutant))
         found[mutant] = {"points": count, "found": losses}
-        print(f"broken on purpose, {mutant}: {losses} of {count} points find it", file=sys.stderr, flush=True)
+        print(
+            f"broken on purpose, {mutant}: {losses} of {count} points find it",
+            file=sys.stderr,
+            flush=True,
+        )
     return found
 
 
@@ -132,15 +154,28 @@ def campaign(options: argparse.Namespace) -> dict[str, Any]:
             print(f"{kind}: skipped: {why}", file=sys.stderr, flush=True)
             continue
         began_s, began_cpu_s, done = time.monotonic(), sum(os.times()[:4]), 0
-        for name, wrong in run(points_of(kind, options.points * SHARES[kind] // total, options.seed)):
+        for name, wrong in run(
+            points_of(kind, options.points * SHARES[kind] // total, options.seed)
+        ):
             done += 1
             if wrong:
                 losses.append({"point": name, "wrong": wrong})
-                print(f"LOSS python -m bench.crash --point {name}\n     {wrong[:600]}", file=sys.stderr, flush=True)
+                print(
+                    f"LOSS python -m bench.crash --point {name}\n     {wrong[:600]}",
+                    file=sys.stderr,
+                    flush=True,
+                )
         here = sum(one["point"].startswith(f"{kind}/") for one in losses)
-        by_kind[kind] = {"points": done, "losses": here, "seconds": round(time.monotonic() - began_s)}
+        by_kind[kind] = {
+            "points": done,
+            "losses": here,
+            "seconds": round(time.monotonic() - began_s),
+        }
         if kind == "nodes":
-            by_kind[kind] |= {"distinct_outcomes": len(crash_points.JUDGED), "cpu_seconds": round(sum(os.times()[:4]) - began_cpu_s)}
+            by_kind[kind] |= {
+                "distinct_outcomes": len(crash_points.JUDGED),
+                "cpu_seconds": round(sum(os.times()[:4]) - began_cpu_s),
+            }
         print(f"{kind}: {by_kind[kind]}", file=sys.stderr, flush=True)
     found = {
         "seed": options.seed,
@@ -159,7 +194,9 @@ def campaign(options: argparse.Namespace) -> dict[str, Any]:
 
 def main() -> int:
     """Run the campaign. The exit code is 1 if anything was lost."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--points", type=int, default=3000)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--kinds", default="", help=f"some of {','.join(SHARES)}")

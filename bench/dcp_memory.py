@@ -1,8 +1,10 @@
-"""Measure how long DCP saves and loads block one process: memory snapshots against torch's own storage.
+"""Measure how long DCP saves and loads block one process: memory snapshots against torch's own
+storage.
 
     python -m bench.dcp_memory [--megabytes 706] [--rounds 5]
 
-Each write finishes before the next arm starts. torch's load reads from the page cache and verifies nothing.
+Each write finishes before the next arm starts. torch's load reads from the page cache and verifies
+nothing.
 """
 
 from __future__ import annotations
@@ -26,11 +28,16 @@ WIDTH, WARM_UP = 1024, 2
 
 def main() -> None:
     """Alternate the arms and print the medians as JSON."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--megabytes", type=int, default=706)
     parser.add_argument("--rounds", type=int, default=5)
     args = parser.parse_args()
-    state = {f"w{i}": torch.randn(WIDTH, WIDTH) for i in range(round(args.megabytes * 1e6 / (4 * WIDTH**2)))}
+    state = {
+        f"w{i}": torch.randn(WIDTH, WIDTH)
+        for i in range(round(args.megabytes * 1e6 / (4 * WIDTH**2)))
+    }
     seconds: dict[str, list[float]] = defaultdict(list)
 
     @contextmanager
@@ -53,7 +60,9 @@ def main() -> None:
                 dcp_memory.load(state, ours)
             with timed("dcp.load"):
                 dcp.load(state, checkpoint_id=theirs)
-    medians = {name: round(statistics.median(found[WARM_UP:]), 4) for name, found in seconds.items()}
+    medians = {
+        name: round(statistics.median(found[WARM_UP:]), 4) for name, found in seconds.items()
+    }
     print(json.dumps({"state_bytes": 4 * WIDTH**2 * len(state), "blocked_s": medians}, indent=1))
 
 

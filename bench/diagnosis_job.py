@@ -1,9 +1,12 @@
-"""A small job that suffers the faults, or makes the long pauses, that FOLDER/plan.json lists. See `bench.diagnosis`.
+"""A small job that suffers the faults, or makes the long pauses, that FOLDER/plan.json lists.
+
+See `bench.diagnosis`.
 
     unbroken run --nproc-per-node 3 bench/diagnosis_job.py FOLDER
 
-Each start of the job has one fault, a few steps in. The rank that has it writes the line at which it happens to FOLDER/struck/NUMBER.
-With the stack "trainer" the script knows nothing of unbroken, and needs `--attach`.
+Each start of the job has one fault, a few steps in. The rank that has it writes the line at which
+it happens to FOLDER/struck/NUMBER. With the stack "trainer" the script knows nothing of unbroken,
+and needs `--attach`.
 """
 
 from __future__ import annotations
@@ -25,7 +28,8 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
 FOLDER = Path(sys.argv[1])
 PLAN = json.loads((FOLDER / "plan.json").read_text())
-NUMBER = len(os.listdir(os.open(FOLDER / "struck", os.O_RDONLY)))  # by its path, a restart would find the folder as it was at first
+# By its path, a restart would find the folder as it was at first.
+NUMBER = len(os.listdir(os.open(FOLDER / "struck", os.O_RDONLY)))
 FOREVER_S = 1e6
 BATCH = 2
 
@@ -38,7 +42,11 @@ def steps_done() -> int:
 def is_due(kind: str) -> bool:
     """Return True if the next line is to suffer this start's fault."""
     mark = FOLDER / "struck" / str(NUMBER)
-    if steps_done() < PLAN["calm_steps"] or PLAN["faults"][NUMBER : NUMBER + 1] != [[kind, dist.get_rank()]] or mark.exists():
+    if (
+        steps_done() < PLAN["calm_steps"]
+        or PLAN["faults"][NUMBER : NUMBER + 1] != [[kind, dist.get_rank()]]
+        or mark.exists()
+    ):
         return False
     mark.write_text(str(sys._getframe(1).f_lineno + 1))
     return True
@@ -122,8 +130,17 @@ def pause_if_due(where: str) -> None:
     if is_due(f"compilation {where}"):
         torch.compile(lambda x: x + 1, backend=slow_compiler)(torch.ones(1))
     if is_due(f"program {where}"):
-        code = f"import time\nfor _ in range({seconds * 10:.0f}):\n    end = time.monotonic() + 0.05\n"
-        subprocess.run([sys.executable, "-c", code + "    while time.monotonic() < end: pass\n    time.sleep(0.05)"], check=True)
+        code = (
+            f"import time\nfor _ in range({seconds * 10:.0f}):\n    end = time.monotonic() + 0.05\n"
+        )
+        subprocess.run(
+            [
+                sys.executable,
+                "-c",
+                code + "    while time.monotonic() < end: pass\n    time.sleep(0.05)",
+            ],
+            check=True,
+        )
 
 
 def follow(device: torch.device) -> None:
@@ -163,9 +180,19 @@ def use_trainer() -> None:
         def on_log(self, *_: Any, **__: Any) -> None:
             log()
 
-    settings: dict[str, Any] = {"save_strategy": "no", "logging_steps": 1, "report_to": [], "disable_tqdm": True, "use_cpu": True}
+    settings: dict[str, Any] = {
+        "save_strategy": "no",
+        "logging_steps": 1,
+        "report_to": [],
+        "disable_tqdm": True,
+        "use_cpu": True,
+    }
     arguments = TrainingArguments(
-        str(FOLDER / "out"), per_device_train_batch_size=BATCH, num_train_epochs=1, ddp_backend="gloo", **settings
+        str(FOLDER / "out"),
+        per_device_train_batch_size=BATCH,
+        num_train_epochs=1,
+        ddp_backend="gloo",
+        **settings,
     )
     Trainer(Model(), arguments, train_dataset=Samples(), callbacks=[Events()]).train()
 

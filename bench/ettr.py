@@ -2,12 +2,15 @@
 
     python -m bench.ettr
 
-A short calibration run measures each arm. From it come the fault rate that should leave the baseline 65 %, each arm's best interval,
-and the simulator's prediction. Both arms run at the same time, each on its own half of the cores with one rank per core.
+A short calibration run measures each arm. From it come the fault rate that should leave the
+baseline 65 %, each arm's best interval, and the simulator's prediction. Both arms run at the same
+time, each on its own half of the cores with one rank per core.
 
-unbroken takes memory snapshots at that interval, and writes checkpoints at its default one. Every fault kills a worker, none a node.
+unbroken takes memory snapshots at that interval, and writes checkpoints at its default one. Every
+fault kills a worker, none a node.
 
-ETTR is measured from outside: steps gained, times the arm's median step, over the wall time from its first step on.
+ETTR is measured from outside: steps gained, times the arm's median step, over the wall time from
+its first step on.
 """
 
 from __future__ import annotations
@@ -78,7 +81,7 @@ for batch in run:
         micro.backward(model(micro.x, micro.y))
     if run.step():
         mark("step", run.completed)
-"""
+"""  # noqa: E501
 
 BASELINE = """
 import itertools, shutil
@@ -105,7 +108,7 @@ for step in itertools.count(saved + 1):
         dcp.save(state(), checkpoint_id=folder / str(step))
         if rank == 0:
             shutil.rmtree(folder / str(step - 2 * every), ignore_errors=True)
-"""
+"""  # noqa: E501
 
 
 @dataclass(frozen=True)
@@ -141,7 +144,9 @@ class Job:
                 self._offset += len(line) + 1
 
     def wait_for(self, kind: str) -> Mark:
-        """Return the newest mark of this kind, once it comes from a worker that has not been killed."""
+        """Return the newest mark of this kind, once it comes from a worker that has not been
+        killed.
+        """
         deadline_s = time.monotonic() + 120
         while self.process.poll() is None and time.monotonic() < deadline_s:
             self.read()
@@ -163,7 +168,10 @@ class Job:
     def outages_s(self) -> list[float]:
         """Time from each kill until the next step began."""
         step_s, steps = median(self.durations_s()), self.marks["step"]
-        return [next(m.at_s for m in steps if m.at_s > at_s and m.pid != pid) - at_s - step_s for pid, at_s in self.kills.items()]
+        return [
+            next(m.at_s for m in steps if m.at_s > at_s and m.pid != pid) - at_s - step_s
+            for pid, at_s in self.kills.items()
+        ]
 
     def repository(self) -> Repository:
         return Repository.open(DiskTier(str(self.folder / "run")))
@@ -174,12 +182,24 @@ def running(arm: Arm, every: int, scratch: str) -> Iterator[Job]:
     folder = Path(tempfile.mkdtemp(dir=scratch))
     (folder / "train.py").write_text(COMMON + arm.script)
     (folder / "marks").touch()
-    flags = [*arm.launcher.split(), "--max-restarts", "1000", "--nproc-per-node", str(len(arm.cores))]
-    # Without the second variable, a restart under torchrun often connects to the addresses of dead processes.
+    flags = [
+        *arm.launcher.split(),
+        "--max-restarts",
+        "1000",
+        "--nproc-per-node",
+        str(len(arm.cores)),
+    ]
+    # Without the second variable, a restart under torchrun often connects to the addresses of dead
+    # processes.
     env = os.environ | {"OMP_NUM_THREADS": "1", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
     os.sched_setaffinity(0, arm.cores)  # of this thread, and so of its children
     with open(folder / "log", "wb") as log:
-        process = subprocess.Popen([sys.executable, "-m", *flags, folder / "train.py", folder, str(every)], env=env, stdout=log, stderr=log)
+        process = subprocess.Popen(
+            [sys.executable, "-m", *flags, folder / "train.py", folder, str(every)],
+            env=env,
+            stdout=log,
+            stderr=log,
+        )
     try:
         job = Job(process, folder)
         job.wait_for("step")
@@ -191,35 +211,68 @@ def running(arm: Arm, every: int, scratch: str) -> Iterator[Job]:
 
 
 def measure(arm: Arm, faults: int, scratch: str) -> dict[str, Any]:
-    """Run the calibration. For unbroken the inputs come from the run folder, as with `unbroken simulate --from`."""
+    """Run the calibration.
+
+    For unbroken the inputs come from the run folder, as with `unbroken simulate --from`.
+    """
     with running(arm, CALIBRATION_EVERY, scratch) as job:
         for _ in range(faults):
             first = job.wait_for("step")
-            while (now := job.wait_for("step")).step <= first.step + CALIBRATION_EVERY or now.at_s < first.at_s + 4:
+            while (
+                now := job.wait_for("step")
+            ).step <= first.step + CALIBRATION_EVERY or now.at_s < first.at_s + 4:
                 time.sleep(0.23)
             job.kill()
     if arm.name == "unbroken":
         ledger_s = [incident.outage_s for incident in read_ledger(job.repository()).failures]
-        return {"inputs": calibrate(job.repository()), "outages_s": job.outages_s(), "ledger_outages_s": ledger_s}
+        return {
+            "inputs": calibrate(job.repository()),
+            "outages_s": job.outages_s(),
+            "ledger_outages_s": ledger_s,
+        }
     step_s = median(job.durations_s())
     write_s = max(0.0, fmean(job.durations_s(lambda step: step % CALIBRATION_EVERY == 0)) - step_s)
-    inputs = {"gpus": len(arm.cores), "step_s": step_s, "write_s": write_s, "requeue_s": fmean(job.outages_s())}
-    return {"inputs": inputs | {"detect_s": 0, "read_s": 0, "failure_rate": 0}, "outages_s": job.outages_s()}
+    inputs = {
+        "gpus": len(arm.cores),
+        "step_s": step_s,
+        "write_s": write_s,
+        "requeue_s": fmean(job.outages_s()),
+    }
+    return {
+        "inputs": inputs | {"detect_s": 0, "read_s": 0, "failure_rate": 0},
+        "outages_s": job.outages_s(),
+    }
 
 
 def baseline_crashes_per_day(inputs: dict[str, float]) -> int:
     def is_enough(crashes: int) -> bool:
-        return make_plan(build_scenario({"crashes_per_day": crashes}, inputs), Money(1)).strategies[0].ettr <= BASELINE_ETTR
+        return (
+            make_plan(build_scenario({"crashes_per_day": crashes}, inputs), Money(1))
+            .strategies[0]
+            .ettr
+            <= BASELINE_ETTR
+        )
 
     return bisect.bisect_left(range(10**6), True, key=is_enough)
 
 
-def campaign(arm: Arm, inputs: dict[str, float], schedule_s: list[float], wall_s: float, scratch: str) -> dict[str, Any]:
+def campaign(
+    arm: Arm, inputs: dict[str, float], schedule_s: list[float], wall_s: float, scratch: str
+) -> dict[str, Any]:
     """Predict one arm, then run it."""
-    interval_s = policy_for(arm.policy, build_scenario({"crashes_per_day": len(schedule_s) * DAY_S / wall_s}, inputs)).interval_s
-    startup_s = inputs["requeue_s"]  # the simulated job begins with it; the stopwatch starts after it
+    interval_s = policy_for(
+        arm.policy, build_scenario({"crashes_per_day": len(schedule_s) * DAY_S / wall_s}, inputs)
+    ).interval_s
+    # The simulated job begins with it; the stopwatch starts after it.
+    startup_s = inputs["requeue_s"]
     scenario = build_scenario(
-        {"crashes_per_day": 0, "interval_s": interval_s, "recovery_sigma": 0.1, "days": (startup_s + wall_s) / DAY_S}, inputs
+        {
+            "crashes_per_day": 0,
+            "interval_s": interval_s,
+            "recovery_sigma": 0.1,
+            "days": (startup_s + wall_s) / DAY_S,
+        },
+        inputs,
     )
     faults = [Fault(startup_s + at_s, startup_s + at_s, 0) for at_s in schedule_s]
     trace = Trace(faults=faults, nodes=scenario.nodes, span_s=scenario.wall_s, days=scenario.days)
@@ -232,9 +285,21 @@ def campaign(arm: Arm, inputs: dict[str, float], schedule_s: list[float], wall_s
             time.sleep(max(0.0, first.at_s + at_s - time.monotonic()))
             job.kill()
         time.sleep(max(0.0, first.at_s + wall_s - time.monotonic()))
-    steps = next((m.step - 1 for m in job.marks["step"] if m.at_s > first.at_s + wall_s), job.marks["step"][-1].step) - first.step
+    steps = (
+        next(
+            (m.step - 1 for m in job.marks["step"] if m.at_s > first.at_s + wall_s),
+            job.marks["step"][-1].step,
+        )
+        - first.step
+    )
     step_s = median(job.durations_s())
-    result = {"ettr": steps * step_s / wall_s, "predicted_ettr": predicted, "steps": steps, "step_s": step_s, "interval_steps": every}
+    result = {
+        "ettr": steps * step_s / wall_s,
+        "predicted_ettr": predicted,
+        "steps": steps,
+        "step_s": step_s,
+        "interval_steps": every,
+    }
     result |= {"faults": len(job.kills), "median_outage_s": median(job.outages_s())}
     if arm.name == "unbroken":
         ledger = read_ledger(job.repository())
@@ -246,7 +311,12 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--faults", type=int, default=50)
     parser.add_argument("--calibration-faults", type=int, default=6)
-    parser.add_argument("--max-seconds", type=float, default=630, help="raise the fault rate if the campaign would take longer")
+    parser.add_argument(
+        "--max-seconds",
+        type=float,
+        default=630,
+        help="raise the fault rate if the campaign would take longer",
+    )
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
     cores, load = sorted(os.sched_getaffinity(0))[:8], os.getloadavg()[0]
@@ -254,22 +324,56 @@ def main() -> None:
         parser.error("this needs at least 2 cores")
     arms = [
         Arm("unbroken", "incremental", OURS, "unbroken run", cores[:half]),
-        Arm("torchrun_dcp", "full", BASELINE, "torch.distributed.run --standalone --monitor-interval 0.1", cores[-half:]),
+        Arm(
+            "torchrun_dcp",
+            "full",
+            BASELINE,
+            "torch.distributed.run --standalone --monitor-interval 0.1",
+            cores[-half:],
+        ),
     ]
-    with tempfile.TemporaryDirectory(prefix="ettr-", ignore_cleanup_errors=True) as scratch, ThreadPoolExecutor(2) as pool:
-        calibrations = list(pool.map(lambda arm: measure(arm, options.calibration_faults, scratch), arms))
-        wall_s = min(options.max_seconds, options.faults * DAY_S / baseline_crashes_per_day(calibrations[1]["inputs"]))
-        print(f"calibrated; injecting {options.faults} faults in {wall_s:.0f} s", file=sys.stderr, flush=True)
-        schedule_s = sorted(np.random.default_rng(options.seed).uniform(0, wall_s, options.faults).tolist())
-        results = list(pool.map(lambda arm, seen: campaign(arm, seen["inputs"], schedule_s, wall_s, scratch), arms, calibrations))
+    with (
+        tempfile.TemporaryDirectory(prefix="ettr-", ignore_cleanup_errors=True) as scratch,
+        ThreadPoolExecutor(2) as pool,
+    ):
+        calibrations = list(
+            pool.map(lambda arm: measure(arm, options.calibration_faults, scratch), arms)
+        )
+        wall_s = min(
+            options.max_seconds,
+            options.faults * DAY_S / baseline_crashes_per_day(calibrations[1]["inputs"]),
+        )
+        print(
+            f"calibrated; injecting {options.faults} faults in {wall_s:.0f} s",
+            file=sys.stderr,
+            flush=True,
+        )
+        schedule_s = sorted(
+            np.random.default_rng(options.seed).uniform(0, wall_s, options.faults).tolist()
+        )
+        results = list(
+            pool.map(
+                lambda arm, seen: campaign(arm, seen["inputs"], schedule_s, wall_s, scratch),
+                arms,
+                calibrations,
+            )
+        )
     document = {
         "command": " ".join(["python -m bench.ettr", *sys.argv[1:]]),
-        "machine": {"cpus": os.cpu_count(), "machine": platform.machine(), "torch": version("torch"), "load_before": load},
+        "machine": {
+            "cpus": os.cpu_count(),
+            "machine": platform.machine(),
+            "torch": version("torch"),
+            "load_before": load,
+        },
         "ranks": half,
         "wall_s": wall_s,
         "mtbf_s": wall_s / options.faults,
         "rate_raised_to_fit": wall_s == options.max_seconds,
-        **{arm.name: result | {"calibration": seen} for arm, result, seen in zip(arms, results, calibrations, strict=True)},
+        **{
+            arm.name: result | {"calibration": seen}
+            for arm, result, seen in zip(arms, results, calibrations, strict=True)
+        },
     }
     print(json.dumps(document, indent=1))
 

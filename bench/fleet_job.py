@@ -1,8 +1,9 @@
 """An ordinary Trainer script on simulated hardware: FOLDER MODEL STEPS. It never imports unbroken.
 
-MODEL is "zero3" for a tiny GPT-2 under DeepSpeed, a width for one without it, or the name of a pretrained model, which is fine-tuned on
-FOLDER/text. The job also stops at the step that FOLDER/stop names. PAUSE_S simulates the time that an accelerator needs for a step. With
-SAVE_STEPS, it evaluates and saves that often. An evaluation takes EVAL_BYTES of memory for a moment.
+MODEL is "zero3" for a tiny GPT-2 under DeepSpeed, a width for one without it, or the name of a
+pretrained model, which is fine-tuned on FOLDER/text. The job also stops at the step that
+FOLDER/stop names. PAUSE_S simulates the time that an accelerator needs for a step. With SAVE_STEPS,
+it evaluates and saves that often. An evaluation takes EVAL_BYTES of memory for a moment.
 """
 
 import hashlib
@@ -57,7 +58,9 @@ class Text(torch.utils.data.Dataset):
 
     def __getitem__(self, index):
         text = (folder / "text").read_text()[400 * index : 400 * (index + 1)]
-        ids = self.tokenizer(text, max_length=64, truncation=True, padding="max_length", return_tensors="pt").input_ids[0]
+        ids = self.tokenizer(
+            text, max_length=64, truncation=True, padding="max_length", return_tensors="pt"
+        ).input_ids[0]
         return {"input_ids": ids, "labels": ids}
 
 
@@ -95,8 +98,15 @@ if name == "zero3":
 
     adapt_deepspeed()
     deepspeed.init_distributed("gloo")
-    automatic = ["train_micro_batch_size_per_gpu", "train_batch_size", "gradient_accumulation_steps", "gradient_clipping"]
-    config = dict.fromkeys(automatic, "auto") | {"zero_optimization": {"stage": 3, "reduce_bucket_size": 100_000}}
+    automatic = [
+        "train_micro_batch_size_per_gpu",
+        "train_batch_size",
+        "gradient_accumulation_steps",
+        "gradient_clipping",
+    ]
+    config = dict.fromkeys(automatic, "auto") | {
+        "zero_optimization": {"stage": 3, "reduce_bucket_size": 100_000}
+    }
 args = hf.TrainingArguments(
     folder / "shared" / "out",
     learning_rate=5e-5,
@@ -119,7 +129,15 @@ torch.manual_seed(0)
 if name == "zero3" or name.isdecimal():
     width = 32 if name == "zero3" else int(name)
     model = hf.GPT2LMHeadModel(
-        hf.GPT2Config(vocab_size=64, n_positions=8, n_embd=width, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0)
+        hf.GPT2Config(
+            vocab_size=64,
+            n_positions=8,
+            n_embd=width,
+            n_layer=1,
+            n_head=2,
+            bos_token_id=0,
+            eos_token_id=0,
+        )
     )
     data, layers = Tokens(), [model.transformer.drop, model.transformer.ln_f]
 else:

@@ -1,4 +1,6 @@
-"""Compare a sharded `Run` with a plain FSDP2 loop, alternating in the same processes. Both accumulate gradients and clip them.
+"""Compare a sharded `Run` with a plain FSDP2 loop, alternating in the same processes.
+
+Both accumulate gradients and clip them.
 
     python -m bench.fsdp2_step --mb 70 706 3000 --rounds 3        one JSON line per size
 
@@ -32,14 +34,21 @@ def measure(folder: str, megabytes: int, options: argparse.Namespace) -> dict[st
 
     import unbroken
 
-    mesh = init_device_mesh("cpu", (options.replicas, options.ranks // options.replicas), mesh_dim_names=("replicas", "shards"))
+    mesh = init_device_mesh(
+        "cpu",
+        (options.replicas, options.ranks // options.replicas),
+        mesh_dim_names=("replicas", "shards"),
+    )
 
     def build() -> tuple[nn.Module, torch.optim.Optimizer]:
         torch.manual_seed(0)
         model = nn.Sequential()
         for _ in range(max(round(megabytes / LAYER_MB), 1)):
-            model.append(nn.Sequential(nn.Linear(WIDTH, 4 * WIDTH), nn.GELU(), nn.Linear(4 * WIDTH, WIDTH)))
-            model[-1].register_forward_hook(lambda _, inputs, output: inputs[0] + output)  # vanishing gradients are slow denormals
+            model.append(
+                nn.Sequential(nn.Linear(WIDTH, 4 * WIDTH), nn.GELU(), nn.Linear(4 * WIDTH, WIDTH))
+            )
+            # Vanishing gradients are slow denormals.
+            model[-1].register_forward_hook(lambda _, inputs, output: inputs[0] + output)
         for module in (*model, model):
             fully_shard(module, mesh=mesh if options.replicas > 1 else mesh["shards"])
         return model, torch.optim.AdamW(model.parameters(), lr=1e-5)
@@ -48,7 +57,13 @@ def measure(folder: str, megabytes: int, options: argparse.Namespace) -> dict[st
     x, units = torch.randn(1024, WIDTH), options.ranks * options.accumulation
     data = unbroken.Batches(TensorDataset(x), global_batch=BATCH * units, seed=1)
     run = unbroken.Run(
-        folder, model=model, optimizer=optimizer, data=data, units=units, lose_at_most="1000 steps", grad_norm=options.grad_norm
+        folder,
+        model=model,
+        optimizer=optimizer,
+        data=data,
+        units=units,
+        lose_at_most="1000 steps",
+        grad_norm=options.grad_norm,
     )
     batches = iter(run)
 
@@ -75,14 +90,21 @@ def measure(folder: str, megabytes: int, options: argparse.Namespace) -> dict[st
             times[f"{name}_wall_s"].append(time.monotonic() - wall_s)
     run.close()
     medians = {name: round(statistics.median(values[1:]), 4) for name, values in times.items()}
-    return {"ranks": options.ranks, "units": units, "parameters": sum(p.numel() for p in plain.parameters()), **medians}
+    return {
+        "ranks": options.ranks,
+        "units": units,
+        "parameters": sum(p.numel() for p in plain.parameters()),
+        **medians,
+    }
 
 
 def main() -> None:
     """Start the ranks, or be one."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("ranks", type=int, nargs="?", default=4)
-    parser.add_argument("--mb", type=int, nargs="+", default=[70], help="sizes of the model and optimizer state")
+    parser.add_argument(
+        "--mb", type=int, nargs="+", default=[70], help="sizes of the model and optimizer state"
+    )
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--replicas", type=int, default=1)
     parser.add_argument("--accumulation", type=int, default=2, help="units per rank")
@@ -91,9 +113,17 @@ def main() -> None:
     options = parser.parse_args()
     if options.folder is None:
         with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
-            launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={options.ranks}"]
+            launcher = [
+                sys.executable,
+                "-m",
+                "torch.distributed.run",
+                "--standalone",
+                f"--nproc-per-node={options.ranks}",
+            ]
             command = [*launcher, "-m", "bench.fsdp2_step", *sys.argv[1:], "--folder", folder]
-            subprocess.run(command, timeout=1800, check=True, env=os.environ | {"OMP_NUM_THREADS": "1"})
+            subprocess.run(
+                command, timeout=1800, check=True, env=os.environ | {"OMP_NUM_THREADS": "1"}
+            )
         return
     for megabytes in options.mb:
         result = measure(f"{options.folder}/{megabytes}", megabytes, options)

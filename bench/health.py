@@ -1,12 +1,16 @@
-"""The cost of the health monitor, how soon transfers leave a bad link, and the pause of a migration. All run in real time.
+"""The cost of the health monitor, how soon transfers leave a bad link, and the pause of a
+migration.
+
+All run in real time.
 
     python -m bench.health [--simulated] [--seconds 90] [--nodes 3]
     python -m bench.health --fault lossy|slow
     python -m bench.health --migrate [--standby 1] [--prepare-s 0]
 
-Up to four monitors run on loopback; node 0 sees the others as copies of a real report. `--simulated` gives each 8 GPUs and 8 InfiniBand
-ports, without the cost of the real NVML library and drivers. `--fault` uses network namespaces and needs root, iproute2 and nftables.
-`--migrate` gives one of three nodes a synthetic trace of growing memory errors, until a spare has replaced it.
+Up to four monitors run on loopback; node 0 sees the others as copies of a real report.
+`--simulated` gives each 8 GPUs and 8 InfiniBand ports, without the cost of the real NVML library
+and drivers. `--fault` uses network namespaces and needs root, iproute2 and nftables. `--migrate`
+gives one of three nodes a synthetic trace of growing memory errors, until a spare has replaced it.
 """
 
 from __future__ import annotations
@@ -36,7 +40,10 @@ WARM_UP_S = 15
 
 
 def cost(run: Path, nodes: int, seconds: float, simulated: bool) -> dict:
-    directory, real = job_directory(str(run), "main"), sorted({index % nodes for index in (0, 1, 2, -1)})
+    directory, real = (
+        job_directory(str(run), "main"),
+        sorted({index % nodes for index in (0, 1, 2, -1)}),
+    )
     module = "tests.scripts.simulated_monitor" if simulated else "unbroken.cluster.health"
 
     def wait(seconds: float) -> None:
@@ -45,7 +52,12 @@ def cost(run: Path, nodes: int, seconds: float, simulated: bool) -> dict:
             for report in read_reports(directory, [1], 0):
                 for index in set(range(nodes)).difference(real):
                     times = {8 * index + rank: RankTimes(1.0, 0.1, 0.01) for rank in range(8)}
-                    write_report(directory, replace(report, node=f"copy{index}", index=index, rank_times=times, contact=None))
+                    write_report(
+                        directory,
+                        replace(
+                            report, node=f"copy{index}", index=index, rank_times=times, contact=None
+                        ),
+                    )
                 for index in set(range(GROUP_NODES, nodes, GROUP_NODES)).difference(real):
                     Gatherer(directory, index, nodes).relay(0, is_due=True)
 
@@ -53,8 +65,14 @@ def cost(run: Path, nodes: int, seconds: float, simulated: bool) -> dict:
         return sum(psutil.Process(pid).cpu_times()[:4])
 
     with contextlib.ExitStack() as stack:
-        pids = [stack.enter_context(monitor_process(HealthOptions(), placement(run, index, nodes), module=module)).pid for index in real]
-        wait(WARM_UP_S if nodes == len(real) else WARM_UP_S + 30)  # node 0 creates the copies' verdicts at its second sample
+        pids = [
+            stack.enter_context(
+                monitor_process(HealthOptions(), placement(run, index, nodes), module=module)
+            ).pid
+            for index in real
+        ]
+        # Node 0 creates the copies' verdicts at its second sample.
+        wait(WARM_UP_S if nodes == len(real) else WARM_UP_S + 30)
         before, began = [cpu_s(pid) for pid in pids], time.monotonic()
         wait(seconds)
         return {
@@ -92,7 +110,11 @@ def reaction(folder: Path, fault: str) -> dict:
         while "named" not in result and (elapsed := round(time.monotonic() - began, 1)) < 180:
             if fabric.transferred(2)[1 - rail]:
                 result.setdefault("moved_s", elapsed)
-            if named := [verdict.node for verdict in read_health(str(run), "main", 0).nodes if verdict.reasons]:
+            if named := [
+                verdict.node
+                for verdict in read_health(str(run), "main", 0).nodes
+                if verdict.reasons
+            ]:
                 result |= {"named": named, "named_s": elapsed}
             time.sleep(0.2)
         fabric.close()
@@ -100,21 +122,38 @@ def reaction(folder: Path, fault: str) -> dict:
 
 
 def migration(folder: Path, standby: str, prepare_s: int) -> dict:
-    env = {"UNBROKEN_HEALTH_INTERVAL_S": "1", "UNBROKEN_HEALTH_MIGRATE": "true", "MONITORED_UNIT_S": "0.1"}
+    env = {
+        "UNBROKEN_HEALTH_INTERVAL_S": "1",
+        "UNBROKEN_HEALTH_MIGRATE": "true",
+        "MONITORED_UNIT_S": "0.1",
+    }
     env["UNBROKEN_HEALTH_PREPARE_S"] = str(prepare_s)
-    with contextlib.redirect_stdout(sys.stderr), spared_job(folder, f"--standby={standby}", env=env) as job:
+    with (
+        contextlib.redirect_stdout(sys.stderr),
+        spared_job(folder, f"--standby={standby}", env=env) as job,
+    ):
         if standby.isdecimal():
-            job.until(lambda: all("with the state of step" in node.stderr for node in job.nodes), "hot standbys")
+            job.until(
+                lambda: all("with the state of step" in node.stderr for node in job.nodes),
+                "hot standbys",
+            )
         job.wait_for("", steps=10)
         job.exporter.degrading = "n1"
         job.wait_for("health: n1 is drained", steps=5)
         job.stop()
         steps = [record["step"] for record in job.steps()]
-        return {"standby": standby, "steps_repeated": len(steps) - len(set(steps)), **job.timing(), "phases_s": job.timeline()}
+        return {
+            "standby": standby,
+            "steps_repeated": len(steps) - len(set(steps)),
+            **job.timing(),
+            "phases_s": job.timeline(),
+        }
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--simulated", action="store_true")
     parser.add_argument("--seconds", type=float, default=90)
     parser.add_argument("--nodes", type=int, default=3)
@@ -126,6 +165,12 @@ if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch)
         if args.migrate or args.fault:
-            print(json.dumps(migration(folder, args.standby, args.prepare_s) if args.migrate else reaction(folder, args.fault)))
+            print(
+                json.dumps(
+                    migration(folder, args.standby, args.prepare_s)
+                    if args.migrate
+                    else reaction(folder, args.fault)
+                )
+            )
         else:
             print(json.dumps(cost(folder, args.nodes, args.seconds, args.simulated)))

@@ -2,14 +2,15 @@
 
     python -m bench.history_size [--width 256 --depth 4] [--warm 300]
 
-A byte-level GPT trains in fp32 with AdamW and saves 20 checkpoints, 10 steps apart. The rows are exact deltas; a wider model that trains
-only the norms and biases of its last block; replay from the first checkpoint; and `unbroken quantise`, with the newest checkpoint exact.
-Savings count the whole folder against 20 full copies. "Remembered" takes a delta's base from memory. Restore is the CPU time of a
-verified load of the 10th checkpoint.
+A byte-level GPT trains in fp32 with AdamW and saves 20 checkpoints, 10 steps apart. The rows are
+exact deltas; a wider model that trains only the norms and biases of its last block; replay from the
+first checkpoint; and `unbroken quantise`, with the newest checkpoint exact. Savings count the whole
+folder against 20 full copies. "Remembered" takes a delta's base from memory. Restore is the CPU
+time of a verified load of the 10th checkpoint.
 
-Lossy rows give the stored error bound, the relative RMS error measured independently, and the change in loss after `--resume` further
-steps (mean of the last 20 steps, and 64 held-out batches). Two controls show the noise: one weight changed by one ulp, and other data
-orders.
+Lossy rows give the stored error bound, the relative RMS error measured independently, and the
+change in loss after `--resume` further steps (mean of the last 20 steps, and 64 held-out batches).
+Two controls show the noise: one weight changed by one ulp, and other data orders.
 """
 
 from __future__ import annotations
@@ -76,8 +77,14 @@ class Job:
         self.model = ByteGPT(width=width, depth=options.depth, heads=4, context=CONTEXT)
         last = f"blocks.{options.depth - 1}."
         for name, parameter in self.model.named_parameters():
-            parameter.requires_grad_(not frozen or name.startswith("norm.") or (name.startswith(last) and parameter.dim() == 1))
-        self.optimizer = torch.optim.AdamW([p for p in self.model.parameters() if p.requires_grad], lr=1e-3)
+            parameter.requires_grad_(
+                not frozen
+                or name.startswith("norm.")
+                or (name.startswith(last) and parameter.dim() == 1)
+            )
+        self.optimizer = torch.optim.AdamW(
+            [p for p in self.model.parameters() if p.requires_grad], lr=1e-3
+        )
         self.data = ByteWindows(library_text(), CONTEXT)
         self.step = 0
 
@@ -100,21 +107,32 @@ class Job:
         """The loss over batches of another order, without dropout."""
         self.model.eval()
         with torch.no_grad():
-            found = statistics.fmean(float(self.model(*self._batch(-1 - number))) for number in range(HELD_OUT))
+            found = statistics.fmean(
+                float(self.model(*self._batch(-1 - number))) for number in range(HELD_OUT)
+            )
         self.model.train()
         return found
 
     def state(self) -> dict[str, Any]:
-        return {"model": self.model.state_dict(), "optimizer": self.optimizer.state_dict(), "step": self.step}
+        return {
+            "model": self.model.state_dict(),
+            "optimizer": self.optimizer.state_dict(),
+            "step": self.step,
+        }
 
     def restore(self, state: dict[str, Any]) -> None:
         self.model.load_state_dict(state["model"])
-        self.optimizer.load_state_dict(copy.deepcopy(state["optimizer"]))  # else it trains on in the given tensors
+        # Else it trains on in the given tensors.
+        self.optimizer.load_state_dict(copy.deepcopy(state["optimizer"]))
         self.step = state["step"]
 
     def _batch(self, seed: int) -> tuple[torch.Tensor, torch.Tensor]:
-        rows = torch.randint(len(self.data), (BATCH,), generator=torch.Generator().manual_seed(seed % 2**63))
-        x, y = (torch.stack(column) for column in zip(*(self.data[int(i)] for i in rows), strict=True))
+        rows = torch.randint(
+            len(self.data), (BATCH,), generator=torch.Generator().manual_seed(seed % 2**63)
+        )
+        x, y = (
+            torch.stack(column) for column in zip(*(self.data[int(i)] for i in rows), strict=True)
+        )
         return x, y
 
 
@@ -140,9 +158,17 @@ class Folder:
     def __init__(self, path: Path, encoding: Encoding | None, *, remembers: bool = False) -> None:
         self.path, self.encoding, self.remembers = path, encoding, remembers
         self.last: Remembered | None = None
-        self.repository = Repository.create(DiskTier(str(path)), RunFacts(run_id="bench", created="", options={"writer": "store"}))
+        self.repository = Repository.create(
+            DiskTier(str(path)), RunFacts(run_id="bench", created="", options={"writer": "store"})
+        )
         self.generation: Generation = self.repository.open_generation(
-            base_step=0, base_root="", source="fresh", nonce="0" * 32, world_size=1, writer=WRITER, clock=SystemClock()
+            base_step=0,
+            base_root="",
+            source="fresh",
+            nonce="0" * 32,
+            world_size=1,
+            writer=WRITER,
+            clock=SystemClock(),
         )
         self.seconds: list[float] = []
 
@@ -153,11 +179,18 @@ class Folder:
             logical=parts, per_rank={0: []}, encoding=self.encoding, remembered=self.last,
         )  # fmt: skip
         commit = self.repository.commit(
-            manifests=[written], milestone=False, journal_head="", journal_lines=0, writer=WRITER, clock=SystemClock()
-        )  # fmt: skip
+            manifests=[written],
+            milestone=False,
+            journal_head="",
+            journal_lines=0,
+            writer=WRITER,
+            clock=SystemClock(),
+        )
         self.seconds.append(time.process_time() - began_s)
         if self.remembers:
-            self.last = Remembered((step, 0), {(None, part.piece.pointer): part.data for part in parts}, lambda: True)
+            self.last = Remembered(
+                (step, 0), {(None, part.piece.pointer): part.data for part in parts}, lambda: True
+            )
         return commit
 
 
@@ -176,15 +209,26 @@ def restore_s(path: Path, nth: int) -> float:
 
 
 def deepest(path: Path, state_bytes: float) -> dict[str, float]:
-    """Return the length of the longest delta chain and the cost of reading its end, as the best of three."""
+    """Return the length of the longest delta chain and the cost of reading its end, as the best of
+    three.
+    """
     repository = Repository.open(DiskTier(str(path)))
-    depths = [max(one.depth for m in repository.manifests(c) for one in locate(m.chunks)) for c in repository.visible()]
+    depths = [
+        max(one.depth for m in repository.manifests(c) for one in locate(m.chunks))
+        for c in repository.visible()
+    ]
     nth = max(range(len(depths)), key=lambda number: (depths[number], number))
-    return {"depth": depths[nth], "restore_cpu_s_per_gb": min(restore_s(path, nth) for _ in range(3)) / (state_bytes / 1e9)}
+    return {
+        "depth": depths[nth],
+        "restore_cpu_s_per_gb": min(restore_s(path, nth) for _ in range(3)) / (state_bytes / 1e9),
+    }
 
 
 def bound(parts: list[Part], before: dict[str, bytes], seen: set[str]) -> float:
-    """Return the zero-order entropy, in bytes, of these pieces given the previous checkpoint. Chunks in `seen` are free."""
+    """Return the zero-order entropy, in bytes, of these pieces given the previous checkpoint.
+
+    Chunks in `seen` are free.
+    """
     total = 0.0
     for part in parts:
         data, old = bytes(part.data), before.get(part.piece.pointer)
@@ -201,10 +245,15 @@ def bound(parts: list[Part], before: dict[str, bytes], seen: set[str]) -> float:
     return total
 
 
-def exact_rows(folder: Path, options: argparse.Namespace, *, frozen: bool) -> dict[str, dict[str, Any]]:
+def exact_rows(
+    folder: Path, options: argparse.Namespace, *, frozen: bool
+) -> dict[str, dict[str, Any]]:
     """Train once and store the history with each exact method. The folders are kept."""
     job = Job(options, frozen=frozen)
-    ways = {name: Folder(folder / f"{name}{frozen}", way, remembers="remembered" in name) for name, way in WAYS.items()}
+    ways = {
+        name: Folder(folder / f"{name}{frozen}", way, remembers="remembered" in name)
+        for name, way in WAYS.items()
+    }
     bound_bytes, raw_bytes, before, seen = 0.0, 0, {}, set[str]()
     for number, parts in enumerate(states(job, options.warm)):
         for way in ways.values():
@@ -224,13 +273,21 @@ def exact_rows(folder: Path, options: argparse.Namespace, *, frozen: bool) -> di
             "save_cpu_s_per_gb": statistics.median(way.seconds[1:]) / (raw_bytes / NUM / 1e9),
         }
     for exact in (rows["exact differences"], rows["exact differences, remembered"]):
-        exact |= {"entropy_bound_bytes": round(bound_bytes), "above_bound": exact["bytes"] / bound_bytes - 1}
+        exact |= {
+            "entropy_bound_bytes": round(bound_bytes),
+            "above_bound": exact["bytes"] / bound_bytes - 1,
+        }
     rows["full copies"]["raw_bytes"] = raw_bytes
     return rows
 
 
-def replay_row(full: Path, folder: Path, options: argparse.Namespace, raw_bytes: int) -> dict[str, Any]:
-    """Store only the first and last checkpoint, and recompute the requested one. The journal counts as 300 bytes per step."""
+def replay_row(
+    full: Path, folder: Path, options: argparse.Namespace, raw_bytes: int
+) -> dict[str, Any]:
+    """Store only the first and last checkpoint, and recompute the requested one.
+
+    The journal counts as 300 bytes per step.
+    """
     archive = unbroken.open(full)
     stored = Folder(folder / "replay", Encoding(max_depth=0))
     for nth in (0, NUM - 1):
@@ -247,12 +304,15 @@ def replay_row(full: Path, folder: Path, options: argparse.Namespace, raw_bytes:
         "bytes": found,
         "saving": 1 - found / raw_bytes,
         "restore_cpu_s": took_s,
-        "is_exact": {part.piece.pointer: bytes(part.data) for part in parts_of(job.state())} == wanted,
+        "is_exact": {part.piece.pointer: bytes(part.data) for part in parts_of(job.state())}
+        == wanted,
     }
 
 
 class Resumed:
-    """Compares training resumed from a lossy checkpoint with training resumed from the exact one."""
+    """Compares training resumed from a lossy checkpoint with training resumed from the
+    exact one.
+    """
 
     def __init__(self, options: argparse.Namespace, exact: dict[str, Any]) -> None:
         self._options = options
@@ -262,11 +322,17 @@ class Resumed:
     def change(self, state: dict[str, Any], order: int = 1) -> dict[str, float]:
         """Return the difference from the final losses of the exact checkpoint."""
         tail, held_out = self._go_on(state, order)
-        return {"train_loss": tail - self._reference[0], "held_out_loss": held_out - self._reference[1]}
+        return {
+            "train_loss": tail - self._reference[0],
+            "held_out_loss": held_out - self._reference[1],
+        }
 
     def noise(self) -> dict[str, Any]:
         """Measure the controls: one weight changed by one ulp, and other data orders."""
-        moved = {**self._exact, "model": {name: value.clone() for name, value in self._exact["model"].items()}}
+        moved = {
+            **self._exact,
+            "model": {name: value.clone() for name, value in self._exact["model"].items()},
+        }
         one = moved["model"]["blocks.0.qkv.weight"].view(-1)
         one[0] = torch.nextafter(one[0], torch.tensor(1.0))
         return {
@@ -282,7 +348,9 @@ class Resumed:
         return statistics.fmean(losses[-TAIL:]), job.held_out()
 
 
-def quantised_row(full: Path, path: Path, schemes: tuple[str, str], resumed: Resumed, raw_bytes: int) -> dict[str, Any]:
+def quantised_row(
+    full: Path, path: Path, schemes: tuple[str, str], resumed: Resumed, raw_bytes: int
+) -> dict[str, Any]:
     """Quantise all but the newest of a folder of full checkpoints."""
     shutil.copytree(full.parent / "planesFalse", path)
     began_s = time.process_time()
@@ -296,7 +364,9 @@ def quantised_row(full: Path, path: Path, schemes: tuple[str, str], resumed: Res
         "restore_cpu_s": restore_s(path, RESUMED),
         "quantise_cpu_s_per_gb": took_s / (raw_bytes * (NUM - 1) / NUM / 1e9),
         "stored_bound": to_builtins(made.quantised[RESUMED].loss),
-        "largest_weight_rms_of_all": max(one.loss.weights.rms for one in made.quantised if one.loss is not None),
+        "largest_weight_rms_of_all": max(
+            one.loss.weights.rms for one in made.quantised if one.loss is not None
+        ),
         "measured": measured(exact, lossy),
         "resumed": resumed.change(lossy),
     }
@@ -312,7 +382,10 @@ def measured(exact: dict[str, Any], lossy: dict[str, Any]) -> dict[str, float]:
         pairs[kind] = [(states[number][kind], others[number][kind]) for number in states]
     found = {}
     for kind, both in pairs.items():
-        a, b = (np.concatenate([pair[i].detach().double().numpy().ravel() for pair in both]) for i in (0, 1))
+        a, b = (
+            np.concatenate([pair[i].detach().double().numpy().ravel() for pair in both])
+            for i in (0, 1)
+        )
         found[kind] = float(np.sqrt(np.mean((a - b) ** 2)) / np.sqrt(np.mean(a**2)))
     return found
 
@@ -323,7 +396,9 @@ def measure(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
     frozen = exact_rows(folder, options, frozen=True)
     for name in WAYS:
         shutil.rmtree(folder / f"{name}True")
-    rows["frozen backbone"] = frozen["exact differences"] | {"raw_bytes": frozen["full copies"]["raw_bytes"]}
+    rows["frozen backbone"] = frozen["exact differences"] | {
+        "raw_bytes": frozen["full copies"]["raw_bytes"]
+    }
     rows["replay"] = replay_row(full, folder, options, raw_bytes)
     resumed = Resumed(options, unbroken.open(full).load(options.warm + RESUMED * EVERY))
     for name, schemes in SCHEMES.items():
@@ -334,17 +409,38 @@ def measure(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
 
 def table(found: dict[str, Any]) -> str:
     """Format the results as text."""
-    lines = [("", "MB", "saving", "restore s", "weights", "exp_avg", "exp_avg_sq", "loss", "held out")]
+    lines = [
+        ("", "MB", "saving", "restore s", "weights", "exp_avg", "exp_avg_sq", "loss", "held out")
+    ]
     for name, row in found["rows"].items():
         errors, change = row.get("measured", {}), row.get("resumed", {})
-        cells = [name, f"{row['bytes'] / 1e6:.1f}", f"{row['saving']:.1%}", f"{row['restore_cpu_s']:.2f}"]
-        cells += [f"{errors[kind]:.3%}" if errors else "exact" for kind in ("weights", "exp_avg", "exp_avg_sq")]
-        cells += [f"{change[kind]:+.5f}" if change else "" for kind in ("train_loss", "held_out_loss")]
+        cells = [
+            name,
+            f"{row['bytes'] / 1e6:.1f}",
+            f"{row['saving']:.1%}",
+            f"{row['restore_cpu_s']:.2f}",
+        ]
+        cells += [
+            f"{errors[kind]:.3%}" if errors else "exact"
+            for kind in ("weights", "exp_avg", "exp_avg_sq")
+        ]
+        cells += [
+            f"{change[kind]:+.5f}" if change else "" for kind in ("train_loss", "held_out_loss")
+        ]
         lines.append(tuple(cells))
-    noise = [("one ulp", found["noise"]["one_ulp"]), *(("another order", one) for one in found["noise"]["other_order"])]
-    lines += [(name, *[""] * 6, f"{one['train_loss']:+.5f}", f"{one['held_out_loss']:+.5f}") for name, one in noise]
+    noise = [
+        ("one ulp", found["noise"]["one_ulp"]),
+        *(("another order", one) for one in found["noise"]["other_order"]),
+    ]
+    lines += [
+        (name, *[""] * 6, f"{one['train_loss']:+.5f}", f"{one['held_out_loss']:+.5f}")
+        for name, one in noise
+    ]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    return "\n".join("  ".join(cell.rjust(width) for cell, width in zip(line, widths, strict=True)) for line in lines)
+    return "\n".join(
+        "  ".join(cell.rjust(width) for cell, width in zip(line, widths, strict=True))
+        for line in lines
+    )
 
 
 def main() -> None:
@@ -363,9 +459,23 @@ def main() -> None:
         found = measure(folder, options)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
-    machine = {"cpus": os.cpu_count(), "machine": platform.machine(), "python": platform.python_version(), "torch": torch.__version__}
-    facts = {"command": f"python -m bench.history_size {' '.join(sys.argv[1:])}".strip(), "options": vars(options), "machine": machine}
-    facts |= {"num": NUM, "every": EVERY, "load": os.getloadavg()[2], "wall_s": round(time.monotonic() - began_s)}
+    machine = {
+        "cpus": os.cpu_count(),
+        "machine": platform.machine(),
+        "python": platform.python_version(),
+        "torch": torch.__version__,
+    }
+    facts = {
+        "command": f"python -m bench.history_size {' '.join(sys.argv[1:])}".strip(),
+        "options": vars(options),
+        "machine": machine,
+    }
+    facts |= {
+        "num": NUM,
+        "every": EVERY,
+        "load": os.getloadavg()[2],
+        "wall_s": round(time.monotonic() - began_s),
+    }
     print(table(found), file=sys.stderr)
     json.dump(facts | found, sys.stdout, indent=1)
     print()

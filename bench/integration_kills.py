@@ -1,10 +1,13 @@
-"""Kill a job of each integration from outside at seeded random moments, and compare its final weights with the plain command's.
+"""Kill a job of each integration from outside at seeded random moments, and compare its final
+weights with the plain command's.
 
     python -m bench.integration_kills [--kills 30] [--seed 0] [--step-s 0.2] [INTEGRATION...]
 
-Each job has 3 CPU ranks, rescue and memory snapshots as by default, and a wait of 0.2 s in each step in place of a device. The Trainer,
-Lightning and Accelerate train `tests/scripts/held_state.py` under DDP, with a reference model, an average and a queue that no checkpoint of
-theirs holds. torchtitan trains a tiny Llama under FSDP2. The two jobs with `--loops` are a loop in the shape of nanoGPT's.
+Each job has 3 CPU ranks, rescue and memory snapshots as by default, and a wait of 0.2 s in each
+step in place of a device. The Trainer, Lightning and Accelerate train `tests/scripts/held_state.py`
+under DDP, with a reference model, an average and a queue that no checkpoint of theirs holds.
+torchtitan trains a tiny Llama under FSDP2. The two jobs with `--loops` are a loop in the shape of
+nanoGPT's.
 """
 
 from __future__ import annotations
@@ -53,9 +56,16 @@ def main() -> None:
     found = {}
     for integration in args.integrations:
         with tempfile.TemporaryDirectory(prefix="kills") as folder:
-            found[integration] = measure(Path(folder), integration, args.kills, args.seed, args.step_s)
+            found[integration] = measure(
+                Path(folder), integration, args.kills, args.seed, args.step_s
+            )
     print(json.dumps(found, indent=1))
-    sys.exit(not all(one["bits_equal"] and one["grade"] == "sequence" and one["kills"] == args.kills for one in found.values()))
+    sys.exit(
+        not all(
+            one["bits_equal"] and one["grade"] == "sequence" and one["kills"] == args.kills
+            for one in found.values()
+        )
+    )
 
 
 if __name__ == "__main__":

@@ -2,10 +2,12 @@
 
     python -m bench.launch_record --trials 3        one JSON line
 
-The job has 100 synthetic modules of 10 kB and a settings file, and appends a row to its log at each step. Launches with and without the
-record take turns. A start lasts from the command to the end of the first step. The model is tiny, so a step is nearly all overhead.
+The job has 100 synthetic modules of 10 kB and a settings file, and appends a row to its log at each
+step. Launches with and without the record take turns. A start lasts from the command to the end of
+the first step. The model is tiny, so a step is nearly all overhead.
 
-Starts vary by more than the record costs. So the script also adds up the time that it spends inside the record, from its first line on.
+Starts vary by more than the record costs. So the script also adds up the time that it spends inside
+the record, from its first line on.
 """
 
 from __future__ import annotations
@@ -22,7 +24,11 @@ from itertools import pairwise
 from pathlib import Path
 
 NUM_MODULES = 100
-MODULE = "".join(f"def scale_{number}(hidden_states, weight):\n    return hidden_states * weight + {number}\n\n\n" for number in range(130))
+MODULE = "".join(
+    f"def scale_{number}(hidden_states, weight):\n    return hidden_states * weight + {number}\n\n"
+    "\n"
+    for number in range(130)
+)
 
 SCRIPT = f"""
 import importlib, json, time
@@ -53,8 +59,14 @@ class Log(transformers.TrainerCallback):
 
 args = transformers.TrainingArguments("out", **json.load(open("settings.json")))
 transformers.Trainer(Model(4, 1), args, train_dataset=[{{"x": x}} for x in torch.randn(4000, 4)], callbacks=[Log()]).train()
-"""
-SETTINGS = {"max_steps": 400, "report_to": "none", "use_cpu": True, "disable_tqdm": True, "save_strategy": "no"}
+"""  # noqa: E501
+SETTINGS = {
+    "max_steps": 400,
+    "report_to": "none",
+    "use_cpu": True,
+    "disable_tqdm": True,
+    "save_strategy": "no",
+}
 
 
 def launch(record: str) -> dict[str, float]:
@@ -64,11 +76,27 @@ def launch(record: str) -> dict[str, float]:
         Path(folder, "settings.json").write_text(json.dumps(SETTINGS))
         for number in range(NUM_MODULES):
             Path(folder, f"part_{number}.py").write_text(f"NUMBER = {number}\n{MODULE}")
-        command = [sys.executable, "-m", "unbroken", "run", "--attach", "run", "--", sys.executable, "train.py"]
-        environment = os.environ | {"OMP_NUM_THREADS": "1", "UNBROKEN_LAUNCH_RECORD": record, "HF_HUB_DISABLE_TELEMETRY": "1"}
+        command = [
+            sys.executable,
+            "-m",
+            "unbroken",
+            "run",
+            "--attach",
+            "run",
+            "--",
+            sys.executable,
+            "train.py",
+        ]
+        environment = os.environ | {
+            "OMP_NUM_THREADS": "1",
+            "UNBROKEN_LAUNCH_RECORD": record,
+            "HF_HUB_DISABLE_TELEMETRY": "1",
+        }
         began_s = time.monotonic()
         subprocess.run(command, cwd=folder, env=environment, capture_output=True, check=True)
-        rows = [map(float, line.split()) for line in Path(folder, "out/log").read_text().splitlines()]
+        rows = [
+            map(float, line.split()) for line in Path(folder, "out/log").read_text().splitlines()
+        ]
     ends_s, spent_s = zip(*rows, strict=True)
     return {
         "start_s": round(ends_s[0] - began_s, 2),

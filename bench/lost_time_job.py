@@ -1,4 +1,5 @@
-"""The training script of `bench.lost_time`: a plain loop on two ranks that is followed, or that saves and loads by itself.
+"""The training script of `bench.lost_time`: a plain loop on two ranks that is followed, or that
+saves and loads by itself.
 
     lost_time_job.py follow|plain FOLDER ddp|fsdp LAYERS FAILURE SECONDS
 
@@ -36,7 +37,10 @@ class OwnCheckpoint:
 
             dcp.save(self._sharded_state(), checkpoint_id=self._path)
         elif dist.get_rank() == 0:
-            torch.save({"model": self._model.state_dict(), "optimizer": self._optimizer.state_dict()}, self._path)
+            torch.save(
+                {"model": self._model.state_dict(), "optimizer": self._optimizer.state_dict()},
+                self._path,
+            )
 
     def load(self) -> None:
         if self._is_sharded:
@@ -44,7 +48,12 @@ class OwnCheckpoint:
             from torch.distributed.checkpoint.state_dict import set_state_dict
 
             dcp.load(state := self._sharded_state(), checkpoint_id=self._path)
-            set_state_dict(self._model, self._optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"])
+            set_state_dict(
+                self._model,
+                self._optimizer,
+                model_state_dict=state["model"],
+                optim_state_dict=state["optimizer"],
+            )
         else:
             state = torch.load(self._path, mmap=True)
             self._model.load_state_dict(state["model"])
@@ -53,7 +62,9 @@ class OwnCheckpoint:
     def _sharded_state(self) -> dict:
         from torch.distributed.checkpoint.state_dict import get_state_dict
 
-        return dict(zip(("model", "optimizer"), get_state_dict(self._model, self._optimizer), strict=True))
+        return dict(
+            zip(("model", "optimizer"), get_state_dict(self._model, self._optimizer), strict=True)
+        )
 
 
 def build(kind: str, layers: int) -> nn.Module:
@@ -70,7 +81,12 @@ def build(kind: str, layers: int) -> nn.Module:
 
 
 def fail(folder: Path, failure: str, step: int, began_s: float) -> None:
-    facts = {"step": step, "began_s": began_s, "reached_s": time.monotonic(), "home": os.environ["XDG_RUNTIME_DIR"]}
+    facts = {
+        "step": step,
+        "began_s": began_s,
+        "reached_s": time.monotonic(),
+        "home": os.environ["XDG_RUNTIME_DIR"],
+    }
     (folder / "failed.part").write_text(json.dumps(facts))
     (folder / "failed.part").rename(folder / "failed")
     if failure == "exception":

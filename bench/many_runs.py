@@ -1,4 +1,6 @@
-"""`status`, `report` and the dashboard on a folder of 200 synthetic runs. One is damaged, and a fifth keep training.
+"""`status`, `report` and the dashboard on a folder of 200 synthetic runs.
+
+One is damaged, and a fifth keep training.
 
 python -m bench.many_runs [--steps 10000] [--picture FILE]
 
@@ -32,11 +34,19 @@ CHARTS_MS = "Math.max(...performance.getEntriesByType('resource').map(entry => e
 
 def command(name: str, folder: Path) -> dict[str, float]:
     began_s, cpu_s = time.monotonic(), sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
-    done = subprocess.run([sys.executable, "-m", "unbroken", name, str(folder), "--json"], capture_output=True, check=True)
+    done = subprocess.run(
+        [sys.executable, "-m", "unbroken", name, str(folder), "--json"],
+        capture_output=True,
+        check=True,
+    )
     wall_s, answer = time.monotonic() - began_s, json.loads(done.stdout)
     assert len(answer["runs"]) == RUNS and answer["runs"][0]["state"] == "unreadable"
     cpu_s = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - cpu_s
-    return {f"{name}_s": wall_s, f"{name}_cpu_s": cpu_s, f"{name}_histories": answer["totals"]["runs"]}
+    return {
+        f"{name}_s": wall_s,
+        f"{name}_cpu_s": cpu_s,
+        f"{name}_histories": answer["totals"]["runs"],
+    }
 
 
 def measure(folder: Path, steps: int, picture: Path | None) -> dict[str, float]:
@@ -50,12 +60,19 @@ def measure(folder: Path, steps: int, picture: Path | None) -> dict[str, float]:
             browser.open(url)
             results["page_while_loading_s"] = browser.evaluate(LOADED_MS) / 1e3
             assert f"{RUNS} runs" in browser.text("#verdict")
-            wait_until(lambda: time.sleep(0.5) or f"covers {RUNS - 1} of" in browser.text("#causes"), "the histories", 600)
+            wait_until(
+                lambda: time.sleep(0.5) or f"covers {RUNS - 1} of" in browser.text("#causes"),
+                "the histories",
+                600,
+            )
             results["histories_shown_s"] = time.monotonic() - began_s
 
             browser.open(url)
             browser.wait_for_charts()
-            results |= {"page_s": browser.evaluate(LOADED_MS) / 1e3, "curves_s": browser.evaluate(CHARTS_MS) / 1e3}
+            results |= {
+                "page_s": browser.evaluate(LOADED_MS) / 1e3,
+                "curves_s": browser.evaluate(CHARTS_MS) / 1e3,
+            }
             if picture is not None:
                 picture.write_bytes(browser.screenshot(until="#runs tr:nth-child(10)"))
             began_s, cpu_s = time.monotonic(), sum(server.cpu_times()[:2])
@@ -63,9 +80,17 @@ def measure(folder: Path, steps: int, picture: Path | None) -> dict[str, float]:
                 for run in live:
                     run.train(1, 1.0, lambda step: 2.1)
                 time.sleep(1)
-            results["server_cores"] = (sum(server.cpu_times()[:2]) - cpu_s) / (time.monotonic() - began_s)
-            results |= {"server_mb": server.memory_info().rss / 1e6, "metrics_s": get(f"{url}/metrics").elapsed.total_seconds()}
-            assert browser.console() == [] and browser.evaluate("document.querySelectorAll('img').length") == 0
+            results["server_cores"] = (sum(server.cpu_times()[:2]) - cpu_s) / (
+                time.monotonic() - began_s
+            )
+            results |= {
+                "server_mb": server.memory_info().rss / 1e6,
+                "metrics_s": get(f"{url}/metrics").elapsed.total_seconds(),
+            }
+            assert (
+                browser.console() == []
+                and browser.evaluate("document.querySelectorAll('img').length") == 0
+            )
     return results
 
 
@@ -78,9 +103,22 @@ def main() -> None:
         results = measure(Path(folder), options.steps, options.picture)
     machine = {"cpus": os.cpu_count(), "machine": platform.machine(), "load": os.getloadavg()[0]}
     print(
-        json.dumps({"command": "python -m bench.many_runs", "machine": machine, "runs": RUNS, "steps": options.steps, **results}, indent=1)
+        json.dumps(
+            {
+                "command": "python -m bench.many_runs",
+                "machine": machine,
+                "runs": RUNS,
+                "steps": options.steps,
+                **results,
+            },
+            indent=1,
+        )
     )
-    if missed := [f"{name} is {results[name]:.1f}, above {bound:g}" for name, bound in BOUNDS_S.items() if results[name] > bound]:
+    if missed := [
+        f"{name} is {results[name]:.1f}, above {bound:g}"
+        for name, bound in BOUNDS_S.items()
+        if results[name] > bound
+    ]:
         sys.exit("; ".join(missed))
 
 

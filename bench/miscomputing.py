@@ -1,12 +1,16 @@
-"""Measure what `verify` finds in an external loop, and what it and the default watch cost. Prints JSON.
+"""Measure what `verify` finds in an external loop, and what it and the default watch cost.
+
+Prints JSON.
 
 python -m bench.miscomputing devices|cost
 
-devices: A followed DDP loop of 3 CPU ranks with verify="10%". From a random step on, the kernel of one operator damages one element of
-some results on one rank. The delay counts the steps until that rank is named. In the controls, all ranks are nondeterministic instead.
+devices: A followed DDP loop of 3 CPU ranks with verify="10%". From a random step on, the kernel of
+one operator damages one element of some results on one rank. The delay counts the steps until that
+rank is named. In the controls, all ranks are nondeterministic instead.
 
-cost: A followed Llama of 3.7 M parameters on one rank, with 2,048 tokens in a step. All times are medians of the thread's CPU time.
-Checked and ordinary steps alternate. The watch is too cheap to show in a step's time, so its own functions are timed.
+cost: A followed Llama of 3.7 M parameters on one rank, with 2,048 tokens in a step. All times are
+medians of the thread's CPU time. Checked and ordinary steps alternate. The watch is too cheap to
+show in a step's time, so its own functions are timed.
 """
 
 from __future__ import annotations
@@ -33,15 +37,41 @@ from unbroken.training.own_loops.own_loop import OwnLoop
 ATTENTION = "_scaled_dot_product_flash_attention_for_cpu"
 DEVICES = [
     *[("mm", "scale", 0.2), ("mm", "scale", 0.01), ("mm", "flip", 0.1), ("mm", "stuck", 1.0)],
-    *[("addmm", "scale", 0.05), ("addmm", "stuck", 1.0), ("bmm", "flip", 0.05), ("bmm", "scale", 0.02), ("bmm", "stuck", 0.5)],
-    *[("convolution", "scale", 0.3), ("convolution_backward", "flip", 1.0), (ATTENTION, "scale", 0.2)],
-    *[(f"{ATTENTION}_backward", "flip", 0.5), ("_softmax", "scale", 0.1), ("_log_softmax_backward_data", "flip", 0.3)],
-    *[("native_layer_norm", "stuck", 0.5), ("native_layer_norm_backward", "scale", 1.0), ("gelu", "flip", 0.2)],
+    *[
+        ("addmm", "scale", 0.05),
+        ("addmm", "stuck", 1.0),
+        ("bmm", "flip", 0.05),
+        ("bmm", "scale", 0.02),
+        ("bmm", "stuck", 0.5),
+    ],
+    *[
+        ("convolution", "scale", 0.3),
+        ("convolution_backward", "flip", 1.0),
+        (ATTENTION, "scale", 0.2),
+    ],
+    *[
+        (f"{ATTENTION}_backward", "flip", 0.5),
+        ("_softmax", "scale", 0.1),
+        ("_log_softmax_backward_data", "flip", 0.3),
+    ],
+    *[
+        ("native_layer_norm", "stuck", 0.5),
+        ("native_layer_norm_backward", "scale", 1.0),
+        ("gelu", "flip", 0.2),
+    ],
     *[("gelu_backward", "scale", 0.1), ("silu", "scale", 0.5)],
 ]
-"""The operator, the damage, and the share of its calls that get it. The model calls most operators once in a step."""
+"""The operator, the damage, and the share of its calls that get it.
 
-CONTROLS = [("mm", "rounding", 1.0), ("mm", "rounding", 0.01), ("convolution_backward", "rounding", 0.2), ("mm", "rounding", 0.0)]
+The model calls most operators once in a step.
+"""
+
+CONTROLS = [
+    ("mm", "rounding", 1.0),
+    ("mm", "rounding", 0.01),
+    ("convolution_backward", "rounding", 0.2),
+    ("mm", "rounding", 0.0),
+]
 
 
 def run_until_named(jobs: Jobs, fault: tuple[str, str, float], **given: Any) -> dict[str, Any]:
@@ -49,13 +79,22 @@ def run_until_named(jobs: Jobs, fault: tuple[str, str, float], **given: Any) -> 
     given |= dict(zip(("operator", "damage", "rate"), fault, strict=True))
     with tempfile.TemporaryDirectory() as folder:
         for rollbacks in range(4):
-            answer = jobs.run(Path(folder, "run"), 3, verify="10%", **given | {"seed": given["seed"] + 1000 * rollbacks})
+            answer = jobs.run(
+                Path(folder, "run"),
+                3,
+                verify="10%",
+                **given | {"seed": given["seed"] + 1000 * rollbacks},
+            )
             assert answer is not None, given
             result = json.loads(answer)
             last = result["last"]
             if last and last["ranks"]:
                 is_undone = last["verified_step"] < given["onset"]
-                return given | {"named": last["ranks"], "delay": last["step"] - given["onset"], "is_undone": is_undone}
+                return given | {
+                    "named": last["ranks"],
+                    "delay": last["step"] - given["onset"],
+                    "is_undone": is_undone,
+                }
             if result["is_finished"]:
                 break
     return given | {"named": [], "rollbacks": rollbacks}
@@ -66,10 +105,15 @@ def devices() -> dict[str, Any]:
     chance = random.Random(0)
     with closing(Jobs("miscomputing_ranks", "torch")) as jobs:
         faulty = [
-            run_until_named(jobs, fault, ranks=[seed % 3], onset=chance.randrange(11, 31), steps=400, seed=seed)
+            run_until_named(
+                jobs, fault, ranks=[seed % 3], onset=chance.randrange(11, 31), steps=400, seed=seed
+            )
             for seed, fault in enumerate(DEVICES)
         ]
-        controls = [run_until_named(jobs, fault, ranks=[0, 1, 2], onset=1, steps=150, seed=seed) for seed, fault in enumerate(CONTROLS)]
+        controls = [
+            run_until_named(jobs, fault, ranks=[0, 1, 2], onset=1, steps=150, seed=seed)
+            for seed, fault in enumerate(CONTROLS)
+        ]
     named = [one for one in faulty if one["named"] == one["ranks"]]
     return {
         "named": len(named),
@@ -86,7 +130,13 @@ def cost() -> dict[str, float]:
     from transformers import LlamaConfig, LlamaForCausalLM
 
     model = LlamaForCausalLM(
-        LlamaConfig(vocab_size=512, hidden_size=256, intermediate_size=768, num_hidden_layers=4, num_attention_heads=4)
+        LlamaConfig(
+            vocab_size=512,
+            hidden_size=256,
+            intermediate_size=768,
+            num_hidden_layers=4,
+            num_attention_heads=4,
+        )
     )
     optimizer = torch.optim.AdamW(model.parameters())
     steps_s: list[float] = []
@@ -101,11 +151,22 @@ def cost() -> dict[str, float]:
 
         return call
 
-    parts = [(OwnLoop, "_judge"), (step_report, "_read_alone"), *((GradientNorm, name) for name in ("_stepped", "_add", "take"))]
+    parts = [
+        (OwnLoop, "_judge"),
+        (step_report, "_read_alone"),
+        *((GradientNorm, name) for name in ("_stepped", "_add", "take")),
+    ]
     with tempfile.TemporaryDirectory() as folder, ExitStack() as patches:
         for owner, name in parts:
             patches.enter_context(Patch(owner, **{name: timed(getattr(owner, name))}))
-        run = unbroken.follow(Path(folder, "run"), model=model, optimizer=optimizer, verify="50%", snapshot_every="off", lose_at_most="1h")
+        run = unbroken.follow(
+            Path(folder, "run"),
+            model=model,
+            optimizer=optimizer,
+            verify="50%",
+            snapshot_every="off",
+            lose_at_most="1h",
+        )
         began_s = time.thread_time()
         for step in run.steps(24):
             watch_s.append(0.0)

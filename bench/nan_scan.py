@@ -20,7 +20,15 @@ from unbroken.state.tensors import DTYPES
 
 SIZE_BYTES = 128 << 20
 TRIALS = 7
-TYPES = ("float32", "float64", "bfloat16", "float16", "float8_e4m3fn", "float8_e4m3fnuz", "complex64")
+TYPES = (
+    "float32",
+    "float64",
+    "bfloat16",
+    "float16",
+    "float8_e4m3fn",
+    "float8_e4m3fnuz",
+    "complex64",
+)
 
 
 def seconds_per_gb(act: Callable[[], object]) -> float:
@@ -49,7 +57,12 @@ def main() -> None:
     found["hash"] = seconds_per_gb(lambda: digest(data))
     print(f"{'hash':16} {found['hash']:.4f} s/GB")
     if arguments.json:
-        arguments.json.write_text(json.dumps({"seconds_per_gb": found, "trials": TRIALS, "size_bytes": SIZE_BYTES}, indent=1) + "\n")
+        arguments.json.write_text(
+            json.dumps(
+                {"seconds_per_gb": found, "trials": TRIALS, "size_bytes": SIZE_BYTES}, indent=1
+            )
+            + "\n"
+        )
 
 
 if __name__ == "__main__":

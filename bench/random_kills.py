@@ -1,23 +1,29 @@
-"""Measure what kills at random moments cost an unchanged Trainer job with default settings, beside torchrun with the Trainer's resume.
+"""Measure what kills at random moments cost an unchanged Trainer job with default settings, beside
+torchrun with the Trainer's resume.
 
-    python -m bench.random_kills [--layouts zero3 ddp] [--arms unbroken torchrun] [--kills 10] [--layers 19] [--seed 0]
+    python -m bench.random_kills [--layouts zero3 ddp] [--arms unbroken torchrun] [--kills 10]
+        [--layers 19] [--seed 0]
     python -m bench.random_kills --layouts zero3 --arms nodes
     python -m bench.random_kills --layouts zero3 --throughput 3
 
-Two CPU ranks train a GPT-2 with 38 MB of state per layer. Each step sleeps for 1.5 s, which simulates an accelerator. This process kills
-each rank equally often, at a random moment within `--span` seconds, which begin about 4 s after the first step of each attempt. torchrun's
-job saves every 60 s, so its span is always that interval. Of ten kills, one falls into each tenth of the span. The arms take turns in
-`--rounds` jobs each.
+Two CPU ranks train a GPT-2 with 38 MB of state per layer. Each step sleeps for 1.5 s, which
+simulates an accelerator. This process kills each rank equally often, at a random moment within
+`--span` seconds, which begin about 4 s after the first step of each attempt. torchrun's job saves
+every 60 s, so its span is always that interval. Of ten kills, one falls into each tenth of the
+span. The arms take turns in `--rounds` jobs each.
 
-The time lost runs from the last step before a kill to the first step beyond it, less a usual step, so it includes repeated steps.
-torchrun's job may be killed again before it has caught up, and the steps that it still had to repeat then count at their usual time.
-The second step of a process is slow under ZeRO 3, so the time lost runs at least to its end. `mean_until_beyond_s` does not.
+The time lost runs from the last step before a kill to the first step beyond it, less a usual step,
+so it includes repeated steps. torchrun's job may be killed again before it has caught up, and the
+steps that it still had to repeat then count at their usual time. The second step of a process is
+slow under ZeRO 3, so the time lost runs at least to its end. `mean_until_beyond_s` does not.
 
-The arm "nodes" gives each rank an attached launcher of its own, with a third as the spare, and kills all processes of a node.
+The arm "nodes" gives each rank an attached launcher of its own, with a third as the spare, and
+kills all processes of a node.
 
-`--throughput` starts the plain and the attached command, without kills, and lets them take turns step by step. The speed of a shared
-machine drifts by more between two launches than the overhead. A turn has all of a step's snapshot. Checkpoints come twice as often per
-step as in a job that runs alone.
+`--throughput` starts the plain and the attached command, without kills, and lets them take turns
+step by step. The speed of a shared machine drifts by more between two launches than the overhead. A
+turn has all of a step's snapshot. Checkpoints come twice as often per step as in a job that runs
+alone.
 """
 
 from __future__ import annotations
@@ -49,7 +55,9 @@ FIRST_TURN, TURNS = 6, 25
 """Of each job. The steps before the first turn prepare the snapshot slots."""
 
 SETTLE_S = 30.0
-"""A launcher gets this long to learn the script's imports before the first kill, and a new spare before each."""
+"""A launcher gets this long to learn the script's imports before the first kill, and a new spare
+before each.
+"""
 
 AFTER_RESTART_S = 4.0
 
@@ -96,17 +104,34 @@ class Job:
         self.folder = folder
         self.killed_s: list[float] = []
         self._tools = Path(sys.executable).parent
-        self._script = [str(ROOT / "bench/random_kills_job.py"), str(folder), layout, str(layers), str(SAVE_S * (arm == "torchrun"))]
+        self._script = [
+            str(ROOT / "bench/random_kills_job.py"),
+            str(folder),
+            layout,
+            str(layers),
+            str(SAVE_S * (arm == "torchrun")),
+        ]
         self._start(arm)
 
     def _start(self, arm: str) -> None:
-        command = [f"{self._tools}/torchrun", "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={RANKS}"]
+        command = [
+            f"{self._tools}/torchrun",
+            "--standalone",
+            "--local-addr=127.0.0.1",
+            f"--nproc-per-node={RANKS}",
+        ]
         if arm == "unbroken":
             command = [f"{self._tools}/unbroken", "run", "--attach", "run", "--", *command]
         if arm == "torchrun":
             command.append("--max-restarts=1000")
         with (self.folder / "log").open("w") as log:
-            self.process = subprocess.Popen(command + self._script, cwd=self.folder, env=os.environ | ENVIRONMENT, stdout=log, stderr=log)
+            self.process = subprocess.Popen(
+                command + self._script,
+                cwd=self.folder,
+                env=os.environ | ENVIRONMENT,
+                stdout=log,
+                stderr=log,
+            )
 
     @property
     def log(self) -> str:
@@ -122,7 +147,10 @@ class Job:
     def steps(self, rank: int = 0) -> list[Step]:
         path = self.folder / f"steps-{rank}"
         lines = path.read_text().split("\n")[:-1] if path.exists() else []
-        return [Step(int(number), float(time_s), int(pid)) for number, time_s, pid in map(str.split, lines)]
+        return [
+            Step(int(number), float(time_s), int(pid))
+            for number, time_s, pid in map(str.split, lines)
+        ]
 
     def until(self, is_reached: Callable[[list[Step]], bool]) -> None:
         deadline_s = time.monotonic() + TIMEOUT_S
@@ -139,9 +167,15 @@ class Job:
         self.until(lambda steps: steps[-1].pid != last.pid)
 
     def catch_up(self) -> None:
-        """Wait until the job has warmed up, and is beyond the step that it had reached before the last kill."""
+        """Wait until the job has warmed up, and is beyond the step that it had reached before the
+        last kill.
+        """
         reached = attempts_of(self.steps())[-2][-1].number
-        self.until(lambda steps: steps[-1].number > reached and len(attempts_of(steps)[-1]) >= WARM_UP_STEPS)
+        self.until(
+            lambda steps: (
+                steps[-1].number > reached and len(attempts_of(steps)[-1]) >= WARM_UP_STEPS
+            )
+        )
 
     def pause(self) -> None:
         """Wait until the job has warmed up. From then on, it needs a turn for each step."""
@@ -150,7 +184,10 @@ class Job:
         self.take_turn()
 
     def take_turn(self, *, is_last: bool = False) -> float:
-        """Let the job make one step, and return its duration. After the last turn it runs freely."""
+        """Let the job make one step, and return its duration.
+
+        After the last turn it runs freely.
+        """
         with (self.folder / "turn").open("wb"):  # opens when the job waits, and closing releases it
             count, began_s = len(self.steps()), time.time()
             if is_last:
@@ -159,18 +196,30 @@ class Job:
         return self.steps()[count].time_s - began_s
 
     def phases(self) -> dict[str, list[float]]:
-        """Return the durations of each phase of the restarts on rank 0. The first begins at the kill."""
-        marks = [line.rsplit(maxsplit=2) for line in (self.folder / "phases-0").read_text().splitlines()]
+        """Return the durations of each phase of the restarts on rank 0.
+
+        The first begins at the kill.
+        """
+        marks = [
+            line.rsplit(maxsplit=2) for line in (self.folder / "phases-0").read_text().splitlines()
+        ]
         found: dict[str, list[float]] = {}
         for killed_s, attempt in zip(self.killed_s, attempts_of(self.steps())[1:], strict=True):
-            ends = [(name, float(time_s)) for name, time_s, pid in marks if int(pid) == attempt[0].pid]
-            for (_, began_s), (name, end_s) in pairwise([("", killed_s), *ends, ("first step", attempt[0].time_s)]):
+            ends = [
+                (name, float(time_s)) for name, time_s, pid in marks if int(pid) == attempt[0].pid
+            ]
+            for (_, began_s), (name, end_s) in pairwise(
+                [("", killed_s), *ends, ("first step", attempt[0].time_s)]
+            ):
                 found.setdefault(name, []).append(end_s - began_s)
         return found
 
 
 class JobOfNodes(Job):
-    """Each rank has a node, and one more is a spare. A node that is killed comes back as the next spare."""
+    """Each rank has a node, and one more is a spare.
+
+    A node that is killed comes back as the next spare.
+    """
 
     def _start(self, arm: str) -> None:
         self._port = reserve_port()
@@ -181,9 +230,24 @@ class JobOfNodes(Job):
         self._add_node()
 
     def _add_node(self) -> None:
-        meeting = [f"--nnodes={RANKS}:{RANKS}", "--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{self._port}", "--nproc-per-node=1"]
-        command = [f"{self._tools}/unbroken", "run", "--attach", str(self.folder / "run"), "--", f"{self._tools}/torchrun", *meeting]
-        self._nodes.append(Node(self.folder / f"node-{len(self._nodes)}", self._script, ENVIRONMENT, command))
+        meeting = [
+            f"--nnodes={RANKS}:{RANKS}",
+            "--rdzv-backend=c10d",
+            f"--rdzv-endpoint=127.0.0.1:{self._port}",
+            "--nproc-per-node=1",
+        ]
+        command = [
+            f"{self._tools}/unbroken",
+            "run",
+            "--attach",
+            str(self.folder / "run"),
+            "--",
+            f"{self._tools}/torchrun",
+            *meeting,
+        ]
+        self._nodes.append(
+            Node(self.folder / f"node-{len(self._nodes)}", self._script, ENVIRONMENT, command)
+        )
         self.process = self._nodes[-1].process
 
     @property
@@ -197,7 +261,9 @@ class JobOfNodes(Job):
 
     def _strike(self, rank: int) -> None:
         pid = self.steps(rank)[-1].pid
-        next(node for node in self._nodes if pid in (process.pid for process in node.processes())).kill()
+        next(
+            node for node in self._nodes if pid in (process.pid for process in node.processes())
+        ).kill()
 
     def catch_up(self) -> None:
         super().catch_up()
@@ -213,7 +279,11 @@ def attempts_of(steps: list[Step]) -> list[list[Step]]:
 
 
 def usual_step_s(steps: list[Step]) -> float:
-    return statistics.mean(b.time_s - a.time_s for attempt in attempts_of(steps) for a, b in pairwise(attempt[WARM_UP_STEPS:]))
+    return statistics.mean(
+        b.time_s - a.time_s
+        for attempt in attempts_of(steps)
+        for a, b in pairwise(attempt[WARM_UP_STEPS:])
+    )
 
 
 @dataclass
@@ -248,7 +318,9 @@ class Losses:
             "mean_until_beyond_s": round(statistics.mean(self.until_beyond_s), 1),
             "lost_s": self.lost_s,
             "steps_repeated": self.steps_repeated,
-            "mean_phases_s": {name: round(statistics.mean(seconds), 2) for name, seconds in self.phases_s.items()},
+            "mean_phases_s": {
+                name: round(statistics.mean(seconds), 2) for name, seconds in self.phases_s.items()
+            },
         }
 
 
@@ -269,7 +341,8 @@ def kill_repeatedly(job: Job, arm: str, kills: list[Kill], span_s: float) -> Non
         time.sleep(SETTLE_S)
     for fraction, rank in kills:
         first_s = attempts_of(job.steps())[-1][0].time_s
-        if arm == "torchrun":  # waiting for it to catch up would move the kills towards the end of its interval
+        # Waiting for it to catch up would move the kills towards the end of its interval.
+        if arm == "torchrun":
             job.kill(rank, first_s + fraction * SAVE_S)
         else:
             job.kill(rank, max(first_s + AFTER_RESTART_S, time.time()) + fraction * span_s)
@@ -297,7 +370,10 @@ def throughput(layout: str, options: argparse.Namespace) -> dict[str, Any]:
         "step_s": {"plain": round(plain_s, 3), "unbroken": round(ours_s, 3)},
         "over_plain": round(plain_s / ours_s, 4),
         "standard_error": round(error_s / ours_s, 4),
-        "rounds": [round(sum(plain for plain, _ in one) / sum(ours for _, ours in one), 4) for one in rounds],
+        "rounds": [
+            round(sum(plain for plain, _ in one) / sum(ours for _, ours in one), 4)
+            for one in rounds
+        ],
     }
 
 
@@ -305,7 +381,10 @@ def measure(layout: str, options: argparse.Namespace) -> dict[str, Any]:
     if options.throughput:
         return throughput(layout, options)
     draw = random.Random(options.seed)
-    kills = [Kill((part + draw.random()) / options.kills, (part + 1) % RANKS) for part in range(options.kills)]
+    kills = [
+        Kill((part + draw.random()) / options.kills, (part + 1) % RANKS)
+        for part in range(options.kills)
+    ]
     draw.shuffle(kills)
     found = {arm: Losses() for arm in options.arms}
     for number in range(options.rounds):
@@ -319,17 +398,35 @@ def measure(layout: str, options: argparse.Namespace) -> dict[str, Any]:
 def main() -> None:
     """Print one JSON document."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--layouts", nargs="+", choices=("zero2", "zero3", "fsdp2", "ddp"), default=["zero3", "ddp"])
-    parser.add_argument("--arms", nargs="+", choices=("unbroken", "torchrun", "nodes"), default=["unbroken", "torchrun"])
+    parser.add_argument(
+        "--layouts", nargs="+", choices=("zero2", "zero3", "fsdp2", "ddp"), default=["zero3", "ddp"]
+    )
+    parser.add_argument(
+        "--arms",
+        nargs="+",
+        choices=("unbroken", "torchrun", "nodes"),
+        default=["unbroken", "torchrun"],
+    )
     parser.add_argument("--kills", type=int, default=10)
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--layers", type=int, default=19)
-    parser.add_argument("--span", type=float, default=SAVE_S, help="in seconds, except for torchrun")
+    parser.add_argument(
+        "--span", type=float, default=SAVE_S, help="in seconds, except for torchrun"
+    )
     parser.add_argument("--throughput", type=int, default=0, metavar="ROUNDS")
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
     found = {layout: measure(layout, options) for layout in options.layouts}
-    print(json.dumps({"command": " ".join(["python -m bench.random_kills", *sys.argv[1:]]), "cpus": os.cpu_count(), **found}, indent=1))
+    print(
+        json.dumps(
+            {
+                "command": " ".join(["python -m bench.random_kills", *sys.argv[1:]]),
+                "cpus": os.cpu_count(),
+                **found,
+            },
+            indent=1,
+        )
+    )
 
 
 if __name__ == "__main__":

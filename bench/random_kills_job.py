@@ -1,4 +1,7 @@
-"""The Trainer script of `bench.random_kills`. It knows nothing of unbroken. Its arguments are FOLDER LAYOUT LAYERS SAVE_S."""
+"""The Trainer script of `bench.random_kills`.
+
+It knows nothing of unbroken. Its arguments are FOLDER LAYOUT LAYERS SAVE_S.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,9 @@ FORWARD_S, BACKWARD_S = 0.5, 1.0
 
 
 class Progress(transformers.TrainerCallback):
-    """Records each finished step, waits or stops on request, and saves at step 1 and every `save_s` seconds unless that is 0."""
+    """Records each finished step, waits or stops on request, and saves at step 1 and every `save_s`
+    seconds unless that is 0.
+    """
 
     def __init__(self, folder: Path, save_s: float) -> None:
         self._folder, self._save_s, self._saved_s = folder, save_s, time.time()
@@ -28,18 +33,23 @@ class Progress(transformers.TrainerCallback):
             mark(self._folder, "engine and restore")
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        with (self._folder / f"steps-{os.environ['RANK']}").open("ab") as file:  # a restart would cut the repeated steps from a text log
+        # A restart would cut the repeated steps from a text log.
+        with (self._folder / f"steps-{os.environ['RANK']}").open("ab") as file:
             file.write(f"{state.global_step} {time.time()} {os.getpid()}\n".encode())
         if state.is_world_process_zero and (self._folder / "turn").exists():
             (self._folder / "turn").read_bytes()  # a named pipe
         is_due = state.global_step == 1 or time.time() - self._saved_s > self._save_s
-        wishes = torch.tensor([(self._folder / "stop").exists(), self._save_s > 0 and is_due], dtype=torch.uint8)
+        wishes = torch.tensor(
+            [(self._folder / "stop").exists(), self._save_s > 0 and is_due], dtype=torch.uint8
+        )
         torch.distributed.broadcast(wishes, 0)
         control.should_training_stop, control.should_save = map(bool, wishes)
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         torch.distributed.barrier()  # only a complete checkpoint is named
-        (self._folder / "checkpoint").write_text(f"{args.output_dir}/checkpoint-{state.global_step}")
+        (self._folder / "checkpoint").write_text(
+            f"{args.output_dir}/checkpoint-{state.global_step}"
+        )
         self._saved_s = time.time()
 
 
@@ -54,7 +64,12 @@ def zero_config(stage: int) -> dict[str, Any]:
 
     deepspeed.ops.__compatible_ops__ = {}  # it would compile a collective otherwise
     deepspeed.init_distributed("gloo")
-    automatic = ("train_batch_size", "train_micro_batch_size_per_gpu", "gradient_accumulation_steps", "gradient_clipping")
+    automatic = (
+        "train_batch_size",
+        "train_micro_batch_size_per_gpu",
+        "gradient_accumulation_steps",
+        "gradient_clipping",
+    )
     buckets = {"reduce_bucket_size": 10**7, "allgather_bucket_size": 10**7}
     return dict.fromkeys(automatic, "auto") | {"zero_optimization": {"stage": stage, **buckets}}
 
@@ -98,13 +113,17 @@ def main(folder: Path, layout: str, layers: int, save_s: float) -> None:
     )
     mark(folder, "imports")
     transformers.set_seed(0)
-    model = transformers.GPT2LMHeadModel(transformers.GPT2Config(n_layer=layers, n_embd=512, n_head=8, n_positions=8, vocab_size=256))
+    model = transformers.GPT2LMHeadModel(
+        transformers.GPT2Config(n_layer=layers, n_embd=512, n_head=8, n_positions=8, vocab_size=256)
+    )
     model.transformer.ln_f.register_forward_hook(sleep_like_a_device)
     data = [{"input_ids": row, "labels": row} for row in torch.randint(256, (4096, 8))]
     mark(folder, "model")
     checkpoint = folder / "checkpoint"
     torch.load = with_cpu_location(torch.load)
-    trainer = transformers.Trainer(model, arguments, train_dataset=data, callbacks=[Progress(folder, save_s)])
+    trainer = transformers.Trainer(
+        model, arguments, train_dataset=data, callbacks=[Progress(folder, save_s)]
+    )
     trainer.train(resume_from_checkpoint=checkpoint.read_text() if checkpoint.exists() else None)
 
 

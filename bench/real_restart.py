@@ -1,12 +1,16 @@
-"""Measure how long a kill stops a fine-tuning job with a real set-up, with and without hot standbys, beside the plain command's start.
+"""Measure how long a kill stops a fine-tuning job with a real set-up, with and without hot
+standbys, beside the plain command's start.
 
-    python -m bench.real_restart [--arms default hot two_nodes early_wait long_set_up spare] [--kills 6] [--seed 0]
+    python -m bench.real_restart [--arms default hot two_nodes early_wait long_set_up spare]
+        [--kills 6] [--seed 0]
 
-The unchanged Trainer script tokenizes 8 MB of text and loads SmolLM2-135M, which has 1.6 GB of state under ZeRO 3 on two CPU ranks. Each
-step also sleeps for 2 s. A random rank is killed at a random moment of a step. The job is *stopped* from then until its next step begins.
+The unchanged Trainer script tokenizes 8 MB of text and loads SmolLM2-135M, which has 1.6 GB of
+state under ZeRO 3 on two CPU ranks. Each step also sleeps for 2 s. A random rank is killed at a
+random moment of a step. The job is *stopped* from then until its next step begins.
 
-On a small machine, standbys get the CPUs only while the steps sleep. Only the arm "hot" waits for that, and its time lost runs until the
-next standbys are ready. It ends with one more kill while they start. The other arms pause the job until then, to save time.
+On a small machine, standbys get the CPUs only while the steps sleep. Only the arm "hot" waits for
+that, and its time lost runs until the next standbys are ready. It ends with one more kill while
+they start. The other arms pause the job until then, to save time.
 
 The plain command runs last. Every step of every arm must have its weights.
 """
@@ -37,7 +41,8 @@ from tests.rigs.paths import ROOT
 from tests.rigs.ports import reserve_port
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-VARIABLES = ENVIRONMENT | {"TOKENIZERS_PARALLELISM": "false", "UNBROKEN_HANG_TIMEOUT": "10m"}  # a pause is no hang
+# A pause is no hang.
+VARIABLES = ENVIRONMENT | {"TOKENIZERS_PARALLELISM": "false", "UNBROKEN_HANG_TIMEOUT": "10m"}
 
 LEARN_S = 25.0
 """The fork server gets this long to learn the imports."""
@@ -63,7 +68,10 @@ ARMS = {
 
 
 class FineTuning(Job):
-    """The job of one arm, or the plain command. With a spare, a kill takes the whole node, which comes back as the next spare."""
+    """The job of one arm, or the plain command.
+
+    With a spare, a kill takes the whole node, which comes back as the next spare.
+    """
 
     def __init__(self, folder: Path, model: str, arm: Arm, *, is_attached: bool) -> None:
         self.folder = folder
@@ -71,19 +79,45 @@ class FineTuning(Job):
         self.killed_s = []
         self.launched_s = time.time()
         tools = Path(sys.executable).parent
-        self._script = [str(ROOT / "bench/real_restart_job.py"), str(folder), model, str(arm.text_mb), str(arm.saves_data)]
-        self._command = [f"{tools}/torchrun", "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={RANKS}"]
+        self._script = [
+            str(ROOT / "bench/real_restart_job.py"),
+            str(folder),
+            model,
+            str(arm.text_mb),
+            str(arm.saves_data),
+        ]
+        self._command = [
+            f"{tools}/torchrun",
+            "--standalone",
+            "--local-addr=127.0.0.1",
+            f"--nproc-per-node={RANKS}",
+        ]
         if arm.nodes > 1:
-            self._command[1:] = [f"--nnodes={RANKS}:{RANKS}", "--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{reserve_port()}"]
+            self._command[1:] = [
+                f"--nnodes={RANKS}:{RANKS}",
+                "--rdzv-backend=c10d",
+                f"--rdzv-endpoint=127.0.0.1:{reserve_port()}",
+            ]
         if is_attached:
             flags = ["--standby=hot"] if arm.standbys else []
-            self._command[:0] = [f"{tools}/unbroken", "run", "--attach", str(folder / "run"), *flags, "--"]
+            self._command[:0] = [
+                f"{tools}/unbroken",
+                "run",
+                "--attach",
+                str(folder / "run"),
+                *flags,
+                "--",
+            ]
         self._nodes: list[Node] = []
         self.add_nodes()
 
     def add_nodes(self) -> None:
         while sum(node.process.poll() is None for node in self._nodes) < self.arm.nodes:
-            self._nodes.append(Node(self.folder / f"node-{len(self._nodes)}", self._script, VARIABLES, self._command))
+            self._nodes.append(
+                Node(
+                    self.folder / f"node-{len(self._nodes)}", self._script, VARIABLES, self._command
+                )
+            )
             self.process = self._nodes[-1].process
 
     @property
@@ -100,21 +134,34 @@ class FineTuning(Job):
         if self.arm.nodes <= RANKS:
             os.kill(pid, signal.SIGKILL)
             return
-        lost = next(node for node in self._nodes if pid in (process.pid for process in node.processes()))
+        lost = next(
+            node for node in self._nodes if pid in (process.pid for process in node.processes())
+        )
         lost.freeze()
         self.killed_s[-1] = time.time()
         lost.kill()
         self.process = next(node.process for node in self._nodes if node.process.poll() is None)
 
     def wait_for_standbys(self, *titles: str) -> None:
-        while sum(any(f"hot standby{title}" in line for title in titles) for line in self._command_lines()) < self.arm.standbys:
-            assert self.process.poll() is None and "a hot standby ended" not in self.log, self.log[-3000:]
+        while (
+            sum(
+                any(f"hot standby{title}" in line for title in titles)
+                for line in self._command_lines()
+            )
+            < self.arm.standbys
+        ):
+            assert self.process.poll() is None and "a hot standby ended" not in self.log, self.log[
+                -3000:
+            ]
             time.sleep(1)
 
     def _command_lines(self) -> Iterator[str]:
         for node in self._nodes:
             with contextlib.suppress(psutil.Error):
-                yield from (" ".join(one.cmdline()) for one in psutil.Process(node.process.pid).children(recursive=True))
+                yield from (
+                    " ".join(one.cmdline())
+                    for one in psutil.Process(node.process.pid).children(recursive=True)
+                )
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
@@ -126,11 +173,17 @@ class FineTuning(Job):
 
     def began_s(self) -> list[float]:
         """Return when each attempt's first step began."""
-        marks = [line.rsplit(maxsplit=2) for line in (self.folder / "phases-0").read_text().splitlines()]
+        marks = [
+            line.rsplit(maxsplit=2) for line in (self.folder / "phases-0").read_text().splitlines()
+        ]
         return [float(time_s) for name, time_s, _ in marks if name == "engine and restore"]
 
     def weights(self) -> set[tuple[int, str]]:
-        return {(rank, line) for rank in range(RANKS) for line in (self.folder / f"weights-{rank}").read_text().splitlines()}
+        return {
+            (rank, line)
+            for rank in range(RANKS)
+            for line in (self.folder / f"weights-{rank}").read_text().splitlines()
+        }
 
 
 @contextlib.contextmanager
@@ -169,7 +222,9 @@ def kill_while_training(job: FineTuning, kills: int, draw: random.Random) -> dic
     job.wait_for_standbys("")
     job.kill(draw.randrange(RANKS), time.time() + draw.random() * usual_s[-1])
     step_s = mean(usual_s)
-    lost_s = [ready.time_s - last.time_s - (ready.number - last.number) * step_s for last, ready in spans]
+    lost_s = [
+        ready.time_s - last.time_s - (ready.number - last.number) * step_s for last, ready in spans
+    ]
     return {
         "step_s": round(step_s, 2),
         "lost_s": [round(seconds, 1) for seconds in lost_s],
@@ -181,12 +236,17 @@ def kill_while_training(job: FineTuning, kills: int, draw: random.Random) -> dic
 def measure(job: FineTuning, name: str, kills: int, draw: random.Random) -> dict[str, Any]:
     more = (kill_while_training if name == "hot" else kill_after_pauses)(job, kills, draw)
     first_s, *later_s = job.began_s()
-    stopped_s = [began_s - killed_s for killed_s, began_s in zip(job.killed_s, later_s, strict=True)][:kills]
+    stopped_s = [
+        began_s - killed_s for killed_s, began_s in zip(job.killed_s, later_s, strict=True)
+    ][:kills]
     return {
         "first_start_s": round(first_s - job.launched_s, 1),
         "stopped_s": [round(seconds, 2) for seconds in stopped_s],
         "mean_stopped_s": round(mean(stopped_s), 2),
-        "steps_repeated": [before[-1].number + 1 - after[0].number for before, after in pairwise(attempts_of(job.steps()))],
+        "steps_repeated": [
+            before[-1].number + 1 - after[0].number
+            for before, after in pairwise(attempts_of(job.steps()))
+        ],
         **more,
     }
 
@@ -198,7 +258,9 @@ def main() -> None:
     parser.add_argument("--kills", type=int, default=6)
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
-    model = snapshot_download(MODEL, allow_patterns=["config.json", "tokenizer*.json", "model.safetensors"])
+    model = snapshot_download(
+        MODEL, allow_patterns=["config.json", "tokenizer*.json", "model.safetensors"]
+    )
     draw = random.Random(options.seed)
     found, weights, last_step = {}, {}, 4
     for name in options.arms:
@@ -214,8 +276,20 @@ def main() -> None:
         for name, result in found.items():
             result["plain_start_over_stop"] = round(start_s / result["mean_stopped_s"], 1)
             result["has_plain_bits"] = weights[name] <= plain.weights()
-        found["plain"] = {"first_start_s": round(start_s, 1), "step_s": round(usual_step_s(plain.steps()), 2)}
-    print(json.dumps({"command": " ".join(["python -m bench.real_restart", *sys.argv[1:]]), "cpus": os.cpu_count(), **found}, indent=1))
+        found["plain"] = {
+            "first_start_s": round(start_s, 1),
+            "step_s": round(usual_step_s(plain.steps()), 2),
+        }
+    print(
+        json.dumps(
+            {
+                "command": " ".join(["python -m bench.real_restart", *sys.argv[1:]]),
+                "cpus": os.cpu_count(),
+                **found,
+            },
+            indent=1,
+        )
+    )
 
 
 if __name__ == "__main__":

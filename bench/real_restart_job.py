@@ -1,4 +1,7 @@
-"""The fine-tuning script of `bench.real_restart`. It knows nothing of unbroken. Its arguments are FOLDER MODEL TEXT_MB SAVES_DATA."""
+"""The fine-tuning script of `bench.real_restart`.
+
+It knows nothing of unbroken. Its arguments are FOLDER MODEL TEXT_MB SAVES_DATA.
+"""
 
 from __future__ import annotations
 
@@ -36,14 +39,19 @@ class Weights(transformers.TrainerCallback):
 
 
 def tokenized_library(model: str, size_bytes: float) -> torch.Tensor:
-    """Tokenize that much of Python's standard library, without a cache. Returns short rows from it."""
+    """Tokenize that much of Python's standard library, without a cache.
+
+    Returns short rows from it.
+    """
     tokenizer = transformers.AutoTokenizer.from_pretrained(model)
     sources = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
     rows: list[torch.Tensor] = []
     while size_bytes > 0:
         text = sources[len(rows) % len(sources)].read_text(errors="replace")
         size_bytes -= len(text)
-        rows.append(torch.tensor(tokenizer(text, verbose=False).input_ids).unfold(0, ROW_TOKENS, ROW_STRIDE))
+        rows.append(
+            torch.tensor(tokenizer(text, verbose=False).input_ids).unfold(0, ROW_TOKENS, ROW_STRIDE)
+        )
     return torch.cat(rows)
 
 
@@ -70,7 +78,9 @@ def main(folder: Path, name: str, text_mb: float, *, saves_data: bool) -> None:
     model.register_forward_pre_hook(lambda *_: time.sleep(DEVICE_S))
     mark(folder, "model")
     data = [{"input_ids": row, "labels": row} for row in rows[:4096]]
-    transformers.Trainer(model, arguments, train_dataset=data, callbacks=[Weights(folder), Progress(folder, 0)]).train()
+    transformers.Trainer(
+        model, arguments, train_dataset=data, callbacks=[Weights(folder), Progress(folder, 0)]
+    ).train()
 
 
 if __name__ == "__main__":

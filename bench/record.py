@@ -1,8 +1,10 @@
-"""Run a benchmark, and write its result to bench/results/NAME.json with the commit that it measured.
+"""Run a benchmark, and write its result to bench/results/NAME.json with the commit that it
+measured.
 
     python -m bench.record NAME [MODULE [ARGUMENTS]]
 
-The module defaults to NAME. A benchmark that fails prints its output and leaves the published file alone.
+The module defaults to NAME. A benchmark that fails prints its output and leaves the published file
+alone.
 """
 
 from __future__ import annotations
@@ -18,7 +20,9 @@ CHECKOUT = Path(__file__).parents[1]
 
 
 def git(*arguments: str) -> str:
-    return subprocess.run(["git", *arguments], cwd=CHECKOUT, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
+    return subprocess.run(
+        ["git", *arguments], cwd=CHECKOUT, stdout=subprocess.PIPE, text=True, check=True
+    ).stdout.strip()
 
 
 def current_commit() -> str:

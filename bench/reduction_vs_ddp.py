@@ -1,11 +1,12 @@
-"""Compare the step time and gradient memory of ordered reduction and DDP on a communication-bound model.
+"""Compare the step time and gradient memory of ordered reduction and DDP on a communication-bound
+model.
 
     python -m bench.reduction_vs_ddp [--state-mb 70 706 3000] [--ranks 2] [--rounds 9]
 
-Single-threaded ranks use Gloo over loopback, or one accelerator each with `--device cuda`.
-The model is an MLP whose state would have the given size under Adam, so its gradients are a third of that.
-SGD and 8 samples per rank keep the computation small. DDP uses gradient_as_bucket_view=True, its fastest and smallest setting.
-The arms take turns, and ratios compare adjacent turns on rank 0.
+Single-threaded ranks use Gloo over loopback, or one accelerator each with `--device cuda`. The
+model is an MLP whose state would have the given size under Adam, so its gradients are a third of
+that. SGD and 8 samples per rank keep the computation small. DDP uses gradient_as_bucket_view=True,
+its fastest and smallest setting. The arms take turns, and ratios compare adjacent turns on rank 0.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ def parts(depth: int, device: torch.device) -> tuple[nn.Module, torch.optim.Opti
     torch.manual_seed(0)
     layers = [module for _ in range(depth) for module in (nn.Linear(WIDTH, WIDTH), nn.ReLU())]
     for layer in layers[::2]:
-        nn.init.kaiming_uniform_(layer.weight)  # the default would let deep gradients underflow, and denormal arithmetic is slow
+        # The default would let deep gradients underflow, and denormal arithmetic is slow.
+        nn.init.kaiming_uniform_(layer.weight)
     model = nn.Sequential(*layers).to(device)
     return model, torch.optim.SGD(model.parameters(), lr=1e-6)
 
@@ -70,13 +72,21 @@ def ordered(depth: int, device: torch.device, folder: str, world_size: int) -> I
     model, optimizer = parts(depth, device)
     batches = unbroken.Batches(data(world_size), global_batch=SAMPLES * world_size, seed=0)
     run = unbroken.Run(
-        folder, model=model, optimizer=optimizer, data=batches, units=world_size, lose_at_most="100000 steps", total_steps=10**5
+        folder,
+        model=model,
+        optimizer=optimizer,
+        data=batches,
+        units=world_size,
+        lose_at_most="100000 steps",
+        total_steps=10**5,
     )
     run.save(wait=True)  # the first checkpoint must not be written during the measurement
     size_bytes = gradient_buffer_bytes(model.parameters(), world_size, world_size)
     for batch in run:
         for micro in batch:
-            micro.backward(nn.functional.mse_loss(run.model(micro.x.to(device)), micro.y.to(device)))
+            micro.backward(
+                nn.functional.mse_loss(run.model(micro.x.to(device)), micro.y.to(device))
+            )
         run.step()
         yield size_bytes
 
@@ -86,10 +96,15 @@ def rank_main(folder: str, state_mb: int, rounds: int, device: torch.device) -> 
     torch.set_num_threads(1)
     if device.type != "cpu":
         torch.accelerator.set_device_index(int(os.environ["RANK"]))
-    dist.init_process_group(dist.get_default_backend_for_device(device), timeout=datetime.timedelta(seconds=120))
+    dist.init_process_group(
+        dist.get_default_backend_for_device(device), timeout=datetime.timedelta(seconds=120)
+    )
     rank, world_size = dist.get_rank(), dist.get_world_size()
     depth, steps = max(1, round(state_mb * 1e6 / 3 / LAYER_BYTES)), max(1, 1500 // state_mb)
-    arms = {"ddp": ddp(depth, device, rank, world_size), "ordered": ordered(depth, device, f"{folder}/run", world_size)}
+    arms = {
+        "ddp": ddp(depth, device, rank, world_size),
+        "ordered": ordered(depth, device, f"{folder}/run", world_size),
+    }
     sizes = {name: next(arm) for name, arm in arms.items() for _ in range(WARM_UP_STEPS)}
     times: dict[str, list[float]] = {name: [] for name in arms}
     cpu: dict[str, list[float]] = {name: [] for name in arms}
@@ -107,12 +122,19 @@ def rank_main(folder: str, state_mb: int, rounds: int, device: torch.device) -> 
             "gradient_buffer_bytes": sizes[name],
             "median_step_s": round(statistics.median(values), 4),
             "median_cpu_s": round(statistics.median(cpu[name]), 4),
-            "cpu_ratio_to_ddp": _quartiles([a / b for a, b in zip(cpu[name], cpu["ddp"], strict=True)]),
+            "cpu_ratio_to_ddp": _quartiles(
+                [a / b for a, b in zip(cpu[name], cpu["ddp"], strict=True)]
+            ),
             "ratio_to_ddp": _quartiles([a / b for a, b in zip(values, times["ddp"], strict=True)]),
         }
         for name, values in times.items()
     }
-    print(json.dumps({"state_mb": state_mb, "world_size": world_size, "steps_per_turn": steps, "arms": found}), flush=True)
+    print(
+        json.dumps(
+            {"state_mb": state_mb, "world_size": world_size, "steps_per_turn": steps, "arms": found}
+        ),
+        flush=True,
+    )
     dist.barrier()
     os._exit(0)  # without a final checkpoint
 
@@ -131,24 +153,57 @@ def main() -> None:
     parser.add_argument("--device", default="cpu")
     options = parser.parse_args()
     if "RANK" in os.environ:
-        rank_main(os.environ["BENCH_FOLDER"], options.state_mb[0], options.rounds, torch.device(options.device))
+        rank_main(
+            os.environ["BENCH_FOLDER"],
+            options.state_mb[0],
+            options.rounds,
+            torch.device(options.device),
+        )
     results = []
     for world_size, state_mb in itertools.product(options.ranks, options.state_mb):
         with socket.socket() as s:
             s.bind(("127.0.0.1", 0))
             port = s.getsockname()[1]
         with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
-            env = os.environ | {"WORLD_SIZE": str(world_size), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
+            env = os.environ | {
+                "WORLD_SIZE": str(world_size),
+                "MASTER_ADDR": "127.0.0.1",
+                "MASTER_PORT": str(port),
+            }
             env |= {"OMP_NUM_THREADS": "1", "BENCH_FOLDER": folder}
-            command = [sys.executable, "-W", "ignore", "-m", "bench.reduction_vs_ddp", *sys.argv[1:], "--state-mb", str(state_mb)]
-            ranks = [subprocess.Popen(command, env=env | {"RANK": str(r)}, stdout=subprocess.PIPE, text=True) for r in range(world_size)]
+            command = [
+                sys.executable,
+                "-W",
+                "ignore",
+                "-m",
+                "bench.reduction_vs_ddp",
+                *sys.argv[1:],
+                "--state-mb",
+                str(state_mb),
+            ]
+            ranks = [
+                subprocess.Popen(
+                    command, env=env | {"RANK": str(r)}, stdout=subprocess.PIPE, text=True
+                )
+                for r in range(world_size)
+            ]
             results.append(json.loads(ranks[0].communicate()[0].splitlines()[-1]))
             for process in ranks[1:]:
                 process.communicate()
-    machine = {"cpus": os.cpu_count(), "machine": platform.machine(), "python": platform.python_version(), "torch": torch.__version__}
+    machine = {
+        "cpus": os.cpu_count(),
+        "machine": platform.machine(),
+        "python": platform.python_version(),
+        "torch": torch.__version__,
+    }
     print(
         json.dumps(
-            {"command": " ".join(["python -m bench.reduction_vs_ddp", *sys.argv[1:]]), "machine": machine, "results": results}, indent=1
+            {
+                "command": " ".join(["python -m bench.reduction_vs_ddp", *sys.argv[1:]]),
+                "machine": machine,
+                "results": results,
+            },
+            indent=1,
         )
     )
 

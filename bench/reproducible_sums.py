@@ -2,8 +2,8 @@
 
     python -m bench.reproducible_sums [--numel 8000000] [--rounds 11]
 
-Single-threaded ranks use Gloo over loopback, in interleaved rounds. Fixed point agrees on the largest exponent in an extra all-reduce,
-scales and rounds to int64, sums, and scales back.
+Single-threaded ranks use Gloo over loopback, in interleaved rounds. Fixed point agrees on the
+largest exponent in an extra all-reduce, scales and rounds to int64, sums, and scales back.
 """
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ import torch.distributed as dist
 def tree_sum(parts: list[torch.Tensor]) -> torch.Tensor:
     """Sum neighbours until one is left."""
     while len(parts) > 1:
-        parts = [parts[i] + parts[i + 1] if i + 1 < len(parts) else parts[i] for i in range(0, len(parts), 2)]
+        parts = [
+            parts[i] + parts[i + 1] if i + 1 < len(parts) else parts[i]
+            for i in range(0, len(parts), 2)
+        ]
     return parts[0]
 
 
@@ -57,7 +60,9 @@ def ring(gradient: torch.Tensor, world_size: int) -> torch.Tensor:
 
 
 def rank_main(numel: int, rounds: int) -> None:
-    """One rank: time the three in turn, round after round; rank 0 prints medians in seconds and the largest error."""
+    """One rank: time the three in turn, round after round; rank 0 prints medians in seconds and the
+    largest error.
+    """
     torch.set_num_threads(1)
     dist.init_process_group("gloo", timeout=datetime.timedelta(seconds=120))
     world_size, rank = dist.get_world_size(), dist.get_rank()
@@ -73,7 +78,10 @@ def rank_main(numel: int, rounds: int) -> None:
                 times[name].append(time.perf_counter() - began)
     if rank == 0:
         medians = {name: statistics.median(values) for name, values in times.items()}
-        ratios = {name: statistics.median(a / b for a, b in zip(times[name], times["ring"], strict=True)) for name in methods}
+        ratios = {
+            name: statistics.median(a / b for a, b in zip(times[name], times["ring"], strict=True))
+            for name in methods
+        }
         print(json.dumps({"world_size": world_size, "median_s": medians, "ratio_to_ring": ratios}))
     dist.destroy_process_group()
 
@@ -92,17 +100,36 @@ def main() -> None:
         with socket.socket() as s:
             s.bind(("127.0.0.1", 0))
             port = s.getsockname()[1]
-        env = os.environ | {"WORLD_SIZE": str(world_size), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "OMP_NUM_THREADS": "1"}
+        env = os.environ | {
+            "WORLD_SIZE": str(world_size),
+            "MASTER_ADDR": "127.0.0.1",
+            "MASTER_PORT": str(port),
+            "OMP_NUM_THREADS": "1",
+        }
         numel = options.numel // (world_size * 16) * world_size * 16
         command = [sys.executable, __file__, "--numel", str(numel), "--rounds", str(options.rounds)]
-        ranks = [subprocess.Popen(command, env=env | {"RANK": str(r)}, stdout=subprocess.PIPE, text=True) for r in range(world_size)]
+        ranks = [
+            subprocess.Popen(command, env=env | {"RANK": str(r)}, stdout=subprocess.PIPE, text=True)
+            for r in range(world_size)
+        ]
         results.append(json.loads(ranks[0].communicate()[0]))
         for process in ranks[1:]:
             process.wait()
-    machine = {"cpus": os.cpu_count(), "machine": platform.machine(), "python": platform.python_version(), "torch": torch.__version__}
+    machine = {
+        "cpus": os.cpu_count(),
+        "machine": platform.machine(),
+        "python": platform.python_version(),
+        "torch": torch.__version__,
+    }
     print(
         json.dumps(
-            {"command": "python -m bench.reproducible_sums", "numel": options.numel, "machine": machine, "results": results}, indent=1
+            {
+                "command": "python -m bench.reproducible_sums",
+                "numel": options.numel,
+                "machine": machine,
+                "results": results,
+            },
+            indent=1,
         )
     )
 

@@ -1,9 +1,11 @@
-"""Kill the ranks of one job at seeded random moments, and compare its final state with that of the plain script.
+"""Kill the ranks of one job at seeded random moments, and compare its final state with that of the
+plain script.
 
     python -m bench.rescue_campaign [--kills 300] [--seed 0]
 
-The job is `tests/scripts/rescued_job.py` under DDP on 3 ranks, with default settings. Most kills come from a timer that ends anywhere in
-a step. One in ten comes between the two optimizers, and with one in ten a second rank is killed inside the rescue.
+The job is `tests/scripts/rescued_job.py` under DDP on 3 ranks, with default settings. Most kills
+come from a timer that ends anywhere in a step. One in ten comes between the two optimizers, and
+with one in ten a second rank is killed inside the rescue.
 """
 
 from __future__ import annotations
@@ -26,7 +28,9 @@ RANKS = 3
 
 
 def plan(kills: int, seed: int) -> list[Failure]:
-    """Each failure is at least two steps after the last one, so that the launcher never takes them for a bad step."""
+    """Each failure is at least two steps after the last one, so that the launcher never takes them
+    for a bad step.
+    """
     dice, step, failures = random.Random(seed), 0, []
     for _ in range(kills):
         step += dice.randint(2, 4)
@@ -35,7 +39,9 @@ def plan(kills: int, seed: int) -> list[Failure]:
         if kind < 0.1:
             failures.append(Failure(rank, step, at="update"))
         elif kind < 0.2:
-            failures.append(Failure(rank, step, second=(other, dice.choice(("rescue.begin", "rescue.copied")))))
+            failures.append(
+                Failure(rank, step, second=(other, dice.choice(("rescue.begin", "rescue.copied"))))
+            )
         else:
             failures.append(Failure(rank, step, delay=dice.random()))
     return failures
@@ -45,11 +51,20 @@ def campaign(folder: Path, kills: int, seed: int) -> dict[str, Any]:
     """Run both jobs in `folder`, and return the findings."""
     failures = plan(kills, seed)
     options = {"epochs": failures[-1].step // STEPS_PER_EPOCH + 3, "timeout_s": 120 + 20 * kills}
-    is_equal = launch(folder / "killed", "ddp", failures, **options) == launch(folder / "plain", "ddp", plain=True, **options)
-    found, certificate = restarts(folder / "killed/run"), unbroken.open(folder / "killed/run").certify()
+    is_equal = launch(folder / "killed", "ddp", failures, **options) == launch(
+        folder / "plain", "ddp", plain=True, **options
+    )
+    found, certificate = (
+        restarts(folder / "killed/run"),
+        unbroken.open(folder / "killed/run").certify(),
+    )
     whole = [one.resumed == one.finished for one in found]
     timed = [is_whole for is_whole, failure in zip(whole, failures, strict=False) if failure.delay]
-    reasons = Counter(re.sub(r"\d+", "N", (one.reasons or ["none given"])[0]) for one in found if one.resumed < one.finished)
+    reasons = Counter(
+        re.sub(r"\d+", "N", (one.reasons or ["none given"])[0])
+        for one in found
+        if one.resumed < one.finished
+    )
     return {
         "kills": len(found),
         "seed": seed,
@@ -71,7 +86,9 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="rescues") as folder:
         found = campaign(Path(folder), args.kills, args.seed)
     print(json.dumps(found, indent=1))
-    sys.exit(not (found["bits_equal"] and found["grade"] == "sequence" and found["kills"] == args.kills))
+    sys.exit(
+        not (found["bits_equal"] and found["grade"] == "sequence" and found["kills"] == args.kills)
+    )
 
 
 if __name__ == "__main__":

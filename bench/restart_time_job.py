@@ -2,7 +2,8 @@
 
     restart_time_job.py run|dcp FOLDER LAYERS STEPS SAVE_EVERY KILL_AFTER
 
-The ranks stop at gates until the benchmark opens them, so that no timed step competes with a save or with the start of a process.
+The ranks stop at gates until the benchmark opens them, so that no timed step competes with a save
+or with the start of a process.
 """
 
 from __future__ import annotations
@@ -39,7 +40,14 @@ class Log:
                 print(json.dumps([self._began_s, time.monotonic()]), file=file)
 
 
-def train_with_dcp(folder: Path, log: Log, model: nn.Module, optimizer: torch.optim.Optimizer, steps: int, every: int) -> None:
+def train_with_dcp(
+    folder: Path,
+    log: Log,
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    steps: int,
+    every: int,
+) -> None:
     """Run a plain DDP loop that resumes from its own checkpoint."""
     import torch.distributed.checkpoint as dcp
     from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
@@ -58,11 +66,21 @@ def train_with_dcp(folder: Path, log: Log, model: nn.Module, optimizer: torch.op
         log.end()
         if (completed + 1) % every == 0:
             weights, moments = get_state_dict(ddp, optimizer)
-            dcp.save({"model": weights, "optimizer": moments}, checkpoint_id=folder / f"step-{completed + 1}")
+            dcp.save(
+                {"model": weights, "optimizer": moments},
+                checkpoint_id=folder / f"step-{completed + 1}",
+            )
             latest.write_text(str(completed + 1))
 
 
-def train_with_run(folder: Path, log: Log, model: nn.Module, optimizer: torch.optim.Optimizer, steps: int, every: int) -> None:
+def train_with_run(
+    folder: Path,
+    log: Log,
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    steps: int,
+    every: int,
+) -> None:
     """Do the same work under `Run`."""
     import unbroken
 
@@ -84,7 +102,14 @@ def main() -> None:
     layers, steps, every, kill_after = map(int, sys.argv[3:])
     torch.manual_seed(0)
     model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(layers)))
-    train(folder, Log(folder, {1, kill_after}), model, torch.optim.AdamW(model.parameters(), lr=1e-4), steps, every)
+    train(
+        folder,
+        Log(folder, {1, kill_after}),
+        model,
+        torch.optim.AdamW(model.parameters(), lr=1e-4),
+        steps,
+        every,
+    )
 
 
 if __name__ == "__main__":

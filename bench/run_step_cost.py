@@ -2,8 +2,8 @@
 
     python -m bench.run_step_cost
 
-One single-threaded process alternates between a Run and a plain loop that accumulates the same micro-batches. The Run takes and persists
-a snapshot every 10 steps.
+One single-threaded process alternates between a Run and a plain loop that accumulates the same
+micro-batches. The Run takes and persists a snapshot every 10 steps.
 """
 
 from __future__ import annotations
@@ -28,14 +28,19 @@ ROUNDS = 9
 UNITS = 4
 
 
-def plain(model: torch.nn.Module, optimizer: torch.optim.Optimizer, data: torch.utils.data.Dataset) -> Iterator[float]:
+def plain(
+    model: torch.nn.Module, optimizer: torch.optim.Optimizer, data: torch.utils.data.Dataset
+) -> Iterator[float]:
     """Yield the duration of each round of STEPS plain steps."""
     at = 0
     while True:
         began = time.perf_counter()
         for _ in range(STEPS):
             for _ in range(UNITS):
-                x, y = (torch.stack(column) for column in zip(*(data[(at + i) % len(data)] for i in range(4)), strict=True))
+                x, y = (
+                    torch.stack(column)
+                    for column in zip(*(data[(at + i) % len(data)] for i in range(4)), strict=True)
+                )
                 at += 4
                 (model(x, y) / UNITS).backward()
             torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
@@ -65,9 +70,15 @@ def main() -> None:
     size = sum(p.numel() for p in models[0].parameters())
     with tempfile.TemporaryDirectory() as folder:
         run = unbroken.Run(
-            folder, model=models[1], optimizer=optimizers[1], data=unbroken.Batches(data, global_batch=16), units=UNITS,
-            lose_at_most=f"{STEPS} steps", snapshot_every="off", total_steps=STEPS * (ROUNDS + 2) + 1,
-        )  # fmt: skip
+            folder,
+            model=models[1],
+            optimizer=optimizers[1],
+            data=unbroken.Batches(data, global_batch=16),
+            units=UNITS,
+            lose_at_most=f"{STEPS} steps",
+            snapshot_every="off",
+            total_steps=STEPS * (ROUNDS + 2) + 1,
+        )
         a, b = plain(models[0], optimizers[0], data), kept(run)
         next(a), next(b)
         pairs = [(next(a), next(b)) for _ in range(ROUNDS)]
@@ -77,13 +88,21 @@ def main() -> None:
     ratios = sorted(x / y for x, y in pairs)
     document = {
         "command": "python -m bench.run_step_cost",
-        "machine": {"cpus": os.cpu_count(), "machine": platform.machine(), "python": platform.python_version(), "torch": torch.__version__},
+        "machine": {
+            "cpus": os.cpu_count(),
+            "machine": platform.machine(),
+            "python": platform.python_version(),
+            "torch": torch.__version__,
+        },
         "parameters": size,
         "steps_per_round": STEPS,
         "rounds": ROUNDS,
         "plain_step_s": statistics.median(x for x, _ in pairs) / STEPS,
         "run_step_s": statistics.median(y for _, y in pairs) / STEPS,
-        "throughput_ratio": {"median": statistics.median(ratios), "quartiles": [ratios[len(ratios) // 4], ratios[-1 - len(ratios) // 4]]},
+        "throughput_ratio": {
+            "median": statistics.median(ratios),
+            "quartiles": [ratios[len(ratios) // 4], ratios[-1 - len(ratios) // 4]],
+        },
         "capture_s": statistics.median(c["capture_s"] for c in captured),
         "stall_s": statistics.median(c["stall_s"] for c in captured),
         "snapshot_bytes": captured[-1]["size_bytes"],

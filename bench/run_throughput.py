@@ -2,9 +2,10 @@
 
     python -m bench.run_throughput [--rounds 15] [--depth 12] [--others]
 
-One process trains a 58.9M-parameter GPT in fp32 with AdamW (706 MB of state). The arms alternate every 10 steps and save after the third,
-so background work falls into the arm's own turn. Work left at the end of a turn is reported separately. Ratios compare adjacent turns,
-because the speed of a shared host drifts.
+One process trains a 58.9M-parameter GPT in fp32 with AdamW (706 MB of state). The arms alternate
+every 10 steps and save after the third, so background work falls into the arm's own turn. Work left
+at the end of a turn is reported separately. Ratios compare adjacent turns, because the speed of a
+shared host drifts.
 """
 
 from __future__ import annotations
@@ -58,7 +59,9 @@ def parts(depth: int) -> tuple[ByteGPT, torch.optim.Optimizer]:
 
 
 def plain(
-    depth: int, save: Callable[[Any, int], float] | None = None, settle: Callable[[], None] = lambda: None
+    depth: int,
+    save: Callable[[Any, int], float] | None = None,
+    settle: Callable[[], None] = lambda: None,
 ) -> Iterator[dict[str, float]]:
     """Time a plain loop that calls `save(state, step)` every 10 steps, and how long that blocks."""
     model, optimizer = parts(depth)
@@ -69,9 +72,16 @@ def plain(
             took = time.perf_counter() - began
             before_settle = time.perf_counter()
             settle()
-            yield {"seconds": took, "backlog_s": time.perf_counter() - before_settle, "blocked_s": blocked}
+            yield {
+                "seconds": took,
+                "backlog_s": time.perf_counter() - before_settle,
+                "blocked_s": blocked,
+            }
             began = time.perf_counter()
-        x, y = (torch.stack(column) for column in zip(*(data[step * BATCH + i] for i in range(BATCH)), strict=True))
+        x, y = (
+            torch.stack(column)
+            for column in zip(*(data[step * BATCH + i] for i in range(BATCH)), strict=True)
+        )
         model(x, y).backward()
         optimizer.step()
         optimizer.zero_grad()
@@ -84,9 +94,16 @@ def ours(folder: Path, depth: int, **intervals: Any) -> Iterator[dict[str, float
     """Time the same loop under a Run, including the journal, hashing and disk writes."""
     model, optimizer = parts(depth)
     run = unbroken.Run(
-        folder, model=model, optimizer=optimizer, data=unbroken.Batches(Tokens(), global_batch=BATCH), units=1,
-        threads=torch.get_num_threads(), keep=1, hang_timeout="600s", **intervals,
-    )  # fmt: skip
+        folder,
+        model=model,
+        optimizer=optimizer,
+        data=unbroken.Batches(Tokens(), global_batch=BATCH),
+        units=1,
+        threads=torch.get_num_threads(),
+        keep=1,
+        hang_timeout="600s",
+        **intervals,
+    )
     began = time.perf_counter()
     for batch in run:
         if run.completed % EVERY == OFFSET:
@@ -128,11 +145,16 @@ def others(folder: Path, depth: int) -> dict[str, Iterator[dict[str, float]]]:
 
         return save
 
-    on_cpu = {"use_pinned_memory": False, "use_async_staging": False, "use_non_blocking_copy": False}
+    on_cpu = {
+        "use_pinned_memory": False,
+        "use_async_staging": False,
+        "use_non_blocking_copy": False,
+    }
     in_thread = DefaultStager(StagingOptions(use_shared_memory=False, **on_cpu))
     in_process = DefaultStager(StagingOptions(use_shared_memory=True, **on_cpu))
     os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
-    torch.distributed.init_process_group("gloo", rank=0, world_size=1)  # the process that DCP writes in wants one
+    # The process that DCP writes in wants one.
+    torch.distributed.init_process_group("gloo", rank=0, world_size=1)
 
     def torch_save(state: Any, step: int) -> None:
         with open(folder / "torch.pt", "wb") as file:
@@ -140,20 +162,33 @@ def others(folder: Path, depth: int) -> dict[str, Iterator[dict[str, float]]]:
             os.fsync(file.fileno())
 
     return {
-        "dcp_sync": plain(depth, timed(lambda state, step: dcp.save(state, checkpoint_id=place("sync")))),
+        "dcp_sync": plain(
+            depth, timed(lambda state, step: dcp.save(state, checkpoint_id=place("sync")))
+        ),
         "dcp_async": plain(depth, timed(asynchronous("async")), settle),
         "dcp_stager": plain(depth, timed(asynchronous("stager", async_stager=in_thread)), settle),
         "dcp_process": plain(
-            depth, timed(asynchronous("process", async_stager=in_process, async_checkpointer_type=AsyncCheckpointerType.PROCESS)), settle
+            depth,
+            timed(
+                asynchronous(
+                    "process",
+                    async_stager=in_process,
+                    async_checkpointer_type=AsyncCheckpointerType.PROCESS,
+                )
+            ),
+            settle,
         ),
         "torch_save": plain(depth, timed(torch_save)),
     }
 
 
 def interval(values: list[float]) -> list[float]:
-    """Return a distribution-free 95 % confidence interval for the median, or the range if there are too few values."""
+    """Return a distribution-free 95 % confidence interval for the median, or the range if there are
+    too few values.
+    """
     ordered, num = sorted(values), len(values)
-    outside, rank = 0.0, 0  # the chance that the median lies beyond the rank-th value, on both sides
+    # The chance that the median lies beyond the rank-th value, on both sides.
+    outside, rank = 0.0, 0
     while rank < num // 2 and outside + 2 * math.comb(num, rank) / 2**num <= 0.05:
         outside, rank = outside + 2 * math.comb(num, rank) / 2**num, rank + 1
     return [ordered[max(0, rank - 1)], ordered[min(num - 1, num - rank)]]
@@ -169,7 +204,8 @@ def agent_cpu_s(folder: Path) -> float:
     return sum(
         sum(process.cpu_times()[:2])
         for process in psutil.process_iter(["cmdline"])
-        if "unbroken.agent" in (process.info["cmdline"] or []) and os.path.realpath(folder) in (process.info["cmdline"] or [])
+        if "unbroken.agent" in (process.info["cmdline"] or [])
+        and os.path.realpath(folder) in (process.info["cmdline"] or [])
     )
 
 
@@ -178,24 +214,43 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--rounds", type=int, default=15)
     parser.add_argument("--others", action="store_true")
-    parser.add_argument("--in-memory", action="store_true", help="add an arm whose snapshots are not written to storage")
-    parser.add_argument("--depth", type=int, default=12, help="transformer blocks, 59 MB of state each")
-    parser.add_argument("--threads", type=int, default=2, help="use fewer than the cores to leave one to the agent")
+    parser.add_argument(
+        "--in-memory",
+        action="store_true",
+        help="add an arm whose snapshots are not written to storage",
+    )
+    parser.add_argument(
+        "--depth", type=int, default=12, help="transformer blocks, 59 MB of state each"
+    )
+    parser.add_argument(
+        "--threads", type=int, default=2, help="use fewer than the cores to leave one to the agent"
+    )
     options = parser.parse_args()
     warnings.simplefilter("ignore")
     torch.set_num_threads(options.threads)
     base = tempfile.mkdtemp(prefix="overhead-")
     try:
-        json.dump(measure(Path(base), options.rounds, options.depth, options.others, options.in_memory), sys.stdout, indent=1)
+        json.dump(
+            measure(Path(base), options.rounds, options.depth, options.others, options.in_memory),
+            sys.stdout,
+            indent=1,
+        )
         print()
     finally:
         shutil.rmtree(base, ignore_errors=True)
 
 
-def measure(base: Path, rounds: int, depth: int, with_others: bool, in_memory: bool) -> dict[str, Any]:
-    arms = {"plain": plain(depth), "ours": ours(base / "run", depth, lose_at_most=f"{EVERY} steps", snapshot_every="off")}
+def measure(
+    base: Path, rounds: int, depth: int, with_others: bool, in_memory: bool
+) -> dict[str, Any]:
+    arms = {
+        "plain": plain(depth),
+        "ours": ours(base / "run", depth, lose_at_most=f"{EVERY} steps", snapshot_every="off"),
+    }
     if in_memory:
-        arms["ours_in_memory"] = ours(base / "memory", depth, lose_at_most="1h", snapshot_every=f"{EVERY} steps")
+        arms["ours_in_memory"] = ours(
+            base / "memory", depth, lose_at_most="1h", snapshot_every=f"{EVERY} steps"
+        )
     if with_others:
         arms |= others(base, depth)
     for name, arm in arms.items():
@@ -206,7 +261,11 @@ def measure(base: Path, rounds: int, depth: int, with_others: bool, in_memory: b
     for number in range(rounds):
         for name in arms if number % 2 == 0 else reversed(arms):
             turns[name].append(next(arms[name]))
-            print(f"round {number + 1} of {rounds}, {name}: {turns[name][-1]}", file=sys.stderr, flush=True)
+            print(
+                f"round {number + 1} of {rounds}, {name}: {turns[name][-1]}",
+                file=sys.stderr,
+                flush=True,
+            )
     cpu_s, wall_s = agent_cpu_s(base / "run") - cpu_before, time.perf_counter() - began
     captured = _captured(base / "run")
     found: dict[str, Any] = {}
@@ -214,7 +273,11 @@ def measure(base: Path, rounds: int, depth: int, with_others: bool, in_memory: b
         ratios = [a["seconds"] / b["seconds"] for a, b in zip(turns["plain"], told, strict=True)]
         found[name] = {
             "step_s": statistics.median(t["seconds"] for t in told) / EVERY,
-            "throughput_ratio": {"median": statistics.median(ratios), "interval": interval(ratios), "all": ratios},
+            "throughput_ratio": {
+                "median": statistics.median(ratios),
+                "interval": interval(ratios),
+                "all": ratios,
+            },
             "backlog_s": statistics.median(t["backlog_s"] for t in told),
         }
         if name not in ("plain", "ours", "ours_in_memory"):
@@ -228,11 +291,18 @@ def measure(base: Path, rounds: int, depth: int, with_others: bool, in_memory: b
     return {
         "command": " ".join(["python -m bench.run_throughput", *sys.argv[1:]]),
         "machine": {
-            "cpus": os.cpu_count(), "machine": platform.machine(), "python": platform.python_version(), "torch": torch.__version__,
-            "load_before": os.getloadavg()[0], "commit": _commit(),
+            "cpus": os.cpu_count(),
+            "machine": platform.machine(),
+            "python": platform.python_version(),
+            "torch": torch.__version__,
+            "load_before": os.getloadavg()[0],
+            "commit": _commit(),
         },
-        "steps_per_turn": EVERY, "snapshot_every": EVERY, "wall_s": wall_s, "arms": found,
-    }  # fmt: skip
+        "steps_per_turn": EVERY,
+        "snapshot_every": EVERY,
+        "wall_s": wall_s,
+        "arms": found,
+    }
 
 
 def _captured(folder: Path) -> list[dict[str, float]]:
@@ -242,7 +312,9 @@ def _captured(folder: Path) -> list[dict[str, float]]:
 
 
 def _commit() -> str:
-    done = subprocess.run(["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        ["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=False
+    )
     return done.stdout.strip()
 
 

@@ -1,7 +1,8 @@
 """Measure the work lost with a site, and the time to resume at another.
 
-One rank trains and copies to an S3 server. `unbroken replicate --watch` feeds a second server over a throttled link. The link is cut at
-a seeded random time, the copy is promoted, and three new ranks resume from it.
+One rank trains and copies to an S3 server. `unbroken replicate --watch` feeds a second server over
+a throttled link. The link is cut at a seeded random time, the copy is promoted, and three new ranks
+resume from it.
 """
 
 from __future__ import annotations
@@ -34,10 +35,21 @@ def train(directory: str, url: str, size_mb: int, steps: int) -> None:
     """Train a linear layer and print each step with its time."""
     torch.manual_seed(0)
     model = torch.nn.Linear(1000, size_mb * 1000 // 12)
-    data = unbroken.Batches(torch.utils.data.TensorDataset(torch.randn(60, 1000), torch.zeros(60)), global_batch=3, seed=0)
+    data = unbroken.Batches(
+        torch.utils.data.TensorDataset(torch.randn(60, 1000), torch.zeros(60)),
+        global_batch=3,
+        seed=0,
+    )
     optimizer, interval = torch.optim.AdamW(model.parameters()), f"{CHECKPOINT_STEPS} steps"
     run = unbroken.Run(
-        directory, model=model, optimizer=optimizer, data=data, units=3, total_steps=steps, lose_at_most=interval, copy_to=url
+        directory,
+        model=model,
+        optimizer=optimizer,
+        data=data,
+        units=3,
+        total_steps=steps,
+        lose_at_most=interval,
+        copy_to=url,
     )
     for batch in run:
         time.sleep(STEP_S)
@@ -63,23 +75,69 @@ def records(text: str) -> list[dict[str, float]]:
     return [json.loads(line) for line in text.split("\n")[:-1] if line.startswith("{")]
 
 
-def measure(servers: tuple[S3Server, S3Server], folder: Path, size_mb: int, link_mb_s: float, delay_s: float) -> dict[str, object]:
+def measure(
+    servers: tuple[S3Server, S3Server], folder: Path, size_mb: int, link_mb_s: float, delay_s: float
+) -> dict[str, object]:
     """Lose the first site `delay_s` after the first trained checkpoint has reached the second."""
-    url, config, steps, lags = servers[0].place(), folder / "config", folder / "steps", folder / "lags"
-    files = {"AWS_CONFIG_FILE": str(config), "AWS_SHARED_CREDENTIALS_FILE": str(config), "OMP_NUM_THREADS": "1"}
+    url, config, steps, lags = (
+        servers[0].place(),
+        folder / "config",
+        folder / "steps",
+        folder / "lags",
+    )
+    files = {
+        "AWS_CONFIG_FILE": str(config),
+        "AWS_SHARED_CREDENTIALS_FILE": str(config),
+        "OMP_NUM_THREADS": "1",
+    }
     east, west = (os.environ | server.environment() | files for server in servers)
 
     def script(site: str, total_steps: int) -> list[str]:
-        return ["-m", "bench.second_site", "--size-mb", str(size_mb), "--worker", str(folder / site), url, str(total_steps)]
+        return [
+            "-m",
+            "bench.second_site",
+            "--size-mb",
+            str(size_mb),
+            "--worker",
+            str(folder / site),
+            url,
+            str(total_steps),
+        ]
 
     def at_west(*words: str) -> dict[str, float]:
-        return records(subprocess.run([*UNBROKEN, *words], env=west, stdout=subprocess.PIPE, text=True, check=True).stdout)[0]
+        return records(
+            subprocess.run(
+                [*UNBROKEN, *words], env=west, stdout=subprocess.PIPE, text=True, check=True
+            ).stdout
+        )[0]
 
-    with closing(SlowLink(servers[1], link_mb_s * 1e6)) as link, background([sys.executable, *script("east", 10**6)], east, steps):
+    with (
+        closing(SlowLink(servers[1], link_mb_s * 1e6)) as link,
+        background([sys.executable, *script("east", 10**6)], east, steps),
+    ):
         config.write_text(profile("west", servers[1], link.endpoint))
         wait_until(lambda: len(records(steps.read_text())) >= CHECKPOINT_STEPS, "training", 600)
-        with background([*UNBROKEN, "replicate", url, url, "--dst-profile", "west", "--watch", "--keep", "2", "--json"], east, lags):
-            wait_until(lambda: any(lag["copy_step"] for lag in records(lags.read_text())), "the first copy", 600)
+        with background(
+            [
+                *UNBROKEN,
+                "replicate",
+                url,
+                url,
+                "--dst-profile",
+                "west",
+                "--watch",
+                "--keep",
+                "2",
+                "--json",
+            ],
+            east,
+            lags,
+        ):
+            wait_until(
+                lambda: any(lag["copy_step"] for lag in records(lags.read_text())),
+                "the first copy",
+                600,
+            )
             time.sleep(delay_s)
             link.cut_at, cut_s = 0, time.time()
             trained = {line["step"]: line["time"] for line in records(steps.read_text())}
@@ -102,7 +160,9 @@ def measure(servers: tuple[S3Server, S3Server], folder: Path, size_mb: int, link
 def main() -> None:
     """Print the settings and each round's result as JSON."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--size-mb", type=int, default=70, help="size of the model and optimizer state")
+    parser.add_argument(
+        "--size-mb", type=int, default=70, help="size of the model and optimizer state"
+    )
     parser.add_argument("--link-mb-s", type=float, default=25)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--worker", nargs=3, help=argparse.SUPPRESS)
@@ -115,8 +175,19 @@ def main() -> None:
         for seed in range(args.rounds):
             with tempfile.TemporaryDirectory() as folder:
                 delay_s = random.Random(seed).uniform(0, 2 * STEP_S * CHECKPOINT_STEPS)
-                rounds.append(measure((east, west), Path(folder), args.size_mb, args.link_mb_s, delay_s))
-    print(json.dumps({"size_mb": args.size_mb, "link_mb_s": args.link_mb_s, "checkpoint_steps": CHECKPOINT_STEPS, "rounds": rounds}))
+                rounds.append(
+                    measure((east, west), Path(folder), args.size_mb, args.link_mb_s, delay_s)
+                )
+    print(
+        json.dumps(
+            {
+                "size_mb": args.size_mb,
+                "link_mb_s": args.link_mb_s,
+                "checkpoint_steps": CHECKPOINT_STEPS,
+                "rounds": rounds,
+            }
+        )
+    )
 
 
 if __name__ == "__main__":

@@ -1,10 +1,12 @@
-"""Kill the ranks and nodes of a sharded job from outside, and compare its final state with that of the plain script.
+"""Kill the ranks and nodes of a sharded job from outside, and compare its final state with that of
+the plain script.
 
     python -m bench.sharded_campaign [--kills 300] [--seed 0]
 
-Three nodes with one rank each train `sharded_campaign_job`, with a snapshot of every step. Half of the kills come at any moment of a step.
-The others wait for a copy, an update or a transfer to another node, which a rate limit stretches. One in ten takes a whole node. The victim
-is stopped first, so that the result can say what each kill has really hit.
+Three nodes with one rank each train `sharded_campaign_job`, with a snapshot of every step. Half of
+the kills come at any moment of a step. The others wait for a copy, an update or a transfer to
+another node, which a rate limit stretches. One in ten takes a whole node. The victim is stopped
+first, so that the result can say what each kill has really hit.
 """
 
 from __future__ import annotations
@@ -31,7 +33,11 @@ from tests.rigs.rescues import PRELOAD, restarts, results
 
 RANKS = 3
 SCRIPT = ROOT / "bench/sharded_campaign_job.py"
-ENVIRONMENT = {"UNBROKEN_SNAPSHOT_EVERY": "1 steps", "UNBROKEN_PEER_MB_PER_S": "200", "UNBROKEN_LOSE_AT_MOST": "60s"}
+ENVIRONMENT = {
+    "UNBROKEN_SNAPSHOT_EVERY": "1 steps",
+    "UNBROKEN_PEER_MB_PER_S": "200",
+    "UNBROKEN_LOSE_AT_MOST": "60s",
+}
 TRANSFER_S = 0.08
 """At that rate, no node's 19 MB can have arrived sooner."""
 
@@ -80,10 +86,15 @@ class Campaign:
         return "elsewhere"
 
     def strike(self) -> tuple[str, str]:
-        """Let the job get further than ever, and kill. Returns what was killed, and what it was doing."""
+        """Let the job get further than ever, and kill.
+
+        Returns what was killed, and what it was doing.
+        """
         dice = self._dice
         rank, beyond = dice.randrange(RANKS), self.shown("training", 0).step + dice.randint(2, 3)
-        assert _wait(lambda: self.shown("training", rank).step >= beyond, TIMEOUT_S, 0.02), self.nodes[0].stderr[-3000:]
+        assert _wait(lambda: self.shown("training", rank).step >= beyond, TIMEOUT_S, 0.02), (
+            self.nodes[0].stderr[-3000:]
+        )
         aim = dice.choice(("copy", "update", "transfer", "", "", ""))
         is_node = dice.random() < (0.3 if aim == "transfer" else 0.06)
         agents = [agent.pid for agent in self.nodes[rank].agents()] if is_node else []
@@ -137,7 +148,9 @@ def campaign(folder: Path, kills: int, seed: int) -> dict[str, Any]:
         "bits_equal": len(results(plain)) == RANKS and results(killed) == results(plain),
         "grade": unbroken.open(killed / "run").certify().grade,
         "hits": dict(sorted(Counter(f"{victim}, {doing}" for victim, doing in hits).items())),
-        "kills_by_steps_repeated": {victim: dict(sorted(counts.items())) for victim, counts in repeated.items()},
+        "kills_by_steps_repeated": {
+            victim: dict(sorted(counts.items())) for victim, counts in repeated.items()
+        },
     }
 
 
@@ -147,7 +160,10 @@ def main() -> None:
     parser.add_argument("--kills", type=int, default=300)
     parser.add_argument("--seed", type=int, default=0)
     args = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="sharded") as folder, contextlib.redirect_stdout(sys.stderr):
+    with (
+        tempfile.TemporaryDirectory(prefix="sharded") as folder,
+        contextlib.redirect_stdout(sys.stderr),
+    ):
         found = campaign(Path(folder), args.kills, args.seed)
     print(json.dumps(found, indent=1))
     sys.exit(not (found["bits_equal"] and found["grade"] == "sequence"))

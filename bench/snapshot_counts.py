@@ -1,8 +1,10 @@
-"""Count the kernels, allocations and waits of one memory snapshot on an accelerator, in the training thread and behind the step.
+"""Count the kernels, allocations and waits of one memory snapshot on an accelerator, in the
+training thread and behind the step.
 
     python -m bench.snapshot_counts [--layers 100] [--width 256]
 
-The counts do not depend on the device's speed, so the simulated device of docs/devices.md gives them too. They include the step record.
+The counts do not depend on the device's speed, so the simulated device of docs/devices.md gives
+them too. They include the step record.
 """
 
 from __future__ import annotations
@@ -35,19 +37,28 @@ class Counter(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         out = func(*args, **(kwargs or {}))
-        given, made = ([one for one in tree_leaves(values) if torch.is_tensor(one)] for values in (args, out))
+        given, made = (
+            [one for one in tree_leaves(values) if torch.is_tensor(one)] for values in (args, out)
+        )
         places = {one.is_cpu for one in (*given, *made)}
         if func.is_view or False not in places:
             return out
-        is_async = bool((kwargs or {}).get("non_blocking") or (func is torch.ops.aten.copy_.default and args[2:] == (True,)))
+        is_async = bool(
+            (kwargs or {}).get("non_blocking")
+            or (func is torch.ops.aten.copy_.default and args[2:] == (True,))
+        )
         self.counts["copies" if True in places else "kernels"] += 1
         self.counts["waits"] += True in places and not is_async
-        self.counts["allocations"] += sum(not one.is_cpu and not any(one is other for other in given) for one in made)
+        self.counts["allocations"] += sum(
+            not one.is_cpu and not any(one is other for other in given) for one in made
+        )
         return out
 
 
 def count(device: torch.device, layers: int = 100, width: int = 256) -> dict[str, Any]:
-    """Train a few steps under `follow`, and return the counts of one boundary and of the snapshot that trails it."""
+    """Train a few steps under `follow`, and return the counts of one boundary and of the snapshot
+    that trails it.
+    """
     model = nn.Sequential(*(nn.Linear(width, width, bias=False) for _ in range(layers))).to(device)
     optimizer, at_boundary, behind = torch.optim.AdamW(model.parameters()), Counter(), Counter()
     model(torch.ones(1, width, device=device)).sum().backward()
@@ -58,7 +69,9 @@ def count(device: torch.device, layers: int = 100, width: int = 256) -> dict[str
         is_copied.set()
 
     with tempfile.TemporaryDirectory() as folder:
-        run = unbroken.follow(folder, model=model, optimizer=optimizer, snapshot_every="1 steps", lose_at_most="1h")
+        run = unbroken.follow(
+            folder, model=model, optimizer=optimizer, snapshot_every="1 steps", lose_at_most="1h"
+        )
         steps = iter(run.steps(COUNTED_STEP + 1))
 
         def step() -> None:
@@ -82,7 +95,12 @@ def count(device: torch.device, layers: int = 100, width: int = 256) -> dict[str
         optimizer.step()
         step()
     state_bytes = 3 * sum(one.nbytes for one in model.parameters())
-    return {"parameters": layers, "state_bytes": state_bytes, "training_thread": at_boundary.counts, "background": behind.counts}
+    return {
+        "parameters": layers,
+        "state_bytes": state_bytes,
+        "training_thread": at_boundary.counts,
+        "background": behind.counts,
+    }
 
 
 def main() -> None:
@@ -91,8 +109,16 @@ def main() -> None:
     parser.add_argument("--layers", type=int, default=100)
     parser.add_argument("--width", type=int, default=256)
     options = parser.parse_args()
-    device = torch.accelerator.current_accelerator(check_available=True) or parser.error("there is no accelerator: see docs/devices.md")
-    print(json.dumps({"device": device.type} | count(torch.device(device.type, 0), options.layers, options.width), indent=1))
+    device = torch.accelerator.current_accelerator(check_available=True) or parser.error(
+        "there is no accelerator: see docs/devices.md"
+    )
+    print(
+        json.dumps(
+            {"device": device.type}
+            | count(torch.device(device.type, 0), options.layers, options.width),
+            indent=1,
+        )
+    )
 
 
 if __name__ == "__main__":

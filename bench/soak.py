@@ -1,7 +1,8 @@
 """Inject seeded faults into one job, then check that its run is exact and that nothing has leaked.
 
-Two nodes and a spare train on loopback, with one worker each. Node 0's launcher and agent are spared until the last faults, because leaks
-show only in processes that live long. Their memory, descriptors and threads are compared between a quarter of the way and that point.
+Two nodes and a spare train on loopback, with one worker each. Node 0's launcher and agent are
+spared until the last faults, because leaks show only in processes that live long. Their memory,
+descriptors and threads are compared between a quarter of the way and that point.
 """
 
 from __future__ import annotations
@@ -29,7 +30,14 @@ from tests.rigs.waiting import wait_until
 from unbroken.core.os import is_alive
 
 SIZE = "2:2"
-WEIGHTS = {"kill a worker": 48, "kill a worker twice": 8, "kill an agent": 14, "pause a node": 22, "kill a node": 4, "preempt a node": 4}
+WEIGHTS = {
+    "kill a worker": 48,
+    "kill a worker twice": 8,
+    "kill an agent": 14,
+    "pause a node": 22,
+    "kill a node": 4,
+    "preempt a node": 4,
+}
 LAST_FAULTS = ("kill an agent", "kill a node", "preempt a node")
 """These end the soak, and hit the node of rank 0."""
 
@@ -41,30 +49,43 @@ class Soak:
 
     def __init__(self, cluster: Cluster, run: Path, seed: int) -> None:
         self._cluster, self._run, self._dice = cluster, run, random.Random(seed)
-        self._flags = [f"--rdzv-conf=lease={run.parent / 'lease'}"]  # new nodes then find the job after the endpoint's node is gone
+        # New nodes then find the job after the endpoint's node is gone.
+        self._flags = [f"--rdzv-conf=lease={run.parent / 'lease'}"]
         self.nodes = start_in_order(cluster, 3, SIZE, *self._flags)
         self.seen: set[psutil.Process] = set()
         self.wait_for_training()
 
     def committed(self) -> int:
         """Return the newest committed step."""
-        return max((one.step for one in unbroken.open(self._run).steps()), default=0) if (self._run / "run.json").exists() else 0
+        return (
+            max((one.step for one in unbroken.open(self._run).steps()), default=0)
+            if (self._run / "run.json").exists()
+            else 0
+        )
 
     def wait_for_training(self) -> None:
         """Wait for a checkpoint that is later than any snapshot of the present."""
         before = self.committed()
-        self._cluster.until(lambda: time.sleep(0.08) or self.committed() > before + 2, "training continues")
+        self._cluster.until(
+            lambda: time.sleep(0.08) or self.committed() > before + 2, "training continues"
+        )
 
     def inject(self, kind: str, *, at_first: bool = False) -> None:
         """Inject one fault at a random moment, and wait until the job trains again."""
         time.sleep(self._dice.uniform(0, 0.1))
-        index = self._dice.randrange(2) if "worker" in kind or "pause" in kind else int(not at_first)
+        index = (
+            self._dice.randrange(2) if "worker" in kind or "pause" in kind else int(not at_first)
+        )
         node, worker = wait_until(lambda: self._holder(index), f"rank {index}", 60)
         self.seen.update(psutil.Process(node.process.pid).children(recursive=True))
         if kind.startswith("kill a worker"):
             worker.kill()
             if kind.endswith("twice"):  # the second time during its recovery
-                _, worker = wait_until(lambda: (found := self._holder(index)) and found[1] != worker and found, "a new worker", 60)
+                _, worker = wait_until(
+                    lambda: (found := self._holder(index)) and found[1] != worker and found,
+                    "a new worker",
+                    60,
+                )
                 time.sleep(self._dice.uniform(0, 0.3))
                 signal_all([worker], signal.SIGKILL)
         elif kind == "kill an agent":
@@ -78,15 +99,28 @@ class Soak:
         self.wait_for_training()
 
     def usage(self, node: Node) -> dict[str, dict[str, float]]:
-        """Return what a node's long-lived processes hold. The least of several samples leaves out what is in use only for a moment."""
+        """Return what a node's long-lived processes hold.
+
+        The least of several samples leaves out what is in use only for a moment.
+        """
         processes = {"launcher": psutil.Process(node.process.pid), "agent": node.agents()[0]}
         samples: dict[str, list[tuple[float, ...]]] = {name: [] for name in processes}
         for _ in range(20):
             time.sleep(0.1)
             for name, one in processes.items():
                 memory = one.memory_info()
-                samples[name].append(((memory.rss - memory.shared) / 1e6, one.num_fds(), one.num_threads(), len(_settled(one))))
-        return {name: dict(zip(MAX_GROWTH, map(min, zip(*found, strict=True)), strict=True)) for name, found in samples.items()}
+                samples[name].append(
+                    (
+                        (memory.rss - memory.shared) / 1e6,
+                        one.num_fds(),
+                        one.num_threads(),
+                        len(_settled(one)),
+                    )
+                )
+        return {
+            name: dict(zip(MAX_GROWTH, map(min, zip(*found, strict=True)), strict=True))
+            for name, found in samples.items()
+        }
 
     def _holder(self, rank: int) -> tuple[Node, psutil.Process] | None:
         for node in self.nodes:
@@ -98,7 +132,10 @@ class Soak:
         return None
 
     def _replace(self, node: Node, *, is_killed: bool) -> None:
-        self._cluster.until(lambda: any(one.stderr.rstrip().endswith("waits as a spare") for one in self.nodes), "a spare")
+        self._cluster.until(
+            lambda: any(one.stderr.rstrip().endswith("waits as a spare") for one in self.nodes),
+            "a spare",
+        )
         self.seen.update(node.processes())
         if is_killed:
             node.kill()
@@ -110,7 +147,9 @@ class Soak:
 
 
 def _settled(process: psutil.Process) -> list[psutil.Process]:
-    """Return a process's descendants, without the standby workers, which are forked again when the launcher is idle."""
+    """Return a process's descendants, without the standby workers, which are forked again when the
+    launcher is idle.
+    """
     found = []
     for child in process.children(recursive=True):
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -122,7 +161,9 @@ def _settled(process: psutil.Process) -> list[psutil.Process]:
 def soak(folder: Path, count: int, seed: int, limit_s: float) -> dict[str, object]:
     """Run the soak, and return its result. `problems` is empty if it passed."""
     run, began_s = folder / "run", time.monotonic()
-    kinds = random.Random(seed).choices(list(WEIGHTS), list(WEIGHTS.values()), k=count - len(LAST_FAULTS))
+    kinds = random.Random(seed).choices(
+        list(WEIGHTS), list(WEIGHTS.values()), k=count - len(LAST_FAULTS)
+    )
     env = {"TORTURE_SLEEP": "0.05", "TORTURE_INTERVAL": "2 steps"}
     with Cluster(folder, [ROOT / SCRIPT, run, 10**6], workers=1, env=env) as cluster:
         job = Soak(cluster, run, seed)
@@ -134,7 +175,11 @@ def soak(folder: Path, count: int, seed: int, limit_s: float) -> dict[str, objec
             if progress >= 1:
                 del kinds[number:]
                 break
-            print(f"{time.monotonic() - began_s:4.0f} s  fault {number + 1}: {kind}", file=sys.stderr, flush=True)
+            print(
+                f"{time.monotonic() - began_s:4.0f} s  fault {number + 1}: {kind}",
+                file=sys.stderr,
+                flush=True,
+            )
             job.inject(kind)
         late = job.usage(first)
         for kind in LAST_FAULTS:
@@ -149,12 +194,24 @@ def soak(folder: Path, count: int, seed: int, limit_s: float) -> dict[str, objec
         left = alive()
     reference(folder / "whole", job.committed())
     certificate = unbroken.open(run).certify(folder / "whole")
-    growth = {name: {what: round(late[name][what] - value, 1) for what, value in found.items()} for name, found in early.items()}
+    growth = {
+        name: {what: round(late[name][what] - value, 1) for what, value in found.items()}
+        for name, found in early.items()
+    }
     problems = [
-        f"the {name} gained {found[what]} {what}" for name, found in growth.items() for what in found if found[what] > MAX_GROWTH[what]
+        f"the {name} gained {found[what]} {what}"
+        for name, found in growth.items()
+        for what in found
+        if found[what] > MAX_GROWTH[what]
     ]
-    problems += [f"process {pid} is left" for pid in left] + [f"a launcher exited with {code}" for code in codes if code not in (0, 143)]
-    problems += [] if (certificate.grade, certificate.state_root_equal) == ("exact", True) else [f"not exact: {certificate.problems}"]
+    problems += [f"process {pid} is left" for pid in left] + [
+        f"a launcher exited with {code}" for code in codes if code not in (0, 143)
+    ]
+    problems += (
+        []
+        if (certificate.grade, certificate.state_root_equal) == ("exact", True)
+        else [f"not exact: {certificate.problems}"]
+    )
     return {
         "seed": seed,
         "faults": Counter([*kinds, *LAST_FAULTS]),
@@ -169,11 +226,16 @@ def soak(folder: Path, count: int, seed: int, limit_s: float) -> dict[str, objec
 
 
 def main() -> None:
-    """Print the result as JSON, and exit with code 1 if it has problems. The nodes' logs go to standard error."""
+    """Print the result as JSON, and exit with code 1 if it has problems.
+
+    The nodes' logs go to standard error.
+    """
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--faults", type=int, default=200)
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--seconds", type=float, default=float("inf"), help="go to the last faults after this time")
+    parser.add_argument(
+        "--seconds", type=float, default=float("inf"), help="go to the last faults after this time"
+    )
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stdout(sys.stderr):
         result = soak(Path(folder), args.faults, args.seed, args.seconds)

@@ -2,9 +2,10 @@
 
 python -m bench.spikes FOLDER
 
-FOLDER has `KIND/NAME.csv` with the columns step, loss and optionally grad_norm, and `spikes.csv` with file, first_step, last_step and
-peak_ratio. The kinds `healthy` and `fine-tuning` have no spike, and `diverged` runs diverge. Each row counts as one step. A spike is
-found by an alarm within its steps. Within each kind, the files belong alternately to the first and to the second half.
+FOLDER has `KIND/NAME.csv` with the columns step, loss and optionally grad_norm, and `spikes.csv`
+with file, first_step, last_step and peak_ratio. The kinds `healthy` and `fine-tuning` have no
+spike, and `diverged` runs diverge. Each row counts as one step. A spike is found by an alarm within
+its steps. Within each kind, the files belong alternately to the first and to the second half.
 """
 
 from __future__ import annotations
@@ -45,7 +46,9 @@ def alarms_in(path: Path, rules: Anomalies) -> tuple[dict[int, bool], int]:
 def score(folder: Path, half: int, rules: Anomalies) -> dict[str, int]:
     """Return the counts of one half."""
     counts: Counter[str] = Counter()
-    for path in (path for kind in sorted(folder.iterdir()) for path in sorted(kind.glob("*.csv"))[half::2]):
+    for path in (
+        path for kind in sorted(folder.iterdir()) for path in sorted(kind.glob("*.csv"))[half::2]
+    ):
         alarms, divergences = alarms_in(path, rules)
         if path.parent.name == "diverged":
             counts.update(divergences=1, divergences_found=int(divergences > 0))
@@ -56,7 +59,11 @@ def score(folder: Path, half: int, rules: Anomalies) -> dict[str, int]:
             continue
         for label in rows_of(folder / "spikes.csv"):
             if folder / label["file"] == path:
-                found = [alarms.pop(step) for step in list(alarms) if int(label["first_step"]) <= step <= int(label["last_step"])]
+                found = [
+                    alarms.pop(step)
+                    for step in list(alarms)
+                    if int(label["first_step"]) <= step <= int(label["last_step"])
+                ]
                 counts.update(spikes=1, spikes_found=int(bool(found)))
                 if float(label["peak_ratio"]) >= LARGE_RATIO:
                     counts.update(large=1, large_found=int(bool(found)))
@@ -65,4 +72,12 @@ def score(folder: Path, half: int, rules: Anomalies) -> dict[str, int]:
 
 
 if __name__ == "__main__":
-    print(json.dumps({name: score(Path(sys.argv[1]), half, Anomalies()) for half, name in enumerate(("first", "second"))}, indent=1))
+    print(
+        json.dumps(
+            {
+                name: score(Path(sys.argv[1]), half, Anomalies())
+                for half, name in enumerate(("first", "second"))
+            },
+            indent=1,
+        )
+    )

@@ -1,6 +1,8 @@
-"""Measure the CPU time of a snapshot transfer between agents, with and without TLS, beside an unverified copy over a plain socket.
+"""Measure the CPU time of a snapshot transfer between agents, with and without TLS, beside an
+unverified copy over a plain socket.
 
-Both ends run in this process, on loopback. The snapshot has the tensor sizes of a small transformer, and arrives in new memory.
+Both ends run in this process, on loopback. The snapshot has the tensor sizes of a small
+transformer, and arrives in new memory.
 """
 
 from __future__ import annotations
@@ -36,9 +38,14 @@ SECRET = bytes(32)
 
 def plain_socket(source: MemorySource) -> list[object]:
     """Send all pieces in one stream."""
-    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as client,
+    ):
         with server.accept()[0] as sender:
-            threading.Thread(target=lambda: [sender.sendall(one.data) for one in source.staged.values()]).start()
+            threading.Thread(
+                target=lambda: [sender.sendall(one.data) for one in source.staged.values()]
+            ).start()
             buffers = [np.empty(size, np.uint8) for size in SIZES]
             assert [client.recv_into(one, 0, socket.MSG_WAITALL) for one in buffers] == SIZES
         return list(buffers)
@@ -47,7 +54,9 @@ def plain_socket(source: MemorySource) -> list[object]:
 def agents(tls: str, source: MemorySource, *, batched: bool = False) -> list[object]:
     """Read each piece as a restore does, or `batched` as a peer copy does."""
     os.environ[TLS_VARIABLE] = tls
-    with contextlib.closing(SnapshotServer("localhost", SECRET, lambda snapshot, rank: source)) as server:
+    with contextlib.closing(
+        SnapshotServer("localhost", SECRET, lambda snapshot, rank: source)
+    ) as server:
         part = SnapshotPart(ranks=(0,), host=server.host, port=server.port)
         with peer_sources(SECRET, SnapshotId(1, 0, False, 1), [part]) as (peer,):
             if batched:
@@ -58,23 +67,48 @@ def agents(tls: str, source: MemorySource, *, batched: bool = False) -> list[obj
 def main() -> None:
     """Print the medians of interleaved rounds as JSON."""
     views = [np.full(size, number % 256, np.uint8).data for number, size in enumerate(SIZES)]
-    pieces = [Piece(pointer=f"/{number}", dtype="uint8", shape=(size,)) for number, size in enumerate(SIZES)]
-    source = MemorySource((0,), [Staged(0, piece, view, checksum(view), b"", None) for piece, view in zip(pieces, views, strict=True)])
+    pieces = [
+        Piece(pointer=f"/{number}", dtype="uint8", shape=(size,))
+        for number, size in enumerate(SIZES)
+    ]
+    source = MemorySource(
+        (0,),
+        [
+            Staged(0, piece, view, checksum(view), b"", None)
+            for piece, view in zip(pieces, views, strict=True)
+        ],
+    )
     size_gb, found = sum(SIZES) / 1e9, defaultdict(list)
     with tempfile.TemporaryDirectory() as folder:
         tls = tls_folder(Path(folder, "tls"))
-        arms = {"plain socket": plain_socket, "signed": partial(agents, ""), "TLS": partial(agents, tls)}
+        arms = {
+            "plain socket": plain_socket,
+            "signed": partial(agents, ""),
+            "TLS": partial(agents, tls),
+        }
         arms["signed, batched"] = partial(agents, "", batched=True)
         for _ in range(ROUNDS):
             for name, copy in arms.items():
                 began_cpu_s, began_s = time.process_time(), time.monotonic()
                 received = copy(source)
-                found[name].append(((time.process_time() - began_cpu_s) / size_gb, size_gb / (time.monotonic() - began_s)))
+                found[name].append(
+                    (
+                        (time.process_time() - began_cpu_s) / size_gb,
+                        size_gb / (time.monotonic() - began_s),
+                    )
+                )
                 del received
-    medians = {name: [round(statistics.median(column), 2) for column in zip(*rows, strict=True)] for name, rows in found.items()}
+    medians = {
+        name: [round(statistics.median(column), 2) for column in zip(*rows, strict=True)]
+        for name, rows in found.items()
+    }
     print(
         json.dumps(
-            {"size_gb": round(size_gb, 2)} | {name: {"cpu_s_per_gb": cpu, "gb_per_s": rate} for name, (cpu, rate) in medians.items()}
+            {"size_gb": round(size_gb, 2)}
+            | {
+                name: {"cpu_s_per_gb": cpu, "gb_per_s": rate}
+                for name, (cpu, rate) in medians.items()
+            }
         )
     )
 

@@ -2,10 +2,12 @@
 
     python -m bench.verified_loads [--sizes 70,706,3000] [--rounds 5]
 
-The state is a GPT with AdamW, trained on real text for one more step in each round. All methods run in every round, in alternating order,
-and each ratio is the median of the rounds' ratios. "Cold" means that the files are not in the page cache, and "warm" that they are.
-safetensors maps its file, so every page is read once; it verifies nothing. The copy and the hash of the baseline run in one thread.
-The delta is one step from its base, which is the best case: each further link of a chain is decoded in turn.
+The state is a GPT with AdamW, trained on real text for one more step in each round. All methods run
+in every round, in alternating order, and each ratio is the median of the rounds' ratios. "Cold"
+means that the files are not in the page cache, and "warm" that they are. safetensors maps its file,
+so every page is read once; it verifies nothing. The copy and the hash of the baseline run in one
+thread. The delta is one step from its base, which is the best case: each further link of a chain is
+decoded in turn.
 """
 
 from __future__ import annotations
@@ -24,7 +26,15 @@ from typing import Any
 import torch
 
 import unbroken
-from bench.checkpoint_libraries import RAW, drop_from_cache, load_ours, load_safetensors, save_safetensors, tensors_of, timed
+from bench.checkpoint_libraries import (
+    RAW,
+    drop_from_cache,
+    load_ours,
+    load_safetensors,
+    save_safetensors,
+    tensors_of,
+    timed,
+)
 from unbroken.cli.demo.model import ByteGPT
 from unbroken.cli.demo.text import ByteWindows, library_text
 from unbroken.core.codec.digest import digest
@@ -73,7 +83,10 @@ def load_into_warm_s(folder: Path, training: Training) -> float:
 
 
 def copy_and_hash_s(training: Training) -> float:
-    sources = [tensor.reshape(-1).view(torch.uint8).numpy() for tensor in tensors_of(training.state()).values()]
+    sources = [
+        tensor.reshape(-1).view(torch.uint8).numpy()
+        for tensor in tensors_of(training.state()).values()
+    ]
     targets = [source.copy() for source in sources]
 
     def copy_and_hash() -> None:
@@ -84,7 +97,9 @@ def copy_and_hash_s(training: Training) -> float:
     return timed(copy_and_hash)[0]
 
 
-def one_round(base: Path, training: Training, full: unbroken.Store, delta: unbroken.Store, number: int) -> dict[str, float]:
+def one_round(
+    base: Path, training: Training, full: unbroken.Store, delta: unbroken.Store, number: int
+) -> dict[str, float]:
     step, order = 2 * number + 1, 1 if number % 2 else -1
     delta.save(step - 1, training.objects, wait=True)
     training.step()
@@ -114,12 +129,21 @@ def measure(size_mb: int, rounds: int) -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="load-") as folder:
         base = Path(folder)
         (base / "safetensors").mkdir()
-        with unbroken.Store(base / "full", keep=1) as full, unbroken.Store(base / "delta", keep=1, full_every="2 steps") as delta:
-            seen = [one_round(base, training, full, delta, number) for number in range(rounds + 1)][1:]  # the first allocates buffers
+        with (
+            unbroken.Store(base / "full", keep=1) as full,
+            unbroken.Store(base / "delta", keep=1, full_every="2 steps") as delta,
+        ):
+            # The first allocates buffers.
+            seen = [one_round(base, training, full, delta, number) for number in range(rounds + 1)][
+                1:
+            ]
     return {
         "state_bytes": sum(tensor.nbytes for tensor in tensors_of(training.state()).values()),
         "seconds": {name: [one[name] for one in seen] for name in seen[0]},
-        **{name: median(one[ours] / one[peer] for one in seen) for name, (ours, peer) in RATIOS.items()},
+        **{
+            name: median(one[ours] / one[peer] for one in seen)
+            for name, (ours, peer) in RATIOS.items()
+        },
     }
 
 
@@ -129,10 +153,21 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
     torch.set_num_threads(2)
-    machine = {"cpus": os.cpu_count(), "torch": torch.__version__, "load_before": os.getloadavg()[0]}
+    machine = {
+        "cpus": os.cpu_count(),
+        "torch": torch.__version__,
+        "load_before": os.getloadavg()[0],
+    }
     sizes = {size: measure(int(size), options.rounds) for size in options.sizes.split(",")}
     print(
-        json.dumps({"command": " ".join(["python -m bench.verified_loads", *sys.argv[1:]]), "machine": machine, "sizes": sizes}, indent=1)
+        json.dumps(
+            {
+                "command": " ".join(["python -m bench.verified_loads", *sys.argv[1:]]),
+                "machine": machine,
+                "sizes": sizes,
+            },
+            indent=1,
+        )
     )
 
 

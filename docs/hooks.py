@@ -1,4 +1,6 @@
-"""MkDocs hooks that add repository files to the site, so that the same relative links work there and in plain Markdown."""
+"""MkDocs hooks that add repository files to the site, so that the same relative links work there
+and in plain Markdown.
+"""
 
 import re
 from html import escape
@@ -13,15 +15,28 @@ from typer.core import TyperGroup
 from unbroken.cli.app import app
 
 ROOT = Path(__file__).parents[1]
-PAGES = ("README.md", "README.zh.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "bench/README.md")
+PAGES = (
+    "README.md",
+    "README.zh.md",
+    "CHANGELOG.md",
+    "CONTRIBUTING.md",
+    "SECURITY.md",
+    "bench/README.md",
+)
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Add the pages outside docs/, the examples and the benchmark results."""
     added = {name: (ROOT / name).read_text() for name in PAGES}
     for path in (*ROOT.glob("examples/*.py"), *ROOT.glob("examples/unbroken-*/*.py")):
-        added[str(path.relative_to(ROOT).with_suffix(".md"))] = f"# {path.name}\n\n```python\n{path.read_text()}```\n"
-    for path in (*ROOT.glob("examples/slurm/*"), *ROOT.glob("examples/kubernetes/*"), *ROOT.glob("examples/monitoring/*")):
+        added[str(path.relative_to(ROOT).with_suffix(".md"))] = (
+            f"# {path.name}\n\n```python\n{path.read_text()}```\n"
+        )
+    for path in (
+        *ROOT.glob("examples/slurm/*"),
+        *ROOT.glob("examples/kubernetes/*"),
+        *ROOT.glob("examples/monitoring/*"),
+    ):
         added[str(path.relative_to(ROOT))] = path.read_text()
     for path in ROOT.glob("bench/results/*.json"):
         added[f"bench/results/{path.name}"] = path.read_text()
@@ -37,7 +52,9 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     markdown = re.sub(r"\]\((\.\./|docs/)", "](", markdown)
     markdown = re.sub(r"\]\((examples/[\w/-]+)\.py\)", r"](\1.md)", markdown)
     return (
-        markdown.replace("<!-- options -->", command_options(typer.main.get_command(app), "unbroken"))
+        markdown.replace(
+            "<!-- options -->", command_options(typer.main.get_command(app), "unbroken")
+        )
         if page.file.src_uri == "cli.md"
         else markdown
     )
@@ -50,7 +67,10 @@ def command_options(group: TyperGroup, prefix: str) -> str:
         lines += ["", f"## {prefix} {name}", "", escape(command.help, quote=False), ""]
         if described := [option for option in command.params if option.help and not option.hidden]:
             lines += ["| Option | Meaning |", "|---|---|"]
-            lines += [f"| `{', '.join(option.opts)}` | {escape(option.help, quote=False)} |" for option in described]
+            lines += [
+                f"| `{', '.join(option.opts)}` | {escape(option.help, quote=False)} |"
+                for option in described
+            ]
         if isinstance(command, TyperGroup):
             lines.append(command_options(command, f"{prefix} {name}"))
     return "\n".join(lines)

@@ -1,4 +1,6 @@
-"""A Hugging Face Trainer script that does not import unbroken. It trains a tiny GPT-2 on synthetic data, and downloads nothing.
+"""A Hugging Face Trainer script that does not import unbroken.
+
+It trains a tiny GPT-2 on synthetic data, and downloads nothing.
 
     python examples/plain_trainer.py out/plain [STEPS]
     unbroken run --attach runs/first -- python examples/plain_trainer.py out/first

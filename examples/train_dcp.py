@@ -32,7 +32,12 @@ class State:
         return {"model": model, "optimizer": optimizer, "step": self.step}
 
     def load_state_dict(self, state: dict) -> None:
-        set_state_dict(self.model, self.optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"])
+        set_state_dict(
+            self.model,
+            self.optimizer,
+            model_state_dict=state["model"],
+            optim_state_dict=state["optimizer"],
+        )
         self.step = state["step"]
 
 
@@ -50,7 +55,8 @@ def main(folder: str) -> None:
         dcp.load({"train": state}, storage_reader=StorageReader(folder))
 
     while state.step < STEPS:
-        data = torch.Generator().manual_seed(state.step)  # every rank takes the whole batch, so that any number of them trains alike
+        # Every rank takes the whole batch, so that any number of them trains alike.
+        data = torch.Generator().manual_seed(state.step)
         x = torch.randn(32, 8, generator=data)
         loss = (model(x) - x.sum(1, keepdim=True).sin()).square().mean()
         loss.backward()
@@ -60,7 +66,9 @@ def main(folder: str) -> None:
         if dist.get_rank() == 0:
             print(f"step {state.step} loss {loss.item():.4f}", flush=True)
         if state.step % 5 == 0:
-            dcp.save({"train": state}, storage_writer=StorageWriter(folder, step=state.step, keep=2))
+            dcp.save(
+                {"train": state}, storage_writer=StorageWriter(folder, step=state.step, keep=2)
+            )
 
 
 main(sys.argv[1])

@@ -1,9 +1,11 @@
 """Save and resume a DeepSpeed ZeRO-2 job with unbroken's `save_checkpoint` and `load_checkpoint`.
 
     torchrun --nproc-per-node 2 examples/train_deepspeed.py checkpoints
-    unbroken run --nproc-per-node 2 examples/train_deepspeed.py checkpoints --memory     # with memory snapshots
+    unbroken run --nproc-per-node 2 examples/train_deepspeed.py checkpoints --memory
+        # with memory snapshots
 
-On CPU, set DS_ACCELERATOR=cpu. `unbroken ls checkpoints` lists the checkpoints, and `unbroken verify` checks them.
+On CPU, set DS_ACCELERATOR=cpu. `unbroken ls checkpoints` lists the checkpoints, and
+`unbroken verify` checks them.
 """
 
 import sys
@@ -28,7 +30,9 @@ def main(folder: str, config: dict, memory: bool = False) -> deepspeed.DeepSpeed
     """Resume from `folder`, train up to STEPS and print the losses."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(8, 63), nn.GELU(), nn.Linear(63, 1))
-    engine, *_ = deepspeed.initialize(model=model, model_parameters=model.parameters(), config=config)
+    engine, *_ = deepspeed.initialize(
+        model=model, model_parameters=model.parameters(), config=config
+    )
     load_checkpoint(engine, folder, memory=memory)
 
     while engine.global_steps < STEPS:

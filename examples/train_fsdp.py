@@ -1,4 +1,6 @@
-"""Train an FSDP2 model with `unbroken.Run`. It resumes on another number of ranks with bit-identical results.
+"""Train an FSDP2 model with `unbroken.Run`.
+
+It resumes on another number of ranks with bit-identical results.
 
     unbroken run --nproc-per-node 4 examples/train_fsdp.py runs/fsdp
     python examples/train_fsdp.py runs/fsdp
@@ -28,7 +30,15 @@ if "RANK" not in os.environ:  # plain python: one rank
     os.environ |= {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
 dist.init_process_group("gloo")
 torch.manual_seed(0)
-model = nn.Sequential(nn.Linear(8, 63), nn.GELU(), nn.LayerNorm(63), nn.Dropout(0.1), nn.Linear(63, 63), nn.GELU(), nn.Linear(63, 1))
+model = nn.Sequential(
+    nn.Linear(8, 63),
+    nn.GELU(),
+    nn.LayerNorm(63),
+    nn.Dropout(0.1),
+    nn.Linear(63, 63),
+    nn.GELU(),
+    nn.Linear(63, 1),
+)
 for layer in (model[0], model[4], model):
     fully_shard(layer)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)

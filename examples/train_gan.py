@@ -3,7 +3,8 @@
     python examples/train_gan.py runs/gan
     unbroken run --nproc-per-node 3 examples/train_gan.py runs/gan
 
-The critic is updated at every step, with a gradient penalty, and the generator at every second step.
+The critic is updated at every step, with a gradient penalty, and the generator at every second
+step.
 """
 
 import os
@@ -20,7 +21,9 @@ def ring(num: int) -> TensorDataset:
     """Points [num, 2] on a noisy circle."""
     rng = torch.Generator().manual_seed(1)
     angle = torch.rand(num, generator=rng) * 2 * torch.pi
-    return TensorDataset(torch.stack([angle.cos(), angle.sin()], dim=1) + 0.02 * torch.randn(num, 2, generator=rng))
+    return TensorDataset(
+        torch.stack([angle.cos(), angle.sin()], dim=1) + 0.02 * torch.randn(num, 2, generator=rng)
+    )
 
 
 def penalty(critic: nn.Module, real: torch.Tensor, fake: torch.Tensor) -> torch.Tensor:
@@ -32,9 +35,12 @@ def penalty(critic: nn.Module, real: torch.Tensor, fake: torch.Tensor) -> torch.
 
 torch.manual_seed(0)
 generator = nn.Sequential(nn.Linear(8, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 2))
-critic = nn.Sequential(nn.Linear(2, 64), nn.LeakyReLU(0.2), nn.Linear(64, 64), nn.LeakyReLU(0.2), nn.Linear(64, 1))
+critic = nn.Sequential(
+    nn.Linear(2, 64), nn.LeakyReLU(0.2), nn.Linear(64, 64), nn.LeakyReLU(0.2), nn.Linear(64, 1)
+)
 optimizers = {
-    name: torch.optim.Adam(m.parameters(), lr=1e-3, betas=(0.5, 0.9)) for name, m in (("generator", generator), ("critic", critic))
+    name: torch.optim.Adam(m.parameters(), lr=1e-3, betas=(0.5, 0.9))
+    for name, m in (("generator", generator), ("critic", critic))
 }
 
 run = unbroken.Run(
@@ -51,7 +57,9 @@ for batch in run:
     with run.update() as update:
         for micro in batch:
             fake = generator(torch.randn(len(micro.x), 8)).detach()
-            micro.backward(critic(fake).mean() - critic(micro.x).mean() + 10 * penalty(critic, micro.x, fake))
+            micro.backward(
+                critic(fake).mean() - critic(micro.x).mean() + 10 * penalty(critic, micro.x, fake)
+            )
         update.reduce()  # .grad: the gradient of the whole step, on every rank
         optimizers["critic"].step()
         if batch.step % 2 == 0:

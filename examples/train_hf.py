@@ -17,7 +17,10 @@ from unbroken.integrations.huggingface import UnbrokenCallback
 def sentences(num: int) -> list[dict]:
     """Sequences of 16 tokens that count upwards in steps of 1 to 4 from anywhere, modulo 61."""
     rng = torch.Generator().manual_seed(1)
-    start, pace = torch.randint(61, (num, 1), generator=rng), torch.randint(1, 5, (num, 1), generator=rng)
+    start, pace = (
+        torch.randint(61, (num, 1), generator=rng),
+        torch.randint(1, 5, (num, 1), generator=rng),
+    )
     return [{"input_ids": ids, "labels": ids} for ids in (start + pace * torch.arange(16)) % 61]
 
 

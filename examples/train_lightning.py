@@ -22,7 +22,14 @@ class Counter(LightningModule):
 
     def __init__(self) -> None:
         super().__init__()
-        self.body = nn.Sequential(nn.Embedding(61, 16), nn.Flatten(-2), nn.Linear(32, 64), nn.GELU(), nn.Dropout(0.1), nn.Linear(64, 61))
+        self.body = nn.Sequential(
+            nn.Embedding(61, 16),
+            nn.Flatten(-2),
+            nn.Linear(32, 64),
+            nn.GELU(),
+            nn.Dropout(0.1),
+            nn.Linear(64, 61),
+        )
 
     def loss(self, tokens: torch.Tensor) -> torch.Tensor:
         pairs = tokens.unfold(1, 2, 1)[:, :-1]
@@ -38,13 +45,19 @@ class Counter(LightningModule):
 
     def configure_optimizers(self) -> dict:
         optimizer = torch.optim.AdamW(self.parameters(), lr=3e-3)
-        return {"optimizer": optimizer, "lr_scheduler": torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=3)}
+        return {
+            "optimizer": optimizer,
+            "lr_scheduler": torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=3),
+        }
 
 
 def sentences(num: int) -> TensorDataset:
     """Sequences of 16 tokens that count upwards in steps of 1 to 4 from anywhere, modulo 61."""
     rng = torch.Generator().manual_seed(1)
-    start, pace = torch.randint(61, (num, 1), generator=rng), torch.randint(1, 5, (num, 1), generator=rng)
+    start, pace = (
+        torch.randint(61, (num, 1), generator=rng),
+        torch.randint(1, 5, (num, 1), generator=rng),
+    )
     return TensorDataset((start + pace * torch.arange(16)) % 61)
 
 
@@ -59,4 +72,8 @@ trainer = Trainer(
     enable_checkpointing=False,  # optional: unbroken saves everything that a resume needs
     callbacks=[UnbrokenCallback(sys.argv[1], lose_at_most="5 steps")],
 )
-trainer.fit(Counter(), DataLoader(sentences(100), batch_size=4, shuffle=True), DataLoader(sentences(16), batch_size=8))
+trainer.fit(
+    Counter(),
+    DataLoader(sentences(100), batch_size=4, shuffle=True),
+    DataLoader(sentences(16), batch_size=8),
+)

@@ -1,4 +1,6 @@
-"""Classify two spirals with `unbroken.Run`. The final weights do not depend on kills or on the number of ranks.
+"""Classify two spirals with `unbroken.Run`.
+
+The final weights do not depend on kills or on the number of ranks.
 
     python examples/train_minimal.py runs/one
     unbroken run --nproc-per-node 3 examples/train_minimal.py runs/three
@@ -27,7 +29,9 @@ def spirals(num: int) -> TensorDataset:
 
 
 torch.manual_seed(0)
-model = nn.Sequential(nn.Linear(2, 64), nn.GELU(), nn.Dropout(0.1), nn.Linear(64, 64), nn.GELU(), nn.Linear(64, 2))
+model = nn.Sequential(
+    nn.Linear(2, 64), nn.GELU(), nn.Dropout(0.1), nn.Linear(64, 64), nn.GELU(), nn.Linear(64, 2)
+)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=60)
 

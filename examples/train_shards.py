@@ -1,4 +1,6 @@
-"""Stream JSON-lines shards with `unbroken.Stripes`. A restart on any number of ranks neither loses nor repeats a row.
+"""Stream JSON-lines shards with `unbroken.Stripes`.
+
+A restart on any number of ranks neither loses nor repeats a row.
 
     unbroken run --nproc-per-node 3 examples/train_shards.py runs/shards
     python examples/train_shards.py runs/shards
@@ -28,7 +30,10 @@ def shards(folder: Path) -> list[str]:
     files = [folder / f"{shard}.jsonl" for shard in range(NUM_SHARDS)]
     for shard, file in enumerate(files):
         if not file.exists():
-            points = [{"i": i, "x": [np.cos(i), np.sin(i)], "y": int(np.sin(i) > 0)} for i in range(shard * ROWS, (shard + 1) * ROWS)]
+            points = [
+                {"i": i, "x": [np.cos(i), np.sin(i)], "y": int(np.sin(i) > 0)}
+                for i in range(shard * ROWS, (shard + 1) * ROWS)
+            ]
             own = file.with_suffix(f".{os.getpid()}")  # other ranks may write it, too
             own.write_text("".join(json.dumps(point) + "\n" for point in points))
             own.replace(file)
@@ -45,7 +50,12 @@ def data(files: list[str]) -> unbroken.Stripes:
     """Unit u of each step is the next batch of stripe u, which has shards of its own."""
     rows = load_dataset("json", data_files=files, split="train", streaming=True)
     rows = rows.map(shuffled, batched=True, batch_size=12, with_indices=True)
-    return unbroken.Stripes(lambda u, units: split_dataset_by_node(rows, u, units).batch(UNIT_SIZE).with_format("torch"), units=UNITS)
+    return unbroken.Stripes(
+        lambda u, units: (
+            split_dataset_by_node(rows, u, units).batch(UNIT_SIZE).with_format("torch")
+        ),
+        units=UNITS,
+    )
 
 
 torch.manual_seed(0)
@@ -53,7 +63,9 @@ folder = Path(sys.argv[1])
 model = nn.Sequential(nn.Linear(2, 32), nn.GELU(), nn.Dropout(0.1), nn.Linear(32, 2))
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 stripes = data(shards(folder.with_name(folder.name + "-data")))
-run = unbroken.Run(folder, model=model, optimizer=optimizer, data=stripes, total_steps=24, lose_at_most="1 steps")
+run = unbroken.Run(
+    folder, model=model, optimizer=optimizer, data=stripes, total_steps=24, lose_at_most="1 steps"
+)
 is_main = os.environ.get("RANK", "0") == "0"
 for batch in run:
     for micro in batch:

@@ -2,7 +2,8 @@
 
     torchrun --nproc-per-node 2 examples/train_torchtitan.py checkpoints
 
-With torchtitan's Trainer, set `config.checkpoint = Checkpointer.Config(enable=True, interval=500)` in your config function.
+With torchtitan's Trainer, set `config.checkpoint = Checkpointer.Config(enable=True, interval=500)`
+in your config function.
 """
 
 import sys
@@ -30,7 +31,12 @@ class Samples(torch.utils.data.IterableDataset):
     def __iter__(self) -> Iterator[torch.Tensor]:
         while True:
             self.position += 1
-            yield torch.randn(8, generator=torch.Generator().manual_seed(self.position * dist.get_world_size() + dist.get_rank()))
+            yield torch.randn(
+                8,
+                generator=torch.Generator().manual_seed(
+                    self.position * dist.get_world_size() + dist.get_rank()
+                ),
+            )
 
     def state_dict(self) -> dict:
         return {"position": self.position}
@@ -58,11 +64,22 @@ def main(folder: str, config: Checkpointer.Config) -> nn.Module:
     model = nn.Sequential(nn.Linear(8, 63), nn.GELU(), nn.Linear(63, 1))
     fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
     optimizers = default_adamw(lr=1e-2).build(model_parts=[model])
-    schedulers = LRSchedulersContainer.Config(warmup_steps=5).build(optimizers=optimizers, training_steps=STEPS)
-    loader = ParallelAwareDataloader(Samples(), dist.get_rank(), dist.get_world_size(), batch_size=8)
-    parts = {"dataloader": loader, "model_parts": [model], "optimizers": optimizers, "lr_schedulers": schedulers}
+    schedulers = LRSchedulersContainer.Config(warmup_steps=5).build(
+        optimizers=optimizers, training_steps=STEPS
+    )
+    loader = ParallelAwareDataloader(
+        Samples(), dist.get_rank(), dist.get_world_size(), batch_size=8
+    )
+    parts = {
+        "dataloader": loader,
+        "model_parts": [model],
+        "optimizers": optimizers,
+        "lr_schedulers": schedulers,
+    }
     train = TrainState()
-    manager = config.build(**parts, states={"train_state": train}, sd_adapter=None, base_folder=folder)
+    manager = config.build(
+        **parts, states={"train_state": train}, sd_adapter=None, base_folder=folder
+    )
 
     manager.load()
     samples = iter(loader)

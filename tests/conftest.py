@@ -28,26 +28,50 @@ if TYPE_CHECKING:
 pytest_plugins = ["tests.tiers"]
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
-# torch looks up the name of each TCPStore address, and the resolver waits 5 s for an answer that was dropped.
+# torch looks up the name of each TCPStore address, and the resolver waits 5 s for an answer that
+# was dropped.
 os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:5")
 
-settings.register_profile("seeded", deadline=None, derandomize=True, database=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile(
+    "seeded",
+    deadline=None,
+    derandomize=True,
+    database=None,
+    suppress_health_check=[HealthCheck.too_slow],
+)
 settings.load_profile("seeded")
 
-LAUNCHERS_TRACES = ("UNBROKEN_", "TORCHELASTIC_", "PET_", "RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_", "GROUP_RANK", "ROLE_")
+LAUNCHERS_TRACES = (
+    "UNBROKEN_",
+    "TORCHELASTIC_",
+    "PET_",
+    "RANK",
+    "LOCAL_RANK",
+    "WORLD_SIZE",
+    "MASTER_",
+    "GROUP_RANK",
+    "ROLE_",
+)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--pin", action="store_true", help="Add what is new in the public interface to tests/golden/interface.")
+    parser.addoption(
+        "--pin",
+        action="store_true",
+        help="Add what is new in the public interface to tests/golden/interface.",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
     # Typer would build all commands again for each call, which takes longer than most of them run.
     typer.main.get_command = typer.testing._get_command = functools.cache(typer.main.get_command)
-    # Keep child processes from inheriting the signals that `nohup` and `&` ignore: exec resets a handler, but not SIG_IGN.
+    # Keep child processes from inheriting the signals that `nohup` and `&` ignore: exec resets a
+    # handler, but not SIG_IGN.
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
         if signal.getsignal(number) == signal.SIG_IGN:
-            signal.signal(number, signal.default_int_handler if number == signal.SIGINT else lambda *_: None)
+            signal.signal(
+                number, signal.default_int_handler if number == signal.SIGINT else lambda *_: None
+            )
 
 
 @pytest.hookimpl(wrapper=True)
@@ -63,7 +87,10 @@ def pytest_collection() -> Iterator[None]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
-    """Set `PINNED_RECOVERY`, unless the test is marked `defaults`. A fixture would come too late for those that a module shares."""
+    """Set `PINNED_RECOVERY`, unless the test is marked `defaults`.
+
+    A fixture would come too late for those that a module shares.
+    """
     with pytest.MonkeyPatch.context() as patch:
         for name, value in PINNED_RECOVERY.items():
             patch.setenv(name, value)
@@ -76,13 +103,19 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
 def no_launcher(monkeypatch: pytest.MonkeyPatch) -> None:
     """Tests may run under a launcher; what they start must not believe that it does."""
     for name in list(os.environ):
-        if name.startswith((*LAUNCHERS_TRACES, "SLURM", "KUBERNETES_")) and name not in PINNED_RECOVERY:
+        if (
+            name.startswith((*LAUNCHERS_TRACES, "SLURM", "KUBERNETES_"))
+            and name not in PINNED_RECOVERY
+        ):
             monkeypatch.delenv(name)
 
 
 @pytest.fixture(autouse=True)
 def signals() -> Iterator[None]:
-    """A run that was asked to stop leaves them ignored, as its process is about to end. This one is not, and others inherit from it."""
+    """A run that was asked to stop leaves them ignored, as its process is about to end.
+
+    This one is not, and others inherit from it.
+    """
     before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGUSR1)}
     yield
     for number, handler in before.items():
@@ -92,14 +125,20 @@ def signals() -> Iterator[None]:
 @pytest.fixture(scope="module")
 def runtime() -> Iterator[None]:
     """A short path for sockets, whatever pytest's own folders are called."""
-    with pytest.MonkeyPatch.context() as patch, tempfile.TemporaryDirectory(prefix="ub", ignore_cleanup_errors=True) as base:
+    with (
+        pytest.MonkeyPatch.context() as patch,
+        tempfile.TemporaryDirectory(prefix="ub", ignore_cleanup_errors=True) as base,
+    ):
         patch.setenv("XDG_RUNTIME_DIR", base)
         yield
 
 
 @pytest.fixture(scope="session")
 def s3() -> Iterator[S3Server]:
-    """A real S3 server, started when the first test asks for it. Where it is not installed its tests are skipped; in CI they fail."""
+    """A real S3 server, started when the first test asks for it.
+
+    Where it is not installed its tests are skipped; in CI they fail.
+    """
     give_up = pytest.fail if os.environ.get("CI") else pytest.skip
     if importlib.util.find_spec("obstore") is None:
         give_up("obstore is not installed: pip install 'unbroken[object]'")
@@ -118,23 +157,31 @@ def directory(tmp_path: Path) -> Iterator[Path]:
     from tests.rigs.tiny_run import end_agent  # imports torch, which most tests do not need
 
     yield tmp_path / "run"
-    for folder in (tmp_path / "run", *tmp_path.glob("run/branches/*")):  # the watchdog of a run that is left open would end the tests
+    # The watchdog of a run that is left open would end the tests.
+    for folder in (tmp_path / "run", *tmp_path.glob("run/branches/*")):
         end_agent(folder)
 
 
 @pytest.fixture
-def links(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Iterator[WorkerLinks]:
+def links(
+    tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[WorkerLinks]:
     """A launcher's end of the link. This process and its children are its workers."""
     from unbroken.cluster.pool.links import WorkerLinks
 
-    with contextlib.closing(WorkerLinks(str(tmp_path_factory.mktemp("launcher") / "launch"))) as made:
+    with contextlib.closing(
+        WorkerLinks(str(tmp_path_factory.mktemp("launcher") / "launch"))
+    ) as made:
         monkeypatch.setenv("UNBROKEN_LAUNCH_FILE", made.path)
         yield made
 
 
 @pytest.fixture
 def gate(tmp_path: Path) -> Iterator[Gate]:
-    """Holds another process at a failpoint. It is released at the end, so that a failed test leaves nothing waiting."""
+    """Holds another process at a failpoint.
+
+    It is released at the end, so that a failed test leaves nothing waiting.
+    """
     gate = Gate(tmp_path)
     yield gate
     gate.release()

@@ -1,6 +1,7 @@
 """A pytest plugin that sorts the tests into tiers and areas. CONTRIBUTING.md describes them.
 
-A test without a tier's marker runs in process: its agents are threads, and it fails if it starts a process or sleeps.
+A test without a tier's marker runs in process: its agents are threads, and it fails if it starts a
+process or sleeps.
 """
 
 import gc
@@ -30,25 +31,42 @@ AREAS = {
     "state": ("unit/state",),
     "engines": ("unit/integrations",),
 }
-"""The areas of the folders outside tests/e2e, where each folder is an area. What is not listed belongs to "operations"."""
+"""The areas of the folders outside tests/e2e, where each folder is an area.
+
+What is not listed belongs to "operations".
+"""
 
 LONGEST_POLL_S = 0.1
-"""The product may poll for a condition in steps of this length. The tests' own code may not sleep at all."""
+"""The product may poll for a condition in steps of this length.
+
+The tests' own code may not sleep at all.
+"""
 
 
 def all_areas():
-    return sorted({*AREAS, *(folder.name for folder in (TESTS / "e2e").iterdir() if any(folder.glob("test_*.py")))})
+    return sorted(
+        {
+            *AREAS,
+            *(folder.name for folder in (TESTS / "e2e").iterdir() if any(folder.glob("test_*.py"))),
+        }
+    )
 
 
 def area_of(path):
     path = path.resolve().relative_to(TESTS)
     if path.parts[0] == "e2e":
         return path.parts[1]
-    return next((area for area, folders in AREAS.items() if any(map(path.is_relative_to, folders))), "operations")
+    return next(
+        (area for area, folders in AREAS.items() if any(map(path.is_relative_to, folders))),
+        "operations",
+    )
 
 
 def tier_of(item):
-    """Return "slow", "real", "long" or "in-process". A test's `real` wins over its file's `long`."""
+    """Return "slow", "real", "long" or "in-process".
+
+    A test's `real` wins over its file's `long`.
+    """
     if item.get_closest_marker("slow"):
         return "slow"
     if real := item.get_closest_marker("real"):
@@ -63,20 +81,26 @@ def pytest_addoption(parser):
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Leave out the files that cannot hold a selected test, because importing all of them takes long."""
+    """Leave out the files that cannot hold a selected test, because importing all of them takes
+    long.
+    """
     if not collection_path.match("test_*.py"):
         return None
     if config.option.area not in (None, area_of(collection_path)):
         return True
     if config.option.tier == "real" and "mark.real" not in collection_path.read_text():
         return True
-    if config.option.tier == "in-process" and re.search(r"^pytestmark = .*mark\.long", collection_path.read_text(), re.MULTILINE):
+    if config.option.tier == "in-process" and re.search(
+        r"^pytestmark = .*mark\.long", collection_path.read_text(), re.MULTILINE
+    ):
         return True
     return None
 
 
 def mark_long_cases(items):
-    """Keep `quick` evenly spaced cases of each `matrix` test, starting with the first, and mark the others `long`."""
+    """Keep `quick` evenly spaced cases of each `matrix` test, starting with the first, and mark the
+    others `long`.
+    """
     matrices = {}
     for item in items:
         if item.get_closest_marker("matrix") and not item.get_closest_marker("slow"):
@@ -97,7 +121,9 @@ def check_real_cases(items, config):
     for item in items:
         for case in getattr(item.get_closest_marker("real"), "args", ()):
             if f"{item.nodeid.partition('[')[0]}[{case}]" not in found:
-                raise pytest.UsageError(f"{item.nodeid} is marked real({case!r}), but has no such case")
+                raise pytest.UsageError(
+                    f"{item.nodeid} is marked real({case!r}), but has no such case"
+                )
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -105,7 +131,9 @@ def pytest_collection_modifyitems(config, items):
     mark_long_cases(items)
     check_real_cases(items, config)
     if config.option.tier:
-        config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != config.option.tier])
+        config.hook.pytest_deselected(
+            items=[item for item in items if tier_of(item) != config.option.tier]
+        )
         items[:] = [item for item in items if tier_of(item) == config.option.tier]
     if "slow" not in config.option.markexpr:
         for item in items:
@@ -124,7 +152,8 @@ class Guard:
     def install(self):
         sys.addaudithook(self._audit)
         time.sleep = self._guarded_sleep
-        BaseProcess.start = lambda process: self._guarded_start(process)  # spawning raises no audit event
+        # Spawning raises no audit event.
+        BaseProcess.start = lambda process: self._guarded_start(process)
 
     def _refuse(self, what):
         self.refused.append(f"an in-process test {what}: avoid that, or mark the test `long`")
@@ -135,8 +164,11 @@ class Guard:
             return
         if event in ("os.fork", "os.forkpty"):
             self._refuse("forks")
-        # Libraries run small programs such as `uname` once per process, so the test that meets them is a matter of chance.
-        elif event in ("subprocess.Popen", "os.system") and _caller("subprocess.py").is_relative_to(TESTS):
+        # Libraries run small programs such as `uname` once per process, so the test that meets them
+        # is a matter of chance.
+        elif event in ("subprocess.Popen", "os.system") and _caller("subprocess.py").is_relative_to(
+            TESTS
+        ):
             self._refuse(f"starts {args[0]}")
         elif event == "subprocess.Popen" and args[0] == sys.executable:
             self._refuse("starts Python")
@@ -150,16 +182,21 @@ class Guard:
 
     def _guarded_sleep(self, seconds):
         if self.is_active:
-            # Whether a library waits for one of its own threads is a matter of chance, so its sleeps pass.
+            # Whether a library waits for one of its own threads is a matter of chance, so its
+            # sleeps pass.
             caller = _caller("ports.py")
             is_main = threading.current_thread() is threading.main_thread()
-            if caller.is_relative_to(TESTS) or (caller.is_relative_to(PRODUCT) and is_main and seconds > LONGEST_POLL_S):
+            if caller.is_relative_to(TESTS) or (
+                caller.is_relative_to(PRODUCT) and is_main and seconds > LONGEST_POLL_S
+            ):
                 self._refuse(f"sleeps for {seconds:g} s")
         self._sleep(seconds)
 
 
 def _caller(skipped):
-    """Return the file of the innermost frame that is neither in this file nor in the `skipped` one."""
+    """Return the file of the innermost frame that is neither in this file nor in the
+    `skipped` one.
+    """
     frame = sys._getframe(1)
     while frame.f_back and Path(frame.f_code.co_filename).name in (skipped, "tiers.py"):
         frame = frame.f_back
@@ -167,20 +204,29 @@ def _caller(skipped):
 
 
 def _would_end_the_tests(number):
-    return number in (signal.SIGKILL, signal.SIGSTOP) or (number and signal.getsignal(number) == signal.SIG_DFL)
+    return number in (signal.SIGKILL, signal.SIGSTOP) or (
+        number and signal.getsignal(number) == signal.SIG_DFL
+    )
 
 
 GUARD = Guard()
 
 
 def ignore_late_resource_warnings():
-    """A file or socket in a reference cycle is closed by the garbage collector, during whichever test runs then. That test is not at fault.
+    """A file or socket in a reference cycle is closed by the garbage collector, during whichever
+    test runs then.
+
+    That test is not at fault.
 
     One that is dropped unclosed outside a cycle warns at once, and still fails its own test.
     """
     report, collecting = sys.unraisablehook, []
-    gc.callbacks.append(lambda phase, _: collecting.append(phase) if phase == "start" else collecting.clear())
-    sys.unraisablehook = lambda error: None if collecting and error.exc_type is ResourceWarning else report(error)
+    gc.callbacks.append(
+        lambda phase, _: collecting.append(phase) if phase == "start" else collecting.clear()
+    )
+    sys.unraisablehook = lambda error: (
+        None if collecting and error.exc_type is ResourceWarning else report(error)
+    )
 
 
 @pytest.hookimpl(trylast=True)
@@ -191,7 +237,9 @@ def pytest_configure():
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
-    """Set up the tier here and not in a fixture, so that it also holds for the fixtures that a module shares."""
+    """Set up the tier here and not in a fixture, so that it also holds for the fixtures that a
+    module shares.
+    """
     tier = tier_of(item)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("SKIP_TEARDOWN", "1" if tier == "real" else "0")  # see rigs/warm_main.py
@@ -199,14 +247,19 @@ def pytest_runtest_protocol(item):
         if tier == "in-process":
             patch.setattr(GUARD, "refused", [])  # a fixture that failed may have left some
             patch.setattr(GUARD, "is_active", True)
-            patch.setattr(os, "fsync", os.fstat)  # only the crash area can cut the power, and here flushing would take a tenth of the time
+            # Only the crash area can cut the power, and here flushing would take a tenth of the
+            # time.
+            patch.setattr(os, "fsync", os.fstat)
             threaded_agents.use(patch)
         return (yield)
 
 
 @pytest.fixture(autouse=True)
 def in_process_guard():
-    """End the test's agent threads. Fail the test if the guard refused something in another thread, or the refusal was caught."""
+    """End the test's agent threads.
+
+    Fail the test if the guard refused something in another thread, or the refusal was caught.
+    """
     yield
     threaded_agents.stop()
     refused, GUARD.refused = GUARD.refused, []

@@ -1,12 +1,19 @@
-"""unbroken: training that cannot be broken, with proof. Names are loaded when first used, so importing costs nothing."""
+"""unbroken: training that cannot be broken, with proof.
+
+Names are loaded when first used, so importing costs nothing.
+"""
 
 from __future__ import annotations
 
 import sys
 from typing import TYPE_CHECKING, Any
 
-if sys.version_info < (3, 10):  # noqa: UP036  (pip refuses to install it there, but a checkout may be on PYTHONPATH)
-    sys.exit(f"unbroken: Python {sys.version.split()[0]} is running, but unbroken needs Python 3.10 or newer")
+# Pip refuses to install it there, but a checkout may be on PYTHONPATH.
+if sys.version_info < (3, 10):  # noqa: UP036
+    sys.exit(
+        f"unbroken: Python {sys.version.split()[0]} is running, but unbroken needs Python 3.10 or "
+        "newer"
+    )
 
 from unbroken import _aliases
 

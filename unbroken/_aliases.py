@@ -89,7 +89,10 @@ MOVED = {
     "training.updates": "training.own_loops.updates",
     "worker.attach.without_trainer": "integrations.without_trainer",
 }
-"""Released name to current name, both relative to `unbroken`. The entry of a package also covers its modules."""
+"""Released name to current name, both relative to `unbroken`.
+
+The entry of a package also covers its modules.
+"""
 
 
 def current_name(name: str) -> str | None:
@@ -106,13 +109,16 @@ def current_name(name: str) -> str | None:
 
 
 class AliasImporter:
-    """Import an old name as the same module object as its current name, so that classes stay identical."""
+    """Import an old name as the same module object as its current name, so that classes stay
+    identical.
+    """
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         current = current_name(name)
         if current is None or importlib.util.find_spec(current) is None:
             return None
-        return ModuleSpec(name, self, origin=current)  # type: ignore[arg-type]  # importlib.abc.Loader is slow to import
+        # importlib.abc.Loader is slow to import.
+        return ModuleSpec(name, self, origin=current)  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None
@@ -122,5 +128,8 @@ class AliasImporter:
 
 
 def install() -> None:
-    """Register the importer. It must come first, or the modules of an aliased package would be loaded a second time."""
+    """Register the importer.
+
+    It must come first, or the modules of an aliased package would be loaded a second time.
+    """
     sys.meta_path.insert(0, AliasImporter())

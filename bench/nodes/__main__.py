@@ -1,7 +1,9 @@
-"""Measure what a job's events cost its coordinator and its leader, with simulated nodes of 8 ranks each.
+"""Measure what a job's events cost its coordinator and its leader, with simulated nodes of 8 ranks
+each.
 
-Both are the real code, each in a process of its own. All simulated nodes share one connection to it, so the cost of many connections is
-missing. The results are CPU times and counts, which other work on the machine affects little.
+Both are the real code, each in a process of its own. All simulated nodes share one connection to
+it, so the cost of many connections is missing. The results are CPU times and counts, which other
+work on the machine affects little.
 """
 
 from __future__ import annotations
@@ -25,7 +27,9 @@ def main() -> None:
     parser.add_argument("--only", choices=PARTS)
     args = parser.parse_args()
     if min(args.nodes) < 4 * NODES_PER_RACK:
-        parser.error(f"--nodes: give at least {4 * NODES_PER_RACK}, so that a lost rack has copies in others")
+        parser.error(
+            f"--nodes: give at least {4 * NODES_PER_RACK}, so that a lost rack has copies in others"
+        )
     os.environ[NODE_TIMEOUT_VARIABLE] = str(TIMEOUT_S)  # one process plays all nodes in turn
     results: dict[str, object] = {"simulated": True}
     for part in [args.only] if args.only else PARTS:

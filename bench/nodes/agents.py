@@ -1,7 +1,8 @@
 """The real coordinator, in a process of its own, with simulated followers.
 
-Node 0 has real slots with a tiny state of its own. The other nodes report the layout of a 70B model, but move none of its bytes. Each
-writes a real manifest and pack for its ranks' random state, into a folder in memory.
+Node 0 has real slots with a tiny state of its own. The other nodes report the layout of a 70B
+model, but move none of its bytes. Each writes a real manifest and pack for its ranks' random state,
+into a folder in memory.
 """
 
 from __future__ import annotations
@@ -29,7 +30,18 @@ from unbroken.agent.channel import encode
 from unbroken.agent.followers import HEARTBEATS_PER_S
 from unbroken.agent.network import connect
 from unbroken.agent.outbox import Outbox
-from unbroken.agent.peer_messages import CopyPart, Directive, Done, Inventory, Left, LocalSnapshot, Prepare, Report, Task, ToFollower
+from unbroken.agent.peer_messages import (
+    CopyPart,
+    Directive,
+    Done,
+    Inventory,
+    Left,
+    LocalSnapshot,
+    Prepare,
+    Report,
+    Task,
+    ToFollower,
+)
 from unbroken.agent.repeats import Repeats
 from unbroken.agent.secret import read_secret
 from unbroken.checkpoint.node_state import NodeState
@@ -56,14 +68,18 @@ class Follower:
 
     def __init__(self, job: Job, index: int) -> None:
         self.id, self.index, self._job = secrets.token_hex(16), index, job
-        self.ranks = self.connected = tuple(range(index * RANKS_PER_NODE, (index + 1) * RANKS_PER_NODE))
+        self.ranks = self.connected = tuple(
+            range(index * RANKS_PER_NODE, (index + 1) * RANKS_PER_NODE)
+        )
         self.route = f"{self.id}/{0:012d}".encode()
         self._host = f"node-{index}.cluster.example"
         self._snapshots: list[LocalSnapshot] = []
         self._sent, self._received = Repeats(), Repeats()
 
     def report(self) -> None:
-        self._send(Inventory(host=self._host, ranks=self.connected, snapshots=tuple(self._snapshots)))
+        self._send(
+            Inventory(host=self._host, ranks=self.connected, snapshots=tuple(self._snapshots))
+        )
 
     def relay(self, messages: Iterable[Left | m.Ready | m.Refuse]) -> None:
         outbox = Outbox()
@@ -74,10 +90,15 @@ class Follower:
     def snapshot(self, name: SnapshotId) -> None:
         server, rack = self._job.server, f"rack-{self.index // NODES_PER_RACK}"
         layout = f"{self.index % NODES_PER_REPLICA:016x}"
-        part = m.SnapshotPart(ranks=self.ranks, domain=rack, host=server.host, port=server.port, layout_id=layout)
+        part = m.SnapshotPart(
+            ranks=self.ranks, domain=rack, host=server.host, port=server.port, layout_id=layout
+        )
         self._snapshots = [LocalSnapshot(name, (part,), held=False), *self._snapshots[:1]]
         self.report()
-        self.relay(m.Ready(generation=name.generation, step=name.step, rank=rank, slot=0) for rank in self.ranks)
+        self.relay(
+            m.Ready(generation=name.generation, step=name.step, rank=rank, slot=0)
+            for rank in self.ranks
+        )
 
     def hear(self, message: ToFollower) -> None:
         message = self._received.complete(message)
@@ -88,7 +109,11 @@ class Follower:
                 self.report()
         elif isinstance(message, CopyPart):
             newest, source = self._snapshots[0], (*message.parts, *message.ends)[message.source]
-            self._snapshots[0] = replace(newest, parts=(*newest.parts, replace(source, is_copy=True, layout_id="")), is_copy_done=True)
+            self._snapshots[0] = replace(
+                newest,
+                parts=(*newest.parts, replace(source, is_copy=True, layout_id="")),
+                is_copy_done=True,
+            )
             self.report()
         elif isinstance(message, Task):
             self._send(Done(message.round, message.node, self._run(message)))
@@ -98,12 +123,23 @@ class Follower:
     def _run(self, task: Task) -> Report:
         position = task.node % NODES_PER_REPLICA
         if isinstance(task.request, Prepare):
-            return Report(holdings=shard_of(position).holdings, fingerprints={f"{position:016x}": "0" * 64, "f" * 16: "0" * 64})
+            return Report(
+                holdings=shard_of(position).holdings,
+                fingerprints={f"{position:016x}": "0" * 64, "f" * 16: "0" * 64},
+            )
         ticket = task.request.ticket
-        state = NodeState([], {rank: [Part(RANDOM_STATE, memoryview(secrets.token_bytes(64)))] for rank in self.ranks})
+        state = NodeState(
+            [],
+            {
+                rank: [Part(RANDOM_STATE, memoryview(secrets.token_bytes(64)))]
+                for rank in self.ranks
+            },
+        )
         receipt = self._job.writer.write(replace(ticket, placement=NO_PLACEMENT), task.node, state)
         share = shares(ticket.placement)[task.node]
-        return Report(receipt=replace(receipt, pieces=tuple(share.pieces), leaves=tuple(share.leaves)))
+        return Report(
+            receipt=replace(receipt, pieces=tuple(share.pieces), leaves=tuple(share.leaves))
+        )
 
     def _send(self, message: object) -> None:
         raw = msgspec.msgpack.encode(self._sent.shorten(message))
@@ -113,13 +149,21 @@ class Follower:
 
 def _source(snapshot: SnapshotId, rank: int) -> Any:
     """Give node 0 the layout of a node, and nothing to copy."""
-    return SimpleNamespace(layout=lambda: shard_of(rank // RANKS_PER_NODE % NODES_PER_REPLICA).layout, entries=lambda rank: [])
+    return SimpleNamespace(
+        layout=lambda: shard_of(rank // RANKS_PER_NODE % NODES_PER_REPLICA).layout,
+        entries=lambda rank: [],
+    )
 
 
 class Job:
-    """The workers of node 0, and all followers. `told` has what the followers' workers were told."""
+    """The workers of node 0, and all followers.
 
-    def __init__(self, directory: str, num_nodes: int, meter: Meter, stack: contextlib.ExitStack) -> None:
+    `told` has what the followers' workers were told.
+    """
+
+    def __init__(
+        self, directory: str, num_nodes: int, meter: Meter, stack: contextlib.ExitStack
+    ) -> None:
         self.meter, self.world_size = meter, num_nodes * RANKS_PER_NODE
         self.told: list[object] = []
         self.socket = stack.enter_context(unlimited_socket(zmq.Context.instance(), zmq.DEALER))
@@ -131,11 +175,15 @@ class Job:
 
     def start(self) -> m.Plan:
         """Start all workers, and open a generation."""
-        self._workers = [FakeRank(self._directory, rank, self.world_size) for rank in range(RANKS_PER_NODE)]
+        self._workers = [
+            FakeRank(self._directory, rank, self.world_size) for rank in range(RANKS_PER_NODE)
+        ]
         for worker in self._workers:
             worker.hello(keeper_pid=os.getpid())
         first, followers = self._workers[0], tuple(node.id for node in self._nodes.values())
-        more, begin = m.Begin(world_size=self.world_size, resume="auto", rules=RULES, followers=followers).in_packets()
+        more, begin = m.Begin(
+            world_size=self.world_size, resume="auto", rules=RULES, followers=followers
+        ).in_packets()
         for message in (*more, begin):
             self.meter.count(len(encode(message)), is_sent=False)
             first.send(message)
@@ -144,13 +192,17 @@ class Job:
         if not self._routes:
             secret = read_secret(self._directory, invitation.secret_file, SystemClock())
             connect(self.socket, invitation.host, invitation.port, secret)
-            self.server = self._stack.enter_context(contextlib.closing(SnapshotServer("localhost", secret, _source)))
+            self.server = self._stack.enter_context(
+                contextlib.closing(SnapshotServer("localhost", secret, _source))
+            )
         self._routes = {node.route: node for node in self._nodes.values()}
         for node in self._nodes.values():
             node.connected = node.ranks
             node.report()
         first.open(plan)
-        if not plan.step:  # this writer never sees a commit, or each node would look through the manifests of all for its own
+        # This writer never sees a commit, or each node would look through the manifests of all for
+        # its own.
+        if not plan.step:
             self.writer = NodeWriter.of(open_run(self._directory))
         self._step = plan.step
         for worker in self._workers:
@@ -167,22 +219,36 @@ class Job:
             self._answer_for(1 / STEPS_PER_S)
 
     def checkpoint(self) -> None:
-        """Take a snapshot on all nodes, and wait until all know that it is committed, and the previous one is deleted."""
+        """Take a snapshot on all nodes, and wait until all know that it is committed, and the
+        previous one is deleted.
+        """
         self.train(1 / STEPS_PER_S)
         old = set(Path(self._directory).glob("manifests/**/*.json"))
         for worker in self._workers:
             assert worker.ready(self._step)
         for node in self._nodes.values():
-            node.snapshot(SnapshotId(self._step, self._workers[0].generation, False, self.world_size))
+            node.snapshot(
+                SnapshotId(self._step, self._workers[0].generation, False, self.world_size)
+            )
         assert all(isinstance(message, m.Committed) for message in self._all_told())
-        self._until_status(lambda reply: reply.phase == "idle" and not any(path.exists() for path in old))
+        self._until_status(
+            lambda reply: reply.phase == "idle" and not any(path.exists() for path in old)
+        )
 
     def vote(self) -> None:
-        """Fail a step on all ranks, each with a long reason of its own, and wait for the verdict."""
+        """Fail a step on all ranks, each with a long reason of its own, and wait for
+        the verdict.
+        """
 
         def refusal(rank: int) -> m.Refuse:
             reason = f"rank {rank}: ".ljust(MAX_DESCRIPTION_CHARS, "x")
-            return m.Refuse(generation=self._workers[0].generation, step=self._step + 1, attempt=0, rank=rank, reason=reason)
+            return m.Refuse(
+                generation=self._workers[0].generation,
+                step=self._step + 1,
+                attempt=0,
+                rank=rank,
+                reason=reason,
+            )
 
         for worker in self._workers:
             worker.send(refusal(worker.rank))
@@ -191,14 +257,21 @@ class Job:
         assert all(isinstance(message, m.Verdict) and message.retry for message in self._all_told())
 
     def lose(self, indexes: range) -> None:
-        """Lose nodes. All other workers exit with an error, and start again from memory with new nodes in their place."""
+        """Lose nodes.
+
+        All other workers exit with an error, and start again from memory with new nodes in their
+        place.
+        """
         generation = self._workers[0].generation
         for index in indexes:
             route = self._nodes.pop(index).route
             del self._routes[route]
             self.socket.send_multipart([route, LOST])
         for node in self._nodes.values():
-            node.relay(Left(generation, rank, f"StepLost: rank {rank}: ".ljust(300, "x")) for rank in node.ranks)
+            node.relay(
+                Left(generation, rank, f"StepLost: rank {rank}: ".ljust(300, "x"))
+                for rank in node.ranks
+            )
             node.connected = ()
             node.report()
             node.relay(Left(generation, rank, "") for rank in node.ranks)
@@ -243,9 +316,14 @@ def measure(num_nodes: int) -> dict[str, dict[str, float]]:
         shard_of(position)
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm")))
-        directory = stack.enter_context(run_folder(folder, stack.enter_context(pytest.MonkeyPatch.context())))
+        directory = stack.enter_context(
+            run_folder(folder, stack.enter_context(pytest.MonkeyPatch.context()))
+        )
         # The agent's log goes to its standard output, which is for this benchmark's result.
-        prepare = "import bench.nodes.multiplex as m; m.install(); os.dup2(os.open(os.devnull, os.O_WRONLY), 1)"
+        prepare = (
+            "import bench.nodes.multiplex as m; m.install(); os.dup2(os.open(os.devnull, "
+            "os.O_WRONLY), 1)"
+        )
         meter = Meter(stack.enter_context(prepared_agent(directory, prepare)))
         job = Job(directory, num_nodes, meter, stack)
         with meter.event("start-up"):

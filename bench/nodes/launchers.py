@@ -1,4 +1,6 @@
-"""The real leader and its store, in a process of its own, with simulated launchers that poll as often as real ones."""
+"""The real leader and its store, in a process of its own, with simulated launchers that poll as
+often as real ones.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,13 @@ from unbroken.core.hosts import Timeouts
 from unbroken.core.ports import SystemClock
 from unbroken.core.restart_policy import Options
 
-CONFIG = {"unbroken version": "0.1.0", "--rdzv-id": "job", "script": "train.py", "torch version": "2.11.0", "node_timeout_s": "30"}
+CONFIG = {
+    "unbroken version": "0.1.0",
+    "--rdzv-id": "job",
+    "script": "train.py",
+    "torch version": "2.11.0",
+    "node_timeout_s": "30",
+}
 ERROR = "DistBackendError: NCCL communicator was aborted".ljust(300, ".")
 
 
@@ -35,7 +43,13 @@ class Node:
 
     def __init__(self, index: int | None) -> None:
         name = secrets.token_hex(16)
-        self.node = NodeState(id=name, host=f"node-{name[:6]}.cluster.example", workers=RANKS_PER_NODE, index=index, config=CONFIG)
+        self.node = NodeState(
+            id=name,
+            host=f"node-{name[:6]}.cluster.example",
+            workers=RANKS_PER_NODE,
+            index=index,
+            config=CONFIG,
+        )
         self.started = JobState()
 
     def publish(self, **changes: Any) -> None:
@@ -45,7 +59,12 @@ class Node:
         """Act on the job's state, in which this node has `index`."""
         if self.node.status == "running" and action_for(self.node, job, self.started) == "kill":
             self.fail()
-        elif self.node.status != "running" and job.phase == "running" and job.round > self.node.round and index is not None:
+        elif (
+            self.node.status != "running"
+            and job.phase == "running"
+            and job.round > self.node.round
+            and index is not None
+        ):
             self.started = job
             self.publish(status="running", round=job.round, index=index, failure=None, store_port=0)
         elif job.first == self.node.id and self.node.status != "running":
@@ -53,7 +72,14 @@ class Node:
 
     def fail(self) -> None:
         ranks = range(self.node.index * RANKS_PER_NODE, (self.node.index + 1) * RANKS_PER_NODE)
-        failure = Failure(at_s=0, codes=tuple((rank, 1) for rank in ranks), rank=ranks[0], error=ERROR, message=ERROR * 4, step=7)
+        failure = Failure(
+            at_s=0,
+            codes=tuple((rank, 1) for rank in ranks),
+            rank=ranks[0],
+            error=ERROR,
+            message=ERROR * 4,
+            step=7,
+        )
         self.publish(status="waiting", failure=failure)
 
 
@@ -63,12 +89,21 @@ class LeadingNode(Node):
     def __init__(self, node: NodeState, rules: Rules) -> None:
         self.node, self.started, self.clock = node, JobState(), SystemClock()
         self.store = serve("127.0.0.1", 0, rules.timeouts)
-        self.endpoint = Endpoint(host="127.0.0.1", port=self.store.port, rules=rules, is_host=True, connect_timeout_s=0, node=node)
+        self.endpoint = Endpoint(
+            host="127.0.0.1",
+            port=self.store.port,
+            rules=rules,
+            is_host=True,
+            connect_timeout_s=0,
+            node=node,
+        )
 
     def lead(self, previous: JobState | None) -> None:
         term = 0 if previous is None else previous.leader.term + 1
         leader = Leader(id=self.node.id, host="127.0.0.1", port=self.store.port, term=term)
-        membership = Membership(self.node, self.endpoint.rules, Options(), self.clock.monotonic(), previous)
+        membership = Membership(
+            self.node, self.endpoint.rules, Options(), self.clock.monotonic(), previous
+        )
         self._role = LeaderRole(self, leader, self.store, membership, lambda: True)
         self._role.thread.start()
 
@@ -88,7 +123,10 @@ def _lead(pipe: Connection, rules: Rules) -> None:
 
 @contextlib.contextmanager
 def leader_process(rules: Rules) -> Iterator[tuple[Connection, Any]]:
-    """Start a process that has made its imports. It leads once it is sent its state and the job's."""
+    """Start a process that has made its imports.
+
+    It leads once it is sent its state and the job's.
+    """
     context = multiprocessing.get_context("spawn")
     pipe, far_end = context.Pipe()
     process = context.Process(target=_lead, args=(far_end, rules), daemon=True)
@@ -105,7 +143,13 @@ class CountingStore:
     """A client of the leader's store that counts the bytes of the values."""
 
     def __init__(self, port: int, meter: Meter) -> None:
-        self._store = TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False, timeout=timedelta(seconds=TIMEOUT_S))
+        self._store = TCPStore(
+            "127.0.0.1",
+            port,
+            is_master=False,
+            wait_for_workers=False,
+            timeout=timedelta(seconds=TIMEOUT_S),
+        )
         self._meter, self.append = meter, self._store.append
         self._store.wait([VERSION])
 
@@ -124,7 +168,9 @@ class CountingStore:
 
 
 class Mailbox(FollowerMailbox):
-    """Keeps the index apart, so that this process does not hold a list of all nodes for each node."""
+    """Keeps the index apart, so that this process does not hold a list of all nodes for
+    each node.
+    """
 
     index: int | None = None
 
@@ -137,7 +183,11 @@ class Mailbox(FollowerMailbox):
 
 
 class Followers:
-    """All launchers but the leader. `now_s` advances by one poll interval for each poll of all, however long this process needs for it."""
+    """All launchers but the leader.
+
+    `now_s` advances by one poll interval for each poll of all, however long this process needs for
+    it.
+    """
 
     def __init__(self, rules: Rules) -> None:
         self.nodes = [Node(index) for index in range(1, rules.max_nodes)]
@@ -159,7 +209,11 @@ class Followers:
             time.sleep(max(0.0, began_s + poll_s - time.monotonic()))
 
     def until_round(self, number: int) -> None:
-        self.until(lambda: all((one.node.round, one.node.status) == (number, "running") for one in self.nodes))
+        self.until(
+            lambda: all(
+                (one.node.round, one.node.status) == (number, "running") for one in self.nodes
+            )
+        )
 
     def lose(self, positions: range) -> None:
         """Replace launchers. All other workers fail, because their peers are gone."""
@@ -167,7 +221,8 @@ class Followers:
             if position not in positions:
                 node.fail()
                 continue
-            self._mailboxes.pop(node).send(replace(node.node, status="left"))  # it stands for the reset of its connection
+            # It stands for the reset of its connection.
+            self._mailboxes.pop(node).send(replace(node.node, status="left"))
             self.nodes[position] = Node(node.node.index)
 
     def _poll(self, node: Node) -> None:
@@ -191,7 +246,9 @@ class SlowTimeouts(Timeouts):
 
 def measure(num_nodes: int) -> dict[str, dict[str, float]]:
     """Return the leader's costs by event. For "lost leader" they are its successor's."""
-    rules = Rules(min_nodes=num_nodes, max_nodes=num_nodes, has_spares=True, timeouts=SlowTimeouts(TIMEOUT_S))
+    rules = Rules(
+        min_nodes=num_nodes, max_nodes=num_nodes, has_spares=True, timeouts=SlowTimeouts(TIMEOUT_S)
+    )
     followers = Followers(rules)
     with leader_process(rules) as (pipe, process):
         meter = Meter(process.pid)

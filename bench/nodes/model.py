@@ -1,4 +1,7 @@
-"""The state of Llama 70B with Adam in float32, sharded by rows over 64 ranks (HSDP). Only its description exists."""
+"""The state of Llama 70B with Adam in float32, sharded by rows over 64 ranks (HSDP).
+
+Only its description exists.
+"""
 
 from __future__ import annotations
 
@@ -36,11 +39,24 @@ class Share(NamedTuple):
 def _tensors() -> list[Piece]:
     block = [(WIDTH, WIDTH), (KV_WIDTH, WIDTH), (HIDDEN, WIDTH), (WIDTH,)] * 2 + [(WIDTH, HIDDEN)]
     found = []
-    for number, shape in enumerate([(VOCABULARY, WIDTH), *block * LAYERS, (WIDTH,), (VOCABULARY, WIDTH)]):
+    for number, shape in enumerate(
+        [(VOCABULARY, WIDTH), *block * LAYERS, (WIDTH,), (VOCABULARY, WIDTH)]
+    ):
         name = f"model.layers.{number}.self_attn.q_proj.weight"
-        found.append(Piece(pointer=f"/model/parameters/{name}", dtype="float32", shape=shape, kind="parameter"))
+        found.append(
+            Piece(
+                pointer=f"/model/parameters/{name}", dtype="float32", shape=shape, kind="parameter"
+            )
+        )
         for key, of_key in (("exp_avg", shape), ("exp_avg_sq", shape), ("step", ())):
-            found.append(Piece(pointer=f"/optimizer/state/{name}/{key}", dtype="float32", shape=of_key, kind="optimizer_state"))
+            found.append(
+                Piece(
+                    pointer=f"/optimizer/state/{name}/{key}",
+                    dtype="float32",
+                    shape=of_key,
+                    kind="optimizer_state",
+                )
+            )
     return found
 
 
@@ -64,12 +80,24 @@ def shares(encoded: bytes) -> dict[int, Share]:
     """Return each node's share of a placement."""
     placement = Placement.decode(encoded)
     found: dict[int, Share] = defaultdict(lambda: Share([], []))
-    tiling_of = cache(lambda shape, at: Tiling.stored(Piece(pointer="", dtype="float32", shape=shape), placement.layouts[at]))
+    tiling_of = cache(
+        lambda shape, at: Tiling.stored(
+            Piece(pointer="", dtype="float32", shape=shape), placement.layouts[at]
+        )
+    )
     for number, (piece, layout) in enumerate(placement.pieces):
         nodes = {shard.node for shard in placement.layouts[layout]}
         if len(nodes) == 1:
-            found[nodes.pop()].pieces.append(StoredPiece(piece=piece, size_bytes=size_of(piece), digest="0" * 64, extents=()))
+            found[nodes.pop()].pieces.append(
+                StoredPiece(piece=piece, size_bytes=size_of(piece), digest="0" * 64, extents=())
+            )
         for node in nodes:
             for span in tiling_of(piece.shape, layout).spans(piece.pointer, node):
-                found[node].leaves.append((number, span.start // LEAF_BYTES, bytes(math.ceil(len(span) / LEAF_BYTES) * DIGEST_BYTES)))
+                found[node].leaves.append(
+                    (
+                        number,
+                        span.start // LEAF_BYTES,
+                        bytes(math.ceil(len(span) / LEAF_BYTES) * DIGEST_BYTES),
+                    )
+                )
     return found

@@ -1,4 +1,7 @@
-"""Carry the messages of all simulated followers over one real connection. Each has its follower's route as a further frame."""
+"""Carry the messages of all simulated followers over one real connection.
+
+Each has its follower's route as a further frame.
+"""
 
 from __future__ import annotations
 

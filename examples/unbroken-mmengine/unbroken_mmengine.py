@@ -1,4 +1,7 @@
-"""Attach to mmengine's training loops. Install this package, then use `unbroken run --attach runs/x -- COMMAND`."""
+"""Attach to mmengine's training loops.
+
+Install this package, then use `unbroken run --attach runs/x -- COMMAND`.
+"""
 
 from itertools import islice
 from pathlib import Path
@@ -24,7 +27,9 @@ class LoopAdapter(Adapter):
         loop = self.trainer
         self.runner = loop.runner
         wrapper = self.runner.optim_wrapper
-        self.optim_wrappers = list(wrapper.values()) if isinstance(wrapper, OptimWrapperDict) else [wrapper]
+        self.optim_wrappers = (
+            list(wrapper.values()) if isinstance(wrapper, OptimWrapperDict) else [wrapper]
+        )
         self.accumulation = self.optim_wrappers[0]._accumulative_counts
         self.has_epochs = not hasattr(loop, "dataloader_iterator")
         self.done = 0  # batches of the current epoch
@@ -47,31 +52,59 @@ class LoopAdapter(Adapter):
             wrapper=runner.model,
             optimizer=[wrapper.optimizer for wrapper in self.optim_wrappers],
             scheduler=schedulers,
-            extras={f"scaler{i}": one.loss_scaler for i, one in enumerate(self.optim_wrappers) if hasattr(one, "loss_scaler")},
+            extras={
+                f"scaler{i}": one.loss_scaler
+                for i, one in enumerate(self.optim_wrappers)
+                if hasattr(one, "loss_scaler")
+            },
             loader=loop.dataloader,
             restores_position=not self.has_epochs,
             dataset=loop.dataloader.dataset,
-            settings={"loader": "mmengine", "epoch_length": len(loop.dataloader), "accumulated": self.accumulation, "seed": runner.seed},
+            settings={
+                "loader": "mmengine",
+                "epoch_length": len(loop.dataloader),
+                "accumulated": self.accumulation,
+                "seed": runner.seed,
+            },
             batches_per_step=self.accumulation * runner.world_size,
             max_steps=-(-loop.max_iters // self.accumulation),
-            origin=Origin(Path(checkpoint).name, "mmengine", loop.iter) if loop.iter and checkpoint else None,
+            origin=Origin(Path(checkpoint).name, "mmengine", loop.iter)
+            if loop.iter and checkpoint
+            else None,
             seed=runner.seed,
         )
 
     def holds(self):
-        return {f"{type(hook).__name__} {number}": hook for number, hook in enumerate(self.runner.hooks)}
+        return {
+            f"{type(hook).__name__} {number}": hook for number, hook in enumerate(self.runner.hooks)
+        }
 
     def rank_state(self):
         loop = self.trainer
-        best = {key: value for key, value in self.runner.message_hub.runtime_info.items() if key.startswith("best_")}
-        scores = {name: float(hook.best_score) for name, hook in self.holds().items() if hasattr(hook, "best_score")}
-        return {"position": [loop.epoch, loop.iter, self.done], "stop": loop.stop_training, "best": best, "scores": scores}
+        best = {
+            key: value
+            for key, value in self.runner.message_hub.runtime_info.items()
+            if key.startswith("best_")
+        }
+        scores = {
+            name: float(hook.best_score)
+            for name, hook in self.holds().items()
+            if hasattr(hook, "best_score")
+        }
+        return {
+            "position": [loop.epoch, loop.iter, self.done],
+            "stop": loop.stop_training,
+            "best": best,
+            "scores": scores,
+        }
 
     def load_rank_state(self, saved):
         loop = self.trainer
         loop._epoch, loop._iter, self.done = saved["position"]
         loop.stop_training = saved["stop"]
-        self.runner.optim_wrapper.initialize_count_status(self.runner.model, loop.iter, loop.max_iters)
+        self.runner.optim_wrapper.initialize_count_status(
+            self.runner.model, loop.iter, loop.max_iters
+        )
         self.runner.message_hub.update_info_dict(saved["best"])
         for name, score in saved["scores"].items():
             self.holds()[name].best_score = score
@@ -88,7 +121,8 @@ class LoopAdapter(Adapter):
 
     def stream(self):
         batches = self.original["dataloader_iterator"]
-        yield from islice(batches, self.trainer.iter)  # the loop reads up to its position, and start_epoch restores the generators
+        # The loop reads up to its position, and start_epoch restores the generators.
+        yield from islice(batches, self.trainer.iter)
         self.start_epoch()
         while True:
             self.before_fetch()
@@ -99,7 +133,9 @@ class LoopAdapter(Adapter):
         if self.skips_step:
             self.drop([batch])
             loop._iter += 1
-            self.runner.optim_wrapper.initialize_count_status(self.runner.model, loop.iter, loop.max_iters)
+            self.runner.optim_wrapper.initialize_count_status(
+                self.runner.model, loop.iter, loop.max_iters
+            )
         else:
             self.begin_batch(batch)
             self.original["run_iter"](*args)

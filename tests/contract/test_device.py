@@ -1,4 +1,5 @@
-"""What must hold on any kind of device: the CPU, the accelerator that torch shows here, if any, and a stand-in for one of a vendor's.
+"""What must hold on any kind of device: the CPU, the accelerator that torch shows here, if any, and
+a stand-in for one of a vendor's.
 
 How to run this on a device of yours is in docs/devices.md.
 """
@@ -47,11 +48,15 @@ pytestmark = pytest.mark.usefixtures("runtime")
 @pytest.fixture(params=["cpu", *ACCELERATORS])
 def device(request: pytest.FixtureRequest) -> torch.device:
     """The last of its kind, while the first is the current one."""
-    return torch.device(request.param, 0 if request.param == "cpu" else torch.accelerator.device_count() - 1)
+    return torch.device(
+        request.param, 0 if request.param == "cpu" else torch.accelerator.device_count() - 1
+    )
 
 
 class Waits(TorchDispatchMode):
-    """Counts how often the host waits for the device: for a number, or for a copy between the two."""
+    """Counts how often the host waits for the device: for a number, or for a copy between
+    the two.
+    """
 
     num = 0
 
@@ -70,8 +75,11 @@ class Waits(TorchDispatchMode):
 
 
 @pytest.mark.long
-def test_tensors_of_every_form_and_type_come_back_bit_for_bit(device: torch.device, tmp_path: Path) -> None:
-    odd = torch.tensor([0x7FC01234, -(2**31), 1, 0x7F800000], dtype=torch.int32).view(torch.float32)  # a NaN, -0.0, a denormal, infinity
+def test_tensors_of_every_form_and_type_come_back_bit_for_bit(
+    device: torch.device, tmp_path: Path
+) -> None:
+    # A NaN, -0.0, a denormal, infinity.
+    odd = torch.tensor([0x7FC01234, -(2**31), 1, 0x7F800000], dtype=torch.int32).view(torch.float32)
     table = torch.randn(7, 3).to(device)
     state = {
         "uneven": table,
@@ -85,11 +93,15 @@ def test_tensors_of_every_form_and_type_come_back_bit_for_bit(device: torch.devi
         store.save(1, state)
         target = {name: torch.zeros_like(value) for name, value in state.items()}
         store.load(into=target)
-    assert {name: tensor_bytes(value) for name, value in target.items()} == {name: tensor_bytes(value) for name, value in state.items()}
+    assert {name: tensor_bytes(value) for name, value in target.items()} == {
+        name: tensor_bytes(value) for name, value in state.items()
+    }
     assert {value.device for value in target.values()} == {torch.zeros(0, device=device).device}
 
 
-def test_I7_a_unit_has_random_numbers_of_its_own_on_its_own_device(device: torch.device, tmp_path: Path) -> None:
+def test_I7_a_unit_has_random_numbers_of_its_own_on_its_own_device(
+    device: torch.device, tmp_path: Path
+) -> None:
     def drawn() -> list[float]:
         return torch.rand(4, device=device).tolist()
 
@@ -112,7 +124,9 @@ def test_I7_a_unit_has_random_numbers_of_its_own_on_its_own_device(device: torch
     assert all(map(torch.equal, before, after)), "the streams of other devices are not ours"
 
 
-def test_a_generator_that_the_user_holds_goes_on_where_it_was(device: torch.device, tmp_path: Path) -> None:
+def test_a_generator_that_the_user_holds_goes_on_where_it_was(
+    device: torch.device, tmp_path: Path
+) -> None:
     generator = torch.Generator(device).manual_seed(3)
     torch.rand(5, device=device, generator=generator)
     with unbroken.Store(tmp_path / "store") as store:
@@ -128,14 +142,23 @@ def test_I13_what_computes_is_among_the_facts(device: torch.device) -> None:
     assert kernel_settings(device)["device_type"] == device.type
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.complex64, torch.float8_e5m2], ids=str)
+@pytest.mark.parametrize(
+    "dtype", [torch.float32, torch.bfloat16, torch.complex64, torch.float8_e5m2], ids=str
+)
 def test_numbers_that_are_none_are_found(device: torch.device, dtype: torch.dtype) -> None:
-    for values, fault in (([1.0, 2.0], ""), ([], ""), ([1.0, float("inf")], "inf"), ([float("-inf"), float("nan")], "NaN")):
+    for values, fault in (
+        ([1.0, 2.0], ""),
+        ([], ""),
+        ([1.0, float("inf")], "inf"),
+        ([float("-inf"), float("nan")], "NaN"),
+    ):
         assert fault_of(torch.tensor(values).to(dtype).to(device)) == fault
     assert fault_of(torch.tensor(float("nan")).to(dtype).to(device)) == "NaN"
 
 
-def test_a_metric_is_what_it_was_when_it_was_logged_and_nobody_waits_for_it(device: torch.device) -> None:
+def test_a_metric_is_what_it_was_when_it_was_logged_and_nobody_waits_for_it(
+    device: torch.device,
+) -> None:
     metrics, value = Metrics(), torch.tensor(2.5, device=device)
     with Waits() as waits:
         metrics.add(1, {"norm": value})
@@ -146,14 +169,20 @@ def test_a_metric_is_what_it_was_when_it_was_logged_and_nobody_waits_for_it(devi
     assert dict(metrics.take(3, wait=False))[2] == {"norm": 7.0}
 
 
-def train(directory: Path, device: torch.device, steps: int, model: nn.Module | None = None) -> list[int]:
-    """Go on to this step, with a snapshot after each; how often each `run.step` of this life waited for the device."""
+def train(
+    directory: Path, device: torch.device, steps: int, model: nn.Module | None = None
+) -> list[int]:
+    """Go on to this step, with a snapshot after each; how often each `run.step` of this life waited
+    for the device.
+    """
     torch.manual_seed(3)
     model = (Tiny() if model is None else model).to(device)
     run, waits = open_run(directory, model=model, total_steps=steps), []
     for batch in run:
         for micro in batch:
-            micro.backward(nn.functional.cross_entropy(model(micro.x.to(device)), micro.y.to(device)))
+            micro.backward(
+                nn.functional.cross_entropy(model(micro.x.to(device)), micro.y.to(device))
+            )
         with Waits() as waiting:
             assert run.step(clip_grad_norm=1.0)
         waits.append(waiting.num)
@@ -166,7 +195,9 @@ def test_a_step_waits_for_the_device_once(device: torch.device, directory: Path)
 
 
 @pytest.mark.long
-def test_I13_a_run_that_goes_on_in_another_stream_ends_in_the_same_bits(device: torch.device, directory: Path) -> None:
+def test_I13_a_run_that_goes_on_in_another_stream_ends_in_the_same_bits(
+    device: torch.device, directory: Path
+) -> None:
     """With batch statistics, for which a step waits once per unit and once more."""
     waits = train(directory / "whole", device, 6)
     assert waits == [4 * (device.type != "cpu")] * 6
@@ -177,7 +208,9 @@ def test_I13_a_run_that_goes_on_in_another_stream_ends_in_the_same_bits(device: 
     assert (whole.step, whole.state_root) == (halves.step, halves.state_root)
 
 
-def test_a_frozen_weight_that_each_epoch_begins_by_writing_is_read_again_from_disk(device: torch.device, directory: Path) -> None:
+def test_a_frozen_weight_that_each_epoch_begins_by_writing_is_read_again_from_disk(
+    device: torch.device, directory: Path
+) -> None:
     def trained(folder: Path, stop_at: int = 0) -> torch.Tensor:
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(80, 80).requires_grad_(False), nn.Linear(80, 80)).to(device)
@@ -193,7 +226,11 @@ def test_a_frozen_weight_that_each_epoch_begins_by_writing_is_read_again_from_di
                 if run.completed == stop_at:
                     run.save(wait=True)
                 if stop_at and run.completed > stop_at:
-                    shutil.copytree(folder, directory / "copy", ignore=shutil.ignore_patterns(".*", "writer.json"))
+                    shutil.copytree(
+                        folder,
+                        directory / "copy",
+                        ignore=shutil.ignore_patterns(".*", "writer.json"),
+                    )
                     stop_at = 0
         return torch.cat([layer.weight.detach().cpu() for layer in model])
 
@@ -212,7 +249,11 @@ def test_a_resume_from_disk_does_not_collect_frozen_weights_that_the_script_has(
 
     def build() -> nn.Module:
         torch.manual_seed(0)
-        model = nn.Sequential(nn.Linear(4, 300), *(nn.Linear(300, 300).requires_grad_(False) for _ in range(12)), nn.Linear(300, 2))
+        model = nn.Sequential(
+            nn.Linear(4, 300),
+            *(nn.Linear(300, 300).requires_grad_(False) for _ in range(12)),
+            nn.Linear(300, 2),
+        )
         if has_load_code:
             model.register_load_state_dict_post_hook(halve)
         return model.to(device)
@@ -223,7 +264,9 @@ def test_a_resume_from_disk_does_not_collect_frozen_weights_that_the_script_has(
         return pages
 
     train(directory / "first", device, 2, trained := build())
-    shutil.copytree(directory / "first", directory / "copy", ignore=shutil.ignore_patterns(".*", "writer.json"))
+    shutil.copytree(
+        directory / "first", directory / "copy", ignore=shutil.ignore_patterns(".*", "writer.json")
+    )
     held, most_held, fresh = weakref.WeakSet(), [], loading.fresh
     monkeypatch.setattr(loading, "fresh", watched)
     open_run(directory / "copy", model=(resumed := build())).close()
@@ -232,24 +275,39 @@ def test_a_resume_from_disk_does_not_collect_frozen_weights_that_the_script_has(
 
 
 @pytest.mark.long
-def test_a_run_resumes_when_the_device_is_the_default_one(device: torch.device, directory: Path) -> None:
+def test_a_run_resumes_when_the_device_is_the_default_one(
+    device: torch.device, directory: Path
+) -> None:
     dataset = samples()
     with device:
         for name, steps in (("whole", 4), ("halves", 2), ("halves", 4)):
             torch.manual_seed(3)
             model, data = Tiny(), unbroken.Batches(dataset, global_batch=8)
-            run = unbroken.Run(directory / name, model=model, optimizer=torch.optim.AdamW(model.parameters()), data=data, total_steps=steps)
+            run = unbroken.Run(
+                directory / name,
+                model=model,
+                optimizer=torch.optim.AdamW(model.parameters()),
+                data=data,
+                total_steps=steps,
+            )
             for batch in run:
                 for micro in batch:
                     micro.backward(loss := model(micro.x.to(device)).square().mean())
                 run.step()
                 run.log(last=loss.detach())
-    assert commits(directory / "whole")[-1].state_root == commits(directory / "halves")[-1].state_root
+    assert (
+        commits(directory / "whole")[-1].state_root == commits(directory / "halves")[-1].state_root
+    )
 
 
 @pytest.mark.parametrize("kind", ACCELERATORS)
-@pytest.mark.parametrize(("sticky", "suspects"), [("device-side assert triggered", [3]), ("unspecified launch failure", [])])
-def test_a_step_may_be_skipped_if_cublas_fails_after_an_assertion(kind, sticky, suspects, tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("sticky", "suspects"),
+    [("device-side assert triggered", [3]), ("unspecified launch failure", [])],
+)
+def test_a_step_may_be_skipped_if_cublas_fails_after_an_assertion(
+    kind, sticky, suspects, tmp_path, monkeypatch
+):
     def query():
         raise RuntimeError(f"CUDA error: {sticky}")
 
@@ -258,12 +316,18 @@ def test_a_step_may_be_skipped_if_cublas_fails_after_an_assertion(kind, sticky, 
     monkeypatch.setattr(torch.accelerator, "current_stream", lambda: SimpleNamespace(query=query))
     monkeypatch.setattr(steps, "suspect", lambda step, message: found.append(step))
     steps.computing = 3
-    steps.failed(RuntimeError("CUDA error: CUBLAS_STATUS_NOT_INITIALIZED when calling `cublasCreate(handle)`"))
+    steps.failed(
+        RuntimeError(
+            "CUDA error: CUBLAS_STATUS_NOT_INITIALIZED when calling `cublasCreate(handle)`"
+        )
+    )
     assert found == suspects
 
 
 @pytest.mark.parametrize("kind", ACCELERATORS)
-def test_no_worker_is_forked_from_a_process_that_has_touched_a_device(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_worker_is_forked_from_a_process_that_has_touched_a_device(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(preloading, "num_threads", lambda: 1)
     torch.zeros(1, device=kind)
     assert "initialised an accelerator" in preloading.unsafe()
@@ -272,30 +336,60 @@ def test_no_worker_is_forked_from_a_process_that_has_touched_a_device(kind: str,
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ACCELERATORS)
 def test_I8_I13_a_killed_rank_leaves_no_trace_in_the_bits(kind: str, tmp_path: Path) -> None:
-    """Up to three ranks with a device each, against one. On the CPU tests/e2e/run/test_exact.py does it."""
+    """Up to three ranks with a device each, against one.
+
+    On the CPU tests/e2e/run/test_exact.py does it.
+    """
     env = {"TORTURE_DEVICE": kind, "UNBROKEN_STANDBY": "context"}
     reference(tmp_path / "one", 6, **env)
     ranks = min(3, torch.accelerator.device_count())
     fault = {"at": "step.reduce", "step": 5, "rank": ranks - 1, "generation": 0, "action": "kill"}
-    code, _, err = finish(launch(tmp_path / "hit", 6, ranks=ranks, faults=[fault], **env), timeout_s=300)
+    code, _, err = finish(
+        launch(tmp_path / "hit", 6, ranks=ranks, faults=[fault], **env), timeout_s=300
+    )
     assert code == 0, err
     assert f"holds a context on {kind}:{ranks - 1}" in err
     certificate = unbroken.open(str(tmp_path / "hit")).certify(against=str(tmp_path / "one"))
-    assert (certificate.certified, certificate.grade, certificate.generations) == (True, "exact", 2), certificate
+    assert (certificate.certified, certificate.grade, certificate.generations) == (
+        True,
+        "exact",
+        2,
+    ), certificate
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(bool(ACCELERATORS), reason="there is a real device")
 def test_a_foreign_device_does_all_of_this(tmp_path: Path) -> None:
-    """Run all device tests again, in a process that finds the stand-in as it would find a vendor's package."""
+    """Run all device tests again, in a process that finds the stand-in as it would find a vendor's
+    package.
+    """
     if shutil.which("g++") is None:
         (pytest.fail if os.environ.get("CI") else pytest.skip)("g++ is not installed")
     install(tmp_path)
-    env = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, (str(tmp_path), os.environ.get("PYTHONPATH"))))}
+    env = os.environ | {
+        "PYTHONPATH": os.pathsep.join(filter(None, (str(tmp_path), os.environ.get("PYTHONPATH"))))
+    }
     env["TEST_DEVICE"] = "standin"
-    command = [sys.executable, "-m", "pytest", "-q", "--timeout", "600", "--basetemp", str(tmp_path / "tests"), "-k", "standin"]
-    command += map(str, [*sorted(Path(__file__).parent.glob("test_device*.py")), ROOT / "tests/rigs/standin/selftest.py"])
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-q",
+        "--timeout",
+        "600",
+        "--basetemp",
+        str(tmp_path / "tests"),
+        "-k",
+        "standin",
+    ]
+    command += map(
+        str,
+        [
+            *sorted(Path(__file__).parent.glob("test_device*.py")),
+            ROOT / "tests/rigs/standin/selftest.py",
+        ],
+    )
     done = subprocess.run(command, env=env, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout
     assert "skipped" not in done.stdout, done.stdout

@@ -1,4 +1,7 @@
-"""What an attached job takes of its device, from its start through snapshots to a restart. `pytest -s` prints each step's counts."""
+"""What an attached job takes of its device, from its start through snapshots to a restart.
+
+`pytest -s` prints each step's counts.
+"""
 
 import json
 import os
@@ -21,18 +24,38 @@ BUDGET_BYTES = 64 * 10**6
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", [kind for kind in ACCELERATORS if kind == "standin"])
 def test_I23_an_attached_job_gets_one_communicator_no_all_to_all_and_at_most_64_mb(kind, tmp_path):
-    command = ["torchrun", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=3", SCRIPTS / "device_budget.py"]
+    command = [
+        "torchrun",
+        "--standalone",
+        "--local-addr=127.0.0.1",
+        "--nproc-per-node=3",
+        SCRIPTS / "device_budget.py",
+    ]
     env = {"UNBROKEN_SNAPSHOT_EVERY": "3 steps", "UNBROKEN_LOSE_AT_MOST": "5 steps"}
-    job = Job(tmp_path, command, attach=["--loops"], env=env, path=[os.environ["PYTHONPATH"]]).finish()
-    lines = [json.loads(line.removeprefix("budget")) for line in job.output.splitlines() if line.startswith("budget")]
+    job = Job(
+        tmp_path, command, attach=["--loops"], env=env, path=[os.environ["PYTHONPATH"]]
+    ).finish()
+    lines = [
+        json.loads(line.removeprefix("budget"))
+        for line in job.output.splitlines()
+        if line.startswith("budget")
+    ]
     for line in lines:
-        kinds, size_bytes = Counter(kind for _, kind, _ in line["collectives"]), sum(size for *_, size in line["collectives"])
-        print(f"before step {line['step']}: {dict(kinds)}, {size_bytes} bytes; tensors of up to {line['peak_bytes']} bytes")
+        kinds, size_bytes = (
+            Counter(kind for _, kind, _ in line["collectives"]),
+            sum(size for *_, size in line["collectives"]),
+        )
+        print(
+            f"before step {line['step']}: {dict(kinds)}, {size_bytes} bytes; tensors of up to "
+            f"{line['peak_bytes']} bytes"
+        )
     print("snapshots:", captured := [event.step for event in events(job.run, "captured")])
     assert len(captured) >= 3 and "Resumed from step" in job.errors
 
     groups = {(line["pid"], group) for line in lines for group, _, _ in line["collectives"]}
     assert list(Counter(pid for pid, _ in groups).values()) == [1, 1]
     assert {kind for line in lines for _, kind, _ in line["collectives"]} == {"gather", "reduce"}
-    announced_bytes = float(re.search(r"up to ([\d.]+) MiB per device", job.errors)[1]) * 2**20 - 2 * BUFFER_BYTES
+    announced_bytes = (
+        float(re.search(r"up to ([\d.]+) MiB per device", job.errors)[1]) * 2**20 - 2 * BUFFER_BYTES
+    )
     assert max(line["peak_bytes"] for line in lines) <= announced_bytes <= BUDGET_BYTES

@@ -1,4 +1,6 @@
-"""unbroken's own collectives between threads on the stand-in, whose process group can have several ranks in one process."""
+"""unbroken's own collectives between threads on the stand-in, whose process group can have several
+ranks in one process.
+"""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -21,16 +23,24 @@ def test_gradients_that_are_offloaded_to_the_host_are_clipped_through_the_device
     store, whole = dist.HashStore(), torch.arange(6.0)
 
     def norms(rank):
-        exchange, part = Exchange.among(torch.device(kind, rank), 60, store, rank, 2), whole[3 * rank : 3 * rank + 3]
+        exchange, part = (
+            Exchange.among(torch.device(kind, rank), 60, store, rank, 2),
+            whole[3 * rank : 3 * rank + 3],
+        )
         exchange.connect("offload")
         gatherer = ShardGatherer(exchange, [Place((6,), whole.dtype, Box((3 * rank,), (3,)))])
-        (gathered,) = gatherer.ask([part], lambda tensor: (tensor.device.type, tensor.tolist()), tuple[str, list[float]])
+        (gathered,) = gatherer.ask(
+            [part], lambda tensor: (tensor.device.type, tensor.tolist()), tuple[str, list[float]]
+        )
         norm = integer_norm([part], exchange.all_reduce)
         exchange.abandon()
         return gathered, norm.item()
 
     with ThreadPoolExecutor(2) as pool:
-        assert list(pool.map(norms, range(2))) == [(("cpu", whole.tolist()), integer_norm([whole]).item())] * 2
+        assert (
+            list(pool.map(norms, range(2)))
+            == [(("cpu", whole.tolist()), integer_norm([whole]).item())] * 2
+        )
 
 
 @pytest.mark.parametrize("kind", [kind for kind in ACCELERATORS if kind == "standin"])
@@ -57,11 +67,14 @@ def test_replicas_pass_host_buffers_through_temporary_groups(kind, monkeypatch):
 
 
 @pytest.mark.parametrize("kind", [kind for kind in ACCELERATORS if kind == "standin"])
-def test_the_parts_and_routes_of_a_light_exchange_of_18_ranks_add_no_communicator(kind, monkeypatch):
+def test_the_parts_and_routes_of_a_light_exchange_of_18_ranks_add_no_communicator(
+    kind, monkeypatch
+):
     from standin.collectives import log
 
     monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
-    monkeypatch.setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "0")  # the threads would not restore it in order
+    # The threads would not restore it in order.
+    monkeypatch.setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "0")
     store, size = dist.HashStore(), 18
     log.clear()
 
@@ -69,7 +82,10 @@ def test_the_parts_and_routes_of_a_light_exchange_of_18_ranks_add_no_communicato
         exchange = Exchange(torch.device(kind, 0), 120, is_light=True)
         exchange._root_store, exchange.rank, exchange.world_size = store, rank, size
         exchange.connect("light")
-        found = route(exchange, {(rank + 7) % size: rank}, int), exchange.part(list(range(rank % 9, size, 9))).share(rank, int)
+        found = (
+            route(exchange, {(rank + 7) % size: rank}, int),
+            exchange.part(list(range(rank % 9, size, 9))).share(rank, int),
+        )
         exchange.share(None, None)
         exchange.abandon()
         return found

@@ -1,4 +1,7 @@
-"""Ordinary jobs on accelerators survive a kill with the bits of plain PyTorch. Without any, test_device.py runs this on the stand-in."""
+"""Ordinary jobs on accelerators survive a kill with the bits of plain PyTorch.
+
+Without any, test_device.py runs this on the stand-in.
+"""
 
 import json
 
@@ -13,7 +16,13 @@ from tests.scripts.device_situations import SITUATIONS
 
 pytestmark = pytest.mark.long
 
-LIBRARIES = [(kind, name) for kind in ACCELERATORS if kind != "standin" for name, one in SITUATIONS.items() if one.needs]
+LIBRARIES = [
+    (kind, name)
+    for kind in ACCELERATORS
+    if kind != "standin"
+    for name, one in SITUATIONS.items()
+    if one.needs
+]
 
 
 def survive_a_kill(folder, name, ranks, least_ranks=1):
@@ -21,7 +30,9 @@ def survive_a_kill(folder, name, ranks, least_ranks=1):
     ranks = min(ranks, torch.accelerator.device_count())
     if ranks < least_ranks:
         pytest.skip(f"needs {least_ranks} devices")
-    err = run_job(ROOT / "tests/scripts/device_job.py", folder, name, ranks=ranks, timeout_s=600).stderr
+    err = run_job(
+        ROOT / "tests/scripts/device_job.py", folder, name, ranks=ranks, timeout_s=600
+    ).stderr
     found = [json.loads((folder / f"{rank}.json").read_text()) for rank in range(ranks)]
     assert all(one["is_exact"] and one["resumed_at"] for one in found), (found, err)
     return found
@@ -32,7 +43,8 @@ def test_ddp_resumes_in_mid_epoch_within_the_memory_of_training(kind, tmp_path):
     for found in survive_a_kill(tmp_path, "ddp", 3):
         assert found["resumed_at"] == KILLED_AFTER
         assert found["resume_peak"] <= found["training_peak"], found
-        assert found["to_host"] < found["frozen_bytes"] / 4, found  # less than any one frozen weight, or any trained one
+        # Less than any one frozen weight, or any trained one.
+        assert found["to_host"] < found["frozen_bytes"] / 4, found
 
 
 @pytest.mark.parametrize("kind", ACCELERATORS)
@@ -53,5 +65,6 @@ def test_gpu_libraries_and_cuda_graphs_resume(kind, name, tmp_path):
     situation = SITUATIONS[name]
     if missing := situation.missing(kind):
         pytest.skip(f"{name} needs {' and '.join(missing)}")
-    driver = "run:" if name == "compiled" else ""  # `Run` holds the gradients of one unit while it computes the next
+    # `Run` holds the gradients of one unit while it computes the next.
+    driver = "run:" if name == "compiled" else ""
     survive_a_kill(tmp_path, driver + name, situation.ranks, least_ranks=situation.ranks)

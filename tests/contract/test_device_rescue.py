@@ -1,4 +1,6 @@
-"""A rescue on several accelerators, whose survivors stay blocked in a collective until NCCL's watchdog ends them."""
+"""A rescue on several accelerators, whose survivors stay blocked in a collective until NCCL's
+watchdog ends them.
+"""
 
 import functools
 import os
@@ -32,17 +34,33 @@ pytestmark = [pytest.mark.long, pytest.mark.defaults, pytest.mark.usefixtures("r
 def plain(tmp_path_factory):
     @functools.cache
     def results(kind, layout):
-        return launch(tmp_path_factory.mktemp("plain"), layout, plain=True, ranks=RANKS, epochs=1, env={"RESCUED_DEVICE": kind})
+        return launch(
+            tmp_path_factory.mktemp("plain"),
+            layout,
+            plain=True,
+            ranks=RANKS,
+            epochs=1,
+            env={"RESCUED_DEVICE": kind},
+        )
 
     return results
 
 
 @pytest.fixture
 def strike(tmp_path, kind, plain):
-    """Checks the final bits, and returns the step that had finished, the one that the job resumed from, and why they differ."""
+    """Checks the final bits, and returns the step that had finished, the one that the job resumed
+    from, and why they differ.
+    """
 
     def outcome(layout, failure, **env):
-        struck = launch(tmp_path, layout, [failure], ranks=RANKS, epochs=1, env=RESCUE_ALONE | {"RESCUED_DEVICE": kind} | env)
+        struck = launch(
+            tmp_path,
+            layout,
+            [failure],
+            ranks=RANKS,
+            epochs=1,
+            env=RESCUE_ALONE | {"RESCUED_DEVICE": kind} | env,
+        )
         assert struck == plain(kind, layout)
         (restart,) = restarts(tmp_path / "run")
         return restart.finished, restart.resumed, restart.reasons
@@ -53,25 +71,39 @@ def strike(tmp_path, kind, plain):
 @pytest.mark.parametrize("kind", SEVERAL)
 @pytest.mark.parametrize(("layout", "action"), [("ddp", "kill"), ("fsdp", "raise")])
 def test_I18_ranks_that_are_blocked_in_a_collective_give_their_state(strike, layout, action):
-    """The stand-in then refuses new memory and streams. The delay lets the survivors reach their collective."""
-    assert strike(layout, Failure(1, 4, action=action), STANDIN_HANGS="1", RESCUED_SLOWLY_S="1") == (3, 3, [])
+    """The stand-in then refuses new memory and streams.
+
+    The delay lets the survivors reach their collective.
+    """
+    assert strike(
+        layout, Failure(1, 4, action=action), STANDIN_HANGS="1", RESCUED_SLOWLY_S="1"
+    ) == (3, 3, [])
 
 
 @pytest.mark.parametrize("kind", SEVERAL)
 def test_the_watchdog_ends_the_survivors_only_after_their_rescue(strike):
-    sockets = {"NCCL_P2P_DISABLE": "1", "NCCL_SHM_DISABLE": "1", "NCCL_IB_DISABLE": "1", "STANDIN_NOTICES_S": "1"}
+    sockets = {
+        "NCCL_P2P_DISABLE": "1",
+        "NCCL_SHM_DISABLE": "1",
+        "NCCL_IB_DISABLE": "1",
+        "STANDIN_NOTICES_S": "1",
+    }
     assert strike("ddp", Failure(1, 4), RESCUED_SLOWLY_S="4", **sockets) == (3, 3, [])
 
 
 @pytest.mark.parametrize("kind", STANDIN + CUDA)
-def test_a_rank_with_a_failed_device_reports_its_error_before_the_watchdog_ends_it(strike, tmp_path):
+def test_a_rank_with_a_failed_device_reports_its_error_before_the_watchdog_ends_it(
+    strike, tmp_path
+):
     assert strike("ddp", Failure(1, 4, action="assert"), RESCUED_SLOWLY_S="6") == (3, 3, [])
     assert not (tmp_path / "aborted").exists()
 
 
 @pytest.mark.parametrize("kind", STANDIN)
 def test_the_optimizer_does_not_apply_the_gradients_of_an_aborted_collective(strike):
-    assert strike("ddp", Failure(0, 4, "backward", "abort"), TORCH_NCCL_ASYNC_ERROR_HANDLING="2") == (3, 3, [])
+    assert strike(
+        "ddp", Failure(0, 4, "backward", "abort"), TORCH_NCCL_ASYNC_ERROR_HANDLING="2"
+    ) == (3, 3, [])
 
 
 @pytest.mark.parametrize("kind", CUDA)
@@ -86,7 +118,10 @@ def test_the_reserve_gives_the_bytes_and_hashes_of_an_ordinary_capture_without_a
     table = torch.randn(BLOCK_BYTES // 1024 + 3, 300).to(kind)
     odd = table.view(torch.uint8).view(-1)[1:70_000]
     tensors = [table, table.T, table[::2, 5:200], odd, table[:64].bfloat16(), table[0]]
-    items = [Item(Piece(pointer=f"/{number}", dtype="uint8", shape=(one.nbytes,)), one) for number, one in enumerate(tensors)]
+    items = [
+        Item(Piece(pointer=f"/{number}", dtype="uint8", shape=(one.nbytes,)), one)
+        for number, one in enumerate(tensors)
+    ]
     vectors = [table[:, 1], table[2, :7]] * 300  # more than a block
 
     def read():
@@ -122,7 +157,10 @@ def test_the_sampler_sees_that_the_training_stream_hangs(kind):
 @pytest.mark.parametrize("kind", STANDIN + [kind for kind in ACCELERATORS if kind == "cuda"])
 def test_a_lent_slot_is_written_through_the_mapping_that_is_pinned_already(kind):
     size_bytes = 1 << 20
-    with closing(Slot(memory_file("slot", size_bytes), size_bytes)) as own, closing(Slot(os.dup(own.fd), size_bytes)) as lent:
+    with (
+        closing(Slot(memory_file("slot", size_bytes), size_bytes)) as own,
+        closing(Slot(os.dup(own.fd), size_bytes)) as lent,
+    ):
         with closing(SlotPages(own, torch.device(kind, 0))) as pages:
             assert pages.prepare()
             with fastest_mapping(lent) as slot:

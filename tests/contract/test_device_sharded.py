@@ -1,4 +1,6 @@
-"""FSDP2 on an accelerator, where gradients are reduced on a side stream, against plain PyTorch on the same device."""
+"""FSDP2 on an accelerator, where gradients are reduced on a side stream, against plain PyTorch on
+the same device.
+"""
 
 import json
 
@@ -16,4 +18,8 @@ def test_I14_a_sharded_run_has_the_weights_of_plain_pytorch(kind, tmp_path):
     if ranks < 2:
         pytest.skip("sharding needs two devices")
     cases = {"more units": {"units": 8, "grad_norm": "torch"}, "more ranks": {"units": ranks - 1}}
-    run_ranks([str(ROOT / "tests/scripts/sharded_oracle.py"), str(tmp_path), json.dumps(cases)], ranks, {"SHARDED_DEVICE": kind})
+    run_ranks(
+        [str(ROOT / "tests/scripts/sharded_oracle.py"), str(tmp_path), json.dumps(cases)],
+        ranks,
+        {"SHARDED_DEVICE": kind},
+    )

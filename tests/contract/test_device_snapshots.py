@@ -1,4 +1,6 @@
-"""Snapshots of tensors on an accelerator: fingerprints, pinned slots, and copies that overlap the next step."""
+"""Snapshots of tensors on an accelerator: fingerprints, pinned slots, and copies that overlap the
+next step.
+"""
 
 from __future__ import annotations
 
@@ -43,8 +45,13 @@ class Worker:
     def __init__(self, device: torch.device) -> None:
         self.agent, self.go = AgentEnd(), threading.Event()
         self.snapshots = Snapshots(self.agent.link, SystemClock(), 0, 1, 0)
-        self.weight, self.buffer = nn.Parameter(torch.ones(70_001, device=device)), torch.ones(9000, device=device)
-        self.items = flatten(self.weight, "/weight", kind="parameter") + flatten(self.buffer, "/buffer", kind="buffer")
+        self.weight, self.buffer = (
+            nn.Parameter(torch.ones(70_001, device=device)),
+            torch.ones(9000, device=device),
+        )
+        self.items = flatten(self.weight, "/weight", kind="parameter") + flatten(
+            self.buffer, "/buffer", kind="buffer"
+        )
 
     def take(self, step: int, *, overlap: bool = True) -> None:
         assert self.snapshots.take(self.items, step, milestone=False, wait_s=0, overlap=overlap)
@@ -63,7 +70,9 @@ def worker(device: torch.device, monkeypatch: pytest.MonkeyPatch) -> Iterator[Wo
     if not hasattr(torch.get_device_module(device), "cudart"):
         pytest.skip("this device cannot pin existing memory")
     made, copy = Worker(device), device_copy._copy_with_sums
-    monkeypatch.setattr(device_copy, "_copy_with_sums", lambda *args: made.go.wait(WAIT_S) and copy(*args))
+    monkeypatch.setattr(
+        device_copy, "_copy_with_sums", lambda *args: made.go.wait(WAIT_S) and copy(*args)
+    )
     made.take(0, overlap=False)
     yield made
     made.go.set()
@@ -84,7 +93,9 @@ def test_the_copy_overlaps_the_forward_pass_and_delays_the_optimizer(worker: Wor
     assert worker.newest() == (1, [[1.0], [1.0]])
 
 
-def test_a_write_during_the_copy_discards_the_snapshot_and_ends_overlapping(worker: Worker, device: torch.device) -> None:
+def test_a_write_during_the_copy_discards_the_snapshot_and_ends_overlapping(
+    worker: Worker, device: torch.device
+) -> None:
     worker.take(1)
     worker.weight.data[-1:].add_(1)
     torch.accelerator.current_stream(device).synchronize()
@@ -97,7 +108,9 @@ def test_a_write_during_the_copy_discards_the_snapshot_and_ends_overlapping(work
     assert worker.newest() == (2, [[1.0, 2.0], [1.0]])
 
 
-def test_only_this_ranks_share_leaves_the_device_and_into_pinned_memory(worker: Worker, device: torch.device) -> None:
+def test_only_this_ranks_share_leaves_the_device_and_into_pinned_memory(
+    worker: Worker, device: torch.device
+) -> None:
     if device.type != "standin":
         pytest.skip("only the stand-in counts bytes")
     worker.snapshots.replicas, before = Replicas((0, 1), (0, 1)), torch.standin.counters()
@@ -119,7 +132,13 @@ def registrations(device: torch.device, monkeypatch: pytest.MonkeyPatch) -> Simp
         seen.threads.append(threading.current_thread())
         return seen.code or runtime.cudaHostRegister(*args)
 
-    monkeypatch.setattr(module, "cudart", lambda: SimpleNamespace(cudaHostRegister=register, cudaHostUnregister=runtime.cudaHostUnregister))
+    monkeypatch.setattr(
+        module,
+        "cudart",
+        lambda: SimpleNamespace(
+            cudaHostRegister=register, cudaHostUnregister=runtime.cudaHostUnregister
+        ),
+    )
     return seen
 
 
@@ -134,7 +153,9 @@ def test_slots_are_pinned_before_their_snapshots_and_not_by_the_training_thread(
         for step in range(3):
             worker.take(step, overlap=False)
         assert worker.newest() == (2, [[1.0], [1.0]])
-    assert len(registrations.threads) == 2 and threading.current_thread() not in registrations.threads
+    assert (
+        len(registrations.threads) == 2 and threading.current_thread() not in registrations.threads
+    )
 
 
 def test_a_failure_to_pin_is_reported_once_and_snapshots_block(
@@ -145,17 +166,27 @@ def test_a_failure_to_pin_is_reported_once_and_snapshots_block(
         for step in range(3):
             worker.take(step)
             assert worker.newest() == (step, [[1.0], [1.0]])
-    assert capsys.readouterr().err.count("could not be pinned: cudaHostRegister returned error 304") == 1
+    assert (
+        capsys.readouterr().err.count("could not be pinned: cudaHostRegister returned error 304")
+        == 1
+    )
 
 
-def test_a_fingerprint_depends_on_the_values_and_their_order_but_not_on_the_layout(device: torch.device) -> None:
+def test_a_fingerprint_depends_on_the_values_and_their_order_but_not_on_the_layout(
+    device: torch.device,
+) -> None:
     def distinct(*values: torch.Tensor) -> int:
         return len({found for value in values for found in fingerprints(flatten(value)).values()})
 
     eye = torch.eye(301, dtype=torch.bfloat16)
     last_bit = eye.clone()
     last_bit.view(torch.int16)[-1, -1] ^= 1
-    assert distinct(*(value.to(device) for value in (eye, -eye, eye[[2, 1, 0, *range(3, 301)]], last_bit))) == 4
+    assert (
+        distinct(
+            *(value.to(device) for value in (eye, -eye, eye[[2, 1, 0, *range(3, 301)]], last_bit))
+        )
+        == 4
+    )
     unaligned = torch.cat([eye[0, :1], eye.view(-1)]).to(device)[1:]
     assert distinct(eye.to(device), eye.to(device).t(), unaligned) == 1
 
@@ -167,8 +198,18 @@ def test_a_run_with_a_frozen_layer_resumes_exactly_from_overlapped_snapshots(
     def train(name: str, steps: int) -> torch.Tensor:
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(80, 80).requires_grad_(False), nn.Linear(80, 80)).to(device)
-        data, optimizer = unbroken.Batches(TensorDataset(torch.randn(64, 80)), global_batch=4), torch.optim.AdamW(model.parameters())
-        with unbroken.Run(tmp_path / name, model=model, optimizer=optimizer, data=data, lose_at_most="1 steps", total_steps=steps) as run:
+        data, optimizer = (
+            unbroken.Batches(TensorDataset(torch.randn(64, 80)), global_batch=4),
+            torch.optim.AdamW(model.parameters()),
+        )
+        with unbroken.Run(
+            tmp_path / name,
+            model=model,
+            optimizer=optimizer,
+            data=data,
+            lose_at_most="1 steps",
+            total_steps=steps,
+        ) as run:
             for batch in run:
                 for micro in batch:
                     micro.backward(model(micro.data[0].to(device)).square().mean())
@@ -182,7 +223,9 @@ def test_a_run_with_a_frozen_layer_resumes_exactly_from_overlapped_snapshots(
 
 @pytest.mark.defaults
 @pytest.mark.filterwarnings("ignore:step . was interrupted")
-def test_I18_snapshots_trail_the_steps_and_one_whose_weights_were_swapped_is_not_used(device: torch.device, tmp_path: Path) -> None:
+def test_I18_snapshots_trail_the_steps_and_one_whose_weights_were_swapped_is_not_used(
+    device: torch.device, tmp_path: Path
+) -> None:
     if not hasattr(torch.get_device_module(device), "cudart"):
         pytest.skip("this device cannot pin existing memory")
 
@@ -197,10 +240,14 @@ def test_I18_snapshots_trail_the_steps_and_one_whose_weights_were_swapped_is_not
 
     trailed_job.train(tmp_path / "run", fail_in=6, before=swap, device=device)
     assert trailed_job.train(tmp_path / "run", device=device) == (5, trailed_job.plain(device))
-    assert trailed_job.captured(tmp_path / "run")[:3] == [0, 2, 4], "step 2 shows which buffers the forward pass writes"
+    assert trailed_job.captured(tmp_path / "run")[:3] == [0, 2, 4], (
+        "step 2 shows which buffers the forward pass writes"
+    )
 
 
-def test_I18_samples_that_are_gathered_by_address_equal_those_of_views(device: torch.device) -> None:
+def test_I18_samples_that_are_gathered_by_address_equal_those_of_views(
+    device: torch.device,
+) -> None:
     """A sampler changes to the gather at its third read, on the devices that allow one."""
     weights = [torch.randn(size).to(device) for size in (1, 1000, 3_000_000)]
     sampler = Sampler(weights)
@@ -242,7 +289,11 @@ def test_no_automatic_snapshot_waits_for_its_slot_to_be_pinned(device, tmp_path,
 
 
 def capture_of(tensors):
-    items = [item for item in flatten(tensors, "/weights", kind="parameter") if torch.is_tensor(item.data)]
+    items = [
+        item
+        for item in flatten(tensors, "/weights", kind="parameter")
+        if torch.is_tensor(item.data)
+    ]
     targets = {item.piece: memoryview(bytearray(item.nbytes)) for item in items}
     return Capture(items, targets), list(targets.values())
 
@@ -261,17 +312,27 @@ def test_all_kernels_are_queued_before_the_first_copy(device):
 
 
 @pytest.mark.parametrize("size", [9001, 70_001])
-def test_I18_weights_that_are_swapped_between_their_fingerprint_and_their_copy_are_noticed(device, size, monkeypatch):
-    weight, submit = torch.ones(size, dtype=torch.bfloat16, device=device), device_copy.DeviceCopy.submit
+def test_I18_weights_that_are_swapped_between_their_fingerprint_and_their_copy_are_noticed(
+    device, size, monkeypatch
+):
+    weight, submit = (
+        torch.ones(size, dtype=torch.bfloat16, device=device),
+        device_copy.DeviceCopy.submit,
+    )
     capture_of([weight])[0].finish()
-    monkeypatch.setattr(device_copy.DeviceCopy, "submit", lambda self: (weight.neg_(), submit(self), weight.neg_()))
+    monkeypatch.setattr(
+        device_copy.DeviceCopy, "submit", lambda self: (weight.neg_(), submit(self), weight.neg_())
+    )
     with pytest.raises(device_copy.ChangedDuringCopy):
         capture_of([weight])[0].finish()
 
 
 def test_a_tensor_that_is_not_contiguous_is_read_block_by_block(device):
     values = torch.randn(3, 211, 5, 67).bfloat16()
-    tensor, expected = values.to(device).permute(0, 3, 1, 2), values.permute(0, 3, 1, 2).reshape(-1).view(torch.uint8)
+    tensor, expected = (
+        values.to(device).permute(0, 3, 1, 2),
+        values.permute(0, 3, 1, 2).reshape(-1).view(torch.uint8),
+    )
     capture, (target,) = capture_of([tensor])
     assert capture.finish() == capture_of([tensor.contiguous()])[0].finish()
     assert target == expected.numpy().tobytes()

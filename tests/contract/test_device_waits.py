@@ -1,4 +1,7 @@
-"""How often a followed loop waits for its accelerator. Without one, test_device.py runs this file on the stand-in."""
+"""How often a followed loop waits for its accelerator.
+
+Without one, test_device.py runs this file on the stand-in.
+"""
 
 import json
 
@@ -17,7 +20,9 @@ pytestmark = [pytest.mark.usefixtures("runtime")]
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ACCELERATORS if torch.accelerator.device_count() > 1 else [])
 def test_a_followed_ddp_step_with_36_buffers_waits_once(kind, tmp_path):
-    for output in run_ranks(["-m", "tests.scripts.device_waits", str(tmp_path)], 2, {}, timeout_s=300):
+    for output in run_ranks(
+        ["-m", "tests.scripts.device_waits", str(tmp_path)], 2, {}, timeout_s=300
+    ):
         assert json.loads(output.splitlines()[-1]) == {"gathered": [1] * 4, "added": [1] * 4}
 
 

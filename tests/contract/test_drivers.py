@@ -1,4 +1,6 @@
-"""`log`, `save`, `eval` and `once` take the same arguments and do the same under every loop driver."""
+"""`log`, `save`, `eval` and `once` take the same arguments and do the same under every
+loop driver.
+"""
 
 import importlib.util
 import inspect
@@ -36,7 +38,9 @@ def train(request):
 def test_the_methods_have_the_same_arguments(train, directory):
     run = train(directory, lambda *_: None)
     for name in ("log", "save", "eval", "once"):
-        assert inspect.signature(getattr(type(run), name)) == inspect.signature(getattr(unbroken.Run, name)), name
+        assert inspect.signature(getattr(type(run), name)) == inspect.signature(
+            getattr(unbroken.Run, name)
+        ), name
 
 
 def test_metrics_of_a_step_and_of_an_epoch_reach_the_steps_row(train, directory):
@@ -46,13 +50,17 @@ def test_metrics_of_a_step_and_of_an_epoch_reach_the_steps_row(train, directory)
     train(directory, code)
     rows = [row.values for row in Rows(tier_at(str(directory))).after(0, LAST - 1)]
     assert [row["step/number"] for row in rows] == list(range(1, LAST))
-    assert [(row["step/number"], row["epoch/number"], row["epoch"]) for row in rows if "epoch" in row] == [(3, 3, 0.5), (6, 6, 0.5)]
+    assert [
+        (row["step/number"], row["epoch/number"], row["epoch"]) for row in rows if "epoch" in row
+    ] == [(3, 3, 0.5), (6, 6, 0.5)]
 
 
 @pytest.mark.matrix(quick=4)
 @pytest.mark.parametrize(("asked_in", "step"), [("step", 2), ("epoch", STEPS), ("epoch", LAST)])
 @pytest.mark.parametrize("interval", ["1 step", "1h"])
-def test_a_save_that_waits_is_durable_before_the_next_step(train, directory, asked_in, step, interval):
+def test_a_save_that_waits_is_durable_before_the_next_step(
+    train, directory, asked_in, step, interval
+):
     def code(run, place, _):
         if (place, run.completed) == (asked_in, step):
             run.save(milestone=True, wait=True)
@@ -97,20 +105,43 @@ def test_an_effect_is_repeated_only_if_no_checkpoint_has_its_key(train, director
 
 
 @pytest.mark.long
-@pytest.mark.skipif(IS_JAX or not importlib.util.find_spec("jax"), reason="needs jax, and a process without it")
+@pytest.mark.skipif(
+    IS_JAX or not importlib.util.find_spec("jax"), reason="needs jax, and a process without it"
+)
 def test_jax_does_all_of_this(tmp_path):
     """In a process of its own, because one that has started JAX's threads must not fork."""
-    command = [sys.executable, "-m", "pytest", "-q", "-m", "long", "--basetemp", str(tmp_path / "tests"), __file__]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-q",
+        "-m",
+        "long",
+        "--basetemp",
+        str(tmp_path / "tests"),
+        __file__,
+    ]
     environment = os.environ | {"TEST_DRIVER": "jax", "JAX_PLATFORMS": "cpu"}
-    done = subprocess.run(command, env=environment, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        command,
+        env=environment,
+        cwd=Path(__file__).parents[2],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert done.returncode == 0, done.stdout
 
 
-@pytest.mark.parametrize("train", [] if IS_JAX else ["follow", "follow_with_a_stream", "accelerate"], indirect=True)
+@pytest.mark.parametrize(
+    "train", [] if IS_JAX else ["follow", "follow_with_a_stream", "accelerate"], indirect=True
+)
 @pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
 def test_I21_a_run_that_cannot_be_saved_says_so_and_trains_to_its_end(train, directory, capsys):
     """`Run` copies its extras before each step, and raises there."""
     extras = {"hook": None}
-    run = train(directory, lambda *_: extras.update(hook=print), extras=extras, lose_at_most="2 steps")
+    run = train(
+        directory, lambda *_: extras.update(hook=print), extras=extras, lose_at_most="2 steps"
+    )
     assert run.completed == LAST
     assert "not protected since step 0: extras" in capsys.readouterr().err

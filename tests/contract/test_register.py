@@ -22,25 +22,47 @@ PATIENT = Timeouts(300)
 def etcd(tmp_path_factory):
     program, folder = Path(sys.prefix, "servers/bin/etcd"), tmp_path_factory.mktemp("etcd")
     if not program.exists():
-        (pytest.fail if os.environ.get("CI") else pytest.skip)("etcd is not installed: make servers")
+        (pytest.fail if os.environ.get("CI") else pytest.skip)(
+            "etcd is not installed: make servers"
+        )
     client, peer = (f"127.0.0.1:{reserve_port()}" for _ in range(2))
-    flags = f"--listen-client-urls http://{client} --advertise-client-urls http://{client} --listen-peer-urls http://{peer}"
-    with (folder / "log").open("w") as log, subprocess.Popen([program, *flags.split()], cwd=folder, stderr=log) as server:
+    flags = (
+        f"--listen-client-urls http://{client} --advertise-client-urls http://{client} "
+        f"--listen-peer-urls http://{peer}"
+    )
+    with (
+        (folder / "log").open("w") as log,
+        subprocess.Popen([program, *flags.split()], cwd=folder, stderr=log) as server,
+    ):
         try:
-            wait_until(lambda: "ready to serve client requests" in (folder / "log").read_text(), "etcd", 120)
+            wait_until(
+                lambda: "ready to serve client requests" in (folder / "log").read_text(),
+                "etcd",
+                120,
+            )
             yield client
         finally:
             server.kill()
 
 
-@pytest.fixture(params=["folder", pytest.param("s3", marks=pytest.mark.long), pytest.param("etcd", marks=pytest.mark.long)])
+@pytest.fixture(
+    params=[
+        "folder",
+        pytest.param("s3", marks=pytest.mark.long),
+        pytest.param("etcd", marks=pytest.mark.long),
+    ]
+)
 def location(request, tmp_path, monkeypatch):
     if request.param == "s3":
         server = request.getfixturevalue("s3")
         for name, value in server.environment().items():
             monkeypatch.setenv(name, value)
         return server.place()
-    return str(tmp_path) if request.param == "folder" else f"etcd://{request.getfixturevalue('etcd')}/{secrets.token_hex(4)}"
+    return (
+        str(tmp_path)
+        if request.param == "folder"
+        else f"etcd://{request.getfixturevalue('etcd')}/{secrets.token_hex(4)}"
+    )
 
 
 def test_I16_one_contender_wins_and_a_stale_one_never(location):
@@ -49,11 +71,18 @@ def test_I16_one_contender_wins_and_a_stale_one_never(location):
     with ThreadPoolExecutor(4) as pool:
         for _ in range(8):
             versions.append(registers[0].read().version)
-            won = list(pool.map(lambda number: registers[number].swap(versions[-1], bytes([number])), range(4)))
+            won = list(
+                pool.map(
+                    lambda number: registers[number].swap(versions[-1], bytes([number])), range(4)
+                )
+            )
             assert sum(won) == 1 and registers[1].read().value == bytes([won.index(True)])
     newest = registers[0].read()
     assert not any(registers[0].swap(version, b"stale") for version in versions)
-    assert registers[0].read() == newest and lease_at(location, "other job", PATIENT).read().version == 0
+    assert (
+        registers[0].read() == newest
+        and lease_at(location, "other job", PATIENT).read().version == 0
+    )
     registers[0].clear()
     assert registers[1].read() == (0, b"")
 
@@ -66,7 +95,10 @@ def test_the_next_member_of_etcd_is_used_after_an_error(etcd):
     assert register.swap(0, b"x")
 
 
-@pytest.mark.parametrize("url", ["etcd://", "etcd://127.0.0.1:port/x", "etcd://user:hunter2@127.0.0.1/x", "ftp://127.0.0.1/x"])
+@pytest.mark.parametrize(
+    "url",
+    ["etcd://", "etcd://127.0.0.1:port/x", "etcd://user:hunter2@127.0.0.1/x", "ftp://127.0.0.1/x"],
+)
 def test_a_bad_location_names_the_flag_and_no_password(url):
     with pytest.raises(ValueError, match="--rdzv-conf lease") as caught:
         lease_at(url, "job", PATIENT)

@@ -18,7 +18,21 @@ from unbroken.store.tiers.into import reading
 from unbroken.store.tiers.probe import probe
 from unbroken.store.tiers.traits import sizes_in, traits_of
 
-ESCAPES = ["../x", "/etc/x", "", "a//b", "a/./b", "a/../../b", "..", "a\\b", "a\0b", "a/", "/", "x" * 5000, "a\nb"]
+ESCAPES = [
+    "../x",
+    "/etc/x",
+    "",
+    "a//b",
+    "a/./b",
+    "a/../../b",
+    "..",
+    "a\\b",
+    "a\0b",
+    "a/",
+    "/",
+    "x" * 5000,
+    "a\nb",
+]
 ODD = [
     "ü b",
     "a%41",
@@ -42,7 +56,12 @@ NUM_RACES = 30
 RACES_AT_ONCE = 10
 
 
-@pytest.fixture(params=[pytest.param(kind, marks=[pytest.mark.long] if kind == "object-s3" else []) for kind in KINDS])
+@pytest.fixture(
+    params=[
+        pytest.param(kind, marks=[pytest.mark.long] if kind == "object-s3" else [])
+        for kind in KINDS
+    ]
+)
 def make(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Maker:
     """Makes one more tier on the same place."""
     return maker(request.param, request, tmp_path, monkeypatch)
@@ -119,8 +138,13 @@ def test_create_never_replaces(tier: Tier) -> None:
     assert tier.read("a") == b"first"
 
 
-def race(tiers: list[Tier], paths: list[str], parts_of: Callable[[int], list[bytes]]) -> dict[str, list[int]]:
-    """All tiers create all paths at once; who won each. Many paths side by side, as a server may let losers wait a second."""
+def race(
+    tiers: list[Tier], paths: list[str], parts_of: Callable[[int], list[bytes]]
+) -> dict[str, list[int]]:
+    """All tiers create all paths at once; who won each.
+
+    Many paths side by side, as a server may let losers wait a second.
+    """
     won: dict[str, list[int]] = {path: [] for path in paths}
 
     def put(i: int, path: str) -> None:
@@ -131,12 +155,20 @@ def race(tiers: list[Tier], paths: list[str], parts_of: Callable[[int], list[byt
             pass
 
     for start in range(0, len(paths), RACES_AT_ONCE):
-        together([lambda i=i, path=path: put(i, path) for path in paths[start : start + RACES_AT_ONCE] for i in range(len(tiers))])  # type: ignore[misc]
+        together(
+            [
+                lambda i=i, path=path: put(i, path)
+                for path in paths[start : start + RACES_AT_ONCE]
+                for i in range(len(tiers))
+            ]
+        )  # type: ignore[misc]
     return won
 
 
 @pytest.mark.matrix(quick=1)
-def test_of_racing_creates_exactly_one_wins_and_stays_whole(tier: Tier, request: pytest.FixtureRequest) -> None:
+def test_of_racing_creates_exactly_one_wins_and_stays_whole(
+    tier: Tier, request: pytest.FixtureRequest
+) -> None:
     is_slow = "s3" in request.node.callspec.id and "bare" not in request.node.callspec.id
     paths = [f"race/{n:02d}" for n in range(5 if is_slow else NUM_RACES)]
     for path, winners in race([tier] * 8, paths, lambda i: [bytes([i]) * 1000] * 10).items():
@@ -218,7 +250,11 @@ def test_an_appended_object_is_one_object_in_every_call(tier: Tier) -> None:
         tier.append("runs/j.jsonl", data)
     whole = b"abcdefghijk"
     assert tier.size("runs/j.jsonl") == len(whole)
-    assert (tier.list(""), tier.list("runs"), tier.folders("runs")) == (["runs/j.jsonl"], ["runs/j.jsonl"], [])
+    assert (tier.list(""), tier.list("runs"), tier.folders("runs")) == (
+        ["runs/j.jsonl"],
+        ["runs/j.jsonl"],
+        [],
+    )
     for offset in range(len(whole) + 2):
         assert tier.read("runs/j.jsonl", offset) == whole[offset:]
         for length in range(len(whole) + 2):

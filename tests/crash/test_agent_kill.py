@@ -1,4 +1,6 @@
-"""The agent is killed at random moments while snapshots come in; what it had called committed is there afterwards, whole."""
+"""The agent is killed at random moments while snapshots come in; what it had called committed is
+there afterwards, whole.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 
 def train_until(job: FakeJob, end_s: float) -> int:
-    """Train and take snapshots without waiting for them; the newest step that was reported as committed."""
+    """Train and take snapshots without waiting for them; the newest step that was reported as
+    committed.
+    """
     committed = -1
     while time.monotonic() < end_s:
         job.train(1)
@@ -69,9 +73,14 @@ def test_I4_I5_a_cut_is_in_memory_after_the_trainers_end_at_any_moment(directory
         assert plan.step >= newest
         assert plan.source == "memory" or newest == -1
         train_until(job, time.monotonic() + rng.uniform(0.02, 0.2))
-        newest = min(max((slot.step for slot in rank.slots if slot.is_ready), default=-1) for rank in job.ranks)
+        newest = min(
+            max((slot.step for slot in rank.slots if slot.is_ready), default=-1)
+            for rank in job.ranks
+        )
         interrupted = rng.choice(job.ranks)
-        slot = next((slot for slot in interrupted.slots if not slot.is_ready and not slot.held), None)
+        slot = next(
+            (slot for slot in interrupted.slots if not slot.is_ready and not slot.held), None
+        )
         if slot is not None:
             slot.begin(interrupted.index(job.step + 1)).release()
         hang_up()

@@ -16,7 +16,9 @@ pytestmark = pytest.mark.long
 
 def refusal(status, code):
     body = f"<Error><Code>{code}</Code></Error>"
-    return f"HTTP/1.1 {status} No\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n{body}".encode()
+    return (
+        f"HTTP/1.1 {status} No\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n{body}"
+    ).encode()
 
 
 def oss(*, versioned=False, status=400, code="NotImplemented"):
@@ -44,7 +46,9 @@ def proxy(s3, monkeypatch):
         yield proxy
 
 
-@pytest.mark.parametrize(("server", "warning"), [(oss(), ""), (oss(status=501), ""), (oss(versioned=True), LOWER_LEVEL)])
+@pytest.mark.parametrize(
+    ("server", "warning"), [(oss(), ""), (oss(status=501), ""), (oss(versioned=True), LOWER_LEVEL)]
+)
 def test_checkpoints_are_saved_pruned_and_loaded(s3, proxy, server, warning):
     proxy.answer, url = server, s3.place()
     assert settled(tier_at(url))[1] == warning
@@ -52,7 +56,9 @@ def test_checkpoints_are_saved_pruned_and_loaded(s3, proxy, server, warning):
         warnings.simplefilter("ignore", CheckpointWarning)
         with unbroken.Store(url, keep=1) as store:
             for step in (1, 2):
-                store.save(step, {"w": torch.full((2_000_000,), float(step)), "step": step}, wait=True)
+                store.save(
+                    step, {"w": torch.full((2_000_000,), float(step)), "step": step}, wait=True
+                )
     assert unbroken.Store(url).load()["w"].unique().tolist() == [2]
     assert len(tier_at(url).list("packs")) == 1
 

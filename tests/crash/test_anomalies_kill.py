@@ -1,4 +1,6 @@
-"""Killed while poison is being dealt with: the same steps are skipped, and the end has the bits of a run that nobody killed."""
+"""Killed while poison is being dealt with: the same steps are skipped, and the end has the bits of
+a run that nobody killed.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,9 @@ ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = ROOT / "tests/scripts/anomalous_run.py"
 
 
-def launch(directory: Path, case: Case, faults: Sequence[dict[str, Any]], ranks: int = 3) -> tuple[int, str, str]:
+def launch(
+    directory: Path, case: Case, faults: Sequence[dict[str, Any]], ranks: int = 3
+) -> tuple[int, str, str]:
     """One `unbroken run` of the case with faults."""
     script = [SCRIPT, directory, msgspec.json.encode(case).decode()]
     return run_job(*script, ranks=ranks, faults=faults, fault_log=f"{directory}.faults", code=None)
@@ -35,15 +39,23 @@ def fault(at: str, step: int, rank: int, generation: int, action: str = "kill") 
 
 POISON = [
     fault("rollback.begin", 14, 1, 0),  # poison has been seen: 1 starts again from 10
-    fault("rollback.opened", 0, 2, 1),  # 1 has seen it again and opened 2; then 3 starts, and goes back to 4
-    fault("step.applied", 13, 0, 4),  # in the careful replay, after the skip: then 5 starts, and goes back to 6
-    fault("exchange.gather", 12, 2, 6, "raise"),  # a refused step in the careful replay is repeated in place
-    fault("capture.ready", 15, 1, 6),  # a poisoned snapshot, in memory on all ranks: 7 does not start from it, but goes back to 8 and 9
+    # 1 has seen it again and opened 2; then 3 starts, and goes back to 4.
+    fault("rollback.opened", 0, 2, 1),
+    # In the careful replay, after the skip: then 5 starts, and goes back to 6.
+    fault("step.applied", 13, 0, 4),
+    # A refused step in the careful replay is repeated in place.
+    fault("exchange.gather", 12, 2, 6, "raise"),
+    # A poisoned snapshot, in memory on all ranks: 7 does not start from it, but goes back to 8 and
+    # 9.
+    fault("capture.ready", 15, 1, 6),
 ]
 
 OWN = [
-    fault("rollback.begin", 13, 1, 0),  # the loop's first pass has applied poison, the loss of its second has told: 1 starts again
-    fault("step.applied", 13, 0, 2),  # in the careful replay, before anybody knows which step it is: 3 starts, and goes back to 4 and 5
+    # The loop's first pass has applied poison, the loss of its second has told: 1 starts again.
+    fault("rollback.begin", 13, 1, 0),
+    # In the careful replay, before anybody knows which step it is: 3 starts, and goes back to 4 and
+    # 5.
+    fault("step.applied", 13, 0, 2),
 ]
 
 WINDOW = [
@@ -56,14 +68,30 @@ WINDOW = [
 @pytest.mark.parametrize(
     ("case", "faults"),
     [
-        (Case(bad={7: "loss", 13: "gradient", 15: "gradient"}, units=3, unit=1, adam=True, asks=(15,)), POISON),
+        (
+            Case(
+                bad={7: "loss", 13: "gradient", 15: "gradient"},
+                units=3,
+                unit=1,
+                adam=True,
+                asks=(15,),
+            ),
+            POISON,
+        ),
         (
             Case(
                 bad={13: "spike"},
                 units=3,
                 adam=True,
                 asks=(16,),
-                spike={"action": "rollback", "threshold": 100.0, "window": 6, "warmup": 4, "back": 3, "ahead": 2},
+                spike={
+                    "action": "rollback",
+                    "threshold": 100.0,
+                    "window": 6,
+                    "warmup": 4,
+                    "back": 3,
+                    "ahead": 2,
+                },
             ),
             WINDOW,
         ),
@@ -71,12 +99,18 @@ WINDOW = [
     ],
     ids=["poison", "window", "own"],
 )
-def test_I13_killed_while_it_goes_back_and_replays(tmp_path: Path, case: Case, faults: list[dict[str, Any]]) -> None:
+def test_I13_killed_while_it_goes_back_and_replays(
+    tmp_path: Path, case: Case, faults: list[dict[str, Any]]
+) -> None:
     code, out, err = launch(tmp_path / "run", case, faults)
     assert code == 0, f"{out}\n{err}"
     struck = [(s.at, s.generation) for s in read_strikes(f"{tmp_path / 'run'}.faults")]
     assert struck == [(f["at"], f["generation"]) for f in faults], err
-    run_ranks([str(SCRIPT), str(tmp_path / "whole"), msgspec.json.encode(case).decode()], 1, {"PYTHONPATH": str(ROOT)})
+    run_ranks(
+        [str(SCRIPT), str(tmp_path / "whole"), msgspec.json.encode(case).decode()],
+        1,
+        {"PYTHONPATH": str(ROOT)},
+    )
     assert commits(tmp_path / "run")[-1].state_root == commits(tmp_path / "whole")[-1].state_root
     certificate = unbroken.open(str(tmp_path / "run")).certify(str(tmp_path / "whole"))
     assert (certificate.grade, certificate.problems) == ("exact", [])

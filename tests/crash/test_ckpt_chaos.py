@@ -1,4 +1,6 @@
-"""An example under ckpt-chaos, which others have written: ended at any file event of its saves, it goes on to the same bits."""
+"""An example under ckpt-chaos, which others have written: ended at any file event of its saves, it
+goes on to the same bits.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,10 @@ pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).resolve().parents[2]
 POINTS = 40
-NEWEST = "import sys, unbroken; newest = unbroken.open(sys.argv[1]).steps()[-1]; print(newest.step, newest.state_root)"
+NEWEST = (
+    "import sys, unbroken; newest = unbroken.open(sys.argv[1]).steps()[-1]; print(newest.step, "
+    "newest.state_root)"
+)
 
 
 @pytest.mark.slow
@@ -26,10 +31,23 @@ def test_I1_I9_ckpt_chaos_finds_no_way_to_harm_an_example(tmp_path: Path) -> Non
     pytest.importorskip("ckpt_chaos", reason="pip install ckpt-chaos")
     port = reserve_port()
     job = {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
-    command = [sys.executable, "-m", "ckpt_chaos", "run", "--max-points", str(POINTS), "--work", str(tmp_path), "--timeout", "300"]
+    command = [
+        sys.executable,
+        "-m",
+        "ckpt_chaos",
+        "run",
+        "--max-points",
+        str(POINTS),
+        "--work",
+        str(tmp_path),
+        "--timeout",
+        "300",
+    ]
     command += ["--result-cmd", f"{sys.executable} -c '{NEWEST}' {{out}}/run"]
     command += ["--", sys.executable, str(ROOT / "examples" / "train_dcp.py"), "{out}/run"]
-    done = subprocess.run(command, env={**os.environ, **job}, cwd=ROOT, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        command, env={**os.environ, **job}, cwd=ROOT, capture_output=True, text=True, check=False
+    )
     print(done.stdout, done.stderr)
     assert done.returncode == 0
     events = re.search(r"(\d+) file events", done.stdout)

@@ -1,4 +1,6 @@
-"""SIGKILL of `compact` anywhere, two at once, and random histories: every checkpoint keeps its bits, in old files or new (I2, I3)."""
+"""SIGKILL of `compact` anywhere, two at once, and random histories: every checkpoint keeps its
+bits, in old files or new (I2, I3).
+"""
 
 from __future__ import annotations
 
@@ -51,17 +53,23 @@ def run_compact(tier: DiskTier, lineage: str = "main") -> Compaction:
     return compact(tier, lineage, dry_run=False, clock=SystemClock(), nonces=SystemNonces())
 
 
-def assert_same_bits(tier: DiskTier, lineage: str = "main", wanted: tuple[int, ...] = (4, 5, 6)) -> None:
+def assert_same_bits(
+    tier: DiskTier, lineage: str = "main", wanted: tuple[int, ...] = (4, 5, 6)
+) -> None:
     repository = Repository.open(tier, lineage)
     assert tuple(steps(tier, lineage)) == wanted
     for commit in repository.visible():
-        assert load(repository, commit) == {part.piece.pointer: bytes(part.data) for part in drifting(commit.step)}
+        assert load(repository, commit) == {
+            part.piece.pointer: bytes(part.data) for part in drifting(commit.step)
+        }
     report = repository.verify()
     assert report.ok, report.bad
 
 
 def assert_completed(tier: DiskTier) -> None:
-    """One more leaves what is needed and nothing else, and has nothing more to do after that; the next writer goes on from the newest."""
+    """One more leaves what is needed and nothing else, and has nothing more to do after that; the
+    next writer goes on from the newest.
+    """
     run_compact(tier)
     assert_same_bits(tier)
     assert run_compact(tier).num_packs == 0
@@ -71,14 +79,18 @@ def assert_completed(tier: DiskTier) -> None:
     trainer.save(7, logical=drifting(7))
     trainer.collect(4)
     assert_same_bits(tier, wanted=(4, 5, 6, 7))
-    assert {*tier.list("manifests"), *tier.list("packs")} == objects_of(repository, Repository.open(tier).visible())
+    assert {*tier.list("manifests"), *tier.list("packs")} == objects_of(
+        repository, Repository.open(tier).visible()
+    )
     assert [path for path in Path(tier.root).rglob(".*") if ".tmp-" in path.name] == []
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("nth", [1, 2])
 @pytest.mark.parametrize("place", PLACES)
-def test_I2_I3_a_compacting_killed_at_a_named_place_is_completed_by_the_next(tmp_path: Path, place: str, nth: int) -> None:
+def test_I2_I3_a_compacting_killed_at_a_named_place_is_completed_by_the_next(
+    tmp_path: Path, place: str, nth: int
+) -> None:
     tier = prepared(tmp_path / "run")
 
     assert killed_at(place, nth, lambda: run_compact(tier)) or nth > 1, "every place is passed"
@@ -88,7 +100,9 @@ def test_I2_I3_a_compacting_killed_at_a_named_place_is_completed_by_the_next(tmp
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(5))
-def test_I2_I3_a_compacting_killed_at_any_moment_is_completed_by_the_next(tmp_path: Path, seed: int) -> None:
+def test_I2_I3_a_compacting_killed_at_any_moment_is_completed_by_the_next(
+    tmp_path: Path, seed: int
+) -> None:
     tier = prepared(tmp_path / "run")
 
     def act(say: Callable[[str], None]) -> None:
@@ -124,8 +138,12 @@ def test_two_at_once_one_does_it_and_none_harms(tmp_path: Path) -> None:
 
 
 @pytest.mark.matrix(quick=1)
-@pytest.mark.parametrize("seed", [1, 3, 7, 9, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(10, 60))])
-def test_I2_I3_whatever_the_history_every_checkpoint_of_every_lineage_keeps_its_bits(tmp_path: Path, seed: int) -> None:
+@pytest.mark.parametrize(
+    "seed", [1, 3, 7, 9, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(10, 60))]
+)
+def test_I2_I3_whatever_the_history_every_checkpoint_of_every_lineage_keeps_its_bits(
+    tmp_path: Path, seed: int
+) -> None:
     dice = random.Random(seed)
     tier = DiskTier(str(tmp_path / "run"))
     lineages = ["main"]
@@ -135,7 +153,9 @@ def test_I2_I3_whatever_the_history_every_checkpoint_of_every_lineage_keeps_its_
         trainer = start(tier, nonces=SystemNonces(), encoding=encoding, lineage=lineage)
         if turn and dice.random() < 0.3:  # back to an earlier one
             repository = Repository.open(tier, lineage, nonces=SystemNonces())
-            trainer = opened(repository, dice.choice(repository.visible()), SystemNonces(), encoding=encoding)
+            trainer = opened(
+                repository, dice.choice(repository.visible()), SystemNonces(), encoding=encoding
+            )
         for _ in range(dice.randint(1, 6)):
             visible = trainer.repository.visible()
             step = (visible[-1].step if visible else 0) + dice.randint(1, 3)
@@ -144,14 +164,25 @@ def test_I2_I3_whatever_the_history_every_checkpoint_of_every_lineage_keeps_its_
         trainer.collect(dice.randint(1, 4))
         if dice.random() < 0.5:
             name, there = f"b{turn}", Repository.open(tier, lineage)
-            make_branch(there, tier, dice.choice(steps(tier, lineage)), name, {}, clock=SystemClock(), nonces=SystemNonces())
+            make_branch(
+                there,
+                tier,
+                dice.choice(steps(tier, lineage)),
+                name,
+                {},
+                clock=SystemClock(),
+                nonces=SystemNonces(),
+            )
             lineages.append(name)
     before = {name: contents(tier, name) for name in lineages}
     size = sum(tier.size(path) for path in (*tier.list("packs"), *tier.list("manifests")))
     for name in dice.sample(lineages, len(lineages)):
         foreseen = compact(tier, name, dry_run=True, clock=SystemClock(), nonces=SystemNonces())
         made = run_compact(tier, name)
-        assert (made.steps, made.num_packs) == (foreseen.steps, foreseen.num_packs) or made.num_packs
+        assert (made.steps, made.num_packs) == (
+            foreseen.steps,
+            foreseen.num_packs,
+        ) or made.num_packs
         assert {one: contents(tier, one) for one in lineages} == before
     assert sum(tier.size(path) for path in (*tier.list("packs"), *tier.list("manifests"))) <= size
     assert [one.name for one in list_lineages(tier)] == ["main", *sorted(lineages[1:])]

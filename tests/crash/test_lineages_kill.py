@@ -1,4 +1,6 @@
-"""Two lineages of one folder, each with a writer of its own, and SIGKILL: a branch is there or not, and neither lineage harms the other."""
+"""Two lineages of one folder, each with a writer of its own, and SIGKILL: a branch is there or not,
+and neither lineage harms the other.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +46,9 @@ FLOATS = 20_000
 
 
 def branch(tier: DiskTier, step: int, name: str) -> None:
-    make_branch(Repository.open(tier), tier, step, name, {}, clock=SystemClock(), nonces=SystemNonces())
+    make_branch(
+        Repository.open(tier), tier, step, name, {}, clock=SystemClock(), nonces=SystemNonces()
+    )
 
 
 def prepared(root: Path) -> DiskTier:
@@ -56,11 +60,19 @@ def prepared(root: Path) -> DiskTier:
 
 
 def assert_tidy(tier: DiskTier, lineages: list[str]) -> None:
-    """All that is visible is whole. After a start and a collection in each lineage nothing is left that none of them needs."""
+    """All that is visible is whole.
+
+    After a start and a collection in each lineage nothing is left that none of them needs.
+    """
     for lineage in lineages:
         repository = Repository.open(tier, lineage)
-        assert [whole_value(load(repository, commit)) for commit in repository.visible()] == steps(tier, lineage)
-    trainers = [start(tier, nonces=SystemNonces(), num_floats=FLOATS, lineage=lineage) for lineage in lineages]
+        assert [whole_value(load(repository, commit)) for commit in repository.visible()] == steps(
+            tier, lineage
+        )
+    trainers = [
+        start(tier, nonces=SystemNonces(), num_floats=FLOATS, lineage=lineage)
+        for lineage in lineages
+    ]
     for trainer in trainers:
         trainer.save(trainer.generation.base_step + 1)
     for trainer in trainers * 2:  # what one lineage withdraws may have been another's to delete
@@ -75,7 +87,9 @@ def assert_tidy(tier: DiskTier, lineages: list[str]) -> None:
 
 @pytest.mark.parametrize("nth", [1, 2])
 @pytest.mark.parametrize("place", PLACES)
-def test_I1_I2_a_branch_killed_at_a_named_place_is_there_or_not(tmp_path: Path, place: str, nth: int) -> None:
+def test_I1_I2_a_branch_killed_at_a_named_place_is_there_or_not(
+    tmp_path: Path, place: str, nth: int
+) -> None:
     tier = prepared(tmp_path / "run")
     roots = [commit.state_root for commit in Repository.open(tier).visible()]
 
@@ -106,7 +120,9 @@ def test_I1_I2_a_branch_killed_at_a_named_place_is_there_or_not(tmp_path: Path, 
 def job(root: str, lineage: str, seed: int, say: Callable[[str], None]) -> None:
     """Save and collect for ever; every third state is one that the other lineage has, too."""
     tier = DiskTier(root)
-    lease = WriterLease.acquire(root, Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="now"), lineage)
+    lease = WriterLease.acquire(
+        root, Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="now"), lineage
+    )
     trainer = start(tier, nonces=SystemNonces(), num_floats=FLOATS, lineage=lineage)
     say(f"from {trainer.generation.base_step}")
     for step in range(trainer.generation.base_step + 1, 100_000):
@@ -119,8 +135,12 @@ def job(root: str, lineage: str, seed: int, say: Callable[[str], None]) -> None:
     del lease
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 12))])
-def test_I2_I6_two_writers_on_two_lineages_are_killed_and_neither_loses_anything(tmp_path: Path, seed: int) -> None:
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 12))]
+)
+def test_I2_I6_two_writers_on_two_lineages_are_killed_and_neither_loses_anything(
+    tmp_path: Path, seed: int
+) -> None:
     root = tmp_path / "run"
     tier = prepared(root)
     branch(tier, 2, "hot")
@@ -129,11 +149,20 @@ def test_I2_I6_two_writers_on_two_lineages_are_killed_and_neither_loses_anything
 
     def lives(lineage: str, pauses: list[float]) -> None:
         for pause_s in pauses:
-            said, status = in_child(lambda say: job(str(root), lineage, seed, say), kill_after_s=pause_s)
+            said, status = in_child(
+                lambda say: job(str(root), lineage, seed, say), kill_after_s=pause_s
+            )
             assert os.WIFSIGNALED(status), said
             assert os.WTERMSIG(status) == signal.SIGKILL
-            assert int(said[0].split()[1]) >= saved[lineage], "a start lost what a save had promised"
-            saved[lineage] = max([saved[lineage], *(int(line.split()[1]) for line in said if line.startswith("saved"))])
+            assert int(said[0].split()[1]) >= saved[lineage], (
+                "a start lost what a save had promised"
+            )
+            saved[lineage] = max(
+                [
+                    saved[lineage],
+                    *(int(line.split()[1]) for line in said if line.startswith("saved")),
+                ]
+            )
 
     pauses = {lineage: [dice.uniform(0.02, 0.3) for _ in range(4)] for lineage in saved}
     threads = [threading.Thread(target=lives, args=(lineage, pauses[lineage])) for lineage in saved]
@@ -149,7 +178,9 @@ def test_I2_I6_two_writers_on_two_lineages_are_killed_and_neither_loses_anything
 
 
 def look(tier: DiskTier, lineage: str) -> None:
-    """What a third process reads of a lineage while both are written: whole, or withdrawn meanwhile."""
+    """What a third process reads of a lineage while both are written: whole, or withdrawn
+    meanwhile.
+    """
     repository = Repository.open(tier, lineage)
     commit = repository.visible()[-1]
     try:
@@ -160,7 +191,9 @@ def look(tier: DiskTier, lineage: str) -> None:
 
 
 def try_branch(tier: DiskTier, name: str) -> int:
-    """Branch from the newest checkpoint of main, whose writer removes old ones meanwhile; 1 if it came in time."""
+    """Branch from the newest checkpoint of main, whose writer removes old ones meanwhile; 1 if it
+    came in time.
+    """
     try:
         branch(tier, steps(tier)[-1], name)
     except (NoCheckpoint, Damaged):
@@ -183,7 +216,7 @@ def test_a_second_writer_on_one_lineage_is_refused_and_told_who_holds_it(tmp_pat
 
     said, _ = in_child(act)
     assert said == [
-        f"{tier.root}/runs/hot/writer.json: process {os.getpid()} on {hostname()} (since now) is writing this run: stop it, "
-        "or choose another folder"
+        f"{tier.root}/runs/hot/writer.json: process {os.getpid()} on {hostname()} (since now) is "
+        "writing this run: stop it, or choose another folder"
     ]
     del leases

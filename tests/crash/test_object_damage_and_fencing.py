@@ -1,4 +1,5 @@
-"""Damage, the choice of a step and second writers in an object store, through `Store`, `open` and the commands, on a real S3 server.
+"""Damage, the choice of a step and second writers in an object store, through `Store`, `open` and
+the commands, on a real S3 server.
 
 An object store has no empty folders, temporary files or locks, so their cases are left out.
 """
@@ -16,7 +17,15 @@ import torch
 
 import unbroken
 from tests.rigs.stripped import Stripped
-from unbroken.core.errors import CheckpointWarning, Damaged, Fenced, ForeignFolder, NoCheckpoint, Permanent, SaveFailed
+from unbroken.core.errors import (
+    CheckpointWarning,
+    Damaged,
+    Fenced,
+    ForeignFolder,
+    NoCheckpoint,
+    Permanent,
+    SaveFailed,
+)
 from unbroken.core.ports import Tier
 from unbroken.store import paths
 from unbroken.store.commits.catalog import Catalog
@@ -69,7 +78,10 @@ def value_of(found: Any) -> float:
 def objects_of(tier: Tier, step: int) -> list[str]:
     """What step `step` alone needs: its log entry, manifest and packs."""
     log = Log.open(tier)
-    needs = {c.step: Catalog(tier).packs(c) | {ref.path for ref in c.manifests} for c in visible(log.state)}
+    needs = {
+        c.step: Catalog(tier).packs(c) | {ref.path for ref in c.manifests}
+        for c in visible(log.state)
+    }
     others = set().union(*(found for other, found in needs.items() if other != step))
     return [*sorted(needs[step] - others), paths.log_entry("main", log.head)]
 
@@ -81,9 +93,13 @@ def cut(tier: Tier, path: str) -> None:
 
 
 @pytest.mark.parametrize("harm", ["delete", "cut"])
-def test_of_a_newest_checkpoint_that_is_not_whole_the_one_before_is_loaded(url: str, level: str, harm: str) -> None:
+def test_of_a_newest_checkpoint_that_is_not_whole_the_one_before_is_loaded(
+    url: str, level: str, harm: str
+) -> None:
     save(url, (10, 20, 30))
-    damage: Callable[[Tier, str], None] = (lambda tier, path: tier.delete(path)) if harm == "delete" else cut
+    damage: Callable[[Tier, str], None] = (
+        (lambda tier, path: tier.delete(path)) if harm == "delete" else cut
+    )
     tier = tier_at(url)
     for path in objects_of(tier, 30):
         raw = tier.read(path)
@@ -119,7 +135,15 @@ def test_numbers_are_compared_as_numbers(url: str) -> None:
 def test_strays_change_nothing(url: str) -> None:
     save(url, (10, 20))
     tier = tier_at(url)
-    strays = ["handpicked/x", "step_abc/y", "step_-5/z", "5000", ".step_2000.tmp/a", "manifests/000000005000.json", "packs/ab/x.pack"]
+    strays = [
+        "handpicked/x",
+        "step_abc/y",
+        "step_-5/z",
+        "5000",
+        ".step_2000.tmp/a",
+        "manifests/000000005000.json",
+        "packs/ab/x.pack",
+    ]
     for path in (*strays, "runs/main/log/9.json", "runs/main/log/5000"):
         tier.create(path, [b"stray"])
     assert unbroken.Store(url).latest() == 20
@@ -197,7 +221,9 @@ def test_without_put_if_absent_a_later_writer_still_fences_an_earlier_one_and_th
     with pytest.raises((SaveFailed, Fenced), match="generation 1 was opened meanwhile"):
         first.save(3, state(1.0), wait=True)
     now = {path: tier_at(url).read(path) for path in tier_at(url).list("")}
-    assert {path: now.get(path) for path in before} == before, "nothing of the newer writer was replaced"
+    assert {path: now.get(path) for path in before} == before, (
+        "nothing of the newer writer was replaced"
+    )
     with pytest.warns(CheckpointWarning, match="passed over: step 3: its log entry is missing"):
         assert value_of(unbroken.open(url).load()) == 2.0
     second.close()

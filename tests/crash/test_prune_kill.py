@@ -1,4 +1,6 @@
-"""SIGKILL of `prune` anywhere, and two of them at once: what the rules keep is whole, and the next one completes it (I2)."""
+"""SIGKILL of `prune` anywhere, and two of them at once: what the rules keep is whole, and the next
+one completes it (I2).
+"""
 
 from __future__ import annotations
 
@@ -49,7 +51,9 @@ def prepared(root: Path, encoding: Encoding | None = None) -> DiskTier:
 
 
 def run_prune(tier: DiskTier, newest: int = 1) -> None:
-    prune(tier, "main", Keep(newest=newest), dry_run=False, clock=SystemClock(), nonces=SystemNonces())
+    prune(
+        tier, "main", Keep(newest=newest), dry_run=False, clock=SystemClock(), nonces=SystemNonces()
+    )
 
 
 def assert_whole(tier: DiskTier) -> list[int]:
@@ -63,11 +67,15 @@ def assert_whole(tier: DiskTier) -> list[int]:
 
 
 def assert_completed(tier: DiskTier) -> None:
-    """One more pruning leaves what the rules keep and nothing else; the next writer goes on from the newest."""
+    """One more pruning leaves what the rules keep and nothing else; the next writer goes on from
+    the newest.
+    """
     run_prune(tier)
     assert assert_whole(tier) == [2, 6]
     repository = Repository.open(tier)
-    assert {*tier.list("manifests"), *tier.list("packs")} == objects_of(repository, repository.visible())
+    assert {*tier.list("manifests"), *tier.list("packs")} == objects_of(
+        repository, repository.visible()
+    )
     assert [path for path in Path(tier.root).rglob(".*") if ".tmp-" in path.name] == []
     trainer = start(tier, nonces=SystemNonces(), num_floats=FLOATS)
     assert trainer.generation.base_step == 6
@@ -89,7 +97,9 @@ def test_I2_a_prune_killed_at_a_named_place_is_completed_by_the_next(
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_I2_a_prune_killed_at_any_moment_is_completed_by_the_next(tmp_path: Path, seed: int) -> None:
+def test_I2_a_prune_killed_at_any_moment_is_completed_by_the_next(
+    tmp_path: Path, seed: int
+) -> None:
     tier = prepared(tmp_path / "run")
 
     def act(say: Callable[[str], None]) -> None:
@@ -103,7 +113,9 @@ def test_I2_a_prune_killed_at_any_moment_is_completed_by_the_next(tmp_path: Path
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_two_prunes_at_once_one_is_refused_or_finds_nothing_and_none_harms(tmp_path: Path, seed: int) -> None:
+def test_two_prunes_at_once_one_is_refused_or_finds_nothing_and_none_harms(
+    tmp_path: Path, seed: int
+) -> None:
     tier = prepared(tmp_path / "run")
     reads, writes = zip(*(os.pipe() for _ in range(3)), strict=True)
     pids = []
@@ -140,7 +152,10 @@ def test_I2_a_reader_beside_a_prune_always_finds_the_newest_whole(tmp_path: Path
     done, num_looks = 0, 0
     while not done:
         repository = Repository.open(tier)
-        assert newest_good(repository, lambda commit: whole_value(load(repository, commit))).value == 6  # noqa: B023  (used at once)
+        # Used at once.
+        assert (
+            newest_good(repository, lambda commit: whole_value(load(repository, commit))).value == 6  # noqa: B023
+        )
         num_looks += 1
         done = os.waitpid(pid, os.WNOHANG)[0]
     assert num_looks > 1

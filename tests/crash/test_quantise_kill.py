@@ -1,4 +1,6 @@
-"""SIGKILL of `quantise` anywhere: every checkpoint is whole, exact or quantised, and the newest are exact (I1, I2, I3)."""
+"""SIGKILL of `quantise` anywhere: every checkpoint is whole, exact or quantised, and the newest are
+exact (I1, I2, I3).
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,9 @@ def assert_nothing_is_lost(tier: DiskTier, wanted: tuple[int, ...] = (1, 2, 3)) 
     for commit in all_of(tier):
         found, exact = load(repository, commit), saved(commit.step)
         assert is_exact(commit) or commit.step < 3
-        assert {name for name in exact if found[name] != exact[name]} <= (set() if is_exact(commit) else LOSSY)
+        assert {name for name in exact if found[name] != exact[name]} <= (
+            set() if is_exact(commit) else LOSSY
+        )
     report = repository.verify()
     assert report.ok, report.bad
 
@@ -72,16 +76,22 @@ def assert_completed(tier: DiskTier) -> None:
 
 
 @pytest.mark.parametrize("place", PLACES)
-def test_I1_I2_I3_a_quantising_killed_at_a_named_place_is_completed_by_the_next(tmp_path: Path, place: str) -> None:
+def test_I1_I2_I3_a_quantising_killed_at_a_named_place_is_completed_by_the_next(
+    tmp_path: Path, place: str
+) -> None:
     for nth in (1, 2):
         tier = prepared(tmp_path / f"run{nth}")
-        assert killed_at(place, nth, lambda tier=tier: quantised(tier, keep_exact=1)) or nth > 1, "every place is passed"
+        assert killed_at(place, nth, lambda tier=tier: quantised(tier, keep_exact=1)) or nth > 1, (
+            "every place is passed"
+        )
         assert_nothing_is_lost(tier)
         assert_completed(tier)
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_I1_I2_I3_a_quantising_killed_at_any_moment_is_completed_by_the_next(tmp_path: Path, seed: int) -> None:
+def test_I1_I2_I3_a_quantising_killed_at_any_moment_is_completed_by_the_next(
+    tmp_path: Path, seed: int
+) -> None:
     tier = prepared(tmp_path / "run")
 
     def act(say: Callable[[str], None]) -> None:

@@ -1,4 +1,6 @@
-"""A branch is removed: at any moment it is there, without checkpoints, or gone, and no other lineage loses anything (I2)."""
+"""A branch is removed: at any moment it is there, without checkpoints, or gone, and no other
+lineage loses anything (I2).
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,13 @@ from unbroken.store.commits.removal import orphans
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
-REMOVAL = ["remove.withdrawn", "remove.marked", "remove.manifests", "remove.packs", "remove.records"]
+REMOVAL = [
+    "remove.withdrawn",
+    "remove.marked",
+    "remove.manifests",
+    "remove.packs",
+    "remove.records",
+]
 PLACES = [*REMOVAL, "store.log.after_create", "store.delete", "store.create.before_link"]
 
 
@@ -42,7 +50,9 @@ def needed_by(tier: DiskTier, lineage: str = "main") -> set[str]:
 
 
 def two(root: Path) -> DiskTier:
-    """`main` with steps 2 and 3; the branch `hot` from step 1, which `main` has given up, with a step 2 of its own."""
+    """`main` with steps 2 and 3; the branch `hot` from step 1, which `main` has given up, with a
+    step 2 of its own.
+    """
     tier = prepared(root)
     branch(tier, 1, "hot")
     hot = start(tier, nonces=SystemNonces(), num_floats=FLOATS, lineage="hot")
@@ -82,7 +92,9 @@ def test_a_branch_goes_with_all_that_only_it_needs_and_its_name_is_free(tmp_path
     assert objects(tier) == before - borrowed == needed
     assert gone.steps == foreseen.steps == [1, 2]
     assert foreseen.freed_bytes <= gone.freed_bytes, "its withdrawal wrote two log entries"
-    assert bytes_before - sum(map(tier.size, tier.list(""))) >= foreseen.freed_bytes > 2 * 4 * FLOATS
+    assert (
+        bytes_before - sum(map(tier.size, tier.list(""))) >= foreseen.freed_bytes > 2 * 4 * FLOATS
+    )
     assert names(tier) == ["main"] and tier.folders("runs") == ["main"]
     with pytest.raises(NoCheckpoint, match="no lineage 'hot' here; there are main"):
         remove(tier, "hot")
@@ -98,12 +110,19 @@ def test_what_others_need_of_a_branch_stays(tmp_path: Path) -> None:
     remove(tier, "warm")
     for lineage in ("main", "hot"):
         repository = Repository.open(tier, lineage)
-        assert [whole_value(load(repository, commit)) for commit in repository.visible()] == ([3, 4] if lineage == "main" else [1, 7])
+        assert [whole_value(load(repository, commit)) for commit in repository.visible()] == (
+            [3, 4] if lineage == "main" else [1, 7]
+        )
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("place", "nth"), [*((place, 1) for place in PLACES), *((place, 3) for place in PLACES[len(REMOVAL) :])])
-def test_I2_a_removal_killed_at_a_named_place_is_finished_by_the_next(tmp_path: Path, place: str, nth: int) -> None:
+@pytest.mark.parametrize(
+    ("place", "nth"),
+    [*((place, 1) for place in PLACES), *((place, 3) for place in PLACES[len(REMOVAL) :])],
+)
+def test_I2_a_removal_killed_at_a_named_place_is_finished_by_the_next(
+    tmp_path: Path, place: str, nth: int
+) -> None:
     tier = two(tmp_path / "run")
 
     def act(say: Callable[[str], None]) -> None:
@@ -148,7 +167,13 @@ def test_while_a_branch_is_being_removed_it_is_neither_trained_nor_made_anew(
         with pytest.raises((Refused, Fenced)):
             branch(tier, 3, "hot")
         if place != "remove.withdrawn":
-            with pytest.raises(Refused, match="lineage 'hot' is being removed: finish that with `unbroken branch --remove hot`"):
+            with pytest.raises(
+                Refused,
+                match=(
+                    "lineage 'hot' is being removed: finish that with `unbroken branch --remove "
+                    "hot`"
+                ),
+            ):
                 Repository.open(tier, "hot")
             assert names(tier) == ["main"]
         with pytest.raises(UnbrokenError):
@@ -167,7 +192,15 @@ def test_while_a_branch_is_being_removed_it_is_neither_trained_nor_made_anew(
 
 
 def beget(tier: DiskTier) -> None:
-    make_branch(Repository.open(tier, "hot"), tier, 2, "cool", {}, clock=SystemClock(), nonces=SystemNonces())
+    make_branch(
+        Repository.open(tier, "hot"),
+        tier,
+        2,
+        "cool",
+        {},
+        clock=SystemClock(),
+        nonces=SystemNonces(),
+    )
 
 
 @pytest.mark.long
@@ -194,9 +227,13 @@ def _refused(tier: DiskTier) -> None:
 def test_I2_a_branch_that_looked_at_its_base_before_the_withdrawal_is_seen_after_it(
     tmp_path: Path, strike: Callable[[str, Callable[[], None]], None]
 ) -> None:
-    """It is begun after the first look of the removal, so that only the second one sees it. What it stands on stays."""
+    """It is begun after the first look of the removal, so that only the second one sees it.
+
+    What it stands on stays.
+    """
     tier = two(tmp_path / "run")
-    strike("store.log.before_create", lambda: beget(tier))  # of the generation by which the removal fences others
+    # Of the generation by which the removal fences others.
+    strike("store.log.before_create", lambda: beget(tier))
     _refused(tier)
     cool = Repository.open(tier, "cool")
     assert [whole_value(load(cool, commit)) for commit in cool.visible()] == [7]
@@ -219,7 +256,9 @@ def test_what_may_not_be_removed_is_refused_by_name(tmp_path: Path) -> None:
     tier.create(entry, [raw[:100]])
     with pytest.raises(Exception, match=r"its log cannot be read|main"):
         remove(tier, "hot")
-    assert names(tier) == ["main", "hot"], "what main needs is not known: nothing was deleted, and nothing marked"
+    assert names(tier) == ["main", "hot"], (
+        "what main needs is not known: nothing was deleted, and nothing marked"
+    )
 
 
 def test_a_lineage_of_which_the_log_is_damaged_can_be_removed(tmp_path: Path) -> None:
@@ -233,7 +272,9 @@ def test_a_lineage_of_which_the_log_is_damaged_can_be_removed(tmp_path: Path) ->
     assert_tidy(tier, ["main"])
 
 
-def test_a_lineage_made_anew_under_the_name_of_a_removed_one_is_seen_by_who_knew_that_one(tmp_path: Path) -> None:
+def test_a_lineage_made_anew_under_the_name_of_a_removed_one_is_seen_by_who_knew_that_one(
+    tmp_path: Path,
+) -> None:
     tier = two(tmp_path / "run")
     main = start(tier, nonces=SystemNonces(), num_floats=FLOATS)
     main.save(5)
@@ -260,7 +301,8 @@ def test_files_of_a_lineage_removed_by_hand_are_found(tmp_path: Path) -> None:
     gone = remove_orphans(str(root))
     assert (gone.num_files, gone.freed_bytes) == (foreseen.num_files, foreseen.freed_bytes)
     assert gone.num_files >= 2
-    start(tier, nonces=SystemNonces(), num_floats=FLOATS).collect(2)  # what main had lent it is main's to collect
+    # What main had lent it is main's to collect.
+    start(tier, nonces=SystemNonces(), num_floats=FLOATS).collect(2)
     assert_tidy(tier, ["main"])
 
 
@@ -268,11 +310,14 @@ def test_I2_a_branch_created_while_orphans_are_looked_for_keeps_its_files(
     tmp_path: Path, strike: Callable[[str, Callable[[], None]], None]
 ) -> None:
     tier = two(tmp_path / "run")
-    for place in ("orphans.listed", "branch.before_commit"):  # after the listing; and before it, where it has packs and no commit
+    # After the listing; and before it, where it has packs and no commit.
+    for place in ("orphans.listed", "branch.before_commit"):
         name = f"new-{place.partition('.')[0]}"
 
         def beget(name: str = name) -> None:
-            make_branch(Repository.open(tier), tier, 3, name, {}, clock=SystemClock(), nonces=SystemNonces())
+            make_branch(
+                Repository.open(tier), tier, 3, name, {}, clock=SystemClock(), nonces=SystemNonces()
+            )
 
         if place == "orphans.listed":
             strike(place, beget)
@@ -290,8 +335,12 @@ def test_I2_a_branch_created_while_orphans_are_looked_for_keeps_its_files(
 
 
 @pytest.mark.parametrize("nth", [1, 2, 3])
-def test_I2_a_branch_created_after_the_lineages_were_listed_has_no_orphans(tmp_path: Path, nth: int) -> None:
-    """Objects are listed before logs are read: the other way round those of such a branch would be listed, and no log of theirs known."""
+def test_I2_a_branch_created_after_the_lineages_were_listed_has_no_orphans(
+    tmp_path: Path, nth: int
+) -> None:
+    """Objects are listed before logs are read: the other way round those of such a branch would be
+    listed, and no log of theirs known.
+    """
     tier = two(tmp_path / "run")
 
     class Late(DiskTier):
@@ -301,7 +350,15 @@ def test_I2_a_branch_created_after_the_lineages_were_listed_has_no_orphans(tmp_p
             found = super().folders(prefix)
             self.num_listings += 1
             if self.num_listings == nth:
-                make_branch(Repository.open(tier), tier, 3, "new", {}, clock=SystemClock(), nonces=SystemNonces())
+                make_branch(
+                    Repository.open(tier),
+                    tier,
+                    3,
+                    "new",
+                    {},
+                    clock=SystemClock(),
+                    nonces=SystemNonces(),
+                )
             return found
 
     assert orphans(Late(tier.root)) == []
@@ -333,12 +390,16 @@ def test_files_of_a_log_that_has_lost_its_newest_entries_are_no_orphans(tmp_path
     assert [whole_value(load(hot, commit)) for commit in hot.visible()] == [1, 7]
 
 
-def test_orphans_are_not_looked_for_where_a_log_is_damaged_or_main_is_written(tmp_path: Path) -> None:
+def test_orphans_are_not_looked_for_where_a_log_is_damaged_or_main_is_written(
+    tmp_path: Path,
+) -> None:
     tier = two(tmp_path / "run")
     path = paths.log_entry("hot", 2)
     tier.delete(path)
     tier.create(path, [b"{}"])
-    with pytest.raises(Refused, match="cannot tell which files are orphaned, and nothing has been removed"):
+    with pytest.raises(
+        Refused, match="cannot tell which files are orphaned, and nothing has been removed"
+    ):
         remove_orphans(str(tmp_path / "run"))
     with pytest.raises(Refused, match="not in an object store"):
         remove_orphans("s3://bucket/run")

@@ -1,4 +1,6 @@
-"""Two hosts share a run folder through a file system that caches attributes and missing names, as NFS does."""
+"""Two hosts share a run folder through a file system that caches attributes and missing names, as
+NFS does.
+"""
 
 import pytest
 
@@ -11,7 +13,10 @@ from unbroken.store.logs.lease import WriterLease, read_lease
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
-pytestmark = [pytest.mark.long, pytest.mark.skipif(bool(powerloss.missing()), reason=powerloss.missing())]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.skipif(bool(powerloss.missing()), reason=powerloss.missing()),
+]
 
 
 @pytest.fixture(scope="module")
@@ -56,7 +61,9 @@ def test_I1_nodes_commit_together_without_replaying_the_log(hosts, monkeypatch):
     cluster = Cluster(first.repository, first.journal, SystemNonces(), lambda: b)
     cluster.save(1, spread(golden_state(1), 1, (3,), 3))
     with monkeypatch.context() as patch:
-        patch.setattr(Repository, "open", lambda *_: pytest.fail("a follower read the whole log again"))
+        patch.setattr(
+            Repository, "open", lambda *_: pytest.fail("a follower read the whole log again")
+        )
         for step in (2, 3):
             commit = cluster.save(step, spread(golden_state(step), step, (3,), 3))
             cluster.collect(1)
@@ -74,7 +81,14 @@ def test_I6_a_writer_is_fenced_by_an_entry_that_it_had_found_missing(hosts):
     with pytest.raises(Fenced, match="generation 1"):
         old.collect(1)
     with pytest.raises(Fenced, match="generation 1 was opened meanwhile"):
-        old.repository.commit(manifests=[waiting], milestone=False, journal_head="", journal_lines=0, writer=WRITER, clock=StillClock())
+        old.repository.commit(
+            manifests=[waiting],
+            milestone=False,
+            journal_head="",
+            journal_lines=0,
+            writer=WRITER,
+            clock=StillClock(),
+        )
     assert steps(a) == steps(b) == [1, 5]
 
 

@@ -22,7 +22,13 @@ INDEX = SlotIndex(
     rank=0,
     world_size=1,
     milestone=False,
-    pieces=(Placed(piece=Piece(pointer="/w", dtype="uint8", shape=(DATA_BYTES,)), offset=0, size_bytes=DATA_BYTES),),
+    pieces=(
+        Placed(
+            piece=Piece(pointer="/w", dtype="uint8", shape=(DATA_BYTES,)),
+            offset=0,
+            size_bytes=DATA_BYTES,
+        ),
+    ),
 )
 
 WRITER = """
@@ -45,7 +51,9 @@ while True:
 
 
 def newest_whole(slots: list[Slot]) -> int:
-    """Step of the newest READY slot after checking that every READY slot is whole; 0 if there is none."""
+    """Step of the newest READY slot after checking that every READY slot is whole; 0 if there is
+    none.
+    """
     newest = 0
     for slot in slots:
         if slot.is_ready:
@@ -56,7 +64,9 @@ def newest_whole(slots: list[Slot]) -> int:
 
 
 def ready_of_a_frozen(pid: int, slots: list[Slot]) -> list[Slot]:
-    """The READY slots, seen while their writer stands still: read one after the other beside a living writer they are no one moment's."""
+    """The READY slots, seen while their writer stands still: read one after the other beside a
+    living writer they are no one moment's.
+    """
     os.kill(pid, signal.SIGSTOP)
     os.waitpid(pid, os.WUNTRACED)
     frozen = [slot for slot in slots if slot.is_ready]
@@ -73,7 +83,14 @@ def test_I4_after_a_kill_at_any_moment_ready_is_whole_and_one_slot_is_ready() ->
     newest, states = 0, set()
     for _ in range(12):
         process = subprocess.Popen(
-            [sys.executable, "-c", WRITER, __import__("msgspec").json.encode(INDEX).decode(), str(size), *(str(s.fd) for s in slots)],
+            [
+                sys.executable,
+                "-c",
+                WRITER,
+                __import__("msgspec").json.encode(INDEX).decode(),
+                str(size),
+                *(str(s.fd) for s in slots),
+            ],
             pass_fds=[slot.fd for slot in slots],
             stdout=subprocess.PIPE,
         )
@@ -99,7 +116,9 @@ def test_I4_after_a_kill_at_any_moment_ready_is_whole_and_one_slot_is_ready() ->
 
 
 def test_I4_an_agent_that_announces_itself_too_late_does_not_disturb_the_writer() -> None:
-    """Between claim and begin the hold word may be set for a moment: the agent has not seen WRITING yet."""
+    """Between claim and begin the hold word may be set for a moment: the agent has not seen WRITING
+    yet.
+    """
     size = slot_bytes(INDEX)
     slot = Slot(memory_file("test", size), size)
     assert slot.claim()
@@ -118,7 +137,14 @@ def test_I4_a_reader_that_holds_a_slot_is_never_overwritten() -> None:
     slots = [Slot(memory_file("test", size), size) for _ in range(3)]
     writer = WRITER.replace("assert slot is not None", "\n    if slot is None:\n        continue")
     process = subprocess.Popen(
-        [sys.executable, "-c", writer, __import__("msgspec").json.encode(INDEX).decode(), str(size), *(str(s.fd) for s in slots)],
+        [
+            sys.executable,
+            "-c",
+            writer,
+            __import__("msgspec").json.encode(INDEX).decode(),
+            str(size),
+            *(str(s.fd) for s in slots),
+        ],
         pass_fds=[slot.fd for slot in slots],
     )
     try:

@@ -1,4 +1,6 @@
-"""A disk that is full or forbids writing: the save fails with its errno, the older checkpoint is untouched, the next save works (I9)."""
+"""A disk that is full or forbids writing: the save fails with its errno, the older checkpoint is
+untouched, the next save works (I9).
+"""
 
 from __future__ import annotations
 
@@ -25,12 +27,18 @@ NUM_FLOATS = 100_000
 
 def steps(tier: DiskTier) -> list[int]:
     repository = Repository.open(tier)
-    assert [whole_value(load(repository, c)) for c in repository.visible()] == [c.step for c in repository.visible()]
+    assert [whole_value(load(repository, c)) for c in repository.visible()] == [
+        c.step for c in repository.visible()
+    ]
     return [c.step for c in repository.visible()]
 
 
 def tree(root: Path) -> dict[str, bytes]:
-    return {str(p.relative_to(root)): p.read_bytes() for p in root.rglob("*") if p.is_file() and "journal" not in p.parts}
+    return {
+        str(p.relative_to(root)): p.read_bytes()
+        for p in root.rglob("*")
+        if p.is_file() and "journal" not in p.parts
+    }
 
 
 def limited_saves(root: Path, limit: int, say: Callable[[str], None]) -> None:
@@ -49,7 +57,9 @@ def limited_saves(root: Path, limit: int, say: Callable[[str], None]) -> None:
             assert isinstance(e.__cause__, OSError)
             say(f"errno {e.__cause__.errno}")
         finally:
-            resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
+            resource.setrlimit(
+                resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY)
+            )
         assert before.items() <= tree(root).items()
         say(f"visible {steps(tier)}")
     trainer.save(30)
@@ -60,7 +70,9 @@ def limited_saves(root: Path, limit: int, say: Callable[[str], None]) -> None:
 
 
 @pytest.mark.parametrize("limit", [0, 1, 100, 1000, 4096, NUM_FLOATS * 2, NUM_FLOATS * 4 + 5000])
-def test_I9_a_save_that_cannot_write_is_an_error_with_its_errno_and_harms_nothing(tmp_path: Path, limit: int) -> None:
+def test_I9_a_save_that_cannot_write_is_an_error_with_its_errno_and_harms_nothing(
+    tmp_path: Path, limit: int
+) -> None:
     said, status = in_child(lambda say: limited_saves(tmp_path / "run", limit, say))
     assert status == 0, said
     assert said == [
@@ -76,14 +88,20 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     """1 MiB of tmpfs; needs the right to mount."""
     place = tmp_path / "small"
     place.mkdir()
-    done = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(place)], capture_output=True, check=False)
+    done = subprocess.run(
+        ["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(place)],
+        capture_output=True,
+        check=False,
+    )
     if done.returncode != 0:
         pytest.skip("may not mount a tmpfs")
     yield place
     subprocess.run(["umount", str(place)], check=True)
 
 
-def test_I9_a_full_disk_is_an_error_and_training_goes_on_when_there_is_room_again(small_disk: Path) -> None:
+def test_I9_a_full_disk_is_an_error_and_training_goes_on_when_there_is_room_again(
+    small_disk: Path,
+) -> None:
     tier = DiskTier(str(small_disk / "run"))
     trainer = start(tier, num_floats=50_000)
     trainer.save(10)

@@ -1,4 +1,6 @@
-"""SIGKILL of the writer anywhere in the store: what is visible is whole, and the next run goes on from it and cleans up."""
+"""SIGKILL of the writer anywhere in the store: what is visible is whole, and the next run goes on
+from it and cleans up.
+"""
 
 from __future__ import annotations
 
@@ -39,8 +41,19 @@ LARGE = 20_000
 """Numbers of which a piece has chunks of its own, so that they can be differences."""
 
 
-def train(tier: DiskTier, steps: range, say: Callable[[str], None], keep: int = 2, encoding: Encoding | None = None) -> None:
-    trainer = start(tier, nonces=SystemNonces(), num_floats=1000 if encoding is None else LARGE, encoding=encoding)
+def train(
+    tier: DiskTier,
+    steps: range,
+    say: Callable[[str], None],
+    keep: int = 2,
+    encoding: Encoding | None = None,
+) -> None:
+    trainer = start(
+        tier,
+        nonces=SystemNonces(),
+        num_floats=1000 if encoding is None else LARGE,
+        encoding=encoding,
+    )
     say("ready")
     for step in steps:
         say(f"begin {step}")
@@ -54,7 +67,9 @@ def temporaries(root: Path) -> list[Path]:
 
 
 def assert_recovers(root: Path, at_least: int, at_most: int) -> None:
-    """Every visible checkpoint is whole, the newest within bounds; a good run afterwards leaves nothing behind."""
+    """Every visible checkpoint is whole, the newest within bounds; a good run afterwards leaves
+    nothing behind.
+    """
     tier = DiskTier(str(root))
     repository = Repository.open(tier)
     values = [whole_value(load(repository, commit)) for commit in repository.visible()]
@@ -67,7 +82,9 @@ def assert_recovers(root: Path, at_least: int, at_most: int) -> None:
     assert trainer.generation.base_step == newest
     trainer.save(newest + 1)
     trainer.collect(1)
-    assert {*tier.list("manifests"), *tier.list("packs")} == objects_of(trainer.repository, trainer.repository.visible())
+    assert {*tier.list("manifests"), *tier.list("packs")} == objects_of(
+        trainer.repository, trainer.repository.visible()
+    )
     assert temporaries(root) == []
     report = trainer.repository.verify()
     assert report.ok, report.bad
@@ -77,7 +94,9 @@ def assert_recovers(root: Path, at_least: int, at_most: int) -> None:
 @pytest.mark.parametrize("encoding", [None, Encoding(max_depth=3)], ids=["whole", "differences"])
 @pytest.mark.parametrize("nth", [1, 2])
 @pytest.mark.parametrize("place", PLACES)
-def test_I1_I2_killed_at_a_named_place_nothing_is_half_there(tmp_path: Path, place: str, nth: int, encoding: Encoding | None) -> None:
+def test_I1_I2_killed_at_a_named_place_nothing_is_half_there(
+    tmp_path: Path, place: str, nth: int, encoding: Encoding | None
+) -> None:
     tier = DiskTier(str(tmp_path / "run"))
 
     def act(say: Callable[[str], None]) -> None:
@@ -108,7 +127,9 @@ def test_killed_at_any_moment_the_newest_is_whole_and_not_older_than_the_last_sa
 ) -> None:
     tier = DiskTier(str(tmp_path / "run"))
     delay_s = random.Random(seed).uniform(0.001, 0.05)
-    said, status = in_child(lambda say: train(tier, range(1, 100_000), say, encoding=encoding), kill_after_s=delay_s)
+    said, status = in_child(
+        lambda say: train(tier, range(1, 100_000), say, encoding=encoding), kill_after_s=delay_s
+    )
     assert os.WTERMSIG(status) == signal.SIGKILL
     ended = [int(line.split()[1]) for line in said if line.startswith("end")]
     begun = [int(line.split()[1]) for line in said if line.startswith("begin")]

@@ -1,4 +1,6 @@
-"""A run's whole life on a real S3 server: made, killed, gone on with, collected, raced for, fenced; the same with answers that are lost."""
+"""A run's whole life on a real S3 server: made, killed, gone on with, collected, raced for, fenced;
+the same with answers that are lost.
+"""
 
 from __future__ import annotations
 
@@ -73,8 +75,13 @@ def test_a_run_lives_in_a_bucket(url: str) -> None:
     again.collect(keep_newest=1)
     tier = ObjectTier(url)
     assert steps(tier) == [6]
-    assert {*tier.list("manifests"), *tier.list("packs")} == objects_of(again.repository, again.repository.visible())
-    assert tier.list(paths.journal_folder("main")) == [paths.journal("main", 0), paths.journal("main", 1)]
+    assert {*tier.list("manifests"), *tier.list("packs")} == objects_of(
+        again.repository, again.repository.visible()
+    )
+    assert tier.list(paths.journal_folder("main")) == [
+        paths.journal("main", 0),
+        paths.journal("main", 1),
+    ]
     lines = list(read_journal(tier, "main", 0, trainer.generation.nonce))
     assert len(lines) == 5
     assert lines[-1].chain == trainer.journal.head
@@ -120,11 +127,14 @@ def test_of_starts_at_once_each_has_a_generation_and_the_newest_alone_commits(ur
 
 @pytest.mark.parametrize("seed", range(3))
 def test_killed_at_a_random_moment_what_is_visible_is_whole(url: str, seed: int) -> None:
-    start(ObjectTier(url), nonces=SystemNonces(), num_floats=NUM_FLOATS).save(1)  # the rig cannot reopen a run without a checkpoint
+    # The rig cannot reopen a run without a checkpoint.
+    start(ObjectTier(url), nonces=SystemNonces(), num_floats=NUM_FLOATS).save(1)
     at_least = at_most = 1
     chance = random.Random(seed)
     for _ in range(2):
-        process = subprocess.Popen([sys.executable, "-c", WRITER_PROCESS, url], stdout=subprocess.PIPE, text=True, cwd=ROOT)
+        process = subprocess.Popen(
+            [sys.executable, "-c", WRITER_PROCESS, url], stdout=subprocess.PIPE, text=True, cwd=ROOT
+        )
         assert process.stdout is not None
         said = [process.stdout.readline()]
         time.sleep(chance.uniform(0, 0.6))
@@ -141,7 +151,9 @@ def test_killed_at_a_random_moment_what_is_visible_is_whole(url: str, seed: int)
     trainer.save(at_most + 1)
     trainer.collect(1)
     tier = ObjectTier(url)
-    assert {*tier.list("manifests"), *tier.list("packs")} == objects_of(trainer.repository, trainer.repository.visible())
+    assert {*tier.list("manifests"), *tier.list("packs")} == objects_of(
+        trainer.repository, trainer.repository.visible()
+    )
     report = trainer.repository.verify()
     assert report.ok, report.bad
 
@@ -159,7 +171,9 @@ def test_lost_answers_write_no_entry_twice_and_lose_none(s3: S3Server, url: str)
     assert len(list(read_journal(tier, "main", 0, trainer.generation.nonce))) == 5
 
 
-def test_a_put_whose_answer_was_lost_succeeds_although_the_server_resets_every_repeat(s3: S3Server, url: str) -> None:
+def test_a_put_whose_answer_was_lost_succeeds_although_the_server_resets_every_repeat(
+    s3: S3Server, url: str
+) -> None:
     with lossy_proxy(s3.endpoint) as proxy:
         first = iter(["lose"])
         proxy.plan = lambda line: next(first, "drop") if line.startswith(b"PUT") else ""

@@ -1,4 +1,6 @@
-"""Two jobs on one folder: the lease refuses the second; without it the log still lets only one of them be seen."""
+"""Two jobs on one folder: the lease refuses the second; without it the log still lets only one of
+them be seen.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,9 @@ def job(root: str, value: int, use_lease: bool, say: Callable[[str], None]) -> N
     try:
         lease = None
         if use_lease:
-            lease = WriterLease.acquire(root, Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="now"))
+            lease = WriterLease.acquire(
+                root, Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="now")
+            )
         trainer = start(DiskTier(root), nonces=SystemNonces())
         for step in range(1, 51):
             trainer.save(step, logical=state(value))
@@ -39,10 +43,19 @@ def job(root: str, value: int, use_lease: bool, say: Callable[[str], None]) -> N
 
 
 def two_jobs(root: Path, use_lease: bool) -> tuple[list[str], set[int]]:
-    """What the two jobs said, and every value that a third party saw while they ran; a load is one value or an error."""
+    """What the two jobs said, and every value that a third party saw while they ran; a load is one
+    value or an error.
+    """
     said: list[str] = []
     seen: set[int] = set()
-    threads = [threading.Thread(target=lambda v=v: said.extend(in_child(lambda say: job(str(root), v, use_lease, say))[0])) for v in (1, 2)]
+    threads = [
+        threading.Thread(
+            target=lambda v=v: said.extend(
+                in_child(lambda say: job(str(root), v, use_lease, say))[0]
+            )
+        )
+        for v in (1, 2)
+    ]
     for thread in threads:
         thread.start()
     while any(thread.is_alive() for thread in threads):
@@ -68,7 +81,9 @@ def look(root: Path, seen: set[int]) -> None:
 
 def one_value(pieces: dict[str, bytes]) -> int:
     k = int.from_bytes(pieces["/step"], "little")
-    assert dict(pieces) == {part.piece.pointer: bytes(part.data) for part in state(k)}, "two states were mixed"
+    assert dict(pieces) == {part.piece.pointer: bytes(part.data) for part in state(k)}, (
+        "two states were mixed"
+    )
     return k
 
 
@@ -76,7 +91,11 @@ def test_the_second_job_is_refused_and_told_who_holds_the_run(tmp_path: Path) ->
     said, seen = two_jobs(tmp_path / "run", use_lease=True)
     assert sorted(line.split()[0] for line in said) in (["Fenced", "done"], ["done", "done"])
     for line in said:
-        assert line == "done" or f"on {hostname()} (since now)" in line or "is opening this run" in line
+        assert (
+            line == "done"
+            or f"on {hostname()} (since now)" in line
+            or "is opening this run" in line
+        )
     assert seen <= {1, 2}
     assert seen
     assert Repository.open(DiskTier(str(tmp_path / "run"))).verify().ok

@@ -1,4 +1,6 @@
-"""Fuzz of all that lies in a run folder: only our errors come out, nothing large is held, no name leads outside, no byte is wrong."""
+"""Fuzz of all that lies in a run folder: only our errors come out, nothing large is held, no name
+leads outside, no byte is wrong.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.rigs.crash_life import BRANCH, Life, Op, expected
-from tests.rigs.fuzzing import DEEP, MAX_BYTES, bounded, broken, changed, dumped, fuzz, outcome, values
+from tests.rigs.fuzzing import (
+    DEEP,
+    MAX_BYTES,
+    bounded,
+    broken,
+    changed,
+    dumped,
+    fuzz,
+    outcome,
+    values,
+)
 from tests.rigs.store_run import WRITER, CountedNonces, StillClock, start
 from tests.rigs.writing_nodes import spread
 from unbroken.core.codec.digest import digest, text_digest
@@ -53,12 +65,29 @@ def folder() -> Snapshot:
     """A run with differences, milestones, retention, two generations, a condemned checkpoint."""
     tier = MemoryTier()
     life = Life(tier, "incremental", 3, 0, lambda line: None)
-    life.run([Op("save"), Op("save"), Op("milestone"), Op("save"), Op("restart"), Op("save"), Op("collect", 4)])
+    life.run(
+        [
+            Op("save"),
+            Op("save"),
+            Op("milestone"),
+            Op("save"),
+            Op("restart"),
+            Op("save"),
+            Op("collect", 4),
+        ]
+    )
     repository = life.trainer("main").repository
     last = repository.visible()[-1]
     trainer = life.trainer("main")
     trainer.save(last.step + 1, spread([], last.step + 1, (), 1, 2))
-    repository.condemn(last.step + 1, last.generation, [last.manifests[0].path + "x"], "for the test", writer=WRITER, clock=StillClock())
+    repository.condemn(
+        last.step + 1,
+        last.generation,
+        [last.manifests[0].path + "x"],
+        "for the test",
+        writer=WRITER,
+        clock=StillClock(),
+    )
     return tier.snapshot()
 
 
@@ -90,7 +119,9 @@ def with_file(path: str, raw: bytes | None) -> Watched:
 
 
 def use(tier: Watched, *, must_be_right: bool) -> None:
-    """Everything that a reader and a new writer do; where the forger did not forge digests, what is loaded is what was saved."""
+    """Everything that a reader and a new writer do; where the forger did not forge digests, what is
+    loaded is what was saved.
+    """
 
     def read() -> None:
         repository = Repository.open(tier)
@@ -145,12 +176,19 @@ def test_I3_a_forged_sealed_file_is_an_error_or_consistent(data: st.DataObject) 
 @fuzz(60)
 @given(st.data())
 def test_I3_a_forged_derivation_is_an_error_or_gives_the_right_bytes(data: st.DataObject) -> None:
-    path = data.draw(st.sampled_from([path for path in files(paths.MANIFESTS) if b"derived_from" in dict(folder())[path]]))
+    path = data.draw(
+        st.sampled_from(
+            [path for path in files(paths.MANIFESTS) if b"derived_from" in dict(folder())[path]]
+        )
+    )
     body = json.loads(dict(folder())[path])["body"]
     pointers = [piece["piece"]["pointer"] for piece in body["pieces"]]
     for _ in range(data.draw(st.integers(1, 3))):
         piece = data.draw(st.sampled_from(body["pieces"]))
-        piece["derived_from"] = [data.draw(st.sampled_from([*pointers, "/none"])), data.draw(st.sampled_from([*RULES, "none"]))]
+        piece["derived_from"] = [
+            data.draw(st.sampled_from([*pointers, "/none"])),
+            data.draw(st.sampled_from([*RULES, "none"])),
+        ]
         if data.draw(st.booleans()):
             piece["extents"] = []
     raw = sealed_again("manifest", dumped(body), 6)
@@ -174,7 +212,10 @@ def _name_anew(tier: Watched, path: str, raw: bytes) -> None:
 
 @pytest.mark.long
 @fuzz(150)
-@given(st.sampled_from(sorted(KINDS)), values | st.binary(max_size=200) | st.just(json.loads(DEEP[:1500] + "1" + "}" * 300)))
+@given(
+    st.sampled_from(sorted(KINDS)),
+    values | st.binary(max_size=200) | st.just(json.loads(DEEP[:1500] + "1" + "}" * 300)),
+)
 def test_I3_nothing_but_damaged_comes_out_of_a_made_up_sealed_file(kind: str, body: Any) -> None:
     raw = body if isinstance(body, bytes) else sealed_again(kind, dumped(body))
     outcome(lambda: unseal(kind, raw, KINDS[kind], "file"), UnbrokenError)
@@ -188,18 +229,31 @@ def test_I3_a_broken_or_made_up_squeezed_body_is_an_error_or_the_same(data: st.D
     manifest = unseal("manifest", dict(folder())[path], Manifest, path)
     raw = seal("manifest", manifest, squeezed_above=0)
     assert unseal("manifest", raw, Manifest, path) == manifest
-    found = outcome(lambda: unseal("manifest", data.draw(broken(raw)), Manifest, path), UnbrokenError)
+    found = outcome(
+        lambda: unseal("manifest", data.draw(broken(raw)), Manifest, path), UnbrokenError
+    )
     assert isinstance(found, UnbrokenError) or found == manifest
     frame = squeeze(dumped(data.draw(values)))
     body = data.draw(st.just(frame) | broken(frame) | st.binary(max_size=60))
-    outcome(lambda: unseal("manifest", sealed_again("manifest", dumped(base64.b64encode(body).decode()), 5), Manifest, path), UnbrokenError)
+    outcome(
+        lambda: unseal(
+            "manifest",
+            sealed_again("manifest", dumped(base64.b64encode(body).decode()), 5),
+            Manifest,
+            path,
+        ),
+        UnbrokenError,
+    )
 
 
 def test_I3_depth_without_end_is_damage_in_every_file() -> None:
     for kind, record in KINDS.items():
         for body in (DEEP, f'{{"options":{DEEP}}}', f'{{"x":{DEEP}}}', "[" * 100_000):
             error = outcome(
-                lambda body=body, kind=kind, record=record: unseal(kind, sealed_again(kind, body.encode()), record, "f"), UnbrokenError
+                lambda body=body, kind=kind, record=record: unseal(
+                    kind, sealed_again(kind, body.encode()), record, "f"
+                ),
+                UnbrokenError,
             )  # type: ignore[misc]
             assert isinstance(error, UnbrokenError)
 
@@ -227,8 +281,13 @@ def test_I3_a_broken_journal_is_an_error_or_cut_short(data: st.DataObject) -> No
     nonce = json.loads(raw.splitlines()[0])["nonce"]
     good = [line.record for line in read_journal(MemoryTier(folder()), "main", generation, nonce)]
     tier = with_file(path, data.draw(broken(raw)))
-    found = outcome(lambda: [line.record for line in read_journal(tier, "main", generation, nonce)], UnbrokenError)
-    assert isinstance(found, UnbrokenError) or found == good[: len(found)], "other records than were written"
+    found = outcome(
+        lambda: [line.record for line in read_journal(tier, "main", generation, nonce)],
+        UnbrokenError,
+    )
+    assert isinstance(found, UnbrokenError) or found == good[: len(found)], (
+        "other records than were written"
+    )
     outcome(lambda: durable_head(tier, "main", generation, nonce), UnbrokenError)
 
 
@@ -251,13 +310,22 @@ def test_I3_a_made_up_journal_record_is_an_error_or_a_record(record: Any) -> Non
 @given(
     st.text(max_size=80)
     | st.sampled_from(["runs/main/log/" + "9" * n + ".json" for n in (8, 18, 19, 4000)])
-    | st.from_regex(r"(manifests|packs|runs|hangs)/[0-9a-f./-]{0,80}(\.json|\.pack|\.jsonl|\.txt)?", fullmatch=True)
+    | st.from_regex(
+        r"(manifests|packs|runs|hangs)/[0-9a-f./-]{0,80}(\.json|\.pack|\.jsonl|\.txt)?",
+        fullmatch=True,
+    )
 )
 def test_names_are_ours_or_not_and_lead_nowhere_else(path: str) -> None:
     assert isinstance(paths.is_ours(path), bool)
     if paths.is_ours(path):
         assert paths.is_inside(path)
-    paths.number(path), paths.manifest_name(path), paths.pack_origin(path), paths.is_stacks(path), paths.is_lineage(path)
+    (
+        paths.number(path),
+        paths.manifest_name(path),
+        paths.pack_origin(path),
+        paths.is_stacks(path),
+        paths.is_lineage(path),
+    )
 
 
 @pytest.mark.long
@@ -285,13 +353,21 @@ def test_strays_of_any_number_neither_hang_nor_stop_a_run(strays: list[str], bod
 def test_the_folder_is_what_it_says() -> None:
     assert {kind_of(path) for path in files() if path.endswith(".json")} == set(KINDS)
     use(Watched(folder()), must_be_right=True)
-    manifests = [msgspec.json.decode(dict(folder())[path])["body"] for path in files(paths.MANIFESTS)]
-    assert any("base" in chunk for manifest in manifests for chunk in manifest["chunks"]), "no differences"
+    manifests = [
+        msgspec.json.decode(dict(folder())[path])["body"] for path in files(paths.MANIFESTS)
+    ]
+    assert any("base" in chunk for manifest in manifests for chunk in manifest["chunks"]), (
+        "no differences"
+    )
 
 
 def forged_log(change: Any) -> Watched:
     """The commit of step LAST with its body changed and its checksum right."""
-    path = next(path for path in files("runs/main/log") if json.loads(dict(folder())[path])["body"]["entry"].get("step") == LAST)
+    path = next(
+        path
+        for path in files("runs/main/log")
+        if json.loads(dict(folder())[path])["body"]["entry"].get("step") == LAST
+    )
     body = json.loads(dict(folder())[path])["body"]
     change(body)
     return with_file(path, sealed_again("log", dumped(body)))
@@ -314,7 +390,9 @@ def test_I6_a_generation_whose_number_no_name_can_hold_is_damage(number: int) ->
 
 
 def test_I3_extents_that_overlap_cost_no_memory_before_their_digest_is_right() -> None:
-    """A manifest of some kilobytes that names one chunk a thousand times, each time another part of it."""
+    """A manifest of some kilobytes that names one chunk a thousand times, each time another part of
+    it.
+    """
     path = next(path for path in files(paths.MANIFESTS) if f"/{LAST:012d}-" in path)
     body = json.loads(dict(folder())[path])["body"]
     size = max(chunk["raw_bytes"] for chunk in body["chunks"])

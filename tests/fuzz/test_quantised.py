@@ -1,4 +1,6 @@
-"""Fuzz of what `unbroken quantise` leaves: only our errors come out, nothing large is held, and nothing lossy passes for exact."""
+"""Fuzz of what `unbroken quantise` leaves: only our errors come out, nothing large is held, and
+nothing lossy passes for exact.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,11 @@ NUM = 16_500
 
 @cache
 def folder() -> dict[str, bytes]:
-    return {path.relative_to(GOLDEN).as_posix(): path.read_bytes() for path in GOLDEN.rglob("*") if path.is_file()}
+    return {
+        path.relative_to(GOLDEN).as_posix(): path.read_bytes()
+        for path in GOLDEN.rglob("*")
+        if path.is_file()
+    }
 
 
 @cache
@@ -52,7 +58,9 @@ def tier(**changes: bytes) -> MemoryTier:
 
 
 def use(there: MemoryTier, *, must_be_right: bool) -> None:
-    """What a reader does; where no digest was forged, what is read is what was written, and an exact one is what was saved."""
+    """What a reader does; where no digest was forged, what is read is what was written, and an
+    exact one is what was saved.
+    """
 
     def read() -> None:
         repository = Repository.open(there)
@@ -61,12 +69,16 @@ def use(there: MemoryTier, *, must_be_right: bool) -> None:
                 in_words(commit.loss)
             found = outcome(lambda commit=commit: load(repository, commit), UnbrokenError)  # type: ignore[misc]
             if must_be_right and not isinstance(found, BaseException):
-                assert found == right()[commit.step], f"step {commit.step} was read with wrong bytes"
+                assert found == right()[commit.step], (
+                    f"step {commit.step} was read with wrong bytes"
+                )
         for commit in repository.visible():
             found = outcome(lambda commit=commit: load(repository, commit), UnbrokenError)  # type: ignore[misc]
             if not isinstance(found, BaseException):
                 exact = {part.piece.pointer: bytes(part.data) for part in moved(commit.step, NUM)}
-                assert all(found.get(pointer) in (None, exact[pointer]) for pointer in LOSSY), f"step {commit.step} passes for exact"
+                assert all(found.get(pointer) in (None, exact[pointer]) for pointer in LOSSY), (
+                    f"step {commit.step} passes for exact"
+                )
 
     outcome(read, UnbrokenError)
     outcome(lambda: verify(there, "main"), UnbrokenError)
@@ -89,10 +101,16 @@ def test_I3_a_forged_log_entry_hides_no_loss(data: st.DataObject) -> None:
     body = dumped(data.draw(changed(json.loads(folder()[path])["body"])))
     if data.draw(st.booleans()):
         body = body.replace(
-            b'"kind":"quantised"', data.draw(st.sampled_from([b'"kind":"full"', b'"kind":"incremental"', b'"kind":"sharded"']))
+            b'"kind":"quantised"',
+            data.draw(
+                st.sampled_from([b'"kind":"full"', b'"kind":"incremental"', b'"kind":"sharded"'])
+            ),
         )
     checksum = text_digest("unbroken/log", "4", "4", body)
-    raw = b'{"magic":"unbroken/log","format":4,"min_reader":4,"checksum":"%s","body":%s}' % (checksum.encode(), body)
+    raw = b'{"magic":"unbroken/log","format":4,"min_reader":4,"checksum":"%s","body":%s}' % (
+        checksum.encode(),
+        body,
+    )
     use(tier(**{path: raw}), must_be_right=False)
 
 
@@ -103,5 +121,8 @@ def test_I3_a_broken_chunk_is_refused_or_gives_as_many_bytes(data: st.DataObject
     stored = data.draw(broken(stored))
     codec = data.draw(st.sampled_from([QUANTISED, QUANTISED_DIFFERENCE]))
     claimed = data.draw(st.sampled_from([size, size, size - 4, 4 << 20, 1 << 40]))
-    found = outcome(lambda: decode(codec, stored, claimed, base if codec == QUANTISED_DIFFERENCE else None), ValueError)
+    found = outcome(
+        lambda: decode(codec, stored, claimed, base if codec == QUANTISED_DIFFERENCE else None),
+        ValueError,
+    )
     assert isinstance(found, ValueError) or len(found) == claimed

@@ -1,4 +1,6 @@
-"""Fuzz of a state that several nodes have written: only our errors come out, nothing large is held, no byte is wrong."""
+"""Fuzz of a state that several nodes have written: only our errors come out, nothing large is held,
+no byte is wrong.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,11 @@ GOLDEN = Path(__file__).parents[1] / "golden"
 @cache
 def folder(version: str = "v3") -> dict[str, bytes]:
     run = GOLDEN / version / "run"
-    return {path.relative_to(run).as_posix(): path.read_bytes() for path in run.rglob("*") if path.is_file()}
+    return {
+        path.relative_to(run).as_posix(): path.read_bytes()
+        for path in run.rglob("*")
+        if path.is_file()
+    }
 
 
 def states(files: dict[str, bytes]) -> dict[int, dict[str, bytes]]:
@@ -48,7 +54,10 @@ def states(files: dict[str, bytes]) -> dict[int, dict[str, bytes]]:
         repository = Repository.open(MemoryTier(tuple(sorted(files.items()))))
         for commit in repository.visible():
             outcome(lambda commit=commit: DcpState.open(repository.tier, commit), UnbrokenError)  # type: ignore[misc]
-            state = outcome(lambda commit=commit: dict(DcpTree(StoredState(repository.tier, commit))), UnbrokenError)  # type: ignore[misc]
+            state = outcome(
+                lambda commit=commit: dict(DcpTree(StoredState(repository.tier, commit))),
+                UnbrokenError,
+            )  # type: ignore[misc]
             if not isinstance(state, UnbrokenError):
                 found[commit.step] = {pointer: bytes(data) for pointer, (_, data) in state.items()}
 
@@ -72,11 +81,15 @@ def test_I3_a_broken_file_is_an_error_and_never_other_bytes(data: st.DataObject)
 
 @fuzz(100)
 @given(st.data())
-def test_I3_a_forged_index_is_an_error_or_leads_to_bytes_that_are_there(data: st.DataObject) -> None:
+def test_I3_a_forged_index_is_an_error_or_leads_to_bytes_that_are_there(
+    data: st.DataObject,
+) -> None:
     tier = MemoryTier(tuple(folder().items()))
     index = StoredState(tier, Repository.open(tier).visible()[0]).get(dcp_state.INDEX)
     forged = dumped(data.draw(changed(json.loads(bytes(index)))))
-    with patch.object(dcp_state, "decode_index", lambda raw, path, step: decode_index(forged, path, step)):
+    with patch.object(
+        dcp_state, "decode_index", lambda raw, path, step: decode_index(forged, path, step)
+    ):
         found: Any = states(folder())
     there = max(len(value) for state in right().values() for value in state.values())
     assert all(len(value) <= 2 * there for state in found.values() for value in state.values())
@@ -84,7 +97,9 @@ def test_I3_a_forged_index_is_an_error_or_leads_to_bytes_that_are_there(data: st
 
 @fuzz(100)
 @given(st.data())
-def test_I3_a_forged_format_7_index_is_an_error_or_gives_the_right_bytes(data: st.DataObject) -> None:
+def test_I3_a_forged_format_7_index_is_an_error_or_gives_the_right_bytes(
+    data: st.DataObject,
+) -> None:
     tier = MemoryTier(tuple(folder("v7").items()))
     commit = Repository.open(tier).visible()[0]
     path = commit.manifests[-1].path
@@ -92,6 +107,12 @@ def test_I3_a_forged_format_7_index_is_an_error_or_gives_the_right_bytes(data: s
     field = data.draw(st.sampled_from(sorted(body["index"])))
     body["index"][field] = data.draw(changed(body["index"][field]))
     raw = seal("manifest", msgspec.Raw(dumped(body)), 7)  # type: ignore[arg-type]
-    commit = replace(commit, manifests=(*commit.manifests[:-1], ManifestRef(path=path, digest=digest(raw), size_bytes=len(raw))))
+    commit = replace(
+        commit,
+        manifests=(
+            *commit.manifests[:-1],
+            ManifestRef(path=path, digest=digest(raw), size_bytes=len(raw)),
+        ),
+    )
     found = outcome(lambda: contents(with_objects(tier, {path: raw}), commit), UnbrokenError)
     assert isinstance(found, UnbrokenError) or found == bytes_of(golden_state(commit.step))

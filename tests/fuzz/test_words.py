@@ -1,4 +1,6 @@
-"""Fuzz of what people and other processes hand in: settings, places, URLs, pointers, codecs, messages, leases, slots."""
+"""Fuzz of what people and other processes hand in: settings, places, URLs, pointers, codecs,
+messages, leases, slots.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,17 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from tests.rigs.fuzzing import DEEP, HOSTILE_NUMBERS, HOSTILE_WORDS, bounded, broken, dumped, fuzz, outcome, values
+from tests.rigs.fuzzing import (
+    DEEP,
+    HOSTILE_NUMBERS,
+    HOSTILE_WORDS,
+    bounded,
+    broken,
+    dumped,
+    fuzz,
+    outcome,
+    values,
+)
 from unbroken.agent import channel
 from unbroken.agent.heartbeat import HeartbeatPage
 from unbroken.checkpoint.reference import parse_place
@@ -67,14 +79,30 @@ def test_a_broken_settings_file_is_a_value_error_or_settings(raw: bytes) -> None
         assert "unbroken.toml" in str(found)
 
 
-SETTING_VALUES = st.sampled_from(["-1", "1e400", "nan", "inf", "[" * 2000, "1979-05-27", "0x" + "f" * 200, "9" * 4400, "true", '""', "{}"])
+SETTING_VALUES = st.sampled_from(
+    [
+        "-1",
+        "1e400",
+        "nan",
+        "inf",
+        "[" * 2000,
+        "1979-05-27",
+        "0x" + "f" * 200,
+        "9" * 4400,
+        "true",
+        '""',
+        "{}",
+    ]
+)
 
 
 @pytest.mark.long
 @fuzz(100)
 @given(
     st.sampled_from(RUN.names),
-    SETTING_VALUES | words.map(lambda word: f"'''{word}'''") | values.map(lambda v: dumped(v).decode(errors="replace")),
+    SETTING_VALUES
+    | words.map(lambda word: f"'''{word}'''")
+    | values.map(lambda v: dumped(v).decode(errors="replace")),
 )
 def test_any_value_of_any_setting_is_a_value_error_or_a_setting(name: str, value: str) -> None:
     found = _settings_of(f"[run]\n{name} = {value}\n".encode(errors="replace"))
@@ -119,7 +147,10 @@ urls = st.builds(
 @given(urls)
 def test_a_url_is_a_value_error_or_a_place_and_no_secret_is_repeated(url: str) -> None:
     outcome(lambda: local_path(url), ValueError)
-    places = pytest.importorskip("unbroken.store.tiers.credentials", reason="obstore is not installed: pip install 'unbroken[object]'")
+    places = pytest.importorskip(
+        "unbroken.store.tiers.credentials",
+        reason="obstore is not installed: pip install 'unbroken[object]'",
+    )
     found = outcome(lambda: places.place_of(url, endpoint="http://127.0.0.1:1"), ValueError)
     if isinstance(found, ValueError) and "://user:pw@" in url:
         assert "user:pw" not in str(found)
@@ -133,7 +164,15 @@ def test_a_url_is_a_value_error_or_a_place_and_no_secret_is_repeated(url: str) -
 @given(
     words
     | st.from_regex(r"#(int|float|bool|bytes|str|tuple|none|x)?:?.{0,40}", fullmatch=True)
-    | st.sampled_from(["#int:" + "9" * 5000, "#int:0x" + "f" * 100_000, "#tuple:" + "[" * 5000, "#tuple:" + DEEP, "#float:1e999"])
+    | st.sampled_from(
+        [
+            "#int:" + "9" * 5000,
+            "#int:0x" + "f" * 100_000,
+            "#tuple:" + "[" * 5000,
+            "#tuple:" + DEEP,
+            "#float:1e999",
+        ]
+    )
 )
 def test_a_token_is_a_value_error_or_the_one_spelling_of_a_key(text: str) -> None:
     found = outcome(lambda: pointers.key(text), ValueError)
@@ -174,7 +213,9 @@ def test_any_pointer_can_be_shown(pointer: str) -> None:
 
 @fuzz(60)
 @given(st.data(), st.sampled_from((1, 2, 4, 8)), st.sampled_from((0, 1, 2, 3, 4, 255)))
-def test_I3_broken_chunks_of_every_codec_are_value_errors_or_of_the_right_size(data: st.DataObject, width: int, codec: int) -> None:
+def test_I3_broken_chunks_of_every_codec_are_value_errors_or_of_the_right_size(
+    data: st.DataObject, width: int, codec: int
+) -> None:
     raw = bytes(range(64)) * 40 + bytes(data.draw(st.integers(0, 9)))
     base = bytes(reversed(raw)) if codec in NEEDS_BASE else None
     stored = data.draw(broken(bytes(encode(raw, width, base).data)) | st.binary(max_size=300))
@@ -185,7 +226,9 @@ def test_I3_broken_chunks_of_every_codec_are_value_errors_or_of_the_right_size(d
 
 
 @pytest.mark.parametrize("width", [1, 2, 4, 8])
-def test_I3_a_small_chunk_that_claims_the_largest_size_costs_no_memory_before_it_is_found_out(width: int) -> None:
+def test_I3_a_small_chunk_that_claims_the_largest_size_costs_no_memory_before_it_is_found_out(
+    width: int,
+) -> None:
     import zstandard
 
     count = MAX_CHUNK_BYTES // width
@@ -210,7 +253,10 @@ TAGS = sorted({kind.__struct_config__.tag for kind in messages.Message.__args__}
 
 @pytest.mark.long
 @fuzz(150)
-@given(st.sampled_from(EXAMPLES).flatmap(lambda message: broken(channel.encode(message))) | st.binary(max_size=100))
+@given(
+    st.sampled_from(EXAMPLES).flatmap(lambda message: broken(channel.encode(message)))
+    | st.binary(max_size=100)
+)
 def test_a_broken_packet_is_damage_or_a_message(raw: bytes) -> None:
     outcome(lambda: channel.decode(raw), Damaged)
 
@@ -220,7 +266,9 @@ def test_a_broken_packet_is_damage_or_a_message(raw: bytes) -> None:
 @given(
     st.sampled_from(TAGS),
     st.dictionaries(
-        st.sampled_from(["world_size", "resume", "options", "generation", "step", "slots", "pid"]) | st.text(max_size=6), values
+        st.sampled_from(["world_size", "resume", "options", "generation", "step", "slots", "pid"])
+        | st.text(max_size=6),
+        values,
     ),
 )
 def test_a_made_up_packet_is_damage_or_a_message(tag: str, fields: dict[str, Any]) -> None:
@@ -229,7 +277,12 @@ def test_a_made_up_packet_is_damage_or_a_message(tag: str, fields: dict[str, Any
 
 
 @pytest.mark.parametrize(
-    "text", [f'{{"type":"bye","x":{DEEP}}}', f'{{"type":"begin","world_size":1,"resume":"auto","options":{DEEP}}}', "[" * MAX_MESSAGE_BYTES]
+    "text",
+    [
+        f'{{"type":"bye","x":{DEEP}}}',
+        f'{{"type":"begin","world_size":1,"resume":"auto","options":{DEEP}}}',
+        "[" * MAX_MESSAGE_BYTES,
+    ],
 )
 def test_depth_without_end_in_a_packet_is_damage(text: str) -> None:
     with pytest.raises(Damaged):
@@ -239,7 +292,13 @@ def test_depth_without_end_in_a_packet_is_damage(text: str) -> None:
 def test_whatever_a_peer_sends_the_channel_says_damage_and_lives() -> None:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     reading = channel.Channel(ours)
-    for raw in (b"x", b"\0" * 5, b"[" * 50_000, f'{{"type":"bye","x":{DEEP}}}'.encode(), b"x" * (MAX_MESSAGE_BYTES + 1)):
+    for raw in (
+        b"x",
+        b"\0" * 5,
+        b"[" * 50_000,
+        f'{{"type":"bye","x":{DEEP}}}'.encode(),
+        b"x" * (MAX_MESSAGE_BYTES + 1),
+    ):
         theirs.send(raw)
         with pytest.raises(Damaged):
             reading.receive(5)
@@ -256,7 +315,11 @@ WRITER = Writer(host=hostname(), pid=1, boot_id="another", since="now")
 
 
 @fuzz(60)
-@given(broken(msgspec.json.encode(WRITER)) | values.map(dumped) | st.sampled_from([DEEP.encode(), b"[" * 70_000]))
+@given(
+    broken(msgspec.json.encode(WRITER))
+    | values.map(dumped)
+    | st.sampled_from([DEEP.encode(), b"[" * 70_000])
+)
 def test_a_broken_lease_file_names_a_holder_or_is_taken_over(raw: bytes) -> None:
     me = Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="now")
     with tempfile.TemporaryDirectory() as folder, patch("unbroken.store.logs.lease.EXPIRY_S", 0):
@@ -271,7 +334,12 @@ def test_a_broken_lease_file_names_a_holder_or_is_taken_over(raw: bytes) -> None
 # Memory slots and pulse pages
 
 
-PIECES = tuple(Placed(piece=Piece(pointer=f"/{i}", dtype="uint8", shape=(100,)), offset=128 * i, size_bytes=100) for i in range(4))
+PIECES = tuple(
+    Placed(
+        piece=Piece(pointer=f"/{i}", dtype="uint8", shape=(100,)), offset=128 * i, size_bytes=100
+    )
+    for i in range(4)
+)
 INDEX = SlotIndex(generation=1, step=7, rank=0, world_size=1, milestone=False, pieces=PIECES)
 
 
@@ -307,12 +375,24 @@ def test_I3_I4_a_broken_slot_is_damage_or_whole(data: st.DataObject) -> None:
     head = data.draw(broken(raw[:200]))
     rest = raw[len(head) : HEADER_BYTES] + data.draw(broken(raw[HEADER_BYTES : HEADER_BYTES + 600]))
     changed_raw = (head + rest).ljust(len(raw), b"\0")
-    _use_slot(changed_raw, data.draw(st.sampled_from((len(raw), 0, HEADER_BYTES, len(changed_raw), 1 << 40))))
+    _use_slot(
+        changed_raw,
+        data.draw(st.sampled_from((len(raw), 0, HEADER_BYTES, len(changed_raw), 1 << 40))),
+    )
 
 
 @fuzz(80)
-@given(values, st.lists(st.sampled_from([n for n in HOSTILE_NUMBERS if isinstance(n, int) and 0 <= n < 2**64]), min_size=7, max_size=7))
-def test_I3_a_forged_slot_with_a_right_digest_is_damage_or_within_bounds(body: Any, numbers: list[int]) -> None:
+@given(
+    values,
+    st.lists(
+        st.sampled_from([n for n in HOSTILE_NUMBERS if isinstance(n, int) and 0 <= n < 2**64]),
+        min_size=7,
+        max_size=7,
+    ),
+)
+def test_I3_a_forged_slot_with_a_right_digest_is_damage_or_within_bounds(
+    body: Any, numbers: list[int]
+) -> None:
     from blake3 import blake3
 
     raw = dumped(body) if not isinstance(body, bool) else f'{{"x":{DEEP}}}'.encode()
@@ -327,7 +407,10 @@ def test_I3_a_forged_slot_with_a_right_digest_is_damage_or_within_bounds(body: A
 
 @fuzz(80)
 @given(
-    st.binary(min_size=0, max_size=512) | st.lists(st.floats(), max_size=64).map(lambda numbers: struct.pack(f"<{len(numbers)}d", *numbers))
+    st.binary(min_size=0, max_size=512)
+    | st.lists(st.floats(), max_size=64).map(
+        lambda numbers: struct.pack(f"<{len(numbers)}d", *numbers)
+    )
 )
 def test_a_broken_pulse_page_can_be_read(raw: bytes) -> None:
     page = HeartbeatPage(0)
@@ -359,7 +442,9 @@ def test_I3_a_slot_whose_index_is_too_deep_is_damage() -> None:
     head[:20] = MAGIC + struct.pack("<I", FORMAT)
     head[20:24] = struct.pack("<I", 2)
     offset = HEADER_BYTES + -(-len(raw) // 4096) * 4096
-    head[32 : 32 + 88] = struct.pack("<QQQQQQQ32s", 0, 0, 0, 1, len(raw), offset, 0, blake3(raw).digest())
+    head[32 : 32 + 88] = struct.pack(
+        "<QQQQQQQ32s", 0, 0, 0, 1, len(raw), offset, 0, blake3(raw).digest()
+    )
     fd = memory_file("fuzz", 1 << 16)
     os.pwrite(fd, bytes(head) + raw, 0)
     slot = Slot(fd, 1 << 16)

@@ -1,4 +1,7 @@
-"""The stored forms of a trainer's further state and of a job's identity. `python -m tests.golden.test_held` writes the newest."""
+"""The stored forms of a trainer's further state and of a job's identity.
+
+`python -m tests.golden.test_held` writes the newest.
+"""
 
 import json
 import random
@@ -23,15 +26,36 @@ FORMS = ("held.json", "held2.json")
 
 def script():
     model, teacher = nn.Linear(2, 1), nn.Linear(2, 1)
-    callback = SimpleNamespace(teacher=teacher, mask=torch.ones(2), averages=None, count=0, dice=random.Random(0))
+    callback = SimpleNamespace(
+        teacher=teacher, mask=torch.ones(2), averages=None, count=0, dice=random.Random(0)
+    )
     parts = Parts(models={"": model}, optimizers={"": torch.optim.SGD(model.parameters())})
-    return callback, HeldState(parts, lambda: Roots({"Callback": callback}), torch.device("cpu"), SystemClock())
+    return callback, HeldState(
+        parts, lambda: Roots({"Callback": callback}), torch.device("cpu"), SystemClock()
+    )
 
 
 def identity():
-    rows = [{"ids": [i, i + 1], "text": f"row {i}", "file": f"/data/{i}.jpg", "x": torch.full((5,), i / 4)} for i in range(8)]
-    weights = flatten({"weight": torch.arange(6.0).reshape(2, 3)}, "/model/parameters", kind="parameter")
-    return JobCheck(Job(rows, "c4", "org/model"), "run", lambda: weights, SystemClock(), continues=False, has_loaded=False).stored
+    rows = [
+        {
+            "ids": [i, i + 1],
+            "text": f"row {i}",
+            "file": f"/data/{i}.jpg",
+            "x": torch.full((5,), i / 4),
+        }
+        for i in range(8)
+    ]
+    weights = flatten(
+        {"weight": torch.arange(6.0).reshape(2, 3)}, "/model/parameters", kind="parameter"
+    )
+    return JobCheck(
+        Job(rows, "c4", "org/model"),
+        "run",
+        lambda: weights,
+        SystemClock(),
+        continues=False,
+        has_loaded=False,
+    ).stored
 
 
 def write():
@@ -42,7 +66,11 @@ def write():
     held.scan({})
     pieces = msgspec.msgpack.encode([(item.piece, view(item)) for item in held.items()])
     Path(__file__).with_name(FORMS[-1]).write_text(
-        json.dumps({"pieces": pieces.hex(), "record": held.record().hex(), "job": identity().hex()}, indent=1) + "\n"
+        json.dumps(
+            {"pieces": pieces.hex(), "record": held.record().hex(), "job": identity().hex()},
+            indent=1,
+        )
+        + "\n"
     )
 
 
@@ -57,13 +85,19 @@ def test_held_state_that_a_release_has_stored_is_restored(form):
     held.restore({piece.pointer: (piece, data) for piece, data in pieces})
     held.resume(stored("record", form), is_resharded=False, is_from_older=False)
     held.settle()
-    assert (callback.teacher.weight.tolist(), callback.averages, callback.count) == ([[3, 3]], {"a": (1.5, 2)}, 7)
+    assert (callback.teacher.weight.tolist(), callback.averages, callback.count) == (
+        [[3, 3]],
+        {"a": (1.5, 2)},
+        7,
+    )
     assert not held.mismatch
 
 
 def test_the_same_job_has_the_identity_that_a_release_has_stored():
     """Another hash would stop every existing run as another job."""
-    now, released = (msgspec.msgpack.decode(data, type=Identity) for data in (identity(), stored("job")))
+    now, released = (
+        msgspec.msgpack.decode(data, type=Identity) for data in (identity(), stored("job"))
+    )
     now.rows.indices = None  # these were added later
     for column in now.rows.columns.values():
         column.exact = []

@@ -1,4 +1,6 @@
-"""Programs written against a release keep working: its signatures, flags, options, JSON keys, exit codes, metrics and journal order."""
+"""Programs written against a release keep working: its signatures, flags, options, JSON keys, exit
+codes, metrics and journal order.
+"""
 
 import contextlib
 import enum
@@ -40,7 +42,10 @@ from unbroken.web.watcher import Options, Watcher
 ROOT = Path(__file__).parents[2]
 DOCUMENTED = re.findall(r"^::: (\S+)", (ROOT / "docs/api.md").read_text(), re.MULTILINE)
 DOCUMENTED_BEFORE = [
-    *(f"unbroken.integrations.dcp_memory.{name}" for name in ("save", "load", "load_with", "latest", "wait")),
+    *(
+        f"unbroken.integrations.dcp_memory.{name}"
+        for name in ("save", "load", "load_with", "latest", "wait")
+    ),
     "unbroken.training.own_loops.follow.FollowedRun",
     "unbroken.training.follow.FollowedRun",
     "unbroken.training.controls.Controls",
@@ -56,7 +61,8 @@ def parameters(name, function):
         place = f" at {position}" if one.kind is one.POSITIONAL_OR_KEYWORD else ""
         if one.kind not in (one.VAR_KEYWORD, one.VAR_POSITIONAL):
             yield f"{name}({one.name}){place}"
-        if one.name == "self" and not place:  # a later parameter that is only positional makes it so too, which no caller notices
+        # A later parameter that is only positional makes it so too, which no caller notices.
+        if one.name == "self" and not place:
             yield f"{name}(self) at 0"
         if isinstance(one.default, str | int | float | None):
             yield f"{name}({one.name}) defaults to {one.default!r}"
@@ -68,46 +74,99 @@ def signatures(name):
         yield from parameters(name, found)
         return
     yield name
-    if inspect.isclass(found) and inspect.isfunction(found.__init__) and not issubclass(found, enum.Enum):  # that one is Python's
+    # That one is Python's.
+    if (
+        inspect.isclass(found)
+        and inspect.isfunction(found.__init__)
+        and not issubclass(found, enum.Enum)
+    ):
         yield from parameters(name, found)
     for key, member in inspect.getmembers(found):
-        is_ours = str(getattr(getattr(member, "fget", member), "__module__", "")).startswith("unbroken")
+        is_ours = str(getattr(getattr(member, "fget", member), "__module__", "")).startswith(
+            "unbroken"
+        )
         if not key.startswith("_") and is_ours:
-            yield from parameters(f"{name}.{key}", member) if inspect.isfunction(member) else [f"{name}.{key}"]
+            yield from (
+                parameters(f"{name}.{key}", member)
+                if inspect.isfunction(member)
+                else [f"{name}.{key}"]
+            )
     yield from (f"{name}.{field}" for field in getattr(found, "__struct_fields__", ()))
 
 
 def test_signatures(pinned):
-    names = [name for name in DOCUMENTED + DOCUMENTED_BEFORE if not any(f".{engine}" in name for engine in NEED_ENGINES)]
+    names = [
+        name
+        for name in DOCUMENTED + DOCUMENTED_BEFORE
+        if not any(f".{engine}" in name for engine in NEED_ENGINES)
+    ]
     pinned.check("signatures", (fact for name in names for fact in signatures(name)))
 
 
 def flags(name, command):
     arguments = [one for one in command.params if one.param_type_name == "argument"]
     yield from (f"{name} <{one.name}> at {position}" for position, one in enumerate(arguments))
-    yield from (f"{name} {flag}" for one in command.params if one not in arguments for flag in (*one.opts, *one.secondary_opts))
+    yield from (
+        f"{name} {flag}"
+        for one in command.params
+        if one not in arguments
+        for flag in (*one.opts, *one.secondary_opts)
+    )
     for word, inner in getattr(command, "commands", {}).items():
         yield from flags(f"{name} {word}", inner)
 
 
 def test_flags(pinned):
-    ours = [action for action in parser()._actions if action.dest not in {one.dest for one in get_args_parser()._actions}]
-    launcher = [f"{flag} {choice}".strip() for action in ours for flag in action.option_strings for choice in ("", *(action.choices or ()))]
-    pinned.check("flags", [*flags("unbroken", typer.main.get_command(app)), *(f"unbroken run {flag}" for flag in launcher)])
-    assert set(get_args_parser()._option_string_actions) <= set(parser()._option_string_actions), "all of torchrun's flags are taken"
+    ours = [
+        action
+        for action in parser()._actions
+        if action.dest not in {one.dest for one in get_args_parser()._actions}
+    ]
+    launcher = [
+        f"{flag} {choice}".strip()
+        for action in ours
+        for flag in action.option_strings
+        for choice in ("", *(action.choices or ()))
+    ]
+    pinned.check(
+        "flags",
+        [
+            *flags("unbroken", typer.main.get_command(app)),
+            *(f"unbroken run {flag}" for flag in launcher),
+        ],
+    )
+    assert set(get_args_parser()._option_string_actions) <= set(parser()._option_string_actions), (
+        "all of torchrun's flags are taken"
+    )
 
 
 def test_event_names(pinned):
-    pinned.check("events", (kind.name for kind in vars(journal_events).values() if isinstance(kind, journal_events.EventType)))
+    pinned.check(
+        "events",
+        (
+            kind.name
+            for kind in vars(journal_events).values()
+            if isinstance(kind, journal_events.EventType)
+        ),
+    )
 
 
 def test_options(pinned):
-    pinned.check("options", (f"[{table.section}] {one.name} {one.variable}" for table in (RUN, LAUNCH) for one in table.settings))
+    pinned.check(
+        "options",
+        (
+            f"[{table.section}] {one.name} {one.variable}"
+            for table in (RUN, LAUNCH)
+            for one in table.settings
+        ),
+    )
 
 
 @pytest.fixture(scope="module")
 def folders(tmp_path_factory):
-    """A followed run that was interrupted once, the same run without that, a damaged one, and files for the commands to read."""
+    """A followed run that was interrupted once, the same run without that, a damaged one, and files
+    for the commands to read.
+    """
     root = tmp_path_factory.mktemp("folders")
     with pytest.raises(plain_loops.Killed):
         plain_loops.epochs(root / "run", kill_at=5, num=1)
@@ -121,7 +180,9 @@ def folders(tmp_path_factory):
     (root / "foreign").mkdir()
     (root / "foreign" / "notes.txt").touch()
     torch.save({"weight": torch.ones(2)}, root / "weights.pt")
-    (root / "kernel.log").write_text("[12.000000] NVRM: Xid (PCI:0000:3b:00): 79, pid=1, GPU has fallen off the bus.\n")
+    (root / "kernel.log").write_text(
+        "[12.000000] NVRM: Xid (PCI:0000:3b:00): 79, pid=1, GPU has fallen off the bus.\n"
+    )
     return root
 
 
@@ -171,19 +232,46 @@ def test_metric_names(pinned, folders, tmp_path):
     run = large_job(tmp_path, steps=3000, nodes=16)
     watcher = Watcher(str(run.folder), Options(price=Money(2)), run)
     watcher.update()
-    text = TestClient(make_app(watcher, None, SystemClock()), base_url="http://localhost").get("/metrics").text
+    text = (
+        TestClient(make_app(watcher, None, SystemClock()), base_url="http://localhost")
+        .get("/metrics")
+        .text
+    )
     samples = [one for family in text_string_to_metric_families(text) for one in family.samples]
     labels = [(one.name, {} if "run" in one.labels else one.labels) for one in samples]
-    pinned.check("metrics", (" ".join([name, *map("=".join, sorted(values.items()))]) for name, values in labels), "prometheus: ")
-    CliRunner().invoke(app, ["logs", str(folders / "run"), "--to", f"jsonl:{tmp_path}/rows.jsonl"], catch_exceptions=False)
-    pinned.check("metrics", key_paths(json.loads((tmp_path / "rows.jsonl").read_text().splitlines()[-1])), "sinks: ")
+    pinned.check(
+        "metrics",
+        (" ".join([name, *map("=".join, sorted(values.items()))]) for name, values in labels),
+        "prometheus: ",
+    )
+    CliRunner().invoke(
+        app,
+        ["logs", str(folders / "run"), "--to", f"jsonl:{tmp_path}/rows.jsonl"],
+        catch_exceptions=False,
+    )
+    pinned.check(
+        "metrics",
+        key_paths(json.loads((tmp_path / "rows.jsonl").read_text().splitlines()[-1])),
+        "sinks: ",
+    )
 
 
 def story(directory):
-    """Return the journals as words. Consecutive steps are one word. Records whose place depends on timing are left out."""
-    words = [record.get("name", record["type"]) for record in journal(directory) if record["type"] != "root"]
+    """Return the journals as words.
+
+    Consecutive steps are one word. Records whose place depends on timing are left out.
+    """
+    words = [
+        record.get("name", record["type"])
+        for record in journal(directory)
+        if record["type"] != "root"
+    ]
     words = [word for word in words if word not in ("evaluation", "memory_only", "recovery")]
-    return [word for word, before in zip(words, ["", *words], strict=False) if (word, before) != ("step", "step")]
+    return [
+        word
+        for word, before in zip(words, ["", *words], strict=False)
+        if (word, before) != ("step", "step")
+    ]
 
 
 def life(directory, driver, at_step_2=lambda: None):
@@ -219,7 +307,13 @@ def crash():
 def test_journal_order(pinned, directory, driver, interruption):
     if interruption != "nothing":
         with contextlib.suppress(plain_loops.Killed, SystemExit):
-            life(directory, driver, crash if interruption == "an exception" else lambda: signal.raise_signal(signal.SIGTERM))
+            life(
+                directory,
+                driver,
+                crash
+                if interruption == "an exception"
+                else lambda: signal.raise_signal(signal.SIGTERM),
+            )
     life(directory, driver)
     tiny_run.end_agent(directory)
     pinned.check_order("journal_order", story(directory), f"{driver} after {interruption}: ")
@@ -272,4 +366,8 @@ PRINTED_RECORDS = {
 
 @pytest.mark.parametrize("command", PRINTED_RECORDS)
 def test_json_keys_of_printed_records(pinned, command):
-    pinned.check("json_keys", fields(msgspec.inspect.type_info(pkgutil.resolve_name(PRINTED_RECORDS[command]))), f"{command}: ")
+    pinned.check(
+        "json_keys",
+        fields(msgspec.inspect.type_info(pkgutil.resolve_name(PRINTED_RECORDS[command]))),
+        f"{command}: ",
+    )

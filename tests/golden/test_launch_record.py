@@ -1,4 +1,7 @@
-"""The stored form of a launch record. `python -m tests.golden.test_launch_record` wrote launch_record.json."""
+"""The stored form of a launch record.
+
+`python -m tests.golden.test_launch_record` wrote launch_record.json.
+"""
 
 import json
 import os
@@ -18,7 +21,13 @@ GOLDEN = Path(__file__).with_name("launch_record.json")
 def set_up():
     folder = f"out-{datetime.now():%H%M%S%f}"
     os.mkdir(folder)
-    return [folder, Path("settings.json").read_text(), random.random(), np.random.default_rng().random(), torch.initial_seed()]
+    return [
+        folder,
+        Path("settings.json").read_text(),
+        random.random(),
+        np.random.default_rng().random(),
+        torch.initial_seed(),
+    ]
 
 
 def write():
@@ -29,7 +38,11 @@ def write():
         with job.start():
             seen = set_up()
             job.train()
-        files = {str(path): path.read_text().replace(folder, "FOLDER") for path in Path("run").rglob("*") if path.is_file()}
+        files = {
+            str(path): path.read_text().replace(folder, "FOLDER")
+            for path in Path("run").rglob("*")
+            if path.is_file()
+        }
     GOLDEN.write_text(json.dumps({"seen": seen, "files": files}, indent=1) + "\n")
 
 

@@ -30,7 +30,13 @@ class Variables(dict):
 
 
 def before_the_loop():
-    found = {"step": 0, "args": argparse.Namespace(rate=1.0), "rows": [[1], [2]], "dice": random.Random(0), "numbers": iter(range(9))}
+    found = {
+        "step": 0,
+        "args": argparse.Namespace(rate=1.0),
+        "rows": [[1], [2]],
+        "dice": random.Random(0),
+        "numbers": iter(range(9)),
+    }
     known = LoopGraph(found, None)
     return known, Variables(known.variables)
 
@@ -40,19 +46,35 @@ def train(variables):
     variables["rows"].reverse()
     variables["dice"].random(), next(variables["numbers"])
     recent = collections.deque([1.5], 2)
-    meter = argparse.Namespace(recent=recent, counts=collections.defaultdict(list, a=[np.float32(2)]), folder=Path("out"))
-    variables.update(step=1 << 70, batch=(torch.arange(3.0), range(2)), meter=meter, alias=recent, first=variables["rows"][0])
+    meter = argparse.Namespace(
+        recent=recent, counts=collections.defaultdict(list, a=[np.float32(2)]), folder=Path("out")
+    )
+    variables.update(
+        step=1 << 70,
+        batch=(torch.arange(3.0), range(2)),
+        meter=meter,
+        alias=recent,
+        first=variables["rows"][0],
+    )
 
 
 def test_the_variables_of_the_first_release_are_restored():
     stored = json.loads(GOLDEN.read_text())
     (known, variables), (_, expected) = before_the_loop(), before_the_loop()
     train(expected)
-    way = Resume(known, bytes.fromhex(stored["position"]), list(map(torch.tensor, stored["tensors"])), torch.device("cpu"))
+    way = Resume(
+        known,
+        bytes.fromhex(stored["position"]),
+        list(map(torch.tensor, stored["tensors"])),
+        torch.device("cpu"),
+    )
     way.arrive(variables)
     assert not way.missing and not LOADERS.mismatch
     LOADERS.remove()
-    assert variables["alias"] is variables["meter"].recent and variables["first"] is variables["rows"][0]
+    assert (
+        variables["alias"] is variables["meter"].recent
+        and variables["first"] is variables["rows"][0]
+    )
     for one in (variables, expected):
         one.update(dice=one["dice"].random(), numbers=next(one["numbers"]))
     assert plain(variables) == plain(expected)
@@ -62,4 +84,7 @@ if __name__ == "__main__":
     known, variables = before_the_loop()
     train(variables)
     position, tensors = position_of(known, [], capture(known, variables.read()), is_finished=True)
-    GOLDEN.write_text(json.dumps({"position": msgspec.msgpack.encode(position).hex(), "tensors": plain(tensors)}) + "\n")
+    GOLDEN.write_text(
+        json.dumps({"position": msgspec.msgpack.encode(position).hex(), "tensors": plain(tensors)})
+        + "\n"
+    )

@@ -1,4 +1,7 @@
-"""A run of Megatron-LM on 2 ranks. `tests/stacks/megatron_kills.py` resumes it, and writes it with `--pin` if it is missing."""
+"""A run of Megatron-LM on 2 ranks.
+
+`tests/stacks/megatron_kills.py` resumes it, and writes it with `--pin` if it is missing.
+"""
 
 import hashlib
 import shutil
@@ -34,7 +37,10 @@ def test_the_export_has_the_tensors_of_megatrons_own_checkpoint(run, tmp_path):
 
 def test_safetensors_get_the_same_whole_tensors(run, tmp_path):
     run.export(tmp_path / "out")
-    model, optimizer = (safetensors.torch.load_file(tmp_path / f"out/{name}.safetensors") for name in ("model", "optimizer"))
+    model, optimizer = (
+        safetensors.torch.load_file(tmp_path / f"out/{name}.safetensors")
+        for name in ("model", "optimizer")
+    )
     assert digest_of(model | optimizer) == EXPECTED.read_text()
 
 

@@ -1,7 +1,8 @@
-"""Runs with pieces that format 7 gained later: state per rank, ZeRO partitions, tensor subclasses and opaque extra state.
+"""Runs with pieces that format 7 gained later: state per rank, ZeRO partitions, tensor subclasses
+and opaque extra state.
 
-Each is restored into a job with other initial values and takes no step, so the expected digests hold on any CPU.
-`pytest tests/golden/test_pieces.py --pin` writes the runs that are missing.
+Each is restored into a job with other initial values and takes no step, so the expected digests
+hold on any CPU. `pytest tests/golden/test_pieces.py --pin` writes the runs that are missing.
 """
 
 import contextlib
@@ -30,7 +31,11 @@ def check(request, tmp_path):
             expected = write(tmp_path / "new")
             end_agent(tmp_path / "new")
             unbroken.open(tmp_path / "new").prune(keep=1)
-            shutil.copytree(tmp_path / "new", GOLDEN / name, ignore=shutil.ignore_patterns(".*", "*.log", "writer.json", "metrics*"))
+            shutil.copytree(
+                tmp_path / "new",
+                GOLDEN / name,
+                ignore=shutil.ignore_patterns(".*", "*.log", "writer.json", "metrics*"),
+            )
             (GOLDEN / f"{name}.txt").write_text(expected)
         folder = shutil.copytree(GOLDEN / name, tmp_path / "run")
         assert restore(folder) == (GOLDEN / f"{name}.txt").read_text()
@@ -50,7 +55,9 @@ def test_tensor_subclasses_and_opaque_state(check):
         for _ in run.steps(2):
             model(torch.randn(2, 4)).square().mean().backward()
             optimizer.step()
-        return content_digest([model.weight, model.amax, model.mirror.plain, model.table.codes, model.table.scale])
+        return content_digest(
+            [model.weight, model.amax, model.mirror.plain, model.table.codes, model.table.scale]
+        )
 
     check("subclasses", lambda folder: train(folder, 0), lambda folder: train(folder, 1))
 

@@ -1,4 +1,6 @@
-"""Files of format 1 as they were first written: they must stay readable, and are still written the same."""
+"""Files of format 1 as they were first written: they must stay readable, and are still written the
+same.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,11 @@ ROOTS = {
 
 
 def tree(root: Path) -> dict[str, bytes]:
-    return {str(path.relative_to(root)): path.read_bytes() for path in sorted(root.rglob("*")) if path.is_file()}
+    return {
+        str(path.relative_to(root)): path.read_bytes()
+        for path in sorted(root.rglob("*"))
+        if path.is_file()
+    }
 
 
 @BOTH
@@ -38,7 +44,9 @@ def test_the_golden_run_reads_with_its_exact_roots(run: Path) -> None:
     assert {(c.step, c.generation): c.state_root for c in repository.visible()} == ROOTS
     assert [whole_value(load(repository, c)) for c in repository.visible()] == [2, 3]
     assert [c.milestone for c in repository.visible()] == [True, False]
-    assert [(c.step, c.generation, c.reason) for c in repository.log.state.condemned] == [(3, 0, "a golden example")]
+    assert [(c.step, c.generation, c.reason) for c in repository.log.state.condemned] == [
+        (3, 0, "a golden example")
+    ]
     assert repository.log.state.pruned == ((1, 0),)
 
 
@@ -52,7 +60,8 @@ def test_the_golden_run_verifies(run: Path) -> None:
 def test_the_golden_journals_read_in_order(run: Path) -> None:
     tier = DiskTier(str(run))
     kinds = [
-        [type(line.record) for line in read_journal(tier, "main", g.number, g.nonce)] for g in Repository.open(tier).log.state.generations
+        [type(line.record) for line in read_journal(tier, "main", g.number, g.nonce)]
+        for g in Repository.open(tier).log.state.generations
     ]
     assert kinds == [[StepRecord, RootRecord] * 3, [BeginRecord, EventRecord, RootRecord]]
 

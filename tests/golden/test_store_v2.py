@@ -15,7 +15,10 @@ RUN = Path(__file__).parent / "v2" / "run"
 
 def test_the_golden_run_reads_and_verifies() -> None:
     repository = Repository.open(DiskTier(str(RUN)))
-    assert [(c.step, c.generation, c.kind) for c in repository.visible()] == [(2, 0, "incremental"), (3, 1, "incremental")]
+    assert [(c.step, c.generation, c.kind) for c in repository.visible()] == [
+        (2, 0, "incremental"),
+        (3, 1, "incremental"),
+    ]
     for commit, step in zip(repository.visible(), (2, 4), strict=True):
         pieces = load(repository, commit)
         assert all(pieces[part.piece.pointer] == bytes(part.data) for part in moving(step))
@@ -25,5 +28,10 @@ def test_the_golden_run_reads_and_verifies() -> None:
 
 def test_it_holds_chunks_as_they_are_in_planes_and_as_differences() -> None:
     repository = Repository.open(DiskTier(str(RUN)))
-    codecs = {chunk.codec for c in repository.visible() for manifest in repository.manifests(c) for chunk in manifest.chunks}
+    codecs = {
+        chunk.codec
+        for c in repository.visible()
+        for manifest in repository.manifests(c)
+        for chunk in manifest.chunks
+    }
     assert codecs == {IDENTITY, PLANES, DIFFERENCE, XOR}

@@ -25,7 +25,10 @@ def test_the_golden_run_reads_whole_and_in_parts_and_verifies() -> None:
         (3, "sharded", 3, True),
     ]
     for commit in repository.visible():
-        joined, sharded = DcpTree(StoredState(repository.tier, commit)), DcpState.open(repository.tier, commit)
+        joined, sharded = (
+            DcpTree(StoredState(repository.tier, commit)),
+            DcpState.open(repository.tier, commit),
+        )
         assert bytes(joined["/model/w"][1]) == table(commit.step).tobytes()
         assert bytes(joined["/model/b"][1]) == struct.pack("<7f", *[commit.step] * 7)
         assert bytes(joined["/step"][1]) == struct.pack("<q", commit.step)
@@ -39,4 +42,7 @@ def test_the_golden_run_reads_whole_and_in_parts_and_verifies() -> None:
 def test_it_can_be_branched(tmp_path: Path) -> None:
     archive = unbroken.open(shutil.copytree(RUN, tmp_path / "run"))
     assert archive.branch(2, "b").root == archive.steps()[0].root
-    assert archive.verify("b").ok and archive.diff(unbroken.open(tmp_path / "run", "b")).differences == []
+    assert (
+        archive.verify("b").ok
+        and archive.diff(unbroken.open(tmp_path / "run", "b")).differences == []
+    )

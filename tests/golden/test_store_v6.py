@@ -1,4 +1,6 @@
-"""Files of format 6, with copies derived from their masters, as they were first written: readable, and still written the same."""
+"""Files of format 6, with copies derived from their masters, as they were first written: readable,
+and still written the same.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +17,19 @@ RUN = Path(__file__).parent / "v6" / "run"
 
 
 def tree(root: Path) -> dict[str, bytes]:
-    return {str(path.relative_to(root)): path.read_bytes() for path in sorted(root.rglob("*")) if path.is_file()}
+    return {
+        str(path.relative_to(root)): path.read_bytes()
+        for path in sorted(root.rglob("*"))
+        if path.is_file()
+    }
 
 
 def test_the_golden_run_reads_and_verifies() -> None:
     repository = Repository.open(DiskTier(str(RUN)))
-    assert [(c.step, c.generation, c.kind) for c in repository.visible()] == [(2, 0, "full"), (3, 1, "full")]
+    assert [(c.step, c.generation, c.kind) for c in repository.visible()] == [
+        (2, 0, "full"),
+        (3, 1, "full"),
+    ]
     for commit in repository.visible():
         pieces = load(repository, commit)
         assert all(pieces[part.piece.pointer] == bytes(part.data) for part in halved(commit.step))

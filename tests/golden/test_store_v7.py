@@ -27,7 +27,10 @@ def tree(root: Path) -> dict[Path, bytes]:
 @pytest.mark.parametrize("run", [RUN, SPREAD])
 def test_the_golden_run_reads_and_verifies(run: Path) -> None:
     repository = Repository.open(DiskTier(str(run)))
-    assert [(c.step, len(c.manifests), c.milestone) for c in repository.visible()] == [(2, 4, False), (3, 3, True)]
+    assert [(c.step, len(c.manifests), c.milestone) for c in repository.visible()] == [
+        (2, 4, False),
+        (3, 3, True),
+    ]
     for commit in repository.visible():
         assert contents(repository.tier, commit) == bytes_of(golden_state(commit.step))
     assert repository.verify().bad == []
@@ -37,7 +40,9 @@ def test_the_golden_run_reads_and_verifies(run: Path) -> None:
 def test_the_format_page_is_enough_to_read_it(run: Path) -> None:
     folder = Folder(run)
     for step, commit in zip((2, 3), folder.visible(), strict=True):
-        assert {pointer: data for (rank, pointer), data in folder.pieces(commit).items() if rank is None} == bytes_of(golden_state(step))
+        assert {
+            pointer: data for (rank, pointer), data in folder.pieces(commit).items() if rank is None
+        } == bytes_of(golden_state(step))
 
 
 def test_this_version_writes_the_same_bytes(tmp_path: Path) -> None:
@@ -45,7 +50,9 @@ def test_this_version_writes_the_same_bytes(tmp_path: Path) -> None:
     assert tree(tmp_path) == tree(SPREAD)
 
 
-def test_only_the_names_of_packs_have_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_names_of_packs_have_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(paths, "spread", lambda nonce, node: nonce)
     write_golden(str(tmp_path))
     assert tree(tmp_path) == tree(RUN)
@@ -57,7 +64,9 @@ def test_the_golden_run_is_continued_and_collected(tmp_path: Path) -> None:
     commit = cluster.save(4, spread(golden_state(4), 4, (3,), 3))
     cluster.collect(1)
     assert contents(tier, commit) == bytes_of(golden_state(4))
-    assert {*tier.list("packs"), *tier.list("manifests")} == objects_of(cluster.repository, cluster.repository.visible())
+    assert {*tier.list("packs"), *tier.list("manifests")} == objects_of(
+        cluster.repository, cluster.repository.visible()
+    )
     assert cluster.repository.verify().bad == []
 
 

@@ -16,7 +16,10 @@ from unbroken.store.tiers.disk import DiskTier
 
 RUN = Path(__file__).parent / "v8" / "run"
 
-pytestmark = [pytest.mark.defaults, pytest.mark.filterwarnings("ignore::unbroken.EnvironmentChanged")]
+pytestmark = [
+    pytest.mark.defaults,
+    pytest.mark.filterwarnings("ignore::unbroken.EnvironmentChanged"),
+]
 
 
 def test_the_format_page_is_enough_to_read_it():

@@ -1,4 +1,6 @@
-"""The agent's end of a trainer's line, in this process: it hears everything and says what the test wants, slots included."""
+"""The agent's end of a trainer's line, in this process: it hears everything and says what the test
+wants, slots included.
+"""
 
 from __future__ import annotations
 
@@ -39,12 +41,19 @@ def heard_on(peer: Channel) -> list[Message]:
 
 def flip_bit(slot: Slot, pointer: str) -> None:
     """Corrupt a piece that the slot stores."""
-    (offset,) = [placed.offset for placed in slot.index().pieces if placed.piece.pointer == pointer and placed.is_stored]
+    (offset,) = [
+        placed.offset
+        for placed in slot.index().pieces
+        if placed.piece.pointer == pointer and placed.is_stored
+    ]
     slot.memory[slot._facts()[5] + offset] ^= 16
 
 
 class AgentEnd:
-    """Answers by `answer`, in a thread, until closed. `table` holds the memory slots that `with_slots` hands out."""
+    """Answers by `answer`, in a thread, until closed.
+
+    `table` holds the memory slots that `with_slots` hands out.
+    """
 
     def __init__(self, answer: Answer = lambda _: (), clock: Clock | None = None) -> None:
         self.link, self._channel = line(clock)
@@ -93,12 +102,18 @@ class AgentEnd:
                 except ConnectionError:
                     return
                 for said in (*self._slots(message), *self._answer(message)):
-                    self._channel.send(*said) if isinstance(said, tuple) else self._channel.send(said)
+                    self._channel.send(*said) if isinstance(said, tuple) else self._channel.send(
+                        said
+                    )
             self.heard.append(message)
 
     def _slots(self, message: Message) -> Iterable[Said]:
         if isinstance(message, NeedSlots | OldSlots):
-            found = self.table.find(message.slots) if isinstance(message, OldSlots) else self.table.give(self.rank, message)
+            found = (
+                self.table.find(message.slots)
+                if isinstance(message, OldSlots)
+                else self.table.give(self.rank, message)
+            )
             yield Slots(sizes=tuple(slot.size_bytes for slot in found)), [slot.fd for slot in found]
 
 

@@ -1,4 +1,6 @@
-"""Run an unchanged command, with or without `unbroken run --attach`, and kill its workers through `unmodified/saboteur`."""
+"""Run an unchanged command, with or without `unbroken run --attach`, and kill its workers through
+`unmodified/saboteur`.
+"""
 
 import json
 import os
@@ -11,14 +13,32 @@ from tests.rigs.waiting import Gate, wait_until
 
 UNMODIFIED = SCRIPTS / "unmodified"
 
-QUIET = {"WANDB_MODE": "disabled", "HF_HUB_DISABLE_TELEMETRY": "1", "GRADIO_ANALYTICS_ENABLED": "False", "TOKENIZERS_PARALLELISM": "false"}
+QUIET = {
+    "WANDB_MODE": "disabled",
+    "HF_HUB_DISABLE_TELEMETRY": "1",
+    "GRADIO_ANALYTICS_ENABLED": "False",
+    "TOKENIZERS_PARALLELISM": "false",
+}
 
 
 class Job:
-    """One command in `folder`. With `attach`, a list of flags, it runs under unbroken and its run is `folder / "run"`."""
+    """One command in `folder`.
+
+    With `attach`, a list of flags, it runs under unbroken and its run is `folder / "run"`.
+    """
 
     def __init__(
-        self, folder, command, *, attach=None, kills="", env=None, programs=Path(sys.executable).parent, path=(), name="job", cwd=None
+        self,
+        folder,
+        command,
+        *,
+        attach=None,
+        kills="",
+        env=None,
+        programs=Path(sys.executable).parent,
+        path=(),
+        name="job",
+        cwd=None,
     ):
         self.folder, self.run = Path(folder), Path(folder, "run")
         self.folder.mkdir(parents=True, exist_ok=True)
@@ -32,7 +52,18 @@ class Job:
         }
         variables = os.environ | QUIET | variables | (env or {})  # None unsets a variable
         if attach is not None:
-            command = ["python", "-m", "unbroken", "run", "--json", "--attach", self.run, *attach, "--", *command]
+            command = [
+                "python",
+                "-m",
+                "unbroken",
+                "run",
+                "--json",
+                "--attach",
+                self.run,
+                *attach,
+                "--",
+                *command,
+            ]
         with open(self._stdout, "wb") as stdout, open(self._stderr, "wb") as stderr:
             self.process = subprocess.Popen(
                 [str(word) for word in command],
@@ -68,7 +99,9 @@ class Job:
         """Return what the saboteur has recorded: (what, step, time, pid)."""
         path = self.folder / "events"
         lines = path.read_text().split("\n")[:-1] if path.exists() else []
-        return [(what, int(step), float(at), int(pid)) for what, step, at, pid in map(str.split, lines)]
+        return [
+            (what, int(step), float(at), int(pid)) for what, step, at, pid in map(str.split, lines)
+        ]
 
     def steps(self):
         return [step for what, step, *_ in self.events() if what == "step"]

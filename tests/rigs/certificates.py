@@ -3,7 +3,10 @@
 import subprocess
 from pathlib import Path
 
-COMMAND = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=job -days 365 -keyout tls.key -out tls.crt && cp tls.crt ca.crt"
+COMMAND = (
+    "openssl req -x509 -newkey ed25519 -nodes -subj /CN=job -days 365 -keyout tls.key -out "
+    "tls.crt && cp tls.crt ca.crt"
+)
 
 
 def tls_folder(folder: Path) -> str:

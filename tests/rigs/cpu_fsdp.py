@@ -1,4 +1,7 @@
-"""Make FSDP2 run on the CPU with older versions of torch, which expect CUDA streams and NCCL. Importing this changes no newer one."""
+"""Make FSDP2 run on the CPU with older versions of torch, which expect CUDA streams and NCCL.
+
+Importing this changes no newer one.
+"""
 
 import torch
 import torch.distributed as dist

@@ -16,18 +16,30 @@ from unbroken.core.ports import SystemClock, SystemNonces, arm
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
-FAILPOINTS = ("drain.begin", "drain.written", "drain.before_commit", "drain.committed", "drain.collected")
+FAILPOINTS = (
+    "drain.begin",
+    "drain.written",
+    "drain.before_commit",
+    "drain.committed",
+    "drain.collected",
+)
 NUM_STEPS = 6
 KEEP = 2
 
 
 def state_of(step: int) -> dict[str, bytes]:
     """One piece that changes little, one that does not, one small."""
-    return {"/w": bytes(range(256)) * 400 + b"%06d" % step, "/frozen": bytes(99_999), "/step": b"%d" % step}
+    return {
+        "/w": bytes(range(256)) * 400 + b"%06d" % step,
+        "/frozen": bytes(99_999),
+        "/step": b"%d" % step,
+    }
 
 
 def point(name: str, nth: str) -> None:
-    """The agent is killed at its nth pass of a failpoint; the next one starts, goes on and leaves nothing behind."""
+    """The agent is killed at its nth pass of a failpoint; the next one starts, goes on and leaves
+    nothing behind.
+    """
     with scratch() as folder:
         run = folder / "run"
 
@@ -56,8 +68,15 @@ def points(count: int, chance: random.Random) -> Iterator[str]:
 def _drain(run: Path, num_steps: int, say: Say) -> None:
     folder = RunFolder(str(run), SystemClock(), SystemNonces())
     rules = Rules(full_steps=3)
-    plan = folder.begin(Begin(world_size=2, resume="auto", options={"keep": KEEP}, rules=rules), [], witnessed=False, last_applied=None)
-    live = folder.opened(Opened(generation=plan.generation, step=plan.step, loaded_root=plan.state_root))
+    plan = folder.begin(
+        Begin(world_size=2, resume="auto", options={"keep": KEEP}, rules=rules),
+        [],
+        witnessed=False,
+        last_applied=None,
+    )
+    live = folder.opened(
+        Opened(generation=plan.generation, step=plan.step, loaded_root=plan.state_root)
+    )
     for step in range(plan.step + 1, plan.step + 1 + num_steps):
         job = job_of(folder, live, step, state_of(step), state_of(step))
         say(f"begin {step}")
@@ -78,9 +97,16 @@ def _check(run: Path, sure: list[int], may: set[int]) -> None:
     for commit in repository.visible():
         for manifest in repository.manifests(commit):
             for stored, data in repository.read_pieces(manifest, manifest.pieces):
-                wanted = b"%d %d" % (stored.rank, commit.step) if stored.rank is not None else state_of(commit.step)[stored.piece.pointer]
+                wanted = (
+                    b"%d %d" % (stored.rank, commit.step)
+                    if stored.rank is not None
+                    else state_of(commit.step)[stored.piece.pointer]
+                )
                 if bytes(data) != wanted:
-                    raise Loss(f"{stored.piece.pointer} of step {commit.step} has other bytes than were saved")
+                    raise Loss(
+                        f"{stored.piece.pointer} of step {commit.step} has other bytes than were "
+                        "saved"
+                    )
     report = repository.verify()
     if not report.ok:
         raise Loss(f"verify: {report.bad}")

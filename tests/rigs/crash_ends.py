@@ -20,7 +20,9 @@ from tests.rigs.store_child import in_child, suicide
 def scratch() -> Iterator[Path]:
     """A folder in memory where there is room: a campaign syncs more than a disk likes."""
     memory = Path("/dev/shm")
-    roomy = memory.is_dir() and os.access(memory, os.W_OK) and shutil.disk_usage(memory).free > 1 << 30
+    roomy = (
+        memory.is_dir() and os.access(memory, os.W_OK) and shutil.disk_usage(memory).free > 1 << 30
+    )
     folder = tempfile.mkdtemp(prefix="crash", dir=memory if roomy else None)
     try:
         yield Path(folder)
@@ -29,7 +31,10 @@ def scratch() -> Iterator[Path]:
 
 
 def ended(act: Callable[[Say], None], kill_after_s: float | None = None) -> list[str]:
-    """What a child said until it ended or was killed. Loss when it ended with an error of its own."""
+    """What a child said until it ended or was killed.
+
+    Loss when it ended with an error of its own.
+    """
     said, status = in_child(act, kill_after_s)
     if os.WIFEXITED(status) and os.WEXITSTATUS(status):
         raise Loss("the writer ended with an error: " + "\n".join(said[-40:]))
@@ -50,7 +55,10 @@ def strike_at(count: int) -> Callable[[], None]:
 
 @contextmanager
 def killed_at_call(count: int) -> Iterator[list[int]]:
-    """This process is killed at its `count`th call of a function, of Python or of C; 0: never. Yields [calls so far]."""
+    """This process is killed at its `count`th call of a function, of Python or of C; 0: never.
+
+    Yields [calls so far].
+    """
     done = [0]
 
     def see(frame: Any, event: str, argument: Any) -> None:

@@ -1,4 +1,6 @@
-"""System calls that fail as planned below one folder, and stores that are broken on purpose, to show that a campaign would notice."""
+"""System calls that fail as planned below one folder, and stores that are broken on purpose, to
+show that a campaign would notice.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +21,16 @@ SYSTEM = {name: getattr(os, name) for name in CALLS}
 
 
 class Fault:
-    """While entered, calls of one kind about files below `root` fail with `number`: `count` of them, from the `nth` on.
+    """While entered, calls of one kind about files below `root` fail with `number`: `count` of
+    them, from the `nth` on.
 
-    number 0: a write is cut short. short_first: the first one is, the others fail. nth 0: none fails, they are counted.
+    number 0: a write is cut short. short_first: the first one is, the others fail. nth 0: none
+    fails, they are counted.
     """
 
-    def __init__(self, root: Path, call: str, number: int, nth: int, count: int, *, short_first: bool = False) -> None:
+    def __init__(
+        self, root: Path, call: str, number: int, nth: int, count: int, *, short_first: bool = False
+    ) -> None:
         self.number = number
         self.struck = 0
         self.seen = 0

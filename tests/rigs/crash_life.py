@@ -1,6 +1,8 @@
-"""A run's life for the crash campaigns: saves, collections, branches, condemned checkpoints, restarts, all drawn from a seed.
+"""A run's life for the crash campaigns: saves, collections, branches, condemned checkpoints,
+restarts, all drawn from a seed.
 
-What is said before and after each of them goes into a `Book`, which knows what must be visible, what may be, and what must not.
+What is said before and after each of them goes into a `Book`, which knows what must be visible,
+what may be, and what must not.
 """
 
 from __future__ import annotations
@@ -45,7 +47,9 @@ Say = Callable[[str], None]
 
 
 def state_of(step: int) -> list[Part]:
-    """A weight whose low bits change from step to step, one that never does, small pieces, a master and its half-precision copy."""
+    """A weight whose low bits change from step to step, one that never does, small pieces, a master
+    and its half-precision copy.
+    """
     base, noise = _noise()
     weight = base + (noise * np.uint32(step)) % np.uint32(251)
     master = (noise[:MASTERS] * np.uint32(step)).astype("<f4") / np.float32(7)
@@ -53,7 +57,10 @@ def state_of(step: int) -> list[Part]:
     halve("float32 to bfloat16", master.tobytes(), memoryview(copy))
     return [
         Part(Piece(pointer="/model/half", dtype="bfloat16", shape=(MASTERS,)), memoryview(copy)),
-        Part(Piece(pointer="/opt/master", dtype="float32", shape=(MASTERS,)), memoryview(master.tobytes())),
+        Part(
+            Piece(pointer="/opt/master", dtype="float32", shape=(MASTERS,)),
+            memoryview(master.tobytes()),
+        ),
         part("/model/w", weight.tobytes(), dtype="uint8"),
         part("/model/frozen", base.tobytes()),
         part("/model/b", struct.pack("<f", step) * 7),
@@ -64,24 +71,35 @@ def state_of(step: int) -> list[Part]:
 @cache
 def _noise() -> tuple[np.ndarray, np.ndarray]:
     chance = np.random.default_rng(7)
-    return chance.integers(0, 1 << 31, FLOATS, np.uint32), chance.integers(0, 251, FLOATS, np.uint32)
+    return chance.integers(0, 1 << 31, FLOATS, np.uint32), chance.integers(
+        0, 251, FLOATS, np.uint32
+    )
 
 
 def node_states(step: int, world_size: int) -> list[NodeState]:
-    """Two ranks share one node. Three are three nodes, with uneven shards of the changing weight and replicas of the rest."""
+    """Two ranks share one node.
+
+    Three are three nodes, with uneven shards of the changing weight and replicas of the rest.
+    """
     parts = state_of(step)
     if world_size == 2:
         return [NodeState(parts, {rank: rank_state(step, rank) for rank in range(2)})]
     weight, states = parts.pop(2), []
     for node, (first, end) in enumerate(((0, 3000), (3000, 75_000), (75_000, 4 * FLOATS))):
-        piece = replace(weight.piece, shape=(end - first,), offsets=(first,), global_shape=weight.piece.shape)
-        states.append(NodeState([*parts, Part(piece, weight.data[first:end])], {node: rank_state(step, node)}))
+        piece = replace(
+            weight.piece, shape=(end - first,), offsets=(first,), global_shape=weight.piece.shape
+        )
+        states.append(
+            NodeState([*parts, Part(piece, weight.data[first:end])], {node: rank_state(step, node)})
+        )
     return states
 
 
 def expected(step: int, world_size: int = 2) -> dict[tuple[int | None, str], bytes]:
     """Every byte of the checkpoint of `step`, by rank and pointer."""
-    found: dict[tuple[int | None, str], bytes] = {(None, p.piece.pointer): bytes(p.data) for p in state_of(step)}
+    found: dict[tuple[int | None, str], bytes] = {
+        (None, p.piece.pointer): bytes(p.data) for p in state_of(step)
+    }
     for rank in range(world_size):
         found |= {(rank, p.piece.pointer): bytes(p.data) for p in rank_state(step, rank)}
     return found
@@ -89,7 +107,8 @@ def expected(step: int, world_size: int = 2) -> dict[tuple[int | None, str], byt
 
 @dataclass(frozen=True)
 class Op:
-    """save, milestone, collect, restart, hurt (the newest checkpoint is damaged, then a restart), branch, or save and collect there.
+    """save, milestone, collect, restart, hurt (the newest checkpoint is damaged, then a restart),
+    branch, or save and collect there.
 
     abandon: the nodes write their shares, but one receipt is lost.
     """
@@ -103,13 +122,22 @@ def ops_of(history: str, seed: int, on_disk: bool = True) -> list[Op]:
     chance = random.Random(f"ops {history} {seed}")
     prunes = history.endswith("pruning")
     found = [Op("save")]
-    kinds = ["save"] * 6 + ["milestone", "restart", "restart"] + (["hurt", "branch", "branch save"] if on_disk else [])
+    kinds = (
+        ["save"] * 6
+        + ["milestone", "restart", "restart"]
+        + (["hurt", "branch", "branch save"] if on_disk else [])
+    )
     kinds += ["abandon"] * ("nodes" in history)
     while len(found) < NUM_OPS:
         op = Op(chance.choice(kinds))
         found.append(op)
         if prunes and "save" in op.kind:
-            found.append(Op("branch collect" if op.kind.startswith("branch") else "collect", chance.choice((1, 2, 2, 3))))
+            found.append(
+                Op(
+                    "branch collect" if op.kind.startswith("branch") else "collect",
+                    chance.choice((1, 2, 2, 3)),
+                )
+            )
     return [*found, Op("save"), Op("collect", chance.choice((1, 2)) if prunes else 50)]
 
 
@@ -143,7 +171,9 @@ class Life:
             self.say(f"end collect {lineage} {op.keep}")
         elif kind == "abandon":
             cluster = self.trainer(lineage)
-            cluster.committer.abandon(cluster.write(next_step(cluster), node_states(99, self._world_size))[1][:-1])
+            cluster.committer.abandon(
+                cluster.write(next_step(cluster), node_states(99, self._world_size))[1][:-1]
+            )
         elif kind == "branch":
             self._branch()
         elif kind == "hurt":
@@ -167,14 +197,23 @@ class Life:
         trainer = self.trainer(lineage)
         step, full_every = next_step(trainer), FullEvery(FULL_EVERY if self._encodes else None)
         words = f"save {lineage} {step}{' milestone' if milestone else ''}"
-        for number in range(step % 3):  # what a save adds to the journal may be more than a disk writes at once
-            trainer.journal.add([EventRecord(name="note", step=step, facts={"words": f"{number}" * 5000})])
+        # What a save adds to the journal may be more than a disk writes at once.
+        for number in range(step % 3):
+            trainer.journal.add(
+                [EventRecord(name="note", step=step, facts={"words": f"{number}" * 5000})]
+            )
         self.say(f"begin {words}")
-        trainer.save(step, node_states(step, self._world_size), milestone=milestone, full_every=full_every)
+        trainer.save(
+            step, node_states(step, self._world_size), milestone=milestone, full_every=full_every
+        )
         self.say(f"end {words}")
 
     def _branch(self) -> None:
-        if not isinstance(self.tier, DiskTier) or not is_there(self.tier, "main") or is_there(self.tier, BRANCH):
+        if (
+            not isinstance(self.tier, DiskTier)
+            or not is_there(self.tier, "main")
+            or is_there(self.tier, BRANCH)
+        ):
             return
         source = Repository.open(self.tier)
         step = source.visible()[-1].step
@@ -191,7 +230,9 @@ class Life:
         others = {pack for commit in seen[:-1] for pack in packs_of(repository, commit)}
         if is_there(self.tier, BRANCH):
             branch = Repository.open(self.tier, BRANCH)
-            others |= {pack for commit in branch.log.state.commits for pack in packs_of(branch, commit)}
+            others |= {
+                pack for commit in branch.log.state.commits for pack in packs_of(branch, commit)
+            }
         own = sorted(packs_of(repository, seen[-1]) - others)
         if not own:
             return
@@ -206,11 +247,19 @@ class Life:
 
 
 def next_step(cluster: Cluster) -> int:
-    return max((commit.step for commit in cluster.repository.visible()), default=cluster.journal.generation.base_step) + 1
+    return (
+        max(
+            (commit.step for commit in cluster.repository.visible()),
+            default=cluster.journal.generation.base_step,
+        )
+        + 1
+    )
 
 
 def begun(tier: Tier, nonces: Nonces, lineage: str = "main", world_size: int = 2) -> Cluster:
-    """The next start, as a new process makes it; also where the one before ended before its first checkpoint."""
+    """The next start, as a new process makes it; also where the one before ended before its first
+    checkpoint.
+    """
     try:
         trainer = start(tier, nonces=nonces, lineage=lineage, world_size=world_size)
     except NoCheckpoint:
@@ -219,7 +268,12 @@ def begun(tier: Tier, nonces: Nonces, lineage: str = "main", world_size: int = 2
             raise
         trainer = opened(repository, None, nonces, world_size)
     journal = LiveJournal(tier, lineage, trainer.generation)
-    return Cluster(trainer.repository, journal, nonces, lambda: DiskTier(tier.root) if isinstance(tier, DiskTier) else tier)
+    return Cluster(
+        trainer.repository,
+        journal,
+        nonces,
+        lambda: DiskTier(tier.root) if isinstance(tier, DiskTier) else tier,
+    )
 
 
 def is_there(tier: Tier, lineage: str) -> bool:
@@ -251,7 +305,10 @@ def go_on(life: Life, ops: list[Op]) -> Iterator[tuple[Op, BaseException | None]
 
 @dataclass
 class Pages:
-    """What one lineage was told. `sure`: acknowledged, and whether it is a milestone. `maybe`: may be visible. `gone`: may not."""
+    """What one lineage was told.
+
+    `sure`: acknowledged, and whether it is a milestone. `maybe`: may be visible. `gone`: may not.
+    """
 
     sure: dict[int, bool] = field(default_factory=dict)
     maybe: set[int] = field(default_factory=set)
@@ -277,14 +334,17 @@ class Book:
                     pages.is_unsure = True
             elif words[:1] in (["begin"], ["end"]):
                 pages = self.lineages.setdefault(words[2], Pages())
-                getattr(self, f"_{words[0]}_{words[1]}")(pages, int(words[3]), words[4:] == ["milestone"])
+                getattr(self, f"_{words[0]}_{words[1]}")(
+                    pages, int(words[3]), words[4:] == ["milestone"]
+                )
         return self
 
     def _begin_save(self, pages: Pages, step: int, milestone: bool) -> None:
         pages.maybe.add(step)
         pages.gone.discard(step)
         if milestone:
-            pages.milestones.add(step)  # one that was not acknowledged may be there all the same, and stays then
+            # One that was not acknowledged may be there all the same, and stays then.
+            pages.milestones.add(step)
 
     def _end_save(self, pages: Pages, step: int, milestone: bool) -> None:
         pages.sure[step] = milestone
@@ -294,7 +354,9 @@ class Book:
 
     def _begin_collect(self, pages: Pages, keep: int, milestone: bool) -> None:
         newest = sorted({*pages.sure, *pages.maybe})[-keep:]
-        for step in [s for s, is_milestone in pages.sure.items() if not is_milestone and s not in newest]:
+        for step in [
+            s for s, is_milestone in pages.sure.items() if not is_milestone and s not in newest
+        ]:
             pages.maybe.add(step)
             del pages.sure[step]
 
@@ -302,7 +364,9 @@ class Book:
         if pages.is_unsure:
             return
         newer = sorted(pages.sure)[-keep:]
-        for step in [s for s in pages.maybe - pages.milestones if len(newer) == keep and s < newer[0]]:
+        for step in [
+            s for s in pages.maybe - pages.milestones if len(newer) == keep and s < newer[0]
+        ]:
             pages.gone.add(step)
             pages.maybe.discard(step)
 

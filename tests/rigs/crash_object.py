@@ -1,12 +1,18 @@
-"""Crashes of a writer whose checkpoints lie in a bucket of a real S3 server, and requests that go wrong on the way there.
+"""Crashes of a writer whose checkpoints lie in a bucket of a real S3 server, and requests that go
+wrong on the way there.
 
-    s3/HISTORY/SEED/FAULT/METHOD/NTH/N     requests of one method, from the nth on, N of them: 503, drop (not passed on), lose (done, no
-                                           answer), late (passed on when nobody waits any more), slow, half (the answer is cut)
-    s3kill/HISTORY/SEED/NAME/NTH           SIGKILL when the writer passes a failpoint for the nth time
+    s3/HISTORY/SEED/FAULT/METHOD/NTH/N     requests of one method, from the nth on, N of them: 503,
+                                           drop (not passed on), lose (done, no answer), late
+                                           (passed on when nobody waits any more), slow, half (the
+                                           answer is cut)
+    s3kill/HISTORY/SEED/NAME/NTH           SIGKILL when the writer passes a failpoint for the nth
+                                           time
 
-    python -m tests.rigs.crash_object < POINTS     prints one line for each: "ok POINT" or "LOSS POINT reason"
+    python -m tests.rigs.crash_object < POINTS     prints one line for each: "ok POINT" or "LOSS
+                                                   POINT reason"
 
-A process of its own, because no forked child may use the client of object stores. It starts the server unless the environment names one.
+A process of its own, because no forked child may use the client of object stores. It starts the
+server unless the environment names one.
 """
 
 from __future__ import annotations
@@ -37,7 +43,9 @@ def ops_in_bucket(history: str, seed: int) -> list[Op]:
     return [*ops[:NUM_OPS], *ops[-2:]]
 
 
-def life_in(url: str, history: str, seed: int, endpoint: str | None = None, lines: list[str] | None = None) -> Life:
+def life_in(
+    url: str, history: str, seed: int, endpoint: str | None = None, lines: list[str] | None = None
+) -> Life:
     """A life in a bucket; without `lines` what it says is printed."""
     from unbroken.store.tiers.object import ObjectTier
 
@@ -45,7 +53,9 @@ def life_in(url: str, history: str, seed: int, endpoint: str | None = None, line
     return Life(ObjectTier(url, endpoint=endpoint, timeout_s=TIMEOUT_S), history, seed, 0, say)
 
 
-def request(endpoint: str, url: str, history: str, seed: str, fault: str, method: str, nth: str, count: str) -> None:
+def request(
+    endpoint: str, url: str, history: str, seed: str, fault: str, method: str, nth: str, count: str
+) -> None:
     """One point of kind s3."""
     from tests.rigs.lossy_proxy import lossy_proxy
     from unbroken.store.tiers.object import ObjectTier
@@ -64,8 +74,13 @@ def request(endpoint: str, url: str, history: str, seed: str, fault: str, method
         life = life_in(url, history, int(seed), proxy.endpoint, lines)
         before = 0
         for op, failed in go_on(life, ops_in_bucket(history, int(seed))):
-            if failed is not None and (before == min(seen[0], last) or not isinstance(failed, UnbrokenError)):
-                raise Loss(f"{op.kind} failed with {failed!r} after {seen[0]} requests, of which {first} to {last - 1} were to") from failed
+            if failed is not None and (
+                before == min(seen[0], last) or not isinstance(failed, UnbrokenError)
+            ):
+                raise Loss(
+                    f"{op.kind} failed with {failed!r} after {seen[0]} requests, of which {first} "
+                    f"to {last - 1} were to"
+                ) from failed
             before = min(seen[0], last)
     judge(lambda: ObjectTier(url), Book().read(lines))
 
@@ -74,8 +89,15 @@ def killed(endpoint: str, url: str, history: str, seed: str, name: str, nth: str
     """One point of kind s3kill."""
     from unbroken.store.tiers.object import ObjectTier
 
-    command = [sys.executable, "-c", f"from tests.rigs.crash_object import victim; victim(*{[url, history, int(seed), name, int(nth)]!r})"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
+    command = [
+        sys.executable,
+        "-c",
+        "from tests.rigs.crash_object import victim; "
+        f"victim(*{[url, history, int(seed), name, int(nth)]!r})",
+    ]
+    done = subprocess.run(
+        command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False
+    )
     if done.returncode > 0:
         raise Loss(f"the writer ended with an error: {done.stderr[-2000:]}")
     judge(lambda: ObjectTier(url), Book().read(done.stdout.splitlines()))
@@ -92,14 +114,23 @@ def request_points(count: int, chance: random.Random) -> Iterator[str]:
     for number in range(count):
         fault, method = FAULTS[number % len(FAULTS)], chance.choice(METHODS)
         last = {"PUT": 40, "GET": 60, "HEAD": 40, "DELETE": 8}[method]
-        words = (chance.choice(HISTORIES), chance.randrange(8), fault, method, chance.randint(1, last), chance.choice((1, 1, 2, 3)))
+        words = (
+            chance.choice(HISTORIES),
+            chance.randrange(8),
+            fault,
+            method,
+            chance.randint(1, last),
+            chance.choice((1, 1, 2, 3)),
+        )
         yield f"s3/{'/'.join(map(str, words))}"
 
 
 def kill_points(count: int, chance: random.Random, names: tuple[str, ...]) -> Iterator[str]:
     """Points of kind s3kill."""
     for number in range(count):
-        yield f"s3kill/{chance.choice(HISTORIES)}/{chance.randrange(8)}/{names[number % len(names)]}/{chance.randint(1, 12)}"
+        yield (
+            f"s3kill/{chance.choice(HISTORIES)}/{chance.randrange(8)}/{names[number % len(names)]}/{chance.randint(1, 12)}"  # noqa: E501
+        )
 
 
 def main() -> None:
@@ -122,7 +153,10 @@ def main() -> None:
             try:
                 (request if kind == "s3" else killed)(endpoint, f"{place}/{number}", *words)
             except Exception as error:
-                print(f"LOSS {name} {type(error).__name__}: {' '.join(str(error).split())}", flush=True)
+                print(
+                    f"LOSS {name} {type(error).__name__}: {' '.join(str(error).split())}",
+                    flush=True,
+                )
             else:
                 print(f"ok {name}", flush=True)
 

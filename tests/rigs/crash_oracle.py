@@ -1,4 +1,6 @@
-"""What must hold after any crash: nothing acknowledged is lost, nothing half is seen, a new writer goes on, no rubbish stays (I1 I2 I3)."""
+"""What must hold after any crash: nothing acknowledged is lost, nothing half is seen, a new writer
+goes on, no rubbish stays (I1 I2 I3).
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,11 @@ class Loss(AssertionError):
 
 
 def judge(make: Maker, book: Book) -> None:
-    """Raises Loss. The place is written to: a new writer goes on in it. Each `make()` is the tier of another process."""
+    """Raises Loss.
+
+    The place is written to: a new writer goes on in it. Each `make()` is the tier of another
+    process.
+    """
     for lineage, pages in book.lineages.items():
         _reader(make(), lineage, pages)
     _writer(make())
@@ -39,11 +45,16 @@ def _reader(tier: Tier, lineage: str, pages: Pages) -> None:
         repository = Repository.open(tier, lineage)
     except NoCheckpoint as error:
         if pages.sure:
-            raise Loss(f"{lineage}: steps {sorted(pages.sure)} were acknowledged, and now: {error}") from error
+            raise Loss(
+                f"{lineage}: steps {sorted(pages.sure)} were acknowledged, and now: {error}"
+            ) from error
         return
     seen = {commit.step: commit for commit in repository.visible()}
     if lost := set(pages.sure) - set(seen):
-        raise Loss(f"{lineage}: steps {sorted(lost)} were acknowledged and are not visible; there are {sorted(seen)}")
+        raise Loss(
+            f"{lineage}: steps {sorted(lost)} were acknowledged and are not visible; there are "
+            f"{sorted(seen)}"
+        )
     if odd := set(seen) - set(pages.sure) - pages.maybe:
         raise Loss(f"{lineage}: steps {sorted(odd)} are visible and must not be")
     for step, commit in seen.items():
@@ -57,20 +68,38 @@ def _reader(tier: Tier, lineage: str, pages: Pages) -> None:
 def _compare(repository: Repository, commit: CommitEntry) -> None:
     state = StoredState(repository.tier, commit)
     readings = [state.read(state.pieces), *map(state.read_rank, range(state.world_size))]
-    found = {(stored.rank, stored.piece.pointer): bytes(data) for reading in readings for stored, data in reading}
+    found = {
+        (stored.rank, stored.piece.pointer): bytes(data)
+        for reading in readings
+        for stored, data in reading
+    }
     if found != (saved := expected(commit.step, state.world_size)):
         differing = [name for name, data in saved.items() if found.get(name) != data]
-        raise Loss(f"step {commit.step} was loaded with other bytes than were saved: {differing or 'more pieces'}")
+        raise Loss(
+            f"step {commit.step} was loaded with other bytes than were saved: "
+            f"{differing or 'more pieces'}"
+        )
 
 
 def _writer(tier: Tier) -> None:
-    """Three nodes continue the run, and one node its branch. Afterwards no unreferenced file is left."""
+    """Three nodes continue the run, and one node its branch.
+
+    Afterwards no unreferenced file is left.
+    """
     trainers = [begun(tier, SystemNonces(), world_size=3)]
     _step(trainers[0])
     if isinstance(tier, DiskTier) and BRANCH in tier.folders(paths.RUNS):
         if not is_there(tier, BRANCH):  # cut off while it was made: it is made again
             newest = trainers[0].repository.visible()[-1].step
-            make_branch(Repository.open(tier), tier, newest, BRANCH, {}, clock=StillClock(), nonces=SystemNonces())
+            make_branch(
+                Repository.open(tier),
+                tier,
+                newest,
+                BRANCH,
+                {},
+                clock=StillClock(),
+                nonces=SystemNonces(),
+            )
         trainers.append(begun(tier, SystemNonces(), BRANCH))
         _step(trainers[1])
     for trainer in trainers * 2:  # what one lineage withdraws may have been another's to delete
@@ -84,7 +113,9 @@ def _writer(tier: Tier) -> None:
             raise Loss(f"{trainer.repository.lineage}: verify after recovery: {report.bad}")
     there = {*tier.list(paths.MANIFESTS), *tier.list(paths.PACKS)}
     if there != needed:
-        raise Loss(f"left over: {sorted(there - needed)[:4]}, missing: {sorted(needed - there)[:4]}")
+        raise Loss(
+            f"left over: {sorted(there - needed)[:4]}, missing: {sorted(needed - there)[:4]}"
+        )
     if isinstance(tier, DiskTier) and (left := _temporaries(tier.root)):
         raise Loss(f"temporaries are left: {left[:4]}")
 
@@ -92,7 +123,12 @@ def _writer(tier: Tier) -> None:
 def _temporaries(root: str) -> list[str]:
     """Those whose process has ended: another one may have its number meanwhile."""
     names = [path.name for path in Path(root).rglob(".*") if ".tmp-" in path.name]
-    return [name for name in names if (match := re.search(r"\.(\d+)-[0-9a-f]{8}-[0-9a-f]{8}\.tmp-", name)) and not is_alive(int(match[1]))]
+    return [
+        name
+        for name in names
+        if (match := re.search(r"\.(\d+)-[0-9a-f]{8}-[0-9a-f]{8}\.tmp-", name))
+        and not is_alive(int(match[1]))
+    ]
 
 
 def _step(trainer: Cluster) -> None:
@@ -100,5 +136,8 @@ def _step(trainer: Cluster) -> None:
     trainer.save(step, node_states(step, trainer.journal.generation.world_size))
     seen = trainer.repository.visible()
     if seen[-1].step != step:
-        raise Loss(f"{trainer.repository.lineage}: step {step} was saved after recovery, and the newest is {seen[-1].step}")
+        raise Loss(
+            f"{trainer.repository.lineage}: step {step} was saved after recovery, and the newest "
+            f"is {seen[-1].step}"
+        )
     _compare(trainer.repository, seen[-1])

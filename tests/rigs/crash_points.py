@@ -1,12 +1,20 @@
-"""Every way in which the crash campaign ends a writer on a disk. A point is one word: the same word is the same crash.
+"""Every way in which the crash campaign ends a writer on a disk.
 
-    failpoint/HISTORY/SEED/NAME/NTH        SIGKILL when the writer passes a failpoint for the nth time
-    moment/HISTORY/SEED/K/K2               SIGKILL at the Kth call of a function, then of the next process at its K2th (0: it ends well)
+A point is one word: the same word is the same crash.
+
+    failpoint/HISTORY/SEED/NAME/NTH        SIGKILL when the writer passes a failpoint for the nth
+                                           time
+    moment/HISTORY/SEED/K/K2               SIGKILL at the Kth call of a function, then of the next
+                                           process at its K2th (0: it ends well)
     timer/HISTORY/SEED/US                  SIGKILL so many microseconds after the first word
-    power/HISTORY/SEED/AT/LOSS             the power fails after AT events on the file system; LOSS draws what is left
-    nodes/HISTORY/SEED/AT/LOSS             likewise with three writing nodes; LOSS 0: they are killed instead, and the disk loses nothing
-    again/HISTORY/SEED/AT/LOSS/MILLE/LOSS  likewise; then a life goes on from what is left, and after so much of it the power fails again
-    error/HISTORY/SEED/CALL/ERROR/NTH/N    system calls fail, from the nth on, N of them; SHORT: they do half; HALF: half, then ENOSPC
+    power/HISTORY/SEED/AT/LOSS             the power fails after AT events on the file system; LOSS
+                                           draws what is left
+    nodes/HISTORY/SEED/AT/LOSS             likewise with three writing nodes; LOSS 0: they are
+                                           killed instead, and the disk loses nothing
+    again/HISTORY/SEED/AT/LOSS/MILLE/LOSS  likewise; then a life goes on from what is left, and
+                                           after so much of it the power fails again
+    error/HISTORY/SEED/CALL/ERROR/NTH/N    system calls fail, from the nth on, N of them; SHORT:
+                                           they do half; HALF: half, then ENOSPC
     agent/NAME/NTH                        SIGKILL at a failpoint of the agent's drain
     s3..., s3kill...                       see crash_object
 
@@ -78,15 +86,28 @@ def passes(history: str, seed: int) -> dict[str, int]:
         for name in ON_DISK:
             arm(name, lambda name=name: counts.update([name]))  # type: ignore[misc]
         with scratch() as folder, killed_at_call(0) as done:
-            Life(DiskTier(str(folder / "run")), history, seed, 0, lambda line: None).run(ops_of(history, seed))
+            Life(DiskTier(str(folder / "run")), history, seed, 0, lambda line: None).run(
+                ops_of(history, seed)
+            )
         for name, count in [*counts.items(), ("call", done[0])]:
             say(f"{name} {count}")
 
     return {line.split()[0]: int(line.split()[1]) for line in ended(act)}
 
 
-def live(folder: Path, history: str, seed: int, number: int, prepare: Callable[[], Any], say: Say | None = None) -> list[str]:
-    """One life in a child. `prepare` is called there first, and may give a context for it. A later life begins with a start."""
+def live(
+    folder: Path,
+    history: str,
+    seed: int,
+    number: int,
+    prepare: Callable[[], Any],
+    say: Say | None = None,
+) -> list[str]:
+    """One life in a child.
+
+    `prepare` is called there first, and may give a context for it. A later life begins with a
+    start.
+    """
 
     def act(tell: Say) -> None:
         with prepare() or nullcontext():
@@ -122,14 +143,18 @@ def timer(history: str, seed: str, micros: str) -> None:
 
         def act(say: Say) -> None:
             say("ready")
-            Life(DiskTier(str(folder / "run")), history, int(seed), 0, say).run(ops_of(history, int(seed)))
+            Life(DiskTier(str(folder / "run")), history, int(seed), 0, say).run(
+                ops_of(history, int(seed))
+            )
 
         _judge_disk(folder / "run", ended(act, int(micros) / 1e6))
 
 
 @cache
 def trace(history: str, seed: int, mutant: str = "") -> powerloss.Recording:
-    """Two lives on a file system that can lose power: the first is killed somewhere, the second ends well."""
+    """Two lives on a file system that can lose power: the first is killed somewhere, the second
+    ends well.
+    """
     killed_at = random.Random(f"trace {history} {seed}").randrange(1, passes(history, seed)["call"])
 
     def prepare(number: int) -> Any:
@@ -140,9 +165,13 @@ def trace(history: str, seed: int, mutant: str = "") -> powerloss.Recording:
     with scratch() as folder, powerloss.recorded(folder / "mount") as recording:
         for number in range(2):
             live(
-                folder / "mount" / "run", history, seed, number,
-                lambda number=number: prepare(number), lambda line: powerloss.say_on(folder / "mount", line),
-            )  # fmt: skip
+                folder / "mount" / "run",
+                history,
+                seed,
+                number,
+                lambda number=number: prepare(number),
+                lambda line: powerloss.say_on(folder / "mount", line),
+            )
     return recording
 
 
@@ -154,13 +183,25 @@ def power(history: str, seed: str, at: str, loss: str, mutant: str = "") -> None
 
 
 JUDGED: set[int] = set()
-"""The distinct outcomes of `nodes` points that passed. Outcomes that differ only in temporaries and empty folders count as one."""
+"""The distinct outcomes of `nodes` points that passed.
+
+Outcomes that differ only in temporaries and empty folders count as one.
+"""
 
 
 def nodes(history: str, seed: str, at: str, loss: str, mutant: str = "") -> None:
     drive = trace(history, int(seed), mutant).drive(int(at))
     tree = drive.after_loss(random.Random(seed_of(history, seed, at, loss)), keeps_all=loss == "0")
-    outcome = hash((*drive.said, *((path, data) for path, data in tree.items() if data is not None and ".tmp-" not in path)))
+    outcome = hash(
+        (
+            *drive.said,
+            *(
+                (path, data)
+                for path, data in tree.items()
+                if data is not None and ".tmp-" not in path
+            ),
+        )
+    )
     if outcome not in JUDGED:
         with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
             powerloss.lay_out(tree, Path(folder))
@@ -171,18 +212,38 @@ def nodes(history: str, seed: str, at: str, loss: str, mutant: str = "") -> None
 def again(history: str, seed: str, at: str, loss: str, mille: str, second_loss: str) -> None:
     drive = trace(history, int(seed)).drive(int(at))
     with scratch() as folder:
-        powerloss.lay_out(drive.after_loss(random.Random(seed_of(history, seed, at, loss))), folder / "first")
+        powerloss.lay_out(
+            drive.after_loss(random.Random(seed_of(history, seed, at, loss))), folder / "first"
+        )
         with powerloss.recorded(folder / "mount", folder / "first") as recording:
-            live(folder / "mount" / "run", history, int(seed), 2, lambda: None, lambda line: powerloss.say_on(folder / "mount", line))
+            live(
+                folder / "mount" / "run",
+                history,
+                int(seed),
+                2,
+                lambda: None,
+                lambda line: powerloss.say_on(folder / "mount", line),
+            )
         began = recording.events.index(("say", powerloss.LOADED, None, None))
-        later = recording.drive(began + 1 + (len(recording.events) - began - 1) * int(mille) // 1000)
-        powerloss.lay_out(later.after_loss(random.Random(seed_of(history, seed, mille, second_loss))), folder / "second")
+        later = recording.drive(
+            began + 1 + (len(recording.events) - began - 1) * int(mille) // 1000
+        )
+        powerloss.lay_out(
+            later.after_loss(random.Random(seed_of(history, seed, mille, second_loss))),
+            folder / "second",
+        )
         _judge_disk(folder / "second" / "run", drive.said + later.said)
 
 
 def _ops_for(history: str, seed: int, call: str) -> list[Op]:
-    """Nothing that damages; at a start what cannot be read is passed over, so reads fail in between only."""
-    fitting = ("save", "milestone", "collect") if call == "pread" else ("save", "milestone", "collect", "restart", "branch")
+    """Nothing that damages; at a start what cannot be read is passed over, so reads fail in between
+    only.
+    """
+    fitting = (
+        ("save", "milestone", "collect")
+        if call == "pread"
+        else ("save", "milestone", "collect", "restart", "branch")
+    )
     return [op for op in ops_of(history, seed) if op.kind.rpartition(" ")[2] in fitting]
 
 
@@ -192,7 +253,9 @@ def calls(history: str, seed: int, call: str) -> int:
 
     def act(say: Say) -> None:
         with scratch() as folder, Fault(folder, call, 0, 0, 0) as fault:
-            Life(DiskTier(str(folder / "run")), history, seed, 0, lambda line: None).run(_ops_for(history, seed, call))
+            Life(DiskTier(str(folder / "run")), history, seed, 0, lambda line: None).run(
+                _ops_for(history, seed, call)
+            )
         say(str(fault.seen))
 
     return int(ended(act)[-1])
@@ -221,7 +284,9 @@ def require_reported(op: Op, failed: BaseException, number: int, *, has_struck: 
         numbers |= {at.errno} if isinstance(at, OSError) else set()
         at = at.__cause__
     if not isinstance(failed, (UnbrokenError, OSError)) or (number and number not in numbers):
-        raise Loss(f"{op.kind} failed with {failed!r}, which does not tell what the disk said ({number})") from failed
+        raise Loss(
+            f"{op.kind} failed with {failed!r}, which does not tell what the disk said ({number})"
+        ) from failed
 
 
 RUN: dict[str, Callable[..., None]] = {
@@ -257,29 +322,45 @@ def _moments(count: int, chance: random.Random) -> Iterator[str]:
     for _ in range(count):
         history, seed = chance.choice(HISTORIES), chance.randrange(8)
         total = passes(history, seed)["call"]
-        yield f"moment/{history}/{seed}/{chance.randint(1, total)}/{chance.choice((0, chance.randint(1, total)))}"
+        yield (
+            f"moment/{history}/{seed}/{chance.randint(1, total)}/{chance.choice((0, chance.randint(1, total)))}"  # noqa: E501
+        )
 
 
 def _timers(count: int, chance: random.Random) -> Iterator[str]:
     for _ in range(count):
-        yield f"timer/{chance.choice(HISTORIES)}/{chance.randrange(8)}/{chance.randint(100, 120_000)}"
+        yield (
+            f"timer/{chance.choice(HISTORIES)}/{chance.randrange(8)}/{chance.randint(100, 120_000)}"
+        )
 
 
 def _powers(count: int, chance: random.Random) -> Iterator[str]:
     for number in range(count):
         history, seed = HISTORIES[number % len(HISTORIES)], number // len(HISTORIES) // 100
         events = trace(history, seed).events
-        writes = [at for at, event in enumerate(events, 1) if event[0] == "write"]  # the moments at which most is unsure
-        at = chance.choice(writes) if writes and chance.random() < 0.4 else chance.randint(1, len(events))
+        # The moments at which most is unsure.
+        writes = [at for at, event in enumerate(events, 1) if event[0] == "write"]
+        at = (
+            chance.choice(writes)
+            if writes and chance.random() < 0.4
+            else chance.randint(1, len(events))
+        )
         yield f"power/{history}/{seed}/{at}/{chance.randrange(1 << 30)}"
 
 
 def _nodes(count: int, chance: random.Random) -> Iterator[str]:
-    """Yield a kill and a power loss after every file system event of as many lives as it takes. The last life is sampled."""
+    """Yield a kill and a power loss after every file system event of as many lives as it takes.
+
+    The last life is sampled.
+    """
     histories = itertools.cycle(["incremental+nodes+pruning", "nodes+pruning"])
     while count:
         history, seed = next(histories), chance.randrange(1000)
-        every = [(at, loss) for at in range(1, len(trace(history, seed).events) + 1) for loss in (0, chance.randrange(1, 1 << 30))]
+        every = [
+            (at, loss)
+            for at in range(1, len(trace(history, seed).events) + 1)
+            for loss in (0, chance.randrange(1, 1 << 30))
+        ]
         chosen = sorted(chance.sample(every, min(count, len(every))))
         count -= len(chosen)
         yield from (f"nodes/{history}/{seed}/{at}/{loss}" for at, loss in chosen)
@@ -287,16 +368,24 @@ def _nodes(count: int, chance: random.Random) -> Iterator[str]:
 
 def _agains(count: int, chance: random.Random) -> Iterator[str]:
     for name in _powers(count, chance):
-        yield f"again/{name.partition('/')[2]}/{chance.randint(0, 1000)}/{chance.randrange(1 << 30)}"
+        yield (
+            f"again/{name.partition('/')[2]}/{chance.randint(0, 1000)}/{chance.randrange(1 << 30)}"
+        )
 
 
 def _errors(count: int, chance: random.Random) -> Iterator[str]:
     for number in range(count):
-        call, history, seed = CALLS[number % len(CALLS)], chance.choice(HISTORIES), chance.randrange(8)
+        call, history, seed = (
+            CALLS[number % len(CALLS)],
+            chance.choice(HISTORIES),
+            chance.randrange(8),
+        )
         kinds = [*ERRORS, *(("SHORT", "HALF") if call in SHORT else ())]
         total = calls(history, seed, call)
         if total:
-            yield f"error/{history}/{seed}/{call}/{chance.choice(kinds)}/{chance.randint(1, total)}/{chance.choice((1, 1, 2, 5, 40))}"
+            yield (
+                f"error/{history}/{seed}/{call}/{chance.choice(kinds)}/{chance.randint(1, total)}/{chance.choice((1, 1, 2, 5, 40))}"  # noqa: E501
+            )
 
 
 _POINTS: dict[str, Callable[[int, random.Random], Iterator[str]]] = {

@@ -1,4 +1,5 @@
-"""Ranks of jobs that save and load through torch.distributed.checkpoint, forked from one process that has imported torch.
+"""Ranks of jobs that save and load through torch.distributed.checkpoint, forked from one process
+that has imported torch.
 
 `Jobs().run(what, folder, num_ranks)` gives what every rank found.
 """
@@ -46,7 +47,9 @@ PAIRS = ("fsdp 4", "fsdp-tp 2x2", "fsdp 1", "fsdp 3", "fsdp 4", "tp 4", "tp 2", 
 
 
 def sharded_tensors(k: int) -> dict[str, torch.Tensor]:
-    """Whole tensors as a function of one number; on every mesh some are cut unevenly, and some have empty shards."""
+    """Whole tensors as a function of one number; on every mesh some are cut unevenly, and some have
+    empty shards.
+    """
     chance = torch.Generator().manual_seed(k)
     found = {name: torch.randn(shape, generator=chance) for name, shape in LARGE.items()}
     found["uneven"] = torch.randn(7, 5, generator=chance).to(torch.bfloat16)
@@ -73,17 +76,29 @@ def values(k: int) -> dict[str, Any]:
 def placed(name: str, ndim: int) -> list[Any]:
     """Placements of a tensor in a layout."""
     inner = Shard(1) if ndim > 1 else Replicate()
-    return {"fsdp": [Shard(0)], "tp": [inner], "hsdp": [Replicate(), Shard(0)], "fsdp-tp": [Shard(0), inner]}[name.split(maxsplit=1)[0]]
+    return {
+        "fsdp": [Shard(0)],
+        "tp": [inner],
+        "hsdp": [Replicate(), Shard(0)],
+        "fsdp-tp": [Shard(0), inner],
+    }[name.split(maxsplit=1)[0]]
 
 
 def meshed(name: str, k: int, mesh: DeviceMesh, *, blank: bool = False) -> dict[str, Any]:
     """The state of k on a mesh; `blank` has its form and other values."""
 
-    tensors = {key: (torch.zeros_like(one) if blank else one) for key, one in sharded_tensors(k).items()}
-    model = {key: distribute_tensor(one, mesh, placed(name, one.ndim), src_data_rank=None) for key, one in tensors.items()}
+    tensors = {
+        key: (torch.zeros_like(one) if blank else one) for key, one in sharded_tensors(k).items()
+    }
+    model = {
+        key: distribute_tensor(one, mesh, placed(name, one.ndim), src_data_rank=None)
+        for key, one in tensors.items()
+    }
     rest = values(0 if blank else k)
     if blank:
-        rest["odd"] = {key: torch.zeros_like(one) for key, one in rest["odd"].items() if key != "expanded"} | {"expanded": torch.zeros(4)}
+        rest["odd"] = {
+            key: torch.zeros_like(one) for key, one in rest["odd"].items() if key != "expanded"
+        } | {"expanded": torch.zeros(4)}
     return {"model": model, **rest}
 
 
@@ -117,7 +132,9 @@ def counted() -> Iterator[list[int]]:
 
 
 def groups() -> dict[str, tuple[DeviceMesh | None, Any]]:
-    """Each layout's mesh and group, for ranks that are part of it; made by all ranks in one order."""
+    """Each layout's mesh and group, for ranks that are part of it; made by all ranks in
+    one order.
+    """
     found: dict[str, tuple[DeviceMesh | None, Any]] = {}
     for name, shape in LAYOUTS.items():
         num = torch.Size(shape).numel()
@@ -132,16 +149,29 @@ def groups() -> dict[str, tuple[DeviceMesh | None, Any]]:
 def shares(folder: str) -> dict[str, Any]:
     """From mesh to mesh with one large tensor: bytes read by this rank, in shares of its own."""
     found: dict[str, float] = {}
-    meshes, whole = groups(), torch.arange(torch.Size(HUGE).numel(), dtype=torch.float32).reshape(HUGE)
+    meshes, whole = (
+        groups(),
+        torch.arange(torch.Size(HUGE).numel(), dtype=torch.float32).reshape(HUGE),
+    )
     for step, (before, after) in enumerate(itertools.pairwise(PAIRS)):
-        state = {name: distribute_tensor(whole, mesh, placed(name, 2), src_data_rank=None) for name, (mesh, _) in meshes.items() if mesh}
+        state = {
+            name: distribute_tensor(whole, mesh, placed(name, 2), src_data_rank=None)
+            for name, (mesh, _) in meshes.items()
+            if mesh
+        }
         if before in state:
-            dcp.save({"w": state[before]}, storage_writer=StorageWriter(folder, step=step), process_group=meshes[before][1])
+            dcp.save(
+                {"w": state[before]},
+                storage_writer=StorageWriter(folder, step=step),
+                process_group=meshes[before][1],
+            )
         dist.barrier()
         if after in state:
             blank = {"w": torch.zeros_like(state[after])}
             with counted() as count:
-                dcp.load(blank, storage_reader=StorageReader(folder), process_group=meshes[after][1])
+                dcp.load(
+                    blank, storage_reader=StorageReader(folder), process_group=meshes[after][1]
+                )
             assert torch.equal(blank["w"].to_local(), state[after].to_local())
             found[f"{before} -> {after}"] = count[0] / blank["w"].to_local().nbytes
     return found
@@ -153,13 +183,20 @@ def reshard(folder: str) -> dict[str, Any]:
     meshes = groups()
     for k, (name, (mesh, group)) in enumerate(meshes.items(), start=1):
         if mesh is not None:
-            dcp.save(meshed(name, k, mesh), storage_writer=StorageWriter(os.path.join(folder, name), step=k), process_group=group)
+            dcp.save(
+                meshed(name, k, mesh),
+                storage_writer=StorageWriter(os.path.join(folder, name), step=k),
+                process_group=group,
+            )
         dist.barrier()
     for k, saved in enumerate(meshes, start=1):
         for name, (mesh, group) in meshes.items():
             if mesh is None:
                 continue
-            state, reader = meshed(name, k, mesh, blank=True), StorageReader(os.path.join(folder, saved))
+            state, reader = (
+                meshed(name, k, mesh, blank=True),
+                StorageReader(os.path.join(folder, saved)),
+            )
             dcp.load(state, storage_reader=reader, process_group=group)
             if form(state) != form(meshed(name, k, mesh)) or reader.loaded_step != k:
                 wrong.append(f"{saved} -> {name}")
@@ -167,19 +204,34 @@ def reshard(folder: str) -> dict[str, Any]:
 
 
 def same_state(folder: str) -> dict[str, Any]:
-    """Save one state asynchronously on every mesh. The committer may not read any rank's manifest."""
+    """Save one state asynchronously on every mesh.
+
+    The committer may not read any rank's manifest.
+    """
     whole = torch.arange(700 * 1001, dtype=torch.float32).reshape(700, 1001)
-    with patch("unbroken.checkpoint.committer.load_written", None), patch("unbroken.integrations.dcp.peers._MIN_WAIT_S", 60):
+    with (
+        patch("unbroken.checkpoint.committer.load_written", None),
+        patch("unbroken.integrations.dcp.peers._MIN_WAIT_S", 60),
+    ):
         for step, (name, (mesh, group)) in enumerate(groups().items()):
             if mesh is not None:
-                state = {"w": distribute_tensor(whole, mesh, placed(name, 2), src_data_rank=None), "model": meshed(name, 1, mesh)["model"]}
-                dcp.async_save(state, storage_writer=StorageWriter(folder, step=step, keep=9), process_group=group).result()
+                state = {
+                    "w": distribute_tensor(whole, mesh, placed(name, 2), src_data_rank=None),
+                    "model": meshed(name, 1, mesh)["model"],
+                }
+                dcp.async_save(
+                    state,
+                    storage_writer=StorageWriter(folder, step=step, keep=9),
+                    process_group=group,
+                ).result()
             dist.barrier()
     return {}
 
 
 def save(folder: str) -> dict[str, Any]:
-    """Three more steps, each 10 later than the one before, on all ranks; `UNBROKEN_TEST_DIE` = "rank:failpoint:step" kills a rank there."""
+    """Three more steps, each 10 later than the one before, on all ranks; `UNBROKEN_TEST_DIE` =
+    "rank:failpoint:step" kills a rank there.
+    """
     dies = os.environ.get("UNBROKEN_TEST_DIE", "").split(":")
     mesh = DeviceMesh("cpu", list(range(dist.get_world_size())))
     begin = latest(folder) or 0
@@ -187,15 +239,22 @@ def save(folder: str) -> dict[str, Any]:
     for step in (begin + 10, begin + 20, begin + 30):
         if dies != [""] and int(dies[0]) == dist.get_rank() and int(dies[2]) == step:
             arm(dies[1], lambda: os.kill(os.getpid(), 9))
-        dcp.save(meshed("fsdp", step, mesh), storage_writer=StorageWriter(folder, step=step, keep=2))
+        dcp.save(
+            meshed("fsdp", step, mesh), storage_writer=StorageWriter(folder, step=step, keep=2)
+        )
     return {}
 
 
 def load(folder: str) -> dict[str, Any]:
-    """The newest one that is good, or the step in `UNBROKEN_TEST_STEP`: the step, whether all bits are right, warnings, the error."""
+    """The newest one that is good, or the step in `UNBROKEN_TEST_STEP`: the step, whether all bits
+    are right, warnings, the error.
+    """
     wanted = os.environ.get("UNBROKEN_TEST_STEP")
     mesh = DeviceMesh("cpu", list(range(dist.get_world_size())))
-    state, reader = meshed("fsdp", 0, mesh, blank=True), StorageReader(folder, step=int(wanted) if wanted else None)
+    state, reader = (
+        meshed("fsdp", 0, mesh, blank=True),
+        StorageReader(folder, step=int(wanted) if wanted else None),
+    )
     before, error = form(state), ""
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -210,7 +269,9 @@ def load(folder: str) -> dict[str, Any]:
 
 
 def fail(folder: str) -> dict[str, Any]:
-    """A save of what only the last rank cannot store, then a good one: the error on every rank, and the steps that are there."""
+    """A save of what only the last rank cannot store, then a good one: the error on every rank, and
+    the steps that are there.
+    """
     mesh = DeviceMesh("cpu", list(range(dist.get_world_size())))
     state = meshed("fsdp", 10, mesh)
     is_last = dist.get_rank() == dist.get_world_size() - 1
@@ -241,7 +302,9 @@ def _rank(order: dict[str, Any], rank: int, place: str) -> None:
     warnings.simplefilter("ignore")
     os.environ.update(order["env"])
     store = dist.FileStore(os.path.join(place, "store"), order["num_ranks"])
-    dist.init_process_group("gloo", store=store, rank=rank, world_size=order["num_ranks"], timeout=timedelta(seconds=60))
+    dist.init_process_group(
+        "gloo", store=store, rank=rank, world_size=order["num_ranks"], timeout=timedelta(seconds=60)
+    )
     result = WHAT[order["what"]](order["folder"])
     with open(os.path.join(place, str(rank)), "w") as file:
         json.dump(result, file)
@@ -263,7 +326,10 @@ def _job(order: dict[str, Any]) -> list[dict[str, Any] | None]:
                 os._exit(0)
             pids.append(pid)
         codes = [os.waitpid(pid, 0)[1] for pid in pids]
-        return [json.loads(Path(place, str(rank)).read_text()) if code == 0 else None for rank, code in enumerate(codes)]
+        return [
+            json.loads(Path(place, str(rank)).read_text()) if code == 0 else None
+            for rank, code in enumerate(codes)
+        ]
 
 
 class Jobs:
@@ -272,10 +338,16 @@ class Jobs:
     def __init__(self) -> None:
         env = os.environ | {"OMP_NUM_THREADS": "1"}
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "tests.rigs.dcp_ranks"], env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+            [sys.executable, "-m", "tests.rigs.dcp_ranks"],
+            env=env,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
         )
 
-    def run(self, what: str, folder: str | os.PathLike[str], num_ranks: int, **env: str) -> list[Any]:
+    def run(
+        self, what: str, folder: str | os.PathLike[str], num_ranks: int, **env: str
+    ) -> list[Any]:
         """Every rank's result, None of those that failed."""
         assert self._process.stdin is not None and self._process.stdout is not None
         order = {"what": what, "folder": os.fspath(folder), "num_ranks": num_ranks, "env": env}

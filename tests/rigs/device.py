@@ -1,4 +1,7 @@
-"""The device of the contract suites. TEST_DEVICE names its type, such as "cuda". It is an error if torch does not find that device."""
+"""The device of the contract suites.
+
+TEST_DEVICE names its type, such as "cuda". It is an error if torch does not find that device.
+"""
 
 import os
 
@@ -8,7 +11,8 @@ REQUESTED = os.environ.get("TEST_DEVICE", "")
 DEVICE = REQUESTED or "cpu"
 
 if DEVICE == "cuda":
-    os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # ranks are forked, so looking for the device must not start CUDA
+    # Ranks are forked, so looking for the device must not start CUDA.
+    os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
 
 

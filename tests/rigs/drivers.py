@@ -1,4 +1,6 @@
-"""One small training under each loop driver. A test supplies `code(run, place, model)`, the rest of the loop.
+"""One small training under each loop driver.
+
+A test supplies `code(run, place, model)`, the rest of the loop.
 
 The places are "step", after each step, and "epoch", after the last step of each epoch.
 """
@@ -55,7 +57,9 @@ def under_accelerate(directory, code, **options):
     from unbroken.integrations.accelerate import follow
 
     accelerator = Accelerator(cpu=True)
-    model, optimizer, loader = accelerator.prepare(*_model_and_optimizer(), DataLoader(TensorDataset(ROWS), 2, shuffle=True))
+    model, optimizer, loader = accelerator.prepare(
+        *_model_and_optimizer(), DataLoader(TensorDataset(ROWS), 2, shuffle=True)
+    )
     run = follow(directory, accelerator, model=model, optimizer=optimizer, loader=loader, **options)
     return _own_loop(run, model, optimizer, code)
 

@@ -45,7 +45,10 @@ def hugging_face(directory, loading, faults, callbacks=(), **arguments):
             for make in callbacks:
                 self.add_callback(make(self))
             super().train(*args)
-            faults.log = [{name: value for name, value in entry.items() if not _is_timing(name)} for entry in self.state.log_history]
+            faults.log = [
+                {name: value for name, value in entry.items() if not _is_timing(name)}
+                for entry in self.state.log_history
+            ]
 
         def training_step(self, *args, **named):
             faults.at("step", self.state.global_step + 1)
@@ -60,7 +63,9 @@ def hugging_face(directory, loading, faults, callbacks=(), **arguments):
             super()._save_checkpoint(*args, **named)
             faults.at("save", self.state.global_step)
 
-    return noisy_loaders.hugging_face(directory, loading, trainer_type=Failing, **{"logging_steps": 2} | arguments), faults.log
+    return noisy_loaders.hugging_face(
+        directory, loading, trainer_type=Failing, **{"logging_steps": 2} | arguments
+    ), faults.log
 
 
 def lightning(directory, loading, faults, checkpoint=None, patience=None, **arguments):
@@ -82,7 +87,10 @@ def lightning(directory, loading, faults, checkpoint=None, patience=None, **argu
         def on_train_end(self, trainer, _):
             faults.log = [trainer.fit_loop.state_dict()]
 
-    added = [Failing(), callbacks.ModelCheckpoint(os.environ["TMPDIR"], **checkpoint or {"save_top_k": 0})]
+    added = [
+        Failing(),
+        callbacks.ModelCheckpoint(os.environ["TMPDIR"], **checkpoint or {"save_top_k": 0}),
+    ]
     if patience is not None:
         added.append(callbacks.EarlyStopping("validated", patience=patience))
     return noisy_loaders.lightning(directory, loading, callbacks=added, **arguments), faults.log

@@ -41,7 +41,9 @@ class Told(Exception):
         self.error = error
 
 
-def pieces_of(logical: Mapping[str, bytes], rank: Mapping[str, bytes]) -> tuple[tuple[Placed, ...], bytes]:
+def pieces_of(
+    logical: Mapping[str, bytes], rank: Mapping[str, bytes]
+) -> tuple[tuple[Placed, ...], bytes]:
     """Pieces laid out one after another on multiples of 64, and their bytes."""
     placed, data = [], bytearray()
     for scope, table in (("logical", logical), ("rank", rank)):
@@ -71,7 +73,12 @@ class FakeRank:
 
     def hello(self, **more: Any) -> m.Welcome:
         self.dial()
-        return self.ask(m.Hello(role="worker", pid=os.getpid(), rank=self.rank, world_size=self.world_size, **more), m.Welcome)
+        return self.ask(
+            m.Hello(
+                role="worker", pid=os.getpid(), rank=self.rank, world_size=self.world_size, **more
+            ),
+            m.Welcome,
+        )
 
     def dial(self) -> None:
         """Connect, and say nothing."""
@@ -86,7 +93,9 @@ class FakeRank:
         """The next message of this type; others are passed over, an Error is raised."""
         return self.expect_with_fds(kind, where)[0]
 
-    def expect_with_fds(self, kind: type[M], where: Callable[[M], bool] = lambda _: True) -> tuple[M, list[int]]:
+    def expect_with_fds(
+        self, kind: type[M], where: Callable[[M], bool] = lambda _: True
+    ) -> tuple[M, list[int]]:
         assert self.channel is not None
         deadline = time.monotonic() + WAIT_S
         while True:
@@ -105,7 +114,12 @@ class FakeRank:
         return self.ask(m.Begin(world_size=self.world_size, **facts), m.Plan)
 
     def open(self, plan: m.Plan, root: str = "") -> m.Opened:
-        return self.ask(m.Opened(generation=plan.generation, step=plan.step, loaded_root=root or plan.state_root), m.Opened)
+        return self.ask(
+            m.Opened(
+                generation=plan.generation, step=plan.step, loaded_root=root or plan.state_root
+            ),
+            m.Opened,
+        )
 
     def need_slots(self, size_bytes: int | None = None, num: int = 2) -> list[Slot]:
         size = size_bytes or slot_bytes(self.index(0)) + 4096
@@ -124,7 +138,12 @@ class FakeRank:
     def index(self, step: int, milestone: bool = False) -> SlotIndex:
         placed, _ = pieces_of(self.state, self.own)
         return SlotIndex(
-            generation=max(self.generation, 0), step=step, rank=self.rank, world_size=self.world_size, milestone=milestone, pieces=placed
+            generation=max(self.generation, 0),
+            step=step,
+            rank=self.rank,
+            world_size=self.world_size,
+            milestone=milestone,
+            pieces=placed,
         )
 
     def freeze(self, step: int, milestone: bool = False, *, early: bool = False) -> Slot | None:
@@ -143,7 +162,15 @@ class FakeRank:
         if slot is None:
             return False
         number = self.slots.index(slot)
-        self.send(m.Ready(generation=self.generation, step=step, rank=self.rank, slot=number, milestone=milestone))
+        self.send(
+            m.Ready(
+                generation=self.generation,
+                step=step,
+                rank=self.rank,
+                slot=number,
+                milestone=milestone,
+            )
+        )
         return True
 
     def journal(self, first: int, last: int) -> None:
@@ -191,7 +218,9 @@ class FakeJob:
 
     def start(self, *, keeper_pid: int = 0, **begin: Any) -> m.Plan:
         """Hello of all, Begin, Opened, slots; the plan."""
-        self.ranks = [FakeRank(self.directory, rank, self.world_size) for rank in range(self.world_size)]
+        self.ranks = [
+            FakeRank(self.directory, rank, self.world_size) for rank in range(self.world_size)
+        ]
         for rank in self.ranks:
             rank.hello(keeper_pid=keeper_pid)
         self.plan = self.ranks[0].begin(**begin)
@@ -277,7 +306,10 @@ def prepared_agent(directory: str, prepare: str) -> Iterator[int]:
 
 @contextlib.contextmanager
 def run_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """A run folder that does not exist yet; whatever agent serves it is gone afterwards. Sockets need a short path of their own."""
+    """A run folder that does not exist yet; whatever agent serves it is gone afterwards.
+
+    Sockets need a short path of their own.
+    """
     runtime = tempfile.mkdtemp(prefix="ub", dir="/tmp")
     monkeypatch.setenv("XDG_RUNTIME_DIR", runtime)
     folder = str(tmp_path / "run")
@@ -310,10 +342,17 @@ def journal_of(directory: str, generation: int) -> list[Record]:
 
 
 def events_of(directory: str, generation: int) -> dict[str, EventRecord]:
-    return {record.name: record for record in journal_of(directory, generation) if isinstance(record, EventRecord)}
+    return {
+        record.name: record
+        for record in journal_of(directory, generation)
+        if isinstance(record, EventRecord)
+    }
 
 
 def shut(directory: str) -> None:
-    """End the agent in order, so that everything is on disk. It may not hear a message that it has not answered yet."""
+    """End the agent in order, so that everything is on disk.
+
+    It may not hear a message that it has not answered yet.
+    """
     if not threaded_agents.stop(directory):
         kill(agent_pid(directory), signal.SIGINT)

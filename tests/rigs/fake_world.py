@@ -1,4 +1,6 @@
-"""One rank of a job of several, alone in this process: meshes and shards are real, collectives do nothing."""
+"""One rank of a job of several, alone in this process: meshes and shards are real, collectives do
+nothing.
+"""
 
 from __future__ import annotations
 

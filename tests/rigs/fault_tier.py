@@ -29,11 +29,14 @@ _KINDS: dict[str, tuple[str, ...]] = {
 
 @dataclass(frozen=True)
 class Fault:
-    """What happens to calls of one kind whose path matches `pattern` (as in a shell; '*' matches '/'), after `skip` of them, `count` times.
+    """What happens to calls of one kind whose path matches `pattern` (as in a shell; '*' matches
+    '/'), after `skip` of them, `count` times.
 
-    transient, permanent: the error, and nothing is done. delay: `seconds` first. applied: done, then Transient, as when the answer is
-    lost. short: half of the bytes, then Transient (a read: half of the bytes). unconditional: a create replaces what is there, as in a
-    store that ignores the condition. lag: what was created through this tier at most `seconds` ago (0: ever) is not listed.
+    transient, permanent: the error, and nothing is done. delay: `seconds` first. applied: done,
+    then Transient, as when the answer is lost. short: half of the bytes, then Transient (a read:
+    half of the bytes). unconditional: a create replaces what is there, as in a store that ignores
+    the condition. lag: what was created through this tier at most `seconds` ago (0: ever) is not
+    listed.
     """
 
     call: Call
@@ -48,13 +51,20 @@ class Fault:
         if calls is None:
             raise ValueError(f"fault {self.kind!r}: use one of {', '.join(_KINDS)}")
         if calls and self.call not in calls:
-            raise ValueError(f"fault {self.kind!r} is one of {', '.join(calls)}, not of {self.call!r}")
+            raise ValueError(
+                f"fault {self.kind!r} is one of {', '.join(calls)}, not of {self.call!r}"
+            )
 
 
 class FaultTier(WrappedTier):
-    """Wraps `tier` with `faults`. If several are due at one call, the first fires and the others are consumed."""
+    """Wraps `tier` with `faults`.
 
-    def __init__(self, tier: Tier, faults: Iterable[Fault] = (), *, clock: Clock | None = None) -> None:
+    If several are due at one call, the first fires and the others are consumed.
+    """
+
+    def __init__(
+        self, tier: Tier, faults: Iterable[Fault] = (), *, clock: Clock | None = None
+    ) -> None:
         super().__init__(tier)
         self._clock = clock or SystemClock()
         self._faults = list(faults)
@@ -118,7 +128,11 @@ class FaultTier(WrappedTier):
         found = self._tier.folders(prefix)
         if not hidden:
             return found
-        return [name for name in found if any(path not in hidden for path in self._tier.list(f"{prefix}/{name}"))]
+        return [
+            name
+            for name in found
+            if any(path not in hidden for path in self._tier.list(f"{prefix}/{name}"))
+        ]
 
     def delete(self, path: str) -> None:
         fault = self._due("delete", path)
@@ -130,7 +144,10 @@ class FaultTier(WrappedTier):
             self.delete(path)
 
     def _due(self, call: Call, path: str) -> Fault | None:
-        """Return the fault for this call, after its delay. Raises its error here if the call must have no effect."""
+        """Return the fault for this call, after its delay.
+
+        Raises its error here if the call must have no effect.
+        """
         fault = self._struck(call, path)
         if fault is None:
             return None
@@ -159,7 +176,9 @@ class FaultTier(WrappedTier):
         fault = self._due(call, prefix)
         if not _is(fault, "lag"):
             return set()
-        since = self._clock.monotonic() - (fault.seconds if fault is not None and fault.seconds else math.inf)
+        since = self._clock.monotonic() - (
+            fault.seconds if fault is not None and fault.seconds else math.inf
+        )
         with self._lock:
             return {path for path, at in self._created.items() if at >= since}
 

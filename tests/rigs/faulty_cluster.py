@@ -30,9 +30,23 @@ class Step(NamedTuple):
 
 
 class FaultyCluster(contextlib.ExitStack):
-    """`size` is the value of --nnodes. With `attach`, each node runs `unbroken run --attach` before an unchanged torchrun command."""
+    """`size` is the value of --nnodes.
 
-    def __init__(self, folder, script, *, size="1", workers=2, devices="0,1,2", attach=False, env=None, run="run"):
+    With `attach`, each node runs `unbroken run --attach` before an unchanged torchrun command.
+    """
+
+    def __init__(
+        self,
+        folder,
+        script,
+        *,
+        size="1",
+        workers=2,
+        devices="0,1,2",
+        attach=False,
+        env=None,
+        run="run",
+    ):
         super().__init__()
         folder.mkdir(exist_ok=True)
         self.folder, self.nodes, self.faults = folder, {}, []
@@ -40,9 +54,19 @@ class FaultyCluster(contextlib.ExitStack):
         self._script, self._size, self._attach = [str(word) for word in script], size, attach
         self._flags = ["--nnodes", size, "--nproc-per-node", str(workers)]
         if size != "1":
-            self._flags += f"--rdzv-backend c10d --rdzv-endpoint 127.0.0.1:{reserve_port()} --rdzv-conf lease={folder}/lease".split()
-        self._env = {"CUDA_VISIBLE_DEVICES": devices, FILE_VARIABLE: str(folder / "faults"), "GLOO_SOCKET_IFNAME": "lo"}
-        self._env |= {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "OMP_NUM_THREADS": "1"} | (env or {})
+            self._flags += (
+                f"--rdzv-backend c10d --rdzv-endpoint 127.0.0.1:{reserve_port()} --rdzv-conf "
+                f"lease={folder}/lease"
+            ).split()
+        self._env = {
+            "CUDA_VISIBLE_DEVICES": devices,
+            FILE_VARIABLE: str(folder / "faults"),
+            "GLOO_SOCKET_IFNAME": "lo",
+        }
+        self._env |= {
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "OMP_NUM_THREADS": "1",
+        } | (env or {})
         self._steps, self._read_bytes, self._count = [], 0, 0
 
     def start(self, name, **env):
@@ -51,7 +75,10 @@ class FaultyCluster(contextlib.ExitStack):
         env = self._env | {"UNBROKEN_HEALTH_NODE": name, "UNBROKEN_FAILURE_DOMAIN": name} | env
         args, command = [*self._flags, *self._script], None
         if self._attach:
-            args, command = ["--attach", str(self.run), "--", "torchrun", *args], [sys.executable, "-m", "unbroken", "run"]
+            args, command = (
+                ["--attach", str(self.run), "--", "torchrun", *args],
+                [sys.executable, "-m", "unbroken", "run"],
+            )
         node = self.nodes[name] = Node(self.folder / f"{name}-{self._count}", args, env, command)
         self.callback(node.close)
         return node
@@ -61,7 +88,10 @@ class FaultyCluster(contextlib.ExitStack):
             node = self.start(name)
             if self._size != "1":
                 words = ("waiting for other nodes", ": ranks ", "as a spare")
-                self.until(lambda node=node, words=words: any(text in node.stderr for text in words), f"{name} has joined")
+                self.until(
+                    lambda node=node, words=words: any(text in node.stderr for text in words),
+                    f"{name} has joined",
+                )
 
     def add_fault(self, **fault):
         self.faults.append(fault)
@@ -101,7 +131,12 @@ class FaultyCluster(contextlib.ExitStack):
     def until(self, condition, what, timeout_s=TIMEOUT_S):
         """Wait for a condition, but not after all launchers have exited."""
         nodes = self.nodes.values()
-        wait_until(lambda: condition() or all(node.process.poll() is not None for node in nodes), what, timeout_s, every_s=0.1)
+        wait_until(
+            lambda: condition() or all(node.process.poll() is not None for node in nodes),
+            what,
+            timeout_s,
+            every_s=0.1,
+        )
         assert condition(), f"the job has ended before {what}"
 
     def finish(self):
@@ -116,8 +151,22 @@ class FaultyCluster(contextlib.ExitStack):
 def plain_weights(folder, script, ranks, env=None):
     """Run a script under torchrun, without faults. Its first argument is `folder`."""
     folder.mkdir(exist_ok=True)
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", str(ranks)]
-    node = Node(folder / "plain", [str(word) for word in script], {"GLOO_SOCKET_IFNAME": "lo"} | (env or {}), command)
+    command = [
+        sys.executable,
+        "-m",
+        "torch.distributed.run",
+        "--standalone",
+        "--local-addr",
+        "127.0.0.1",
+        "--nproc-per-node",
+        str(ranks),
+    ]
+    node = Node(
+        folder / "plain",
+        [str(word) for word in script],
+        {"GLOO_SOCKET_IFNAME": "lo"} | (env or {}),
+        command,
+    )
     with contextlib.closing(node):
         assert node.process.wait(3 * TIMEOUT_S) == 0
     return [path.read_text() for path in sorted(folder.glob("weights-*"))]

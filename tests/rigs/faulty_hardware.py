@@ -1,7 +1,10 @@
-"""Simulated hardware and infrastructure whose faults last. A job calls `touch` wherever it would use them.
+"""Simulated hardware and infrastructure whose faults last.
 
-Faults are set from outside while the job runs. They belong to a node or device, or to a period of time, and never to a rank or a step.
-The texts are in the formats of CUDA, NCCL and the Hub's client. This module does not import unbroken.
+A job calls `touch` wherever it would use them.
+
+Faults are set from outside while the job runs. They belong to a node or device, or to a period of
+time, and never to a rank or a step. The texts are in the formats of CUDA, NCCL and the Hub's
+client. This module does not import unbroken.
 """
 
 import errno
@@ -15,13 +18,19 @@ import time
 from pathlib import Path
 
 HINTS = (
-    "\nCUDA kernel errors might be asynchronously reported at some other API call, so the stacktrace below might be incorrect."
-    "\nFor debugging consider passing CUDA_LAUNCH_BLOCKING=1\nCompile with `TORCH_USE_CUDA_DSA` to enable device-side assertions.\n"
+    "\n"
+    "CUDA kernel errors might be asynchronously reported at some other API call, so the "
+    "stacktrace below might be incorrect.\n"
+    "For debugging consider passing CUDA_LAUNCH_BLOCKING=1\n"
+    "Compile with `TORCH_USE_CUDA_DSA` to enable device-side assertions.\n"
 )
 INFINIBAND = (
     "NCCL error: remote process exited or there was a network error, NCCL version 2.27.5\n"
-    "ncclRemoteError: A call failed possibly due to a network error or a remote process exiting prematurely.\nLast error:\n"
-    "NET/IB: Got completion from peer 192.0.2.7<41233> with status=12 opcode=129 len=0 vendor err 129 (Recv)"
+    "ncclRemoteError: A call failed possibly due to a network error or a remote process exiting "
+    "prematurely.\n"
+    "Last error:\n"
+    "NET/IB: Got completion from peer 192.0.2.7<41233> with status=12 opcode=129 len=0 vendor err "
+    "129 (Recv)"
 )
 FILE_VARIABLE = "HARDWARE_FAULTS"
 SLOW_S = 0.1
@@ -33,21 +42,32 @@ def cuda(text):
 
 
 def set_faults(path, faults):
-    """Each fault has `where` (start, device, data, loss, state, eval) and `how`, and may have `node`, `device`, `text` and `until_s`."""
+    """Each fault has `where` (start, device, data, loss, state, eval) and `how`, and may have
+    `node`, `device`, `text` and `until_s`.
+    """
     Path(f"{path}.new").write_text(json.dumps(faults))
     os.replace(f"{path}.new", path)
 
 
 def own_place():
     devices = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")
-    return os.environ.get("UNBROKEN_HEALTH_NODE", ""), devices[int(os.environ.get("LOCAL_RANK", "0")) % len(devices)]
+    return os.environ.get("UNBROKEN_HEALTH_NODE", ""), devices[
+        int(os.environ.get("LOCAL_RANK", "0")) % len(devices)
+    ]
 
 
 def touch(where):
-    """Suffer the fault that is present here, if any. Returns the factor by which a result is wrong."""
+    """Suffer the fault that is present here, if any.
+
+    Returns the factor by which a result is wrong.
+    """
     path, (node, device) = Path(os.environ.get(FILE_VARIABLE, "")), own_place()
     for fault in json.loads(path.read_text()) if path.is_file() else ():
-        is_here = fault["where"] == where and fault.get("node", node) == node and fault.get("device", device) == device
+        is_here = (
+            fault["where"] == where
+            and fault.get("node", node) == node
+            and fault.get("device", device) == device
+        )
         if not is_here or time.time() > fault.get("until_s", float("inf")):
             continue
         struck = path.with_name(f"struck-{fault.get('id', 0)}")
@@ -79,13 +99,22 @@ def _suffer(how, text):
         case "raise":
             raise RuntimeError(text)
         case "abort":
-            prefix = f"[rank{os.environ['RANK']}]:[E101 00:00:00.000000000 ProcessGroupNCCL.cpp:2057] [PG ID 0 PG GUID 0 Rank 0]"
-            print(f"{prefix} Process group watchdog thread terminated with exception: {text}", file=sys.stderr, flush=True)
+            prefix = (
+                f"[rank{os.environ['RANK']}]:[E101 00:00:00.000000000 ProcessGroupNCCL.cpp:2057] "
+                "[PG ID 0 PG GUID 0 Rank 0]"
+            )
+            print(
+                f"{prefix} Process group watchdog thread terminated with exception: {text}",
+                file=sys.stderr,
+                flush=True,
+            )
             os.abort()
         case "http":
             raise ConnectionError(f"{text} for url: https://hub.example/api/datasets/x")
         case "ESTALE" | "EIO":
-            raise OSError(getattr(errno, how), os.strerror(getattr(errno, how)), "/data/shard-17.arrow")
+            raise OSError(
+                getattr(errno, how), os.strerror(getattr(errno, how)), "/data/shard-17.arrow"
+            )
         case _:
             os.kill(os.getpid(), signal.Signals[how])
     return 1.0
@@ -108,7 +137,10 @@ def _download(seconds):
                 connection.sendall(bytes(2000))
                 time.sleep(1)
 
-    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as client,
+    ):
         threading.Thread(target=serve, daemon=True).start()
         while client.recv(1 << 16):
             pass
@@ -117,5 +149,6 @@ def _download(seconds):
 def log_step(folder, step):
     """Tell the outside who has finished a step, and where."""
     line = json.dumps([step, time.time(), int(os.environ["RANK"]), *own_place(), os.getpid()])
-    with open(Path(folder, "steps"), "ab") as file:  # a restart would cut the repeated steps from a text log
+    # A restart would cut the repeated steps from a text log.
+    with open(Path(folder, "steps"), "ab") as file:
         file.write(f"{line}\n".encode())

@@ -1,4 +1,7 @@
-"""Replace an operator's CPU kernel by one that computes wrongly. The fault lies below everything that unbroken installs."""
+"""Replace an operator's CPU kernel by one that computes wrongly.
+
+The fault lies below everything that unbroken installs.
+"""
 
 import contextlib
 import random
@@ -52,7 +55,11 @@ def faulty(name, damage, strikes=lambda: True):
     def kernel(keys, *args, **kwargs):
         result = right.call_boxed(keys, *args, **kwargs)
         if strikes():
-            damage(result if torch.is_tensor(result) else next(one for one in result if one is not None))
+            damage(
+                result
+                if torch.is_tensor(result)
+                else next(one for one in result if one is not None)
+            )
         return result
 
     with torch.library._scoped_library("aten", "IMPL") as library:

@@ -11,7 +11,9 @@ import torch
 from safetensors.torch import save_file
 
 
-def training(num_steps: int = 2) -> tuple[torch.nn.Module, torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler]:
+def training(
+    num_steps: int = 2,
+) -> tuple[torch.nn.Module, torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler]:
     """A model, its optimizer and schedule after a few steps; always the same."""
     torch.manual_seed(1)
     model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Linear(8, 2))
@@ -25,15 +27,23 @@ def training(num_steps: int = 2) -> tuple[torch.nn.Module, torch.optim.Optimizer
 
 
 def trainer_folder(folder: Path, step: int = 2) -> Path:
-    """The layout of a Trainer's checkpoint, made with torch itself (`real_trainers` makes real ones)."""
+    """The layout of a Trainer's checkpoint, made with torch itself (`real_trainers` makes real
+    ones).
+    """
     folder.mkdir(parents=True)
     model, optimizer, scheduler = training(step)
     save_file(dict(model.state_dict()), folder / "model.safetensors")
     torch.save(optimizer.state_dict(), folder / "optimizer.pt")
     torch.save(scheduler.state_dict(), folder / "scheduler.pt")
-    rng = {"python": random.getstate(), "numpy": np.random.get_state(), "cpu": torch.get_rng_state()}
+    rng = {
+        "python": random.getstate(),
+        "numpy": np.random.get_state(),
+        "cpu": torch.get_rng_state(),
+    }
     torch.save(rng, folder / "rng_state.pth")
-    (folder / "trainer_state.json").write_text(json.dumps({"global_step": step, "epoch": 0.5, "log_history": []}))
+    (folder / "trainer_state.json").write_text(
+        json.dumps({"global_step": step, "epoch": 0.5, "log_history": []})
+    )
     (folder / "training_args.bin").write_bytes(b"\x80\x04never read")
     return folder
 
@@ -43,8 +53,14 @@ def lightning_file(path: Path) -> Path:
     model, optimizer, scheduler = training()
     weights = {f"model.{name}": value for name, value in model.state_dict().items()}
     state = {
-        "epoch": 1, "global_step": 2, "pytorch-lightning_version": "2.6.0", "state_dict": weights,
-        "loops": {}, "callbacks": {}, "optimizer_states": [optimizer.state_dict()], "lr_schedulers": [scheduler.state_dict()],
-    }  # fmt: skip
+        "epoch": 1,
+        "global_step": 2,
+        "pytorch-lightning_version": "2.6.0",
+        "state_dict": weights,
+        "loops": {},
+        "callbacks": {},
+        "optimizer_states": [optimizer.state_dict()],
+        "lr_schedulers": [scheduler.state_dict()],
+    }
     torch.save(state, path)
     return path

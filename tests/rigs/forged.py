@@ -1,4 +1,6 @@
-"""A forger: changes a manifest of a run and makes everything that names it fit again, checksums and digests included."""
+"""A forger: changes a manifest of a run and makes everything that names it fit again, checksums and
+digests included.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +18,14 @@ from unbroken.store.sealed import seal, unseal
 from unbroken.store.tiers.disk import DiskTier
 
 
-def forge(root: Path, change: Callable[[Manifest], Manifest], ref: Callable[[ManifestRef], ManifestRef] = lambda ref: ref) -> int:
-    """Forge the newest checkpoint's manifest (roots follow), and the log entries after it; its step."""
+def forge(
+    root: Path,
+    change: Callable[[Manifest], Manifest],
+    ref: Callable[[ManifestRef], ManifestRef] = lambda ref: ref,
+) -> int:
+    """Forge the newest checkpoint's manifest (roots follow), and the log entries after it; its
+    step.
+    """
     log = Log.open(DiskTier(str(root)))
     lines: list[LogEntry] = []
     log.audit(lines.append)
@@ -37,7 +45,10 @@ def forge(root: Path, change: Callable[[Manifest], Manifest], ref: Callable[[Man
 
 
 def _forged(
-    root: Path, entry: CommitEntry, change: Callable[[Manifest], Manifest], ref: Callable[[ManifestRef], ManifestRef]
+    root: Path,
+    entry: CommitEntry,
+    change: Callable[[Manifest], Manifest],
+    ref: Callable[[ManifestRef], ManifestRef],
 ) -> CommitEntry:
     path = root / entry.manifests[0].path
     manifest = change(unseal("manifest", path.read_bytes(), Manifest, entry.manifests[0].path))

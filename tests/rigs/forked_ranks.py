@@ -1,7 +1,9 @@
-"""Jobs whose ranks are forked from one process that has imported an engine, since importing one takes longer than training.
+"""Jobs whose ranks are forked from one process that has imported an engine, since importing one
+takes longer than training.
 
-Engines are installed in a folder that only their rigs see: see CONTRIBUTING.md.
-A rig ends with `serve(train)`: `train(folder, **options)` is called on every rank, and what it returns on rank 0 comes back to the test.
+Engines are installed in a folder that only their rigs see: see CONTRIBUTING.md. A rig ends with
+`serve(train)`: `train(folder, **options)` is called on every rank, and what it returns on rank 0
+comes back to the test.
 """
 
 from __future__ import annotations
@@ -41,11 +43,17 @@ ANSWER = "answer: "
 
 
 def engine(package: str) -> str:
-    """The search path of a process that imports this engine; without it the test is skipped, in CI it fails."""
-    folder = {"torchao": QUANTISERS, "bitsandbytes": QUANTISERS, "mmengine": PLUGINS}.get(package, ENGINES)
+    """The search path of a process that imports this engine; without it the test is skipped, in CI
+    it fails.
+    """
+    folder = {"torchao": QUANTISERS, "bitsandbytes": QUANTISERS, "mmengine": PLUGINS}.get(
+        package, ENGINES
+    )
     if not (folder / package).exists() and importlib.util.find_spec(package) is None:
         give_up = pytest.fail if os.environ.get("CI") else pytest.skip
-        give_up(f"{package} is not installed: `make test-all` does it, from tests/{folder.name}.txt")
+        give_up(
+            f"{package} is not installed: `make test-all` does it, from tests/{folder.name}.txt"
+        )
     return os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")]))
 
 
@@ -54,7 +62,9 @@ def oldest_engine(package: str) -> str:
     folder = ENGINES.with_name("oldest")
     if not (folder / package).exists():
         give_up = pytest.fail if os.environ.get("CI") else pytest.skip
-        give_up(f"the oldest {package} is not installed: `make test-all` does it, from tests/oldest.txt")
+        give_up(
+            f"the oldest {package} is not installed: `make test-all` does it, from tests/oldest.txt"
+        )
     return os.pathsep.join([str(folder), engine(package)])
 
 
@@ -72,13 +82,20 @@ class Jobs:
         )
         self._unanswered = 0
 
-    def run(self, folder: Path, num_ranks: int, kill: tuple[Any, ...] | None = None, **options: Any) -> str | None:
+    def run(
+        self, folder: Path, num_ranks: int, kill: tuple[Any, ...] | None = None, **options: Any
+    ) -> str | None:
         """Return the result of rank 0, or None if a rank failed.
 
-        `kill=(rank, n)` kills that rank at its n-th forward pass or failpoint. A third element counts only "forward" or one failpoint.
+        `kill=(rank, n)` kills that rank at its n-th forward pass or failpoint. A third element
+        counts only "forward" or one failpoint.
         """
         assert self._process.stdin is not None and self._process.stdout is not None
-        print(json.dumps([str(folder), num_ranks, kill, options]), file=self._process.stdin, flush=True)
+        print(
+            json.dumps([str(folder), num_ranks, kill, options]),
+            file=self._process.stdin,
+            flush=True,
+        )
         self._unanswered += 1
         while self._unanswered:  # a test that timed out has left its answer behind
             answer = next(line for line in self._process.stdout if line.startswith(ANSWER))
@@ -86,15 +103,30 @@ class Jobs:
             self._unanswered -= 1
         return found
 
-    def run_killed(self, folder: Path, num_ranks: int, seed: int, last: int, **options: Any) -> str | None:
-        """Killed three times within the first `last` moments of a rank, drawn from `seed`; then to the end."""
+    def run_killed(
+        self, folder: Path, num_ranks: int, seed: int, last: int, **options: Any
+    ) -> str | None:
+        """Killed three times within the first `last` moments of a rank, drawn from `seed`; then to
+        the end.
+        """
         chance = random.Random(seed)
         for _ in range(3):
-            assert self.run(folder, num_ranks, (chance.randrange(num_ranks), chance.randrange(1, last)), **options) is None
+            assert (
+                self.run(
+                    folder,
+                    num_ranks,
+                    (chance.randrange(num_ranks), chance.randrange(1, last)),
+                    **options,
+                )
+                is None
+            )
         return self.run(folder, num_ranks, **options)
 
     def check_memory_snapshots(self, folder: Path, inside: str = "", **options: Any) -> None:
-        """Kill a job of 3 ranks twice, and compare it with one that saves directly. `inside` is the engine's subfolder."""
+        """Kill a job of 3 ranks twice, and compare it with one that saves directly.
+
+        `inside` is the engine's subfolder.
+        """
         whole, broken = folder / "whole", folder / "broken"
         end = self.run(whole, 3, **options)
         for rank, point in enumerate(("capture.copied", "capture.begin")):
@@ -111,8 +143,18 @@ class Jobs:
 
 
 def raise_in_step(step: int, attempt: int) -> None:
-    """Call on all ranks. The last one raises when this step begins. No snapshot is due, so only a rescue can keep the steps before it."""
-    fault = {"at": "step.forward", "step": step, "rank": int(os.environ["WORLD_SIZE"]) - 1, "generation": attempt, "action": "raise"}
+    """Call on all ranks.
+
+    The last one raises when this step begins. No snapshot is due, so only a rescue can keep the
+    steps before it.
+    """
+    fault = {
+        "at": "step.forward",
+        "step": step,
+        "rank": int(os.environ["WORLD_SIZE"]) - 1,
+        "generation": attempt,
+        "action": "raise",
+    }
     os.environ |= {"UNBROKEN_FAULTS": json.dumps([fault]), "UNBROKEN_RESCUE": "on"}
     own_data.configure = lambda lose_at_most, resume, options: configure("1h", resume, options)
 
@@ -125,9 +167,17 @@ def newest(folder: Path) -> tuple[int, str]:
 
 def starts(folder: Path) -> list[tuple[int, str]]:
     """Return the step and source that each generation began with."""
-    lines = [line for path in sorted(folder.glob("**/journal/*.jsonl")) for line in path.read_text().splitlines()]
+    lines = [
+        line
+        for path in sorted(folder.glob("**/journal/*.jsonl"))
+        for line in path.read_text().splitlines()
+    ]
     records = [json.loads(line).get("record", {}) for line in lines]
-    return [(record["base_step"], record["source"]) for record in records if record.get("type") == "begin"]
+    return [
+        (record["base_step"], record["source"])
+        for record in records
+        if record.get("type") == "begin"
+    ]
 
 
 class _Everywhere(dict[str, Callable[[], None]]):
@@ -155,8 +205,17 @@ def _kill_at(last: int, point: str = "") -> None:
 
 def _be_rank(train: Callable[..., str], rank: int, port: int, told: int, job: list[Any]) -> None:
     folder, num_ranks, kill, options = job
-    os.environ |= {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": str(num_ranks), "LOCAL_WORLD_SIZE": str(num_ranks)}
-    os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "UNBROKEN_KEEPER_PID": str(os.getppid())}
+    os.environ |= {
+        "RANK": str(rank),
+        "LOCAL_RANK": str(rank),
+        "WORLD_SIZE": str(num_ranks),
+        "LOCAL_WORLD_SIZE": str(num_ranks),
+    }
+    os.environ |= {
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(port),
+        "UNBROKEN_KEEPER_PID": str(os.getppid()),
+    }
     if kill is not None and kill[0] == rank:
         _kill_at(*kill[1:])
     code = 1
@@ -195,7 +254,8 @@ def _run(train: Callable[..., str], job: list[Any]) -> str | None:
 
 def serve(train: Callable[..., str]) -> None:
     """Run the jobs that come in on standard input; what the ranks print goes to standard error."""
-    importlib.import_module("torch._dynamo")  # which optimizers import at their first step: once, not in every rank
+    # Which optimizers import at their first step: once, not in every rank.
+    importlib.import_module("torch._dynamo")
     with os.fdopen(os.dup(1), "w") as answers:
         os.dup2(2, 1)
         for line in sys.stdin:

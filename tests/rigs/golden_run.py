@@ -1,13 +1,16 @@
-"""The run that the golden files hold: `write(root)` makes it anew, byte by byte the same as long as the format is.
+"""The run that the golden files hold: `write(root)` makes it anew, byte by byte the same as long as
+the format is.
 
-To renew the files after a wanted change of format: `python -c "from tests.rigs.golden_run import write; write('tests/golden/vN/run')"`,
-in a new folder; the old ones stay, because old files must stay readable. `v1` is as first written, `v1b` has the fields added since.
-`v2`, of format 2, has its states as differences; zstd may compress otherwise one day, so that it is only read (`encoding=Encoding()`).
-`v3`, of format 3, was written by two ranks of torch.distributed.checkpoint. It is only read.
-`v4`, of format 4, has quantised checkpoints and is made by `write_quantised`; it is only read, too.
-`v5`, of format 5, is the same with all its tables squeezed (`write_squeezed`).
-`v6`, of format 6, has copies that are derived from their masters (`states=halved`).
-`v7`, of format 7, is written by three nodes (`tests.rigs.writing_nodes.write_golden`).
+To renew the files after a wanted change of format: `python -c "from tests.rigs.golden_run import
+write; write('tests/golden/vN/run')"`, in a new folder; the old ones stay, because old files must
+stay readable. `v1` is as first written, `v1b` has the fields added since. `v2`, of format 2, has
+its states as differences; zstd may compress otherwise one day, so that it is only read
+(`encoding=Encoding()`). `v3`, of format 3, was written by two ranks of
+torch.distributed.checkpoint. It is only read. `v4`, of format 4, has quantised checkpoints and is
+made by `write_quantised`; it is only read, too. `v5`, of format 5, is the same with all its tables
+squeezed (`write_squeezed`). `v6`, of format 6, has copies that are derived from their masters
+(`states=halved`). `v7`, of format 7, is written by three nodes
+(`tests.rigs.writing_nodes.write_golden`).
 """
 
 from __future__ import annotations
@@ -36,18 +39,28 @@ from unbroken.store.packs.deltas import Encoding
 from unbroken.store.repository import Part, Repository
 from unbroken.store.tiers.disk import DiskTier
 
-FACTS = RunFacts(run_id="golden", created="2026-01-01T00:00:00.000Z", options={"units": 2, "seed": 7, "order": {"epochs": 1}})
+FACTS = RunFacts(
+    run_id="golden",
+    created="2026-01-01T00:00:00.000Z",
+    options={"units": 2, "seed": 7, "order": {"epochs": 1}},
+)
 
 
 def moving(step: int) -> list[Part]:
-    """Weights of which each moves a little from step to step, in two types, a table with one row that changes, flags, and noise."""
+    """Weights of which each moves a little from step to step, in two types, a table with one row
+    that changes, flags, and noise.
+    """
     noise = random.Random(5)
     old = [noise.gauss(0, 0.02) for _ in range(17_000)]
     weights = struct.pack("<17000f", *(w + step * noise.gauss(0, 1e-4) for w in old))
     moments = struct.pack("<8500d", *(w * step for w in old[:8_500]))
     table = bytearray(struct.pack("<17000f", *reversed(old)))
     table[400 * step : 400 * step + 4] = b"\xff\xff\xff\x7f"
-    pieces = {"/model/w": ("float32", weights, 4), "/opt/m": ("float64", moments, 8), "/table": ("float32", bytes(table), 4)}
+    pieces = {
+        "/model/w": ("float32", weights, 4),
+        "/opt/m": ("float64", moments, 8),
+        "/table": ("float32", bytes(table), 4),
+    }
     bits, flips = random.Random(1).randbytes(68_000), random.Random(step)
     pieces["/flags"] = ("uint8", bytes(b ^ flips.choice((0, 0x08, 0x80, 0x88)) for b in bits), 1)
     pieces["/noise"] = ("uint8", random.Random(step).randbytes(68_000), 1)
@@ -59,12 +72,17 @@ def moving(step: int) -> list[Part]:
 
 def write_squeezed(root: str) -> list[CommitEntry]:
     """The run of `v2`, as if it were so large that its manifests and footers are made smaller."""
-    with patch("unbroken.store.sealed.SQUEEZED_ABOVE", 0), patch("unbroken.store.packs.layout._MANY_CHUNKS", 0):
+    with (
+        patch("unbroken.store.sealed.SQUEEZED_ABOVE", 0),
+        patch("unbroken.store.packs.layout._MANY_CHUNKS", 0),
+    ):
         return write(root, Encoding())
 
 
 def halved(step: int) -> list[Part]:
-    """A master with every kind of number but NaN, its copies in both half precisions, and two that are none by a bit."""
+    """A master with every kind of number but NaN, its copies in both half precisions, and two that
+    are none by a bit.
+    """
     chance = random.Random(11)
     numbers = [chance.gauss(0, 1) * 10.0 ** chance.randint(-48, 37) for _ in range(290)] + [
         0.0,
@@ -74,14 +92,22 @@ def halved(step: int) -> list[Part]:
         65520.0,
         5.0**-23,
     ]
-    master = struct.pack("<300f", *(x * step for x in (*numbers, 1.0, 1.00390625, 2.0**-133, float("-inf"))))
+    master = struct.pack(
+        "<300f", *(x * step for x in (*numbers, 1.0, 1.00390625, 2.0**-133, float("-inf")))
+    )
     found = [Part(Piece(pointer="/opt/master", dtype="float32", shape=(300,)), memoryview(master))]
     for name, dtype in (("b", "bfloat16"), ("h", "float16")):
         copy = bytearray(600)
         halve(f"float32 to {dtype}", master, memoryview(copy))
-        found.append(Part(Piece(pointer=f"/model/{name}", dtype=dtype, shape=(300,)), memoryview(bytes(copy))))
+        found.append(
+            Part(
+                Piece(pointer=f"/model/{name}", dtype=dtype, shape=(300,)), memoryview(bytes(copy))
+            )
+        )
         copy[-1] ^= 1
-        found.append(Part(Piece(pointer=f"/model/{name}_other", dtype=dtype, shape=(300,)), memoryview(copy)))
+        found.append(
+            Part(Piece(pointer=f"/model/{name}_other", dtype=dtype, shape=(300,)), memoryview(copy))
+        )
     return found
 
 
@@ -89,8 +115,12 @@ def _whole(step: int) -> list[Part]:
     return state(step, 50)
 
 
-def write(root: str, encoding: Encoding | None = None, states: Callable[[int], list[Part]] = _whole) -> list[CommitEntry]:
-    """Two generations, four checkpoints of which one is pruned, one a milestone and one condemned; its commits."""
+def write(
+    root: str, encoding: Encoding | None = None, states: Callable[[int], list[Part]] = _whole
+) -> list[CommitEntry]:
+    """Two generations, four checkpoints of which one is pruned, one a milestone and one condemned;
+    its commits.
+    """
     nonces = CountedNonces("golden")
     tier = DiskTier(root)
     repository = Repository.create(tier, FACTS, nonces=nonces)
@@ -115,11 +145,23 @@ def write(root: str, encoding: Encoding | None = None, states: Callable[[int], l
         commits.append(first.save(step, milestone=step == 2, logical=logical))
     first.collect(2)
     repository = Repository.open(tier, nonces=nonces)
-    pack = repository.manifests(commits[2])[0].chunks[-1].pack  # the others may hold what it is a difference from
+    # The others may hold what it is a difference from.
+    pack = repository.manifests(commits[2])[0].chunks[-1].pack
     repository.condemn(3, 0, [pack], "a golden example", writer=WRITER, clock=StillClock())
     second = opened(repository, commits[1], nonces, encoding=encoding)
-    second.journal.add(BeginRecord(generation=1, base_step=2, source="disk", loaded_root=commits[1].state_root, world_size=2, time_s=2.5))
-    second.journal.add(EventRecord(name="fell_back", step=2, at={"detect_s": 0.5}, facts={"from": 3}))
+    second.journal.add(
+        BeginRecord(
+            generation=1,
+            base_step=2,
+            source="disk",
+            loaded_root=commits[1].state_root,
+            world_size=2,
+            time_s=2.5,
+        )
+    )
+    second.journal.add(
+        EventRecord(name="fell_back", step=2, at={"detect_s": 0.5}, facts={"from": 3})
+    )
     commits.append(second.save(3, logical=states(3) if encoding is None else moving(4)))
     return commits
 
@@ -132,15 +174,34 @@ def table(step: int) -> np.ndarray[Any, Any]:
 
 
 def write_quantised(root: str) -> list[CommitEntry]:
-    """Three checkpoints of which the first two are quantised, all as they are then. What zstd makes of them may change one day."""
+    """Three checkpoints of which the first two are quantised, all as they are then.
+
+    What zstd makes of them may change one day.
+    """
     nonces, tier = CountedNonces("golden v4"), DiskTier(root)
     trainer = opened(Repository.create(tier, FACTS, nonces=nonces), None, nonces)
     for step in (1, 2, 3):
-        trainer.save(step, logical=[one for one in moved(step, 16_500) if one.piece.pointer in LOSSY or one.size_bytes < 5000])
+        trainer.save(
+            step,
+            logical=[
+                one
+                for one in moved(step, 16_500)
+                if one.piece.pointer in LOSSY or one.size_bytes < 5000
+            ],
+        )
     repository = Repository.open(tier, nonces=nonces)
     last = opened(repository, repository.visible()[-1], nonces)
     log, holds = repository.log, repository.holds
-    quantiser = Quantiser(tier, log, holds, last.generation, rules=Rules(), writer=WRITER, clock=StillClock(), nonces=nonces)
+    quantiser = Quantiser(
+        tier,
+        log,
+        holds,
+        last.generation,
+        rules=Rules(),
+        writer=WRITER,
+        clock=StillClock(),
+        nonces=nonces,
+    )
     for commit in repository.visible()[:-1]:
         quantiser.run(commit)
     last.collect(9)

@@ -1,4 +1,6 @@
-"""Simulated hardware: a stand-in for the NVML library below the real Python binding, and a sysfs tree."""
+"""Simulated hardware: a stand-in for the NVML library below the real Python binding, and a sysfs
+tree.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +25,12 @@ SCALARS = {
 
 
 class FakeNvml:
-    """Call `install(setattr)`, then edit `gpus` (serial numbers) or `errors` (serial number to NVML error code).
+    """Call `install(setattr)`, then edit `gpus` (serial numbers) or `errors` (serial number to NVML
+    error code).
 
-    `fields` maps a field's id to its value on each link, or to None if it is not supported. `structs` maps a function's name to the
-    members that it fills in. `xids` holds the (serial number, code) of the events that are waiting.
+    `fields` maps a field's id to its value on each link, or to None if it is not supported.
+    `structs` maps a function's name to the members that it fills in. `xids` holds the (serial
+    number, code) of the events that are waiting.
     """
 
     def __init__(self, count: int) -> None:
@@ -39,7 +43,11 @@ class FakeNvml:
 
     def install(self, patch) -> FakeNvml:
         patch(pynvml, "nvmlInit", lambda: None)
-        patch(pynvml, "_nvmlGetFunctionPointer", lambda name: partial(self._call, name.removeprefix("nvmlDevice").partition("_v")[0]))
+        patch(
+            pynvml,
+            "_nvmlGetFunctionPointer",
+            lambda name: partial(self._call, name.removeprefix("nvmlDevice").partition("_v")[0]),
+        )
         return self
 
     def _call(self, name: str, *args) -> int:
@@ -64,7 +72,10 @@ class FakeNvml:
             for field in out:
                 field.valueType = pynvml.NVML_VALUE_TYPE_UNSIGNED_INT
                 value = self.fields.get(field.fieldId, 0)
-                field.value.uiVal, field.nvmlReturn = value or 0, pynvml.NVML_ERROR_NOT_SUPPORTED if value is None else 0
+                field.value.uiVal, field.nvmlReturn = (
+                    value or 0,
+                    pynvml.NVML_ERROR_NOT_SUPPORTED if value is None else 0,
+                )
         elif name == "RegisterEvents":
             self._registered.add(serial)
         elif name in self.structs:
@@ -87,12 +98,31 @@ class FakeNvml:
 
 def write_node(root: Path, ports: int) -> None:
     """Write the files of a healthy node with `ports` InfiniBand adapters."""
-    files = {"dev/kmsg": "", "proc/pressure/io": "some avg10=9.00 avg60=1.25 avg300=0.50 total=1", "sys/class/net/veth0/type": 1}
+    files = {
+        "dev/kmsg": "",
+        "proc/pressure/io": "some avg10=9.00 avg60=1.25 avg300=0.50 total=1",
+        "sys/class/net/veth0/type": 1,
+    }
     files |= {f"sys/devices/system/edac/mc/mc{index}/ce_count": 2 for index in range(2)}
-    files |= {f"sys/class/net/eth0/{name}": value for name, value in {"device/vendor": 1, "type": 1, "carrier": 1, "speed": 25000}.items()}
-    port = {"state": "4: ACTIVE", "link_layer": "InfiniBand", "rate": "200 Gb/sec (4X HDR)", "counters/link_downed": 255}
-    port |= {f"counters/{name}": 0 for name in ("port_rcv_errors", "port_xmit_discards", "symbol_error", "link_error_recovery")}
-    files |= {f"sys/class/infiniband/ib{index}/ports/1/{name}": value for index in range(ports) for name, value in port.items()}
+    files |= {
+        f"sys/class/net/eth0/{name}": value
+        for name, value in {"device/vendor": 1, "type": 1, "carrier": 1, "speed": 25000}.items()
+    }
+    port = {
+        "state": "4: ACTIVE",
+        "link_layer": "InfiniBand",
+        "rate": "200 Gb/sec (4X HDR)",
+        "counters/link_downed": 255,
+    }
+    port |= {
+        f"counters/{name}": 0
+        for name in ("port_rcv_errors", "port_xmit_discards", "symbol_error", "link_error_recovery")
+    }
+    files |= {
+        f"sys/class/infiniband/ib{index}/ports/1/{name}": value
+        for index in range(ports)
+        for name, value in port.items()
+    }
     for name, value in files.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(f"{value}\n")

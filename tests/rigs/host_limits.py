@@ -1,4 +1,7 @@
-"""A disk and a memory limit of a job's own, to be filled, unmounted or lowered from outside. They need root."""
+"""A disk and a memory limit of a job's own, to be filled, unmounted or lowered from outside.
+
+They need root.
+"""
 
 import contextlib
 import os
@@ -7,7 +10,10 @@ from pathlib import Path
 
 
 class SharedDisk(contextlib.ExitStack):
-    """A small ext4 file system at `point`. It stays mounted elsewhere while it is `unmounted`, as a file server keeps running."""
+    """A small ext4 file system at `point`.
+
+    It stays mounted elsewhere while it is `unmounted`, as a file server keeps running.
+    """
 
     def __init__(self, point, megabytes):
         super().__init__()
@@ -16,7 +22,11 @@ class SharedDisk(contextlib.ExitStack):
         image = point.with_name("disk.img")
         for folder in (point, self._server):
             folder.mkdir(parents=True)
-        subprocess.run(["mkfs.ext4", "-q", "-m0", "-b4096", "-O^has_journal", image, f"{megabytes}M"], check=True, capture_output=True)
+        subprocess.run(
+            ["mkfs.ext4", "-q", "-m0", "-b4096", "-O^has_journal", image, f"{megabytes}M"],
+            check=True,
+            capture_output=True,
+        )
         subprocess.run(["mount", "-o", "loop", image, self._server], check=True)
         self._mount()
         self.callback(subprocess.run, ["umount", "-l", point, self._server], check=False)
@@ -40,7 +50,10 @@ class SharedDisk(contextlib.ExitStack):
         """Another program takes all the space, and whatever is freed."""
         filler = self._server / "filler"
         with filler.open("ab") as file:
-            program = subprocess.Popen(["sh", "-c", "while :; do dd if=/dev/zero bs=4k 2>/dev/null; sleep 0.5; done"], stdout=file)
+            program = subprocess.Popen(
+                ["sh", "-c", "while :; do dd if=/dev/zero bs=4k 2>/dev/null; sleep 0.5; done"],
+                stdout=file,
+            )
         try:
             yield
         finally:
@@ -54,7 +67,11 @@ class MemoryGroup(contextlib.ExitStack):
 
     def __init__(self):
         super().__init__()
-        own = next(line.split(":")[2] for line in Path("/proc/self/cgroup").read_text().split() if ":memory:" in line)
+        own = next(
+            line.split(":")[2]
+            for line in Path("/proc/self/cgroup").read_text().split()
+            if ":memory:" in line
+        )
         self._group = Path(f"/sys/fs/cgroup/memory{own}", f"unbroken-{os.getpid()}")
         self._group.mkdir()
         (self._group / "cgroup.procs").write_text(str(os.getpid()))

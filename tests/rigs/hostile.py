@@ -1,4 +1,6 @@
-"""Files that want to be more than data: pickles that would call something, and zip files around them."""
+"""Files that want to be more than data: pickles that would call something, and zip files around
+them.
+"""
 
 from __future__ import annotations
 
@@ -45,16 +47,28 @@ PICKLES = {"eval": by_eval, "stack global": by_stack_global, "inst": by_inst, "b
 
 
 def unfolding(levels: int = 60) -> bytes:
-    """A few hundred bytes that describe 2 to the `levels` values: each tuple holds the one before twice."""
+    """A few hundred bytes that describe 2 to the `levels` values: each tuple holds the one before
+    twice.
+    """
     out = b"\x80\x02)q\x00"
     for i in range(levels):
         out += b"0h" + bytes([i]) + b"h" + bytes([i]) + b"\x86q" + bytes([i + 1])
     return out + b"."
 
 
-def torch_zip(path: Path, data: bytes, members: dict[str, bytes] | None = None, compression: int = zipfile.ZIP_STORED) -> Path:
+def torch_zip(
+    path: Path,
+    data: bytes,
+    members: dict[str, bytes] | None = None,
+    compression: int = zipfile.ZIP_STORED,
+) -> Path:
     """A file as torch.save lays it out around any pickle."""
     with zipfile.ZipFile(path, "w", compression) as archive:
-        for name, raw in {"a/data.pkl": data, "a/byteorder": b"little", "a/version": b"3\n", **(members or {})}.items():
+        for name, raw in {
+            "a/data.pkl": data,
+            "a/byteorder": b"little",
+            "a/version": b"3\n",
+            **(members or {}),
+        }.items():
             archive.writestr(name, raw)
     return path

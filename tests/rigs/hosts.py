@@ -1,4 +1,7 @@
-"""Hosts on a private network. Each has its own address, host name, process table and /run. No route leads outside. Needs root."""
+"""Hosts on a private network.
+
+Each has its own address, host name, process table and /run. No route leads outside. Needs root.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +20,16 @@ from tests.rigs.recovery_settings import recovery_settings
 from tests.rigs.warm import CHECKOUT, search_path
 
 TIMEOUT_S = 240
-PATH = os.pathsep.join([f"{sys.prefix}/bin", f"{sys.prefix}/kubernetes/bin", os.environ["PATH"], "/usr/sbin"])
+PATH = os.pathsep.join(
+    [f"{sys.prefix}/bin", f"{sys.prefix}/kubernetes/bin", os.environ["PATH"], "/usr/sbin"]
+)
 
 UNSHARE = ["unshare", "--net", "--uts", "--pid", "--mount-proc", "--kill-child"]
 BOOT = """
 hostname "$1"; ip link set lo up
 mount --bind "$2" /etc/hosts; mount --bind /dev/null /etc/resolv.conf; mount -t tmpfs -o mode=755 none /run
 echo up; read wired; shift 2; exec "$@" >&2
-"""
+"""  # noqa: E501
 IDLE = ("sh", "-c", "cat; exit")
 """A first process that reaps orphans, and ends with the test process."""
 
@@ -32,27 +37,61 @@ IDLE = ("sh", "-c", "cat; exit")
 def require(*programs: str) -> None:
     """Skip the test unless these programs and namespaces are available. In CI it fails instead."""
     give_up = pytest.fail if os.environ.get("CI") else pytest.skip
-    if missing := [name for name in ("ip", "unshare", *programs) if not shutil.which(name, path=PATH)]:
+    if missing := [
+        name for name in ("ip", "unshare", *programs) if not shutil.which(name, path=PATH)
+    ]:
         give_up(f"{', '.join(missing)} not installed: run `make schedulers`")
     if subprocess.run([*UNSHARE, "true"], capture_output=True).returncode:
         give_up("creating namespaces needs root")
 
 
 class Host:
-    """A set of namespaces that lasts as long as its first process, `init`. Create it with `Network.add`."""
+    """A set of namespaces that lasts as long as its first process, `init`.
 
-    def __init__(self, folder: Path, name: str, address: str, command: Sequence[str], env: Mapping[str, str], cwd: Path | str) -> None:
+    Create it with `Network.add`.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        name: str,
+        address: str,
+        command: Sequence[str],
+        env: Mapping[str, str],
+        cwd: Path | str,
+    ) -> None:
         self.name, self.address = name, address
         self._log = folder / f"{name}-{address}.log"
-        self._env = {"PATH": PATH, "PYTHONPATH": search_path(), "HOME": "/run", "XDG_RUNTIME_DIR": "/run", "OMP_NUM_THREADS": "1"}
+        self._env = {
+            "PATH": PATH,
+            "PYTHONPATH": search_path(),
+            "HOME": "/run",
+            "XDG_RUNTIME_DIR": "/run",
+            "OMP_NUM_THREADS": "1",
+        }
         self._env |= {**recovery_settings(), **env}
         self._daemons: list[subprocess.Popen] = []
         boot = [*UNSHARE, "sh", "-ec", BOOT, "sh", name, folder / "hosts", *command]
         with self._log.open("a") as log:
-            self.process = subprocess.Popen(boot, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, env=self._env, cwd=cwd)
+            self.process = subprocess.Popen(
+                boot,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                env=self._env,
+                cwd=cwd,
+            )
         assert self.process.stdout.readline(), self.output
         (self.init,) = psutil.Process(self.process.pid).children()
-        self._enter = ["nsenter", f"--target={self.init.pid}", "--net", "--uts", "--pid", "--mount", f"--wdns={cwd}"]
+        self._enter = [
+            "nsenter",
+            f"--target={self.init.pid}",
+            "--net",
+            "--uts",
+            "--pid",
+            "--mount",
+            f"--wdns={cwd}",
+        ]
 
     @property
     def output(self) -> str:
@@ -61,19 +100,34 @@ class Host:
 
     def run(self, *command: str | Path, stdin: str = "", check: bool = True) -> str:
         """Run a command on this host and return its standard output."""
-        done = subprocess.run([*self._enter, *command], input=stdin, env=self._env, capture_output=True, text=True, timeout=TIMEOUT_S)
+        done = subprocess.run(
+            [*self._enter, *command],
+            input=stdin,
+            env=self._env,
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_S,
+        )
         assert not (check and done.returncode), f"{command}: {done.stdout}{done.stderr}"
         return done.stdout.strip()
 
     def start(self, *command: str | Path) -> None:
         """Start a daemon, which ends with the host."""
         with self._log.open("a") as log:
-            daemon = subprocess.Popen([*self._enter, *command], env=self._env, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            daemon = subprocess.Popen(
+                [*self._enter, *command],
+                env=self._env,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
         self._daemons.append(daemon)
 
     def resume(self) -> None:
         """Continue this host's stopped processes."""
-        if self.process.poll() is None and (stopped := self.run("pgrep", "--runstates=T", check=False)):
+        if self.process.poll() is None and (
+            stopped := self.run("pgrep", "--runstates=T", check=False)
+        ):
             self.run("kill", "-CONT", *stopped.split())
 
     def kill(self) -> None:
@@ -86,7 +140,10 @@ class Host:
 
 
 class Network(contextlib.ExitStack):
-    """Adds hosts, and kills them on exit. `head` is the first one and holds the bridge. All get the variables of `env`."""
+    """Adds hosts, and kills them on exit.
+
+    `head` is the first one and holds the bridge. All get the variables of `env`.
+    """
 
     def __init__(self, folder: Path, env: Mapping[str, str], subnet: str = "10.78.0") -> None:
         super().__init__()
@@ -97,28 +154,51 @@ class Network(contextlib.ExitStack):
         self.head = self.add("head")
 
     def add(
-        self, name: str, command: Sequence[str] = IDLE, env: Mapping[str, str] | None = None, cwd: Path | str = CHECKOUT, address: str = ""
+        self,
+        name: str,
+        command: Sequence[str] = IDLE,
+        env: Mapping[str, str] | None = None,
+        cwd: Path | str = CHECKOUT,
+        address: str = "",
     ) -> Host:
         """Boot a host, by default with a new address, and run `command` as its process 1."""
         number = len(self._hosts) + 1
-        host = Host(self._folder, name, address or f"{self._subnet}.{number}", command, {**self._env, **(env or {})}, cwd)
+        host = Host(
+            self._folder,
+            name,
+            address or f"{self._subnet}.{number}",
+            command,
+            {**self._env, **(env or {})},
+            cwd,
+        )
         self._hosts.append(host)
         self.callback(lambda: print(f"--- {name}\n{host.output[-4000:]}"))
         self.callback(host.kill)
         if number == 1:
             host.run("ip", "link", "add", "eth0", "address", "02:00:00:00:00:01", "type", "bridge")
         else:
-            wire = f"ip link add port{number} netns {self.head.init.pid} type veth peer name eth0 netns {host.init.pid}"
+            wire = (
+                f"ip link add port{number} netns {self.head.init.pid} type veth peer name eth0 "
+                f"netns {host.init.pid}"
+            )
             subprocess.run(wire.split(), env={"PATH": PATH}, check=True)
             self.head.run("ip", "link", "set", f"port{number}", "master", "eth0", "up")
-        host.run("sh", "-c", "echo 1 > /proc/sys/net/ipv4/conf/eth0/arp_notify")  # the address may have had another owner
-        host.run("ip", "-batch", "-", stdin=f"address add {host.address}/24 dev eth0\nlink set eth0 up\n")
+        # The address may have had another owner.
+        host.run("sh", "-c", "echo 1 > /proc/sys/net/ipv4/conf/eth0/arp_notify")
+        host.run(
+            "ip", "-batch", "-", stdin=f"address add {host.address}/24 dev eth0\nlink set eth0 up\n"
+        )
         self.resolve(name, host.address)
         os.write(host.process.stdin.fileno(), b"\n")
         return host
 
     def resolve(self, name: str, address: str) -> None:
-        """Point a name at an address, on all hosts. The file only grows and is never truncated, because hosts may be reading it."""
+        """Point a name at an address, on all hosts.
+
+        The file only grows and is never truncated, because hosts may be reading it.
+        """
         self._addresses[name] = address
         with open(os.open(self._folder / "hosts", os.O_WRONLY | os.O_CREAT, 0o644), "w") as file:
-            file.write("".join(f"{address:15} {name}\n" for name, address in self._addresses.items()))
+            file.write(
+                "".join(f"{address:15} {name}\n" for name, address in self._addresses.items())
+            )

@@ -1,6 +1,8 @@
-"""A real Kubernetes API server and Job controller on a private network, and a stand-in for the kubelet.
+"""A real Kubernetes API server and Job controller on a private network, and a stand-in for the
+kubelet.
 
-The stand-in runs a pod's command and environment as process 1 of a new host. It pulls no image and enforces no limit, user or policy.
+The stand-in runs a pod's command and environment as process 1 of a new host. It pulls no image and
+enforces no limit, user or policy.
 """
 
 from __future__ import annotations
@@ -20,14 +22,22 @@ from tests.rigs.waiting import wait_until
 
 
 class Kubernetes:
-    """The servers run on the network's head. All hosts have KUBECONFIG, with an administrator's `token`."""
+    """The servers run on the network's head.
+
+    All hosts have KUBECONFIG, with an administrator's `token`.
+    """
 
     def __init__(self, folder: Path, network: Network) -> None:
         self.network, self.token, head = network, secrets.token_hex(16), network.head
         self.url, self.certificate = f"https://{head.address}:6443", folder / "apiserver.crt"
         (folder / "tokens").write_text(f"{self.token},admin,admin,system:masters\n")
         config = {
-            "clusters": [{"name": "rig", "cluster": {"server": self.url, "certificate-authority": str(self.certificate)}}],
+            "clusters": [
+                {
+                    "name": "rig",
+                    "cluster": {"server": self.url, "certificate-authority": str(self.certificate)},
+                }
+            ],
             "users": [{"name": "admin", "user": {"token": self.token}}],
             "contexts": [{"name": "rig", "context": {"cluster": "rig", "user": "admin"}}],
             "current-context": "rig",
@@ -36,14 +46,35 @@ class Kubernetes:
         head.run("openssl", "genrsa", "-out", "/run/accounts.key", "2048")
         head.start("etcd", "--data-dir=/run/etcd")
         head.start(
-            *("kube-apiserver", "--etcd-servers=http://127.0.0.1:2379", f"--advertise-address={head.address}", f"--cert-dir={folder}"),
-            *(f"--token-auth-file={folder}/tokens", "--authorization-mode=RBAC", "--disable-admission-plugins=ServiceAccount"),
-            *("--service-account-key-file=/run/accounts.key", "--service-account-signing-key-file=/run/accounts.key"),
+            *(
+                "kube-apiserver",
+                "--etcd-servers=http://127.0.0.1:2379",
+                f"--advertise-address={head.address}",
+                f"--cert-dir={folder}",
+            ),
+            *(
+                f"--token-auth-file={folder}/tokens",
+                "--authorization-mode=RBAC",
+                "--disable-admission-plugins=ServiceAccount",
+            ),
+            *(
+                "--service-account-key-file=/run/accounts.key",
+                "--service-account-signing-key-file=/run/accounts.key",
+            ),
             f"--service-account-issuer={self.url}",
         )
-        wait_until(lambda: self.kubectl("get", "--raw=/readyz", check=False) == "ok", "the API server", TIMEOUT_S, every_s=1)
+        wait_until(
+            lambda: self.kubectl("get", "--raw=/readyz", check=False) == "ok",
+            "the API server",
+            TIMEOUT_S,
+            every_s=1,
+        )
         head.start(
-            "kube-controller-manager", f"--kubeconfig={folder}/config", "--controllers=job", "--leader-elect=false", "--secure-port=0"
+            "kube-controller-manager",
+            f"--kubeconfig={folder}/config",
+            "--controllers=job",
+            "--leader-elect=false",
+            "--secure-port=0",
         )
 
     def kubectl(self, *args: str | Path, body: object = None, check: bool = True) -> str:
@@ -62,7 +93,13 @@ class Kubernetes:
     def post(self, pod: str, kind: str, version: str = "v1", **fields: object) -> None:
         """Create a pod's Binding or Eviction."""
         body = {"apiVersion": version, "kind": kind, "metadata": {"name": pod}, **fields}
-        self.kubectl("create", f"--raw=/api/v1/namespaces/default/pods/{pod}/{kind.lower()}", "-f", "-", body=body)
+        self.kubectl(
+            "create",
+            f"--raw=/api/v1/namespaces/default/pods/{pod}/{kind.lower()}",
+            "-f",
+            "-",
+            body=body,
+        )
 
 
 class Kubelet:
@@ -75,7 +112,13 @@ class Kubelet:
         env: Overrides the containers' variables.
     """
 
-    def __init__(self, cluster: Kubernetes, volumes: Mapping[str, Path], workdir: Path, env: Mapping[str, str]) -> None:
+    def __init__(
+        self,
+        cluster: Kubernetes,
+        volumes: Mapping[str, Path],
+        workdir: Path,
+        env: Mapping[str, str],
+    ) -> None:
         self.pods: dict[str, Host] = {}
         self._cluster, self._volumes, self._workdir, self._env = cluster, volumes, workdir, env
         self._kill_at_s: dict[str, float] = {}
@@ -93,17 +136,34 @@ class Kubelet:
 
     def _start(self, pod: dict) -> None:
         name, (container,) = pod["metadata"]["name"], pod["spec"]["containers"]
-        env = {"KUBERNETES_SERVICE_HOST": self._cluster.network.head.address, "KUBERNETES_SERVICE_PORT": "6443"}
-        fields = {f"metadata.annotations['{key}']": value for key, value in pod["metadata"]["annotations"].items()}
-        fields |= {f"metadata.labels['{key}']": value for key, value in pod["metadata"]["labels"].items()}
+        env = {
+            "KUBERNETES_SERVICE_HOST": self._cluster.network.head.address,
+            "KUBERNETES_SERVICE_PORT": "6443",
+        }
+        fields = {
+            f"metadata.annotations['{key}']": value
+            for key, value in pod["metadata"]["annotations"].items()
+        }
+        fields |= {
+            f"metadata.labels['{key}']": value for key, value in pod["metadata"]["labels"].items()
+        }
         fields |= {"metadata.name": name, "spec.nodeName": f"node-{len(self.pods)}"}
         for variable in container["env"]:
-            env[variable["name"]] = variable.get("value") or fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
-        command = [re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], word) for word in container["command"] + container.get("args", [])]
-        for path in {mount["mountPath"] for mount in container["volumeMounts"]} & self._volumes.keys():
+            env[variable["name"]] = (
+                variable.get("value") or fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+            )
+        command = [
+            re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], word)
+            for word in container["command"] + container.get("args", [])
+        ]
+        for path in {
+            mount["mountPath"] for mount in container["volumeMounts"]
+        } & self._volumes.keys():
             command = [re.sub(f"^{path}(?=/)", str(self._volumes[path]), word) for word in command]
         self._cluster.post(name, "Binding", target={"name": fields["spec.nodeName"]})
-        self.pods[name] = self._cluster.network.add(pod["spec"]["hostname"], command, {**env, **self._env}, self._workdir)
+        self.pods[name] = self._cluster.network.add(
+            pod["spec"]["hostname"], command, {**env, **self._env}, self._workdir
+        )
         self._report(pod, "Running", {"running": {}})
 
     def _supervise(self, pod: dict, host: Host) -> None:
@@ -111,7 +171,9 @@ class Kubelet:
             self._report(pod, "Failed" if code else "Succeeded", {"terminated": {"exitCode": code}})
         elif "deletionTimestamp" in pod["metadata"]:
             if host.address not in self._kill_at_s:
-                self._kill_at_s[host.address] = time.monotonic() + pod["metadata"]["deletionGracePeriodSeconds"]
+                self._kill_at_s[host.address] = (
+                    time.monotonic() + pod["metadata"]["deletionGracePeriodSeconds"]
+                )
                 with contextlib.suppress(psutil.NoSuchProcess):
                     host.init.terminate()
             if time.monotonic() > self._kill_at_s[host.address]:
@@ -120,8 +182,18 @@ class Kubelet:
             self._cluster.network.resolve(f"{host.name}.{pod['spec']['subdomain']}", host.address)
 
     def _report(self, pod: dict, phase: str, state: dict) -> None:
-        status = {"phase": phase, "containerStatuses": [{"name": pod["spec"]["containers"][0]["name"], "state": state}]}
-        self._cluster.kubectl("patch", "pod", pod["metadata"]["name"], "--subresource=status", "-p", json.dumps({"status": status}))
+        status = {
+            "phase": phase,
+            "containerStatuses": [{"name": pod["spec"]["containers"][0]["name"], "state": state}],
+        }
+        self._cluster.kubectl(
+            "patch",
+            "pod",
+            pod["metadata"]["name"],
+            "--subresource=status",
+            "-p",
+            json.dumps({"status": status}),
+        )
 
 
 @contextlib.contextmanager

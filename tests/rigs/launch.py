@@ -1,4 +1,7 @@
-"""Launch a job with `unbroken run`. `start_job` returns the launcher at once, and `run_job` waits for its success or failure."""
+"""Launch a job with `unbroken run`.
+
+`start_job` returns the launcher at once, and `run_job` waits for its success or failure.
+"""
 
 import json
 import os
@@ -32,7 +35,10 @@ def read_outcome(output):
 
 
 def fault_environment(faults, log=None):
-    """Return the variables that inject `faults` at failpoints. Each one that strikes adds a line to the file `log`."""
+    """Return the variables that inject `faults` at failpoints.
+
+    Each one that strikes adds a line to the file `log`.
+    """
     variables = {"UNBROKEN_FAULTS": json.dumps(list(faults))}
     if log is not None:
         variables["UNBROKEN_FAULT_LOG"] = str(log)
@@ -40,16 +46,33 @@ def fault_environment(faults, log=None):
 
 
 def start_job(*args, ranks=None, faults=(), fault_log=None, env=None, folder=None, cwd=ROOT):
-    """Start `unbroken run *args` as a warm process. `env` is added to this process's environment. `folder` gets its output."""
+    """Start `unbroken run *args` as a warm process.
+
+    `env` is added to this process's environment. `folder` gets its output.
+    """
     flags = [] if ranks is None else ["--nproc-per-node", ranks]
     variables = fault_environment(faults, fault_log) if faults else {}
-    return start_python("-m", "unbroken", "run", *flags, *args, env=variables | dict(env or {}), folder=folder, cwd=cwd)
+    return start_python(
+        "-m",
+        "unbroken",
+        "run",
+        *flags,
+        *args,
+        env=variables | dict(env or {}),
+        folder=folder,
+        cwd=cwd,
+    )
 
 
 def run_job(*args, code=0, timeout_s=TIMEOUT_S, **options):
-    """Run a job to its end, and check its exit code unless `code` is None. The other arguments are those of `start_job`."""
+    """Run a job to its end, and check its exit code unless `code` is None.
+
+    The other arguments are those of `start_job`.
+    """
     ended = finish(start_job(*args, **options), timeout_s)
-    assert code in (None, ended.returncode), f"exit code {ended.returncode}:\n{ended.stdout}\n{ended.stderr}"
+    assert code in (None, ended.returncode), (
+        f"exit code {ended.returncode}:\n{ended.stdout}\n{ended.stderr}"
+    )
     return ended
 
 
@@ -70,7 +93,9 @@ def processes_of(directory: Path) -> list[str]:
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             try:
-                line = (entry / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
+                line = (
+                    (entry / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
+                )
                 state = (entry / "stat").read_text().rsplit(")", 1)[1].split()[0]
             except (OSError, IndexError):
                 continue

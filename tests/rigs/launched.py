@@ -1,4 +1,6 @@
-"""A launcher under test: `unbroken run` as a process of its own, with toy scripts that leave marks in a folder."""
+"""A launcher under test: `unbroken run` as a process of its own, with toy scripts that leave marks
+in a folder.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,7 @@ def marks(name):
 def wait_for(condition, seconds=60):
     wait_until(condition, "the toy script's condition", seconds)
 mark("start")
-"""
+"""  # noqa: E501
 
 
 COLD = ("--preload", "")
@@ -44,13 +46,21 @@ WARM = ("--preload", PRELOAD)
 """For those that train, and so import torch in each process that a restart makes."""
 
 SHORT_TMPDIR = {"TMPDIR": tempfile.gettempdir()}
-"""For toys with loader workers. These bind a socket in TMPDIR, and a test's folder can be too long for its address."""
+"""For toys with loader workers.
+
+These bind a socket in TMPDIR, and a test's folder can be too long for its address.
+"""
 
 
 class Launched:
-    """One `unbroken run`. `script` is the toy's body after MARK; `marks()` what its processes left behind."""
+    """One `unbroken run`.
 
-    def __init__(self, folder: Path, script: str, *flags: str, env: dict[str, str] | None = None) -> None:
+    `script` is the toy's body after MARK; `marks()` what its processes left behind.
+    """
+
+    def __init__(
+        self, folder: Path, script: str, *flags: str, env: dict[str, str] | None = None
+    ) -> None:
         self.folder = folder
         self.script = folder / "toy.py"
         self.script.write_text(MARK + script)
@@ -71,7 +81,10 @@ class Launched:
 
     def wait_for_marks(self, name: str, num: int) -> list[dict[str, Any]]:
         """The marks of this name once there are `num`."""
-        return wait_until(lambda: found if len(found := self.marks(name)) >= num else None, f"{num} marks {name!r}; {self.stderr}")
+        return wait_until(
+            lambda: found if len(found := self.marks(name)) >= num else None,
+            f"{num} marks {name!r}; {self.stderr}",
+        )
 
     def outcome(self) -> dict[str, Any]:
         """The JSON object the launcher prints last."""
@@ -87,13 +100,19 @@ class Launched:
 
 
 @contextmanager
-def launched(folder: Path, script: str, *flags: str, env: dict[str, str] | None = None) -> Iterator[Launched]:
+def launched(
+    folder: Path, script: str, *flags: str, env: dict[str, str] | None = None
+) -> Iterator[Launched]:
     """A launcher, and the end of everything it started whatever the test does."""
     one = Launched(folder, script, *flags, env=env)
     try:
         yield one
     finally:
-        family = psutil.Process(one.process.pid).children(recursive=True) if one.process.poll() is None else []
+        family = (
+            psutil.Process(one.process.pid).children(recursive=True)
+            if one.process.poll() is None
+            else []
+        )
         if one.process.poll() is None:
             one.process.kill()
         for process in family:

@@ -1,6 +1,8 @@
-"""A loader's life in a process of its own: what came out of it from one interrupt to the next, and the state it left.
+"""A loader's life in a process of its own: what came out of it from one interrupt to the next, and
+the state it left.
 
-Processes come from a fork server that has torch imported, so that each costs a tenth of a second and shares nothing with the test.
+Processes come from a fork server that has torch imported, so that each costs a tenth of a second
+and shares nothing with the test.
 """
 
 from __future__ import annotations
@@ -24,7 +26,9 @@ from unbroken.state.tree import flatten, rebuild
 
 
 class Augmented:
-    """Item i is its number, three draws as an augmentation would make them, and the worker that made it (-1: none)."""
+    """Item i is its number, three draws as an augmentation would make them, and the worker that
+    made it (-1: none).
+    """
 
     def __init__(self, num_samples: int = 100) -> None:
         self.num_samples = num_samples
@@ -34,7 +38,13 @@ class Augmented:
 
     def __getitem__(self, index: int) -> tuple[Any, ...]:
         worker = get_worker_info()
-        return index, random.random(), int(np.random.randint(10**9)), float(torch.rand(())), -1 if worker is None else worker.id
+        return (
+            index,
+            random.random(),
+            int(np.random.randint(10**9)),
+            float(torch.rand(())),
+            -1 if worker is None else worker.id,
+        )
 
 
 class Resumable:
@@ -107,7 +117,13 @@ def make(setting: Setting, rank: int = 0, world_size: int = 1) -> Source:
         workers["persistent_workers"] = True
     unit_size = setting.global_batch // setting.units
     if setting.kind == "batches":
-        data: Any = Batches(dataset, global_batch=setting.global_batch, seed=7, epochs=setting.epochs, num_workers=setting.num_workers)
+        data: Any = Batches(
+            dataset,
+            global_batch=setting.global_batch,
+            seed=7,
+            epochs=setting.epochs,
+            num_workers=setting.num_workers,
+        )
     elif setting.kind == "sampler":
         sampler = Sampler(dataset, global_batch=setting.global_batch, seed=7, epochs=setting.epochs)
         data = DataLoader(keyed(dataset), batch_size=unit_size, sampler=sampler, **workers)
@@ -123,18 +139,28 @@ def make(setting: Setting, rank: int = 0, world_size: int = 1) -> Source:
             workers |= {"shuffle": True, "generator": torch.Generator().manual_seed(7)}
         elif setting.kind == "torchdata-striped":
             workers["sampler"] = DistributedSampler(dataset, world_size, rank, shuffle=True, seed=7)  # type: ignore[arg-type]
-        streamed: Any = Lines(setting.num_samples) if setting.kind == "torchdata-stream" else dataset
+        streamed: Any = (
+            Lines(setting.num_samples) if setting.kind == "torchdata-stream" else dataset
+        )
         data = StatefulDataLoader(streamed, batch_size=unit_size, **workers)
     else:
         data = Resumable(setting.num_samples, seed=7)
     source = as_source(data, units=setting.units, rank=rank, world_size=world_size)
-    source.bind(units=setting.units, block=blocks(setting.units, world_size)[rank], rank=rank, world_size=world_size)
+    source.bind(
+        units=setting.units,
+        block=blocks(setting.units, world_size)[rank],
+        rank=rank,
+        world_size=world_size,
+    )
     return source
 
 
 @dataclass(frozen=True)
 class Life:
-    """Steps `start`+1 .. `stop` of a setting, from the state that the life before left; validation runs at some of them."""
+    """Steps `start`+1 ..
+
+    `stop` of a setting, from the state that the life before left; validation runs at some of them.
+    """
 
     setting: Setting
     start: int
@@ -144,7 +170,9 @@ class Life:
 
 
 def live(life: Life) -> tuple[list[Any], dict[str, Any], list[int]]:
-    """(what came out: one [step, unit, ids, values] per unit; the state at the end; the numbers of batches each validation saw)."""
+    """(what came out: one [step, unit, ids, values] per unit; the state at the end; the numbers of
+    batches each validation saw).
+    """
     torch.set_num_threads(1)
     source = make(life.setting)
     if life.state is not None:
@@ -155,7 +183,9 @@ def live(life: Life) -> tuple[list[Any], dict[str, Any], list[int]]:
     for unit in islice(source.units(), (life.stop - life.start) * per_step):
         came_out.append([unit.step, unit.unit, unit.ids.tolist(), values(unit)])
         if unit.step in life.validate_at:
-            validated.append(len(list(islice(DataLoader(Augmented(50), batch_size=1, shuffle=True), 5))))  # type: ignore[arg-type]
+            validated.append(
+                len(list(islice(DataLoader(Augmented(50), batch_size=1, shuffle=True), 5)))
+            )  # type: ignore[arg-type]
     state = as_stored(source.state())
     source.close()
     return came_out, state, validated
@@ -163,18 +193,27 @@ def live(life: Life) -> tuple[list[Any], dict[str, Any], list[int]]:
 
 def as_stored(state: dict[str, Any]) -> dict[str, Any]:
     """A loader's state as a checkpoint holds it: no object of Python's, bytes and names only."""
-    return {item.piece.pointer: (item.piece, raw(item)) for item in flatten(state, "/loader")} if state else {}
+    return (
+        {item.piece.pointer: (item.piece, raw(item)) for item in flatten(state, "/loader")}
+        if state
+        else {}
+    )
 
 
 def values(unit: Unit) -> list[Any]:
     """The unit's numbers, without the worker's."""
     if unit.data is None:
         return []
-    return [part.tolist() for part in unit.data[:4]] if isinstance(unit.data, list | tuple) else unit.data.tolist()
+    return (
+        [part.tolist() for part in unit.data[:4]]
+        if isinstance(unit.data, list | tuple)
+        else unit.data.tolist()
+    )
 
 
 def _answer(connection: Any, work: Callable[[Any], Any], argument: Any) -> None:
-    multiprocessing.set_start_method("fork", force=True)  # for the loader's workers; a fork server's child would use that again
+    # For the loader's workers; a fork server's child would use that again.
+    multiprocessing.set_start_method("fork", force=True)
     connection.send(work(argument))
     connection.close()
 

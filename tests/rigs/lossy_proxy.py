@@ -1,4 +1,6 @@
-"""A proxy before a server that can lose answers: the request arrives and is done, the one who asked never learns it; and worse."""
+"""A proxy before a server that can lose answers: the request arrives and is done, the one who asked
+never learns it; and worse.
+"""
 
 from __future__ import annotations
 
@@ -20,10 +22,13 @@ Connection: close\r
 
 
 class LossyProxy:
-    """Passes one request per connection on. `lose` answers to requests that begin with `method` are dropped, after the server gave them.
+    """Passes one request per connection on.
 
-    `plan` says of a request's first line what happens to it: "" nothing; "503": refused; "drop": not passed on, the connection ends;
-    "lose": done, without an answer; "slow": done after SLOW_S; "late": done after LATE_S, no answer; "half": half of the answer comes.
+    `lose` answers to requests that begin with `method` are dropped, after the server gave them.
+
+    `plan` says of a request's first line what happens to it: "" nothing; "503": refused; "drop":
+    not passed on, the connection ends; "lose": done, without an answer; "slow": done after SLOW_S;
+    "late": done after LATE_S, no answer; "half": half of the answer comes.
     """
 
     def __init__(self, target: str) -> None:
@@ -34,8 +39,13 @@ class LossyProxy:
         self.method = b"PUT"
         self.lose = 0
         self.plan: Callable[[bytes], str] = lambda line: ""
-        self.answer: Callable[[bytes, Callable[[bytes], bytes]], bytes] = lambda request, forward: forward(request)
-        """Stands for a server with other habits. It gets a request, and a function that sends one to the real server."""
+        self.answer: Callable[[bytes, Callable[[bytes], bytes]], bytes] = lambda request, forward: (
+            forward(request)
+        )
+        """Stands for a server with other habits.
+
+        It gets a request, and a function that sends one to the real server.
+        """
         self.lost: list[bytes] = []
         self.requests: list[bytes] = []
         self.most_delayed = self._delayed = 0
@@ -63,7 +73,11 @@ class LossyProxy:
             self._delayed -= 1
 
     def _pass_on(self, client: socket.socket) -> None:
-        with suppress(OSError), client, socket.create_connection(self._target, timeout=_WAIT_S) as server:
+        with (
+            suppress(OSError),
+            client,
+            socket.create_connection(self._target, timeout=_WAIT_S) as server,
+        ):
             client.settimeout(_WAIT_S)
             request = _message(client)
             line = request.partition(b"\r\n")[0]
@@ -102,7 +116,11 @@ def _message(client: socket.socket) -> bytes:
             raise OSError("closed")
         data += block
     head, _, body = data.partition(b"\r\n\r\n")
-    lengths = [int(line.split(b":")[1]) for line in head.split(b"\r\n") if line.lower().startswith(b"content-length:")]
+    lengths = [
+        int(line.split(b":")[1])
+        for line in head.split(b"\r\n")
+        if line.lower().startswith(b"content-length:")
+    ]
     blocks = [body]
     missing = (lengths[0] if lengths else 0) - len(body)
     while missing > 0:

@@ -20,12 +20,18 @@ SCRIPT = ROOT / "tests/scripts/monitored_run.py"
 
 
 class Exporter(BaseHTTPRequestHandler):
-    """Serves a synthetic DCGM trace. On the node that is `server.degrading`, a GPU's corrected memory errors grow with each scrape."""
+    """Serves a synthetic DCGM trace.
+
+    On the node that is `server.degrading`, a GPU's corrected memory errors grow with each scrape.
+    """
 
     def do_GET(self) -> None:
         errors = next(self.server.errors) if self.path == f"/{self.server.degrading}" else 0
         readings = {"GPU_TEMP": 60, "ECC_SBE_VOL_TOTAL": errors}
-        body = "".join(f'DCGM_FI_DEV_{name}{{gpu="0",UUID="GPU-1"}} {value}\n' for name, value in readings.items())
+        body = "".join(
+            f'DCGM_FI_DEV_{name}{{gpu="0",UUID="GPU-1"}} {value}\n'
+            for name, value in readings.items()
+        )
         self.wfile.write(f"HTTP/1.0 200 OK\r\n\r\n{body}".encode())
 
 
@@ -37,10 +43,18 @@ class SparedJob:
         self.nodes: list[Node] = []
         for n in range(4):
             if n == 3:
-                self.until(lambda: all(": ranks " in node.stderr for node in self.nodes), "the first round")
-            env = {"UNBROKEN_HEALTH_NODE": f"n{n}", "UNBROKEN_HEALTH_DCGM": f"127.0.0.1:{exporter.server_port}/n{n}"}
+                self.until(
+                    lambda: all(": ranks " in node.stderr for node in self.nodes), "the first round"
+                )
+            env = {
+                "UNBROKEN_HEALTH_NODE": f"n{n}",
+                "UNBROKEN_HEALTH_DCGM": f"127.0.0.1:{exporter.server_port}/n{n}",
+            }
             self.nodes.append(cluster.start(n, *flags, nodes="3:3", env=env))
-        self.until(lambda: len(read_roster(run, 0)) == 4 and len(self._times()) > 5, "four launchers and five steps")
+        self.until(
+            lambda: len(read_roster(run, 0)) == 4 and len(self._times()) > 5,
+            "four launchers and five steps",
+        )
 
     def steps(self) -> list[dict]:
         return [record for record in journal(self.run) if "units" in record]
@@ -63,16 +77,40 @@ class SparedJob:
     def timing(self) -> dict[str, float]:
         """Return the usual time between two steps, and by how much the longest one exceeds it."""
         gaps = [after - before for before, after in itertools.pairwise(self._times())]
-        return {"step_s": round(statistics.median(gaps), 3), "pause_s": round(max(gaps[3:]) - statistics.median(gaps), 3)}
+        return {
+            "step_s": round(statistics.median(gaps), 3),
+            "pause_s": round(max(gaps[3:]) - statistics.median(gaps), 3),
+        }
 
     def timeline(self) -> dict[str, float]:
-        """Return the seconds that each phase of the first migration took, from the last step before it to the first one after it."""
+        """Return the seconds that each phase of the first migration took, from the last step before
+        it to the first one after it.
+        """
         records = journal(self.run)
-        switch = next(index for index, record in enumerate(records) if record.get("name") == "stopped")
-        moments = {name: at_s for record in reversed(records[switch:]) for name, at_s in record.get("at", {}).items()}
-        phases = {"commit": "end", "exit": "detect", "start": "process", "connect": "rendezvous", "restore": "align", "step": "first_step"}
-        times = [next(one["time_s"] for one in reversed(records[:switch]) if "units" in one), *map(moments.get, phases.values())]
-        return {name: round(after - before, 3) for name, (before, after) in zip(phases, itertools.pairwise(times), strict=True)}
+        switch = next(
+            index for index, record in enumerate(records) if record.get("name") == "stopped"
+        )
+        moments = {
+            name: at_s
+            for record in reversed(records[switch:])
+            for name, at_s in record.get("at", {}).items()
+        }
+        phases = {
+            "commit": "end",
+            "exit": "detect",
+            "start": "process",
+            "connect": "rendezvous",
+            "restore": "align",
+            "step": "first_step",
+        }
+        times = [
+            next(one["time_s"] for one in reversed(records[:switch]) if "units" in one),
+            *map(moments.get, phases.values()),
+        ]
+        return {
+            name: round(after - before, 3)
+            for name, (before, after) in zip(phases, itertools.pairwise(times), strict=True)
+        }
 
     def _times(self) -> list[float]:
         path = self.run.with_name("times")

@@ -1,4 +1,6 @@
-"""Mixed precision in small: a model in half precision whose optimizer holds the float32 masters, and the state of such a training."""
+"""Mixed precision in small: a model in half precision whose optimizer holds the float32 masters,
+and the state of such a training.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,9 @@ from torch import nn
 
 
 class MasterSGD(torch.optim.Optimizer):
-    """SGD with momentum on float32 masters; the parameters are their copies in half precision, rounded anew after every step."""
+    """SGD with momentum on float32 masters; the parameters are their copies in half precision,
+    rounded anew after every step.
+    """
 
     def __init__(self, params: Iterable[nn.Parameter], lr: float = 1e-2) -> None:
         super().__init__(params, {"lr": lr})
@@ -43,7 +47,9 @@ class Halves(nn.Module):
 
 
 def trained(steps: int, dtype: torch.dtype = torch.bfloat16) -> dict[str, Any]:
-    """What a plain loop saves after so many steps: the model in half precision, and the masters beside the optimizer that steps them."""
+    """What a plain loop saves after so many steps: the model in half precision, and the masters
+    beside the optimizer that steps them.
+    """
     torch.manual_seed(3)
     model = Halves(dtype=dtype)
     masters = {name: p.detach().float() for name, p in model.named_parameters()}
@@ -56,4 +62,9 @@ def trained(steps: int, dtype: torch.dtype = torch.bfloat16) -> dict[str, Any]:
         with torch.no_grad():
             for name, p in model.named_parameters():
                 p.copy_(masters[name])
-    return {"model": model.state_dict(), "masters": masters, "optimizer": optimizer.state_dict(), "step": steps}
+    return {
+        "model": model.state_dict(),
+        "masters": masters,
+        "optimizer": optimizer.state_dict(),
+        "step": steps,
+    }

@@ -1,4 +1,6 @@
-"""Health monitors without a job, and an isolated network of namespaces whose links can be degraded."""
+"""Health monitors without a job, and an isolated network of namespaces whose links can
+be degraded.
+"""
 
 from __future__ import annotations
 
@@ -35,9 +37,17 @@ class SkippingClock(SystemClock):
         return (datetime.now(UTC) + timedelta(seconds=self.skipped_s)).isoformat()
 
 
-def placement(run: Path, index: int, num_nodes: int, master: str = "127.0.0.1", **fields) -> Placement:
+def placement(
+    run: Path, index: int, num_nodes: int, master: str = "127.0.0.1", **fields
+) -> Placement:
     """A node with one rank."""
-    own = {"node": f"host{index}", "ranks": (index,), "scratch": f"{run}.{index}", "folder": str(run), "run": (str(run), "main", index)}
+    own = {
+        "node": f"host{index}",
+        "ranks": (index,),
+        "scratch": f"{run}.{index}",
+        "folder": str(run),
+        "run": (str(run), "main", index),
+    }
     return Placement(job="job", index=index, num_nodes=num_nodes, master=master, **own | fields)
 
 
@@ -45,7 +55,12 @@ class MonitoredJob:
     """The monitors of three nodes in this process, on simulated hardware."""
 
     def __init__(self, folder, **options):
-        self.folder, self.run, self.clock, self.monitors = folder, folder / "run", SkippingClock(), {}
+        self.folder, self.run, self.clock, self.monitors = (
+            folder,
+            folder / "run",
+            SkippingClock(),
+            {},
+        )
         self.options, self.places = HealthOptions(**options), {}
         self.run.mkdir()
         (self.run / "run.json").touch()
@@ -57,7 +72,9 @@ class MonitoredJob:
         if index in self.monitors:
             self.monitors[index].close()
         self.places[index] = placement(self.run, index, 3, node=name or f"n{index}", min_nodes=3)
-        self.monitors[index] = NodeMonitor(self.options, self.places[index], self.clock, self.folder / f"n{index}")
+        self.monitors[index] = NodeMonitor(
+            self.options, self.places[index], self.clock, self.folder / f"n{index}"
+        )
 
     def sample(self, *failures, without=None):
         self.clock.skipped_s += 300
@@ -65,7 +82,9 @@ class MonitoredJob:
             if index != without:
                 monitor.tick(self.places[index], failures)
         health = read_health(str(self.run), "main", 0)
-        return health and {verdict.node: verdict.state for verdict in health.nodes if verdict.state != "healthy"}
+        return health and {
+            verdict.node: verdict.state for verdict in health.nodes if verdict.state != "healthy"
+        }
 
     def close(self):
         for monitor in self.monitors.values():
@@ -76,9 +95,13 @@ class MonitoredJob:
 
 
 @contextlib.contextmanager
-def monitor_process(options: HealthOptions, place: Placement, prefix=(), module="unbroken.cluster.health") -> Iterator[subprocess.Popen]:
+def monitor_process(
+    options: HealthOptions, place: Placement, prefix=(), module="unbroken.cluster.health"
+) -> Iterator[subprocess.Popen]:
     Path(place.run[0], "run.json").touch()
-    with subprocess.Popen([*prefix, sys.executable, "-m", module], stdin=subprocess.PIPE, bufsize=0) as process:
+    with subprocess.Popen(
+        [*prefix, sys.executable, "-m", module], stdin=subprocess.PIPE, bufsize=0
+    ) as process:
         process.stdin.write(msgspec.json.encode(Update(options, place)) + b"\n")
         yield process
 
@@ -90,7 +113,10 @@ def _is_agent(pid: int) -> bool:
 
 
 class Fabric(contextlib.ExitStack):
-    """Three nodes on two switches. Node N has the address 10.78.R.(N + 1) on `railR`. Needs root, iproute2 and nftables."""
+    """Three nodes on two switches.
+
+    Node N has the address 10.78.R.(N + 1) on `railR`. Needs root, iproute2 and nftables.
+    """
 
     MASTER = "10.78.0.1"
 
@@ -98,13 +124,19 @@ class Fabric(contextlib.ExitStack):
         with contextlib.ExitStack() as undo:
             for node in ("switch", 0, 1, 2):
                 subprocess.run(["ip", "netns", "add", self._space(node)], check=True)
-                undo.callback(subprocess.run, ["ip", "netns", "del", self._space(node)], check=False)
+                undo.callback(
+                    subprocess.run, ["ip", "netns", "del", self._space(node)], check=False
+                )
                 self._run(node, "ip link set lo up")
             for rail in range(2):
                 self._run("switch", f"ip link add name switch{rail} up type bridge")
                 for node in range(3):
                     peer = f"peer name rail{rail} netns {self._space(node)}"
-                    self._run("switch", f"ip link add name port{rail}{node} up master switch{rail} type veth {peer}")
+                    self._run(
+                        "switch",
+                        f"ip link add name port{rail}{node} up master switch{rail} type veth "
+                        f"{peer}",
+                    )
                     self._run(node, f"ip addr add {self.address(node, rail)}/24 dev rail{rail}")
                     self._run(node, f"ip link set rail{rail} up")
                     self._limit(node, rail, RATE_MBIT)
@@ -119,38 +151,68 @@ class Fabric(contextlib.ExitStack):
         return ["ip", "netns", "exec", self._space(node)]
 
     def count_transfers(self, source: int, target: int) -> None:
-        """Count the bytes that the agent on `source` sends to `target`, on each rail. Its listening ports identify them."""
-        pid = next(pid for pid in self._output(source, f"ip netns pids {self._space(source)}").split() if _is_agent(int(pid)))
+        """Count the bytes that the agent on `source` sends to `target`, on each rail.
+
+        Its listening ports identify them.
+        """
+        pid = next(
+            pid
+            for pid in self._output(source, f"ip netns pids {self._space(source)}").split()
+            if _is_agent(int(pid))
+        )
         ports = re.findall(rf":(\d+) .*pid={pid},", self._output(source, "ss -Hltnp"))
         self._run(source, "nft add table ip sent")
         self._run(source, "nft add chain ip sent out { type filter hook output priority 0 ; }")
         for rail in range(2):
-            self._run(source, f"nft add rule ip sent out ip daddr {self.address(target, rail)} tcp sport {{ {','.join(ports)} }} counter")
+            self._run(
+                source,
+                f"nft add rule ip sent out ip daddr {self.address(target, rail)} tcp sport {{ "
+                f"{','.join(ports)} }} counter",
+            )
 
     def transferred(self, source: int) -> list[int]:
         """Return the counts of `count_transfers`, by rail."""
-        return [int(count) for count in re.findall(r"bytes (\d+)", self._output(source, "nft list table ip sent"))]
+        return [
+            int(count)
+            for count in re.findall(r"bytes (\d+)", self._output(source, "nft list table ip sent"))
+        ]
 
     def start_job(self, folder: Path, env: dict[str, str]) -> Cluster:
-        """Train on the three nodes, with a snapshot every other step. Node N copies those of node N + 1."""
+        """Train on the three nodes, with a snapshot every other step.
+
+        Node N copies those of node N + 1.
+        """
         env = env | {"MONITORED_INTERVAL": "2 steps", "MONITORED_UNIT_S": "0.1"}
-        script, spaces = [SCRIPTS / "monitored_run.py", folder / "run"], [self._space(node) for node in range(3)]
-        cluster = self.enter_context(Cluster(folder, script, backend="static", workers=1, spaces=spaces, env=env))
+        script, spaces = (
+            [SCRIPTS / "monitored_run.py", folder / "run"],
+            [self._space(node) for node in range(3)],
+        )
+        cluster = self.enter_context(
+            Cluster(folder, script, backend="static", workers=1, spaces=spaces, env=env)
+        )
         for node in range(3):
             cluster.start(node, f"--master-addr={self.MASTER}", nodes=3)
         return cluster
 
     def degrade(self, node: int, rail: int, fault: str) -> None:
-        """Drop 5 % of the packets that a node sends ("lossy"), or leave it a tenth of its bandwidth ("slow")."""
+        """Drop 5 % of the packets that a node sends ("lossy"), or leave it a tenth of its bandwidth
+        ("slow").
+        """
         if fault == "slow":
             self._limit(node, rail, RATE_MBIT // 10)
             return
         self._run("switch", "nft add table netdev faults")
-        self._run("switch", f"nft add chain netdev faults loss {{ type filter hook ingress device port{rail}{node} priority 0 ; }}")
+        self._run(
+            "switch",
+            "nft add chain netdev faults loss { type filter hook ingress device "
+            f"port{rail}{node} priority 0 ; }}",
+        )
         self._run("switch", "nft add rule netdev faults loss numgen random mod 100 < 5 drop")
 
     def _limit(self, node: int, rail: int, mbit: int) -> None:
-        self._run(node, f"tc qdisc replace dev rail{rail} root tbf rate {mbit}mbit burst 128k limit 4m")
+        self._run(
+            node, f"tc qdisc replace dev rail{rail} root tbf rate {mbit}mbit burst 128k limit 4m"
+        )
 
     def _space(self, node: int | str) -> str:
         return f"unbroken-fabric-{os.getpid()}-{node}"

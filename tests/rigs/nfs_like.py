@@ -1,8 +1,11 @@
-"""A FUSE file system that caches as Linux's NFS client does by default. Two mounts of one folder stand for two hosts.
+"""A FUSE file system that caches as Linux's NFS client does by default.
 
-Attributes and missing names are cached until they are revalidated, as if `acregmin` and `acdirmin` never ran out. Opening a file
-revalidates its attributes. Opening a folder, or changing it from this mount, forgets the names that were missing in it. While the file
-EXPORT.down exists, every call fails with the errno that it names, or blocks if it says "hard".
+Two mounts of one folder stand for two hosts.
+
+Attributes and missing names are cached until they are revalidated, as if `acregmin` and `acdirmin`
+never ran out. Opening a file revalidates its attributes. Opening a folder, or changing it from this
+mount, forgets the names that were missing in it. While the file EXPORT.down exists, every call
+fails with the errno that it names, or blocks if it says "hard".
 
 python -m tests.rigs.nfs_like EXPORT MOUNT
 """
@@ -18,7 +21,21 @@ from pathlib import Path
 from tests.rigs.waiting import wait_until
 
 FIELDS = ("st_mode", "st_ino", "st_nlink", "st_uid", "st_gid", "st_size")
-CALLS = ("getattr", "opendir", "readdir", "open", "create", "read", "write", "truncate", "mkdir", "rmdir", "unlink", "link", "rename")
+CALLS = (
+    "getattr",
+    "opendir",
+    "readdir",
+    "open",
+    "create",
+    "read",
+    "write",
+    "truncate",
+    "mkdir",
+    "rmdir",
+    "unlink",
+    "link",
+    "rename",
+)
 
 
 def fail(down, call, *args, **kwargs):
@@ -31,9 +48,14 @@ def fail(down, call, *args, **kwargs):
 @contextmanager
 def mounted(export, mount):
     mount.mkdir()
-    server = subprocess.Popen([sys.executable, "-m", "tests.rigs.nfs_like", str(export), str(mount)])
+    server = subprocess.Popen(
+        [sys.executable, "-m", "tests.rigs.nfs_like", str(export), str(mount)]
+    )
     try:
-        wait_until(lambda: os.path.ismount(mount) or server.poll() is not None, "the file system is mounted")
+        wait_until(
+            lambda: os.path.ismount(mount) or server.poll() is not None,
+            "the file system is mounted",
+        )
         assert server.poll() is None
         yield mount
     finally:
@@ -57,7 +79,11 @@ def serve(export, mount):
             return super().__getattribute__(name)
 
         def revalidate(self, path):
-            for name in [name for name, found in self.cache.items() if found is None and os.path.dirname(name) == path]:
+            for name in [
+                name
+                for name, found in self.cache.items()
+                if found is None and os.path.dirname(name) == path
+            ]:
                 del self.cache[name]
             self.cache.pop(path, None)
 
@@ -91,7 +117,9 @@ def serve(export, mount):
             return os.open(export + path, flags & ~(os.O_DIRECT | os.O_NOFOLLOW))
 
         def create(self, path, mode, flags=None):
-            return self.change(path, lambda name: os.open(name, os.O_RDWR | os.O_CREAT | os.O_EXCL, mode))
+            return self.change(
+                path, lambda name: os.open(name, os.O_RDWR | os.O_CREAT | os.O_EXCL, mode)
+            )
 
         def read(self, path, size, offset, fh):
             return os.pread(fh, size, offset)
@@ -122,13 +150,18 @@ def serve(export, mount):
 
         def statfs(self, path):
             status = os.statvfs(export)
-            return {field: getattr(status, field) for field in dir(status) if field.startswith("f_") and field != "f_fsid"}
+            return {
+                field: getattr(status, field)
+                for field in dir(status)
+                if field.startswith("f_") and field != "f_fsid"
+            }
 
         def link(self, target, source):
             self.cache.pop(source, None)
             return self.change(target, lambda name: os.link(export + source, name))
 
-    options = {"attr_timeout": 0, "entry_timeout": 0, "negative_timeout": 0}  # the kernel leaves all caching to `Client`
+    # The kernel leaves all caching to `Client`.
+    options = {"attr_timeout": 0, "entry_timeout": 0, "negative_timeout": 0}
     mfusepy.FUSE(Client(), mount, foreground=True, nothreads=True, hard_remove=True, **options)
 
 

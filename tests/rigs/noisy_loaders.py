@@ -1,6 +1,8 @@
-"""One small training under each loop driver, whose data, dropout and evaluation all draw random numbers.
+"""One small training under each loop driver, whose data, dropout and evaluation all draw random
+numbers.
 
-Each driver takes the run's folder, or None for the plain script, and returns what must not depend on unbroken or on failures.
+Each driver takes the run's folder, or None for the plain script, and returns what must not depend
+on unbroken or on failures.
 """
 
 from __future__ import annotations
@@ -78,11 +80,25 @@ class Loading:
         return Stream(self.samples) if self.stream else Rows(self.samples)
 
     def training(self):
-        return DataLoader(self.dataset(), BATCH, shuffle=not self.stream, num_workers=self.workers, persistent_workers=self.persistent)
+        return DataLoader(
+            self.dataset(),
+            BATCH,
+            shuffle=not self.stream,
+            num_workers=self.workers,
+            persistent_workers=self.persistent,
+        )
 
     def validation(self):
-        order = {} if self.workers else {"shuffle": True, "generator": torch.Generator().manual_seed(1)}
-        return DataLoader(Rows(6), BATCH, num_workers=min(self.workers, 1), persistent_workers=self.persistent, **order)
+        order = (
+            {} if self.workers else {"shuffle": True, "generator": torch.Generator().manual_seed(1)}
+        )
+        return DataLoader(
+            Rows(6),
+            BATCH,
+            num_workers=min(self.workers, 1),
+            persistent_workers=self.persistent,
+            **order,
+        )
 
 
 def seed():
@@ -92,11 +108,15 @@ def seed():
 
 
 def outcome(model, validation_loss):
-    return b"".join(p.detach().numpy().tobytes() for p in model.parameters()), float(validation_loss)
+    return b"".join(p.detach().numpy().tobytes() for p in model.parameters()), float(
+        validation_loss
+    )
 
 
 def after_failures(driver, directory, loading, steps, **options):
-    """Start the script again after a failure in the step that follows each of `steps`, and return the outcome of the last start."""
+    """Start the script again after a failure in the step that follows each of `steps`, and return
+    the outcome of the last start.
+    """
     for step in steps:
         with warnings.catch_warnings(), suppress(Failure):
             warnings.simplefilter("ignore", unbroken.SaveWarning)
@@ -105,7 +125,9 @@ def after_failures(driver, directory, loading, steps, **options):
     return driver(directory, loading, **options)
 
 
-def hugging_face(directory, loading, fails_after=None, *, trainer_type=None, resume_from=None, **arguments):
+def hugging_face(
+    directory, loading, fails_after=None, *, trainer_type=None, resume_from=None, **arguments
+):
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
     from unbroken.integrations.huggingface import UnbrokenCallback
@@ -131,14 +153,27 @@ def hugging_face(directory, loading, fails_after=None, *, trainer_type=None, res
         "dataloader_pin_memory": False,
     }
     args = TrainingArguments(**given | arguments, report_to="none", use_cpu=True, disable_tqdm=True)
-    trainer = (trainer_type or Trainer)(Net(), args, train_dataset=loading.dataset(), eval_dataset=Rows(6), callbacks=[Fails()])
+    trainer = (trainer_type or Trainer)(
+        Net(), args, train_dataset=loading.dataset(), eval_dataset=Rows(6), callbacks=[Fails()]
+    )
     if directory is not None:
         trainer.add_callback(UnbrokenCallback(directory, **EVERY_STEP))
     trainer.train(resume_from)
-    return outcome(trainer.model, sum(entry.get("eval_loss", 0) for entry in trainer.state.log_history))
+    return outcome(
+        trainer.model, sum(entry.get("eval_loss", 0) for entry in trainer.state.log_history)
+    )
 
 
-def lightning(directory, loading, fails_after=None, *, resume_from=None, callbacks=(), package="lightning.pytorch", **arguments):
+def lightning(
+    directory,
+    loading,
+    fails_after=None,
+    *,
+    resume_from=None,
+    callbacks=(),
+    package="lightning.pytorch",
+    **arguments,
+):
     pl = importlib.import_module(package)
     from unbroken.integrations.lightning import UnbrokenCallback
 
@@ -168,15 +203,23 @@ def lightning(directory, loading, fails_after=None, *, resume_from=None, callbac
 
     seed()
     ours = [] if directory is None else [UnbrokenCallback(directory, **EVERY_STEP)]
-    given = {"max_epochs": EPOCHS, "val_check_interval": 3, "enable_checkpointing": bool(callbacks), "inference_mode": False}
+    given = {
+        "max_epochs": EPOCHS,
+        "val_check_interval": 3,
+        "enable_checkpointing": bool(callbacks),
+        "inference_mode": False,
+    }
     quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", module="(pytorch_)?lightning|torch")
         warnings.simplefilter("always", unbroken.EnvironmentChanged)
         module = Module()
-        pl.Trainer(accelerator="cpu", callbacks=[*ours, *copy.deepcopy(callbacks)], **given | arguments, **quiet).fit(
-            module, ckpt_path=resume_from
-        )
+        pl.Trainer(
+            accelerator="cpu",
+            callbacks=[*ours, *copy.deepcopy(callbacks)],
+            **given | arguments,
+            **quiet,
+        ).fit(module, ckpt_path=resume_from)
     return outcome(module, module.validated)
 
 
@@ -212,7 +255,12 @@ def _loop(run, model, optimizer, validation, totals, fails_after):
 
 def follow(directory, loading, fails_after=None):
     seed()
-    model, loader, validation, totals = Net(), loading.training(), loading.validation(), {"validation": 0.0}
+    model, loader, validation, totals = (
+        Net(),
+        loading.training(),
+        loading.validation(),
+        {"validation": 0.0},
+    )
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     parts = {"model": model, "optimizer": optimizer, "loader": loader, "extras": totals}
     run = Plain(loader) if directory is None else unbroken.follow(directory, **parts, **EVERY_STEP)
@@ -228,7 +276,18 @@ def accelerate(directory, loading, fails_after=None, **configuration):
     accelerator = Accelerator(cpu=True, dataloader_config=DataLoaderConfiguration(**configuration))
     model, totals = Net(), {"validation": 0.0}
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-    model, optimizer, loader, validation = accelerator.prepare(model, optimizer, loading.training(), loading.validation())
-    parts = {"model": model, "optimizer": optimizer, "loader": loader, "extras": totals if accelerator.num_processes == 1 else None}
-    run = Plain(loader) if directory is None else integration.follow(directory, accelerator, **parts, **EVERY_STEP)
+    model, optimizer, loader, validation = accelerator.prepare(
+        model, optimizer, loading.training(), loading.validation()
+    )
+    parts = {
+        "model": model,
+        "optimizer": optimizer,
+        "loader": loader,
+        "extras": totals if accelerator.num_processes == 1 else None,
+    }
+    run = (
+        Plain(loader)
+        if directory is None
+        else integration.follow(directory, accelerator, **parts, **EVERY_STEP)
+    )
     return _loop(run, model, optimizer, validation, totals, fails_after)

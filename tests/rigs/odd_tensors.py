@@ -35,7 +35,9 @@ MAKERS: dict[str, Callable[[], Any]] = {
     "transposed": lambda: torch.arange(6).reshape(2, 3).T,
     "expanded": lambda: torch.tensor(7.0).expand(4),
     "numpy reversed": lambda: np.arange(5)[::-1],
-    "channels_last": lambda: torch.arange(8.0).reshape(1, 2, 2, 2).to(memory_format=torch.channels_last),
+    "channels_last": lambda: (
+        torch.arange(8.0).reshape(1, 2, 2, 2).to(memory_format=torch.channels_last)
+    ),
     "300 odd bytes": lambda: torch.arange(300, dtype=torch.int32).to(torch.uint8),
     "a float64 beside them": lambda: torch.tensor([1.5, 2.5], dtype=torch.float64),
 }
@@ -51,4 +53,8 @@ def bits(value: Any) -> tuple[str, tuple[int, ...], bytes]:
     if isinstance(value, np.ndarray):
         return f"numpy {value.dtype}", value.shape, np.ascontiguousarray(value).tobytes()
     flat = value.detach().clone(memory_format=torch.contiguous_format)
-    return str(value.dtype), tuple(value.shape), flat.reshape(-1).view(torch.uint8).numpy().tobytes()
+    return (
+        str(value.dtype),
+        tuple(value.shape),
+        flat.reshape(-1).view(torch.uint8).numpy().tobytes(),
+    )

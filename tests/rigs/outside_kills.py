@@ -1,4 +1,6 @@
-"""Kill the workers of an attached job from outside, at seeded random moments, under each integration."""
+"""Kill the workers of an attached job from outside, at seeded random moments, under each
+integration.
+"""
 
 import os
 import random
@@ -16,26 +18,58 @@ FORWARD_S = 0.2
 
 STEPS_PER_KILL = 5
 INTEGRATIONS = ("hugging_face", "lightning", "accelerate", "torchtitan", "loops_ddp", "loops_fsdp2")
-TORCHRUN = ["python", "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={RANKS}"]
+TORCHRUN = [
+    "python",
+    "-m",
+    "torch.distributed.run",
+    "--standalone",
+    "--local-addr=127.0.0.1",
+    f"--nproc-per-node={RANKS}",
+]
 
 
 def start(folder, integration, steps, *, is_plain, keeper="Several", env=None, step_s=FORWARD_S):
     """Start the same script, plain or attached. An Accelerate loop opens its run itself."""
-    variables = {"FORWARD_S": "0" if is_plain else str(step_s), "UNBROKEN_LOSE_AT_MOST": "60s", "OMP_NUM_THREADS": "1"} | (env or {})
+    variables = {
+        "FORWARD_S": "0" if is_plain else str(step_s),
+        "UNBROKEN_LOSE_AT_MOST": "60s",
+        "OMP_NUM_THREADS": "1",
+    } | (env or {})
     attach = None if is_plain else []
     if integration.startswith("loops"):
-        command = [*TORCHRUN, UNMODIFIED / "loops" / "gpt_loop.py", "result", integration.removeprefix("loops_")]
+        command = [
+            *TORCHRUN,
+            UNMODIFIED / "loops" / "gpt_loop.py",
+            "result",
+            integration.removeprefix("loops_"),
+        ]
         variables |= {"SABOTAGE_WORKERS": "1", "MAX_ITERS": str(steps)}
         return Job(folder, command, attach=None if is_plain else ["--loops"], env=variables)
     if integration != "torchtitan":
         run = ["run"] if integration == "accelerate" and not is_plain else []
-        return Job(folder, [*TORCHRUN, "-m", "tests.scripts.held_state", integration, keeper, steps, *run], attach=attach, env=variables)
+        return Job(
+            folder,
+            [*TORCHRUN, "-m", "tests.scripts.held_state", integration, keeper, steps, *run],
+            attach=attach,
+            env=variables,
+        )
     inputs = folder.parent / "inputs"
     if not inputs.exists():
         recipes.make_inputs(inputs)
     options = ["--module", "titan_on_cpu", "--config", "tiny", "--hf_assets_path", inputs / "model"]
-    options += ["--dataloader.dataset_path", inputs / "text", "--training.steps", steps, "--checkpoint.interval", steps]
-    variables |= {"SABOTAGE_WORKERS": "1", "SABOTAGE_STEP_S": variables["FORWARD_S"], "HF_HUB_OFFLINE": "1"}
+    options += [
+        "--dataloader.dataset_path",
+        inputs / "text",
+        "--training.steps",
+        steps,
+        "--checkpoint.interval",
+        steps,
+    ]
+    variables |= {
+        "SABOTAGE_WORKERS": "1",
+        "SABOTAGE_STEP_S": variables["FORWARD_S"],
+        "HF_HUB_OFFLINE": "1",
+    }
     recipe = recipes.Recipe("torchtitan", [*TORCHRUN, "-m", "torchtitan.train", *options], "")
     return recipe.start(folder, attach=attach, env=variables)
 
@@ -48,7 +82,9 @@ def position(job, rank):
 
 
 def strike(job, kills, seed):
-    """Each kill waits for two steps that no earlier attempt has begun, and then for a random part of a step's time."""
+    """Each kill waits for two steps that no earlier attempt has begun, and then for a random part
+    of a step's time.
+    """
     dice, step = random.Random(seed), 1
     for _ in range(kills):
         moments = []
@@ -66,7 +102,9 @@ def strike(job, kills, seed):
 
 def final_state(job, integration, steps):
     if integration == "torchtitan":
-        return [recipes.Recipe("torchtitan", [], f"outputs/checkpoint/step-{steps}").final_weights(job)]
+        return [
+            recipes.Recipe("torchtitan", [], f"outputs/checkpoint/step-{steps}").final_weights(job)
+        ]
     return results(job.folder)
 
 
@@ -84,4 +122,6 @@ def campaign(folder, integration, kills, seed=0, **options):
             job.process.wait()
         end_agent(killed.run)
     expected = final_state(plain, integration, steps)
-    return bool(expected) and final_state(killed, integration, steps) == expected, restarts(killed.run)
+    return bool(expected) and final_state(killed, integration, steps) == expected, restarts(
+        killed.run
+    )

@@ -21,20 +21,29 @@ class LocalJob(PersistJob):
     slots: Sequence[Slot] = ()
 
 
-def job_of(folder: RunFolder, journal: LiveJournal, step: int, *states: Mapping[str, bytes]) -> LocalJob:
+def job_of(
+    folder: RunFolder, journal: LiveJournal, step: int, *states: Mapping[str, bytes]
+) -> LocalJob:
     """Fill one slot per rank with its logical state."""
     table = ClusterTable(NodeMemory(folder.clock))
     for rank, state in enumerate(states):
         placed, data = pieces_of(state, {"/rng": b"%d %d" % (rank, step)})
         index = SlotIndex(
-            generation=journal.generation.number, step=step, rank=rank, world_size=len(states), milestone=False, pieces=placed
+            generation=journal.generation.number,
+            step=step,
+            rank=rank,
+            world_size=len(states),
+            milestone=False,
+            pieces=placed,
         )
         (slot,) = table.need(rank, slot_bytes(index), 1)
         with slot.begin(index) as view:
             view[:] = data
         slot.finish()
     (cut,) = table.cuts()
-    return LocalJob(cut, folder.repository, journal, table.memory, table.parts(cut), slots=table.find(cut.slots))
+    return LocalJob(
+        cut, folder.repository, journal, table.memory, table.parts(cut), slots=table.find(cut.slots)
+    )
 
 
 def save(job: PersistJob, folder: RunFolder, writer: NodeWriter | None = None) -> str:

@@ -1,4 +1,6 @@
-"""Compare the released interface with the files in tests/golden/interface, which hold one fact to a line."""
+"""Compare the released interface with the files in tests/golden/interface, which hold one fact to a
+line.
+"""
 
 from pathlib import Path
 
@@ -16,16 +18,26 @@ class Pinned:
         return set(path.read_text().splitlines()) if path.exists() else set()
 
     def check(self, name, facts, prefix=""):
-        """Fail unless `facts` include all pinned ones that start with `prefix`. New facts break no program, and so pass."""
+        """Fail unless `facts` include all pinned ones that start with `prefix`.
+
+        New facts break no program, and so pass.
+        """
         facts = {prefix + fact for fact in facts}
         if self._adds:
-            (FOLDER / f"{name}.txt").write_text("".join(f"{fact}\n" for fact in sorted(facts | self.read(name))))
+            (FOLDER / f"{name}.txt").write_text(
+                "".join(f"{fact}\n" for fact in sorted(facts | self.read(name)))
+            )
         pinned = {fact for fact in self.read(name) if fact.startswith(prefix)}
         assert pinned, f"{name}.txt has nothing for {prefix!r}: run this test with --pin"
-        assert not pinned - facts, "\n".join(["released, and now missing or changed:", *sorted(pinned - facts)])
+        assert not pinned - facts, "\n".join(
+            ["released, and now missing or changed:", *sorted(pinned - facts)]
+        )
 
     def check_order(self, name, words, prefix):
-        """Fail unless `words` are in the pinned order. Words that the file does not know are new, and so are left out."""
+        """Fail unless `words` are in the pinned order.
+
+        Words that the file does not know are new, and so are left out.
+        """
         known = {word for fact in self.read(name) for word in fact.partition(": ")[2].split()}
         is_new = not any(fact.startswith(prefix) for fact in self.read(name))
         self.check(name, [" ".join(word for word in words if is_new or word in known)], prefix)

@@ -16,6 +16,11 @@ def planned(options):
 
 
 def split_command(command, port):
-    """Return the variables and the arguments of `unbroken run`. The nodes meet at this port on loopback."""
-    variables, arguments = command.replace("$MASTER_ADDR:29400", f"127.0.0.1:{port}").split(" unbroken run ")
+    """Return the variables and the arguments of `unbroken run`.
+
+    The nodes meet at this port on loopback.
+    """
+    variables, arguments = command.replace("$MASTER_ADDR:29400", f"127.0.0.1:{port}").split(
+        " unbroken run "
+    )
     return dict(word.split("=", 1) for word in shlex.split(variables)), shlex.split(arguments)

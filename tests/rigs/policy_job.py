@@ -1,4 +1,6 @@
-"""A toy job for the recovery policies, with dropout, BatchNorm, clipping, a scheduler and an EMA, and kills at failpoints."""
+"""A toy job for the recovery policies, with dropout, BatchNorm, clipping, a scheduler and an EMA,
+and kills at failpoints.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +77,7 @@ if MODE == "ddp":
     dist.all_reduce(total)
     assert total.item() == dist.get_world_size() == int(os.environ["WORLD_SIZE"])
 mark("end")
-"""
+"""  # noqa: E501
 
 
 def script(kills=(), mode="plain", more="", **options) -> str:
@@ -86,11 +88,15 @@ def script(kills=(), mode="plain", more="", **options) -> str:
 def train(folder: Path, ranks: int, *flags: str, **given) -> Launched:
     """Run the toy to its end on one node."""
     folder.mkdir(parents=True, exist_ok=True)
-    with launched(folder, script(**given), "--nproc-per-node", str(ranks), *WARM, *flags, env=SHORT_TMPDIR) as job:
+    with launched(
+        folder, script(**given), "--nproc-per-node", str(ranks), *WARM, *flags, env=SHORT_TMPDIR
+    ) as job:
         assert job.wait(200) == 0, job.stderr
     return job
 
 
 def certificate(job: Launched, reference: Path | None = None):
     """Certify the toy's run, against the folder of another one if given."""
-    return unbroken.open(str(job.folder / "run")).certify(None if reference is None else str(reference / "run"))
+    return unbroken.open(str(job.folder / "run")).certify(
+        None if reference is None else str(reference / "run")
+    )

@@ -13,8 +13,9 @@ _reserved = collections.deque()
 def reserve_port():
     """Return a TCP port that the kernel gives to no other socket.
 
-    The port stays bound here, without listening, so connections to it are refused. A server can still listen on it, also again after a
-    restart, because servers set SO_REUSEADDR. A port that was only found free could be taken before the server binds it.
+    The port stays bound here, without listening, so connections to it are refused. A server can
+    still listen on it, also again after a restart, because servers set SO_REUSEADDR. A port that
+    was only found free could be taken before the server binds it.
     """
     holder = socket.socket()
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -1,8 +1,10 @@
-"""A file system (FUSE) that can lose power: what was not fsynced may be lost, in whole, in part, and in any order.
+"""A file system (FUSE) that can lose power: what was not fsynced may be lost, in whole, in part,
+and in any order.
 
-The server keeps everything in memory and records each change, each fsync and each word that a writer says (an extended attribute on the
-root). From that record `Drive` makes, for any moment, any number of the states in which a disk might come up after a power loss: bytes of
-a file are sure once the file was fsynced, names in a folder once the folder was; of all else any subset may be there.
+The server keeps everything in memory and records each change, each fsync and each word that a
+writer says (an extended attribute on the root). From that record `Drive` makes, for any moment, any
+number of the states in which a disk might come up after a power loss: bytes of a file are sure once
+the file was fsynced, names in a folder once the folder was; of all else any subset may be there.
 
 The server itself is powerloss_server: a process of its own.
 """
@@ -38,8 +40,9 @@ LOADED = "loaded"
 _READY_S = 20.0
 
 Event = tuple[str, Any, Any, Any]
-"""("new", node, is folder, -) ("name", folder, name, node or 0) ("write", node, offset, bytes) ("cut", node, length, -)
-("sync", node, -, -) ("say", text, -, -)"""
+"""("new", node, is folder, -) ("name", folder, name, node or 0) ("write", node, offset, bytes)
+("cut", node, length, -) ("sync", node, -, -) ("say", text, -, -)
+"""
 
 
 @dataclass
@@ -97,12 +100,19 @@ class Drive:
 
     def links(self, number: int) -> int:
         """How many names a file has."""
-        return sum(list(node.names.values()).count(number) for node in self.nodes.values() if node.is_folder)
+        return sum(
+            list(node.names.values()).count(number)
+            for node in self.nodes.values()
+            if node.is_folder
+        )
 
-    def after_loss(self, chance: random.Random, *, keeps_all: bool = False) -> dict[str, bytes | None]:
+    def after_loss(
+        self, chance: random.Random, *, keeps_all: bool = False
+    ) -> dict[str, bytes | None]:
         """One state in which the disk may come up: path -> bytes, None for a folder.
 
-        Drawn: names that are not sure are all there, none, those before some moment, or any of them; bytes likewise, cut into blocks.
+        Drawn: names that are not sure are all there, none, those before some moment, or any of
+        them; bytes likewise, cut into blocks.
         """
         names = "all" if keeps_all else chance.choice(("none", "all", "before", "any", "any"))
         content = "all" if keeps_all else chance.choice(("none", "all", "any", "any"))
@@ -120,7 +130,11 @@ class Drive:
             found[path] = None
             kept = dict(node.safe_names)
             for at, name, target in node.changes:
-                if names == "all" or (names == "before" and at <= moment) or (names == "any" and chance.random() < 0.5):
+                if (
+                    names == "all"
+                    or (names == "before" and at <= moment)
+                    or (names == "any" and chance.random() < 0.5)
+                ):
                     _put(kept, name, target)
             for name, target in sorted(kept.items()):
                 walk(target, f"{path}/{name}" if path else name)
@@ -144,7 +158,9 @@ def _write(data: bytearray, offset: int, block: bytes) -> None:
 
 
 def _surviving(node: Node, content: str, chance: random.Random) -> bytes:
-    """Of writes that were not fsynced none, all, or any blocks; what is missing below the end reads as zeros."""
+    """Of writes that were not fsynced none, all, or any blocks; what is missing below the end reads
+    as zeros.
+    """
     if content == "all":
         return bytes(node.data)
     data = bytearray(node.safe)
@@ -170,7 +186,10 @@ def lay_out(tree: dict[str, bytes | None], folder: Path) -> None:
 
 @cache
 def missing() -> str:
-    """Why this cannot be used here; "" when it can. What somebody can install is said with "install"."""
+    """Why this cannot be used here; "" when it can.
+
+    What somebody can install is said with "install".
+    """
     if not os.path.exists("/dev/fuse"):
         return "there is no /dev/fuse"
     if not os.access("/dev/fuse", os.R_OK | os.W_OK):
@@ -197,7 +216,10 @@ class Recording:
     _drive: Drive = field(default_factory=Drive)
 
     def drive(self, at: int) -> Drive:
-        """Return the disk after so many events. It is valid until the next call, and ascending calls are cheap."""
+        """Return the disk after so many events.
+
+        It is valid until the next call, and ascending calls are cheap.
+        """
         if at < self._drive.count:
             self._drive = Drive()
         for event in self.events[self._drive.count : at]:
@@ -210,16 +232,37 @@ def recorded(mount: Path, content: Path | None = None) -> Iterator[Recording]:
     """Such a file system at `mount`; afterwards everything that was done there."""
     mount.mkdir(parents=True)
     trace = mount.with_name(f"{mount.name}.trace")
-    command = [sys.executable, "-m", "tests.rigs.powerloss_server", str(mount), str(trace), *([str(content)] if content else [])]
-    server = subprocess.Popen(command, cwd=Path(__file__).resolve().parents[2], stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    command = [
+        sys.executable,
+        "-m",
+        "tests.rigs.powerloss_server",
+        str(mount),
+        str(trace),
+        *([str(content)] if content else []),
+    ]
+    server = subprocess.Popen(
+        command,
+        cwd=Path(__file__).resolve().parents[2],
+        stdin=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+    )
     recording = Recording()
     try:
-        wait_until(lambda: os.path.ismount(mount) or server.poll() is not None, f"{mount} is mounted", _READY_S)
+        wait_until(
+            lambda: os.path.ismount(mount) or server.poll() is not None,
+            f"{mount} is mounted",
+            _READY_S,
+        )
         if server.poll() is not None:
             raise RuntimeError(f"{mount} could not be mounted (exit code {server.poll()})")
         yield recording
     finally:
-        subprocess.run(["fusermount3", "-u", "-z", str(mount)], check=False, capture_output=True, timeout=_READY_S)
+        subprocess.run(
+            ["fusermount3", "-u", "-z", str(mount)],
+            check=False,
+            capture_output=True,
+            timeout=_READY_S,
+        )
         try:
             server.wait(_READY_S)
         except subprocess.TimeoutExpired:

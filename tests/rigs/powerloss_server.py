@@ -1,6 +1,7 @@
 """The server of the file system that can lose power, see powerloss.
 
-python -m tests.rigs.powerloss_server MOUNT TRACE [FOLDER]     FOLDER: what the disk holds at first, durably
+python -m tests.rigs.powerloss_server MOUNT TRACE [FOLDER]     FOLDER: what the disk holds at first,
+                                                               durably
 """
 
 from __future__ import annotations
@@ -70,11 +71,20 @@ class Names(Recorder):
         node = self.drive.nodes[number]
         mode = stat.S_IFDIR | 0o755 if node.is_folder else stat.S_IFREG | 0o644
         links = 2 if node.is_folder else self.drive.links(number)
-        return {"st_mode": mode, "st_size": len(node.data), "st_nlink": links, "st_ino": number, "st_uid": os.geteuid()}
+        return {
+            "st_mode": mode,
+            "st_size": len(node.data),
+            "st_nlink": links,
+            "st_ino": number,
+            "st_uid": os.geteuid(),
+        }
 
     def readdir(self, path: str, fh: int) -> list[tuple[str, dict[str, int], int]]:
         """Give each name its inode number, because glibc leaves out entries that have none."""
-        return [(name, self.getattr("", number), 0) for name, number in self.drive.nodes[self.at(path)].names.items()]
+        return [
+            (name, self.getattr("", number), 0)
+            for name, number in self.drive.nodes[self.at(path)].names.items()
+        ]
 
     def create(self, path: str, mode: int, fi: Any = None) -> int:
         return self.make(path, False)
@@ -130,7 +140,14 @@ class Server(Names):
         return 0
 
     def statfs(self, path: str) -> dict[str, int]:
-        return {"f_bsize": 4096, "f_frsize": 4096, "f_blocks": 1 << 20, "f_bfree": 1 << 20, "f_bavail": 1 << 20, "f_namemax": 255}
+        return {
+            "f_bsize": 4096,
+            "f_frsize": 4096,
+            "f_blocks": 1 << 20,
+            "f_bfree": 1 << 20,
+            "f_bavail": 1 << 20,
+            "f_namemax": 255,
+        }
 
     def flush(self, path: str, fh: int) -> int:
         return 0
@@ -147,9 +164,18 @@ def serve(mount: str, trace: str, content: str | None) -> None:
     if content is not None:
         server.load(Path(content))
     mfusepy.FUSE(
-        server, mount, foreground=True, nothreads=True, direct_io=True, use_ino=True, hard_remove=True,
-        attr_timeout=0, entry_timeout=0, negative_timeout=0, fsname="powerloss",
-    )  # fmt: skip
+        server,
+        mount,
+        foreground=True,
+        nothreads=True,
+        direct_io=True,
+        use_ino=True,
+        hard_remove=True,
+        attr_timeout=0,
+        entry_timeout=0,
+        negative_timeout=0,
+        fsname="powerloss",
+    )
     Path(trace).write_bytes(msgspec.msgpack.encode(server.events))
 
 

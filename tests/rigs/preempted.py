@@ -1,4 +1,6 @@
-"""A job under `unbroken run` that dwells in a chosen stage, the signals that strike it there, and what is left afterwards."""
+"""A job under `unbroken run` that dwells in a chosen stage, the signals that strike it there, and
+what is left afterwards.
+"""
 
 from __future__ import annotations
 
@@ -75,12 +77,15 @@ for batch in run:
         with run.eval():
             dwell("evaluation")
 mark("after")
-"""
+"""  # noqa: E501
 
 
 @dataclass(frozen=True)
 class Strike:
-    """Who gets which signal in which stage. `stage` "": `after_s` after the first step. `own_handler`: set before or after Run."""
+    """Who gets which signal in which stage.
+
+    `stage` "": `after_s` after the first step. `own_handler`: set before or after Run.
+    """
 
     stage: str
     to: str
@@ -94,12 +99,27 @@ class Strike:
     flags: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        words = [self.stage or f"{self.after_s:.2f}s", self.to, str(self.loaders), self.sig, self.own_handler and f"own-{self.own_handler}"]
-        return "-".join(filter(None, [*words, "twice" if self.twice else "", "long" if self.dwell_s > 5 else ""]))
+        words = [
+            self.stage or f"{self.after_s:.2f}s",
+            self.to,
+            str(self.loaders),
+            self.sig,
+            self.own_handler and f"own-{self.own_handler}",
+        ]
+        return "-".join(
+            filter(
+                None, [*words, "twice" if self.twice else "", "long" if self.dwell_s > 5 else ""]
+            )
+        )
 
 
 def environment(strike: Strike, total: int) -> dict[str, str]:
-    given = {"STAGE": strike.stage, "DWELL_S": strike.dwell_s, "TOTAL": total, "LOADERS": strike.loaders}
+    given = {
+        "STAGE": strike.stage,
+        "DWELL_S": strike.dwell_s,
+        "TOTAL": total,
+        "LOADERS": strike.loaders,
+    }
     return {name: str(value) for name, value in given.items()} | SHORT_TMPDIR | {
         "OWN_HANDLER": strike.own_handler, "LOSE": strike.lose, "OMP_NUM_THREADS": "1"
     }  # fmt: skip
@@ -125,13 +145,24 @@ class Struck:
     @property
     def applied(self) -> int:
         """The last step that every rank has applied."""
-        last = [max((m["step"] for m in self.job.marks("applied") if m["rank"] == rank), default=0) for rank in (0, 1)]
+        last = [
+            max((m["step"] for m in self.job.marks("applied") if m["rank"] == rank), default=0)
+            for rank in (0, 1)
+        ]
         return min(last)
 
 
 def strike_job(folder: Path, strike: Strike, total: int = 400) -> Struck:
     """Start, wait for the stage, strike, wait for the end."""
-    with launched(folder, SCRIPT, *WARM, "--nproc-per-node", "2", *strike.flags, env=environment(strike, total)) as job:
+    with launched(
+        folder,
+        SCRIPT,
+        *WARM,
+        "--nproc-per-node",
+        "2",
+        *strike.flags,
+        env=environment(strike, total),
+    ) as job:
         job.wait_for_marks("at" if strike.stage else "applied", 2 if strike.stage else 1)
         time.sleep(strike.after_s)
         processes = psutil.Process(job.process.pid).children(recursive=True)
@@ -147,13 +178,20 @@ def strike_job(folder: Path, strike: Strike, total: int = 400) -> Struck:
 
 
 def find_targets(job: Launched, to: str, processes: list[psutil.Process]) -> list[int]:
-    """Process numbers, those of groups negative. "all": what a scheduler finds in the job, the node agent and fork server included."""
+    """Process numbers, those of groups negative.
+
+    "all": what a scheduler finds in the job, the node agent and fork server included.
+    """
     workers = [mark["pid"] for mark in job.marks()]
     if to == "all":
         found = agents(job.folder / "run")
         assert found or not job.marks("opened"), "a run has an agent"
         return [*(one.pid for one in processes), *found, job.process.pid]
-    return {"launcher": [job.process.pid], "one": [workers[-1]], "groups": [-pid for pid in workers]}[to]
+    return {
+        "launcher": [job.process.pid],
+        "one": [workers[-1]],
+        "groups": [-pid for pid in workers],
+    }[to]
 
 
 def agents(run: Path) -> list[int]:
@@ -178,7 +216,9 @@ def finish(struck: Struck, strike: Strike, total: int) -> list[dict[str, Any]]:
     """Start the job again with the same script and let it end; the marks of that launch."""
     folder = struck.job.folder
     num_before = {name: len(struck.job.marks(name)) for name in ("opened", "applied")}
-    with launched(folder, SCRIPT, *WARM, "--nproc-per-node", "2", env=environment(strike, total)) as job:
+    with launched(
+        folder, SCRIPT, *WARM, "--nproc-per-node", "2", env=environment(strike, total)
+    ) as job:
         assert job.wait(120) == 0, job.stderr
         return [mark for name, num in num_before.items() for mark in job.marks(name)[num:]]
 

@@ -1,4 +1,6 @@
-"""Play the starts of one job against its launch record, in the test's process and without a training."""
+"""Play the starts of one job against its launch record, in the test's process and without a
+training.
+"""
 
 import contextlib
 import itertools
@@ -15,7 +17,10 @@ from unbroken.worker.record.logs import merged
 
 
 class RecordedJob:
-    """Use `with job.start():`, and in it `job.train()` and `job.boundary()`. Leaving the block stands for a kill."""
+    """Use `with job.start():`, and in it `job.train()` and `job.boundary()`.
+
+    Leaving the block stands for a kill.
+    """
 
     def __init__(self, folder):
         self.folder = folder
@@ -28,9 +33,18 @@ class RecordedJob:
         name = round_ or f"round-{next(self._rounds)}"
         directory = str(self.run) if self.run.exists() else ""
         private = self.folder / "private" / f"{node}-{launch}"
-        given = {"arguments": arguments, "launch": launch, "round": name, "rank": rank, "seed": name, "directory": directory}
+        given = {
+            "arguments": arguments,
+            "launch": launch,
+            "round": name,
+            "rank": rank,
+            "seed": name,
+            "directory": directory,
+        }
         states = random.getstate(), np.random.get_state(), torch.get_rng_state()
-        self.record = current.install(Process(private=private, program="train", is_attached=True, **given, **more))
+        self.record = current.install(
+            Process(private=private, program="train", is_attached=True, **given, **more)
+        )
         try:
             yield
         finally:
@@ -54,7 +68,12 @@ class RecordedJob:
         record.call(record.opened, run or str(self.run), is_new=is_new, has_outputs=True)
         record.completed = lambda: self.step
         if record.resumes_outputs:
-            record.call(record.resume_outputs, merged([self.snapshots[record.phase, step]]), is_early=False, has_lost_steps=True)
+            record.call(
+                record.resume_outputs,
+                merged([self.snapshots[record.phase, step]]),
+                is_early=False,
+                has_lost_steps=True,
+            )
         if not record.is_replaying:
             self.boundary()
         return changes
@@ -66,4 +85,6 @@ class RecordedJob:
             self.boundary()
 
     def boundary(self):
-        self.snapshots[self.record.phase, self.step] = self.record.call(self.record.logs.lengths, self.record.phase, self.step)
+        self.snapshots[self.record.phase, self.step] = self.record.call(
+            self.record.logs.lengths, self.record.phase, self.step
+        )

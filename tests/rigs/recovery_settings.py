@@ -1,4 +1,7 @@
-"""By default, timing decides the step that a run resumes from. Tests that name that step need settings under which it does not."""
+"""By default, timing decides the step that a run resumes from.
+
+Tests that name that step need settings under which it does not.
+"""
 
 import os
 

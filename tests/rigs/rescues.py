@@ -9,15 +9,23 @@ from tests.rigs.paths import SCRIPTS
 from tests.rigs.tiny_run import end_agent
 
 SCRIPT = SCRIPTS / "rescued_job.py"
-PRELOAD = ("--preload", "torch,torch._dynamo,unbroken.integrations.follow,unbroken.training.run_loop.run,torch.distributed.fsdp")
+PRELOAD = (
+    "--preload",
+    "torch,torch._dynamo,unbroken.integrations.follow,unbroken.training.run_loop.run,torch.distributed.fsdp",
+)
 
 
 RESCUE_ALONE = {"UNBROKEN_SNAPSHOT_EVERY": "off"}
-"""For tests that check how a step was rescued. An automatic snapshot of that step would leave nothing to do."""
+"""For tests that check how a step was rescued.
+
+An automatic snapshot of that step would leave nothing to do.
+"""
 
 
 class Restart(NamedTuple):
-    """The last step in the journal before a restart, the step that it resumed from, and the events of the rescue."""
+    """The last step in the journal before a restart, the step that it resumed from, and the events
+    of the rescue.
+    """
 
     finished: int
     resumed: int
@@ -29,7 +37,9 @@ class Restart(NamedTuple):
 
     @property
     def stood_in_for(self):
-        return sorted(rank for event in self.events for rank in event["facts"].get("stood_in_for", ()))
+        return sorted(
+            rank for event in self.events for rank in event["facts"].get("stood_in_for", ())
+        )
 
 
 def restarts(directory):
@@ -55,7 +65,9 @@ def results(folder):
     return [path.read_text() for path in sorted(folder.glob("result-*"))]
 
 
-def launch(folder, kind, failures=(), *, ranks=3, epochs=4, plain=False, flags=(), env=None, timeout_s=180):
+def launch(
+    folder, kind, failures=(), *, ranks=3, epochs=4, plain=False, flags=(), env=None, timeout_s=180
+):
     """Run the job to its end, and return each rank's digest."""
     plan(folder, failures)
     script = [SCRIPT, folder, kind, str(epochs), *["plain"] * plain]

@@ -9,16 +9,26 @@ from tests.rigs.ports import reserve_port
 
 
 def shrink_and_grow(start, least, most, *, lose_in, grow_in):
-    """Return the first node's finished `Job`. `start` takes its options, and the last two are moments of the saboteur, such as "step:5"."""
+    """Return the first node's finished `Job`.
+
+    `start` takes its options, and the last two are moments of the saboteur, such as "step:5".
+    """
     port = reserve_port()
-    flags = f"--nnodes {least}:{most} --rdzv-backend c10d --rdzv-endpoint 127.0.0.1:{port} --local-addr 127.0.0.1"
+    flags = (
+        f"--nnodes {least}:{most} --rdzv-backend c10d --rdzv-endpoint 127.0.0.1:{port} "
+        "--local-addr 127.0.0.1"
+    )
     flags += " --rdzv-conf last_call_timeout=600"
     holds = [f"{moment}:0:hold" for moment in (lose_in, grow_in)]
     nodes = []
 
     def add_node():
         name = f"node{len(nodes)}"
-        env = {"UNBROKEN_HEALTH_NODE": name, "UNBROKEN_FAILURE_DOMAIN": name, "UNBROKEN_HANG_TIMEOUT": "15m"}
+        env = {
+            "UNBROKEN_HEALTH_NODE": name,
+            "UNBROKEN_FAILURE_DOMAIN": name,
+            "UNBROKEN_HANG_TIMEOUT": "15m",
+        }
         nodes.append(start(attach=flags.split(), kills=",".join(holds), name=name, env=env))
         return nodes[-1]
 

@@ -42,16 +42,29 @@ def plain(make: Make) -> Script:
 
 
 def assert_same_model(script: Script, expected: Script) -> None:
-    torch.testing.assert_close(script.model.state_dict(), expected.model.state_dict(), rtol=0, atol=0)
+    torch.testing.assert_close(
+        script.model.state_dict(), expected.model.state_dict(), rtol=0, atol=0
+    )
 
 
 class Process:
-    """One start of a script. The driver "run" takes steps as `Run` does; "own loop" leaves them to the script."""
+    """One start of a script.
 
-    def __init__(self, script: Script, driver: str = "own loop", exchange: Exchange | None = None, units: int = 1) -> None:
+    The driver "run" takes steps as `Run` does; "own loop" leaves them to the script.
+    """
+
+    def __init__(
+        self,
+        script: Script,
+        driver: str = "own loop",
+        exchange: Exchange | None = None,
+        units: int = 1,
+    ) -> None:
         self.script, self.completed = script, 0
         self._driver, self._exchange, self._units = driver, exchange or Exchange(CPU), units
-        self.state = stack_of(script.model, script.optimizer, scheduler=script.scheduler, **script.extras)
+        self.state = stack_of(
+            script.model, script.optimizer, scheduler=script.scheduler, **script.extras
+        )
         script.extras = self.state.parts.extras
 
     def train(self, until: int = STEPS) -> Process:
@@ -68,11 +81,15 @@ class Process:
         return self
 
     def snapshot(self) -> dict[str, Any]:
-        items = self.state.collect({}, {"step": self.completed}, {}) + flatten(self.state.naming(), "/naming", role="recorded")
+        items = self.state.collect({}, {"step": self.completed}, {}) + flatten(
+            self.state.naming(), "/naming", role="recorded"
+        )
         return {item.piece.pointer: (item.piece, raw(item)) for item in items}
 
     def restore(self, snapshot: dict[str, Any]) -> Process:
-        """Load a snapshot and verify it as a real start does: the live state must have the stored bytes."""
+        """Load a snapshot and verify it as a real start does: the live state must have the stored
+        bytes.
+        """
         self.state.restore(snapshot, own_streams=True)
         self.completed = int.from_bytes(snapshot["/counters/step"][1], "little")
         assert not differing(self.snapshot(), snapshot), differing(self.snapshot(), snapshot)[:5]
@@ -80,11 +97,18 @@ class Process:
 
 
 def differing(a: dict[str, Any], b: dict[str, Any]) -> list[str]:
-    return sorted(pointer for pointer in a.keys() | b.keys() if a.get(pointer) != b.get(pointer) and pointer != "/naming")
+    return sorted(
+        pointer
+        for pointer in a.keys() | b.keys()
+        if a.get(pointer) != b.get(pointer) and pointer != "/naming"
+    )
 
 
 def assert_resumes(make: Make, driver: str, cuts: tuple[int, ...] = (0, 2, 5)) -> Script:
-    """Check that restarts after the steps `cuts` change no byte of the final state and add no note. Returns the trained script."""
+    """Check that restarts after the steps `cuts` change no byte of the final state and add no note.
+
+    Returns the trained script.
+    """
     whole = Process(build(make), driver).train().snapshot()
     process = Process(build(make), driver)
     notes = list(process.state.notes)

@@ -1,4 +1,6 @@
-"""A real S3 server (SeaweedFS) on free loopback ports with random keys, one per test session, ended by its own process id."""
+"""A real S3 server (SeaweedFS) on free loopback ports with random keys, one per test session, ended
+by its own process id.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,9 @@ class S3Server:
 
     def make_bucket(self) -> None:
         """One for all: each costs the server several volumes."""
-        urllib.request.urlopen(urllib.request.Request(f"{self.filer}/buckets/{BUCKET}/", method="POST"), timeout=10).close()
+        urllib.request.urlopen(
+            urllib.request.Request(f"{self.filer}/buckets/{BUCKET}/", method="POST"), timeout=10
+        ).close()
 
     def warm_up(self) -> None:
         """Wait until writes succeed: a new server stalls them for about 20 s."""
@@ -86,7 +90,12 @@ class S3Server:
         os.kill(self.pid, signal.SIGSTOP)
         try:
             threads = Path(f"/proc/{self.pid}/task")  # the signal stops them one by one
-            wait_until(lambda: all("(stopped)" in (one / "status").read_text() for one in threads.iterdir()), "the server has stopped")
+            wait_until(
+                lambda: all(
+                    "(stopped)" in (one / "status").read_text() for one in threads.iterdir()
+                ),
+                "the server has stopped",
+            )
             yield
         finally:
             os.kill(self.pid, signal.SIGCONT)
@@ -100,9 +109,25 @@ def s3_server(program: str) -> Iterator[S3Server]:
     with tempfile.TemporaryDirectory(prefix="weed") as folder:
         server = S3Server(at["s3.port"], at["filer.port"], pid=0)
         Path(folder, "s3.json").write_text(json.dumps({"identities": _identities(server)}))
-        arguments = ["-ip=127.0.0.1", "-ip.bind=127.0.0.1", f"-dir={folder}", "-master.volumeSizeLimitMB=256", "-volume.max=20"]
-        arguments += ["-master.telemetry=false", "-filer", "-s3", f"-s3.config={folder}/s3.json", f"-s3.localSocket={folder}/s3.sock"]
-        arguments += ["-s3.port.iceberg=0", f"-filer.localSocket={folder}/filer.sock", *(f"-{name}={port}" for name, port in ports.items())]
+        arguments = [
+            "-ip=127.0.0.1",
+            "-ip.bind=127.0.0.1",
+            f"-dir={folder}",
+            "-master.volumeSizeLimitMB=256",
+            "-volume.max=20",
+        ]
+        arguments += [
+            "-master.telemetry=false",
+            "-filer",
+            "-s3",
+            f"-s3.config={folder}/s3.json",
+            f"-s3.localSocket={folder}/s3.sock",
+        ]
+        arguments += [
+            "-s3.port.iceberg=0",
+            f"-filer.localSocket={folder}/filer.sock",
+            *(f"-{name}={port}" for name, port in ports.items()),
+        ]
         environment = {**os.environ, "GOMEMLIMIT": "300MiB", "GOMAXPROCS": "1"}
         with open(f"{folder}/out", "wb") as out:
             process = subprocess.Popen(
@@ -125,7 +150,11 @@ def s3_server(program: str) -> Iterator[S3Server]:
 
 def _identities(server: S3Server) -> list[dict[str, object]]:
     def identity(name: str, key: str, secret: str, actions: list[str]) -> dict[str, object]:
-        return {"name": name, "credentials": [{"accessKey": key, "secretKey": secret}], "actions": actions}
+        return {
+            "name": name,
+            "credentials": [{"accessKey": key, "secretKey": secret}],
+            "actions": actions,
+        }
 
     return [
         identity("admin", server.key, server.secret, ["Admin", "Read", "Write", "List", "Tagging"]),
@@ -137,7 +166,9 @@ def _wait(process: subprocess.Popen[bytes], server: S3Server, said: Callable[[],
     def answers() -> bool:
         assert process.poll() is None, f"the server ended: {said()[-2000:]}"
         try:
-            socket.create_connection(("127.0.0.1", int(server.endpoint.rpartition(":")[2])), timeout=1).close()
+            socket.create_connection(
+                ("127.0.0.1", int(server.endpoint.rpartition(":")[2])), timeout=1
+            ).close()
             server.make_bucket()
         except OSError:
             return False

@@ -1,4 +1,7 @@
-"""Samplers that keep their order in the ways that users' samplers do. Each yields 22 indices per epoch."""
+"""Samplers that keep their order in the ways that users' samplers do.
+
+Each yields 22 indices per epoch.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,9 @@ class Buckets(Base):
 
     def __init__(self) -> None:
         self.rng = np.random.RandomState(2)
-        self.buckets = defaultdict(list, {(length, "tokens"): np.arange(length, SIZE, 3) for length in range(3)})
+        self.buckets = defaultdict(
+            list, {(length, "tokens"): np.arange(length, SIZE, 3) for length in range(3)}
+        )
 
     def __iter__(self) -> Iterator[int]:
         for bucket in self.buckets.values():

@@ -1,4 +1,6 @@
-"""Run the text of a training script in the test's process, as it is or as `--attach --loops` would, and make it fail at a step."""
+"""Run the text of a training script in the test's process, as it is or as `--attach --loops` would,
+and make it fail at a step.
+"""
 
 import contextlib
 import os
@@ -42,12 +44,16 @@ class Crash(Exception):
 
 
 class Script:
-    """`SETUP` and then `text`. The script calls `tick` after each update, and may leave further results in `result`."""
+    """`SETUP` and then `text`.
+
+    The script calls `tick` after each update, and may leave further results in `result`.
+    """
 
     def __init__(self, folder, text):
         self.folder, self.run, self.path = folder, folder / "run", folder / "train.py"
         self.write(text)
-        session._open_sessions.clear()  # a run that an earlier test has left open would pass for this script's own
+        # A run that an earlier test has left open would pass for this script's own.
+        session._open_sessions.clear()
         self.num_updates = 0
 
     def write(self, text):
@@ -59,10 +65,17 @@ class Script:
     def attached(self, fail_after=None, every=3):
         """Return the results, or None if it has failed after so many updates of this start."""
         attachment = Attachment(directory=str(self.run), loops=True, is_rank=True).encoded()
-        with mock.patch.dict(sites.SOURCES, clear=True), mock.patch.object(trainings, "_last_number", None):
+        with (
+            mock.patch.dict(sites.SOURCES, clear=True),
+            mock.patch.object(trainings, "_last_number", None),
+        ):
             code = hooked_code(str(self.path)) or compile(self.path.read_text(), self.path, "exec")
             try:
-                return self._execute(code, fail_after, {ATTACHMENT: attachment, "UNBROKEN_LOSE_AT_MOST": f"{every} steps"})
+                return self._execute(
+                    code,
+                    fail_after,
+                    {ATTACHMENT: attachment, "UNBROKEN_LOSE_AT_MOST": f"{every} steps"},
+                )
             except Crash:
                 return None
 
@@ -85,8 +98,18 @@ class Script:
         self.num_updates = 0
         torch.manual_seed(0), np.random.seed(0), random.seed(0)
         module = ModuleType("script")
-        vars(module).update(__file__=str(self.path), tick=tick, small_model=small_model, Noisy=Noisy, folder=self.folder, result=None)
-        with mock.patch.dict(os.environ, environment), mock.patch.object(DataLoader, "__iter__", DataLoader.__iter__):
+        vars(module).update(
+            __file__=str(self.path),
+            tick=tick,
+            small_model=small_model,
+            Noisy=Noisy,
+            folder=self.folder,
+            result=None,
+        )
+        with (
+            mock.patch.dict(os.environ, environment),
+            mock.patch.object(DataLoader, "__iter__", DataLoader.__iter__),
+        ):
             hooks.patch_data_loader(torch.utils.data)
             sys.modules["script"] = module
             try:

@@ -1,7 +1,10 @@
-"""Real launchers in one process, on a virtual clock. Their loop, worker pool, leader and restart policy are the product's code.
+"""Real launchers in one process, on a virtual clock.
 
-A worker is a generator that advances once per tick, with its own environment variables. It may open a real run of one rank, whose agent is
-a thread. Several launchers reach each other through the simulated network of `VirtualJob`.
+Their loop, worker pool, leader and restart policy are the product's code.
+
+A worker is a generator that advances once per tick, with its own environment variables. It may open
+a real run of one rank, whose agent is a thread. Several launchers reach each other through the
+simulated network of `VirtualJob`.
 """
 
 import contextlib
@@ -125,24 +128,47 @@ class Node(virtual_job.Launcher):
         folder.mkdir()
         with mock.patch.dict(os.environ, world.env):
             command = parse([*world.flags, "-m", "train"], str(folder))
-            self.env = dict(os.environ) | command.policy.environment() | {"UNBROKEN_KEEPER_PID": str(os.getpid())}
-        self.links = WorkerLinks(str(folder / "launch"), keeps_survivors=command.survivors == "stay")
-        self.links.send = lambda pid, notice: next(one for one in world.workers if one.pid == pid).notices.append(notice)
+            self.env = (
+                dict(os.environ)
+                | command.policy.environment()
+                | {"UNBROKEN_KEEPER_PID": str(os.getpid())}
+            )
+        self.links = WorkerLinks(
+            str(folder / "launch"), keeps_survivors=command.survivors == "stay"
+        )
+        self.links.send = lambda pid, notice: next(
+            one for one in world.workers if one.pid == pid
+        ).notices.append(notice)
         self.links.launch.replaces_signalled = command.replaces_signalled
         self.env["UNBROKEN_LAUNCH_FILE"] = self.links.path
         self.said, self.end = [], None
         endpoint = dataclasses.replace(command.endpoint, given_name=f"host-{name}")
         world.rules, world.options = endpoint.rules, command.options
-        self.meeting = (InMemory if command.has_rendezvous else JobOfOne)(endpoint, command.options, world)
+        self.meeting = (InMemory if command.has_rendezvous else JobOfOne)(
+            endpoint, command.options, world
+        )
         self.meeting.open_store = lambda: SimpleNamespace(port=next(_numbers))
         self.meeting.choose_interface = lambda host: None
         if command.has_rendezvous:
-            super().__init__(world, name, 1, workers=endpoint.node.workers, min_workers=command.options.min_workers, **fields)
+            super().__init__(
+                world,
+                name,
+                1,
+                workers=endpoint.node.workers,
+                min_workers=command.options.min_workers,
+                **fields,
+            )
         else:
             self.world, self.name = world, name
             self.set(host=endpoint.given_name)
         self.inbox_of_signals, self.monitor = SignalInbox(()), ProgressMonitor(self.links)
-        setup = Setup(config=command.config, python="", argv=command.program, links=self.links, devices=command.devices)
+        setup = Setup(
+            config=command.config,
+            python="",
+            argv=command.program,
+            links=self.links,
+            devices=command.devices,
+        )
         around = Surroundings(
             monitor=self.monitor,
             launches=LaunchRecorder(world, None),
@@ -155,7 +181,9 @@ class Node(virtual_job.Launcher):
             self.pool = Pool(self, setup, world, self.said.append)
             self.launcher = Launcher(self.meeting, self.pool, around)
 
-    node = property(lambda self: self.meeting.node, lambda self, state: setattr(self.meeting, "node", state))
+    node = property(
+        lambda self: self.meeting.node, lambda self, state: setattr(self.meeting, "node", state)
+    )
 
     def signal(self, sig):
         self.inbox_of_signals._arrive(sig, None)
@@ -194,7 +222,13 @@ class SimulatedJob(virtual_job.VirtualJob):
     """
 
     def __init__(self, folder, script, flags, names="a", env=None):
-        self.folder, self.script, self.flags, self.env, self.workers = folder, script, flags.split(), env or {}, []
+        self.folder, self.script, self.flags, self.env, self.workers = (
+            folder,
+            script,
+            flags.split(),
+            env or {},
+            [],
+        )
         super().__init__(names)
 
     def add(self, name, **fields):
@@ -223,12 +257,17 @@ class SimulatedJob(virtual_job.VirtualJob):
         """Run to the end, and return the job's last state, on which all launchers must agree."""
         self.run(within_s)
         ends = [node.end for node in self.active]
-        assert None not in ends and len({(end.exit_code, end.reason) for end in ends}) == 1, [node.said for node in self.active]
+        assert None not in ends and len({(end.exit_code, end.reason) for end in ends}) == 1, [
+            node.said for node in self.active
+        ]
         return ends[0]
 
     def started(self, attempt):
         """Return the workers that a round has started, by rank."""
-        return sorted((worker for worker in self.workers if worker.attempt == attempt), key=lambda worker: worker.rank)
+        return sorted(
+            (worker for worker in self.workers if worker.attempt == attempt),
+            key=lambda worker: worker.rank,
+        )
 
     def close(self):
         for node in self.launchers.values():

@@ -14,7 +14,9 @@ if TYPE_CHECKING:
 
 
 class SlowLink:
-    """Forwards `bytes_per_s` over all connections and both directions, and drops them once `num_bytes` reaches `cut_at`."""
+    """Forwards `bytes_per_s` over all connections and both directions, and drops them once
+    `num_bytes` reaches `cut_at`.
+    """
 
     def __init__(self, server: S3Server, bytes_per_s: float) -> None:
         self._target = ("127.0.0.1", int(server.endpoint.rpartition(":")[2]))
@@ -33,7 +35,9 @@ class SlowLink:
     def _serve(self) -> None:
         with suppress(OSError):
             while True:
-                threading.Thread(target=self._connect, args=(self._listener.accept()[0],), daemon=True).start()
+                threading.Thread(
+                    target=self._connect, args=(self._listener.accept()[0],), daemon=True
+                ).start()
 
     def _connect(self, client: socket.socket) -> None:
         with suppress(OSError), client, socket.create_connection(self._target) as server:

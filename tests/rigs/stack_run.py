@@ -16,9 +16,13 @@ from unbroken.training.context import fact_items
 
 
 def items_of(stack: TrainingState, step: int, rank: int = 0) -> list[Item]:
-    """Every piece of a stack at `step`: counters as after that many steps, and one compared fact per rank."""
+    """Every piece of a stack at `step`: counters as after that many steps, and one compared fact
+    per rank.
+    """
     counters = {"step": step, "samples": 8 * step, "applied": step, "skipped": 0}
-    facts = fact_items({"/environment": ({"threads": 1, "host": f"host{rank}"}, "compared", "rank", "hardware")})
+    facts = fact_items(
+        {"/environment": ({"threads": 1, "host": f"host{rank}"}, "compared", "rank", "hardware")}
+    )
     return [*stack.collect({"step": step}, counters, {"at": [rank, step]}), *facts]
 
 
@@ -30,10 +34,18 @@ class StackRun(SyntheticRun):
         self.stack = stack
 
     def _parts(self, step: int) -> list[Part]:
-        return [Part(i.piece, memoryview(raw(i))) for i in items_of(self.stack, step) if i.piece.scope == "logical"]
+        return [
+            Part(i.piece, memoryview(raw(i)))
+            for i in items_of(self.stack, step)
+            if i.piece.scope == "logical"
+        ]
 
     def _rank_parts(self, rank: int) -> list[Part]:
-        return [Part(i.piece, memoryview(raw(i))) for i in items_of(self.stack, self.step, rank) if i.piece.scope == "rank"]
+        return [
+            Part(i.piece, memoryview(raw(i)))
+            for i in items_of(self.stack, self.step, rank)
+            if i.piece.scope == "rank"
+        ]
 
 
 def plan_for(commit: CommitEntry, *, generation: int = 1, world_size: int = 1, **more: Any) -> Plan:

@@ -1,4 +1,6 @@
-"""One rank's part of a step, without a Run around it: units in, one update out, and the state as pieces."""
+"""One rank's part of a step, without a Run around it: units in, one update out, and the state as
+pieces.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,13 @@ Loss = Callable[[int], torch.Tensor]
 
 
 def stack_of(
-    model: Any, optimizer: Any = None, *, seed: int = 0, scheduler: Any = None, scaler: Any = None, **extras: Any
+    model: Any,
+    optimizer: Any = None,
+    *,
+    seed: int = 0,
+    scheduler: Any = None,
+    scaler: Any = None,
+    **extras: Any,
 ) -> TrainingState:
     """A TrainingState over these objects; SGD on the model where no optimizer is given."""
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1) if optimizer is None else optimizer
@@ -37,8 +45,15 @@ def stack_of(
     return TrainingState(parts, Streams(seed, CPU))
 
 
-def run_units(update: Update, loss_of: Loss, units: range, weights: Mapping[int, int] | None = None, samples: int | None = None) -> None:
-    """Forward, backward and setting aside of these units, as Run does it; a unit of weight 0 has no samples and no loss.
+def run_units(
+    update: Update,
+    loss_of: Loss,
+    units: range,
+    weights: Mapping[int, int] | None = None,
+    samples: int | None = None,
+) -> None:
+    """Forward, backward and setting aside of these units, as Run does it; a unit of weight 0 has no
+    samples and no loss.
 
     samples: in each unit, where its weight is another number.
     """
@@ -77,7 +92,10 @@ def raw(item: Item) -> bytes:
 
 def pieces_of(stack: TrainingState) -> dict[str, tuple[Piece, bytes]]:
     """All restored pieces of a stack as a checkpoint holds them."""
-    return {item.piece.pointer: (item.piece, raw(item)) for item in stack.collect({"step": 0}, {"step": 0}, {})}
+    return {
+        item.piece.pointer: (item.piece, raw(item))
+        for item in stack.collect({"step": 0}, {"step": 0}, {})
+    }
 
 
 def tensors_of(model: nn.Module) -> dict[str, torch.Tensor]:
@@ -92,4 +110,6 @@ def same_bits(a: Mapping[str, torch.Tensor], b: Mapping[str, torch.Tensor]) -> b
     def bits(t: torch.Tensor) -> list[int]:
         return t.detach().contiguous().flatten().view(torch.uint8).tolist() if t.numel() else []
 
-    return a.keys() == b.keys() and all(a[k].dtype == b[k].dtype and bits(a[k]) == bits(b[k]) for k in a)
+    return a.keys() == b.keys() and all(
+        a[k].dtype == b[k].dtype and bits(a[k]) == bits(b[k]) for k in a
+    )

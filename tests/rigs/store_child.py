@@ -1,4 +1,6 @@
-"""Run a function in a forked child, to be killed or limited there; what it says comes back as text."""
+"""Run a function in a forked child, to be killed or limited there; what it says comes back
+as text.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +15,13 @@ from collections.abc import Callable
 from unbroken.core.ports import arm
 
 
-def in_child(act: Callable[[Callable[[str], None]], None], kill_after_s: float | None = None) -> tuple[list[str], int]:
-    """`act(say)` in a child; the lines it said and its wait status. With `kill_after_s` it gets SIGKILL so long after its first line."""
+def in_child(
+    act: Callable[[Callable[[str], None]], None], kill_after_s: float | None = None
+) -> tuple[list[str], int]:
+    """`act(say)` in a child; the lines it said and its wait status.
+
+    With `kill_after_s` it gets SIGKILL so long after its first line.
+    """
     read_fd, write_fd = os.pipe()
     sys.stdout.flush()
     pid = os.fork()
@@ -25,7 +32,9 @@ def in_child(act: Callable[[Callable[[str], None]], None], kill_after_s: float |
     with os.fdopen(read_fd, "rb", buffering=0) as pipe:
         while True:
             wait_s = 60.0 if deadline is None else max(0.0, deadline - time.monotonic())
-            if not select.select([pipe], [], [], wait_s)[0] or (deadline is not None and time.monotonic() >= deadline):
+            if not select.select([pipe], [], [], wait_s)[0] or (
+                deadline is not None and time.monotonic() >= deadline
+            ):
                 os.kill(pid, signal.SIGKILL)
                 deadline = None
             block = pipe.read(1 << 16)
@@ -39,7 +48,9 @@ def in_child(act: Callable[[Callable[[str], None]], None], kill_after_s: float |
 
 
 def killed_at(place: str, nth: int, work: Callable[[], object]) -> bool:
-    """Do `work` in a child that dies as by SIGKILL the `nth` time it passes a failpoint; False if it came to its end before that."""
+    """Do `work` in a child that dies as by SIGKILL the `nth` time it passes a failpoint; False if
+    it came to its end before that.
+    """
 
     def act(say: Callable[[str], None]) -> None:
         left = [nth]
@@ -55,7 +66,9 @@ def killed_at(place: str, nth: int, work: Callable[[], object]) -> bool:
 
     said, status = in_child(act)
     was_killed = os.WIFSIGNALED(status)
-    assert said == [] and os.WTERMSIG(status) == signal.SIGKILL if was_killed else said == ["done"], said
+    assert (
+        said == [] and os.WTERMSIG(status) == signal.SIGKILL if was_killed else said == ["done"]
+    ), said
     return was_killed
 
 

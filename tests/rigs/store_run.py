@@ -1,4 +1,6 @@
-"""A run in small, for the store's tests: deterministic nonces and clock, a state that is a function of one number, a writer, a reader."""
+"""A run in small, for the store's tests: deterministic nonces and clock, a state that is a function
+of one number, a writer, a reader.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,18 @@ import numpy as np
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Damaged, NoCheckpoint
 from unbroken.core.ports import Nonces, Tier
-from unbroken.core.records import CommitEntry, Generation, GenerationEntry, Keep, LogEntry, Manifest, Piece, RootRecord, RunFacts, Writer
+from unbroken.core.records import (
+    CommitEntry,
+    Generation,
+    GenerationEntry,
+    Keep,
+    LogEntry,
+    Manifest,
+    Piece,
+    RootRecord,
+    RunFacts,
+    Writer,
+)
 from unbroken.store import paths
 from unbroken.store.logs.journal import JournalWriter
 from unbroken.store.logs.log import Log
@@ -52,7 +65,14 @@ class CountedNonces:
         return text_digest(self.name, str(self.count))[:32]
 
 
-def part(pointer: str, data: bytes, *, dtype: str = "uint8", scope: str = "logical", role: str = "restored") -> Part:
+def part(
+    pointer: str,
+    data: bytes,
+    *,
+    dtype: str = "uint8",
+    scope: str = "logical",
+    role: str = "restored",
+) -> Part:
     """A part of raw bytes."""
     piece = Piece(pointer=pointer, dtype=dtype, shape=(len(data),), scope=scope, role=role)  # type: ignore[arg-type]
     return Part(piece, memoryview(data))
@@ -61,11 +81,17 @@ def part(pointer: str, data: bytes, *, dtype: str = "uint8", scope: str = "logic
 def state(k: int, num_floats: int = NUM_FLOATS) -> list[Part]:
     """S(k): two arrays of which every element is k, and the step itself."""
     w, b = struct.pack("<f", k) * num_floats, struct.pack("<f", k) * 7
-    return [part("/model/w", w), part("/model/b", b), part("/step", struct.pack("<q", k), dtype="py:int")]
+    return [
+        part("/model/w", w),
+        part("/model/b", b),
+        part("/step", struct.pack("<q", k), dtype="py:int"),
+    ]
 
 
 def drifting(k: int, num_floats: int = 20_000) -> list[Part]:
-    """S(k) with one more array, of which a little changes with every k: stored as a small difference where that is allowed."""
+    """S(k) with one more array, of which a little changes with every k: stored as a small
+    difference where that is allowed.
+    """
     drift = np.random.default_rng(7).standard_normal(num_floats).astype("<f4")
     drift[::50] += k
     piece = Piece(pointer="/model/drift", dtype="float32", shape=(num_floats,))
@@ -89,7 +115,9 @@ class Trainer:
 
     def __post_init__(self) -> None:
         g = self.generation
-        self.journal = JournalWriter(self.repository.tier, self.repository.lineage, g.number, g.nonce)
+        self.journal = JournalWriter(
+            self.repository.tier, self.repository.lineage, g.number, g.nonce
+        )
 
     def write(self, step: int, value: int | None = None, logical: list[Part] | None = None):  # type: ignore[no-untyped-def]
         """Store a snapshot without committing it."""
@@ -106,10 +134,19 @@ class Trainer:
             encoding=self.encoding,
         )
 
-    def save(self, step: int, value: int | None = None, *, milestone: bool = False, logical: list[Part] | None = None) -> CommitEntry:
+    def save(
+        self,
+        step: int,
+        value: int | None = None,
+        *,
+        milestone: bool = False,
+        logical: list[Part] | None = None,
+    ) -> CommitEntry:
         """Write, journal, commit."""
         manifest, ref = self.write(step, value, logical)
-        self.journal.add(RootRecord(step=step, state_root=manifest.state_root, rank_roots=manifest.rank_roots))
+        self.journal.add(
+            RootRecord(step=step, state_root=manifest.state_root, rank_roots=manifest.rank_roots)
+        )
         self.journal.sync()
         return self.repository.commit(
             manifests=[(manifest, ref)],
@@ -133,7 +170,9 @@ def start(
     lineage: str = "main",
     encoding: Encoding | None = None,
 ) -> Trainer:
-    """Begin a run, or go on from its newest good checkpoint as a new generation, condemning what turns out bad."""
+    """Begin a run, or go on from its newest good checkpoint as a new generation, condemning what
+    turns out bad.
+    """
     source = nonces or CountedNonces(f"rig {next(_starts)}")
     if not Repository.exists(tier):
         repository = Repository.create(tier, FACTS, nonces=source)
@@ -141,7 +180,14 @@ def start(
     repository = Repository.open(tier, lineage, nonces=source)
     base, _, passed_over = newest_good(repository)
     for commit, damaged in passed_over:
-        repository.condemn(commit.step, commit.generation, [damaged.path], damaged.reason, writer=WRITER, clock=StillClock())
+        repository.condemn(
+            commit.step,
+            commit.generation,
+            [damaged.path],
+            damaged.reason,
+            writer=WRITER,
+            clock=StillClock(),
+        )
     return opened(repository, base, source, world_size, num_floats, encoding)
 
 
@@ -176,8 +222,12 @@ def load(repository: Repository, commit: CommitEntry) -> dict[str, bytes]:
     return result
 
 
-def newest_good(repository: Repository) -> tuple[CommitEntry, dict[str, bytes], list[tuple[CommitEntry, Damaged]]]:
-    """The newest checkpoint that reads whole, its pieces, and those passed over; NoCheckpoint lists them when none does."""
+def newest_good(
+    repository: Repository,
+) -> tuple[CommitEntry, dict[str, bytes], list[tuple[CommitEntry, Damaged]]]:
+    """The newest checkpoint that reads whole, its pieces, and those passed over; NoCheckpoint lists
+    them when none does.
+    """
     passed_over: list[tuple[CommitEntry, Damaged]] = []
     for commit in reversed(repository.visible()):
         try:
@@ -230,7 +280,9 @@ def flipped(tier: MemoryTier, path: str, at: int = 200) -> MemoryTier:
 
 
 def as_of_an_older_writer(tier: Tier) -> None:
-    """Make the log one of an older writer, which recorded neither how journals end nor, in commits, when they were made."""
+    """Make the log one of an older writer, which recorded neither how journals end nor, in commits,
+    when they were made.
+    """
     old: list[LogEntry] = []
     Log.open(tier).audit(old.append)
     for line in old:

@@ -20,7 +20,9 @@ class Stripped:
         self._tier.delete(path)
         try:
             return self._tier.create(path, data)
-        except FileExistsError:  # another put came in between: the last one would win, or the first; neither learns of it
+        except FileExistsError:
+            # Another put came in between: the last one would win, or the first; neither learns of
+            # it.
             return len(data[0])
 
     def __getattr__(self, name: str) -> Any:

@@ -1,4 +1,6 @@
-"""A run told to the store directly, without training: generations, steps, snapshots, and whatever is to be wrong with them."""
+"""A run told to the store directly, without training: generations, steps, snapshots, and whatever
+is to be wrong with them.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,16 @@ from unbroken.core.codec.digest import digest, state_root
 from unbroken.core.order.ledger import describe, digests
 from unbroken.core.order.units import SampleOrder
 from unbroken.core.ports import SystemClock, SystemNonces, Tier
-from unbroken.core.records import BeginRecord, CommitEntry, Generation, Piece, RootRecord, RunFacts, StepRecord, Writer
+from unbroken.core.records import (
+    BeginRecord,
+    CommitEntry,
+    Generation,
+    Piece,
+    RootRecord,
+    RunFacts,
+    StepRecord,
+    Writer,
+)
 from unbroken.store.logs.journal import JournalWriter
 from unbroken.store.repository import Part, Repository
 
@@ -19,20 +30,32 @@ UNITS = 4
 
 
 class SyntheticRun:
-    """One run over `tier`. Losses and states are functions of the step, so that two of them agree unless they are told not to."""
+    """One run over `tier`.
+
+    Losses and states are functions of the step, so that two of them agree unless they are told not
+    to.
+    """
 
     def __init__(self, tier: Tier, *, kind: str = "batches", piece_bytes: int = 200) -> None:
         self.order = SampleOrder(1000, 8, UNITS, seed=3)
         self.piece_bytes = piece_bytes
         options = {"data": describe(kind, self.order), "units": UNITS, "reduce": "ordered"}
-        self.repository = Repository.create(tier, RunFacts(run_id="run", created="2026-01-01T00:00:00.000Z", options=options))
+        self.repository = Repository.create(
+            tier, RunFacts(run_id="run", created="2026-01-01T00:00:00.000Z", options=options)
+        )
         self.clock = SystemClock()
         self.step = 0
         self.generation: Generation
         self.journal: JournalWriter
 
     def begin(
-        self, base: int = 0, *, world_size: int = 3, source: str = "disk", loaded_root: str | None = None, differences: tuple[str, ...] = ()
+        self,
+        base: int = 0,
+        *,
+        world_size: int = 3,
+        source: str = "disk",
+        loaded_root: str | None = None,
+        differences: tuple[str, ...] = (),
     ) -> None:
         """Open a generation that continues from `base`."""
         fresh = not self.repository.log.state.generations
@@ -47,7 +70,9 @@ class SyntheticRun:
             clock=self.clock,
         )
         self.step = base
-        self.journal = JournalWriter(self.repository.tier, "main", self.generation.number, self.generation.nonce)
+        self.journal = JournalWriter(
+            self.repository.tier, "main", self.generation.number, self.generation.nonce
+        )
         self.journal.add(
             BeginRecord(
                 generation=self.generation.number,
@@ -70,7 +95,9 @@ class SyntheticRun:
         clock_step: int | None = None,
         not_applied: str | None = None,
     ) -> None:
-        """Journal so many steps; the other arguments make them wrong, or steps that were not applied, with this reason."""
+        """Journal so many steps; the other arguments make them wrong, or steps that were not
+        applied, with this reason.
+        """
         for _ in range(num_steps):
             self.step += 1 + skip
             world_size = self.generation.world_size
@@ -79,8 +106,15 @@ class SyntheticRun:
                     step=self.step,
                     units=units or digests(self.order, self.step),
                     num_samples=8,
-                    loss=loss or f"{int.from_bytes(hashlib.sha256(b'%d' % self.step).digest()[:8]):016x}",
-                    clock=((self.generation.number, self.step if clock_step is None else clock_step, world_size),),
+                    loss=loss
+                    or f"{int.from_bytes(hashlib.sha256(b'%d' % self.step).digest()[:8]):016x}",
+                    clock=(
+                        (
+                            self.generation.number,
+                            self.step if clock_step is None else clock_step,
+                            world_size,
+                        ),
+                    ),
                     time_s=float(self.step),
                     status="applied" if not_applied is None else "skipped",
                     reason=not_applied or UNSET,
@@ -100,10 +134,19 @@ class SyntheticRun:
             per_rank={rank: self._rank_parts(rank) for rank in range(self.generation.world_size)},
         )
         manifest = written[0]
-        self.journal.add(RootRecord(step=self.step, state_root=manifest.state_root, rank_roots=manifest.rank_roots))
+        self.journal.add(
+            RootRecord(
+                step=self.step, state_root=manifest.state_root, rank_roots=manifest.rank_roots
+            )
+        )
         self.journal.sync()
         return self.repository.commit(
-            manifests=[written], milestone=False, journal_head=head or chain, journal_lines=lines, writer=WRITER, clock=self.clock
+            manifests=[written],
+            milestone=False,
+            journal_head=head or chain,
+            journal_lines=lines,
+            writer=WRITER,
+            clock=self.clock,
         )
 
     def root(self, step: int) -> str:
@@ -112,14 +155,24 @@ class SyntheticRun:
 
     def _parts(self, step: int) -> list[Part]:
         whole = -(-self.piece_bytes // 32)
-        weights = b"".join(hashlib.sha256(b"%d/%d" % (step, i)).digest() for i in range(whole))[: self.piece_bytes]
+        weights = b"".join(hashlib.sha256(b"%d/%d" % (step, i)).digest() for i in range(whole))[
+            : self.piece_bytes
+        ]
         return [
-            Part(Piece(pointer="/model/w", dtype="uint8", shape=(self.piece_bytes,)), memoryview(weights)),
+            Part(
+                Piece(pointer="/model/w", dtype="uint8", shape=(self.piece_bytes,)),
+                memoryview(weights),
+            ),
             Part(Piece(pointer="/step", dtype="py:int"), memoryview(str(step).encode())),
         ]
 
     def _rank_parts(self, rank: int) -> list[Part]:
-        return [Part(Piece(pointer="/random/torch", dtype="uint8", shape=(4,), scope="rank"), memoryview(b"rng%d" % rank))]
+        return [
+            Part(
+                Piece(pointer="/random/torch", dtype="uint8", shape=(4,), scope="rank"),
+                memoryview(b"rng%d" % rank),
+            )
+        ]
 
 
 def uninterrupted(tier: Tier, num_steps: int = 12, every: int = 3) -> SyntheticRun:
@@ -133,7 +186,9 @@ def uninterrupted(tier: Tier, num_steps: int = 12, every: int = 3) -> SyntheticR
 
 
 def interrupted(tier: Tier) -> SyntheticRun:
-    """The same twelve steps in three generations, the last on two ranks; steps 7, 8 and 10 were done twice."""
+    """The same twelve steps in three generations, the last on two ranks; steps 7, 8 and 10 were
+    done twice.
+    """
     run = SyntheticRun(tier)
     run.begin()
     run.train(3)

@@ -1,4 +1,6 @@
-"""Ranks as threads of this process: an Exchange whose collectives hand tensors over at a barrier, and a way to run all ranks at once."""
+"""Ranks as threads of this process: an Exchange whose collectives hand tensors over at a barrier,
+and a way to run all ranks at once.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,9 @@ WAIT_S = 20.0
 
 
 class Meeting:
-    """One group: whoever waits here fails as soon as a member goes, or when somebody does not come in time."""
+    """One group: whoever waits here fails as soon as a member goes, or when somebody does not come
+    in time.
+    """
 
     def __init__(self, world_size: int) -> None:
         self.barrier = threading.Barrier(world_size, timeout=WAIT_S)
@@ -27,7 +31,9 @@ class Meeting:
         self.store = HashStore()
 
     def break_up(self) -> None:
-        """Fail those who wait or will; not those who have met and are just leaving, whom Barrier.abort would fail, too."""
+        """Fail those who wait or will; not those who have met and are just leaving, whom
+        Barrier.abort would fail, too.
+        """
         with self.barrier._cond:  # type: ignore[attr-defined]
             self.barrier._cond.wait_for(lambda: self.barrier._state != 1, WAIT_S)  # type: ignore[attr-defined]
         self.barrier.abort()
@@ -99,22 +105,34 @@ class ThreadExchange(Exchange):
         tensor.copy_(torch.stack(self._swap(tensor, torch.Tensor.clone)).sum(0))
 
     def scatter(
-        self, frames: torch.Tensor, sent: list[int], received: list[int], out: torch.Tensor | None = None, *, skip_own: bool = False
+        self,
+        frames: torch.Tensor,
+        sent: list[int],
+        received: list[int],
+        out: torch.Tensor | None = None,
+        *,
+        skip_own: bool = False,
     ) -> torch.Tensor:
-        assert frames.dtype == torch.uint8 and frames.numel() == sum(sent), "what is sent is what was announced"
+        assert frames.dtype == torch.uint8 and frames.numel() == sum(sent), (
+            "what is sent is what was announced"
+        )
         arrived = self._swap(torch.split(frames, sent), lambda theirs: theirs[self.rank].clone())
         assert [part.numel() for part in arrived] == received, "what arrives is what was expected"
         if skip_own:
             arrived[self.rank].fill_(0xFF)
         return torch.cat(arrived) if out is None else torch.cat(arrived, out=out)
 
-    def gather(self, part: torch.Tensor, out: torch.Tensor | None = None, *, aside: bool = False) -> torch.Tensor:
+    def gather(
+        self, part: torch.Tensor, out: torch.Tensor | None = None, *, aside: bool = False
+    ) -> torch.Tensor:
         parts = self._swap(part, torch.Tensor.clone)
         assert len({(p.dtype, p.numel()) for p in parts}) == 1, "all parts are equally long"
         return torch.cat(parts) if out is None else torch.cat(parts, out=out)
 
     def _swap(self, mine: Any, take: Callable[[Any], torch.Tensor]) -> list[torch.Tensor]:
-        """What `take` makes of everybody's; nobody goes on, and writes to what it gave, before all have taken."""
+        """What `take` makes of everybody's; nobody goes on, and writes to what it gave, before all
+        have taken.
+        """
         if self._meeting is None:
             raise ExchangeFailed("the ranks are not connected")
         try:
@@ -128,7 +146,10 @@ class ThreadExchange(Exchange):
 
 
 def all_ranks(world_size: int, act: Callable[[Exchange], T]) -> list[T]:
-    """Run `act` on every rank at once; the results in rank order. The first failure that is no consequence of another's is raised."""
+    """Run `act` on every rank at once; the results in rank order.
+
+    The first failure that is no consequence of another's is raised.
+    """
     hub = Hub(world_size)
 
     def one(rank: int) -> T:
@@ -149,4 +170,7 @@ def all_ranks(world_size: int, act: Callable[[Exchange], T]) -> list[T]:
 
 def bits_of(tensors: Sequence[torch.Tensor]) -> list[bytes]:
     """The bytes of each tensor."""
-    return [tensor.detach().contiguous().flatten().view(torch.uint8).numpy().tobytes() for tensor in tensors]
+    return [
+        tensor.detach().contiguous().flatten().view(torch.uint8).numpy().tobytes()
+        for tensor in tensors
+    ]

@@ -1,4 +1,7 @@
-"""Real node agents in threads of the test process, for the in-process tier. Workers reach them over the usual socket."""
+"""Real node agents in threads of the test process, for the in-process tier.
+
+Workers reach them over the usual socket.
+"""
 
 import os
 import threading
@@ -19,7 +22,9 @@ class ThreadedAgent(threading.Thread):
         self.directory = directory
         self._lock, clock, path = AgentLock(), SystemClock(), address(directory, lineage)
         assert self._lock.take(path, clock, 10), f"another agent serves {directory}"
-        self._agent = Coordinator(RunFolder(directory, clock, SystemNonces(), lineage), self._lock, listen(path))
+        self._agent = Coordinator(
+            RunFolder(directory, clock, SystemNonces(), lineage), self._lock, listen(path)
+        )
 
     def run(self):
         try:
@@ -39,8 +44,11 @@ def use(patch):
 
     def start(module, args, env, log):
         directory, lineage, first_rank = args
-        assert first_rank == "0", "the agents of further nodes need real processes: mark the test `long`"
-        # On a busy machine, a writer thread of the lowest priority would keep the GIL from the test, and fall behind its snapshots.
+        assert first_rank == "0", (
+            "the agents of further nodes need real processes: mark the test `long`"
+        )
+        # On a busy machine, a writer thread of the lowest priority would keep the GIL from the
+        # test, and fall behind its snapshots.
         patch.setattr(os, "setpriority", lambda *_: None)
         agent = ThreadedAgent(directory, lineage)
         agent.start()
@@ -48,12 +56,17 @@ def use(patch):
         return os.getpid()
 
     patch.setattr("unbroken.agent.channel.start_module", start)
-    patch.setattr("unbroken.agent.service.print", lambda *_, **__: None, raising=False)  # the agent's log is not the test's output
+    # The agent's log is not the test's output.
+    patch.setattr("unbroken.agent.service.print", lambda *_, **__: None, raising=False)
 
 
 def stop(directory=None):
     """End the agents of a folder, or all of them, in good order. Returns True if there were any."""
-    found = [agent for agent in _serving if directory is None or agent.directory == identity_of(str(directory))]
+    found = [
+        agent
+        for agent in _serving
+        if directory is None or agent.directory == identity_of(str(directory))
+    ]
     for agent in found:
         _serving.remove(agent)
         agent.stop()

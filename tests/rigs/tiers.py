@@ -20,7 +20,9 @@ WRAPPED = ("", "retry", "limit", "fault", "all")
 Maker = Callable[[], Tier]
 
 
-def maker(kind: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Maker:
+def maker(
+    kind: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Maker:
     """Makes tiers that all show one place, as those of several processes do."""
     if kind == "disk":
         return lambda: DiskTier(str(tmp_path / "root"))
@@ -28,7 +30,9 @@ def maker(kind: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch
         memory = MemoryTier()
         return lambda: memory
     server = request.getfixturevalue("s3") if kind == "object-s3" else None
-    pytest.importorskip("obstore", reason="obstore is not installed: pip install 'unbroken[object]'")
+    pytest.importorskip(
+        "obstore", reason="obstore is not installed: pip install 'unbroken[object]'"
+    )
     from unbroken.store.tiers.object import ObjectTier
 
     url = f"memory://{SystemNonces().nonce()}"
@@ -40,7 +44,9 @@ def maker(kind: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch
 
 
 def wrapped(tier: Tier, wrapper: str) -> Tier:
-    """The tier behind a wrapper; "all": each call first fails once, or loses its answer, and is tried again."""
+    """The tier behind a wrapper; "all": each call first fails once, or loses its answer, and is
+    tried again.
+    """
     if wrapper == "retry":
         return RetryTier(tier, total_s=5, first_s=0.01)
     if wrapper == "limit":

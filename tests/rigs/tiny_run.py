@@ -1,4 +1,6 @@
-"""A very small training in this very process, the end of its agent, and damage to what it left on disk."""
+"""A very small training in this very process, the end of its agent, and damage to what it left on
+disk.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +27,18 @@ DATA_SEED = 1
 
 
 class Tiny(nn.Module):
-    """Two linear layers with batch statistics and dropout; `frozen` never changes, so that checkpoints share its chunk.
+    """Two linear layers with batch statistics and dropout; `frozen` never changes, so that
+    checkpoints share its chunk.
 
-    With a width above 4096 the first layer and its moments have chunks of their own, which change with every step.
+    With a width above 4096 the first layer and its moments have chunks of their own, which change
+    with every step.
     """
 
     def __init__(self, width: int = 3, dtype: torch.dtype = torch.float32) -> None:
         super().__init__()
-        self.body = nn.Sequential(nn.Linear(4, width), nn.BatchNorm1d(width), nn.Dropout(0.1), nn.Linear(width, 2))
+        self.body = nn.Sequential(
+            nn.Linear(4, width), nn.BatchNorm1d(width), nn.Dropout(0.1), nn.Linear(width, 2)
+        )
         self.frozen = nn.Parameter(torch.randn(150, 150), requires_grad=False)
         self.to(dtype)
 
@@ -44,10 +50,14 @@ class Tiny(nn.Module):
 def samples(n: int = 64) -> TensorDataset:
     """Features and labels, always the same."""
     generator = torch.Generator().manual_seed(5)
-    return TensorDataset(torch.randn(n, 4, generator=generator), torch.randint(0, 2, (n,), generator=generator))
+    return TensorDataset(
+        torch.randn(n, 4, generator=generator), torch.randint(0, 2, (n,), generator=generator)
+    )
 
 
-def open_run(directory: Path, *, model: Any = None, width: int = 3, init_seed: int = 3, **options: Any) -> unbroken.Run:
+def open_run(
+    directory: Path, *, model: Any = None, width: int = 3, init_seed: int = 3, **options: Any
+) -> unbroken.Run:
     """A Run over Tiny, AdamW and eight samples per step; any argument of Run may be replaced."""
     torch.manual_seed(init_seed)
     if model is None:
@@ -101,7 +111,9 @@ def agent_pid(directory: Path) -> int | None:
 
 
 def end_agent(directory: Path) -> None:
-    """End the folder's agent in good order, as it would by itself after a while: its memory slots are gone then."""
+    """End the folder's agent in good order, as it would by itself after a while: its memory slots
+    are gone then.
+    """
     threaded_agents.stop(directory)
     if (pid := agent_pid(directory)) is not None:
         kill(pid, signal.SIGINT)
@@ -114,12 +126,21 @@ def commits(directory: Path) -> tuple[CommitEntry, ...]:
 
 def packs_of(directory: Path, commit: CommitEntry) -> set[str]:
     """Paths of the packs that a checkpoint needs."""
-    return {chunk.pack for manifest in Repository.open(DiskTier(str(directory))).manifests(commit) for chunk in manifest.chunks}
+    return {
+        chunk.pack
+        for manifest in Repository.open(DiskTier(str(directory))).manifests(commit)
+        for chunk in manifest.chunks
+    }
 
 
 def own_pack(directory: Path, commit: CommitEntry) -> str:
     """Path of the one pack that a checkpoint brought with it and that no other needs."""
-    others = {pack for other in commits(directory) if other.step != commit.step for pack in packs_of(directory, other)}
+    others = {
+        pack
+        for other in commits(directory)
+        if other.step != commit.step
+        for pack in packs_of(directory, other)
+    }
     (own,) = packs_of(directory, commit) - others
     return own
 
@@ -144,7 +165,9 @@ def flip(path: Path, offset: int, bit: int = 0) -> bytes:
 
 
 def damage_newest(directory: Path) -> tuple[CommitEntry, str]:
-    """Change the first data byte of the newest checkpoint's own pack; that checkpoint and the pack's path."""
+    """Change the first data byte of the newest checkpoint's own pack; that checkpoint and the
+    pack's path.
+    """
     newest = commits(directory)[-1]
     pack = own_pack(directory, newest)
     flip(directory / pack, 4096)

@@ -15,12 +15,31 @@ from tests.rigs.warm import WarmProcess
 SCRIPT = "tests/scripts/torture.py"
 
 
-def reference(directory: Path, steps: int, *, ranks: int = 1, seed: int = 1, **env: str) -> dict[str, Any]:
+def reference(
+    directory: Path, steps: int, *, ranks: int = 1, seed: int = 1, **env: str
+) -> dict[str, Any]:
     """An uninterrupted run of plain processes; rank 0's last line of output."""
     out = run_ranks([str(ROOT / SCRIPT), str(directory), str(steps), str(seed)], ranks, env)
     return json.loads(out[0].splitlines()[-1])
 
 
-def launch(directory: Path, steps: int, *, ranks: int, seed: int = 1, faults: Sequence[Mapping[str, Any]] = (), **env: str) -> WarmProcess:
+def launch(
+    directory: Path,
+    steps: int,
+    *,
+    ranks: int,
+    seed: int = 1,
+    faults: Sequence[Mapping[str, Any]] = (),
+    **env: str,
+) -> WarmProcess:
     """The same under `unbroken run`, with faults."""
-    return start_job(ROOT / SCRIPT, directory, steps, seed, ranks=ranks, faults=faults, fault_log=f"{directory}.faults", env=env)
+    return start_job(
+        ROOT / SCRIPT,
+        directory,
+        steps,
+        seed,
+        ranks=ranks,
+        faults=faults,
+        fault_log=f"{directory}.faults",
+        env=env,
+    )

@@ -1,4 +1,7 @@
-"""Small training scripts whose state is hard to resume. They use plain PyTorch only; `tests.rigs.resuming` runs them."""
+"""Small training scripts whose state is hard to resume.
+
+They use plain PyTorch only; `tests.rigs.resuming` runs them.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,10 @@ STEPS = 8
 
 @dataclass
 class Script:
-    """The objects of a script. `after` runs after each optimizer step; `inputs` transforms each batch."""
+    """The objects of a script.
+
+    `after` runs after each optimizer step; `inputs` transforms each batch.
+    """
 
     model: Any
     optimizer: Any
@@ -30,7 +36,9 @@ class Script:
         return (self.model(self.inputs(x, step)) - 1).square().mean()
 
 
-def script(*layers: nn.Module, optimizer: Callable[[Any], Any] = lambda p: AdamW(p, lr=0.02), **rest: Any) -> Script:
+def script(
+    *layers: nn.Module, optimizer: Callable[[Any], Any] = lambda p: AdamW(p, lr=0.02), **rest: Any
+) -> Script:
     """Put `layers` between two linear layers of width 4."""
     model = nn.Sequential(nn.Linear(4, 4), *layers, nn.Tanh(), nn.Linear(4, 4))
     return Script(model, optimizer(list(model.parameters())), **rest)
@@ -45,7 +53,12 @@ def scheduled(make: Callable[[Any], Any]) -> Script:
 class Layer(nn.Module):
     """A layer with one buffer `b`, whose forward is `compute(layer, x)`."""
 
-    def __init__(self, buffer: torch.Tensor | None, compute: Callable[[Any, torch.Tensor], Any], persistent: bool = True) -> None:
+    def __init__(
+        self,
+        buffer: torch.Tensor | None,
+        compute: Callable[[Any, torch.Tensor], Any],
+        persistent: bool = True,
+    ) -> None:
         super().__init__()
         self.register_buffer("b", buffer, persistent=persistent)
         self.compute, self.length = compute, 2
@@ -88,7 +101,9 @@ class ActNorm(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.shift, self.is_set = nn.Parameter(torch.zeros(4)), False
-        self.register_load_state_dict_post_hook(lambda module, keys: setattr(module, "is_set", True))
+        self.register_load_state_dict_post_hook(
+            lambda module, keys: setattr(module, "is_set", True)
+        )
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         if not self.is_set:
@@ -160,7 +175,9 @@ class MasterWeights(Optimizer):
         self.inner = AdamW([p.detach().double() for p in parameters], lr=0.02)
 
     def step(self, closure: Any = None) -> Any:
-        pairs = list(zip(self.param_groups[0]["params"], self.inner.param_groups[0]["params"], strict=True))
+        pairs = list(
+            zip(self.param_groups[0]["params"], self.inner.param_groups[0]["params"], strict=True)
+        )
         for parameter, master in pairs:
             master.grad = parameter.grad.double()
         self.inner.step()
@@ -195,13 +212,17 @@ def at_step_3(action: Callable[[Script], Any]) -> Callable[[Script, int], Any]:
 def unfreezing(action: Callable[[Any, list[Any]], Any]) -> Script:
     made = script(optimizer=lambda p: AdamW(p[2:], lr=0.02))
     made.model[0].requires_grad_(False)
-    made.after = at_step_3(lambda s: action(s.optimizer, list(s.model[0].requires_grad_().parameters())))
+    made.after = at_step_3(
+        lambda s: action(s.optimizer, list(s.model[0].requires_grad_().parameters()))
+    )
     return made
 
 
 def widen_head(made: Script) -> None:
     head = made.model[-1]
-    head.weight, head.bias = (nn.Parameter(torch.cat([p, p[:1]]).detach()) for p in (head.weight, head.bias))
+    head.weight, head.bias = (
+        nn.Parameter(torch.cat([p, p[:1]]).detach()) for p in (head.weight, head.bias)
+    )
     made.optimizer.param_groups[0]["params"][2:] = head.parameters()
 
 
@@ -216,12 +237,18 @@ def grow_extras(made: Script, step: int) -> None:
     extras["history"].append(bias.clone())
     extras["best"] = min(extras["best"], bias.sum())
     extras["args"].seen += 1
-    bias += 0.01 * (extras["bank"].mean(0) + sum(extras["history"]) + extras["best"] + extras["args"].seen)
+    bias += 0.01 * (
+        extras["bank"].mean(0) + sum(extras["history"]) + extras["best"] + extras["args"].seen
+    )
 
 
 def embedding(optimizer: Callable[[Any], Any]) -> Script:
     model = nn.Embedding(40, 2, sparse=True)
-    return Script(model, optimizer(model.parameters()), inputs=lambda x, step: (x[:, 0] * 99).long().remainder(40).unique())
+    return Script(
+        model,
+        optimizer(model.parameters()),
+        inputs=lambda x, step: (x[:, 0] * 99).long().remainder(40).unique(),
+    )
 
 
 SCRIPTS: dict[str, Callable[[], Script]] = {
@@ -238,16 +265,30 @@ SCRIPTS: dict[str, Callable[[], Script]] = {
     "non-persistent buffer filled late": lambda: script(Layer(None, centre, persistent=False)),
     "buffer grows": lambda: script(Layer(torch.zeros(0, 4), remember)),
     "buffer resized in place": lambda: script(Layer(torch.zeros(0), observe)),
-    "cache grows": lambda: script(Layer(torch.arange(2.0), positions, persistent=False), inputs=lambda x, step: x[: 2 + step % 5]),
+    "cache grows": lambda: script(
+        Layer(torch.arange(2.0), positions, persistent=False),
+        inputs=lambda x, step: x[: 2 + step % 5],
+    ),
     "parameter grows": lambda: script(after=at_step_3(widen_head)),
     "parameter appears": lambda: script(nn.Linear(4, 4, bias=False), after=at_step_3(add_bias)),
     "extras grow": lambda: script(
-        extras={"bank": torch.zeros(1, 4), "history": [torch.zeros(4)], "best": 9.0, "args": Namespace(seen=0)}, after=grow_extras
+        extras={
+            "bank": torch.zeros(1, 4),
+            "history": [torch.zeros(4)],
+            "best": 9.0,
+            "args": Namespace(seen=0),
+        },
+        after=grow_extras,
     ),
-    "group added": lambda: unfreezing(lambda optimizer, new: optimizer.add_param_group({"params": new[::-1], "lr": 0.005})),
-    "group extended": lambda: unfreezing(lambda optimizer, new: optimizer.param_groups[0]["params"].extend(new)),
+    "group added": lambda: unfreezing(
+        lambda optimizer, new: optimizer.add_param_group({"params": new[::-1], "lr": 0.005})
+    ),
+    "group extended": lambda: unfreezing(
+        lambda optimizer, new: optimizer.param_groups[0]["params"].extend(new)
+    ),
     "group removed": lambda: script(
-        optimizer=lambda p: AdamW([{"params": p[:2]}, {"params": p[2:]}]), after=at_step_3(lambda s: s.optimizer.param_groups.pop(0))
+        optimizer=lambda p: AdamW([{"params": p[:2]}, {"params": p[2:]}]),
+        after=at_step_3(lambda s: s.optimizer.param_groups.pop(0)),
     ),
     "count in group": lambda: script(optimizer=CountsInGroup),
     "expert counts": lambda: script(Layer(torch.zeros(4, dtype=torch.int64), count_experts)),

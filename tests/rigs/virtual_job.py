@@ -1,4 +1,7 @@
-"""A job of several launchers on a virtual clock. The election, the membership, the launchers' rule and the lease are the real code."""
+"""A job of several launchers on a virtual clock.
+
+The election, the membership, the launchers' rule and the lease are the real code.
+"""
 
 import math
 import random
@@ -28,9 +31,22 @@ class Unreachable:
 
 class Launcher:
     def __init__(self, world, name, rate, **fields):
-        self.world, self.name, self.rate, self.offset_s = world, name, rate, random.Random(name).uniform(-1e5, 1e5)
-        self.node = NodeState(**{"id": name, "host": f"host-{name}", "address": name, "workers": 2, "config": CONFIG} | fields)
-        self.election = Election(name, Leader(id="a", host="a", job="a"), lambda: Leader(id=name, host=name), world.rules.timeouts)
+        self.world, self.name, self.rate, self.offset_s = (
+            world,
+            name,
+            rate,
+            random.Random(name).uniform(-1e5, 1e5),
+        )
+        self.node = NodeState(
+            **{"id": name, "host": f"host-{name}", "address": name, "workers": 2, "config": CONFIG}
+            | fields
+        )
+        self.election = Election(
+            name,
+            Leader(id="a", host="a", job="a"),
+            lambda: Leader(id=name, host=name),
+            world.rules.timeouts,
+        )
         self.last, self.started, self.stores, self.starts = None, JobState(), 0, 0
         self.take_role()
 
@@ -43,29 +59,42 @@ class Launcher:
 
     def take_role(self):
         self.leader, self.job, self.heard_s, self.inbox = self.election.leader, None, self.now_s, {}
-        self.membership = self.election.is_leader and Membership(self.node, self.world.rules, self.world.options, self.now_s, self.last)
+        self.membership = self.election.is_leader and Membership(
+            self.node, self.world.rules, self.world.options, self.now_s, self.last
+        )
 
     def tick(self):
         world, now_s = self.world, self.now_s
         self.set(beat=self.node.beat + 1)
         is_closed = self.lead() if self.membership else self.follow()
         self.last = self.job or self.last
-        self.obey(None if is_closed or now_s - self.heard_s > world.rules.timeouts.node_s else self.job)
+        self.obey(
+            None if is_closed or now_s - self.heard_s > world.rules.timeouts.node_s else self.job
+        )
         lease = world.lease if world.reaches(self.name, STORAGE) else Unreachable()
         try:
             if self.membership:
                 self.election.renew(now_s, lease, has_nodes=not self.job.absent)
             elif self.election.leader == self.leader:
-                self.election.watch(now_s, lease, silent_s=now_s - self.heard_s, is_closed=is_closed)
+                self.election.watch(
+                    now_s, lease, silent_s=now_s - self.heard_s, is_closed=is_closed
+                )
         except Transient:
             pass
         if self.election.leader != self.leader:
             self.take_role()
 
     def lead(self):
-        closed = [name for name in self.inbox if name in self.world.exited and self.world.reaches(name, self.name)]
+        closed = [
+            name
+            for name in self.inbox
+            if name in self.world.exited and self.world.reaches(name, self.name)
+        ]
         job = self.membership.update(
-            self.now_s, [self.node, *self.inbox.values()], closed, may_start=self.election.is_confirmed(self.now_s)
+            self.now_s,
+            [self.node, *self.inbox.values()],
+            closed,
+            may_start=self.election.is_confirmed(self.now_s),
         )
         self.job, self.heard_s = replace(job, leader=self.leader), self.now_s
         return False
@@ -90,7 +119,13 @@ class Launcher:
         match action_for(self.node, job, self.started):
             case "start":
                 self.started, self.starts = job, self.starts + 1
-                self.set(status="running", round=job.round, index=job.index_of(self.name), failure=None, store_port=0)
+                self.set(
+                    status="running",
+                    round=job.round,
+                    index=job.index_of(self.name),
+                    failure=None,
+                    store_port=0,
+                )
             case "skip":
                 self.set(status="waiting", round=job.round, failure=None, store_port=0)
             case "pause":
@@ -105,7 +140,12 @@ class Launcher:
             case _ if self.node.stays and not self.node.store_port:
                 self.stores += 1
                 self.set(store_port=self.stores)
-            case _ if job and job.first == self.name and not self.node.store_port and self.node.status != "running":
+            case _ if (
+                job
+                and job.first == self.name
+                and not self.node.store_port
+                and self.node.status != "running"
+            ):
                 self.stores += 1
                 self.set(store_port=self.stores)
 
@@ -121,7 +161,10 @@ class VirtualJob:
 
     def __init__(self, names="abc", *, tick_s=0.25, options=None, rates=None, stays=False, **rules):
         self.stays = stays
-        self.rules, self.options = Rules(**{"min_nodes": 3, "max_nodes": 3} | rules), options or Options()
+        self.rules, self.options = (
+            Rules(**{"min_nodes": 3, "max_nodes": 3} | rules),
+            options or Options(),
+        )
         self.now_s, self.tick_s, self.launchers, self.rates = 0.0, tick_s, {}, rates or {}
         self.frozen, self.exited, self.cut = set(), set(), set()
         self.lease = TierRegister(MemoryTier(), "leaders/job")
@@ -130,7 +173,9 @@ class VirtualJob:
         self.run(6 * tick_s)
 
     def add(self, name, **fields):
-        self.launchers[name] = Launcher(self, name, self.rates.get(name, 1), **{"stays": self.stays} | fields)
+        self.launchers[name] = Launcher(
+            self, name, self.rates.get(name, 1), **{"stays": self.stays} | fields
+        )
 
     def set(self, name, **fields):
         self.launchers[name].set(**fields)
@@ -138,17 +183,31 @@ class VirtualJob:
     def fail(self, name, code, error):
         rank = 2 * self.launchers[name].node.index
         kind = kind_of(error.partition(": ")[2]) if code > 0 else "unknown"
-        self.set(name, status="waiting", failure=replace(STOPPED, codes=((rank, code),), rank=rank, error=error, kind=kind))
+        self.set(
+            name,
+            status="waiting",
+            failure=replace(STOPPED, codes=((rank, code),), rank=rank, error=error, kind=kind),
+        )
 
     def reaches(self, source, target):
         return (source, target) not in self.cut
 
     def isolate(self, names, others):
-        self.cut |= {pair for name in names for other in others if other not in names for pair in ((name, other), (other, name))}
+        self.cut |= {
+            pair
+            for name in names
+            for other in others
+            if other not in names
+            for pair in ((name, other), (other, name))
+        }
 
     @property
     def active(self):
-        return [one for name, one in self.launchers.items() if name not in self.frozen and name not in self.exited]
+        return [
+            one
+            for name, one in self.launchers.items()
+            if name not in self.frozen and name not in self.exited
+        ]
 
     def run(self, seconds):
         for _ in range(math.ceil(seconds / self.tick_s)):
@@ -160,7 +219,10 @@ class VirtualJob:
     @property
     def state(self):
         """As the newest leader has it."""
-        return max((one.last for one in self.launchers.values() if one.last), key=lambda job: (job.leader.term, self._is_current(job)))
+        return max(
+            (one.last for one in self.launchers.values() if one.last),
+            key=lambda job: (job.leader.term, self._is_current(job)),
+        )
 
     def _is_current(self, job):
         return job is self.launchers[job.leader.id].last
@@ -175,7 +237,11 @@ class VirtualJob:
         found = []
         for name, job in running.items():
             names = [member.id for member in job.members]
-            is_whole = name == names[0] and all(other in running and running[other].store == job.store for other in names)
-            if is_whole and all(self.reaches(one, other) for one in names for other in (*names, STORAGE)):
+            is_whole = name == names[0] and all(
+                other in running and running[other].store == job.store for other in names
+            )
+            if is_whole and all(
+                self.reaches(one, other) for one in names for other in (*names, STORAGE)
+            ):
                 found.append(job)
         return found

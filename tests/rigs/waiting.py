@@ -1,4 +1,6 @@
-"""How tests order events without sleeping: wait for a condition, wait for a process's exit, or hold a process at a failpoint."""
+"""How tests order events without sleeping: wait for a condition, wait for a process's exit, or hold
+a process at a failpoint.
+"""
 
 import contextlib
 import os
@@ -23,9 +25,11 @@ def wait_until(condition, what, timeout_s=TIMEOUT_S, *, every_s=0.005):
 
 
 def wait_for_exit(*pids, timeout_s=TIMEOUT_S):
-    """Wait until these processes have exited, and so have closed their sockets and released their locks.
+    """Wait until these processes have exited, and so have closed their sockets and released their
+    locks.
 
-    The state in /proc is not enough: it shows a zombie as soon as the main thread has ended, while other threads still hold the files.
+    The state in /proc is not enough: it shows a zombie as soon as the main thread has ended, while
+    other threads still hold the files.
     """
     deadline = time.monotonic() + timeout_s
     for pid in pids:
@@ -36,14 +40,18 @@ def wait_for_exit(*pids, timeout_s=TIMEOUT_S):
         try:
             exits = select.poll()
             exits.register(descriptor, select.POLLIN)
-            assert exits.poll(max(deadline - time.monotonic(), 0) * 1000), f"process {pid} has not exited within {timeout_s:g} s"
+            assert exits.poll(max(deadline - time.monotonic(), 0) * 1000), (
+                f"process {pid} has not exited within {timeout_s:g} s"
+            )
         finally:
             os.close(descriptor)
 
 
 def kill(pid, number=signal.SIGKILL):
     """Send a signal that ends a process, and wait for its exit."""
-    assert pid != os.getpid(), "an in-process test kills its agent, which is a thread: avoid that, or mark the test `long`"
+    assert pid != os.getpid(), (
+        "an in-process test kills its agent, which is a thread: avoid that, or mark the test `long`"
+    )
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, number)
     wait_for_exit(pid)

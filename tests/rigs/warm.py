@@ -1,6 +1,8 @@
-"""Start test processes in milliseconds by forking them from a server that has imported torch and the package.
+"""Start test processes in milliseconds by forking them from a server that has imported torch and
+the package.
 
-The server is the product's own. test_examples.py, test_demo.py and test_forkserver.py cover processes and launchers that start cold.
+The server is the product's own. test_examples.py, test_demo.py and test_forkserver.py cover
+processes and launchers that start cold.
 """
 
 from __future__ import annotations
@@ -33,7 +35,15 @@ def search_path() -> str:
 @cache
 def server(paths: str) -> ForkServer:
     """This test process's own, started when it is first needed."""
-    one = ForkServer(("torch", "torch._dynamo", "unbroken.training.run_loop.run", "unbroken.cluster.launch", "unbroken.cli.app"))
+    one = ForkServer(
+        (
+            "torch",
+            "torch._dynamo",
+            "unbroken.training.run_loop.run",
+            "unbroken.cluster.launch",
+            "unbroken.cli.app",
+        )
+    )
     before = os.environ.get("PYTHONPATH")
     os.environ["PYTHONPATH"] = paths
     folder = os.getcwd()
@@ -62,16 +72,31 @@ def _remove(folder: Path, owner: int) -> None:
 
 
 class WarmProcess(ForkedProcess):
-    """What tests ask of a `Popen(["python", *command], text=True)` in the checkout. Its output goes to `out` and `err` in a folder."""
+    """What tests ask of a `Popen(["python", *command], text=True)` in the checkout.
 
-    def __init__(self, command: Sequence[str], env: Mapping[str, str], folder: Path | None = None, cwd: Path | str = CHECKOUT) -> None:
+    Its output goes to `out` and `err` in a folder.
+    """
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        env: Mapping[str, str],
+        folder: Path | None = None,
+        cwd: Path | str = CHECKOUT,
+    ) -> None:
         if folder is None:
             folder = Path(tempfile.mkdtemp(prefix="process"))
-            weakref.finalize(self, _remove, folder, os.getpid())  # TemporaryDirectory would warn, in whichever test is running then
+            # TemporaryDirectory would warn, in whichever test is running then.
+            weakref.finalize(self, _remove, folder, os.getpid())
         self._out, self._err = folder / "out", folder / "err"
         for path in (self._out, self._err):  # a test may look before the process writes
             path.touch()
-        order = Order(argv=("-m", "tests.rigs.warm_main", str(cwd), *command), env=dict(env), stdout=str(self._out), stderr=str(self._err))
+        order = Order(
+            argv=("-m", "tests.rigs.warm_main", str(cwd), *command),
+            env=dict(env),
+            stdout=str(self._out),
+            stderr=str(self._err),
+        )
         paths = dict.fromkeys([*env["PYTHONPATH"].split(os.pathsep), CHECKOUT])
         super().__init__(server(os.pathsep.join(paths)).fork(order))
         atexit.register(_kill_child, self.pid)  # a test that failed may not have ended it
@@ -96,14 +121,22 @@ class WarmProcess(ForkedProcess):
 
 
 def start_python(
-    *args: str | Path, env: Mapping[str, str] | None = None, folder: Path | None = None, cwd: Path | str = CHECKOUT
+    *args: str | Path,
+    env: Mapping[str, str] | None = None,
+    folder: Path | None = None,
+    cwd: Path | str = CHECKOUT,
 ) -> WarmProcess:
-    """Start `python *args` in a session of its own. `env` is added to this process's environment."""
+    """Start `python *args` in a session of its own.
+
+    `env` is added to this process's environment.
+    """
     env = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": search_path()} | dict(env or {})
     return WarmProcess([*map(str, args)], env, folder, cwd)
 
 
-def run_python(*args: str | Path, env: Mapping[str, str] | None = None, cwd: Path | str = CHECKOUT) -> subprocess.CompletedProcess[str]:
+def run_python(
+    *args: str | Path, env: Mapping[str, str] | None = None, cwd: Path | str = CHECKOUT
+) -> subprocess.CompletedProcess[str]:
     """Run `python *args` to its end and capture its output."""
     process = start_python(*args, env=env, cwd=cwd)
     try:

@@ -1,6 +1,7 @@
 """Fork the agents of runs opened inside the test process from a server that has imported the agent.
 
-The imports cost more than most of these tests. Runs in other processes start their agents the normal way.
+The imports cost more than most of these tests. Runs in other processes start their agents the
+normal way.
 """
 
 from __future__ import annotations
@@ -34,8 +35,12 @@ _lock = threading.Lock()
 @functools.cache
 def _server() -> subprocess.Popen[str]:
     command = [sys.executable, __file__, ROOM_FOR_TITLES]
-    server = subprocess.Popen(command, env=agent_environment(), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-    atexit.register(lambda: os.getpid() == _OWNER and (server.kill(), server.__exit__(None, None, None)))
+    server = subprocess.Popen(
+        command, env=agent_environment(), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    )
+    atexit.register(
+        lambda: os.getpid() == _OWNER and (server.kill(), server.__exit__(None, None, None))
+    )
     return server
 
 
@@ -44,7 +49,11 @@ def start_warm(module: str, args: Sequence[str], env: Mapping[str, str], log: st
     if os.getpid() != _OWNER:  # a forked test may have set limits that its agent must inherit
         return start_module(module, args, env, log)
     with _lock:
-        print(json.dumps([module, args, dict(env), log, os.getcwd()]), file=_server().stdin, flush=True)
+        print(
+            json.dumps([module, args, dict(env), log, os.getcwd()]),
+            file=_server().stdin,
+            flush=True,
+        )
         return int(_server().stdout.readline())
 
 

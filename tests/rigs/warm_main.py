@@ -1,10 +1,13 @@
-"""Entry point of a warm process: `python -m tests.rigs.warm_main CWD [-c code | -m module | script] args...`.
+"""Entry point of a warm process: `python -m tests.rigs.warm_main CWD [-c code | -m module | script]
+args...`.
 
-A launcher would start a new interpreter as its fork server and import torch there. This process has imported torch already, so it forks
-that server from itself. Everything else in the launcher and the server is the product's code.
+A launcher would start a new interpreter as its fork server and import torch there. This process has
+imported torch already, so it forks that server from itself. Everything else in the launcher and the
+server is the product's code.
 
-Python takes 0.4 s to unload torch, longer than most of these processes work. With SKIP_TEARDOWN=1, they and the workers forked from them
-exit without that. tiers.py sets it for the real scenarios, so the long ones still see a crash during shutdown.
+Python takes 0.4 s to unload torch, longer than most of these processes work. With SKIP_TEARDOWN=1,
+they and the workers forked from them exit without that. tiers.py sets it for the real scenarios, so
+the long ones still see a crash during shutdown.
 """
 
 from __future__ import annotations
@@ -23,7 +26,9 @@ from unbroken.worker.restarting import exit_without_teardown
 
 
 def prefork_server() -> None:
-    """Fork the process that the first `ForkServer.open` will use, before the launcher has threads or signal handlers."""
+    """Fork the process that the first `ForkServer.open` will use, before the launcher has threads
+    or signal handlers.
+    """
     ours, theirs = Pipe()
     pid = os.fork()
     if pid == 0:
@@ -53,7 +58,10 @@ def preloads_torch(command: list[str]) -> bool:
     """Return True for a launcher whose fork server would import torch."""
     given = [value for flag, value in itertools.pairwise(command) if flag == "--preload"]
     modules = given[-1] if given else os.environ.get("UNBROKEN_PRELOAD", "torch")
-    return command[:3] in (["-m", "unbroken", "run"], ["-m", "unbroken", "materialize"]) and "torch" in modules.split(",")
+    return command[:3] in (
+        ["-m", "unbroken", "run"],
+        ["-m", "unbroken", "materialize"],
+    ) and "torch" in modules.split(",")
 
 
 def main(cwd: str, command: list[str]) -> None:

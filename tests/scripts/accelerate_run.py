@@ -19,7 +19,9 @@ EPOCHS = 3
 
 
 class Noisy(Dataset[tuple[torch.Tensor, torch.Tensor, torch.Tensor]]):
-    """Features that are drawn anew each time from the process's own streams, labels, and the sample's number."""
+    """Features that are drawn anew each time from the process's own streams, labels, and the
+    sample's number.
+    """
 
     def __len__(self) -> int:
         return NUM
@@ -29,7 +31,9 @@ class Noisy(Dataset[tuple[torch.Tensor, torch.Tensor, torch.Tensor]]):
         return base + 0.1 * torch.randn(4), torch.tensor(index % 2), torch.tensor(index)
 
 
-def train(directory: Path, *, fail_after: int = 0, epochs: int = EPOCHS, **options: Any) -> tuple[AcceleratedRun, list[tuple[int, int]]]:
+def train(
+    directory: Path, *, fail_after: int = 0, epochs: int = EPOCHS, **options: Any
+) -> tuple[AcceleratedRun, list[tuple[int, int]]]:
     """Train to the end; the run, and (update, sample) of all that this process has computed."""
     accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
     torch.manual_seed(5)
@@ -39,7 +43,15 @@ def train(directory: Path, *, fail_after: int = 0, epochs: int = EPOCHS, **optio
     loader = DataLoader(Noisy(), batch_size=2, shuffle=True)
     model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
     given = {"lose_at_most": "2 steps"} | options
-    run = follow(directory, accelerator, model=model, optimizer=optimizer, scheduler=scheduler, loader=loader, **given)
+    run = follow(
+        directory,
+        accelerator,
+        model=model,
+        optimizer=optimizer,
+        scheduler=scheduler,
+        loader=loader,
+        **given,
+    )
     seen = []
     for _ in run.epochs(epochs):
         optimizer.param_groups[0]["weight_decay"] *= 2  # must take effect once per epoch

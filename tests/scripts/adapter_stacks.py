@@ -1,8 +1,11 @@
-"""One small training under each stack that has an adapter. ADAPTER_STACK selects it, and the jobs come from `forked_ranks`.
+"""One small training under each stack that has an adapter.
+
+ADAPTER_STACK selects it, and the jobs come from `forked_ranks`.
 
 With arguments, `adapter_stacks.py FOLDER` trains once, as a command that knows nothing of unbroken.
 
-The model uses only element-wise operations and sums of two numbers, so its bits are the same on every CPU.
+The model uses only element-wise operations and sums of two numbers, so its bits are the same on
+every CPU.
 """
 
 import contextlib
@@ -29,7 +32,10 @@ from torch.utils.data import DataLoader
 from tests.rigs.device import DEVICE, init_process_group
 
 STEPS, STEPS_PER_EPOCH, OWN_CHECKPOINT = 12, 4, 4
-"""A step has two micro-batches of two samples on each rank. With `saves`, a stack writes its own checkpoint and ends at OWN_CHECKPOINT."""
+"""A step has two micro-batches of two samples on each rank.
+
+With `saves`, a stack writes its own checkpoint and ends at OWN_CHECKPOINT.
+"""
 
 UNMODIFIED = Path(__file__).with_name("unmodified")
 
@@ -85,12 +91,29 @@ def hugging_face(folder, saves, loads):
 
     net = Net()
     optimizer = sgd(net)
-    options = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "max_grad_norm": 0, "logging_steps": 1}
-    options |= {"save_strategy": "steps" if saves else "no", "save_steps": OWN_CHECKPOINT, "num_train_epochs": STEPS // STEPS_PER_EPOCH}
+    options = {
+        "per_device_train_batch_size": 2,
+        "gradient_accumulation_steps": 2,
+        "max_grad_norm": 0,
+        "logging_steps": 1,
+    }
+    options |= {
+        "save_strategy": "steps" if saves else "no",
+        "save_steps": OWN_CHECKPOINT,
+        "num_train_epochs": STEPS // STEPS_PER_EPOCH,
+    }
     options |= {"use_cpu": True, "ddp_backend": "gloo"} if DEVICE == "cpu" else {}
     args = TrainingArguments(str(folder / "out"), report_to="none", disable_tqdm=True, **options)
-    torch.serialization.register_package(0, lambda _: None, lambda storage, place: storage if place.startswith("cpu:") else None)
-    Trainer(net, args, train_dataset=Rows(), optimizers=(optimizer, halving(optimizer)), callbacks=[Hooks()]).train(loads or None)
+    torch.serialization.register_package(
+        0, lambda _: None, lambda storage, place: storage if place.startswith("cpu:") else None
+    )
+    Trainer(
+        net,
+        args,
+        train_dataset=Rows(),
+        optimizers=(optimizer, halving(optimizer)),
+        callbacks=[Hooks()],
+    ).train(loads or None)
     return net
 
 
@@ -111,11 +134,24 @@ def lightning(folder, saves, loads):
 
     module = Module()
     module.net = Net()
-    options = dict.fromkeys(("enable_progress_bar", "enable_model_summary", "enable_checkpointing"), False)
-    options |= {"devices": dist.get_world_size(), "strategy": "ddp", "accumulate_grad_batches": 2, "log_every_n_steps": 1}
+    options = dict.fromkeys(
+        ("enable_progress_bar", "enable_model_summary", "enable_checkpointing"), False
+    )
+    options |= {
+        "devices": dist.get_world_size(),
+        "strategy": "ddp",
+        "accumulate_grad_batches": 2,
+        "log_every_n_steps": 1,
+    }
     epochs = (OWN_CHECKPOINT if saves else STEPS) // STEPS_PER_EPOCH
-    trainer = pl.Trainer(accelerator=DEVICE, max_epochs=epochs, logger=pl.loggers.CSVLogger(folder), **options)
-    trainer.fit(module, DataLoader(Rows(), 2, shuffle=True), ckpt_path=folder / "own.ckpt" if loads else None)
+    trainer = pl.Trainer(
+        accelerator=DEVICE, max_epochs=epochs, logger=pl.loggers.CSVLogger(folder), **options
+    )
+    trainer.fit(
+        module,
+        DataLoader(Rows(), 2, shuffle=True),
+        ckpt_path=folder / "own.ckpt" if loads else None,
+    )
     if saves:
         trainer.save_checkpoint(folder / "own.ckpt")
     return module.net
@@ -130,11 +166,15 @@ def accelerate(folder, saves, loads):
     accelerator = Accelerator(cpu=DEVICE == "cpu", gradient_accumulation_steps=2)
     net = Net()
     optimizer = sgd(net)
-    model, optimizer, loader = accelerator.prepare(net, optimizer, DataLoader(Rows(), 2, shuffle=True))
+    model, optimizer, loader = accelerator.prepare(
+        net, optimizer, DataLoader(Rows(), 2, shuffle=True)
+    )
     run = None
     if "UNBROKEN_ATTACHMENT" in os.environ:
         options = {"start_from": str(folder / "weights.pt")} if loads else {}
-        run = follow(folder / "run", accelerator, model=model, optimizer=optimizer, loader=loader, **options)
+        run = follow(
+            folder / "run", accelerator, model=model, optimizer=optimizer, loader=loader, **options
+        )
     for _ in (run.epochs if run else range)(STEPS // STEPS_PER_EPOCH):
         net.begin_epoch()
         for batch in run.batches() if run else loader:
@@ -165,7 +205,9 @@ def plain_parts(folder, saves, loads):
 
 def loops(folder, saves, loads):
     model, *others = plain_parts(folder, saves, loads)
-    importlib.import_module("tests.scripts.unmodified.loops.accumulating").fit(model, *others, STEPS // STEPS_PER_EPOCH)
+    importlib.import_module("tests.scripts.unmodified.loops.accumulating").fit(
+        model, *others, STEPS // STEPS_PER_EPOCH
+    )
     return model.module
 
 
@@ -176,7 +218,9 @@ def follow(folder, saves, loads):
     import unbroken
 
     model, optimizer, scheduler, loader = plain_parts(folder, saves, loads)
-    run = unbroken.follow(folder / "run", model=model, optimizer=optimizer, scheduler=scheduler, loader=loader)
+    run = unbroken.follow(
+        folder / "run", model=model, optimizer=optimizer, scheduler=scheduler, loader=loader
+    )
     for _ in run.epochs(STEPS // STEPS_PER_EPOCH):
         model.module.begin_epoch()
         for batch in run.batches():
@@ -198,8 +242,13 @@ def megatron(folder, saves, loads):
 
     from tests.stacks.recipes import MEGATRON_FLAGS
 
-    flags = MEGATRON_FLAGS if saves or loads else MEGATRON_FLAGS.replace("--save out --load out", "")
-    flags += f" --hidden-size 16 --global-batch-size {2 * dist.get_world_size()} --train-iters {STEPS} --eval-iters 0"
+    flags = (
+        MEGATRON_FLAGS if saves or loads else MEGATRON_FLAGS.replace("--save out --load out", "")
+    )
+    flags += (
+        f" --hidden-size 16 --global-batch-size {2 * dist.get_world_size()} --train-iters {STEPS} "
+        "--eval-iters 0"
+    )
     flags += f" --exit-interval {OWN_CHECKPOINT}" if saves else ""
     flags += " --init-method-std 0" if os.environ.get("ZERO_WEIGHTS") else ""
     sys.argv[1:] = flags.split()
@@ -212,7 +261,8 @@ def megatron(folder, saves, loads):
         nets.append(net)
 
     GPTModel.__init__ = build_and_watch
-    megatron.training.pretrain = megatron.training.training.pretrain  # it was imported before the hooks
+    # It was imported before the hooks.
+    megatron.training.pretrain = megatron.training.training.pretrain
     with contextlib.suppress(*[SystemExit] * saves):
         runpy.run_path(str(UNMODIFIED / "pretrain_tokens.py"), run_name="__main__")
     return nn.ParameterList(nets[0].parameters())
@@ -240,11 +290,24 @@ def mmengine(folder, saves, loads, by_epoch=True):
     Runner(
         MMDistributedDataParallel(model.to(DEVICE)),
         str(folder / "out"),
-        train_dataloader={"dataset": Rows(), "batch_size": 2, "sampler": sampler, "collate_fn": {"type": "default_collate"}},
-        train_cfg={"by_epoch": by_epoch} | ({"max_epochs": steps // STEPS_PER_EPOCH} if by_epoch else {"max_iters": 2 * steps}),
+        train_dataloader={
+            "dataset": Rows(),
+            "batch_size": 2,
+            "sampler": sampler,
+            "collate_fn": {"type": "default_collate"},
+        },
+        train_cfg={"by_epoch": by_epoch}
+        | ({"max_epochs": steps // STEPS_PER_EPOCH} if by_epoch else {"max_iters": 2 * steps}),
         optim_wrapper=OptimWrapper(sgd(model), accumulative_counts=2),
         param_scheduler={"type": "StepLR", "step_size": 10, "gamma": 0.5, "by_epoch": False},
-        default_hooks={"checkpoint": {"type": "CheckpointHook", "interval": -1, "by_epoch": by_epoch, "save_last": saves}},
+        default_hooks={
+            "checkpoint": {
+                "type": "CheckpointHook",
+                "interval": -1,
+                "by_epoch": by_epoch,
+                "save_last": saves,
+            }
+        },
         custom_hooks=[Hooks(), {"type": "EMAHook", "momentum": 0.5}],
         randomness={"seed": 0},
         launcher="pytorch",
@@ -264,7 +327,9 @@ def torchtitan(folder, saves, loads):
 
     config = tiny()
     config.dump_folder = str(folder / "out")
-    config.hf_assets_path = config.dataloader.dataset_path = str(titan_inputs(folder.with_name(f"inputs-{dist.get_rank()}")))
+    config.hf_assets_path = config.dataloader.dataset_path = str(
+        titan_inputs(folder.with_name(f"inputs-{dist.get_rank()}"))
+    )
     config.training.global_batch_size = 4 * dist.get_world_size()
     config.training.steps = OWN_CHECKPOINT if saves else STEPS
     config.checkpoint.enable, config.checkpoint.last_save_model_only = saves or loads, False
@@ -274,7 +339,9 @@ def torchtitan(folder, saves, loads):
         for parameter in net.parameters():
             nn.init.zeros_(parameter)
     net.register_forward_pre_hook(before_forward)
-    sys.modules["torchtitan.trainer"].time = type("time", (), {"perf_counter": time.perf_counter, "sleep": lambda _: None})
+    sys.modules["torchtitan.trainer"].time = type(
+        "time", (), {"perf_counter": time.perf_counter, "sleep": lambda _: None}
+    )
     trainer.train()
     return net
 
@@ -284,12 +351,18 @@ def titan_inputs(folder):
 
     folder.mkdir(parents=True, exist_ok=True)
     words = ["<s>", "</s>", *map(str, range(50))]
-    tokenizer = Tokenizer(models.WordLevel({word: number for number, word in enumerate(words)}, "0"))
+    tokenizer = Tokenizer(
+        models.WordLevel({word: number for number, word in enumerate(words)}, "0")
+    )
     tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
     tokenizer.save(str(folder / "tokenizer.json"))
-    (folder / "tokenizer_config.json").write_text(json.dumps({"bos_token": "<s>", "eos_token": "</s>"}))
+    (folder / "tokenizer_config.json").write_text(
+        json.dumps({"bos_token": "<s>", "eos_token": "</s>"})
+    )
     texts = (" ".join(str(n * k % 50) for k in range(9)) for n in range(400))
-    (folder / "train.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
+    (folder / "train.jsonl").write_text(
+        "".join(json.dumps({"text": text}) + "\n" for text in texts)
+    )
     return folder
 
 
@@ -298,7 +371,9 @@ def attach_to(directory):
     from unbroken.core.attachment import ATTACHMENT, Attachment
     from unbroken.worker.attach import import_hooks, plugins
 
-    os.environ[ATTACHMENT] = Attachment(directory=str(directory), is_rank=True, loops=os.environ["ADAPTER_STACK"] == "loops").encoded()
+    os.environ[ATTACHMENT] = Attachment(
+        directory=str(directory), is_rank=True, loops=os.environ["ADAPTER_STACK"] == "loops"
+    ).encoded()
     plugins.export_plugins()
     import_hooks.install()
 
@@ -318,7 +393,18 @@ def wait_for_a_kill(folder, first):
     on_forward.append(count)
 
 
-def train(folder, *, attached=False, saves=False, loads=False, victim=None, first=0, version=None, without=None, env=None):
+def train(
+    folder,
+    *,
+    attached=False,
+    saves=False,
+    loads=False,
+    victim=None,
+    first=0,
+    version=None,
+    without=None,
+    env=None,
+):
     """Return the digest of the final weights, the warnings and the refusal, as JSON."""
     folder = Path(folder)
     folder.mkdir(parents=True, exist_ok=True)
@@ -343,8 +429,13 @@ def train(folder, *, attached=False, saves=False, loads=False, victim=None, firs
             if not any(kind.__name__ == "Refused" for kind in type(error).__mro__):
                 raise
             return json.dumps({"refusal": str(error)})
-    tensors = [tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor for tensor in net.state_dict().values()]
-    digest = hashlib.sha256(b"".join(tensor.cpu().numpy().tobytes() for tensor in tensors)).hexdigest()
+    tensors = [
+        tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
+        for tensor in net.state_dict().values()
+    ]
+    digest = hashlib.sha256(
+        b"".join(tensor.cpu().numpy().tobytes() for tensor in tensors)
+    ).hexdigest()
     dist.barrier()
     return json.dumps({"weights": digest, "warnings": [str(warning.message) for warning in caught]})
 
@@ -356,20 +447,32 @@ def preload(stack):
             importlib.import_module("tests.scripts.unmodified.cuda_on_cpu").install(torch)
     if stack == "torchtitan":
         if DEVICE == "cpu":
-            runpy.run_path(str(UNMODIFIED / "saboteur" / "sitecustomize.py"))  # it gives torchtitan a device
+            # It gives torchtitan a device.
+            runpy.run_path(str(UNMODIFIED / "saboteur" / "sitecustomize.py"))
         sys.path.append(str(UNMODIFIED))
-        sys.modules["torchtitan.distributed.minimal_async_ep.kernels"] = MagicMock()  # they need Triton, and a dense model never calls them
-    if DEVICE not in ("cpu", "standin"):  # a library may start the device at import, and no rank could be forked then
+        # They need Triton, and a dense model never calls them.
+        sys.modules["torchtitan.distributed.minimal_async_ep.kernels"] = MagicMock()
+    # A library may start the device at import, and no rank could be forked then.
+    if DEVICE not in ("cpu", "standin"):
         return
     if stack == "torchtitan":
         importlib.import_module("titan_on_cpu").tiny()
-    modules = {"hugging_face": "transformers.trainer", "mmengine": "mmengine.runner", "mmengine_iterations": "mmengine.runner"}
-    modules |= {"megatron": "megatron.training", "loops": "unbroken.integrations.loops.run", "follow": "unbroken"}
+    modules = {
+        "hugging_face": "transformers.trainer",
+        "mmengine": "mmengine.runner",
+        "mmengine_iterations": "mmengine.runner",
+    }
+    modules |= {
+        "megatron": "megatron.training",
+        "loops": "unbroken.integrations.loops.run",
+        "follow": "unbroken",
+    }
     importlib.import_module(modules.get(stack, stack))
     importlib.import_module("unbroken.integrations.adapter")
     if stack.startswith("mmengine"):
         importlib.import_module("matplotlib.backends.backend_agg")
-    if stack in ("hugging_face", "accelerate"):  # each rank would import it, because it is among the engines
+    # Each rank would import it, because it is among the engines.
+    if stack in ("hugging_face", "accelerate"):
         importlib.import_module("deepspeed")
 
 

@@ -1,8 +1,10 @@
-"""A maker and a judge trained by `run.update()`, hard to keep exact; prints one JSON line with the root.
+"""A maker and a judge trained by `run.update()`, hard to keep exact; prints one JSON line with the
+root.
 
-Dropout, BatchNorm in both, a gradient penalty, token weights one of which is 0, the maker's optimizer at every second step, own clipping,
-own scheduler, gradients by own backward calls. argv: folder steps. FAIL="step turn rank place": a collective of that pass fails once on
-that rank, before it begins or ("... late") after it has ended.
+Dropout, BatchNorm in both, a gradient penalty, token weights one of which is 0, the maker's
+optimizer at every second step, own clipping, own scheduler, gradients by own backward calls. argv:
+folder steps. FAIL="step turn rank place": a collective of that pass fails once on that rank, before
+it begins or ("... late") after it has ended.
 """
 
 from __future__ import annotations
@@ -50,10 +52,17 @@ def main() -> None:
     directory, steps = sys.argv[1], int(sys.argv[2])
     torch.manual_seed(0)
     maker = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Tanh(), nn.Linear(8, 3))
-    judge = nn.Sequential(nn.Linear(3, 8), nn.BatchNorm1d(8), nn.LeakyReLU(), nn.Dropout(0.3), nn.Linear(8, 1))
-    optimizers = {"maker": torch.optim.Adam(maker.parameters(), lr=1e-2), "judge": torch.optim.RMSprop(judge.parameters(), lr=1e-2)}
+    judge = nn.Sequential(
+        nn.Linear(3, 8), nn.BatchNorm1d(8), nn.LeakyReLU(), nn.Dropout(0.3), nn.Linear(8, 1)
+    )
+    optimizers = {
+        "maker": torch.optim.Adam(maker.parameters(), lr=1e-2),
+        "judge": torch.optim.RMSprop(judge.parameters(), lr=1e-2),
+    }
     scheduler = torch.optim.lr_scheduler.StepLR(optimizers["judge"], 3, 0.5)
-    points = torch.randn(120, 3, generator=torch.Generator().manual_seed(5)) * torch.tensor([1e-3, 1.0, 30.0])
+    points = torch.randn(120, 3, generator=torch.Generator().manual_seed(5)) * torch.tensor(
+        [1e-3, 1.0, 30.0]
+    )
     now = [0, 0]
     fail_once(now)
     run = unbroken.Run(
@@ -61,12 +70,16 @@ def main() -> None:
         model={"maker": maker, "judge": judge},
         optimizer=optimizers,
         scheduler=scheduler,
-        data=unbroken.Batches({"a": TensorDataset(points[:50]), "b": TensorDataset(points[50:])}, weights={"a": 1, "b": 2}, global_batch=24,
-                              skip={"a": [3, 4], "b": range(7)}),
+        data=unbroken.Batches(
+            {"a": TensorDataset(points[:50]), "b": TensorDataset(points[50:])},
+            weights={"a": 1, "b": 2},
+            global_batch=24,
+            skip={"a": [3, 4], "b": range(7)},
+        ),
         lose_at_most="2 steps",
         total_steps=steps,
         units=6,
-    )  # fmt: skip
+    )
     losses: list[str] = []
     for batch in run:
         now[:] = [batch.step, 0]
@@ -76,7 +89,11 @@ def main() -> None:
                 made = maker(torch.randn(len(micro.x), 4)).detach()
                 between = torch.lerp(made, micro.x, torch.rand(len(made), 1)).requires_grad_()
                 (slope,) = torch.autograd.grad(judge(between).sum(), between, create_graph=True)
-                loss = judge(made).mean() - judge(micro.x).mean() + (slope.norm(dim=1) - 1).square().mean()
+                loss = (
+                    judge(made).mean()
+                    - judge(micro.x).mean()
+                    + (slope.norm(dim=1) - 1).square().mean()
+                )
                 micro.backward(loss * float("nan") if micro.unit == 4 else loss)
             losses.append(update.reduce().hex())
             nn.utils.clip_grad_value_(judge.parameters(), 0.5)

@@ -1,4 +1,5 @@
-"""Trainings in which chosen batches go bad: the loss, the gradient or the update of a unit, on any number of ranks.
+"""Trainings in which chosen batches go bad: the loss, the gradient or the update of a unit, on any
+number of ranks.
 
 python -m tests.scripts.anomalous_run DIR JSON     {"bad": {"13": "loss"}, ...}; see `Case`
 """
@@ -25,12 +26,16 @@ STEPS = 20
 
 
 class Case(Struct, frozen=True, kw_only=True):
-    """What goes wrong, and how the run is made. Batch i is the number i, and a step adds it: w += i.
+    """What goes wrong, and how the run is made.
 
-    `bad`: batch -> "loss" (NaN), "odd" (NaN, its gradient is finite), "gradient" (NaN, the loss is finite), "huge" (a finite gradient whose
-    square overflows in an optimizer's state), "spike" (a loss of 1e6) or "scaled" (an infinite gradient for a GradScaler). `unit`: only
-    this unit of the step is bad. `saves`: the loop waits for the checkpoints of these steps. `asks`: it asks for those of these.
-    `passes`: of `run.update()`, with the optimizer's step after each; 0 for `run.step()`.
+    Batch i is the number i, and a step adds it: w += i.
+
+    `bad`: batch -> "loss" (NaN), "odd" (NaN, its gradient is finite), "gradient" (NaN, the loss is
+    finite), "huge" (a finite gradient whose square overflows in an optimizer's state), "spike" (a
+    loss of 1e6) or "scaled" (an infinite gradient for a GradScaler). `unit`: only this unit of the
+    step is bad. `saves`: the loop waits for the checkpoints of these steps. `asks`: it asks for
+    those of these. `passes`: of `run.update()`, with the optimizer's step after each; 0 for
+    `run.step()`.
     """
 
     bad: dict[int, str] = {}
@@ -64,7 +69,9 @@ class Bad(torch.autograd.Function):
 
 
 class Sum(nn.Module):
-    """One weight that adds up what it sees, a mask with -inf, and dropout that makes the random streams matter."""
+    """One weight that adds up what it sees, a mask with -inf, and dropout that makes the random
+    streams matter.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -91,21 +98,30 @@ def loss_of(model: nn.Module, micro: Any, case: Case) -> torch.Tensor:
     return loss + 1e6 if kind == "spike" else loss
 
 
-def open_run(directory: Path | str, case: Case, extras: dict[str, Any] | None = None, **options: Any) -> unbroken.Run:
-    """The run of a case; its extras, an EMA and a best value that is still infinite, are put into `extras`."""
+def open_run(
+    directory: Path | str, case: Case, extras: dict[str, Any] | None = None, **options: Any
+) -> unbroken.Run:
+    """The run of a case; its extras, an EMA and a best value that is still infinite, are put into
+    `extras`.
+    """
     torch.manual_seed(0)
     model: Any = Sum()
     kind = torch.optim.Adam if case.adam else torch.optim.SGD
     optimizer = kind(model.parameters(), lr=1.0)
     extras = {} if extras is None else extras
-    extras |= {"ema": torch.optim.swa_utils.AveragedModel(model, use_buffers=False), "best": math.inf}
+    extras |= {
+        "ema": torch.optim.swa_utils.AveragedModel(model, use_buffers=False),
+        "best": math.inf,
+    }
     numbers = torch.arange(1, case.steps + 1, dtype=torch.float32).repeat_interleave(case.units)
     spike = unbroken.Spike(**case.spike) if case.spike else None
     given: dict[str, Any] = {
         "model": model,
         "optimizer": optimizer,
         "scheduler": torch.optim.lr_scheduler.LambdaLR(optimizer, lambda _: 1.0),
-        "data": unbroken.Batches(TensorDataset(numbers), global_batch=case.units, shuffle=False, epochs=1),
+        "data": unbroken.Batches(
+            TensorDataset(numbers), global_batch=case.units, shuffle=False, epochs=1
+        ),
         "extras": extras,
         "units": case.units,
         "lose_at_most": f"{case.every} steps",
@@ -142,7 +158,10 @@ def update(run: unbroken.Run, batch: Any, case: Case) -> bool:
 
 def is_idle(run: unbroken.Run) -> bool:
     try:
-        return status(run._session.context.directory, run._session.context.config.lineage).phase == "idle"
+        return (
+            status(run._session.context.directory, run._session.context.config.lineage).phase
+            == "idle"
+        )
     except ConnectionError:  # the test has killed it
         return True
 

@@ -1,4 +1,6 @@
-"""Train one model with DDP, then with `Run`, and write the bytes that node 0 sends in a step of each: counted_traffic.py FOLDER."""
+"""Train one model with DDP, then with `Run`, and write the bytes that node 0 sends in a step of
+each: counted_traffic.py FOLDER.
+"""
 
 import json
 import os
@@ -40,8 +42,17 @@ def with_ddp():
 
 def with_run(folder):
     (model, optimizer), counts = build(), []
-    data = unbroken.Batches(torch.utils.data.TensorDataset(torch.randn(64, 1024), torch.randn(64, 512)), global_batch=8, seed=0)
-    options = {"units": 8, "total_steps": STEPS, "lose_at_most": "100 steps", "snapshot_every": "100 steps"}
+    data = unbroken.Batches(
+        torch.utils.data.TensorDataset(torch.randn(64, 1024), torch.randn(64, 512)),
+        global_batch=8,
+        seed=0,
+    )
+    options = {
+        "units": 8,
+        "total_steps": STEPS,
+        "lose_at_most": "100 steps",
+        "snapshot_every": "100 steps",
+    }
     run = unbroken.Run(folder, model=model, optimizer=optimizer, data=data, **options)
     run.save(wait=True)
     for batch in run:

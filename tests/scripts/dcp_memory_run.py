@@ -1,7 +1,9 @@
-"""An FSDP2 loop with DCP memory snapshots: `python -m tests.scripts.dcp_memory_run FOLDER memory|any|plain [RANK:STEP]`.
+"""An FSDP2 loop with DCP memory snapshots: `python -m tests.scripts.dcp_memory_run FOLDER
+memory|any|plain [RANK:STEP]`.
 
-Prints the step that it resumed from and a digest of the final weights. The last argument kills a rank while it stages that step.
-In mode "memory" a load from disk is an error, and "plain" takes no snapshots.
+Prints the step that it resumed from and a digest of the final weights. The last argument kills a
+rank while it stages that step. In mode "memory" a load from disk is an error, and "plain" takes no
+snapshots.
 """
 
 from __future__ import annotations
@@ -37,7 +39,11 @@ def main(folder: str, mode: str, kill: str = "") -> None:
     scale = torch.ones(8)  # replicated: one rank saves it, and all need it
 
     def state(step: int) -> dict:
-        return dict(zip(("model", "optimizer"), get_state_dict(model, optimizer), strict=True), scale=scale, step=step)
+        return dict(
+            zip(("model", "optimizer"), get_state_dict(model, optimizer), strict=True),
+            scale=scale,
+            step=step,
+        )
 
     loaded = state(0)
     if mode == "memory":
@@ -47,9 +53,13 @@ def main(folder: str, mode: str, kill: str = "") -> None:
         dcp_memory.load(loaded, folder)
     elif latest(folder) is not None:
         dcp.load(loaded, storage_reader=StorageReader(folder))
-    set_state_dict(model, optimizer, model_state_dict=loaded["model"], optim_state_dict=loaded["optimizer"])
+    set_state_dict(
+        model, optimizer, model_state_dict=loaded["model"], optim_state_dict=loaded["optimizer"]
+    )
     for step in range(loaded["step"] + 1, STEPS + 1):
-        x = torch.randn(4, 8, generator=torch.Generator().manual_seed(10 * step + rank)) * scale.mul_(1.1)
+        x = torch.randn(
+            4, 8, generator=torch.Generator().manual_seed(10 * step + rank)
+        ) * scale.mul_(1.1)
         (model(x) - x.sum(1, keepdim=True)).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
@@ -59,7 +69,9 @@ def main(folder: str, mode: str, kill: str = "") -> None:
             dcp.save(state(step), storage_writer=StorageWriter(folder, step=step))
         else:
             dcp_memory.save(state(step), folder, step=step)
-    weights = b"".join(param.full_tensor().detach().numpy().tobytes() for param in model.parameters())
+    weights = b"".join(
+        param.full_tensor().detach().numpy().tobytes() for param in model.parameters()
+    )
     if rank == 0:
         print(loaded["step"], hashlib.sha256(weights).hexdigest())
     dist.destroy_process_group()

@@ -1,4 +1,7 @@
-"""Plain DDP loops whose ranks end with different state. See `forked_ranks`. Each runs with `follow`, or with PyTorch alone."""
+"""Plain DDP loops whose ranks end with different state.
+
+See `forked_ranks`. Each runs with `follow`, or with PyTorch alone.
+"""
 
 import faulthandler
 import os
@@ -32,11 +35,16 @@ class Stream(IterableDataset):
 
 
 def rows(num_batches):
-    return TensorDataset(torch.randn(4 * num_batches, 6, generator=torch.Generator().manual_seed(dist.get_rank())))
+    return TensorDataset(
+        torch.randn(4 * num_batches, 6, generator=torch.Generator().manual_seed(dist.get_rank()))
+    )
 
 
 def network(**options):
-    return DistributedDataParallel(nn.Sequential(nn.Linear(6, 9), nn.BatchNorm1d(9), nn.Dropout(0.1), nn.Linear(9, 6)), **options)
+    return DistributedDataParallel(
+        nn.Sequential(nn.Linear(6, 9), nn.BatchNorm1d(9), nn.Dropout(0.1), nn.Linear(9, 6)),
+        **options,
+    )
 
 
 def train_epoch(run, model, optimizer, seen):
@@ -46,17 +54,23 @@ def train_epoch(run, model, optimizer, seen):
         loss.backward()
         optimizer.step()
         run.step(loss)
-        seen += sum(buffer.sum() for buffer in model.buffers())  # so that each step's buffers count, not only the last one's
+        # So that each step's buffers count, not only the last one's.
+        seen += sum(buffer.sum() for buffer in model.buffers())
 
 
 def statistics(open_run):
-    """Two wrappers that differ in `broadcast_buffers`. After each epoch, one is averaged and the model is evaluated through DDP."""
+    """Two wrappers that differ in `broadcast_buffers`.
+
+    After each epoch, one is averaged and the model is evaluated through DDP.
+    """
     model = nn.Sequential(network(), network(broadcast_buffers=False))
     run, optimizer, seen = open_run(model, DataLoader(rows(4), 4))
     for epoch in run.epochs(EPOCHS):
         model.train()
         train_epoch(run, model, optimizer, seen)
-        for buffer in (model[0].module[1].running_mean, model[0].module[1].running_var) * (epoch != 1):
+        for buffer in (model[0].module[1].running_mean, model[0].module[1].running_var) * (
+            epoch != 1
+        ):
             dist.all_reduce(buffer)
             buffer /= dist.get_world_size()
         with torch.no_grad():
@@ -99,15 +113,24 @@ def uneven_across_epochs(open_run):
 def train(folder, loop, followed=True):
     def open_run(model, loader):
         optimizer, seen = torch.optim.AdamW(model.parameters(), lr=0.02), torch.zeros(())
-        given = {"model": model, "optimizer": optimizer, "loader": loader, "rank_extras": {"seen": seen}, "lose_at_most": "2 steps"}
+        given = {
+            "model": model,
+            "optimizer": optimizer,
+            "loader": loader,
+            "rank_extras": {"seen": seen},
+            "lose_at_most": "2 steps",
+        }
         return (unbroken.follow if followed else Plain)(folder, **given), optimizer, seen
 
-    faulthandler.dump_traceback_later(float(os.environ.get("HANG_S", "120")), exit=True)  # ranks that wait for each other show where
+    # Ranks that wait for each other show where.
+    faulthandler.dump_traceback_later(float(os.environ.get("HANG_S", "120")), exit=True)
     dist.init_process_group("gloo")
     torch.manual_seed(dist.get_rank())
     model, optimizer, seen = globals()[loop](open_run)
     digests = [None] * dist.get_world_size()
-    dist.all_gather_object(digests, content_digest([model.state_dict(), optimizer.state_dict()["state"], seen]))
+    dist.all_gather_object(
+        digests, content_digest([model.state_dict(), optimizer.state_dict()["state"], seen])
+    )
     return " ".join(digests)
 
 

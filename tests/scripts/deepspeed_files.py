@@ -1,6 +1,8 @@
-"""How tests/golden/deepspeed was made, by deepspeed 0.20.3 on 3 ranks: python tests/scripts/deepspeed_files.py OUT
+"""How tests/golden/deepspeed was made, by deepspeed 0.20.3 on 3 ranks: python
+tests/scripts/deepspeed_files.py OUT
 
-What stands in `trained.safetensors` is what DeepSpeed itself says of the parameters at the moment of the save.
+What stands in `trained.safetensors` is what DeepSpeed itself says of the parameters at the moment
+of the save.
 """
 
 from __future__ import annotations
@@ -25,7 +27,11 @@ class Net(nn.Module):
         self.inp, self.norm = nn.Linear(5, 7), nn.LayerNorm(7)
         self.register_buffer("seen", torch.zeros(3))
         self.frozen = nn.Parameter(torch.arange(11.0) / 10, requires_grad=False)
-        self.mid, self.out, self.tied = nn.Linear(7, 5, bias=False), nn.Linear(5, 7, bias=False), nn.Linear(5, 7, bias=False)
+        self.mid, self.out, self.tied = (
+            nn.Linear(7, 5, bias=False),
+            nn.Linear(5, 7, bias=False),
+            nn.Linear(5, 7, bias=False),
+        )
         self.tied.weight = self.out.weight
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
@@ -38,7 +44,10 @@ def optimizer_of(model: nn.Module) -> torch.optim.Optimizer:
     """Two groups, as most scripts have them."""
     trained = [p for p in model.parameters() if p.requires_grad]
     matrices, vectors = [p for p in trained if p.dim() > 1], [p for p in trained if p.dim() == 1]
-    return torch.optim.AdamW([{"params": matrices, "weight_decay": 0.1}, {"params": vectors, "weight_decay": 0.0}], lr=1e-2)
+    return torch.optim.AdamW(
+        [{"params": matrices, "weight_decay": 0.1}, {"params": vectors, "weight_decay": 0.0}],
+        lr=1e-2,
+    )
 
 
 def train(stage: int, out: str) -> None:
@@ -63,7 +72,9 @@ def train(stage: int, out: str) -> None:
             if parameter.requires_grad:
                 told[name] = deepspeed.utils.safe_get_full_fp32_param(parameter).clone()
                 for key in ("exp_avg", "exp_avg_sq"):
-                    told[f"{name}/{key}"] = deepspeed.utils.safe_get_full_optimizer_state(parameter, key).clone()
+                    told[f"{name}/{key}"] = deepspeed.utils.safe_get_full_optimizer_state(
+                        parameter, key
+                    ).clone()
         if engine.global_rank == 0:
             save_file(told, os.path.join(out, "..", "trained.safetensors"))
 
@@ -79,7 +90,12 @@ def main(out: str) -> None:
         for rank in map(str, range(NUM_RANKS)):
             ranks.append(os.fork())
             if not ranks[-1]:
-                world = {"WORLD_SIZE": str(NUM_RANKS), "LOCAL_WORLD_SIZE": str(NUM_RANKS), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
+                world = {
+                    "WORLD_SIZE": str(NUM_RANKS),
+                    "LOCAL_WORLD_SIZE": str(NUM_RANKS),
+                    "MASTER_ADDR": "127.0.0.1",
+                    "MASTER_PORT": port,
+                }
                 os.environ |= {"RANK": rank, "LOCAL_RANK": rank, **world}
                 train(stage, os.path.join(out, f"zero{stage}"))
                 os._exit(0)

@@ -1,6 +1,9 @@
-"""DeepSpeed engines under `follow`, the Hugging Face Trainer, Accelerate and Lightning. Serves `forked_ranks.Jobs`.
+"""DeepSpeed engines under `follow`, the Hugging Face Trainer, Accelerate and Lightning.
 
-A job's `setup` is a string of words, such as "zero3 offload lora". Results are read with DeepSpeed's own gathering functions.
+Serves `forked_ranks.Jobs`.
+
+A job's `setup` is a string of words, such as "zero3 offload lora". Results are read with
+DeepSpeed's own gathering functions.
 """
 
 from __future__ import annotations
@@ -32,16 +35,28 @@ NUM, EPOCHS, ACCUMULATION = 42, 2, 2
 
 def config_of(setup, batch):
     zero = {"stage": int(setup[0].removeprefix("zero"))}
-    config = {"train_micro_batch_size_per_gpu": batch, "gradient_accumulation_steps": ACCUMULATION, "gradient_clipping": 1.0}
-    config |= {"zero_optimization": zero, "zero_allow_untested_optimizer": True, "zero_force_ds_cpu_optimizer": False}
+    config = {
+        "train_micro_batch_size_per_gpu": batch,
+        "gradient_accumulation_steps": ACCUMULATION,
+        "gradient_clipping": 1.0,
+    }
+    config |= {
+        "zero_optimization": zero,
+        "zero_allow_untested_optimizer": True,
+        "zero_force_ds_cpu_optimizer": False,
+    }
     config["bf16"] = {"enabled": not {"fp32", "fp16"} & set(setup)}
-    if zero["stage"] == 3:  # several sub-groups, which differ between world sizes, and both persistent and released parameters
+    # Several sub-groups, which differ between world sizes, and both persistent and released
+    # parameters.
+    if zero["stage"] == 3:
         zero |= {"sub_group_size": 100, "stage3_param_persistence_threshold": 20}
     if zero["stage"]:
         zero |= {"reduce_bucket_size": 10_000, "allgather_bucket_size": 10_000}
     if "offload" in setup:
         zero["offload_optimizer"] = {"device": "cpu", "pin_memory": False}
-        zero |= {"offload_param": {"device": "cpu", "pin_memory": False}} if zero["stage"] == 3 else {}
+        zero |= (
+            {"offload_param": {"device": "cpu", "pin_memory": False}} if zero["stage"] == 3 else {}
+        )
     if "round_robin" in setup:
         zero["round_robin_gradients"] = True
     if "fp32_accumulation" in setup:
@@ -49,12 +64,19 @@ def config_of(setup, batch):
     if "bf16_masters" in setup:
         config["bf16"] |= {"bf16_master_weights_and_grads": True, "bf16_optimizer_states": True}
     if "fp16" in setup:  # overflows at first, and again whenever the scale has grown
-        config["fp16"] = {"enabled": True, "initial_scale_power": 17, "loss_scale_window": 2, "hysteresis": 1}
+        config["fp16"] = {
+            "enabled": True,
+            "initial_scale_power": 17,
+            "loss_scale_window": 2,
+            "hysteresis": 1,
+        }
     return config
 
 
 class Net(nn.Module):
-    """Has tied, frozen and one-element parameters, dropout and a buffer that differs between ranks."""
+    """Has tied, frozen and one-element parameters, dropout and a buffer that differs
+    between ranks.
+    """
 
     def __init__(self):
         super().__init__()
@@ -72,13 +94,20 @@ class Net(nn.Module):
 
 
 class Blockwise(torch.optim.Optimizer):
-    """Keeps one scale for each block of a tensor, as 8-bit optimizers do. Adafactor is element-wise on DeepSpeed's flat masters."""
+    """Keeps one scale for each block of a tensor, as 8-bit optimizers do.
+
+    Adafactor is element-wise on DeepSpeed's flat masters.
+    """
 
     @torch.no_grad()
     def step(self, closure=None):
         for group in self.param_groups:
             for parameter in (one for one in group["params"] if one.grad is not None):
-                blocks = list(zip(parameter.view(-1).split(16), parameter.grad.view(-1).split(16), strict=True))
+                blocks = list(
+                    zip(
+                        parameter.view(-1).split(16), parameter.grad.view(-1).split(16), strict=True
+                    )
+                )
                 scales = self.state[parameter].setdefault("scales", torch.ones(len(blocks)))
                 for scale, (values, gradient) in zip(scales, blocks, strict=True):
                     values -= group["lr"] * gradient / scale.lerp_(gradient.norm(), 0.3)
@@ -87,7 +116,8 @@ class Blockwise(torch.optim.Optimizer):
 def optimizer_of(setup, model):
     trained = [p for p in model.parameters() if p.requires_grad]
     groups = [{"params": trained[::2]}, {"params": trained[1::2], "weight_decay": 0.0}]
-    if "round_robin" in setup:  # it reorders only groups that have more parameters than there are ranks
+    # It reorders only groups that have more parameters than there are ranks.
+    if "round_robin" in setup:
         groups = [{"params": trained}]
     if "cpu_adam" in setup:
         return deepspeed.ops.adam.DeepSpeedCPUAdam(groups, lr=0.01)
@@ -99,10 +129,12 @@ def optimizer_of(setup, model):
 def gathered(engine):
     """Return the full parameters, and the full master and moments of the trained ones, by name."""
     found = {}
-    if getattr(engine.optimizer, "round_robin_gradients", False):  # DeepSpeed's gathering functions overlook the order in the flat tensor
+    # DeepSpeed's gathering functions overlook the order in the flat tensor.
+    if getattr(engine.optimizer, "round_robin_gradients", False):
         engine.optimizer.bit16_groups = engine.optimizer.round_robin_bit16_groups
         engine.optimizer._link_all_hp_params()
-    if hasattr(engine.optimizer, "_hp_optimizer_states_linked"):  # DeepSpeed links the moments before the second group has any
+    # DeepSpeed links the moments before the second group has any.
+    if hasattr(engine.optimizer, "_hp_optimizer_states_linked"):
         engine.optimizer._hp_optimizer_states_linked = False
         engine.optimizer._lazy_init_hp_params_optimizer_state()
     for name, parameter in engine.module.named_parameters(remove_duplicate=False):
@@ -110,13 +142,21 @@ def gathered(engine):
             found[name] = {"value": parameter.detach().clone()}
         if parameter.requires_grad and engine.zero_optimization():
             found[name]["master"] = safe_get_full_fp32_param(parameter)
-            if isinstance(engine.basic_optimizer, torch.optim.AdamW | deepspeed.ops.adam.DeepSpeedCPUAdam):
-                found[name] |= {key: safe_get_full_optimizer_state(parameter, key) for key in ("exp_avg", "exp_avg_sq")}
+            if isinstance(
+                engine.basic_optimizer, torch.optim.AdamW | deepspeed.ops.adam.DeepSpeedCPUAdam
+            ):
+                found[name] |= {
+                    key: safe_get_full_optimizer_state(parameter, key)
+                    for key in ("exp_avg", "exp_avg_sq")
+                }
     return found
 
 
 def result(engine, folder):
-    """Describe each rank's final state. Rank 0 also writes the gathered tensors next to `folder`."""
+    """Describe each rank's final state.
+
+    Rank 0 also writes the gathered tensors next to `folder`.
+    """
     assert isinstance(engine, deepspeed.DeepSpeedEngine)
     whole = gathered(engine)
     digests = [content_digest([whole, list(engine.module.buffers())])] * dist.get_world_size()
@@ -124,17 +164,33 @@ def result(engine, folder):
     if dist.get_rank() == 0:
         from safetensors.torch import save_file
 
-        save_file({f"{key} {name}": one.contiguous() for name, of in whole.items() for key, one in of.items()}, f"{folder}.gathered")
-    counters = {name: getattr(engine, name) for name in ("global_steps", "global_samples", "skipped_steps")}
+        save_file(
+            {
+                f"{key} {name}": one.contiguous()
+                for name, of in whole.items()
+                for key, one in of.items()
+            },
+            f"{folder}.gathered",
+        )
+    counters = {
+        name: getattr(engine, name) for name in ("global_steps", "global_samples", "skipped_steps")
+    }
     scale = getattr(engine.optimizer, "cur_scale", None)
-    return json.dumps({"bits": digests, "weights": content_digest(whole), "lr": engine.get_lr(), "scale": scale} | counters)
+    return json.dumps(
+        {"bits": digests, "weights": content_digest(whole), "lr": engine.get_lr(), "scale": scale}
+        | counters
+    )
 
 
 def with_follow(folder, setup, batch, options):
     deepspeed.init_distributed("gloo")
     model = Net()
-    config = config_of(setup, batch) | {"scheduler": {"type": "WarmupLR", "params": {"warmup_num_steps": 9, "warmup_max_lr": 0.01}}}
-    engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer_of(setup, model), config=config)
+    config = config_of(setup, batch) | {
+        "scheduler": {"type": "WarmupLR", "params": {"warmup_num_steps": 9, "warmup_max_lr": 0.01}}
+    }
+    engine, *_ = deepspeed.initialize(
+        model=model, optimizer=optimizer_of(setup, model), config=config
+    )
     loader = DataLoader(range(NUM), batch, sampler=DistributedSampler(range(NUM)))
     torch.manual_seed(dist.get_rank())
     run = folder and unbroken.follow(folder, model=engine, loader=loader, **options)
@@ -149,8 +205,19 @@ def with_follow(folder, setup, batch, options):
 
 
 def job(loops, folder, loop, setup, batch=2, kill_in=0, attempt=0, raise_in=0, **options):
-    """Run one rank. A folder named "plain" trains without unbroken. The last rank dies before its snapshot of step `kill_in`."""
-    faults = [{"at": "step.applied", "step": kill_in, "rank": int(os.environ["WORLD_SIZE"]) - 1, "generation": attempt}]
+    """Run one rank.
+
+    A folder named "plain" trains without unbroken. The last rank dies before its snapshot of step
+    `kill_in`.
+    """
+    faults = [
+        {
+            "at": "step.applied",
+            "step": kill_in,
+            "rank": int(os.environ["WORLD_SIZE"]) - 1,
+            "generation": attempt,
+        }
+    ]
     os.environ |= {"UNBROKEN_FAULTS": json.dumps(faults if kill_in else [])}
     if raise_in:
         raise_in_step(raise_in, attempt)
@@ -158,7 +225,9 @@ def job(loops, folder, loop, setup, batch=2, kill_in=0, attempt=0, raise_in=0, *
     assert deepspeed.__version__.startswith("0.16.") == ("oldest" in setup)
     options = {"lose_at_most": "1 step"} | options
     try:
-        engine = loops[loop](None if Path(folder).name == "plain" else folder, setup.split(), batch, options)
+        engine = loops[loop](
+            None if Path(folder).name == "plain" else folder, setup.split(), batch, options
+        )
     except unbroken.Refused as error:
         return json.dumps({"refused": str(error)})
     return result(engine, folder)

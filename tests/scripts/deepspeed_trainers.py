@@ -15,7 +15,15 @@ from peft import LoraConfig, get_peft_model
 from torch.utils.data import DataLoader
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
 
-from tests.scripts.deepspeed_loops import ACCUMULATION, EPOCHS, NUM, Net, config_of, optimizer_of, serve_loops
+from tests.scripts.deepspeed_loops import (
+    ACCUMULATION,
+    EPOCHS,
+    NUM,
+    Net,
+    config_of,
+    optimizer_of,
+    serve_loops,
+)
 from unbroken.integrations import accelerate, huggingface, lightning
 
 
@@ -34,7 +42,8 @@ class EpochHook(TrainerCallback):
 def with_trainer(folder, setup, batch, options):
     deepspeed.init_distributed("gloo")
     config = config_of(setup, batch)
-    if "configured" in setup:  # DeepSpeed builds the optimizer and the scheduler, as with most published configurations
+    # DeepSpeed builds the optimizer and the scheduler, as with most published configurations.
+    if "configured" in setup:
         config["optimizer"] = {"type": "AdamW", "params": {"lr": "auto", "torch_adam": True}}
         config["scheduler"] = {
             "type": "WarmupDecayLR",
@@ -59,13 +68,31 @@ def with_trainer(folder, setup, batch, options):
         deepspeed=config,
     )
     torch.manual_seed(0)
-    sizes = {"vocab_size": NUM, "hidden_size": 8, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
-    # Under ZeRO 3, `_from_config` partitions the parameters while it creates them, as `from_pretrained` does.
-    model = LlamaForCausalLM._from_config(LlamaConfig(**sizes, attention_dropout=0.1, tie_word_embeddings=True))
+    sizes = {
+        "vocab_size": NUM,
+        "hidden_size": 8,
+        "intermediate_size": 16,
+        "num_hidden_layers": 1,
+        "num_attention_heads": 2,
+    }
+    # Under ZeRO 3, `_from_config` partitions the parameters while it creates them, as
+    # `from_pretrained` does.
+    model = LlamaForCausalLM._from_config(
+        LlamaConfig(**sizes, attention_dropout=0.1, tie_word_embeddings=True)
+    )
     if "lora" in setup:
-        model = get_peft_model(model, LoraConfig(r=2, lora_dropout=0.1, target_modules=["q_proj", "up_proj"], task_type="CAUSAL_LM"))
-    callbacks = [EpochHook()] + ([huggingface.UnbrokenCallback(folder, **options)] if folder else [])
-    trainer = Trainer(model, arguments, tokens, list(range(NUM)), list(range(4)), callbacks=callbacks)
+        model = get_peft_model(
+            model,
+            LoraConfig(
+                r=2, lora_dropout=0.1, target_modules=["q_proj", "up_proj"], task_type="CAUSAL_LM"
+            ),
+        )
+    callbacks = [EpochHook()] + (
+        [huggingface.UnbrokenCallback(folder, **options)] if folder else []
+    )
+    trainer = Trainer(
+        model, arguments, tokens, list(range(NUM)), list(range(4)), callbacks=callbacks
+    )
     trainer.train()
     assert arguments.world_size == int(os.environ["WORLD_SIZE"])
     return trainer.model_wrapped
@@ -73,15 +100,26 @@ def with_trainer(folder, setup, batch, options):
 
 def with_accelerate(folder, setup, batch, options):
     deepspeed.init_distributed("gloo")
-    PartialState(cpu=True).distributed_type = DistributedType.DEEPSPEED  # as the Trainer does; Accelerate itself would see one process
+    # As the Trainer does; Accelerate itself would see one process.
+    PartialState(cpu=True).distributed_type = DistributedType.DEEPSPEED
     plugin = DeepSpeedPlugin(config_of(setup, batch), zero3_init_flag=False)
     accelerator = Accelerator(gradient_accumulation_steps=ACCUMULATION, deepspeed_plugin=plugin)
     model = Net()
     optimizer = optimizer_of(setup, model)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
-    model, optimizer, scheduler, loader = accelerator.prepare(model, optimizer, scheduler, DataLoader(range(NUM), batch, shuffle=True))
+    model, optimizer, scheduler, loader = accelerator.prepare(
+        model, optimizer, scheduler, DataLoader(range(NUM), batch, shuffle=True)
+    )
     assert accelerator.num_processes == int(os.environ["WORLD_SIZE"])
-    run = folder and accelerate.follow(folder, accelerator, model=model, optimizer=optimizer, scheduler=scheduler, loader=loader, **options)
+    run = folder and accelerate.follow(
+        folder,
+        accelerator,
+        model=model,
+        optimizer=optimizer,
+        scheduler=scheduler,
+        loader=loader,
+        **options,
+    )
     for _ in run.epochs(EPOCHS) if run else range(EPOCHS):
         for ids in run.batches() if run else loader:
             with accelerator.accumulate(model):
@@ -115,7 +153,12 @@ def with_lightning(folder, setup, batch, options):
 
         def configure_optimizers(self):
             optimizer = optimizer_of(setup, self)
-            return [optimizer], [{"scheduler": torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9), "interval": "step"}]
+            return [optimizer], [
+                {
+                    "scheduler": torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9),
+                    "interval": "step",
+                }
+            ]
 
         def training_step(self, ids):
             self.log("loss", loss := self.net(ids), on_epoch=True)

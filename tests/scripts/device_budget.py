@@ -1,6 +1,9 @@
-"""A loop on the stand-in that knows nothing of unbroken, and whose own device memory is constant. Rank 1 dies once.
+"""A loop on the stand-in that knows nothing of unbroken, and whose own device memory is constant.
 
-In each step, rank 0 prints what others have done on its device since the last: their collectives, and the peak of their tensors.
+Rank 1 dies once.
+
+In each step, rank 0 prints what others have done on its device since the last: their collectives,
+and the peak of their tensors.
 """
 
 import json
@@ -20,7 +23,12 @@ def report(step, own_bytes):
 
     log = standin.collectives.log
     foreign = [entry for entry in log if entry[0] != id(dist.group.WORLD)]
-    line = {"step": step, "pid": os.getpid(), "collectives": foreign, "peak_bytes": torch.standin.max_memory_allocated() - own_bytes}
+    line = {
+        "step": step,
+        "pid": os.getpid(),
+        "collectives": foreign,
+        "peak_bytes": torch.standin.max_memory_allocated() - own_bytes,
+    }
     log.clear()
     torch.standin.reset_peak_memory_stats()
     if dist.get_rank() == 0:

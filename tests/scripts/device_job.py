@@ -1,4 +1,6 @@
-"""Train on accelerators through a kill in mid-epoch, then again without unbroken. Run it with `unbroken run ... FOLDER NAME`.
+"""Train on accelerators through a kill in mid-epoch, then again without unbroken.
+
+Run it with `unbroken run ... FOLDER NAME`.
 
 NAME is "trainer" or one of `SITUATIONS`, which `follow` keeps unless NAME begins with "run:".
 Each rank writes what it found to FOLDER/RANK.json.
@@ -54,7 +56,9 @@ def build(name: str, device: torch.device) -> tuple[Script, DataLoader[Any]]:
     torch.manual_seed(0)
     script = SITUATIONS[name].build(device)
     torch.manual_seed(1 + RANK)
-    return script, DataLoader(torch.randn(STEPS_PER_EPOCH * BATCH, WIDTH), batch_size=BATCH, shuffle=True)
+    return script, DataLoader(
+        torch.randn(STEPS_PER_EPOCH * BATCH, WIDTH), batch_size=BATCH, shuffle=True
+    )
 
 
 def plain(name: str, device: torch.device) -> list[torch.Tensor]:
@@ -66,20 +70,32 @@ def plain(name: str, device: torch.device) -> list[torch.Tensor]:
     return weights(script.model)
 
 
-def followed(folder: Path, name: str, device: torch.device) -> tuple[list[torch.Tensor], dict[str, int]]:
+def followed(
+    folder: Path, name: str, device: torch.device
+) -> tuple[list[torch.Tensor], dict[str, int]]:
     """Return the final weights, and what the resume cost up to its first batch."""
     script, loader = build(name, device)
     module, found = torch.get_device_module(device), {}
     module.reset_peak_memory_stats()
     to_host = ToHost().__enter__()
-    run = unbroken.follow(folder / "run", model=script.model, optimizer=script.optimizer, loader=loader, lose_at_most="2 steps")
+    run = unbroken.follow(
+        folder / "run",
+        model=script.model,
+        optimizer=script.optimizer,
+        loader=loader,
+        lose_at_most="2 steps",
+    )
     resumed_at = run.completed
     for _ in run.epochs(EPOCHS):
         script.start_epoch()
         for x in run.batches():
             if not found:
                 to_host.__exit__(None, None, None)
-                found = {"resumed_at": resumed_at, "resume_peak": module.max_memory_allocated(), "to_host": to_host.num_bytes}
+                found = {
+                    "resumed_at": resumed_at,
+                    "resume_peak": module.max_memory_allocated(),
+                    "to_host": to_host.num_bytes,
+                }
             loss = script.step(x.to(device))
             run.step(loss, updated=True) if script.is_replayed else run.step(loss)
             if run.completed == KILLED_AFTER:
@@ -99,11 +115,16 @@ def situation(folder: Path, name: str, device: torch.device) -> dict[str, Any]:
     left_over = module.memory_allocated()
     module.reset_peak_memory_stats()
     expected = plain(name, device)
-    return found | {"is_exact": are_equal(resumed, expected), "training_peak": module.max_memory_allocated() - left_over}
+    return found | {
+        "is_exact": are_equal(resumed, expected),
+        "training_peak": module.max_memory_allocated() - left_over,
+    }
 
 
 def under_run(folder: Path, name: str, device: torch.device) -> dict[str, Any]:
-    """`Run` draws other random numbers than a plain loop, so the reference is a second `Run` that is not killed."""
+    """`Run` draws other random numbers than a plain loop, so the reference is a second `Run` that
+    is not killed.
+    """
     if WORLD_SIZE > 1:
         dist.init_process_group(dist.get_default_backend_for_device(device))
     ends, starts = [], []
@@ -111,8 +132,14 @@ def under_run(folder: Path, name: str, device: torch.device) -> dict[str, Any]:
         script, loader = build(name, device)
         torch.manual_seed(2)
         data = unbroken.Batches(TensorDataset(torch.randn_like(loader.dataset)), global_batch=BATCH)
-        options = {"units": 2 * WORLD_SIZE, "total_steps": EPOCHS * STEPS_PER_EPOCH, "lose_at_most": "2 steps"}
-        run = unbroken.Run(folder / part, model=script.model, optimizer=script.optimizer, data=data, **options)
+        options = {
+            "units": 2 * WORLD_SIZE,
+            "total_steps": EPOCHS * STEPS_PER_EPOCH,
+            "lose_at_most": "2 steps",
+        }
+        run = unbroken.Run(
+            folder / part, model=script.model, optimizer=script.optimizer, data=data, **options
+        )
         starts.append(run.completed)
         for batch in run:
             for micro in batch:
@@ -139,7 +166,9 @@ def trainer(folder: Path, device: torch.device) -> dict[str, Any]:
             if seen == list(range(6)) and RANK == WORLD_SIZE - 1:
                 os.kill(os.getpid(), signal.SIGKILL)
 
-    resumed = trainer_run.train(folder / "run", Killer(), use_cpu=False, collate=trainer_run.stacked)
+    resumed = trainer_run.train(
+        folder / "run", Killer(), use_cpu=False, collate=trainer_run.stacked
+    )
     expected = trainer_run.make(folder / "plain", use_cpu=False, collate=trainer_run.stacked)
     expected.train()
     return {

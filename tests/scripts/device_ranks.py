@@ -1,4 +1,7 @@
-"""One rank of the multi-device checks in tests/contract/test_device_reduction.py. Prints its findings as one JSON line."""
+"""One rank of the multi-device checks in tests/contract/test_device_reduction.py.
+
+Prints its findings as one JSON line.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +32,13 @@ def foreign_bytes(module: Any) -> int:
 
 def memory(exchange: Exchange, dtype: torch.dtype, units_per_rank: int) -> dict[str, Any]:
     """Train a model whose first half is frozen, and measure the third step."""
-    module, num_units = torch.get_device_module(exchange.device), units_per_rank * exchange.world_size
-    model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(2 * DEPTH))).to(exchange.device, dtype)
+    module, num_units = (
+        torch.get_device_module(exchange.device),
+        units_per_rank * exchange.world_size,
+    )
+    model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(2 * DEPTH))).to(
+        exchange.device, dtype
+    )
     model[:DEPTH].requires_grad_(False)
     x = torch.ones(1, WIDTH, device=exchange.device, dtype=dtype)
     model(x).sum().backward()  # libraries allocate their workspaces
@@ -42,7 +50,13 @@ def memory(exchange: Exchange, dtype: torch.dtype, units_per_rank: int) -> dict[
     for _ in range(3):
         module.reset_peak_memory_stats()
         update.begin()
-        run_units(update, lambda unit: model(x).sum(), update.reduction.shares.blocks[exchange.rank], {0: 1000}, samples=1)
+        run_units(
+            update,
+            lambda unit: model(x).sum(),
+            update.reduction.shares.blocks[exchange.rank],
+            {0: 1000},
+            samples=1,
+        )
         sent_early = update.reduction.num_started
         update.deliver(update.reduce(Flags()))
     gradients = [p.grad for p in model[DEPTH:].parameters()]
@@ -59,7 +73,10 @@ def memory(exchange: Exchange, dtype: torch.dtype, units_per_rank: int) -> dict[
 
 
 def timeout(device: torch.device) -> tuple[str, list[int]]:
-    """Only rank 0 enters a collective. Returns its error, and the result of a collective on the next connection."""
+    """Only rank 0 enters a collective.
+
+    Returns its error, and the result of a collective on the next connection.
+    """
     exchange, error, store = Exchange(device), "", dist.distributed_c10d._get_default_store()
     exchange.connect("timeout")
     exchange.share(0, int)

@@ -1,4 +1,7 @@
-"""Training set-ups that exist only on accelerators, for `device_job.py`. Each function builds one, as a user's script would."""
+"""Training set-ups that exist only on accelerators, for `device_job.py`.
+
+Each function builds one, as a user's script would.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,11 @@ class Situation:
     needs: tuple[str, ...] = ()
 
     def missing(self, kind: str) -> list[str]:
-        return [name for name in self.needs if (kind != name if name == "cuda" else importlib.util.find_spec(name) is None)]
+        return [
+            name
+            for name in self.needs
+            if (kind != name if name == "cuda" else importlib.util.find_spec(name) is None)
+        ]
 
 
 def layers(device: torch.device, linear: Any = nn.Linear, depth: int = 3) -> nn.Sequential:
@@ -50,9 +57,19 @@ def layers(device: torch.device, linear: Any = nn.Linear, depth: int = 3) -> nn.
 
 
 def ddp(device: torch.device) -> Script:
-    """A frozen base as in LoRA, batch statistics, and start-of-epoch code that writes a small tensor."""
-    model = nn.Sequential(layers(device, depth=4).requires_grad_(False), nn.BatchNorm1d(WIDTH), layers(device, depth=8)).to(device)
-    wrapped = DistributedDataParallel(model, device_ids=[device.index]) if torch.distributed.is_initialized() else model
+    """A frozen base as in LoRA, batch statistics, and start-of-epoch code that writes a small
+    tensor.
+    """
+    model = nn.Sequential(
+        layers(device, depth=4).requires_grad_(False),
+        nn.BatchNorm1d(WIDTH),
+        layers(device, depth=8),
+    ).to(device)
+    wrapped = (
+        DistributedDataParallel(model, device_ids=[device.index])
+        if torch.distributed.is_initialized()
+        else model
+    )
     optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], foreach=False)
     return Script(wrapped, optimizer, lambda: model[1].bias.data.mul_(0.5))
 
@@ -62,13 +79,18 @@ def offload(device: torch.device) -> Script:
     model = layers(device)
     for module in (*model[:-1], model):
         fully_shard(module, offload_policy=CPUOffloadPolicy())
-    return Script(model, torch.optim.AdamW(model.parameters()), lambda: model[0].weight.data.mul_(0.5))
+    return Script(
+        model, torch.optim.AdamW(model.parameters()), lambda: model[0].weight.data.mul_(0.5)
+    )
 
 
 def float8(device: torch.device) -> Script:
     from torchao.float8 import Float8LinearConfig, convert_to_float8_training
 
-    config = Float8LinearConfig(emulate=torch.cuda.get_device_capability(device) < (8, 9), enable_fsdp_float8_all_gather=True)
+    config = Float8LinearConfig(
+        emulate=torch.cuda.get_device_capability(device) < (8, 9),
+        enable_fsdp_float8_all_gather=True,
+    )
     model = fully_shard(convert_to_float8_training(layers(device), config=config))
     return Script(model, torch.optim.AdamW(model.parameters()))
 
@@ -104,7 +126,11 @@ def cuda_graph(device: torch.device) -> Script:
     """The whole step is captured before the run opens, so the restore must keep every address."""
     model = layers(device)[:-1]
     script = Script(model, torch.optim.AdamW(model.parameters(), capturable=True), is_replayed=True)
-    static, graph, side = torch.zeros(BATCH, WIDTH, device=device), torch.cuda.CUDAGraph(), torch.cuda.Stream()
+    static, graph, side = (
+        torch.zeros(BATCH, WIDTH, device=device),
+        torch.cuda.CUDAGraph(),
+        torch.cuda.Stream(),
+    )
     side.wait_stream(torch.cuda.current_stream())
     with torch.cuda.stream(side):
         for _ in range(3):

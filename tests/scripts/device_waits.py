@@ -1,4 +1,7 @@
-"""One rank of tests/contract/test_device_waits.py. Prints how often each step of a followed DDP loop waited for the device."""
+"""One rank of tests/contract/test_device_waits.py.
+
+Prints how often each step of a followed DDP loop waited for the device.
+"""
 
 import json
 import os
@@ -17,11 +20,15 @@ from unbroken.training.own_loops import own_data
 def waits_per_step(folder, device, accumulation):
     """Count the waits of the whole loop, so those of PyTorch and of the loop's iterators too."""
     torch.manual_seed(0)
-    model = nn.Sequential(*(layer for _ in range(12) for layer in (nn.Linear(4, 4), nn.BatchNorm1d(4)))).to(device)
+    model = nn.Sequential(
+        *(layer for _ in range(12) for layer in (nn.Linear(4, 4), nn.BatchNorm1d(4)))
+    ).to(device)
     model = nn.parallel.DistributedDataParallel(model, device_ids=[device.index])
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     loader = [torch.randn(3, 4) for _ in range(6 * accumulation)]
-    run = unbroken.follow(folder, model=model, optimizer=optimizer, loader=loader, lose_at_most="1h")
+    run = unbroken.follow(
+        folder, model=model, optimizer=optimizer, loader=loader, lose_at_most="1h"
+    )
     totals = []
     with Waits() as waits:
         for x in run.batches():
@@ -31,8 +38,11 @@ def waits_per_step(folder, device, accumulation):
                 optimizer.step()
                 optimizer.zero_grad()
             if run.step(loss):
-                totals.append(torch.standin.counters()["waits"] if device.type == "standin" else waits.num)
-    return [after - before for before, after in pairwise(totals[1:])]  # DDP rebuilds its buckets in step 2
+                totals.append(
+                    torch.standin.counters()["waits"] if device.type == "standin" else waits.num
+                )
+    # DDP rebuilds its buckets in step 2.
+    return [after - before for before, after in pairwise(totals[1:])]
 
 
 if __name__ == "__main__":

@@ -1,4 +1,7 @@
-"""Three ranks on real Gloo: a reduction, unequal shares, an abandoned collective and a new group. Each rank prints one JSON line."""
+"""Three ranks on real Gloo: a reduction, unequal shares, an abandoned collective and a new group.
+
+Each rank prints one JSON line.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +20,18 @@ from unbroken.training.step.facts import RankFacts, UnitFacts
 from unbroken.training.step.reduce import OrderedReduction
 
 NUM_UNITS = 8
-"""On three ranks their blocks are covered by 2, 2 and 1 nodes: what the ranks send is not equally long."""
+"""On three ranks their blocks are covered by 2, 2 and 1 nodes: what the ranks send is not equally
+long.
+"""
 SIZES = (70, 3)
 
 
 def values(unit: int) -> list[torch.Tensor]:
     """A unit's gradients: 25 decades, float32 and bfloat16."""
     g = torch.Generator().manual_seed(unit)
-    wide = torch.randn(SIZES[0], generator=g) * 10.0 ** torch.randint(-20, 5, (SIZES[0],), generator=g)
+    wide = torch.randn(SIZES[0], generator=g) * 10.0 ** torch.randint(
+        -20, 5, (SIZES[0],), generator=g
+    )
     return [wide, torch.randn(SIZES[1], generator=g).bfloat16()]
 
 
@@ -53,7 +60,9 @@ def failure_of(exchange: Exchange, scatter: bool) -> str:
 
 
 def beside_a_gather(exchange: Exchange) -> tuple[list[int], bool]:
-    """What `share` gives while a gather in another thread still waits for rank 2, which begins it later; and that gather's own result."""
+    """What `share` gives while a gather in another thread still waits for rank 2, which begins it
+    later; and that gather's own result.
+    """
     own, got = torch.full((1000,), float(exchange.rank)), []
     lane = threading.Thread(target=lambda: got.append(exchange.as_connected().gather(own)))
     if exchange.rank != 2:
@@ -85,7 +94,9 @@ def main() -> None:
     out: dict[str, object] = {"unconnected": failure_of(exchange, True)}
     exchange.connect("start")
     out["reduced"] = reduced(exchange)
-    out["shared"] = exchange.share({"rank": exchange.rank, "text": "ü" * 10 ** (2 * exchange.rank)}, dict[str, int | str])
+    out["shared"] = exchange.share(
+        {"rank": exchange.rank, "text": "ü" * 10 ** (2 * exchange.rank)}, dict[str, int | str]
+    )
     out["beside"] = beside_a_gather(exchange)
     failed = []
     for round_number, scatter in enumerate((True, False)):

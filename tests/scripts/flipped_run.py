@@ -1,4 +1,7 @@
-"""A tiny training with BatchNorm and dropout into which `UNBROKEN_FAULTS` flips bits. Run it as `-m` with a folder and JSON options."""
+"""A tiny training with BatchNorm and dropout into which `UNBROKEN_FAULTS` flips bits.
+
+Run it as `-m` with a folder and JSON options.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,14 @@ DEFAULTS = {"lose_at_most": "1 steps", "log_to": None}
 
 def flip(step, rank, target, **more):
     at = "step.backward" if target == "gradients" else "step.applied"
-    return {"at": at, "step": step, "rank": rank, "action": "flip", "target": target, "seed": step} | more
+    return {
+        "at": at,
+        "step": step,
+        "rank": rank,
+        "action": "flip",
+        "target": target,
+        "seed": step,
+    } | more
 
 
 def launch(folder, ranks, faults=(), timeout_s=300, **options):
@@ -37,7 +47,9 @@ def launch(folder, ranks, faults=(), timeout_s=300, **options):
     finally:
         for process in processes:
             process.kill()
-    return [process.returncode for process in processes], "".join(text or "" for output in outputs for text in output)
+    return [process.returncode for process in processes], "".join(
+        text or "" for output in outputs for text in output
+    )
 
 
 def build():
@@ -45,21 +57,37 @@ def build():
     return nn.Sequential(nn.Linear(4, 48), nn.BatchNorm1d(48), nn.Dropout(0.1), nn.Linear(48, 2))
 
 
-def train(folder: Path, steps: int, mesh=(), tensor_parallel=False, noise="", manual=False, **options):
+def train(
+    folder: Path, steps: int, mesh=(), tensor_parallel=False, noise="", manual=False, **options
+):
     model = build()
     if mesh:
         dist.init_process_group("gloo")
-        devices = init_device_mesh("cpu", tuple(mesh), mesh_dim_names=("replicate", "shard")[-len(mesh) :])
+        devices = init_device_mesh(
+            "cpu", tuple(mesh), mesh_dim_names=("replicate", "shard")[-len(mesh) :]
+        )
         if tensor_parallel:
-            parallelize_module(model[3], devices["shard"], ColwiseParallel(output_layouts=Replicate()))
+            parallelize_module(
+                model[3], devices["shard"], ColwiseParallel(output_layouts=Replicate())
+            )
             devices = devices["replicate"]
         fully_shard(model[3], mesh=devices)
         fully_shard(model, mesh=devices)
     if noise == "backward":  # stands in for a kernel that adds with atomics
-        model[0].weight.register_hook(lambda gradient: gradient * (1 + int.from_bytes(os.urandom(2)) * 2**-23))
+        model[0].weight.register_hook(
+            lambda gradient: gradient * (1 + int.from_bytes(os.urandom(2)) * 2**-23)
+        )
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     data = unbroken.Batches(samples(96), global_batch=24, seed=1)
-    run = unbroken.Run(folder, model=model, optimizer=optimizer, data=data, total_steps=steps, units=3, **DEFAULTS | options)
+    run = unbroken.Run(
+        folder,
+        model=model,
+        optimizer=optimizer,
+        data=data,
+        total_steps=steps,
+        units=3,
+        **DEFAULTS | options,
+    )
     checks = 0
     for batch in run:
         for micro in batch:
@@ -77,11 +105,17 @@ def train(folder: Path, steps: int, mesh=(), tensor_parallel=False, noise="", ma
 def follow(folder: Path, steps: int, reduces=True, **options):
     dist.init_process_group("gloo")
     model = build()
-    model = nn.parallel.DistributedDataParallel(model, broadcast_buffers=False) if reduces is True else model
+    model = (
+        nn.parallel.DistributedDataParallel(model, broadcast_buffers=False)
+        if reduces is True
+        else model
+    )
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     dataset = samples(steps * 8 * dist.get_world_size())
     loader = DataLoader(dataset, batch_size=8, sampler=DistributedSampler(dataset))
-    run = unbroken.follow(folder, model=model, optimizer=optimizer, loader=loader, **DEFAULTS | options)
+    run = unbroken.follow(
+        folder, model=model, optimizer=optimizer, loader=loader, **DEFAULTS | options
+    )
     for _ in run.epochs(1):
         for x, y in run.batches():
             optimizer.zero_grad()

@@ -1,4 +1,6 @@
-"""A plain torch loop that knows nothing of units, kept by `OwnLoop`; as a script: `python -m tests.scripts.followed_run DIR STEPS`."""
+"""A plain torch loop that knows nothing of units, kept by `OwnLoop`; as a script:
+`python -m tests.scripts.followed_run DIR STEPS`.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,9 @@ BATCH = 4
 
 
 def follow(directory: Path, model: nn.Module, **options: Any) -> OwnLoop:
-    """A run over the model, an AdamW and a step schedule; `options.scheduler` is what the loop steps."""
+    """A run over the model, an AdamW and a step schedule; `options.scheduler` is what the loop
+    steps.
+    """
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 3)
     parts = Parts(models={"": model}, optimizers={"": optimizer}, schedulers={"": scheduler})
@@ -30,13 +34,18 @@ def follow(directory: Path, model: nn.Module, **options: Any) -> OwnLoop:
 
 
 def train(directory: Path, steps: int, *, poison_at: int = 0, **options: Any) -> OwnLoop:
-    """Two accumulated micro-batches per rank and step, dropout from the process's own streams, a metric, an evaluation that draws."""
+    """Two accumulated micro-batches per rank and step, dropout from the process's own streams, a
+    metric, an evaluation that draws.
+    """
     torch.manual_seed(3)
     model = Tiny()
     wrapped = DistributedDataParallel(model) if dist.is_initialized() else model
     rank, world_size = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
     own_loop = follow(directory, model, wrapped=(wrapped,), **options)
-    (optimizer,), (scheduler,) = own_loop._state.parts.optimizers.values(), own_loop._state.parts.schedulers.values()
+    (optimizer,), (scheduler,) = (
+        own_loop._state.parts.optimizers.values(),
+        own_loop._state.parts.schedulers.values(),
+    )
     features, labels = samples().tensors
     own_loop.enter()
     for step in range(own_loop.completed, steps):

@@ -1,8 +1,11 @@
-"""A tiny run in which a rank hangs, is slow, or fails in a way that a test asks for. Prints the root of its last checkpoint.
+"""A tiny run in which a rank hangs, is slow, or fails in a way that a test asks for.
 
-argv: folder, steps. Environment: HANG is a JSON object: `how` (a name below), `rank`, `places` with the step from which
-each strikes, `timeout` (of Run), `seconds`, `wait`: each step is saved aloud, `blind`: this rank finds no packs on disk. A place strikes
-once per folder. When an error ends a rank, the moment is left in FOLDER.raised.RANK.
+Prints the root of its last checkpoint.
+
+argv: folder, steps. Environment: HANG is a JSON object: `how` (a name below), `rank`, `places` with
+the step from which each strikes, `timeout` (of Run), `seconds`, `wait`: each step is saved aloud,
+`blind`: this rank finds no packs on disk. A place strikes once per folder. When an error ends a
+rank, the moment is left in FOLDER.raised.RANK.
 """
 
 from __future__ import annotations
@@ -29,7 +32,9 @@ ASKED: dict[str, Any] = json.loads(os.environ.get("HANG", "{}"))
 
 
 def hold_the_lock() -> None:
-    """Wait in C for a mutex that this thread holds already, and keep the interpreter's lock meanwhile."""
+    """Wait in C for a mutex that this thread holds already, and keep the interpreter's lock
+    meanwhile.
+    """
     libc = ctypes.PyDLL(None)
     mutex = ctypes.create_string_buffer(64)
     libc.pthread_mutex_lock(mutex)
@@ -109,7 +114,12 @@ reached = [0]
 def is_struck(place: str, mark: Path) -> bool:
     """Is it now and here? True once per folder and place."""
     mark = mark.with_name(f"{mark.name}.{place}")
-    if ASKED.get("rank") != RANK or place not in ASKED["places"] or reached[0] < ASKED["places"][place] or mark.exists():
+    if (
+        ASKED.get("rank") != RANK
+        or place not in ASKED["places"]
+        or reached[0] < ASKED["places"][place]
+        or mark.exists()
+    ):
         return False
     mark.write_text(f"{time.monotonic()}")
     return True
@@ -139,7 +149,8 @@ def main() -> None:
         for micro in batch:
             if is_struck("unit", mark):
                 strike()
-                time.sleep(1 if ASKED["how"] == "stop" else 0)  # on being woken up it shall not be far away at once
+                # On being woken up it shall not be far away at once.
+                time.sleep(1 if ASKED["how"] == "stop" else 0)
             micro.backward(loss_of(model, micro))
         assert run.step()
         if is_struck("eval", mark):
@@ -150,7 +161,11 @@ def main() -> None:
         if ASKED.get("wait"):
             run.save(wait=True)
     if RANK == 0:
-        print(json.dumps({"root": unbroken.open(directory).steps()[-1].root, "completed": run.completed}))
+        print(
+            json.dumps(
+                {"root": unbroken.open(directory).steps()[-1].root, "completed": run.completed}
+            )
+        )
 
 
 def go_blind(mark: Path) -> None:

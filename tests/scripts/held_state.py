@@ -1,7 +1,9 @@
-"""Things that a script keeps beside its model, and the same small training under each trainer with one of them.
+"""Things that a script keeps beside its model, and the same small training under each trainer with
+one of them.
 
-A *keeper* has `begin(model)`, `loss(model, x)` and `stepped(model)`. The trainers' callbacks hold it, and know nothing of unbroken.
-`python -m tests.scripts.held_state DRIVER KEEPER STEPS [RUN]` trains on the launcher's ranks, and leaves a digest of each one's weights.
+A *keeper* has `begin(model)`, `loss(model, x)` and `stepped(model)`. The trainers' callbacks hold
+it, and know nothing of unbroken. `python -m tests.scripts.held_state DRIVER KEEPER STEPS [RUN]`
+trains on the launcher's ranks, and leaves a digest of each one's weights.
 """
 
 import copy
@@ -85,7 +87,11 @@ class Reference(Teacher):
 
     def stepped(self, model):
         self.count += 1
-        for ours, theirs in zip(self.teacher.parameters(), model.parameters(), strict=True) if self.count % 3 == 0 else ():
+        for ours, theirs in (
+            zip(self.teacher.parameters(), model.parameters(), strict=True)
+            if self.count % 3 == 0
+            else ()
+        ):
             ours.data.lerp_(theirs.data, 0.5)
 
 
@@ -98,11 +104,16 @@ class Average(Keeper):
 
     def loss(self, model, x):
         weights = enumerate(model.parameters())
-        return super().loss(model, x) + sum(((p - self.average[i]) * (p - self.start[i])).sum() for i, p in weights)
+        return super().loss(model, x) + sum(
+            ((p - self.average[i]) * (p - self.start[i])).sum() for i, p in weights
+        )
 
     def stepped(self, model):
         self.decay = 1 - 0.9 * (1 - self.decay)
-        self.average = {i: self.average[i].lerp(p.detach(), 1 - self.decay) for i, p in enumerate(model.parameters())}
+        self.average = {
+            i: self.average[i].lerp(p.detach(), 1 - self.decay)
+            for i, p in enumerate(model.parameters())
+        }
 
 
 class Anchor(Teacher):
@@ -119,7 +130,11 @@ class LateCopy(Keeper):
     teacher = None
 
     def loss(self, model, x):
-        return super().loss(model, x) if self.teacher is None else (model(x) - self.teacher(x)).square().mean()
+        return (
+            super().loss(model, x)
+            if self.teacher is None
+            else (model(x) - self.teacher(x)).square().mean()
+        )
 
     def stepped(self, model):
         if self.teacher is None:
@@ -166,7 +181,11 @@ class Queue(Keeper):
     def loss(self, model, x):
         out = model(x + torch.randn(WIDTH, generator=self.noise))
         self.counts[self.dice.randrange(4)] += 1
-        self.center = out.detach().mean(0) if self.center is None else self.center.lerp(out.detach().mean(0), 0.1)
+        self.center = (
+            out.detach().mean(0)
+            if self.center is None
+            else self.center.lerp(out.detach().mean(0), 0.1)
+        )
         self.keys = [*self.keys[-2:], out.detach()[0]]
         return (out - self.center - sum(self.keys) / self.counts.max()).square().mean()
 
@@ -175,7 +194,11 @@ class LateAverage(Keeper):
     """Is created during training, and is no copy of the model."""
 
     def loss(self, model, x):
-        return (model(x) - self.average(x).detach()).square().mean() if hasattr(self, "average") else super().loss(model, x)
+        return (
+            (model(x) - self.average(x).detach()).square().mean()
+            if hasattr(self, "average")
+            else super().loss(model, x)
+        )
 
     def stepped(self, model):
         if not hasattr(self, "average"):
@@ -195,7 +218,10 @@ class LateOptimizer(Keeper):
 
 
 class Several(Keeper):
-    """For kills from outside. Each forward pass lists the worker, and waits as if a device were computing."""
+    """For kills from outside.
+
+    Each forward pass lists the worker, and waits as if a device were computing.
+    """
 
     kinds = Reference, Average, Queue
 
@@ -248,7 +274,9 @@ class ShardedTeacher(Teacher):
         self.average = [parameter.detach().clone() for parameter in model.parameters()]
 
     def stepped(self, model):
-        for ours, average, theirs in zip(self.teacher.parameters(), self.average, model.parameters(), strict=True):
+        for ours, average, theirs in zip(
+            self.teacher.parameters(), self.average, model.parameters(), strict=True
+        ):
             ours.data.lerp_(average.lerp_(theirs.data, 0.5), 0.5)
 
 
@@ -272,7 +300,10 @@ SAVED = (Teacher, Reference, Average, Anchor, LateCopy, Classifier, ValueHead, Q
 
 
 def rows(data_seed=0, num=32 * RANKS):
-    return [{"x": x} for x in torch.randn(num, WIDTH, generator=torch.Generator().manual_seed(data_seed))]
+    return [
+        {"x": x}
+        for x in torch.randn(num, WIDTH, generator=torch.Generator().manual_seed(data_seed))
+    ]
 
 
 def build(kind, make_model):
@@ -283,7 +314,10 @@ def build(kind, make_model):
 
 
 def weights(model):
-    local = (parameter.to_local() if hasattr(parameter, "to_local") else parameter for parameter in model.parameters())
+    local = (
+        parameter.to_local() if hasattr(parameter, "to_local") else parameter
+        for parameter in model.parameters()
+    )
     return b"".join(parameter.detach().numpy().tobytes() for parameter in local)
 
 
@@ -295,7 +329,17 @@ def fail(*args, **options):
         raise AssertionError("the script did not fail")
 
 
-def hugging_face(directory, kind, fails_after=None, *, callbacks=(), data=None, make_model=Net, steps=STEPS, **options):
+def hugging_face(
+    directory,
+    kind,
+    fails_after=None,
+    *,
+    callbacks=(),
+    data=None,
+    make_model=Net,
+    steps=STEPS,
+    **options,
+):
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
     from unbroken.integrations.huggingface import UnbrokenCallback
@@ -315,15 +359,39 @@ def hugging_face(directory, kind, fails_after=None, *, callbacks=(), data=None, 
 
     keeps = Keeps()
     model, keeps.keeper, optimizer = build(kind, make_model)
-    quiet = {"report_to": "none", "use_cpu": True, "disable_tqdm": True, "save_strategy": "no", "lr_scheduler_type": "constant"}
+    quiet = {
+        "report_to": "none",
+        "use_cpu": True,
+        "disable_tqdm": True,
+        "save_strategy": "no",
+        "lr_scheduler_type": "constant",
+    }
     quiet |= {"ddp_backend": "gloo"} if RANKS > 1 else {}
-    args = TrainingArguments(os.environ.get("TMPDIR", "/tmp"), max_steps=steps, per_device_train_batch_size=6, **quiet)
+    args = TrainingArguments(
+        os.environ.get("TMPDIR", "/tmp"), max_steps=steps, per_device_train_batch_size=6, **quiet
+    )
     ours = [] if directory is None else [UnbrokenCallback(directory, **EVERY_STEP | options)]
-    Own(model, args, train_dataset=data or rows(), callbacks=[*ours, keeps, *callbacks], optimizers=(optimizer, None)).train()
+    Own(
+        model,
+        args,
+        train_dataset=data or rows(),
+        callbacks=[*ours, keeps, *callbacks],
+        optimizers=(optimizer, None),
+    ).train()
     return weights(model)
 
 
-def lightning(directory, kind, fails_after=None, *, callbacks=(), data=None, make_model=Net, steps=STEPS, **options):
+def lightning(
+    directory,
+    kind,
+    fails_after=None,
+    *,
+    callbacks=(),
+    data=None,
+    make_model=Net,
+    steps=STEPS,
+    **options,
+):
     import lightning.pytorch as pl
 
     from unbroken.integrations.lightning import UnbrokenCallback
@@ -346,7 +414,12 @@ def lightning(directory, kind, fails_after=None, *, callbacks=(), data=None, mak
     module = Module()
     module.net, module.keeper, optimizer = build(kind, make_model)
     ours = [] if directory is None else [UnbrokenCallback(directory, **EVERY_STEP | options)]
-    quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "enable_checkpointing": False}
+    quiet = {
+        "logger": False,
+        "enable_progress_bar": False,
+        "enable_model_summary": False,
+        "enable_checkpointing": False,
+    }
     quiet |= {"devices": RANKS, "strategy": "ddp"} if RANKS > 1 else {}
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", module="lightning|torch")
@@ -356,7 +429,9 @@ def lightning(directory, kind, fails_after=None, *, callbacks=(), data=None, mak
     return weights(module.net)
 
 
-def accelerate(directory, kind, fails_after=None, *, data=None, make_model=Net, steps=STEPS, **options):
+def accelerate(
+    directory, kind, fails_after=None, *, data=None, make_model=Net, steps=STEPS, **options
+):
     from accelerate import Accelerator
 
     from unbroken.integrations.accelerate import follow
@@ -367,7 +442,11 @@ def accelerate(directory, kind, fails_after=None, *, data=None, make_model=Net, 
     optimizer, loader = accelerator.prepare(optimizer, DataLoader(data or rows(), 8, shuffle=True))
     accelerator.register_for_checkpointing(Registered(keeper))
     parts = {"model": model, "optimizer": optimizer, "loader": loader}
-    run = Plain(loader) if directory is None else follow(directory, accelerator, **parts, **EVERY_STEP | options)
+    run = (
+        Plain(loader)
+        if directory is None
+        else follow(directory, accelerator, **parts, **EVERY_STEP | options)
+    )
     keeper.begin(net)
     for _ in run.epochs(steps // 4):
         for batch in run.batches():

@@ -1,4 +1,5 @@
-"""A person at an interactive prompt who interrupts the loop at random moments, and runs the cell, or only its loop, again.
+"""A person at an interactive prompt who interrupts the loop at random moments, and runs the cell,
+or only its loop, again.
 
 python -m tests.scripts.impatient FOLDER SEED STEPS; prints where each try began.
 """
@@ -54,7 +55,9 @@ def quiet(busy: threading.Event) -> None:
 
 
 def press(dice: random.Random, busy: threading.Event) -> None:
-    """Once for each try: a second interrupt means to stop at once, and what was not saved then is lost."""
+    """Once for each try: a second interrupt means to stop at once, and what was not saved then is
+    lost.
+    """
     while True:
         busy.wait()
         time.sleep(dice.random() * MAX_WAIT_S)

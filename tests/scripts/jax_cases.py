@@ -1,4 +1,7 @@
-"""The cases of test_jax.py that need one JAX process with four devices. Reads "name folder" lines, and answers each in JSON."""
+"""The cases of test_jax.py that need one JAX process with four devices.
+
+Reads "name folder" lines, and answers each in JSON.
+"""
 
 import dataclasses
 import errno
@@ -76,27 +79,48 @@ def is_key(leaf):
 def bits(tree):
     def of(leaf):
         values = np.asarray(jax.random.key_data(leaf) if is_key(leaf) else leaf)
-        return (str(leaf.dtype), leaf.shape, values.tobytes()) if hasattr(leaf, "dtype") else (type(leaf), leaf)
+        return (
+            (str(leaf.dtype), leaf.shape, values.tobytes())
+            if hasattr(leaf, "dtype")
+            else (type(leaf), leaf)
+        )
 
     return jax.tree.structure(tree), [of(leaf) for leaf in jax.tree.leaves(tree)]
 
 
 def abstract(tree):
     def of(leaf):
-        return jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=leaf.sharding) if isinstance(leaf, jax.Array) else leaf
+        return (
+            jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=leaf.sharding)
+            if isinstance(leaf, jax.Array)
+            else leaf
+        )
 
     return jax.tree.map(of, tree)
 
 
 def sample(seed, mesh=GRID, spec=("x", "y")):
-    params = {"big": put(noise((512, 768), seed=seed), mesh, *spec), "half": put(noise((8, 4), "bfloat16", seed), mesh, None, "x")}
+    params = {
+        "big": put(noise((512, 768), seed=seed), mesh, *spec),
+        "half": put(noise((8, 4), "bfloat16", seed), mesh, None, "x"),
+    }
     adam, rest = optax.adam(1.0).init(jax.tree.map(np.asarray, params))
     return {
         "params": params,
         "optimizer": (adam._replace(mu=params, count=jnp.int32(seed)), rest),
-        "keys": Pair(jax.random.key(seed, impl="rbg"), put(jax.random.split(jax.random.key(seed), 4), mesh, "x")),
-        "nodes": [Layer(put(noise(4, "int4", seed), mesh), "a"), Unnamed(jnp.asarray(noise(3, "float8_e4m3fn", seed)), None, seed)],
-        "odd": {3: put(np.zeros((0, 4)), mesh, None, "x"), 4: noise(3, "bfloat16", seed), 5: noise(2, "float64", seed)},
+        "keys": Pair(
+            jax.random.key(seed, impl="rbg"),
+            put(jax.random.split(jax.random.key(seed), 4), mesh, "x"),
+        ),
+        "nodes": [
+            Layer(put(noise(4, "int4", seed), mesh), "a"),
+            Unnamed(jnp.asarray(noise(3, "float8_e4m3fn", seed)), None, seed),
+        ],
+        "odd": {
+            3: put(np.zeros((0, 4)), mesh, None, "x"),
+            4: noise(3, "bfloat16", seed),
+            5: noise(2, "float64", seed),
+        },
         "text": f"seed {seed}",
     }
 
@@ -118,20 +142,32 @@ def case_a_pytree_comes_back_on_any_mesh_without_torch(folder):
     state = sample(1)
     store = saved(folder, state)
     explicit = Mesh(jax.devices()[:4], ("x",), axis_types=(AxisType.Explicit,))
-    for template in (sample(2), sample(2, PAIR, (None, "x")), abstract(sample(2, explicit, ("x",)))):
+    for template in (
+        sample(2),
+        sample(2, PAIR, (None, "x")),
+        abstract(sample(2, explicit, ("x",))),
+    ):
         loaded = store.load(into=template)
         assert bits(loaded) == bits(state)
         for ours, wanted in zip(jax.tree.leaves(loaded), jax.tree.leaves(template), strict=True):
-            assert not hasattr(wanted, "sharding") or ours.sharding.is_equivalent_to(wanted.sharding, ours.ndim)
+            assert not hasattr(wanted, "sharding") or ours.sharding.is_equivalent_to(
+                wanted.sharding, ours.ndim
+            )
     assert not unbroken.open(folder).verify().bad
     with pytest.raises(ImportError):
         import torch  # noqa: F401
 
 
 def case_the_state_root_does_not_depend_on_the_mesh(folder):
-    for name, state in {"grid": sample(1), "pair": sample(1, PAIR, ("x",)), "other": sample(2)}.items():
+    for name, state in {
+        "grid": sample(1),
+        "pair": sample(1, PAIR, ("x",)),
+        "other": sample(2),
+    }.items():
         saved(folder / name, state)
-    grid, pair, other = (unbroken.open(folder / name).steps()[0].root for name in ("grid", "pair", "other"))
+    grid, pair, other = (
+        unbroken.open(folder / name).steps()[0].root for name in ("grid", "pair", "other")
+    )
     assert grid == pair != other
 
 
@@ -145,24 +181,51 @@ def case_without_a_template_the_arrays_are_numpy(folder):
 
 def case_restored_arrays_behave_like_the_saved_ones(folder):
     weights = put(noise((1024, 128), "bfloat16"), GRID, "x")
-    state = {"w": weights, "scale": jnp.asarray(0.5), "count": jnp.int32(3), "step": jnp.int32(7), "history": [1.0, 2.0], "best": 0.25}
+    state = {
+        "w": weights,
+        "scale": jnp.asarray(0.5),
+        "count": jnp.int32(3),
+        "step": jnp.int32(7),
+        "history": [1.0, 2.0],
+        "best": 0.25,
+    }
     store = saved(folder, state)
     loaded = store.load(into=state | {"step": 0, "history": [], "best": None})
     assert bits(loaded) == bits(state)
-    update = jax.jit(lambda w, scale, count, step: w * scale + count + step, donate_argnums=0)  # fails for a count committed to one device
-    results = [update(*(one[name] for name in ("w", "scale", "count", "step"))) for one in (loaded, state)]
+    # Fails for a count committed to one device.
+    update = jax.jit(lambda w, scale, count, step: w * scale + count + step, donate_argnums=0)
+    results = [
+        update(*(one[name] for name in ("w", "scale", "count", "step"))) for one in (loaded, state)
+    ]
     assert bits(results[0]) == bits(results[1])
     assert results[0].dtype == jnp.bfloat16, "the scale is weakly typed"
 
 
 def case_a_template_that_does_not_fit_is_explained(folder):
     ones, key = np.ones(2, np.float32), jax.random.key(0)
-    store = saved(folder, {"shape": jnp.array(ones), "type": jnp.array(ones), "old": jnp.array(ones), "key": key})
-    template = {"shape": jnp.zeros(3), "type": jnp.zeros(2, jnp.bfloat16), "new": jnp.zeros(1), "key": jax.random.key(0, impl="rbg")}
-    with pytest.raises(unbroken.LayoutMismatch, match=r"shape: stored as float32\[2\], but the template has float32\[3\]") as caught:
+    store = saved(
+        folder,
+        {"shape": jnp.array(ones), "type": jnp.array(ones), "old": jnp.array(ones), "key": key},
+    )
+    template = {
+        "shape": jnp.zeros(3),
+        "type": jnp.zeros(2, jnp.bfloat16),
+        "new": jnp.zeros(1),
+        "key": jax.random.key(0, impl="rbg"),
+    }
+    with pytest.raises(
+        unbroken.LayoutMismatch,
+        match=r"shape: stored as float32\[2\], but the template has float32\[3\]",
+    ) as caught:
         store.load(into=template)
-    assert (caught.value.missing, caught.value.unexpected, len(caught.value.mismatched)) == (("new",), ("old",), 3)
-    assert bits(store.load(into=template, strict=False, cast=True)) == bits(template | {"type": ones.astype(jnp.bfloat16)})
+    assert (caught.value.missing, caught.value.unexpected, len(caught.value.mismatched)) == (
+        ("new",),
+        ("old",),
+        3,
+    )
+    assert bits(store.load(into=template, strict=False, cast=True)) == bits(
+        template | {"type": ones.astype(jnp.bfloat16)}
+    )
 
 
 def case_a_leaf_that_cannot_be_stored_is_named(folder):
@@ -194,7 +257,9 @@ def initial(mesh=GRID):
 @partial(jax.jit, donate_argnums=0)
 def train_step(state):
     (params, moments), (key, used) = state.first, jax.random.split(state.second)
-    loss, grads = jax.value_and_grad(lambda p: ((p - jax.random.normal(used, p.shape)) ** 2).mean())(params)
+    loss, grads = jax.value_and_grad(
+        lambda p: ((p - jax.random.normal(used, p.shape)) ** 2).mean()
+    )(params)
     updates, moments = OPTIMIZER.update(grads, moments)
     return Pair((params + updates, moments), key), loss
 
@@ -208,7 +273,9 @@ def plain(num):
 
 
 def train(folder, num, after=lambda run: None, template=None, **options):
-    run, state = follow(folder, initial() if template is None else template, **{"lose_at_most": "3 steps"} | options)
+    run, state = follow(
+        folder, initial() if template is None else template, **{"lose_at_most": "3 steps"} | options
+    )
     for step in run.steps(num):
         state, loss = train_step(state)
         run.step(state, loss, batch=np.arange(4) + step)
@@ -240,9 +307,17 @@ def case_a_loop_resumes_to_the_bits_of_plain_jax_with_a_certificate(folder):
         assert bits(train(folder / "run", 10)) == bits(state)
     train(folder / "reference", 10)
     found = unbroken.open(folder / "run").certify(folder / "reference")
-    assert (found.problems, found.grade, found.steps, found.steps_lost_total, found.superseded_equal) == ([], "exact", 10, 2, True)
+    assert (
+        found.problems,
+        found.grade,
+        found.steps,
+        found.steps_lost_total,
+        found.superseded_equal,
+    ) == ([], "exact", 10, 2, True)
     rows = [row.values for row in Rows(tier_at(folder / "run")).after(0, 10)]
-    assert rows == [{"loss": loss, "double": 2 * step, "samples": 4} for step, loss in enumerate(losses)]
+    assert rows == [
+        {"loss": loss, "double": 2 * step, "samples": 4} for step, loss in enumerate(losses)
+    ]
     assert len(read_ledger(Repository.open(tier_at(folder / "run"))).failures) == 2
 
 
@@ -255,20 +330,34 @@ def case_a_break_or_a_stop_request_saves_its_step(folder):
 
 
 def case_intervals_milestones_and_the_best_checkpoint(folder):
-    train(folder, 6, lambda run: run.completed == 4 and run.save(milestone=True), lose_at_most="1h", keep=1)
+    train(
+        folder,
+        6,
+        lambda run: run.completed == 4 and run.save(milestone=True),
+        lose_at_most="1h",
+        keep=1,
+    )
     assert steps_of(folder) == [4, 6]
     train(folder, 10, lose_at_most="0.001ms", keep=1, keep_best="double min 3")
     assert steps_of(folder) == [4, 6, 7, 10]
 
 
 def case_options_come_from_the_environment_unless_they_are_given(folder):
-    with mock.patch.dict(os.environ, UNBROKEN_LOSE_AT_MOST="2 steps", UNBROKEN_KEEP="2", UNBROKEN_COPY_TO=str(folder / "copy")):
+    with mock.patch.dict(
+        os.environ,
+        UNBROKEN_LOSE_AT_MOST="2 steps",
+        UNBROKEN_KEEP="2",
+        UNBROKEN_COPY_TO=str(folder / "copy"),
+    ):
         run, state = follow(folder / "run", {"w": jnp.ones(2)}, keep=9)
     for _ in run.steps(4):
         run.step(state)
     assert [one.step for one in unbroken.open(folder / "run").steps()] == [0, 2, 4]
     assert unbroken.open(folder / "copy").steps()[-1].step == 4
-    with mock.patch.dict(os.environ, UNBROKEN_LINEAGE="absent"), pytest.raises(unbroken.UnbrokenError, match="absent"):
+    with (
+        mock.patch.dict(os.environ, UNBROKEN_LINEAGE="absent"),
+        pytest.raises(unbroken.UnbrokenError, match="absent"),
+    ):
         follow(folder / "run", state)
 
 
@@ -300,16 +389,28 @@ def case_a_failed_save_is_a_warning_until_the_last_one(folder):
     fail.count = 0
     arm("saving.before_commit", fail)
     try:
-        with pytest.warns(unbroken.SaveWarning, match="not protected since step 0: step 3 was not saved.*No space.*free space"):
+        with pytest.warns(
+            unbroken.SaveWarning,
+            match="not protected since step 0: step 3 was not saved.*No space.*free space",
+        ):
             train(folder, 7, after=settle)
         found = unbroken.open(folder).certify()
-        assert (found.problems, found.steps, found.steps_lost_total, steps_of(folder)) == ([], 7, 0, [0, 6, 7])
-        assert any('"unprotected"' in path.read_text() for path in folder.glob("runs/main/journal/*"))
+        assert (found.problems, found.steps, found.steps_lost_total, steps_of(folder)) == (
+            [],
+            7,
+            0,
+            [0, 6, 7],
+        )
+        assert any(
+            '"unprotected"' in path.read_text() for path in folder.glob("runs/main/journal/*")
+        )
         failing.add(fail.count + 1)
         with pytest.raises(unbroken.SaveFailed, match="step 8 was not saved"):
             train(folder, 8)
         failing.add(fail.count + 1)
-        with pytest.raises(unbroken.GaveUp, match="not protected since step 7: step 9 was not saved"):
+        with pytest.raises(
+            unbroken.GaveUp, match="not protected since step 7: step 9 was not saved"
+        ):
             train(folder, 900, after=settle, if_unprotected="stop")
     finally:
         arm("saving.before_commit", None)
@@ -346,8 +447,13 @@ def case_misuse_of_the_loop_is_explained(folder):
         saved(folder / "run", initial())
     with pytest.raises(unbroken.LayoutMismatch):
         follow(folder / "run", sample(1))
-    request = json.dumps({"directory": "run", "source": "main", "lineage": "replay", "step": 1, "report": "report"})
-    with mock.patch.dict(os.environ, UNBROKEN_REPLAY=request), pytest.raises(unbroken.Refused, match="materialize"):
+    request = json.dumps(
+        {"directory": "run", "source": "main", "lineage": "replay", "step": 1, "report": "report"}
+    )
+    with (
+        mock.patch.dict(os.environ, UNBROKEN_REPLAY=request),
+        pytest.raises(unbroken.Refused, match="materialize"),
+    ):
         follow(folder / "run", initial())
 
 
@@ -355,21 +461,33 @@ def case_orbax_checkpoints_are_imported(folder):
     import orbax.checkpoint as ocp
 
     def state(seed):
-        return {name: value for name, value in sample(seed).items() if name not in ("odd", "text")} | {"by_int": {3: jnp.full(2, seed)}}
+        return {
+            name: value for name, value in sample(seed).items() if name not in ("odd", "text")
+        } | {"by_int": {3: jnp.full(2, seed)}}
 
     with ocp.CheckpointManager(folder / "manager") as manager:
         for step in (5, 10):
             manager.save(step, args=ocp.args.StandardSave(state(step)))
-    for name, step, wanted in (("manager", None, 10), ("manager", 5, 5), ("manager/5/default", None, 5)):
-        made = unbroken.import_checkpoint(folder / name, target := folder / f"{len(name)}-{step}", step)
+    for name, step, wanted in (
+        ("manager", None, 10),
+        ("manager", 5, 5),
+        ("manager/5/default", None, 5),
+    ):
+        made = unbroken.import_checkpoint(
+            folder / name, target := folder / f"{len(name)}-{step}", step
+        )
         assert (made.format, made.step, made.not_stored) == ("orbax", wanted, [])
         assert bits(unbroken.Store(target).load(into=state(0))) == bits(state(wanted))
     handler = ocp.CompositeCheckpointHandler(
-        state=ocp.PyTreeCheckpointHandler(use_ocdbt=False, use_zarr3=True), data=ocp.JsonCheckpointHandler()
+        state=ocp.PyTreeCheckpointHandler(use_ocdbt=False, use_zarr3=True),
+        data=ocp.JsonCheckpointHandler(),
     )
     items = {"state": {"w": state(1)["params"]["half"], "name": "a"}, "data": {"shard": [1, 2]}}
     ocp.Checkpointer(handler).save(
-        folder / "items", ocp.args.Composite(state=ocp.args.PyTreeSave(items["state"]), data=ocp.args.JsonSave(items["data"]))
+        folder / "items",
+        ocp.args.Composite(
+            state=ocp.args.PyTreeSave(items["state"]), data=ocp.args.JsonSave(items["data"])
+        ),
     )
     unbroken.import_checkpoint(folder / "items", folder / "both")
     assert bits(unbroken.Store(folder / "both").load()) == bits(items)

@@ -1,4 +1,6 @@
-"""A Lightning Trainer over a tiny model with dropout, kept by the callback; as a script, the example."""
+"""A Lightning Trainer over a tiny model with dropout, kept by the callback; as a script, the
+example.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,9 @@ ACCUMULATION = 2
 
 
 class Numbers(Dataset[tuple[torch.Tensor, torch.Tensor]]):
-    """Sample i begins with i, so that no two are alike; with `noise` the rest is drawn from the process's streams."""
+    """Sample i begins with i, so that no two are alike; with `noise` the rest is drawn from the
+    process's streams.
+    """
 
     def __init__(self, num: int, noise: bool = False) -> None:
         self.num, self.noise = num, noise
@@ -49,7 +53,9 @@ class Net(LightningModule):
 
     def __init__(self) -> None:
         super().__init__()
-        self.body = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Tanh(), torch.nn.Dropout(0.2), torch.nn.Linear(8, 1))
+        self.body = torch.nn.Sequential(
+            torch.nn.Linear(4, 8), torch.nn.Tanh(), torch.nn.Dropout(0.2), torch.nn.Linear(8, 1)
+        )
         self.seen: list[int] = []
 
     def loss(self, batch: Any) -> torch.Tensor:
@@ -71,21 +77,30 @@ class Net(LightningModule):
     def configure_optimizers(self) -> Any:
         optimizer = torch.optim.AdamW(self.parameters(), lr=1e-2)
         plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0)
-        return {"optimizer": optimizer, "lr_scheduler": {"scheduler": plateau, "monitor": "loss_epoch"}}
+        return {
+            "optimizer": optimizer,
+            "lr_scheduler": {"scheduler": plateau, "monitor": "loss_epoch"},
+        }
 
 
 def weights(model: torch.nn.Module) -> bytes:
     """All parameters, as bytes."""
-    return b"".join(value.detach().contiguous().numpy().tobytes() for value in model.state_dict().values())
+    return b"".join(
+        value.detach().contiguous().numpy().tobytes() for value in model.state_dict().values()
+    )
 
 
 class Breaks(Callback):
-    """Ends training by an error, or by a signal, when this many batches are done and the next has begun."""
+    """Ends training by an error, or by a signal, when this many batches are done and the next has
+    begun.
+    """
 
     def __init__(self, after: int, number: int = 0) -> None:
         self.after, self.number = after, number
 
-    def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+    def on_train_batch_start(
+        self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int
+    ) -> None:
         if trainer.fit_loop.total_batch_idx == self.after:
             if self.number:
                 signal.raise_signal(self.number)
@@ -119,16 +134,24 @@ def fit(
         warnings.filterwarnings("ignore", module="lightning|torch")
         trainer = Trainer(callbacks=list(callbacks), **given)
         if not isinstance(data, dict) and "train_dataloader" not in vars(net):
-            data = DataLoader(data or Numbers(NUM), **({"batch_size": BATCH, "shuffle": True} | (loader or {})))
+            data = DataLoader(
+                data or Numbers(NUM), **({"batch_size": BATCH, "shuffle": True} | (loader or {}))
+            )
         trainer.fit(net(), data, DataLoader(Numbers(4), batch_size=2), ckpt_path=resume_from)
     return trainer
 
 
-def train(directory: Path, *callbacks: Callback, keep: dict[str, Any] | None = None, **arguments: Any) -> Trainer:
+def train(
+    directory: Path, *callbacks: Callback, keep: dict[str, Any] | None = None, **arguments: Any
+) -> Trainer:
     """Train to the end, kept in `directory`."""
     from unbroken.integrations.lightning import UnbrokenCallback
 
-    return fit(UnbrokenCallback(directory, **({"lose_at_most": "2 steps"} | (keep or {}))), *callbacks, **arguments)
+    return fit(
+        UnbrokenCallback(directory, **({"lose_at_most": "2 steps"} | (keep or {}))),
+        *callbacks,
+        **arguments,
+    )
 
 
 def job(folder: Path) -> None:
@@ -137,7 +160,9 @@ def job(folder: Path) -> None:
         sys.argv = [str(EXAMPLE), str(folder / name)]
         trainer = runpy.run_path(str(EXAMPLE))["trainer"]
         if trainer.is_global_zero:
-            (folder / f"{name}.json").write_text(json.dumps({key: float(value) for key, value in trainer.callback_metrics.items()}))
+            (folder / f"{name}.json").write_text(
+                json.dumps({key: float(value) for key, value in trainer.callback_metrics.items()})
+            )
         os.environ.pop("UNBROKEN_FAULTS", None)
 
 

@@ -1,4 +1,7 @@
-"""Run `FOLDER/train.py` with `--loops` on the ranks of `forked_ranks`. The script may leave a `result`."""
+"""Run `FOLDER/train.py` with `--loops` on the ranks of `forked_ranks`.
+
+The script may leave a `result`.
+"""
 
 import importlib
 import json
@@ -16,7 +19,9 @@ from unbroken.integrations.loops import importer
 
 def train(folder, **variables):
     os.chdir(folder)
-    os.environ[ATTACHMENT] = Attachment(directory=str(Path(folder, "run")), loops=True, is_rank=True).encoded()
+    os.environ[ATTACHMENT] = Attachment(
+        directory=str(Path(folder, "run")), loops=True, is_rank=True
+    ).encoded()
     os.environ["UNBROKEN_LOSE_AT_MOST"] = "1 steps"
     dist.init_process_group("gloo")
     importer.install()
@@ -27,6 +32,7 @@ def train(folder, **variables):
 
 
 if __name__ == "__main__":
-    for module in ("accelerate", "deepspeed", "unbroken.integrations.loops.run"):  # Accelerate would import the second in each rank
+    # Accelerate would import the second in each rank.
+    for module in ("accelerate", "deepspeed", "unbroken.integrations.loops.run"):
         importlib.import_module(module)
     serve(train)

@@ -18,7 +18,11 @@ def train(folder: str, memory: bool = False) -> str:
     for param in SCRIPT["main"](folder, memory).parameters():
         parts = [torch.empty_like(param) for _ in range(dist.get_world_size())]
         dist.all_gather(parts, param.detach())
-        whole = torch.cat(parts, param.partition_dim) if getattr(param, "tensor_model_parallel", False) else parts[0]
+        whole = (
+            torch.cat(parts, param.partition_dim)
+            if getattr(param, "tensor_model_parallel", False)
+            else parts[0]
+        )
         found.update(whole.detach().contiguous().numpy().tobytes())
     return found.hexdigest()
 

@@ -1,4 +1,7 @@
-"""A followed DDP loop on which an operator miscomputes. Serves `forked_ranks.Jobs`, and returns what `verify` has found as JSON."""
+"""A followed DDP loop on which an operator miscomputes.
+
+Serves `forked_ranks.Jobs`, and returns what `verify` has found as JSON.
+"""
 
 import json
 
@@ -39,7 +42,12 @@ def train(folder, *, operator, damage, rate, ranks, onset, steps, verify, seed):
         except unbroken.StepLost:
             is_finished = False
     dist.barrier()
-    return json.dumps({"is_finished": is_finished, "last": json.loads(record.read_text())["last"] if record.exists() else None})
+    return json.dumps(
+        {
+            "is_finished": is_finished,
+            "last": json.loads(record.read_text())["last"] if record.exists() else None,
+        }
+    )
 
 
 if __name__ == "__main__":

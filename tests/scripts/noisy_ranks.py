@@ -1,4 +1,6 @@
-"""The trainings of `noisy_loaders` on several ranks, under torchrun: `-m tests.scripts.noisy_ranks FOLDER`. Rank 0 prints the verdicts."""
+"""The trainings of `noisy_loaders` on several ranks, under torchrun:
+`-m tests.scripts.noisy_ranks FOLDER`. Rank 0 prints the verdicts.
+"""
 
 import os
 import sys
@@ -11,13 +13,24 @@ from tests.rigs import noisy_loaders as scripts
 from tests.rigs.noisy_loaders import Loading
 
 RANKS = 3
-GLOO, DDP = {"ddp_backend": "gloo", "ddp_find_unused_parameters": False}, {"strategy": "ddp", "devices": RANKS}
+GLOO, DDP = (
+    {"ddp_backend": "gloo", "ddp_find_unused_parameters": False},
+    {"strategy": "ddp", "devices": RANKS},
+)
 CASES = {
     "trainer": (scripts.hugging_face, Loading(samples=30), GLOO),
-    "trainer, persistent workers": (scripts.hugging_face, Loading(workers=1, persistent=True, samples=30), GLOO),
+    "trainer, persistent workers": (
+        scripts.hugging_face,
+        Loading(workers=1, persistent=True, samples=30),
+        GLOO,
+    ),
     "trainer, dispatched stream": (scripts.hugging_face, Loading(stream=True, samples=30), GLOO),
     "accelerate": (scripts.accelerate, Loading(samples=30), {}),
-    "lightning, persistent workers": (scripts.lightning, Loading(workers=1, persistent=True, samples=30), DDP),
+    "lightning, persistent workers": (
+        scripts.lightning,
+        Loading(workers=1, persistent=True, samples=30),
+        DDP,
+    ),
 }
 
 

@@ -1,4 +1,6 @@
-"""A DDP loop on `faulty_hardware`: FOLDER STEPS [BUG]. Under `unbroken run` it follows a run in FOLDER.
+"""A DDP loop on `faulty_hardware`: FOLDER STEPS [BUG].
+
+Under `unbroken run` it follows a run in FOLDER.
 
 A bug belongs to one sample, or to one step on all ranks.
 """
@@ -34,7 +36,9 @@ class Rows(torch.utils.data.Dataset):
         os.path.exists(os.environ.get("DATA", "."))
         if (bug, index) == ("sample", BAD):
             raise KeyError("dog")
-        is_nan = (bug, index) == ("nan", BAD) or (bug == "nans" and index in range(BAD, BAD + 20 * size, size))
+        is_nan = (bug, index) == ("nan", BAD) or (
+            bug == "nans" and index in range(BAD, BAD + 20 * size, size)
+        )
         return index, self.values[index] * (float("nan") if is_nan else 1)
 
 
@@ -55,13 +59,19 @@ class Model(torch.nn.Sequential):
 
 
 torch.manual_seed(0)
-model = torch.nn.parallel.DistributedDataParallel(Model(torch.nn.Linear(8, 8), torch.nn.Dropout(0.1), torch.nn.Linear(8, 1)))
+model = torch.nn.parallel.DistributedDataParallel(
+    Model(torch.nn.Linear(8, 8), torch.nn.Dropout(0.1), torch.nn.Linear(8, 1))
+)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-loader = torch.utils.data.DataLoader(Rows(), batch_size=2, sampler=torch.utils.data.DistributedSampler(Rows(), shuffle=False))
+loader = torch.utils.data.DataLoader(
+    Rows(), batch_size=2, sampler=torch.utils.data.DistributedSampler(Rows(), shuffle=False)
+)
 scaler = torch.amp.GradScaler("cpu", enabled="SCALER" in os.environ)
 batches, run = loader, None
 if "UNBROKEN_LAUNCH_FILE" in os.environ:
-    parts = {"model": model, "optimizer": optimizer, "loader": loader} | ({"scaler": scaler} if scaler.is_enabled() else {})
+    parts = {"model": model, "optimizer": optimizer, "loader": loader} | (
+        {"scaler": scaler} if scaler.is_enabled() else {}
+    )
     run = unbroken.follow(os.environ.get("RUN", folder / "run"), **parts)
     batches = (batch for _ in run.epochs(1) for batch in run.batches())
 for indices, values in batches:

@@ -1,4 +1,5 @@
-"""Train once plainly, and once for each function of unbroken with a bug injected into it on one rank: `own_faults.py STACK FOLDER`.
+"""Train once plainly, and once for each function of unbroken with a bug injected into it on one
+rank: `own_faults.py STACK FOLDER`.
 
 Rank 0 prints a line of JSON for each function, and all ranks compare their own weights.
 """
@@ -15,8 +16,14 @@ import torch.distributed as dist
 from unbroken.core.attachment import attachment_in_force
 
 SHARED = [
-    *(f"training.own_loop:OwnLoop.{name}" for name in ("_step", "_record", "_applied", "_require_sound", "_require_open")),
-    *(f"training.session.checkpointer:Checkpointer.{name}" for name in ("flags", "stepped", "_boundary", "close")),
+    *(
+        f"training.own_loop:OwnLoop.{name}"
+        for name in ("_step", "_record", "_applied", "_require_sound", "_require_open")
+    ),
+    *(
+        f"training.session.checkpointer:Checkpointer.{name}"
+        for name in ("flags", "stepped", "_boundary", "close")
+    ),
     "training.own_loops.rank_step:RankStep.report",
     "training.session.ending:Ending.replace_lost_agent",
     "training.session.saver:Saver.pieces",
@@ -38,7 +45,11 @@ OWN = {
         "integrations.adapter:digest_later",
         "training.own_loop:OwnLoop.unit",
     ],
-    "lightning": ["integrations.lightning:_updates", "integrations.adapter:digest_later", "training.own_loop:OwnLoop.computing"],
+    "lightning": [
+        "integrations.lightning:_updates",
+        "integrations.adapter:digest_later",
+        "training.own_loop:OwnLoop.computing",
+    ],
 }
 
 
@@ -57,10 +68,19 @@ def with_trainer(net, folder):
 
     from unbroken.integrations.huggingface import UnbrokenCallback
 
-    options = {"per_device_train_batch_size": 2, "logging_steps": 1, "save_strategy": "no", "ddp_backend": "gloo"}
-    args = transformers.TrainingArguments(f"{sys.argv[2]}/out", max_steps=6, report_to=[], use_cpu=True, disable_tqdm=True, **options)
+    options = {
+        "per_device_train_batch_size": 2,
+        "logging_steps": 1,
+        "save_strategy": "no",
+        "ddp_backend": "gloo",
+    }
+    args = transformers.TrainingArguments(
+        f"{sys.argv[2]}/out", max_steps=6, report_to=[], use_cpu=True, disable_tqdm=True, **options
+    )
     callbacks = [UnbrokenCallback(folder, lose_at_most="2 steps")] if folder else []
-    transformers.Trainer(net, args, train_dataset=[{"x": x} for x in torch.randn(24, 4)], callbacks=callbacks).train()
+    transformers.Trainer(
+        net, args, train_dataset=[{"x": x} for x in torch.randn(24, 4)], callbacks=callbacks
+    ).train()
 
 
 def with_lightning(net, folder):
@@ -77,9 +97,18 @@ def with_lightning(net, folder):
 
     model = Model()
     model.net = net
-    quiet = dict.fromkeys(("logger", "enable_progress_bar", "enable_checkpointing", "enable_model_summary"), False)
+    quiet = dict.fromkeys(
+        ("logger", "enable_progress_bar", "enable_checkpointing", "enable_model_summary"), False
+    )
     callbacks = [UnbrokenCallback(folder, lose_at_most="2 steps")] if folder else []
-    trainer = lightning.Trainer(max_steps=6, accelerator="cpu", devices=dist.get_world_size(), strategy="ddp", callbacks=callbacks, **quiet)
+    trainer = lightning.Trainer(
+        max_steps=6,
+        accelerator="cpu",
+        devices=dist.get_world_size(),
+        strategy="ddp",
+        callbacks=callbacks,
+        **quiet,
+    )
     trainer.fit(model, torch.utils.data.DataLoader(torch.randn(24, 4), batch_size=2, shuffle=True))
 
 
@@ -96,7 +125,9 @@ def main():
     handler.emit = lambda record: warnings.append(record.getMessage())
     plain = train(None, lambda: None)
     logging.getLogger("unbroken").addHandler(handler)
-    for number, target in enumerate(OPENING if attachment_in_force() else SHARED + OWN[sys.argv[1]]):
+    for number, target in enumerate(
+        OPENING if attachment_in_force() else SHARED + OWN[sys.argv[1]]
+    ):
         module, _, path = target.partition(":")
         owner, _, name = path.rpartition(".")
         owner = pkgutil.resolve_name(f"unbroken.{module}:{owner}")
@@ -112,7 +143,10 @@ def main():
         counts = torch.tensor([weights == plain, sum("is turned off" in text for text in warnings)])
         dist.all_reduce(counts)
         if dist.get_rank() == 0:
-            print(json.dumps({"target": target, "equal": int(counts[0]), "warnings": int(counts[1])}), flush=True)
+            print(
+                json.dumps({"target": target, "equal": int(counts[0]), "warnings": int(counts[1])}),
+                flush=True,
+            )
 
 
 if __name__ == "__main__":

@@ -1,4 +1,6 @@
-"""Trainings whose ranks hold different state on purpose, in plain PyTorch and under `follow` or `Run`. See `forked_ranks`."""
+"""Trainings whose ranks hold different state on purpose, in plain PyTorch and under `follow` or
+`Run`. See `forked_ranks`.
+"""
 
 import sys
 from dataclasses import dataclass, field
@@ -45,10 +47,14 @@ def routed(x, expert, group=None):
 
 
 def experts(rank):
-    """Each rank has one expert, named by its global number and of its own size, in a model whose DDP wrapper ignores it."""
+    """Each rank has one expert, named by its global number and of its own size, in a model whose
+    DDP wrapper ignores it.
+    """
     model = nn.ModuleDict({"body": layer()})
     torch.manual_seed(1 + rank)
-    model[f"expert{rank}"] = expert = nn.Sequential(nn.Linear(WIDTH, 64 + rank), nn.Linear(64 + rank, WIDTH))
+    model[f"expert{rank}"] = expert = nn.Sequential(
+        nn.Linear(WIDTH, 64 + rank), nn.Linear(64 + rank, WIDTH)
+    )
     model.forward = lambda x: routed(model["body"](x), expert)
     ignored = [name for name, _ in model.named_parameters() if name.startswith("expert")]
     DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, ignored)
@@ -66,24 +72,35 @@ def sharded_experts(rank):
     """FSDP2 shards the body over all four ranks, and each of two experts over a sub-mesh of two."""
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("dp", "ep"))
     body, expert = fully_shard(layer()), fully_shard(layer(), mesh=mesh["dp"])
-    return Script({"body": body, "expert": expert}, lambda x: routed(body(x), expert, mesh.get_group("ep")))
+    return Script(
+        {"body": body, "expert": expert}, lambda x: routed(body(x), expert, mesh.get_group("ep"))
+    )
 
 
 def stacked_experts(rank):
-    """Two experts are the rows of one DTensor on a sub-mesh. The script reduces their gradients over the other dimension."""
+    """Two experts are the rows of one DTensor on a sub-mesh.
+
+    The script reduces their gradients over the other dimension.
+    """
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("dp", "ep"))
     body = DistributedDataParallel(layer())
-    stack = nn.ParameterList([distribute_tensor(torch.randn(2, WIDTH, WIDTH) / 8, mesh["ep"], [Shard(0)])])
+    stack = nn.ParameterList(
+        [distribute_tensor(torch.randn(2, WIDTH, WIDTH) / 8, mesh["ep"], [Shard(0)])]
+    )
     return Script(
         {"body": body, "experts": stack},
         lambda x: routed(body(x), lambda rows: rows @ stack[0].to_local()[0], mesh.get_group("ep")),
         optimizer=lambda parameters, lr: torch.optim.AdamW(parameters, lr, foreach=False),
-        after_backward=lambda: dist.all_reduce(stack[0].grad.to_local(), group=mesh.get_group("dp")),
+        after_backward=lambda: dist.all_reduce(
+            stack[0].grad.to_local(), group=mesh.get_group("dp")
+        ),
     )
 
 
 def extras(rank):
-    """An average on rank 0 only, a running loss, and from step 3 on a copy of the best weights on rank 0."""
+    """An average on rank 0 only, a running loss, and from step 3 on a copy of the best weights on
+    rank 0.
+    """
     model = DistributedDataParallel(layer())
     state = {"ema": None if rank else AveragedModel(model.module), "total": 0.0, "best": None}
 
@@ -92,7 +109,9 @@ def extras(rank):
         if rank == 0:
             state["ema"].update_parameters(model.module)
         if rank == 0 and step == 2:
-            state["best"] = {name: value.clone() for name, value in model.module.state_dict().items()}
+            state["best"] = {
+                name: value.clone() for name, value in model.module.state_dict().items()
+            }
 
     return Script({"model": model}, model, state, after_step=after_step)
 
@@ -128,13 +147,22 @@ def train(folder, script, driver, steps=8, seed=0, leaves_at=0):
     dist.init_process_group("gloo")
     torch.manual_seed(seed)
     given = globals()[script](dist.get_rank())
-    optimizer = given.optimizer([p for model in given.models.values() for p in model.parameters()], lr=1e-2)
+    optimizer = given.optimizer(
+        [p for model in given.models.values() for p in model.parameters()], lr=1e-2
+    )
     torch.manual_seed(10 + dist.get_rank())
-    parts = {"model": given.models, "optimizer": optimizer, "extras": given.extras, "lose_at_most": "1 steps"}
+    parts = {
+        "model": given.models,
+        "optimizer": optimizer,
+        "extras": given.extras,
+        "lose_at_most": "1 steps",
+    }
     if driver == "Run":
         model, rows = given.models["model"].module, torch.arange(96.0 * WIDTH).sin().view(96, -1)
         data = unbroken.Batches(TensorDataset(rows), global_batch=12)
-        run = unbroken.Run(folder, **parts | {"model": model}, data=data, total_steps=steps, units=3)
+        run = unbroken.Run(
+            folder, **parts | {"model": model}, data=data, total_steps=steps, units=3
+        )
         for batch in run:
             for micro in batch:
                 micro.backward(loss := model(micro.x).square().mean())
@@ -154,9 +182,14 @@ def train(folder, script, driver, steps=8, seed=0, leaves_at=0):
                 break
         if run:
             run.close()
-    state = {"weights": [list(model.parameters()) for model in given.models.values()], "extras": given.extras}
+    state = {
+        "weights": [list(model.parameters()) for model in given.models.values()],
+        "extras": given.extras,
+    }
     digests = [None] * dist.get_world_size()
-    dist.all_gather_object(digests, content_digest([bytes(view(item)) for item in flatten(state, shards=True)]))
+    dist.all_gather_object(
+        digests, content_digest([bytes(view(item)) for item in flatten(state, shards=True)])
+    )
     return " ".join(digests)
 
 

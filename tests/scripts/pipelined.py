@@ -1,6 +1,8 @@
-"""A stage of a pipeline on each of two ranks, saved by `dcp.save` and gone on from where the model is cut elsewhere.
+"""A stage of a pipeline on each of two ranks, saved by `dcp.save` and gone on from where the model
+is cut elsewhere.
 
-argv: folder. Each rank prints digests of its parameters by name: without an interruption, and after one.
+argv: folder. Each rank prints digests of its parameters by name: without an interruption, and after
+one.
 """
 
 from __future__ import annotations
@@ -19,7 +21,8 @@ from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
 
 from unbroken.integrations.dcp import StorageReader, StorageWriter
 
-FLAT = StateDictOptions(flatten_optimizer_state_dict=True)  # by the parameter's name: each rank has an optimizer of other parameters
+# By the parameter's name: each rank has an optimizer of other parameters.
+FLAT = StateDictOptions(flatten_optimizer_state_dict=True)
 
 
 class Job:
@@ -27,7 +30,13 @@ class Job:
 
     def __init__(self, seed: int, cut: int) -> None:
         torch.manual_seed(seed)
-        layers = [("0", nn.Linear(8, 16)), ("1", nn.GELU()), ("2", nn.Linear(16, 16)), ("3", nn.GELU()), ("4", nn.Linear(16, 8))]
+        layers = [
+            ("0", nn.Linear(8, 16)),
+            ("1", nn.GELU()),
+            ("2", nn.Linear(16, 16)),
+            ("3", nn.GELU()),
+            ("4", nn.Linear(16, 8)),
+        ]
         self.rank = dist.get_rank()
         self.stage = nn.Sequential()
         for name, layer in layers[cut:] if self.rank else layers[:cut]:
@@ -50,10 +59,18 @@ class Job:
     def load(self, reader: StorageReader) -> None:
         state = self.state()
         dcp.load(state, storage_reader=reader)
-        set_state_dict(self.stage, self.optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"], options=FLAT)
+        set_state_dict(
+            self.stage,
+            self.optimizer,
+            model_state_dict=state["model"],
+            optim_state_dict=state["optimizer"],
+            options=FLAT,
+        )
 
     def bits(self) -> dict[str, str]:
-        return {name: p.detach().numpy().tobytes().hex() for name, p in self.stage.named_parameters()}
+        return {
+            name: p.detach().numpy().tobytes().hex() for name, p in self.stage.named_parameters()
+        }
 
 
 def main() -> None:

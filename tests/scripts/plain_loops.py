@@ -1,4 +1,7 @@
-"""Plain PyTorch loops. With `directory=None` they run without unbroken. As a script: `NAME FOLDER` compares both ways."""
+"""Plain PyTorch loops.
+
+With `directory=None` they run without unbroken. As a script: `NAME FOLDER` compares both ways.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,9 @@ class Augmented(Dataset):
         return 14
 
     def __getitem__(self, index):
-        return torch.randn(4) + random.random() + np.random.rand() + self.rng.random() + index / 7, index % 2
+        return torch.randn(
+            4
+        ) + random.random() + np.random.rand() + self.rng.random() + index / 7, index % 2
 
 
 class Stream(IterableDataset):
@@ -46,7 +51,15 @@ def bits(model):
     return {name: tensor.numpy().tobytes() for name, tensor in model.state_dict().items()}
 
 
-def epochs(directory, make_loader=lambda: DataLoader(Augmented(), 2, shuffle=True), *, kill_at=0, num=3, accumulation=1, stop_after=None):
+def epochs(
+    directory,
+    make_loader=lambda: DataLoader(Augmented(), 2, shuffle=True),
+    *,
+    kill_at=0,
+    num=3,
+    accumulation=1,
+    stop_after=None,
+):
     """Raises Killed at the `kill_at`-th point, of which an epoch has nine."""
     seed()
     model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.3), nn.Linear(8, 2))
@@ -59,7 +72,12 @@ def epochs(directory, make_loader=lambda: DataLoader(Augmented(), 2, shuffle=Tru
             raise Killed
 
     run = directory and unbroken.follow(
-        directory, model=model, optimizer=optimizer, scheduler=scheduler, loader=loader, lose_at_most="1 step"
+        directory,
+        model=model,
+        optimizer=optimizer,
+        scheduler=scheduler,
+        loader=loader,
+        lose_at_most="1 step",
     )
     torch.rand(1)
     for epoch in run.epochs(num) if run else range(num):
@@ -88,11 +106,20 @@ def epochs(directory, make_loader=lambda: DataLoader(Augmented(), 2, shuffle=Tru
 def ddp(directory):
     """`get_batch()` with accumulation and clipping, in several buckets."""
     seed()
-    layers = nn.Sequential(nn.Linear(16, 300), nn.BatchNorm1d(300), nn.Dropout(0.1), nn.Linear(300, 50), nn.Tanh(), nn.Linear(50, 1))
+    layers = nn.Sequential(
+        nn.Linear(16, 300),
+        nn.BatchNorm1d(300),
+        nn.Dropout(0.1),
+        nn.Linear(300, 50),
+        nn.Tanh(),
+        nn.Linear(50, 1),
+    )
     model = nn.parallel.DistributedDataParallel(layers, bucket_cap_mb=0.02)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     torch.manual_seed(dist.get_rank())
-    run = directory and unbroken.follow(directory, model=model, optimizer=optimizer, lose_at_most="2 steps")
+    run = directory and unbroken.follow(
+        directory, model=model, optimizer=optimizer, lose_at_most="2 steps"
+    )
     for step in run.steps(100) if run else range(100):
         optimizer.param_groups[0]["lr"] = 0.01 / (1 + step)
         for micro in range(2):

@@ -1,4 +1,5 @@
-"""Ray Train jobs whose workers are killed, each followed by the same training without unbroken: `python ray_job.py FOLDER NAME...`.
+"""Ray Train jobs whose workers are killed, each followed by the same training without unbroken:
+`python ray_job.py FOLDER NAME...`.
 
 Rank 0 writes both digests of the weights to FOLDER/NAME.json. UNBROKEN_FAULTS supplies the kills.
 """
@@ -23,7 +24,10 @@ def digest(parameters):
 
 
 def follow(folder, is_kept):
-    """Run the example. Without unbroken, `follow` is replaced by the loops that the example's comments name."""
+    """Run the example.
+
+    Without unbroken, `follow` is replaced by the loops that the example's comments name.
+    """
     import unbroken
     from examples.train_ray import train
 
@@ -31,7 +35,9 @@ def follow(folder, is_kept):
 
     def replacement(*args, **options):
         given.update(options)
-        plain = SimpleNamespace(epochs=range, batches=lambda: options["loader"], step=lambda loss: None, loss=0.0)
+        plain = SimpleNamespace(
+            epochs=range, batches=lambda: options["loader"], step=lambda loss: None, loss=0.0
+        )
         return real(*args, **options) if is_kept else plain
 
     with mock.patch.object(unbroken, "follow", replacement):
@@ -46,8 +52,15 @@ def huggingface(folder, is_kept):
     from unbroken.integrations.huggingface import UnbrokenCallback
 
     ours = [UnbrokenCallback(folder, lose_at_most="10 steps")] if is_kept else []
-    options = {"num_train_epochs": 6, "eval_strategy": "no", "metric_for_best_model": None, "greater_is_better": None}
-    trainer = prepare_trainer(make(folder.with_suffix(".output"), RayTrainReportCallback(), *ours, **options))
+    options = {
+        "num_train_epochs": 6,
+        "eval_strategy": "no",
+        "metric_for_best_model": None,
+        "greater_is_better": None,
+    }
+    trainer = prepare_trainer(
+        make(folder.with_suffix(".output"), RayTrainReportCallback(), *ours, **options)
+    )
     trainer.train()
     return trainer.model
 
@@ -60,14 +73,19 @@ def lightning(folder, is_kept):
     from unbroken.integrations.lightning import UnbrokenCallback
 
     torch.manual_seed(0)
-    model, loader = BoringModel(), torch.utils.data.DataLoader(torch.randn(64, 32), batch_size=2, shuffle=True)
+    model, loader = (
+        BoringModel(),
+        torch.utils.data.DataLoader(torch.randn(64, 32), batch_size=2, shuffle=True),
+    )
     trainer = Trainer(
         strategy=RayDDPStrategy(),
         plugins=[RayLightningEnvironment()],
         callbacks=[UnbrokenCallback(folder, lose_at_most="10 steps")] if is_kept else [],
         max_epochs=EPOCHS,
         limit_val_batches=0,
-        **dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False),
+        **dict.fromkeys(
+            ("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False
+        ),
     )
     prepare_trainer(trainer).fit(model, loader)
     return model
@@ -77,7 +95,10 @@ def train(config):
     for name in config["names"]:
         result = config["folder"] / f"{name}.json"
         if not result.exists():
-            digests = [digest(JOBS[name](config["folder"] / name, is_kept).parameters()) for is_kept in (True, False)]
+            digests = [
+                digest(JOBS[name](config["folder"] / name, is_kept).parameters())
+                for is_kept in (True, False)
+            ]
             if ray.train.get_context().get_world_rank() == 0:
                 result.write_text(json.dumps(digests))
 
@@ -92,5 +113,7 @@ if __name__ == "__main__":
         train,
         train_loop_config={"folder": folder, "names": names},
         scaling_config=ray.train.ScalingConfig(num_workers=2),
-        run_config=ray.train.RunConfig(storage_path=str(folder / "results"), failure_config=failures),
+        run_config=ray.train.RunConfig(
+            storage_path=str(folder / "results"), failure_config=failures
+        ),
     ).fit()

@@ -1,4 +1,6 @@
-"""Runs a training script as it is, and writes down which rows each unit had: python -m tests.scripts.recorded_rows SCRIPT FOLDER."""
+"""Runs a training script as it is, and writes down which rows each unit had: python -m
+tests.scripts.recorded_rows SCRIPT FOLDER.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,9 @@ from unbroken.training.step.micro import Micro
 
 
 def run(script: str, folder: str) -> None:
-    """Each backward adds a line [step, unit, the column "i"] to FOLDER.rows, as do other ranks and lives."""
+    """Each backward adds a line [step, unit, the column "i"] to FOLDER.rows, as do other ranks and
+    lives.
+    """
     backward = Micro.backward
 
     def recorded(micro: Micro, loss: Any) -> None:

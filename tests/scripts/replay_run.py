@@ -1,8 +1,10 @@
-"""A run whose steps are made again: `python replay_run.py FOLDER STEPS`, on any number of ranks, told by its environment what goes wrong.
+"""A run whose steps are made again: `python replay_run.py FOLDER STEPS`, on any number of ranks,
+told by its environment what goes wrong.
 
-REPLAY_KILL "STEP:RANK": that rank kills itself once that step is applied, once in the run and once where it is made again. REPLAY_CHANGED
-"STEP:WHAT": from that step on the script is another one, in its "loss", its "data", its "average" (which no loss shows) or because it
-"ends". REPLAY_SLEEP: seconds per step.
+REPLAY_KILL "STEP:RANK": that rank kills itself once that step is applied, once in the run and once
+where it is made again. REPLAY_CHANGED "STEP:WHAT": from that step on the script is another one, in
+its "loss", its "data", its "average" (which no loss shows) or because it "ends". REPLAY_SLEEP:
+seconds per step.
 """
 
 from __future__ import annotations
@@ -17,7 +19,8 @@ import torch
 
 import unbroken
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # it is a script, started from anywhere
+# It is a script, started from anywhere.
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from tests.rigs.tiny_run import DATA_SEED, Tiny, loss_of, samples
 
 
@@ -47,7 +50,9 @@ def main() -> None:
         folder,
         model=model,
         optimizer=optimizer,
-        data=unbroken.Batches(samples(), global_batch=8, seed=DATA_SEED + 1 if change == "data" else DATA_SEED),
+        data=unbroken.Batches(
+            samples(), global_batch=8, seed=DATA_SEED + 1 if change == "data" else DATA_SEED
+        ),
         extras={"average": average},
         lose_at_most=os.environ.get("REPLAY_INTERVAL", "1 steps"),
         keep=1,
@@ -58,11 +63,15 @@ def main() -> None:
     for batch in run:
         time.sleep(float(os.environ.get("REPLAY_SLEEP", "0")))
         for micro in batch:
-            micro.backward(loss_of(run.model, micro) * (1.5 if change == "loss" and batch.step >= since else 1.0))
+            micro.backward(
+                loss_of(run.model, micro)
+                * (1.5 if change == "loss" and batch.step >= since else 1.0)
+            )
         run.step(clip_grad_norm=1.0)
         run.log(loss=run.loss)
         average["mean"].mul_(average["beta"]).add_(
-            model.body[0].weight.sum() * (2.0 if change == "average" and batch.step >= since else 1.0)
+            model.body[0].weight.sum()
+            * (2.0 if change == "average" and batch.step >= since else 1.0)
         )
         if run.once("seven"):
             folder.with_name("once").open("a").write("once\n")

@@ -15,8 +15,16 @@ from unbroken.store.tiers.disk import DiskTier
 
 
 def count_reads(patch, who=lambda tier: 0):
-    """Count the bytes that DiskTier reads in this process, by `who(tier)` and the kind of file. `patch` is like `setattr`."""
-    counts, lock, read, reading = defaultdict(Counter), threading.Lock(), DiskTier.read, DiskTier.reading
+    """Count the bytes that DiskTier reads in this process, by `who(tier)` and the kind of file.
+
+    `patch` is like `setattr`.
+    """
+    counts, lock, read, reading = (
+        defaultdict(Counter),
+        threading.Lock(),
+        DiskTier.read,
+        DiskTier.reading,
+    )
 
     def add(tier, path, size):
         with lock:
@@ -54,7 +62,12 @@ def train(folder, kind, steps, width=1024):
     if kind == "ddp":
         model = torch.nn.parallel.DistributedDataParallel(model)
     else:
-        fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size() // 2, 2), mesh_dim_names=("replicate", "shard")))
+        fully_shard(
+            model,
+            mesh=init_device_mesh(
+                "cpu", (dist.get_world_size() // 2, 2), mesh_dim_names=("replicate", "shard")
+            ),
+        )
     optimizer = torch.optim.AdamW(model.parameters())
     run = unbroken.follow(folder, model=model, optimizer=optimizer)
     for step in run.steps(int(steps)):
@@ -64,7 +77,9 @@ def train(folder, kind, steps, width=1024):
         optimizer.step()
         run.step(loss)
     run.close()
-    print(json.dumps({"state_bytes": state_bytes, "packs": 0, "manifests": 0, "log": 0, **counts[0]}))
+    print(
+        json.dumps({"state_bytes": state_bytes, "packs": 0, "manifests": 0, "log": 0, **counts[0]})
+    )
 
 
 if __name__ == "__main__":

@@ -1,7 +1,9 @@
-"""A job with the state that a rescue finds hardest, which fails where a plan says: `python rescued_job.py FOLDER KIND EPOCHS [plain]`.
+"""A job with the state that a rescue finds hardest, which fails where a plan says:
+`python rescued_job.py FOLDER KIND EPOCHS [plain]`.
 
-It has BatchNorm, dropout, accumulation, an EMA, two optimizers, a frozen layer, a large constant buffer, and a weight of which each forward
-pass writes one element through `.data`. With "plain" it does not use unbroken. Each rank leaves a digest of its final state in FOLDER.
+It has BatchNorm, dropout, accumulation, an EMA, two optimizers, a frozen layer, a large constant
+buffer, and a weight of which each forward pass writes one element through `.data`. With "plain" it
+does not use unbroken. Each rank leaves a digest of its final state in FOLDER.
 
 FOLDER/failures.json lists one `Failure` for each attempt of the launcher.
 """
@@ -33,12 +35,14 @@ DEVICE = os.environ.get("RESCUED_DEVICE", "cpu")
 
 
 class Failure(NamedTuple):
-    """`rank` fails when it passes `at` in `step`, or when a timer that starts there has run for `delay` steps.
+    """`rank` fails when it passes `at` in `step`, or when a timer that starts there has run for
+    `delay` steps.
 
     Attributes:
-        at: "forward", "backward" (after the last one), "update" (between the optimizers) or "logging".
-        action: "kill", "raise", "hang", or "wait" for the test to kill the node. On an accelerator also "assert". On the stand-in also
-            "abort", which all ranks do.
+        at: "forward", "backward" (after the last one), "update" (between the optimizers) or
+            "logging".
+        action: "kill", "raise", "hang", or "wait" for the test to kill the node. On an accelerator
+            also "assert". On the stand-in also "abort", which all ranks do.
         second: A rank that is killed during the rescue, and the failpoint.
     """
 
@@ -52,10 +56,17 @@ class Failure(NamedTuple):
 
 class Saboteur:
     def __init__(self, folder, run):
-        plan, attempt = folder / "failures.json", int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0"))
+        plan, attempt = (
+            folder / "failures.json",
+            int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")),
+        )
         failures = json.loads(plan.read_text())[attempt:] if plan.exists() else []
         self._failure = Failure(*failures[0]) if failures else Failure(-1, -1)
-        self._folder, self._step, self._ends = folder, 1 if run is None else run.completed + 1, [time.monotonic()] * 2
+        self._folder, self._step, self._ends = (
+            folder,
+            1 if run is None else run.completed + 1,
+            [time.monotonic()] * 2,
+        )
         if self._failure.second and self._failure.second[0] == dist.get_rank():
             arm(self._failure.second[1], self._kill)
         if seconds := float(os.environ.get("RESCUED_SLOWLY_S", "0")):
@@ -78,7 +89,8 @@ class Saboteur:
         elif failure.action == "abort":
             self._abort_reduction(net)
         else:
-            time.sleep(0.5)  # the other ranks of the node reach this step too, and their records leave it
+            # The other ranks of the node reach this step too, and their records leave it.
+            time.sleep(0.5)
             (self._folder / "waiting").touch()
             threading.Event().wait()
 
@@ -110,14 +122,21 @@ class Net(nn.Module):
     def __init__(self, *, writes):
         super().__init__()
         self.frozen = nn.Linear(WIDTH, WIDTH).requires_grad_(False)
-        self.body = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.BatchNorm1d(WIDTH), nn.ReLU(), nn.Dropout(0.2), nn.Linear(WIDTH, WIDTH))
+        self.body = nn.Sequential(
+            nn.Linear(WIDTH, WIDTH),
+            nn.BatchNorm1d(WIDTH),
+            nn.ReLU(),
+            nn.Dropout(0.2),
+            nn.Linear(WIDTH, WIDTH),
+        )
         self.head = nn.Linear(WIDTH, WIDTH)
         self.register_buffer("mask", torch.ones(WIDTH, WIDTH).tril())
         self._writes = writes
 
     def forward(self, x):
         if self._writes:
-            self.head.weight.data[5, 7] += 0.01  # no sample includes it, and no version counter shows it
+            # No sample includes it, and no version counter shows it.
+            self.head.weight.data[5, 7] += 0.01
         return self.head(self.body(self.frozen(x) @ self.mask / WIDTH))
 
 
@@ -136,13 +155,18 @@ def build(kind):
     else:
         ema = copy.deepcopy(net.head).requires_grad_(False)
     model = nn.parallel.DistributedDataParallel(net) if kind == "ddp" else net
-    optimizers = [torch.optim.AdamW(net.body.parameters(), lr=1e-2), torch.optim.SGD(net.head.parameters(), lr=1e-2, momentum=0.9)]
+    optimizers = [
+        torch.optim.AdamW(net.body.parameters(), lr=1e-2),
+        torch.optim.SGD(net.head.parameters(), lr=1e-2, momentum=0.9),
+    ]
     return net, model, optimizers, ema
 
 
 def dataset(size):
     generator = torch.Generator().manual_seed(1)
-    return TensorDataset(torch.randn(size, WIDTH, generator=generator), torch.randn(size, WIDTH, generator=generator))
+    return TensorDataset(
+        torch.randn(size, WIDTH, generator=generator), torch.randn(size, WIDTH, generator=generator)
+    )
 
 
 def averages(ema):
@@ -164,7 +188,12 @@ def own_loop(folder, kind, epochs, *, is_plain):
     own = {"loss": torch.zeros((), device=DEVICE)}
     run = None
     if not is_plain:
-        parts = {"optimizer": optimizers, "scheduler": scheduler, "extras": {"ema": ema}, "rank_extras": own}
+        parts = {
+            "optimizer": optimizers,
+            "scheduler": scheduler,
+            "extras": {"ema": ema},
+            "rank_extras": own,
+        }
         run = unbroken.follow(folder / "run", model=model, loader=loader, **parts)
     saboteur = Saboteur(folder, run)
     for epoch in range(epochs) if run is None else run.epochs(epochs):
@@ -179,7 +208,8 @@ def own_loop(folder, kind, epochs, *, is_plain):
             saboteur.passes("backward", net)
             for optimizer in optimizers:
                 optimizer.step()
-                # The stand-in takes the release of FSDP2's gradients, which belong to its own stream, for a race.
+                # The stand-in takes the release of FSDP2's gradients, which belong to its own
+                # stream, for a race.
                 optimizer.zero_grad(set_to_none=kind == "ddp" or DEVICE == "cpu")
                 saboteur.passes("update")
             scheduler.step()
@@ -196,7 +226,15 @@ def with_run(folder, epochs):
     net, model, optimizers, ema = build("run")
     data = unbroken.Batches(dataset(6 * BATCH * STEPS_PER_EPOCH), global_batch=6 * BATCH)
     steps = epochs * STEPS_PER_EPOCH
-    run = unbroken.Run(folder / "run", model=model, optimizer=optimizers, data=data, extras={"ema": ema}, units=6, total_steps=steps)
+    run = unbroken.Run(
+        folder / "run",
+        model=model,
+        optimizer=optimizers,
+        data=data,
+        extras={"ema": ema},
+        units=6,
+        total_steps=steps,
+    )
     saboteur = Saboteur(folder, run)
     for batch in run:
         for micro in batch:
@@ -215,7 +253,11 @@ def main(folder, kind, epochs, plain=""):
     if DEVICE != "cpu":
         torch.accelerator.set_device_index(int(os.environ["LOCAL_RANK"]))
     dist.init_process_group(dist.get_default_backend_for_device(DEVICE))
-    state = with_run(folder, epochs) if kind == "run" else own_loop(folder, kind, epochs, is_plain=bool(plain))
+    state = (
+        with_run(folder, epochs)
+        if kind == "run"
+        else own_loop(folder, kind, epochs, is_plain=bool(plain))
+    )
     local = (tensor.to_local() if isinstance(tensor, DTensor) else tensor for tensor in state)
     digest = hashlib.sha256(b"".join(tensor.detach().cpu().numpy().tobytes() for tensor in local))
     (folder / f"result-{dist.get_rank()}").write_text(digest.hexdigest())

@@ -1,4 +1,6 @@
-"""Trainings without dropout whose steps must not depend on the number of ranks. Serves `forked_ranks.Jobs`.
+"""Trainings without dropout whose steps must not depend on the number of ranks.
+
+Serves `forked_ranks.Jobs`.
 
 They use SGD without clipping, so that a wrong weight of a batch shows in the result.
 """
@@ -50,7 +52,10 @@ class ShuffledInPlace(Sampler):
 def row(index):
     """Rows have different numbers of labels."""
     tokens = torch.arange(1, 6) * index % 200
-    return {"input_ids": tokens, "labels": tokens.remainder(7).masked_fill(torch.arange(5) > index % 5, -100)}
+    return {
+        "input_ids": tokens,
+        "labels": tokens.remainder(7).masked_fill(torch.arange(5) > index % 5, -100),
+    }
 
 
 class Net(torch.nn.Module):
@@ -63,24 +68,42 @@ class Net(torch.nn.Module):
     def forward(self, input_ids, labels, num_items_in_batch=None):
         self.note(input_ids[:, 0].tolist())
         logits = self.layers(input_ids)
-        total = torch.nn.functional.cross_entropy(logits.flatten(0, 1), labels.flatten(), reduction="sum")
-        auxiliary = logits.square().mean() / 20  # like a router's, it is not divided by the number of tokens
+        total = torch.nn.functional.cross_entropy(
+            logits.flatten(0, 1), labels.flatten(), reduction="sum"
+        )
+        # Like a router's, it is not divided by the number of tokens.
+        auxiliary = logits.square().mean() / 20
         return {"loss": total / (num_items_in_batch or labels.ge(0).sum()) + auxiliary}
 
 
 def zero(stage):
     sizes = {"reduce_bucket_size": 10_000, "allgather_bucket_size": 10_000}
-    return {"zero_optimization": {"stage": stage} | sizes, "zero_allow_untested_optimizer": True, "gradient_clipping": 0}
+    return {
+        "zero_optimization": {"stage": stage} | sizes,
+        "zero_allow_untested_optimizer": True,
+        "gradient_clipping": 0,
+    }
 
 
 def with_trainer(folder, setup, batch, note, options):
     more = {"max_steps": 8} if "stream" in setup else {}
     if "zero3" in setup:
         deepspeed.init_distributed("gloo")
-        more["deepspeed"] = zero(3) | {"train_batch_size": 16, "train_micro_batch_size_per_gpu": 2, "gradient_accumulation_steps": 2}
+        more["deepspeed"] = zero(3) | {
+            "train_batch_size": 16,
+            "train_micro_batch_size_per_gpu": 2,
+            "gradient_accumulation_steps": 2,
+        }
     if "fsdp2" in setup:
         allow_fsdp_on_cpu()
-        more |= {"fsdp": True, "fsdp_config": {"version": 2, "sync_module_states": False, "auto_wrap_policy": "NO_WRAP"}}
+        more |= {
+            "fsdp": True,
+            "fsdp_config": {
+                "version": 2,
+                "sync_module_states": False,
+                "auto_wrap_policy": "NO_WRAP",
+            },
+        }
     if "by_length" in setup:
         more["train_sampling_strategy"] = "group_by_length"
     arguments = hf.TrainingArguments(
@@ -106,7 +129,11 @@ def with_trainer(folder, setup, batch, note, options):
     trainer = hf.Trainer(net, arguments, train_dataset=data, callbacks=callbacks)
     trainer.train()
     assert arguments.gradient_accumulation_steps == 2
-    return net, [entry[name] for entry in trainer.state.log_history[:-1] for name in ("loss", "learning_rate")]
+    return net, [
+        entry[name]
+        for entry in trainer.state.log_history[:-1]
+        for name in ("loss", "learning_rate")
+    ]
 
 
 def with_lightning(folder, setup, batch, note, options):
@@ -120,7 +147,13 @@ def with_lightning(folder, setup, batch, note, options):
             optimizer = torch.optim.SGD(self.parameters(), 0.3)
             steps = 8 if "late" in setup else self.trainer.estimated_stepping_batches
             scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / steps)
-            return [optimizer], [{"scheduler": scheduler, "interval": "step", "frequency": 4 if "intervals" in setup else 1}]
+            return [optimizer], [
+                {
+                    "scheduler": scheduler,
+                    "interval": "step",
+                    "frequency": 4 if "intervals" in setup else 1,
+                }
+            ]
 
         def training_step(self, batch):
             return self.net(**batch)
@@ -133,38 +166,82 @@ def with_lightning(folder, setup, batch, note, options):
 
     more = {"strategy": "auto" if "auto" in setup else "ddp"}
     if "zero2" in setup:
-        more["strategy"] = DeepSpeedOnCPU(config=zero(2) | {"train_micro_batch_size_per_gpu": batch}, process_group_backend="gloo")
+        more["strategy"] = DeepSpeedOnCPU(
+            config=zero(2) | {"train_micro_batch_size_per_gpu": batch}, process_group_backend="gloo"
+        )
     if "intervals" in setup:
         more |= {"limit_train_batches": 6, "val_check_interval": 4, "check_val_every_n_epoch": None}
     more["reload_dataloaders_every_n_epochs"] = int("reloaded" in setup)
-    more |= dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary", "num_sanity_val_steps"), False)
+    more |= dict.fromkeys(
+        (
+            "logger",
+            "enable_checkpointing",
+            "enable_progress_bar",
+            "enable_model_summary",
+            "num_sanity_val_steps",
+        ),
+        False,
+    )
     callbacks = [lightning.UnbrokenCallback(folder, **options)] if options else []
     devices = int(os.environ["WORLD_SIZE"])
-    trainer = pl.Trainer(accelerator="cpu", devices=devices, max_epochs=EPOCHS, accumulate_grad_batches=2, callbacks=callbacks, **more)
+    trainer = pl.Trainer(
+        accelerator="cpu",
+        devices=devices,
+        max_epochs=EPOCHS,
+        accumulate_grad_batches=2,
+        callbacks=callbacks,
+        **more,
+    )
     module = Module()
     order = {"sampler": ShuffledInPlace()} if "own_sampler" in setup else {"shuffle": True}
     rows = list(map(row, range(64 if "zero2" in setup else SIZE)))
     if "reloaded" in setup:  # this loader is not dealt, so it groups a step's samples differently
         rows = [one | {"labels": one["input_ids"] % 7} for one in rows]
-    trainer.fit(module, DataLoader(rows, batch, num_workers=int("workers" in setup), **order), DataLoader(range(4)))
+    trainer.fit(
+        module,
+        DataLoader(rows, batch, num_workers=int("workers" in setup), **order),
+        DataLoader(range(4)),
+    )
     return module.net, module.validations.tolist()
 
 
 def job(folder, setup, attempt=0, kill_in=0, batch=2, **options):
-    """Run one rank. A folder named "plain" trains without unbroken. The last rank dies before its snapshot of step `kill_in`."""
+    """Run one rank.
+
+    A folder named "plain" trains without unbroken. The last rank dies before its snapshot of step
+    `kill_in`.
+    """
 
     def note(step, ids):
         with open(f"{folder}.{attempt}.seen", "a") as file:
             file.write(json.dumps([step, ids]) + "\n")
 
-    faults = [{"at": "step.applied", "step": kill_in, "rank": int(os.environ["WORLD_SIZE"]) - 1, "generation": attempt}]
+    faults = [
+        {
+            "at": "step.applied",
+            "step": kill_in,
+            "rank": int(os.environ["WORLD_SIZE"]) - 1,
+            "generation": attempt,
+        }
+    ]
     os.environ["UNBROKEN_FAULTS"] = json.dumps(faults if kill_in else [])
     logger.addHandler(logging.FileHandler(f"{folder}.log"))
     torch.manual_seed(0)
     options = {} if Path(folder).name == "plain" else {"lose_at_most": "1 step"} | options
-    net, history = (with_lightning if "lightning" in setup else with_trainer)(folder, setup, batch, note, options)
-    with deepspeed.zero.GatheredParameters(net.parameters()) if "zero3" in setup else contextlib.nullcontext():
-        weights = torch.cat([(p.full_tensor() if hasattr(p, "full_tensor") else p).flatten() for p in net.parameters()]).tolist()
+    net, history = (with_lightning if "lightning" in setup else with_trainer)(
+        folder, setup, batch, note, options
+    )
+    with (
+        deepspeed.zero.GatheredParameters(net.parameters())
+        if "zero3" in setup
+        else contextlib.nullcontext()
+    ):
+        weights = torch.cat(
+            [
+                (p.full_tensor() if hasattr(p, "full_tensor") else p).flatten()
+                for p in net.parameters()
+            ]
+        ).tolist()
     return json.dumps({"weights": weights, "history": history})
 
 

@@ -1,4 +1,5 @@
-"""Train sharded models with `Run`, and assert after each step that the gradients and weights are those of plain, unsharded PyTorch.
+"""Train sharded models with `Run`, and assert after each step that the gradients and weights are
+those of plain, unsharded PyTorch.
 
 argv: a folder, and a JSON object of `Case` fields by run name.
 """
@@ -32,7 +33,10 @@ DEVICE = os.environ.get("SHARDED_DEVICE", "cpu")
 
 @dataclass
 class Case:
-    """One run. Only torch's norm without tensor parallelism is compared bit for bit, and the rest within 1e-6."""
+    """One run.
+
+    Only torch's norm without tensor parallelism is compared bit for bit, and the rest within 1e-6.
+    """
 
     units: int
     steps: int = 3
@@ -70,7 +74,10 @@ class Stripe:
 def tree_sum(values: list[torch.Tensor]) -> torch.Tensor:
     """Add neighbours until one value is left."""
     while len(values) > 1:
-        values = [values[i] + values[i + 1] if i + 1 < len(values) else values[i] for i in range(0, len(values), 2)]
+        values = [
+            values[i] + values[i + 1] if i + 1 < len(values) else values[i]
+            for i in range(0, len(values), 2)
+        ]
     return values[0]
 
 
@@ -79,18 +86,30 @@ def make_data(case: Case) -> Any:
     if case.data == "stripes":
         return unbroken.Stripes(Stripe, units=case.units)
     if case.data == "loader":
-        return DataLoader(samples, BATCH // case.units, sampler=DistributedSampler(samples), drop_last=True)
+        return DataLoader(
+            samples, BATCH // case.units, sampler=DistributedSampler(samples), drop_last=True
+        )
     return unbroken.Batches(samples, global_batch=BATCH, seed=1, epochs=1)
 
 
 def shard(model: nn.Sequential, case: Case) -> None:
     shards = dist.get_world_size() // case.replicas // case.tp
-    mesh = init_device_mesh(DEVICE, (case.replicas, shards, case.tp), mesh_dim_names=("replicas", "shards", "tp"))
+    mesh = init_device_mesh(
+        DEVICE, (case.replicas, shards, case.tp), mesh_dim_names=("replicas", "shards", "tp")
+    )
     if case.tp > 1:
         parallelize_module(model, mesh["tp"], {"0": ColwiseParallel(), "2": RowwiseParallel()})
-    options = {"mp_policy": MixedPrecisionPolicy(torch.bfloat16)} if case.mixed else {"ignored_params": {model[3].bias}}
+    options = (
+        {"mp_policy": MixedPrecisionPolicy(torch.bfloat16)}
+        if case.mixed
+        else {"ignored_params": {model[3].bias}}
+    )
     for module in (model[0], [model[2], model[3]] if case.mixed else model[2], model):
-        fully_shard(module, mesh=mesh["replicas", "shards"] if case.replicas > 1 else mesh["shards"], **options)
+        fully_shard(
+            module,
+            mesh=mesh["replicas", "shards"] if case.replicas > 1 else mesh["shards"],
+            **options,
+        )
     assert model[0].weight.to_local().numel() <= 7 * -(-12 // (shards * case.tp))
 
 
@@ -106,14 +125,25 @@ def gradients_of(model: nn.Module) -> dict[str, torch.Tensor]:
     return {name: whole(p.grad) for name, p in model.named_parameters() if p.grad is not None}
 
 
-def plain_step(model: nn.Module, inputs: dict[int, torch.Tensor], *, clip: bool, dtype: torch.dtype = torch.float32) -> None:
+def plain_step(
+    model: nn.Module,
+    inputs: dict[int, torch.Tensor],
+    *,
+    clip: bool,
+    dtype: torch.dtype = torch.float32,
+) -> None:
     everyone: list[Any] = [None] * dist.get_world_size()
     dist.all_gather_object(everyone, inputs, HOST_GROUP)
-    batches = [x for _, x in sorted({unit: x for found in everyone for unit, x in found.items()}.items())]
+    batches = [
+        x for _, x in sorted({unit: x for found in everyone for unit, x in found.items()}.items())
+    ]
     trained, total = [p for p in model.parameters() if p.requires_grad], sum(map(len, batches))
     cast = copy.deepcopy(model).to(dtype)
     losses = [cast(x.to(DEVICE, dtype)).square().mean() * (len(x) / total) for x in batches]
-    gradients = [torch.autograd.grad(loss, [p for p in cast.parameters() if p.requires_grad]) for loss in losses]
+    gradients = [
+        torch.autograd.grad(loss, [p for p in cast.parameters() if p.requires_grad])
+        for loss in losses
+    ]
     for parameter, *values in zip(trained, *gradients, strict=True):
         parameter.grad = tree_sum([value.float() for value in values])
     if clip:
@@ -148,22 +178,33 @@ def train(folder: str, case: Case) -> None:
         model.set_requires_gradient_sync(False)  # as a ported accumulation loop would
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5, foreach=False)
     options = {"units": case.units, "total_steps": case.steps, "grad_norm": case.grad_norm}
-    with mock.patch("unbroken.training.run_loop.stepper.ranks_per_host", return_value=case.per_host or 1):
-        run = unbroken.Run(folder, model=model, optimizer=optimizer, data=make_data(case), **options)
+    with mock.patch(
+        "unbroken.training.run_loop.stepper.ranks_per_host", return_value=case.per_host or 1
+    ):
+        run = unbroken.Run(
+            folder, model=model, optimizer=optimizer, data=make_data(case), **options
+        )
     plain.load_state_dict(weights(model))
     assert run.completed < case.steps
     tolerance = {"rtol": 0, "atol": 0 if case.grad_norm == "torch" and case.tp == 1 else 1e-6}
-    optimizer.register_step_pre_hook(lambda *_: torch.testing.assert_close(gradients_of(model), gradients_of(plain), **tolerance))
+    optimizer.register_step_pre_hook(
+        lambda *_: torch.testing.assert_close(gradients_of(model), gradients_of(plain), **tolerance)
+    )
     for batch in run:
         for micro in batch if case.forgets_backward else ():
             micro.weight = 0
         if case.passes == 1:
             inputs = backward(model, batch)
             assert dist.get_rank() or case.first_units in (None, list(inputs))
-            plain_step(plain, inputs, clip=True, dtype=torch.bfloat16 if case.mixed else torch.float32)
-            with mock.patch.object(clipping, "integer_norm", wraps=clipping.integer_norm) as integer_norm:
+            plain_step(
+                plain, inputs, clip=True, dtype=torch.bfloat16 if case.mixed else torch.float32
+            )
+            with mock.patch.object(
+                clipping, "integer_norm", wraps=clipping.integer_norm
+            ) as integer_norm:
                 run.step(clip_grad_norm=MAX_NORM)
-            assert integer_norm.called == (case.grad_norm != "torch")  # the two norms often round alike
+            # The two norms often round alike.
+            assert integer_norm.called == (case.grad_norm != "torch")
         else:
             with run.update() as update:
                 for _ in range(case.passes):

@@ -1,12 +1,16 @@
-"""A small model trained by a Run, sharded or not; rank 0 prints one JSON line with its roots. Several runs go one after the other.
+"""A small model trained by a Run, sharded or not; rank 0 prints one JSON line with its roots.
 
-Uneven and empty shards, a layer in bfloat16 with masters, dropout, BatchNorm, tied weights, a frozen parameter, one that fully_shard leaves
-alone, a moving average in extras, token weights of which some are 0, a clip norm.
+Several runs go one after the other.
 
-argv: folder steps kind, for each run. kind is "plain", "ddp", "fsdp", "fsdp-keep" (parameters stay whole between forward and backward),
-"hsdp" (two replicas), "tp" (of two ranks, replicated) or "fsdp-tp". Behind it may stand "+recompute" (a call of the body is checkpointed),
-"+checkpoint" (the body is wrapped so), "+compile", or "+own": with a loss scaler, under which the first steps overflow, and every other
-update is the loop's own.
+Uneven and empty shards, a layer in bfloat16 with masters, dropout, BatchNorm, tied weights, a
+frozen parameter, one that fully_shard leaves alone, a moving average in extras, token weights of
+which some are 0, a clip norm.
+
+argv: folder steps kind, for each run. kind is "plain", "ddp", "fsdp", "fsdp-keep" (parameters stay
+whole between forward and backward), "hsdp" (two replicas), "tp" (of two ranks, replicated) or
+"fsdp-tp". Behind it may stand "+recompute" (a call of the body is checkpointed), "+checkpoint" (the
+body is wrapped so), "+compile", or "+own": with a loss scaler, under which the first steps
+overflow, and every other update is the loop's own.
 """
 
 from __future__ import annotations
@@ -35,12 +39,16 @@ UNITS = int(os.environ.get("SHARDED_UNITS", "7"))
 
 
 class Model(nn.Module):
-    """Token classifier; no dimension of it is a multiple of the number of ranks, `few` has less rows than there are ranks."""
+    """Token classifier; no dimension of it is a multiple of the number of ranks, `few` has less
+    rows than there are ranks.
+    """
 
     def __init__(self, width: int = 23, vocabulary: int = 31) -> None:
         super().__init__()
         self.embedding = nn.Embedding(vocabulary, width)
-        self.body = nn.Sequential(nn.Linear(width, 2 * width), nn.GELU(), nn.Dropout(0.2), nn.Linear(2 * width, width))
+        self.body = nn.Sequential(
+            nn.Linear(width, 2 * width), nn.GELU(), nn.Dropout(0.2), nn.Linear(2 * width, width)
+        )
         self.norm = nn.BatchNorm1d(width)
         self.few = nn.Linear(width, 2, dtype=torch.bfloat16)
         self.head = nn.Linear(width, vocabulary, bias=False)
@@ -60,7 +68,9 @@ class Model(nn.Module):
 def dataset(n: int = 240) -> torch.utils.data.TensorDataset:
     """Tokens and labels, always the same."""
     generator = torch.Generator().manual_seed(5)
-    return torch.utils.data.TensorDataset(*(torch.randint(0, 31, (n,), generator=generator) for _ in range(2)))
+    return torch.utils.data.TensorDataset(
+        *(torch.randint(0, 31, (n,), generator=generator) for _ in range(2))
+    )
 
 
 def sharded(model: Model, kind: str) -> nn.Module:
@@ -70,7 +80,9 @@ def sharded(model: Model, kind: str) -> nn.Module:
     if "checkpoint" in wraps:
         model.body = checkpoint_wrapper(model.body)
     if "compile" in wraps:
-        model.body = torch.compile(model.body, backend=os.environ.get("SHARDED_BACKEND", "aot_eager"))
+        model.body = torch.compile(
+            model.body, backend=os.environ.get("SHARDED_BACKEND", "aot_eager")
+        )
     if kind == "ddp":
         return nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
     if kind == "plain":
@@ -78,13 +90,19 @@ def sharded(model: Model, kind: str) -> nn.Module:
     world_size, mesh = dist.get_world_size(), None
     if kind == "hsdp":
         replicas = world_size if world_size % 2 else 2
-        mesh = init_device_mesh("cpu", (replicas, world_size // replicas), mesh_dim_names=("replicas", "shards"))
+        mesh = init_device_mesh(
+            "cpu", (replicas, world_size // replicas), mesh_dim_names=("replicas", "shards")
+        )
     if "tp" in kind:
         both = init_device_mesh("cpu", (world_size // 2, 2), mesh_dim_names=("dp", "tp"))
         parallelize_module(model.body, both["tp"], {"0": ColwiseParallel(), "3": RowwiseParallel()})
         mesh = both["dp"]
     if kind != "tp":
-        for module in (model.body, model.few) if {*wraps} - {"own"} else (model.body[0], model.body[3], model.few):
+        for module in (
+            (model.body, model.few)
+            if {*wraps} - {"own"}
+            else (model.body[0], model.body[3], model.few)
+        ):
             fully_shard(module, mesh=mesh, reshard_after_forward=kind != "fsdp-keep")
         can_ignore = not torch.__version__.startswith("2.6.")
         ignored = {"ignored_params": {model.alone}} if can_ignore and "own" not in wraps else {}
@@ -152,7 +170,12 @@ def main() -> None:
     """Each run in turn, over one process group."""
     runs = list(zip(sys.argv[1::3], map(int, sys.argv[2::3]), sys.argv[3::3], strict=True))
     if not all(kind.startswith("plain") for *_, kind in runs):
-        for name, value in {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}.items():
+        for name, value in {
+            "RANK": "0",
+            "WORLD_SIZE": "1",
+            "MASTER_ADDR": "127.0.0.1",
+            "MASTER_PORT": "0",
+        }.items():
             os.environ.setdefault(name, value)
         dist.init_process_group("gloo")
     for run in runs:

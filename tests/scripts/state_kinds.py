@@ -59,24 +59,42 @@ KINDS = {
     "array": Kind(lambda: np.zeros((2, 2)).T, lambda value, step: operator.iadd(value, [1, 2])),
     "growing array": Kind(lambda: np.zeros(1), np.append),
     "list": Kind(list, in_place(lambda value, step: value.append({"loss": step / 2}))),
-    "queue of tensors": Kind(lambda: [zero() - n for n in range(4)], lambda value, step: [*value[1:], zero() + step]),
+    "queue of tensors": Kind(
+        lambda: [zero() - n for n in range(4)], lambda value, step: [*value[1:], zero() + step]
+    ),
     "set": Kind(set, in_place(set.add), sorted),
     "Counter": Kind(collections.Counter, in_place(lambda value, step: value.update([step % 2]))),
-    "defaultdict": Kind(lambda: collections.defaultdict(list), in_place(lambda value, step: value[step % 3].append(step))),
+    "defaultdict": Kind(
+        lambda: collections.defaultdict(list),
+        in_place(lambda value, step: value[step % 3].append(step)),
+    ),
     "dict that shrinks": Kind(lambda: {n: [n] for n in range(20)}, in_place(dict.pop)),
     "deque": Kind(lambda: collections.deque(maxlen=3), in_place(collections.deque.append)),
     "bytearray": Kind(bytearray, in_place(bytearray.append)),
     "named tuple": Kind(lambda: Pair(zero(), 1), in_place(lambda value, step: value.total.add_(1))),
-    "object": Kind(lambda: Meter(0.0), in_place(lambda meter, step: setattr(meter, "value", meter.value + 0.5))),
+    "object": Kind(
+        lambda: Meter(0.0), in_place(lambda meter, step: setattr(meter, "value", meter.value + 0.5))
+    ),
     "replaced object": Kind(lambda: Meter(zero()), lambda meter, step: Meter(meter.value + 1)),
-    "slots": Kind(lambda: SlottedMeter(zero()), in_place(lambda meter, step: setattr(meter, "value", meter.value + 1))),
+    "slots": Kind(
+        lambda: SlottedMeter(zero()),
+        in_place(lambda meter, step: setattr(meter, "value", meter.value + 1)),
+    ),
     "closure": Kind(adder, in_place(lambda add, step: add(0.5)), lambda add: add(0)),
-    "Python generator": Kind(lambda: random.Random(0), in_place(lambda dice, step: dice.random()), lambda dice: hash(dice.getstate()[1])),
+    "Python generator": Kind(
+        lambda: random.Random(0),
+        in_place(lambda dice, step: dice.random()),
+        lambda dice: hash(dice.getstate()[1]),
+    ),
     "NumPy generator": Kind(
-        lambda: np.random.default_rng(0), in_place(lambda dice, step: dice.random()), lambda dice: str(dice.bit_generator.state)
+        lambda: np.random.default_rng(0),
+        in_place(lambda dice, step: dice.random()),
+        lambda dice: str(dice.bit_generator.state),
     ),
     "library object": Kind(
-        lambda: torch.distributions.Normal(zero(), 1.0), in_place(lambda prior, step: prior.loc.add_(1)), lambda prior: prior.loc.tolist()
+        lambda: torch.distributions.Normal(zero(), 1.0),
+        in_place(lambda prior, step: prior.loc.add_(1)),
+        lambda prior: prior.loc.tolist(),
     ),
 }
 
@@ -95,4 +113,15 @@ class Everything:
 
     def number(self):
         """Return a number that depends on all values."""
-        return zlib.crc32(repr([kind.read(getattr(self, name)) for name, kind in KINDS.items() if hasattr(self, name)]).encode()) / 2**32
+        return (
+            zlib.crc32(
+                repr(
+                    [
+                        kind.read(getattr(self, name))
+                        for name, kind in KINDS.items()
+                        if hasattr(self, name)
+                    ]
+                ).encode()
+            )
+            / 2**32
+        )

@@ -1,4 +1,6 @@
-"""A run with a frozen layer and a frozen moving average: `python -m tests.scripts.teacher_run FOLDER [FREE_MEMORY_BYTES]`."""
+"""A run with a frozen layer and a frozen moving average: `python -m tests.scripts.teacher_run
+FOLDER [FREE_MEMORY_BYTES]`.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,15 @@ if __name__ == "__main__":
     model[:2].requires_grad_(False)
     data = unbroken.Batches(TensorDataset(torch.randn(64, 128)), global_batch=6)
     optimizer = torch.optim.AdamW(model[2:].parameters())
-    run = unbroken.Run(sys.argv[1], model=model, optimizer=optimizer, data=data, units=3, lose_at_most="1 steps", total_steps=6)
+    run = unbroken.Run(
+        sys.argv[1],
+        model=model,
+        optimizer=optimizer,
+        data=data,
+        units=3,
+        lose_at_most="1 steps",
+        total_steps=6,
+    )
     for batch in run:
         for micro in batch:
             micro.backward(model(micro.data[0]).square().mean())

@@ -1,8 +1,10 @@
-"""A small model that is hard to keep exact, trained by the Run under test; prints one JSON line with its roots.
+"""A small model that is hard to keep exact, trained by the Run under test; prints one JSON line
+with its roots.
 
-Dropout, BatchNorm, tied weights, a parameter that only some units use, gradients with -0.0 and a range of 1e-20..1e8, uneven blocks.
-argv: folder steps [seed]. Environment: TORTURE_PRINT=1 prints every step's loss bits, TORTURE_LINEAGE names the branch, TORTURE_DEVICE is
-the kind of device, of which each rank takes its own.
+Dropout, BatchNorm, tied weights, a parameter that only some units use, gradients with -0.0 and a
+range of 1e-20..1e8, uneven blocks. argv: folder steps [seed]. Environment: TORTURE_PRINT=1 prints
+every step's loss bits, TORTURE_LINEAGE names the branch, TORTURE_DEVICE is the kind of device, of
+which each rank takes its own.
 """
 
 from __future__ import annotations
@@ -28,7 +30,9 @@ class Torture(nn.Module):
     def __init__(self, width: int = 24, vocabulary: int = 32) -> None:
         super().__init__()
         self.embedding = nn.Embedding(vocabulary, width)
-        self.body = nn.Sequential(nn.Linear(width, 2 * width), nn.GELU(), nn.Dropout(0.2), nn.Linear(2 * width, width))
+        self.body = nn.Sequential(
+            nn.Linear(width, 2 * width), nn.GELU(), nn.Dropout(0.2), nn.Linear(2 * width, width)
+        )
         self.norm = nn.BatchNorm1d(width)
         self.rare = nn.Linear(width, width)
         self.head = nn.Linear(width, vocabulary, bias=False)
@@ -58,8 +62,13 @@ def dataset(n: int = 240) -> torch.utils.data.TensorDataset:
 
 def main() -> None:
     """Train `steps` steps in all and print the result of rank 0."""
-    directory, steps, seed = sys.argv[1], int(sys.argv[2]), int(sys.argv[3]) if len(sys.argv) > 3 else 1
-    reduce.BUCKET_BYTES = 4000  # several buckets, so that gradients leave while backward still computes
+    directory, steps, seed = (
+        sys.argv[1],
+        int(sys.argv[2]),
+        int(sys.argv[3]) if len(sys.argv) > 3 else 1,
+    )
+    # Several buckets, so that gradients leave while backward still computes.
+    reduce.BUCKET_BYTES = 4000
     device = torch.device(os.environ.get("TORTURE_DEVICE", "cpu"))
     if device.type != "cpu":
         torch.accelerator.set_device_index(int(os.environ.get("LOCAL_RANK", "0")))
@@ -67,9 +76,13 @@ def main() -> None:
     model = Torture().to(device)
     wide = [model.wide]
     rest = [p for p in model.parameters() if p is not model.wide]
-    optimizer = torch.optim.AdamW([{"params": rest, "lr": 3e-3}, {"params": wide, "lr": 1e-4, "weight_decay": 0.0}])
+    optimizer = torch.optim.AdamW(
+        [{"params": rest, "lr": 3e-3}, {"params": wide, "lr": 1e-4, "weight_decay": 0.0}]
+    )
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda s: min(1.0, (s + 1) / 5))
-    ema = torch.optim.swa_utils.AveragedModel(model, multi_avg_fn=torch.optim.swa_utils.get_ema_multi_avg_fn(0.9))
+    ema = torch.optim.swa_utils.AveragedModel(
+        model, multi_avg_fn=torch.optim.swa_utils.get_ema_multi_avg_fn(0.9)
+    )
     data = unbroken.Batches(dataset(), global_batch=12, seed=seed)
     units = int(os.environ.get("TORTURE_UNITS", "4"))
     run = unbroken.Run(
@@ -103,7 +116,11 @@ def main() -> None:
         leave_at = 0
     info = unbroken.open(directory, os.environ.get("TORTURE_LINEAGE", "main")).steps()[-1]
     if rank == 0:
-        print(json.dumps({"root": info.root, "step": info.step, "completed": run.completed, "losses": losses}))
+        print(
+            json.dumps(
+                {"root": info.root, "step": info.step, "completed": run.completed, "losses": losses}
+            )
+        )
 
 
 if __name__ == "__main__":

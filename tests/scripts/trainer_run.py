@@ -1,4 +1,6 @@
-"""A Hugging Face Trainer over a tiny GPT-2, kept by the callback; as a script: `python -m tests.scripts.trainer_run FOLDER`."""
+"""A Hugging Face Trainer over a tiny GPT-2, kept by the callback; as a script:
+`python -m tests.scripts.trainer_run FOLDER`.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,14 @@ os.environ |= {"HF_HUB_OFFLINE": "1", "TRANSFORMERS_VERBOSITY": "error"}
 
 import torch
 from torch.utils.data import Dataset
-from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments, set_seed
+from transformers import (
+    GPT2Config,
+    GPT2LMHeadModel,
+    Trainer,
+    TrainerCallback,
+    TrainingArguments,
+    set_seed,
+)
 
 EPOCHS = 2
 NUM = 22
@@ -50,7 +59,9 @@ def stacked(samples: list[dict[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
     return {"input_ids": ids, "labels": ids}
 
 
-def make(output: Path, *callbacks: TrainerCallback, collate: Any = masked, **arguments: Any) -> Trainer:
+def make(
+    output: Path, *callbacks: TrainerCallback, collate: Any = masked, **arguments: Any
+) -> Trainer:
     """The script that somebody has: nothing in it knows of unbroken but the callback."""
     set_seed(3)
     config = GPT2Config(vocab_size=64, n_positions=8, n_embd=16, n_layer=2, n_head=2)
@@ -89,7 +100,9 @@ def weights(model: torch.nn.Module) -> bytes:
 
 
 class Breaks(TrainerCallback):
-    """Ends training by an error, or by a signal, when this many steps are done and the next has begun."""
+    """Ends training by an error, or by a signal, when this many steps are done and the next has
+    begun.
+    """
 
     def __init__(self, after: int, number: int = 0) -> None:
         self.after = after
@@ -104,7 +117,11 @@ class Breaks(TrainerCallback):
 
 
 def train(
-    directory: Path, *callbacks: TrainerCallback, resume_from: Path | None = None, keep: dict[str, Any] | None = None, **arguments: Any
+    directory: Path,
+    *callbacks: TrainerCallback,
+    resume_from: Path | None = None,
+    keep: dict[str, Any] | None = None,
+    **arguments: Any,
 ) -> Trainer:
     """Train to the end, kept in `directory`."""
     from unbroken.integrations.huggingface import UnbrokenCallback
@@ -116,7 +133,9 @@ def train(
 
 
 def job(folder: Path) -> None:
-    """A run that is struck, then one that is left alone: one process ends with both, since what takes time is to import transformers."""
+    """A run that is struck, then one that is left alone: one process ends with both, since what
+    takes time is to import transformers.
+    """
     for name in ("hit", "whole"):
         trainer = train(folder / name)
         if trainer.args.process_index == 0:

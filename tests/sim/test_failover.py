@@ -1,4 +1,7 @@
-"""Seeded partitions, one-way losses, freezes, exits and skewed clocks. Every round that can train commits to one real log."""
+"""Seeded partitions, one-way losses, freezes, exits and skewed clocks.
+
+Every round that can train commits to one real log.
+"""
 
 import itertools
 import random
@@ -17,7 +20,9 @@ NAMES = "abcde"
 
 
 class Training:
-    """The state is the list of the generations that computed each step, so a mixed history is visible in it."""
+    """The state is the list of the generations that computed each step, so a mixed history is
+    visible in it.
+    """
 
     def __init__(self, dice):
         self.tier, self.rounds, self.fenced, self.dice = MemoryTier(), {}, 0, dice
@@ -31,11 +36,18 @@ class Training:
             if state.store not in self.rounds:
                 trainer = start(self.tier, world_size=1)
                 newest = trainer.repository.visible()[-1:]
-                self.rounds[state.store] = trainer, bytearray(load(trainer.repository, newest[0])["/history"] if newest else b"")
+                self.rounds[state.store] = (
+                    trainer,
+                    bytearray(load(trainer.repository, newest[0])["/history"] if newest else b""),
+                )
             if not self.commit(state.store):
                 job.fail(state.members[0].id, 1, "Fenced")
         for store in self.rounds:  # an agent may finish writing a snapshot long after its round
-            if store[0] not in job.frozen | job.exited and job.reaches(store[0], STORAGE) and self.dice.random() < 0.2:
+            if (
+                store[0] not in job.frozen | job.exited
+                and job.reaches(store[0], STORAGE)
+                and self.dice.random() < 0.2
+            ):
                 self.commit(store)
 
     def commit(self, store):
@@ -59,7 +71,9 @@ def disturb(job, dice):
         case "partition":
             job.isolate({victim, dice.choice(NAMES)}, [*NAMES, *[STORAGE] * dice.randrange(2)])
         case "one way":
-            job.cut |= {(victim, other)[:: dice.choice([1, -1])] for other in NAMES if other != victim}
+            job.cut |= {
+                (victim, other)[:: dice.choice([1, -1])] for other in NAMES if other != victim
+            }
         case "heal":
             job.frozen, job.cut = set(), set()
         case "worker" if job.launchers[victim].node.status == "running":
@@ -70,8 +84,19 @@ def schedule(seed):
     """Run one schedule, and return the numbers of takeovers and of fenced commits."""
     dice = random.Random(seed)
     training = Training(dice)
-    rules = {"min_nodes": dice.randint(1, 3), "has_spares": True, "last_call_s": 2, "timeouts": Timeouts(9)}
-    job = VirtualJob(NAMES, tick_s=0.5, options=Options(same_step=100), rates={name: dice.uniform(0.7, 1.4) for name in NAMES}, **rules)
+    rules = {
+        "min_nodes": dice.randint(1, 3),
+        "has_spares": True,
+        "last_call_s": 2,
+        "timeouts": Timeouts(9),
+    }
+    job = VirtualJob(
+        NAMES,
+        tick_s=0.5,
+        options=Options(same_step=100),
+        rates={name: dice.uniform(0.7, 1.4) for name in NAMES},
+        **rules,
+    )
     for _ in range(5):
         training.step(job)
         disturb(job, dice)
@@ -82,10 +107,14 @@ def schedule(seed):
         job.run(seconds)
         training.step(job)
 
-    assert [len(state.members) for state in job.training()] == [3], f"seed {seed}: one full job trains once the faults are over"
+    assert [len(state.members) for state in job.training()] == [3], (
+        f"seed {seed}: one full job trains once the faults are over"
+    )
     assert sum(one.election.is_leader for one in job.active) == 1, f"seed {seed}"
     histories = training.histories()
-    assert all(after[:-1] == before for before, after in itertools.pairwise(histories)), f"seed {seed}: {histories}"
+    assert all(after[:-1] == before for before, after in itertools.pairwise(histories)), (
+        f"seed {seed}: {histories}"
+    )
     return job.state.leader.term, training.fenced
 
 

@@ -34,7 +34,12 @@ def world_sizes(job):
     ],
 )
 def test_the_job_shrinks_to_a_size_that_fits_and_grows_back(tmp_path, lost, nodes, fits, smaller):
-    with simulated(tmp_path, reporting(fits), f"--nnodes {nodes} --nproc-per-node 2 --rdzv-backend c10d", "abcd") as job:
+    with simulated(
+        tmp_path,
+        reporting(fits),
+        f"--nnodes {nodes} --nproc-per-node 2 --rdzv-backend c10d",
+        "abcd",
+    ) as job:
         job.run(10)
         job.exited.add(lost)
         job.run(100)

@@ -1,4 +1,6 @@
-"""Faults that are still there after a restart: what the leader finds them to follow, and what it does about that."""
+"""Faults that are still there after a restart: what the leader finds them to follow, and what it
+does about that.
+"""
 
 import random
 
@@ -9,7 +11,11 @@ from tests.rigs.fleet import Fleet
 from unbroken.core.devices import Devices
 from unbroken.diagnosis.causes import Surrender
 
-ODD = {"kind": "script", "error": "exit code 1: RuntimeError: words that nobody knows", "is_skippable": True}
+ODD = {
+    "kind": "script",
+    "error": "exit code 1: RuntimeError: words that nobody knows",
+    "is_skippable": True,
+}
 BUG = {"kind": "script", "error": "exit code 1: ValueError: wrong shape"}
 SAMPLE = {"kind": "data", "error": "exit code 1: KeyError: 'dog'", "is_skippable": True}
 ECC = {"kind": "device", "error": "exit code 1: uncorrectable ECC error", "broken": "device"}
@@ -18,14 +24,20 @@ HANG = {"kind": "hang", "error": "exit code 124: stuck", "code": 124}
 KILL = {"kind": "unknown", "error": "SIGKILL", "code": -9}
 STALE = {"kind": "storage", "error": "exit code 1: OSError: Stale file handle"}
 LINK = {"kind": "network", "error": "SIGABRT: NET/IB: Got completion with error", "code": -6}
-NO_DRIVER = {"kind": "node", "error": "exit code 1: Error 802: system not yet initialized", "step": None}
+NO_DRIVER = {
+    "kind": "node",
+    "error": "exit code 1: Error 802: system not yet initialized",
+    "step": None,
+}
 
 SPARE_NODE = {"nodes": "abc", "size": (2, 2), "devices": "wx"}
 
 
 def on(place, symptom, first_step=5):
     """A fault of a node, such as "b", or of a device, such as "bx"."""
-    return lambda seat: symptom if (seat.node + seat.device).startswith(place) and seat.step >= first_step else None
+    return lambda seat: (
+        symptom if (seat.node + seat.device).startswith(place) and seat.step >= first_step else None
+    )
 
 
 def on_rank(rank, symptom, step=5):
@@ -38,7 +50,11 @@ def outage(symptom, seconds, ranks=(1,)):
 
 def test_clear_evidence_evicts_a_device_at_once_and_no_other_rank_moves():
     fleet = Fleet(on("aw", ECC), devices="wxyz", workers=3).run()
-    assert (fleet.job.exit_code, fleet.rounds, fleet.left_out) == (0, ["aw ax ay", "az ax ay"], {"aw": "evict"})
+    assert (fleet.job.exit_code, fleet.rounds, fleet.left_out) == (
+        0,
+        ["aw ax ay", "az ax ay"],
+        {"aw": "evict"},
+    )
 
 
 @pytest.mark.parametrize("symptom", [ODD, KERNEL, HANG, KILL], ids=lambda symptom: symptom["kind"])
@@ -54,7 +70,12 @@ def test_clear_evidence_evicts_a_device_at_once_and_no_other_rank_moves():
 )
 def test_a_failure_that_repeats_in_one_place_moves_to_a_spare(symptom, job, place, after):
     fleet = Fleet(on(place, symptom), **job).run()
-    assert (fleet.job.exit_code, len(fleet.failures), fleet.rounds[-1], fleet.skipped) == (0, 2, after, [])
+    assert (fleet.job.exit_code, len(fleet.failures), fleet.rounds[-1], fleet.skipped) == (
+        0,
+        2,
+        after,
+        [],
+    )
 
 
 @pytest.mark.parametrize(
@@ -67,7 +88,12 @@ def test_a_failure_that_repeats_in_one_place_moves_to_a_spare(symptom, job, plac
 )
 def test_without_a_spare_an_exchange_proves_the_part_and_the_job_shrinks(job, place, after):
     fleet = Fleet(on(place, ODD), **job).run()
-    assert (fleet.job.exit_code, fleet.rounds[-1], fleet.left_out, fleet.skipped) == (0, after, {place: "evict"}, [])
+    assert (fleet.job.exit_code, fleet.rounds[-1], fleet.left_out, fleet.skipped) == (
+        0,
+        after,
+        {place: "evict"},
+        [],
+    )
 
 
 @pytest.mark.parametrize("symptom", [ODD, ECC, HANG], ids=lambda symptom: symptom["kind"])
@@ -82,7 +108,10 @@ def test_without_a_spare_an_exchange_proves_the_part_and_the_job_shrinks(job, pl
 def test_a_job_that_cannot_do_without_a_broken_part_stops_and_names_it(symptom, job, place, named):
     fleet = Fleet(on(place, symptom), **job).run()
     assert (fleet.job.exit_code, len(fleet.failures), fleet.skipped) == (5, 3, [])
-    assert Surrender.of(fleet.job.reason, fleet.failures[-1], "a").remedy == f"Repair or replace {named}, or give the job a spare."
+    assert (
+        Surrender.of(fleet.job.reason, fleet.failures[-1], "a").remedy
+        == f"Repair or replace {named}, or give the job a spare."
+    )
 
 
 def test_a_spare_that_arrives_in_time_saves_a_job_that_would_stop():
@@ -98,7 +127,9 @@ def test_one_ecc_error_without_a_spare_is_only_restarted():
 
 
 def test_a_fault_of_a_node_that_only_one_rank_meets_is_not_taken_for_the_data():
-    fleet = Fleet(lambda seat: ODD if seat.node == "b" and seat.rank % 2 else None, nodes="abc", size=(2, 2)).run()
+    fleet = Fleet(
+        lambda seat: ODD if seat.node == "b" and seat.rank % 2 else None, nodes="abc", size=(2, 2)
+    ).run()
     assert (fleet.job.exit_code, fleet.skipped, fleet.left_out) == (0, [], {"b": "set_aside"})
 
 
@@ -120,7 +151,9 @@ each_job = pytest.mark.parametrize("job", JOBS.values(), ids=JOBS)
 
 
 @each_job
-@pytest.mark.parametrize("symptom", [BUG, KERNEL, HANG, ECC], ids=["bug", "kernel", "hang", "misread"])
+@pytest.mark.parametrize(
+    "symptom", [BUG, KERNEL, HANG, ECC], ids=["bug", "kernel", "hang", "misread"]
+)
 def test_a_failure_that_follows_its_rank_stops_the_job_and_leaves_no_part_out(job, symptom):
     fleet = Fleet(on_rank(1, symptom), **job).run()
     may_shrink_past_it = symptom is ECC and job.get("min_workers")  # rank 1 is gone then
@@ -141,7 +174,9 @@ def test_a_bug_of_all_ranks_moves_nothing(job):
 def test_a_bad_sample_is_skipped_once_it_has_followed_its_rank(job):
     fleet = Fleet(on_rank(1, SAMPLE), **job).run()
     assert (fleet.job.exit_code, fleet.skipped, fleet.left_out) == (0, [5], {})
-    assert len({failure.place for failure in fleet.failures}) == (1 if job.get("devices") == "" else 2)
+    assert len({failure.place for failure in fleet.failures}) == (
+        1 if job.get("devices") == "" else 2
+    )
     if len(fleet.job.members) == 1:
         assert fleet.rounds[-1] == fleet.rounds[0], "the rank is back on its own device"
 
@@ -161,7 +196,11 @@ def test_a_part_that_was_set_aside_is_the_last_spare():
         return outage(ODD, 3)(seat) or on("ay", ECC, 15)(seat)
 
     fleet = Fleet(fault).run()
-    assert (fleet.job.exit_code, fleet.rounds[-2:], fleet.left_out) == (0, ["aw ay", "aw ax"], {"ay": "evict"})
+    assert (fleet.job.exit_code, fleet.rounds[-2:], fleet.left_out) == (
+        0,
+        ["aw ay", "aw ax"],
+        {"ay": "evict"},
+    )
 
 
 def test_no_restarts_means_no_eviction_and_no_wait():
@@ -177,13 +216,21 @@ def test_an_outage_is_waited_out_and_counts_as_one_restart(job, ranks, symptom):
     fleet = Fleet(outage(symptom, 1500, ranks), max_restarts=1, **job).run()
     assert (fleet.job.exit_code, fleet.skipped, fleet.left_out) == (0, [], {})
     assert fleet.now_s < 1500 + 100 and len(fleet.failures) < 50
-    assert fleet.waits[-1].subject == {"storage": "storage", "network": "the network"}[symptom["kind"]]
+    assert (
+        fleet.waits[-1].subject == {"storage": "storage", "network": "the network"}[symptom["kind"]]
+    )
 
 
 def test_an_outage_ends_the_job_after_its_limit_and_a_later_one_has_its_own():
     fleet = Fleet(outage(STALE, 9999), outage_s=100).run()
-    assert fleet.job.exit_code == 5 and "outage_timeout_s" in fleet.job.reason and 110 <= fleet.now_s < 120
-    twice = Fleet(lambda seat: STALE if seat.now_s % 150 < 80 else None, outage_s=100, steps=120).run()
+    assert (
+        fleet.job.exit_code == 5
+        and "outage_timeout_s" in fleet.job.reason
+        and 110 <= fleet.now_s < 120
+    )
+    twice = Fleet(
+        lambda seat: STALE if seat.now_s % 150 < 80 else None, outage_s=100, steps=120
+    ).run()
     assert twice.job.exit_code == 0 and twice.now_s > 300
 
 
@@ -201,7 +248,9 @@ def test_a_driver_that_does_not_start_is_replaced_or_waited_for_briefly():
 
 def bad_nic(fleet, node):
     """All ranks see an error while that node is in the job."""
-    fleet.fault = lambda seat: LINK if seat.step >= 5 and fleet.job.index_of(node) is not None else None
+    fleet.fault = lambda seat: (
+        LINK if seat.step >= 5 and fleet.job.index_of(node) is not None else None
+    )
     fleet.link_error = lambda nodes: "timed out" * (node in nodes)
     return fleet
 
@@ -210,7 +259,11 @@ def bad_nic(fleet, node):
 def test_tests_in_pairs_find_the_node_behind_an_error_that_all_ranks_see(nodes, size):
     for bad in nodes[:size]:
         fleet = bad_nic(Fleet(nodes=nodes, size=(size, size)), bad).run()
-        assert (fleet.job.exit_code, len(fleet.failures), fleet.left_out) == (0, 1, {bad: "set_aside"})
+        assert (fleet.job.exit_code, len(fleet.failures), fleet.left_out) == (
+            0,
+            1,
+            {bad: "set_aside"},
+        )
 
 
 def test_a_test_finds_the_device_behind_a_hang_that_singles_out_no_rank():
@@ -230,7 +283,10 @@ def test_a_spare_that_fails_its_test_gets_no_ranks(flaw):
     fleet = Fleet(on("b", ECC), nodes="abcd", size=(2, 2), devices="wx")
     fleet.device_error = lambda node, device: "wrong result" * (flaw == "device" and node == "c")
     fleet.link_error = lambda nodes: "timed out" * (flaw == "link" and "c" in nodes)
-    assert (fleet.run().rounds, fleet.left_out) == (["aw ax bw bx", "aw ax dw dx"], {"b": "evict", "c": "set_aside"})
+    assert (fleet.run().rounds, fleet.left_out) == (
+        ["aw ax bw bx", "aw ax dw dx"],
+        {"b": "evict", "c": "set_aside"},
+    )
 
 
 @pytest.mark.parametrize(
@@ -238,22 +294,44 @@ def test_a_spare_that_fails_its_test_gets_no_ranks(flaw):
     [
         ({}, lambda seat: seat.device == "x", "aw ay", {"ax": "set_aside"}),
         (SPARE_NODE, lambda seat: seat.node == "b", "aw ax cw cx", {"b": "set_aside"}),
-        (SPARE_NODE | {"devices": "wxy"}, lambda seat: seat.node == "b" and seat.rank == 3, "aw ax cw cx", {"b": "set_aside"}),
+        (
+            SPARE_NODE | {"devices": "wxy"},
+            lambda seat: seat.node == "b" and seat.rank == 3,
+            "aw ax cw cx",
+            {"b": "set_aside"},
+        ),
         ({}, lambda seat: seat.rank == 1, "aw ay", {}),
         ({"devices": "wx", "min_workers": 1}, lambda seat: seat.device == "x", "aw ax", {}),
         ({}, lambda seat: seat.device == "x" and seat.now_s % 40 < 20, "aw ax", {}),
         ({"steps": 36}, lambda seat: seat.device == "x", "aw ax", {}),
     ],
-    ids=["device", "node", "node behind one rank", "unequal work", "no spare", "for moments", "nearly done"],
+    ids=[
+        "device",
+        "node",
+        "node behind one rank",
+        "unequal work",
+        "no spare",
+        "for moments",
+        "nearly done",
+    ],
 )
 def test_a_slow_part_is_replaced_only_if_that_pays(job, is_slow, after, left_out):
     fleet = Fleet(**{"steps": 300} | job)
     fleet.share = lambda seat: 0.8 if is_slow(seat) else 0.2
-    assert (fleet.run().job.exit_code, fleet.failures, fleet.rounds[-1], fleet.left_out) == (0, [], after, left_out)
+    assert (fleet.run().job.exit_code, fleet.failures, fleet.rounds[-1], fleet.left_out) == (
+        0,
+        [],
+        after,
+        left_out,
+    )
     assert len(fleet.rounds) <= 3
 
 
-@pytest.mark.parametrize(("symptom", "visible"), [(ODD, "w,y,x"), (KERNEL, "w,y"), (ECC, "w,y")], ids=["unknown", "device", "broken"])
+@pytest.mark.parametrize(
+    ("symptom", "visible"),
+    [(ODD, "w,y,x"), (KERNEL, "w,y"), (ECC, "w,y")],
+    ids=["unknown", "device", "broken"],
+)
 def test_a_script_keeps_its_number_of_devices_unless_the_error_names_one(symptom, visible):
     moves = Fleet(on("ax", symptom)).run().job.moves
     assert Devices("VISIBLE", tuple("wxy")).moved(moves, "a").environment() == {"VISIBLE": visible}
@@ -262,7 +340,9 @@ def test_a_script_keeps_its_number_of_devices_unless_the_error_names_one(symptom
 def test_a_repaired_node_is_no_longer_left_out_under_a_new_leader():
     fleet = Fleet(on("a", ECC), steps=1000, **SPARE_NODE).run(30)
     assert fleet.left_out == {"a": "evict"}
-    fleet.states["a2"] = replace(fleet.states.pop("a"), id="a2", round=-1, status="waiting", failure=None)
+    fleet.states["a2"] = replace(
+        fleet.states.pop("a"), id="a2", round=-1, status="waiting", failure=None
+    )
     fleet.fault = lambda seat: None
     fleet.lead_from("b")
     assert fleet.run(30).left_out == {}
@@ -272,20 +352,36 @@ def test_a_repaired_node_is_no_longer_left_out_under_a_new_leader():
 def test_lasting_faults_and_outages_together_cost_no_data_and_no_healthy_part(seed):
     dice = random.Random(seed)
     parts = [node + dice.choice(["", "w", "x"]) for node in dice.sample("abc", 2)]
-    symptoms = dice.sample([ODD, ECC, KERNEL, HANG], 2)  # the same error on most nodes at once is taken for the script's
-    lasting = [on(part, symptom, dice.randrange(1, 40)) for part, symptom in zip(parts, symptoms, strict=True)]
-    began_s, seconds, kills = dice.randrange(60), dice.randrange(200), {(dice.randrange(6), dice.randrange(80)) for _ in range(6)}
+    # The same error on most nodes at once is taken for the script's.
+    symptoms = dice.sample([ODD, ECC, KERNEL, HANG], 2)
+    lasting = [
+        on(part, symptom, dice.randrange(1, 40))
+        for part, symptom in zip(parts, symptoms, strict=True)
+    ]
+    began_s, seconds, kills = (
+        dice.randrange(60),
+        dice.randrange(200),
+        {(dice.randrange(6), dice.randrange(80)) for _ in range(6)},
+    )
 
     def fault(seat):
         if began_s <= seat.now_s < began_s + seconds:
             return STALE
-        return KILL if (seat.rank, seat.now_s) in kills else next(filter(None, (one(seat) for one in lasting)), None)
+        return (
+            KILL
+            if (seat.rank, seat.now_s) in kills
+            else next(filter(None, (one(seat) for one in lasting)), None)
+        )
 
     fleet = Fleet(fault, nodes="abcdef", size=(3, 3), steps=60).run()
     assert (fleet.job.exit_code, fleet.skipped) == (0, [])
     evicted = [part for part, kind in fleet.left_out.items() if kind == "evict"]
-    # A node goes with its broken device, and a device with its broken node. A healthy device beside a broken one must stay.
-    assert all(any(part.startswith(broken) or broken.startswith(part) for broken in parts) for part in evicted)
+    # A node goes with its broken device, and a device with its broken node. A healthy device beside
+    # a broken one must stay.
+    assert all(
+        any(part.startswith(broken) or broken.startswith(part) for broken in parts)
+        for part in evicted
+    )
 
 
 def test_I20_a_full_run_folder_is_held_against_no_node():
@@ -299,5 +395,7 @@ def test_I20_a_lack_of_host_memory_is_held_against_no_device():
 
 
 def test_I20_a_lack_of_host_memory_that_stays_after_an_exchange_is_the_nodes():
-    fleet = Fleet(on("b", KILL | {"kind": "host_memory"}), nodes="abc", size=(2, 3), workers=1).run()
+    fleet = Fleet(
+        on("b", KILL | {"kind": "host_memory"}), nodes="abc", size=(2, 3), workers=1
+    ).run()
     assert (fleet.job.exit_code, fleet.left_out) == (0, {"b": "evict"})

@@ -1,4 +1,6 @@
-"""The launcher's loop on one node and on several: restarts, budgets, stop signals, evictions and replacements."""
+"""The launcher's loop on one node and on several: restarts, budgets, stop signals, evictions and
+replacements.
+"""
 
 import errno
 import signal
@@ -42,7 +44,14 @@ def test_uneven_nodes_count_their_ranks_within_each_role(tmp_path):
             job.launchers[name].set(role=role, workers=workers)
         assert job.finish().exit_code == 0
     names = ("ROLE_RANK", "ROLE_WORLD_SIZE", "LOCAL_WORLD_SIZE", "WORLD_SIZE")
-    assert ["".join(one.env[name] for name in names) for one in job.started(0)] == ["0526", "1526", "0116", "2536", "3536", "4536"]
+    assert ["".join(one.env[name] for name in names) for one in job.started(0)] == [
+        "0526",
+        "1526",
+        "0116",
+        "2536",
+        "3536",
+        "4536",
+    ]
 
 
 @both_sizes
@@ -54,10 +63,17 @@ def test_a_death_restarts_all_workers_on_a_new_store(tmp_path, flags, names):
     with simulated(tmp_path, script, flags, names) as job:
         assert job.finish().exit_code == 0
     assert starts(job) == [2] * 4
-    assert [len({worker.env["MASTER_PORT"] for worker in some}) for some in (job.started(0), job.started(1), job.workers)] == [1, 1, 2]
-    assert [(one.env["RANK"], one.env["WORLD_SIZE"]) for one in job.started(1)] == [(rank, "4") for rank in "0123"]
+    assert [
+        len({worker.env["MASTER_PORT"] for worker in some})
+        for some in (job.started(0), job.started(1), job.workers)
+    ] == [1, 1, 2]
+    assert [(one.env["RANK"], one.env["WORLD_SIZE"]) for one in job.started(1)] == [
+        (rank, "4") for rank in "0123"
+    ]
     for node in job.launchers.values():
-        assert [(failure.rank, failure.error) for failure in node.launcher.history] == [(3, "SIGKILL")]
+        assert [(failure.rank, failure.error) for failure in node.launcher.history] == [
+            (3, "SIGKILL")
+        ]
     assert ("node 1 (host-b): rank 3" in said(job)) == (names == "ab")
     assert ("UNBROKEN_ROUND" in job.workers[0].env) == (names == "ab")
 
@@ -121,7 +137,9 @@ def test_a_mistake_may_not_recur_if_the_progress_of_an_open_run_is_unknown(tmp_p
         assert (job.finish().exit_code, starts(job)) == (0, [2, 2])
 
 
-@pytest.mark.parametrize(("sent", "got"), [("SIGTERM", "SIGTERM"), ("SIGUSR1", "SIGUSR1"), ("SIGINT", "SIGTERM")])
+@pytest.mark.parametrize(
+    ("sent", "got"), [("SIGTERM", "SIGTERM"), ("SIGUSR1", "SIGUSR1"), ("SIGINT", "SIGTERM")]
+)
 def test_a_stop_request_reaches_every_worker_and_is_a_success_if_they_finish(tmp_path, sent, got):
     with simulated(tmp_path, until_signalled, "--nproc-per-node 3") as job:
         job.launchers["a"].signal(signal.Signals[sent])
@@ -130,7 +148,9 @@ def test_a_stop_request_reaches_every_worker_and_is_a_success_if_they_finish(tmp
 
 
 @pytest.mark.parametrize(("second", "ends_early"), [(signal.SIGTERM, False), (signal.SIGINT, True)])
-def test_workers_that_do_not_end_are_killed_after_the_grace_or_a_second_interrupt(tmp_path, second, ends_early):
+def test_workers_that_do_not_end_are_killed_after_the_grace_or_a_second_interrupt(
+    tmp_path, second, ends_early
+):
     def script(worker):
         worker.handles_signals = True
         yield from ticks()
@@ -146,7 +166,11 @@ def test_workers_that_do_not_end_are_killed_after_the_grace_or_a_second_interrup
 
 
 def test_a_worker_that_dies_of_sigterm_stops_the_job(tmp_path):
-    with simulated(tmp_path, lambda worker: until_signalled(worker) if worker.rank else ticks(), "--nproc-per-node 2") as job:
+    with simulated(
+        tmp_path,
+        lambda worker: until_signalled(worker) if worker.rank else ticks(),
+        "--nproc-per-node 2",
+    ) as job:
         job.workers[0].send(signal.SIGTERM)
         assert job.finish(2).exit_code == 128 + signal.SIGTERM
     assert [worker.code for worker in job.workers] == [-signal.SIGTERM, 0]
@@ -170,14 +194,26 @@ def fails_on(node, device):
         ("--nnodes 3 --nproc-per-node 1:2", "abc", "w,x", "wxwxw"),
     ],
 )
-def test_a_device_that_fails_twice_is_left_out_on_its_own_node(tmp_path, flags, names, devices, after):
-    with simulated(tmp_path, fails_on(names[-1], "x"), f"{flags} --max-restarts 1", names, {"CUDA_VISIBLE_DEVICES": devices}) as job:
+def test_a_device_that_fails_twice_is_left_out_on_its_own_node(
+    tmp_path, flags, names, devices, after
+):
+    with simulated(
+        tmp_path,
+        fails_on(names[-1], "x"),
+        f"{flags} --max-restarts 1",
+        names,
+        {"CUDA_VISIBLE_DEVICES": devices},
+    ) as job:
         assert job.finish().exit_code == 0
     last = job.started(2)
     assert "".join(worker.device for worker in last) == after
-    assert [(worker.rank, worker.env["WORLD_SIZE"]) for worker in last] == [(rank, str(len(after))) for rank in range(len(after))]
+    assert [(worker.rank, worker.env["WORLD_SIZE"]) for worker in last] == [
+        (rank, str(len(after))) for rank in range(len(after))
+    ]
     for node in job.launchers.values():
-        assert [str(failure.move.part) for failure in node.launcher.history if failure.evicted] == [f"device x of host-{names[-1]}"]
+        assert [str(failure.move.part) for failure in node.launcher.history if failure.evicted] == [
+            f"device x of host-{names[-1]}"
+        ]
 
 
 def test_each_node_has_its_own_spare_devices(tmp_path):
@@ -200,8 +236,14 @@ def test_a_device_that_nothing_can_replace_is_named_when_the_job_stops(tmp_path,
     devices = {"CUDA_VISIBLE_DEVICES": "w,x" if names == "ab" else "w,x,y,z"}
     with simulated(tmp_path, script, flags, names, devices) as job:
         end = job.finish()
-    assert end.exit_code == 5 and "device x of host-a is at fault" in end.reason and "nothing can take its place" in end.reason
-    assert [worker.env["LOCAL_RANK"] for worker in job.started(2)] == [worker.env["LOCAL_RANK"] for worker in job.started(0)]
+    assert (
+        end.exit_code == 5
+        and "device x of host-a is at fault" in end.reason
+        and "nothing can take its place" in end.reason
+    )
+    assert [worker.env["LOCAL_RANK"] for worker in job.started(2)] == [
+        worker.env["LOCAL_RANK"] for worker in job.started(0)
+    ]
 
 
 @both_sizes
@@ -212,7 +254,9 @@ def test_a_bug_that_one_rank_always_meets_first_is_no_parts_fault(tmp_path, flag
 
     with simulated(tmp_path, script, flags, names, {"CUDA_VISIBLE_DEVICES": "w,x,y,z,v"}) as job:
         assert "failed 3 times before any step" in job.finish().reason
-    assert [worker.device for worker in job.started(2)] == [worker.device for worker in job.started(0)]
+    assert [worker.device for worker in job.started(2)] == [
+        worker.device for worker in job.started(0)
+    ]
 
 
 @both_sizes
@@ -225,7 +269,9 @@ def test_a_script_without_a_run_outlasts_an_outage(tmp_path, flags, names):
 
     with simulated(tmp_path, script, f"{flags} --max-restarts 1", names) as job:
         job.run(50)
-        assert job.launchers["a"].launcher._around.launches.launch.board.waiting.subject == "storage"
+        assert (
+            job.launchers["a"].launcher._around.launches.launch.board.waiting.subject == "storage"
+        )
         assert job.finish().exit_code == 0
     assert 10 < starts(job)[0] < 25
 
@@ -270,7 +316,11 @@ def test_all_restart_if_one_survivor_cannot_stay(tmp_path, flags, names):
 
 
 def test_I11_a_survivor_that_does_not_notice_is_not_waited_for_without_end(tmp_path):
-    with simulated(tmp_path, lambda worker: survivor(worker, 1000 if worker.rank == 1 else 1), f"{ONE[0]} --survivors stay") as job:
+    with simulated(
+        tmp_path,
+        lambda worker: survivor(worker, 1000 if worker.rank == 1 else 1),
+        f"{ONE[0]} --survivors stay",
+    ) as job:
         job.workers[3].kill()
         job.run(STAY_S)
         assert starts(job) == [1, 1, 1, 2]
@@ -288,7 +338,12 @@ def test_the_join_has_no_deadline_but_does_not_wait_for_survivors_that_have_fini
         job.run(2 * STAY_S)
         assert starts(job) == [1, 1, 1, 2]
         assert finish(job) == 0
-    assert starts(job) == [2, 2, 2, 3] and "a worker has finished before the replacement could join" in said(job)
+    assert starts(job) == [
+        2,
+        2,
+        2,
+        3,
+    ] and "a worker has finished before the replacement could join" in said(job)
 
 
 @pytest.mark.parametrize(
@@ -301,7 +356,9 @@ def test_the_join_has_no_deadline_but_does_not_wait_for_survivors_that_have_fini
         ("shadow", "stays", [1, 1, 2, 3]),
     ],
 )
-def test_a_further_loss_overtakes_a_replacement_only_if_the_survivors_train_on(tmp_path, policy, state, expected):
+def test_a_further_loss_overtakes_a_replacement_only_if_the_survivors_train_on(
+    tmp_path, policy, state, expected
+):
     with simulated(tmp_path, survivor, f"{ONE[0]} --survivors stay --policy {policy}") as job:
         job.workers[3].kill()
         job.run(job.tick_s)
@@ -313,7 +370,9 @@ def test_a_further_loss_overtakes_a_replacement_only_if_the_survivors_train_on(t
     assert [failure.rank for failure in job.launchers["a"].launcher.history] == [3, 2]
 
 
-def test_a_survivor_that_reports_the_failed_collective_late_does_not_cancel_the_replacement(tmp_path):
+def test_a_survivor_that_reports_the_failed_collective_late_does_not_cancel_the_replacement(
+    tmp_path,
+):
     with simulated(tmp_path, survivor, f"{ONE[0]} --policy async") as job:
         job.workers[3].kill()
         job.run(job.tick_s)
@@ -322,7 +381,9 @@ def test_a_survivor_that_reports_the_failed_collective_late_does_not_cancel_the_
     assert starts(job) == [1, 1, 1, 2]
 
 
-def test_a_request_to_stop_during_a_replacement_ends_at_once_because_nobody_has_a_step_to_finish(tmp_path):
+def test_a_request_to_stop_during_a_replacement_ends_at_once_because_nobody_has_a_step_to_finish(
+    tmp_path,
+):
     with simulated(tmp_path, survivor, f"{ONE[0]} --survivors stay") as job:
         for worker in job.workers:
             worker.handles_signals = True
@@ -337,7 +398,9 @@ def test_a_spare_gets_the_ranks_of_a_lost_node(tmp_path, survivors, expected):
     def script(worker):
         return survivor(worker) if survivors == "stay" else ticks(40)
 
-    with simulated(tmp_path, script, f"--nnodes 2:2 --nproc-per-node 2 --survivors {survivors}", "abc") as job:
+    with simulated(
+        tmp_path, script, f"--nnodes 2:2 --nproc-per-node 2 --survivors {survivors}", "abc"
+    ) as job:
         job.run(3)
         job.exited.add("b")
         assert finish(job) == 0
@@ -347,7 +410,12 @@ def test_a_spare_gets_the_ranks_of_a_lost_node(tmp_path, survivors, expected):
 
 @pytest.mark.parametrize("lost", "ab")
 def test_I20_a_spare_is_not_charged_with_the_loss_of_the_node_whose_ranks_it_got(tmp_path, lost):
-    with simulated(tmp_path, lambda worker: ticks(40 if worker.attempt > 1 else 10_000), "--nnodes 2:2 --nproc-per-node 1", "abc") as job:
+    with simulated(
+        tmp_path,
+        lambda worker: ticks(40 if worker.attempt > 1 else 10_000),
+        "--nnodes 2:2 --nproc-per-node 1",
+        "abc",
+    ) as job:
         job.run(3)
         job.exited.add(lost)
         job.run(60)
@@ -357,10 +425,20 @@ def test_I20_a_spare_is_not_charged_with_the_loss_of_the_node_whose_ranks_it_got
 
 
 def test_a_node_whose_workers_outlive_the_watchdog_and_sigkill_is_evicted(tmp_path):
-    with simulated(tmp_path, lambda worker: ticks(40 if worker.attempt else 10_000), "--nnodes 2:2 --nproc-per-node 1", "abc") as job:
+    with simulated(
+        tmp_path,
+        lambda worker: ticks(40 if worker.attempt else 10_000),
+        "--nnodes 2:2 --nproc-per-node 1",
+        "abc",
+    ) as job:
         job.run(3)
         node = job.launchers["b"]
-        node.monitor.progress = lambda: Progress(generation=0, applied=7, hang="Rank 1 is stuck.", hanging=1)
+        node.monitor.progress = lambda: Progress(
+            generation=0, applied=7, hang="Rank 1 is stuck.", hanging=1
+        )
         node.pool.wait_until_dead = lambda workers: False
         assert job.finish().exit_code == 0
-    assert [worker.node.name for worker in job.started(1)] == ["a", "c"] and "host-b is evicted" in said(job)
+    assert [worker.node.name for worker in job.started(1)] == [
+        "a",
+        "c",
+    ] and "host-b is evicted" in said(job)

@@ -1,15 +1,19 @@
-"""Model check of the log protocol: the product's own code over an in-memory tier, every port call one atomic step, all interleavings.
+"""Model check of the log protocol: the product's own code over an in-memory tier, every port call
+one atomic step, all interleavings.
 
-Actors are deterministic programs. An actor's next call is a pure function of the results of its calls so far: it is found by running
-the program anew against those results, and remembered. So the whole system's state is (tier, results of each actor), and a depth-first
-search visits every reachable one.
+Actors are deterministic programs. An actor's next call is a pure function of the results of its
+calls so far: it is found by running the program anew against those results, and remembered. So the
+whole system's state is (tier, results of each actor), and a depth-first search visits every
+reachable one.
 
-One reduction, which loses no behaviour: reading a log entry or run.json that exists gives the same result at any later time, because
-they are never changed or deleted; such a read is done at once instead of being interleaved.
+One reduction, which loses no behaviour: reading a log entry or run.json that exists gives the same
+result at any later time, because they are never changed or deleted; such a read is done at once
+instead of being interleaved.
 
 The actors, on a run whose generation 0 committed step 10 and whose generation 1 committed step 20:
   zombie     opened generation 0, missed the rest; commits step 9, then collects
-  writer     commits step 30 for generation 1 (reusing the chunk of step 10), writes once more when told to
+  writer     commits step 30 for generation 1 (reusing the chunk of step 10), writes once more when
+             told to
   gc         opened generation 1; keeps the newest checkpoint, deletes the others
   recoverer  opens generation 2 on the newest checkpoint it finds, once more when told to
   successor  the same, and then commits step 40 and collects (its own search, without the reader)
@@ -27,7 +31,15 @@ import pytest
 from tests.rigs.store_run import FACTS, WRITER, CountedNonces, StillClock, Trainer, opened, part
 from unbroken.core.errors import Damaged, Fenced, Transient
 from unbroken.core.ports import Buffer
-from unbroken.core.records import CommitEntry, CondemnEntry, Generation, GenerationEntry, LogEntry, LogState, PruneEntry
+from unbroken.core.records import (
+    CommitEntry,
+    CondemnEntry,
+    Generation,
+    GenerationEntry,
+    LogEntry,
+    LogState,
+    PruneEntry,
+)
 from unbroken.store import repository as repository_module
 from unbroken.store.commits import collect as collect_module
 from unbroken.store.logs.journal import first_chain
@@ -54,7 +66,9 @@ class Paused(BaseException):
 
 
 class RecordedTier:
-    """Answers an actor's calls from its record; the first call beyond it, and any after that, pauses the actor."""
+    """Answers an actor's calls from its record; the first call beyond it, and any after that,
+    pauses the actor.
+    """
 
     def __init__(self, results: Iterable[Any]) -> None:
         self._results = iter(results)
@@ -108,7 +122,13 @@ def content(value: str) -> list[Any]:
 
 def commit(repository: Repository, generation: Generation, step: int, value: str) -> CommitEntry:
     written = repository.write(
-        step=step, generation=generation.number, nonce=generation.nonce, node=0, world_size=1, logical=content(value), per_rank={0: []}
+        step=step,
+        generation=generation.number,
+        nonce=generation.nonce,
+        node=0,
+        world_size=1,
+        logical=content(value),
+        per_rank={0: []},
     )
     return repository.commit(
         manifests=[written],
@@ -126,7 +146,10 @@ def zombie(tier: RecordedTier) -> str:
     commit(trainer.repository, trainer.generation, 10, "a")
     tier.go()
     said = []
-    for act in (lambda: commit(trainer.repository, trainer.generation, 9, "z"), lambda: trainer.collect(1)):
+    for act in (
+        lambda: commit(trainer.repository, trainer.generation, 9, "z"),
+        lambda: trainer.collect(1),
+    ):
         try:
             act()
             said.append("done")
@@ -182,7 +205,9 @@ def recover(tier: RecordedTier) -> tuple[str, Trainer | None]:
         base = repository.visible()[-1]
         try:
             read_whole(repository, base)
-            return f"opened on {base.step} at the {attempt} try", opened(repository, base, nonces, world_size=1)
+            return f"opened on {base.step} at the {attempt} try", opened(
+                repository, base, nonces, world_size=1
+            )
         except (Damaged, Transient):
             repository.refresh()
     return "gave up", None
@@ -215,7 +240,11 @@ GENERATION: dict[Actor, int] = {zombie: 0, gc: 1, writer: 1, recoverer: 2, succe
 
 
 class Model:
-    """The search. Tiers, results and records are numbered as they appear, so that a state is a tuple of small integers."""
+    """The search.
+
+    Tiers, results and records are numbered as they appear, so that a state is a tuple of small
+    integers.
+    """
 
     def __init__(self, actors: Iterable[Actor]) -> None:
         self.actors = list(actors)
@@ -320,7 +349,9 @@ class Model:
         return self._tier_numbers[snapshot]
 
     def _apply(self, number: int, call: Call) -> tuple[Any, int]:
-        """One atomic step: the call's result (an error's class for an error) and the tier after it."""
+        """One atomic step: the call's result (an error's class for an error) and the tier
+        after it.
+        """
         key = (number, call)
         if key not in self._applied:
             tier = MemoryTier(self._tiers[number])
@@ -348,34 +379,54 @@ class Model:
         seen, now = set(visible(old)), set(visible(new))
         program = self.actors[actor]
         if GENERATION[program] < max(g.number for g in old.generations) and seen != now:
-            raise Violation(f"I6: the {program.__name__} of an older generation changed what is visible: {seen ^ now}")
+            raise Violation(
+                f"I6: the {program.__name__} of an older generation changed what is visible: "
+                f"{seen ^ now}"
+            )
         entry = self._new_entry(before, after)
         for gone in seen - now:
             if not _may_withdraw(entry, gone):
-                raise Violation(f"step {gone.step} of generation {gone.generation} disappeared by {entry}")
+                raise Violation(
+                    f"step {gone.step} of generation {gone.generation} disappeared by {entry}"
+                )
         if isinstance(entry, CommitEntry) and entry not in now:
-            raise Violation(f"step {entry.step} of generation {entry.generation} was committed and is not visible")
+            raise Violation(
+                f"step {entry.step} of generation {entry.generation} was committed and is not "
+                "visible"
+            )
         if isinstance(entry, GenerationEntry):
             base = (entry.generation.base_step, entry.base_root)
             for commits in (seen, now):
                 if entry.source == "disk" and base not in {(c.step, c.state_root) for c in commits}:
-                    raise Violation(f"generation {entry.generation.number} was opened on step {base[0]}, which is not visible")
+                    raise Violation(
+                        f"generation {entry.generation.number} was opened on step {base[0]}, "
+                        "which is not visible"
+                    )
             if entry.generation.number in {g.number for g in old.generations}:
                 raise Violation(f"generation {entry.generation.number} was opened twice")
 
     def _new_entry(self, before: int, after: int) -> Any:
         new = set(self._tiers[after]) - set(self._tiers[before])
-        entries = [unseal("log", raw, LogEntry, path) for path, raw in new if path.startswith("runs/main/log/")]
+        entries = [
+            unseal("log", raw, LogEntry, path)
+            for path, raw in new
+            if path.startswith("runs/main/log/")
+        ]
         return entries[0].entry if entries else None
 
     def _check_tier(self, number: int) -> None:
-        """Properties of one state: every visible checkpoint is whole, and on the newest generation's lineage (I1, I2)."""
+        """Properties of one state: every visible checkpoint is whole, and on the newest
+        generation's lineage (I1, I2).
+        """
         tier = MemoryTier(self._tiers[number])
         state = self._view(number)
         repository = Repository(tier, FACTS, Log(tier))
         for entry in visible(state):
             if not _is_on_lineage(state, entry):
-                raise Violation(f"step {entry.step} of generation {entry.generation} is visible beside the lineage")
+                raise Violation(
+                    f"step {entry.step} of generation {entry.generation} is visible beside the "
+                    "lineage"
+                )
             try:
                 for manifest in repository.manifests(entry):
                     for chunk in manifest.chunks:
@@ -394,7 +445,9 @@ def _may_withdraw(entry: Any, commit: CommitEntry) -> bool:
 
 
 def _is_on_lineage(state: LogState, commit: CommitEntry) -> bool:
-    """The rule said once more, from the commit's side: every generation between it and the newest one started at its step or later."""
+    """The rule said once more, from the commit's side: every generation between it and the newest
+    one started at its step or later.
+    """
     current = state.generations[-1]
     table = {g.number: g for g in state.generations}
     while current.number != commit.generation:
@@ -418,9 +471,16 @@ def checked(*actors: Actor) -> Model:
 def test_I6_no_interleaving_of_writer_zombie_recoverer_gc_and_reader_breaks_a_property() -> None:
     model = checked(zombie, gc, writer, recoverer, reader)
     assert model.num_states > 100_000
-    assert {"committed 30 at the first try", "committed 30 at the second try", "fenced"} <= model.outcomes[writer]
+    assert {
+        "committed 30 at the first try",
+        "committed 30 at the second try",
+        "fenced",
+    } <= model.outcomes[writer]
     assert model.outcomes[zombie] == {"fenced fenced"}
-    assert {f"opened on {step} at the {n} try" for step, n in ((20, "first"), (30, "first"), (30, "second"))} <= model.outcomes[recoverer]
+    assert {
+        f"opened on {step} at the {n} try"
+        for step, n in ((20, "first"), (30, "first"), (30, "second"))
+    } <= model.outcomes[recoverer]
 
 
 @pytest.mark.long
@@ -439,7 +499,9 @@ def violation_of(*actors: Actor) -> str:
     return str(found.value)
 
 
-def test_I6_without_the_reread_after_a_lost_slot_the_model_finds_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_I6_without_the_reread_after_a_lost_slot_the_model_finds_a_violation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def take_the_next_slot(log: Log) -> None:
         log.head += 1
 

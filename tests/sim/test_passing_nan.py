@@ -9,7 +9,11 @@ import unbroken
 from tests.rigs.simulated_job import simulated
 from tests.rigs.tiny_run import bits_of, samples
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("runtime"), pytest.mark.filterwarnings("ignore")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.usefixtures("runtime"),
+    pytest.mark.filterwarnings("ignore"),
+]
 
 
 def train(directory, *, nan_step=0, tells_loss=True):
@@ -17,11 +21,15 @@ def train(directory, *, nan_step=0, tells_loss=True):
     model = torch.nn.Linear(4, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     loader = torch.utils.data.DataLoader(samples(), batch_size=4)
-    run = unbroken.follow(directory, model=model, optimizer=optimizer, loader=loader, lose_at_most="1 step")
+    run = unbroken.follow(
+        directory, model=model, optimizer=optimizer, loader=loader, lose_at_most="1 step"
+    )
     with contextlib.closing(run):
         for _ in run.epochs(1):
             for step, (x, y) in enumerate(run.batches(), 1):
-                loss = torch.nn.functional.cross_entropy(model(x), y) * (torch.nan if step == nan_step else 1)
+                loss = torch.nn.functional.cross_entropy(model(x), y) * (
+                    torch.nan if step == nan_step else 1
+                )
                 loss.backward()
                 optimizer.step()
                 optimizer.zero_grad()

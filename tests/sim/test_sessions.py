@@ -1,4 +1,6 @@
-"""A real run, its agent and its launcher together: what the launcher learns of the run, and what the run learns of the launcher."""
+"""A real run, its agent and its launcher together: what the launcher learns of the run, and what
+the run learns of the launcher.
+"""
 
 import contextlib
 import signal
@@ -16,11 +18,16 @@ STEPS = 3
 
 
 def training(directory, fault=lambda worker, step: None, steps=STEPS):
-    """Return a script that commits each step. It ends with the exit code that `fault` returns, without closing its run."""
+    """Return a script that commits each step.
+
+    It ends with the exit code that `fault` returns, without closing its run.
+    """
 
     def script(worker):
         torch.manual_seed(0)
-        worker.run = run = open_run(directory(worker) if callable(directory) else directory, total_steps=steps)
+        worker.run = run = open_run(
+            directory(worker) if callable(directory) else directory, total_steps=steps
+        )
         try:
             for batch in run:
                 for micro in batch:
@@ -38,7 +45,9 @@ def training(directory, fault=lambda worker, step: None, steps=STEPS):
 
 
 def kill_at(*steps):
-    return lambda worker, step: -signal.SIGKILL * (steps[worker.attempt : worker.attempt + 1] == (step,))
+    return lambda worker, step: (
+        -signal.SIGKILL * (steps[worker.attempt : worker.attempt + 1] == (step,))
+    )
 
 
 def failures(job):
@@ -50,7 +59,9 @@ def test_I13_new_commits_refill_the_budget_and_each_recovery_is_in_the_journal(t
         assert job.finish().exit_code == 0
     assert failures(job) == [(2, 1), (3, 2)]
     recoveries = [record for record in journal(directory) if record.get("name") == "recovery"]
-    assert [(one["facts"]["attempt"], one["facts"]["signals"]) for one in recoveries] == [(n, {"0": "SIGKILL"}) for n in (1, 2)]
+    assert [(one["facts"]["attempt"], one["facts"]["signals"]) for one in recoveries] == [
+        (n, {"0": "SIGKILL"}) for n in (1, 2)
+    ]
 
     torch.manual_seed(0)
     whole = open_run(tmp_path / "whole", total_steps=STEPS)
@@ -73,13 +84,21 @@ def test_the_same_step_and_error_three_times_stops_and_names_both(tmp_path, dire
     with simulated(tmp_path, training(directory, raise_at(2, ValueError("bad batch"))), "") as job:
         end = job.finish()
     assert (end.exit_code, failures(job)) == (5, [(2, 1)] * 3)
-    assert "step 2 failed 3 times with the same error" in end.reason and "ValueError: bad batch" in end.reason
+    assert (
+        "step 2 failed 3 times with the same error" in end.reason
+        and "ValueError: bad batch" in end.reason
+    )
 
 
 def test_a_mistake_in_the_first_step_is_not_tried_again(tmp_path, directory):
-    with simulated(tmp_path, training(directory, raise_at(1, NameError("no_such_name"))), "") as job:
+    with simulated(
+        tmp_path, training(directory, raise_at(1, NameError("no_such_name"))), ""
+    ) as job:
         end = job.finish()
-    assert (end.exit_code, len(job.workers)) == (1, 1) and "no step was done yet, and a restart cannot fix that" in end.reason
+    assert (end.exit_code, len(job.workers)) == (
+        1,
+        1,
+    ) and "no step was done yet, and a restart cannot fix that" in end.reason
 
 
 def test_a_second_run_of_the_script_that_gets_on_is_not_given_up(tmp_path, directory):
@@ -89,11 +108,15 @@ def test_a_second_run_of_the_script_that_gets_on_is_not_given_up(tmp_path, direc
 
     with simulated(tmp_path, script, "") as job:
         assert job.finish().exit_code == 0
-    assert [(failure.run, failure.step) for failure in job.launchers["a"].launcher.history] == [(f"{directory}@main", n) for n in (1, 2, 3)]
+    assert [(failure.run, failure.step) for failure in job.launchers["a"].launcher.history] == [
+        (f"{directory}@main", n) for n in (1, 2, 3)
+    ]
 
 
 def test_I10_a_restart_does_not_start_afresh_in_another_folder(tmp_path, directory):
-    script = training(lambda worker: tmp_path / "elsewhere" if worker.attempt else directory, kill_at(2))
+    script = training(
+        lambda worker: tmp_path / "elsewhere" if worker.attempt else directory, kill_at(2)
+    )
     with simulated(tmp_path, script, "") as job:
         assert job.finish().exit_code == 3
     end_agent(tmp_path / "elsewhere")
@@ -111,4 +134,6 @@ def test_a_stop_signal_that_the_script_has_consumed_still_ends_the_run(tmp_path,
     with simulated(tmp_path, script, "") as job:
         job.launchers["a"].signal(signal.SIGTERM)
         assert job.finish().exit_code == 0
-    assert [record["step"] for record in journal(directory) if record.get("name") == "stopped"] == [0]
+    assert [record["step"] for record in journal(directory) if record.get("name") == "stopped"] == [
+        0
+    ]

@@ -35,7 +35,9 @@ def facts(directory):
     return ask_agent((str(directory), "main", 0)).facts
 
 
-def test_a_restart_after_a_lack_of_memory_has_no_slot_in_memory_and_the_same_bits(tmp_path, directory):
+def test_a_restart_after_a_lack_of_memory_has_no_slot_in_memory_and_the_same_bits(
+    tmp_path, directory
+):
     slots_bytes = []
 
     def script(worker):
@@ -68,7 +70,9 @@ def test_slots_move_to_disk_before_the_memory_has_run_out(directory, monkeypatch
 
 
 @pytest.mark.parametrize(("free_bytes", "kept"), [(1 << 30, [1, 3, 4, 5]), (1, [1, 5])])
-def test_a_short_disk_keeps_only_the_newest_checkpoint_and_milestones(directory, monkeypatch, free_bytes, kept):
+def test_a_short_disk_keeps_only_the_newest_checkpoint_and_milestones(
+    directory, monkeypatch, free_bytes, kept
+):
     monkeypatch.setattr(disk_space, "usable_bytes", lambda directory: free_bytes)
     list(steps(open_run(directory, total_steps=5)))
     end_agent(directory)
@@ -76,7 +80,9 @@ def test_a_short_disk_keeps_only_the_newest_checkpoint_and_milestones(directory,
 
 
 @pytest.mark.long
-def test_on_a_short_disk_the_scripts_save_begins_after_our_write_has_given_way(tmp_path, monkeypatch):
+def test_on_a_short_disk_the_scripts_save_begins_after_our_write_has_given_way(
+    tmp_path, monkeypatch
+):
     gate = write_gate.WriteGate(SystemClock())
     gate.path = str(tmp_path / "agent.saving")
     gate.space = disk_space.DiskSpace(str(tmp_path))

@@ -1,4 +1,6 @@
-"""What would need a person: hangs outside the loop, a signal to one worker, a lost mount, a full log folder and a lack of memory."""
+"""What would need a person: hangs outside the loop, a signal to one worker, a lost mount, a full
+log folder and a lack of memory.
+"""
 
 import errno
 import signal
@@ -17,7 +19,9 @@ from unbroken.worker.link import Blamed, Sampled, Staged
 pytestmark = pytest.mark.usefixtures("runtime")
 
 TWO = ("--nnodes 2 --nproc-per-node 2", "ab")
-both_sizes = pytest.mark.parametrize(("flags", "names"), [("--nproc-per-node 4", "a"), TWO], ids=["one node", "two nodes"])
+both_sizes = pytest.mark.parametrize(
+    ("flags", "names"), [("--nproc-per-node 4", "a"), TWO], ids=["one node", "two nodes"]
+)
 
 
 @pytest.fixture
@@ -43,7 +47,14 @@ def slow_restart(cpu_s, *, is_working=False, hang_timeout=0.0):
         while worker.attempt == 1 and worker.node.world.now_s < until_s:
             if worker.rank != 3 or is_working:
                 cpu_s[worker.pid] = worker.node.world.now_s
-            report(worker, Sampled(Evidence("stuck", "train.py:7") if worker.rank == 3 else Evidence("waiting", waits_in="barrier")))
+            report(
+                worker,
+                Sampled(
+                    Evidence("stuck", "train.py:7")
+                    if worker.rank == 3
+                    else Evidence("waiting", waits_in="barrier")
+                ),
+            )
             yield
         report(worker, Staged("loop", hang_timeout))
         yield from ticks(12 if worker.attempt or worker.rank == 0 else 1000)
@@ -56,13 +67,17 @@ def slow_restart(cpu_s, *, is_working=False, hang_timeout=0.0):
 def test_a_restart_that_hangs_is_shown_and_then_repeated(tmp_path, cpu_s, flags, names):
     with simulated(tmp_path, slow_restart(cpu_s), flags, names) as job:
         job.run(70)
-        assert str(job.launchers["a"].meeting.peek().standstill.waiting).startswith("waiting for rank 3 to start")
+        assert str(job.launchers["a"].meeting.peek().standstill.waiting).startswith(
+            "waiting for rank 3 to start"
+        )
         assert job.finish(70).exit_code == 0
     assert history(job) == [("unknown", 0), ("hang", 3)]
     assert job.launchers["a"].launcher.history[-1].line == "train.py:7"
 
 
-@pytest.mark.parametrize("why", [{"is_working": True}, {"hang_timeout": None}, {"hang_timeout": 300.0}], ids=str)
+@pytest.mark.parametrize(
+    "why", [{"is_working": True}, {"hang_timeout": None}, {"hang_timeout": 300.0}], ids=str
+)
 def test_I23_a_slow_restart_is_left_alone(tmp_path, cpu_s, why):
     with simulated(tmp_path, slow_restart(cpu_s, **why), *TWO) as job:
         assert job.finish(300).exit_code == 0
@@ -88,13 +103,17 @@ def test_a_worker_that_cannot_exit_is_killed_and_keeps_its_exit_code(tmp_path, f
 
 @both_sizes
 @pytest.mark.parametrize(("env", "num_workers"), [({}, 4), ({"UNBROKEN_ON_SIGNAL": "leave"}, 8)])
-def test_a_signal_to_one_worker_stops_the_job_unless_it_may_leave(tmp_path, flags, names, env, num_workers):
+def test_a_signal_to_one_worker_stops_the_job_unless_it_may_leave(
+    tmp_path, flags, names, env, num_workers
+):
     with simulated(tmp_path, lambda worker: ticks(100), flags, names, env) as job:
         job.run(5)
         job.started(0)[3].send(signal.SIGTERM)
         job.run(120)
     assert len(job.workers) == num_workers
-    assert ("rank 3 got SIGTERM, so the job stops" in "".join(job.launchers[names[-1]].said)) == (not env)
+    assert ("rank 3 got SIGTERM, so the job stops" in "".join(job.launchers[names[-1]].said)) == (
+        not env
+    )
 
 
 @pytest.fixture
@@ -110,7 +129,11 @@ def test_nothing_is_read_or_written_below_a_bare_mount_point(tmp_path, mounted):
     (tmp_path / "shared").mkdir()
     tier = DiskTier(str(tmp_path / "shared" / "run"))
     point = mounted.pop()
-    for call in (lambda: tier.create("a/b", [b"x"]), lambda: tier.read("run.json"), lambda: tier.list("")):
+    for call in (
+        lambda: tier.create("a/b", [b"x"]),
+        lambda: tier.read("run.json"),
+        lambda: tier.list(""),
+    ):
         with pytest.raises(Transient, match="no longer mounted"):
             call()
     assert not list((tmp_path / "shared").iterdir())
@@ -129,7 +152,9 @@ def test_an_error_about_a_lost_mount_is_waited_out(tmp_path, mounted, kind):
         point = mounted.pop()
         job.run(30)
         node = job.launchers["a"]
-        assert node.meeting.peek().waiting.error == f"the file system at {point} is no longer mounted"
+        assert (
+            node.meeting.peek().waiting.error == f"the file system at {point} is no longer mounted"
+        )
         assert node.links.launch.needed_mount == point
         mounted.add(point)
         assert job.finish().exit_code == 0
@@ -174,7 +199,9 @@ def test_a_nan_is_repeated_and_then_tried_on_another_device(tmp_path, follows, e
             report(worker, Blamed(16))
             raise FloatingPointError("step 16: the loss is nan on rank 1")
 
-    with simulated(tmp_path, script, "--nproc-per-node 3", env={"CUDA_VISIBLE_DEVICES": "0,1,2,3"}) as job:
+    with simulated(
+        tmp_path, script, "--nproc-per-node 3", env={"CUDA_VISIBLE_DEVICES": "0,1,2,3"}
+    ) as job:
         assert job.finish().exit_code == exit_code
     assert [worker.device for worker in job.workers if worker.rank == 1] == ["1", "1", "3"]
     assert {failure.step for failure in job.launchers["a"].launcher.history} == {16}

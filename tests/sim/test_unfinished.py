@@ -8,7 +8,9 @@ def opens(worker, folder):
     worker.node.links.take(worker.pid, Opened(str(folder / "run"), "main", 0, worker.attempt))
 
 
-def test_I25_a_restart_that_does_not_reopen_its_run_fails_and_the_first_rank_to_leave_is_named(tmp_path):
+def test_I25_a_restart_that_does_not_reopen_its_run_fails_and_the_first_rank_to_leave_is_named(
+    tmp_path,
+):
     def script(worker):
         if worker.attempt == 0:
             opens(worker, tmp_path)
@@ -39,7 +41,9 @@ def test_a_rank_that_leaves_with_0_inside_a_step_is_blamed_and_not_its_peer(tmp_
         opens(worker, tmp_path)
         if worker.attempt == 0 and worker.rank != 1:
             yield
-            raise RuntimeError("[gloo/transport/tcp/pair.cc:544] Connection closed by peer [127.0.0.1]:1234")
+            raise RuntimeError(
+                "[gloo/transport/tcp/pair.cc:544] Connection closed by peer [127.0.0.1]:1234"
+            )
 
     with simulated(tmp_path, script, "--nproc-per-node 3") as job:
         assert job.finish().exit_code == 0

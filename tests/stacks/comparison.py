@@ -1,4 +1,6 @@
-"""Kill a program from outside at random moments, and compare all that it leaves with what the plain command leaves."""
+"""Kill a program from outside at random moments, and compare all that it leaves with what the plain
+command leaves.
+"""
 
 import csv
 import hashlib
@@ -12,12 +14,17 @@ import zipfile
 STEP_S = 0.1
 """Each backward pass of the killed job waits this long, in place of a device."""
 
-DATE = re.compile(r"20\d\d-\d\d-\d\d[T ,_]\d\d[-:]\d\d[-:]\d\d|(?<![\d.])1[6-9]\d{8}(?!\d)|(?<=tfevents\.).*")
+DATE = re.compile(
+    r"20\d\d-\d\d-\d\d[T ,_]\d\d[-:]\d\d[-:]\d\d|(?<![\d.])1[6-9]\d{8}(?!\d)|(?<=tfevents\.).*"
+)
 
 
 def updates(folder):
     """Return, for each rank, the pid and the digest of the weights after each update."""
-    return [[line.split() for line in path.read_text().split("\n")[:-1]] for path in sorted(folder.glob("updates-*"))]
+    return [
+        [line.split() for line in path.read_text().split("\n")[:-1]]
+        for path in sorted(folder.glob("updates-*"))
+    ]
 
 
 def weights(folder):
@@ -42,7 +49,9 @@ def strike(job, num_updates, *, kills=3, seed=0):
 
 
 def results(program, folder):
-    """Return the weights after each update, the names of all files, the tensors of the checkpoints and the lines of the logs."""
+    """Return the weights after each update, the names of all files, the tensors of the checkpoints
+    and the lines of the logs.
+    """
     work = folder / "work"
 
     def name(path):
@@ -51,20 +60,30 @@ def results(program, folder):
     def lines(path):
         text = path.read_text().replace(str(folder), "")
         if path.suffix == ".csv":
-            return [{key: value for key, value in row.items() if "time" not in key} for row in csv.DictReader(text.splitlines())]
+            return [
+                {key: value for key, value in row.items() if "time" not in key}
+                for row in csv.DictReader(text.splitlines())
+            ]
         return re.sub(program.timings, "", DATE.sub("DATE", text)).splitlines()
 
-    files = sorted(path for path in work.rglob("*") if path.is_file() and "__pycache__" not in path.parts)
+    files = sorted(
+        path for path in work.rglob("*") if path.is_file() and "__pycache__" not in path.parts
+    )
     return {
         "weights": weights(folder),
         "files": [name(path) for path in files],
         "checkpoints": {name(path): _tensors(path) for path in files if zipfile.is_zipfile(path)},
-        "logs": {name(path): lines(path) for pattern in program.logs for path in work.glob(pattern)},
+        "logs": {
+            name(path): lines(path) for pattern in program.logs for path in work.glob(pattern)
+        },
     }
 
 
 def _tensors(path):
-    """Return a digest of the storages in a `torch.save` file, in any order. Its pickle may hold dates and the program's classes."""
+    """Return a digest of the storages in a `torch.save` file, in any order.
+
+    Its pickle may hold dates and the program's classes.
+    """
     with zipfile.ZipFile(path) as archive:
         storages = sorted(archive.read(name) for name in archive.namelist() if "/data/" in name)
     return hashlib.sha256(b"".join(storages)).hexdigest()

@@ -1,4 +1,5 @@
-"""Each stack's unchanged command is killed three times, and must end with the weights of the same command run alone.
+"""Each stack's unchanged command is killed three times, and must end with the weights of the same
+command run alone.
 
 Run this with `make test-stacks`, which installs the stacks. `make test` does not collect it.
 """
@@ -15,9 +16,17 @@ import pytest
 from tests.rigs.ports import reserve_port
 from tests.stacks import recipes
 
-pytestmark = [pytest.mark.long, pytest.mark.defaults, pytest.mark.timeout(3600), pytest.mark.usefixtures("runtime")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.defaults,
+    pytest.mark.timeout(3600),
+    pytest.mark.usefixtures("runtime"),
+]
 
-LOGS = {"llamafactory": ("out/trainer_log.jsonl", "current_steps"), "swift": ("out/*/logging.jsonl", "global_step/max_steps")}
+LOGS = {
+    "llamafactory": ("out/trainer_log.jsonl", "current_steps"),
+    "swift": ("out/*/logging.jsonl", "global_step/max_steps"),
+}
 
 
 @pytest.fixture(scope="module")
@@ -29,11 +38,20 @@ def logged_losses(stack, job):
     pattern, key = LOGS[stack]
     (path,) = job.folder.glob(pattern)
     lines = map(json.loads, path.read_text().splitlines())
-    return [(line[key], line.get("loss"), line.get("eval_loss")) for line in lines if "loss" in line or "eval_loss" in line]
+    return [
+        (line[key], line.get("loss"), line.get("eval_loss"))
+        for line in lines
+        if "loss" in line or "eval_loss" in line
+    ]
 
 
 def assert_certified(job):
-    certified = subprocess.run([sys.executable, "-m", "unbroken", "certify", job.run], capture_output=True, text=True, check=False)
+    certified = subprocess.run(
+        [sys.executable, "-m", "unbroken", "certify", job.run],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert certified.returncode == 0, certified.stdout + certified.stderr
 
 
@@ -65,7 +83,9 @@ def test_llamafactory_ignores_its_own_torn_checkpoint(tmp_path, inputs):
 
 def test_sentence_transformers_with_a_loss_that_has_a_classifier(tmp_path):
     python = recipes.ENVIRONMENTS / "sentence-transformers/bin/python"
-    subprocess.run([python, "-m", "tests.scripts.every_trainer", tmp_path, "SoftmaxLoss"], check=True)
+    subprocess.run(
+        [python, "-m", "tests.scripts.every_trainer", tmp_path, "SoftmaxLoss"], check=True
+    )
     assert json.loads((tmp_path / "results.json").read_text())["SoftmaxLoss"]["is_exact"]
 
 
@@ -73,28 +93,46 @@ def test_axolotl_on_one_rank(tmp_path, inputs):
     survive(recipes.axolotl(inputs), tmp_path, recipes.KILLS.replace(":1", ":0"))
 
 
-@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")  # the final checkpoint is read in this process
+# The final checkpoint is read in this process.
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 def test_torchtitans_own_entry_point(tmp_path, inputs):
-    job, _ = survive(recipes.torchtitan(inputs), tmp_path, "step:3:1,save:8:0", {"SABOTAGE_PAUSE_S": "3", "UNBROKEN_SNAPSHOT_EVERY": "1"})
+    job, _ = survive(
+        recipes.torchtitan(inputs),
+        tmp_path,
+        "step:3:1,save:8:0",
+        {"SABOTAGE_PAUSE_S": "3", "UNBROKEN_SNAPSHOT_EVERY": "1"},
+    )
     assert job.steps().count(8) == 1, "only the save is repeated"
-    assert sorted(path.name for path in job.folder.glob("outputs/checkpoint/*")) == ["step-12", "step-4", "step-8"]
+    assert sorted(path.name for path in job.folder.glob("outputs/checkpoint/*")) == [
+        "step-12",
+        "step-4",
+        "step-8",
+    ]
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 def test_torchtitan_leaves_out_a_step_that_always_fails(tmp_path, inputs):
     recipe = recipes.torchtitan(inputs)
     plain = recipe.start(tmp_path / "plain", env={"SABOTAGE_OMITTED_STEP": "3"}).finish()
-    job = recipe.start(tmp_path / "attached", attach=[], env={"SABOTAGE_BAD_STEP": "3", "UNBROKEN_SKIP_BAD_STEPS": "1"}).finish()
+    job = recipe.start(
+        tmp_path / "attached",
+        attach=[],
+        env={"SABOTAGE_BAD_STEP": "3", "UNBROKEN_SKIP_BAD_STEPS": "1"},
+    ).finish()
     assert recipe.final_weights(job) == recipe.final_weights(plain)
     assert_certified(job)
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 @pytest.mark.parametrize("stack", ["torchtitan", "megatron"])
-def test_a_launch_goes_back_to_an_older_checkpoint_and_its_restart_does_not(tmp_path, inputs, stack):
+def test_a_launch_goes_back_to_an_older_checkpoint_and_its_restart_does_not(
+    tmp_path, inputs, stack
+):
     if stack == "torchtitan":
         first = recipes.torchtitan(inputs)
-        back = recipes.torchtitan(inputs, "--checkpoint.load_step", "4", "--training.max_norm", "0.01")
+        back = recipes.torchtitan(
+            inputs, "--checkpoint.load_step", "4", "--training.max_norm", "0.01"
+        )
     else:
         first = recipes.megatron("", 2)
         back = recipes.megatron("--ckpt-step 4 --clip-grad 0.01", 2)
@@ -102,7 +140,11 @@ def test_a_launch_goes_back_to_an_older_checkpoint_and_its_restart_does_not(tmp_
     shutil.copytree(tmp_path / "job", tmp_path / "plain")
     job = back.start(tmp_path / "job", attach=[], kills="step:8:1").finish()
     assert job.outcome["restarts"] == 1 and job.steps().count(5) == 2
-    assert back.final_weights(job) == back.final_weights(back.start(tmp_path / "plain").finish()) != abandoned
+    assert (
+        back.final_weights(job)
+        == back.final_weights(back.start(tmp_path / "plain").finish())
+        != abandoned
+    )
     assert_certified(job)
 
 
@@ -110,10 +152,24 @@ def test_llamafactory_on_two_nodes_with_a_spare(tmp_path, inputs):
     recipe = recipes.llamafactory(inputs)
     plain = recipe.start(tmp_path / "plain").finish()
     port = reserve_port()
-    flags = ["--nnodes", "2:2", "--nproc-per-node", "1", "--rdzv-backend", "c10d", "--rdzv-endpoint", f"127.0.0.1:{port}"]
+    flags = [
+        "--nnodes",
+        "2:2",
+        "--nproc-per-node",
+        "1",
+        "--rdzv-backend",
+        "c10d",
+        "--rdzv-endpoint",
+        f"127.0.0.1:{port}",
+    ]
 
     def node(name):
-        return recipe.start(tmp_path / "nodes", attach=[*flags, "--local-addr", "127.0.0.1"], kills="step:7:0:hold", name=name)
+        return recipe.start(
+            tmp_path / "nodes",
+            attach=[*flags, "--local-addr", "127.0.0.1"],
+            kills="step:7:0:hold",
+            name=name,
+        )
 
     first = node("first")
     first.wait_for(lambda: is_listening(port), "it hosts the meeting")
@@ -132,4 +188,8 @@ def test_llamafactory_on_two_nodes_with_a_spare(tmp_path, inputs):
 
 def test_smollm2_is_fine_tuned_killed_and_certified(tmp_path, inputs):
     """This one downloads the model, 270 MB."""
-    survive(recipes.trl(inputs, model="HuggingFaceTB/SmolLM2-135M-Instruct", dtype="float32"), tmp_path, "step:7:1")
+    survive(
+        recipes.trl(inputs, model="HuggingFaceTB/SmolLM2-135M-Instruct", dtype="float32"),
+        tmp_path,
+        "step:7:1",
+    )

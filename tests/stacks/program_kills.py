@@ -11,7 +11,12 @@ from tests.stacks import programs
 from tests.stacks.comparison import STEP_S, results, strike
 from tests.stacks.kills import assert_certified
 
-pytestmark = [pytest.mark.long, pytest.mark.defaults, pytest.mark.timeout(3600), pytest.mark.usefixtures("runtime")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.defaults,
+    pytest.mark.timeout(3600),
+    pytest.mark.usefixtures("runtime"),
+]
 
 
 @pytest.mark.parametrize("prepare", [programs.open_clip, programs.litgpt, programs.torchtune])
@@ -20,12 +25,16 @@ def test_weights_logs_and_files_equal_the_plain_commands(prepare, tmp_path_facto
     expected = results(program, program.start(tmp_path / "plain").finish().folder)
     assert all(expected.values())
 
-    job = program.start(tmp_path / "killed", attach=["--loops"], env={"SABOTAGE_STEP_S": str(STEP_S)})
+    job = program.start(
+        tmp_path / "killed", attach=["--loops"], env={"SABOTAGE_STEP_S": str(STEP_S)}
+    )
     try:
         strike(job, len(expected["weights"][0]))
     finally:
         job.finish()
     assert job.outcome["restarts"] == 3
     assert results(program, job.folder) == expected
-    assert job.errors.count("Resumed") >= 3 and not re.search("inexact|cannot be saved|was recomputed", job.errors)
+    assert job.errors.count("Resumed") >= 3 and not re.search(
+        "inexact|cannot be saved|was recomputed", job.errors
+    )
     assert_certified(job)

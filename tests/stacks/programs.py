@@ -1,4 +1,6 @@
-"""Training programs that have a loop of their own, with their ordinary commands, a tiny model and made-up data."""
+"""Training programs that have a loop of their own, with their ordinary commands, a tiny model and
+made-up data.
+"""
 
 import json
 import random
@@ -18,7 +20,8 @@ class Program:
     Attributes:
         stack: The environment that it is installed in.
         logs: Patterns for its text logs.
-        timings: A regular expression for what differs between the logs of two plain runs, other than dates.
+        timings: A regular expression for what differs between the logs of two plain runs, other
+            than dates.
     """
 
     stack: str
@@ -29,11 +32,23 @@ class Program:
 
     def start(self, folder, *, attach=None, env=None):
         """Start it in `folder / "work"`, which then holds nothing but its own files."""
-        variables = {"SABOTAGE_UPDATES": "1", "UNBROKEN_LOSE_AT_MOST": None, "HF_HUB_OFFLINE": "1", "TORCHDYNAMO_DISABLE": "1"}
+        variables = {
+            "SABOTAGE_UPDATES": "1",
+            "UNBROKEN_LOSE_AT_MOST": None,
+            "HF_HUB_OFFLINE": "1",
+            "TORCHDYNAMO_DISABLE": "1",
+        }
         variables |= {"HF_DATASETS_CACHE": str(folder / "cache")} | self.env | (env or {})
         work = folder / "work"
         work.mkdir(parents=True, exist_ok=True)
-        return Job(folder, self.command, attach=attach, env=variables, programs=ENVIRONMENTS / self.stack / "bin", cwd=work)
+        return Job(
+            folder,
+            self.command,
+            attach=attach,
+            env=variables,
+            programs=ENVIRONMENTS / self.stack / "bin",
+            cwd=work,
+        )
 
 
 def run_python(stack, code, folder):
@@ -43,7 +58,9 @@ def run_python(stack, code, folder):
 def write_image(path, seed, size=40):
     """Write noise in a format that needs no library. Pillow recognises it under any name."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_bytes(f"P6 {size} {size} 255\n".encode() + random.Random(seed).randbytes(3 * size * size))
+    path.write_bytes(
+        f"P6 {size} {size} 255\n".encode() + random.Random(seed).randbytes(3 * size * size)
+    )
 
 
 def open_clip(inputs):
@@ -54,9 +71,11 @@ def open_clip(inputs):
     (inputs / "pairs.tsv").write_text("\n".join(rows))
     vision = {"image_size": 32, "layers": 1, "width": 16, "head_width": 8, "patch_size": 16}
     text = {"context_length": 12, "vocab_size": 49408, "width": 8, "heads": 1, "layers": 1}
-    (inputs / "open_clip_config.json").write_text(json.dumps({"model_cfg": {"embed_dim": 8, "vision_cfg": vision, "text_cfg": text}}))
+    (inputs / "open_clip_config.json").write_text(
+        json.dumps({"model_cfg": {"embed_dim": 8, "vision_cfg": vision, "text_cfg": text}})
+    )
     flags = f"""--model local-dir:{inputs} --train-data {inputs}/pairs.tsv --dataset-type csv --batch-size 4 --epochs 3 --workers 1
-        --warmup 2 --precision fp32 --device cpu --dist-backend gloo --name x --log-every-n-steps 1"""
+        --warmup 2 --precision fp32 --device cpu --dist-backend gloo --name x --log-every-n-steps 1"""  # noqa: E501
     command = [*TORCHRUN, "3", "-m", "open_clip_train.main", *flags.split()]
     return Program("open_clip", command, logs=("logs/x/out.log",), timings=r"Data \(t\).*/gpu")
 
@@ -66,49 +85,89 @@ import pathlib, litgpt, litgpt.utils, torch
 config = litgpt.Config(name="tiny", block_size=512, vocab_size=259, padding_multiple=8, n_layer=1, n_head=2, n_embd=16)
 torch.save(litgpt.GPT(config).state_dict(), "lit_model.pth")
 litgpt.utils.save_config(config, pathlib.Path("."))
-"""
+"""  # noqa: E501
 
 
 def litgpt(inputs):
     make_inputs(inputs)
     run_python("litgpt", LITGPT_MODEL, inputs / "model")
-    rows = [{"instruction": f"Square {number}.", "input": "", "output": str(number**2)} for number in range(64)]
+    rows = [
+        {"instruction": f"Square {number}.", "input": "", "output": str(number**2)}
+        for number in range(64)
+    ]
     (inputs / "rows.json").write_text(json.dumps(rows))
     command = f"""litgpt finetune_full {inputs}/model --data JSON --data.json_path {inputs}/rows.json --data.val_split_fraction 0.125
         --data.num_workers 0 --precision 32-true --train.epochs 2 --train.global_batch_size 4 --train.micro_batch_size 2
-        --train.save_interval 10 --train.lr_warmup_steps 2 --eval.interval 10 --eval.max_new_tokens 2 --out_dir out"""
+        --train.save_interval 10 --train.lr_warmup_steps 2 --eval.interval 10 --eval.max_new_tokens 2 --out_dir out"""  # noqa: E501
     return Program("litgpt", command.split(), logs=("out/logs/**/metrics.csv",))
 
 
-TORCHTUNE_SIZES = {"vocab_size": 32, "num_layers": 1, "num_heads": 2, "num_kv_heads": 2, "embed_dim": 16, "max_seq_len": 64}
+TORCHTUNE_SIZES = {
+    "vocab_size": 32,
+    "num_layers": 1,
+    "num_heads": 2,
+    "num_kv_heads": 2,
+    "embed_dim": 16,
+    "max_seq_len": 64,
+}
 TORCHTUNE_MODEL = f"""
 import json, sentencepiece, torch
 from torchtune.models.llama2 import llama2
 texts = (row["text"] for row in json.load(open("../rows.json")))
 sentencepiece.SentencePieceTrainer.train(sentence_iterator=texts, model_prefix="tokenizer", vocab_size=32, model_type="bpe", minloglevel=2)
 torch.save(llama2(**{TORCHTUNE_SIZES}).state_dict(), "model.pt")
-"""
+"""  # noqa: E501
 
 
 def torchtune(inputs):
     def component(name, **options):
         return {"_component_": name, **options}
 
-    (inputs / "rows.json").write_text(json.dumps([{"text": f"{number} squared is {number**2}."} for number in range(200)]))
+    (inputs / "rows.json").write_text(
+        json.dumps([{"text": f"{number} squared is {number**2}."} for number in range(200)])
+    )
     (inputs / "model").mkdir()
     run_python("torchtune", TORCHTUNE_MODEL, inputs / "model")
-    files = {"checkpoint_dir": f"{inputs}/model", "checkpoint_files": ["model.pt"], "output_dir": "out", "model_type": "LLAMA2"}
+    files = {
+        "checkpoint_dir": f"{inputs}/model",
+        "checkpoint_files": ["model.pt"],
+        "output_dir": "out",
+        "model_type": "LLAMA2",
+    }
     config = {
         "model": component("torchtune.models.llama2.llama2", attn_dropout=0.1, **TORCHTUNE_SIZES),
-        "tokenizer": component("torchtune.models.llama2.llama2_tokenizer", path=f"{inputs}/model/tokenizer.model"),
-        "dataset": component("torchtune.datasets.text_completion_dataset", source="json", data_files=f"{inputs}/rows.json"),
+        "tokenizer": component(
+            "torchtune.models.llama2.llama2_tokenizer", path=f"{inputs}/model/tokenizer.model"
+        ),
+        "dataset": component(
+            "torchtune.datasets.text_completion_dataset",
+            source="json",
+            data_files=f"{inputs}/rows.json",
+        ),
         "checkpointer": component("torchtune.training.FullModelTorchTuneCheckpointer", **files),
         "optimizer": component("torch.optim.AdamW", lr=0.01),
         "loss": component("torchtune.modules.loss.CEWithChunkedOutputLoss", num_output_chunks=1),
-        "metric_logger": component("torchtune.training.metric_logging.DiskLogger", log_dir="out/logs"),
+        "metric_logger": component(
+            "torchtune.training.metric_logging.DiskLogger", log_dir="out/logs"
+        ),
     }
-    config |= {"output_dir": "out", "device": "cpu", "dtype": "fp32", "seed": 1, "shuffle": True, "resume_from_checkpoint": False}
-    config |= {"batch_size": 8, "gradient_accumulation_steps": 2, "epochs": 2, "max_steps_per_epoch": None, "optimizer_in_bwd": False}
+    config |= {
+        "output_dir": "out",
+        "device": "cpu",
+        "dtype": "fp32",
+        "seed": 1,
+        "shuffle": True,
+        "resume_from_checkpoint": False,
+    }
+    config |= {
+        "batch_size": 8,
+        "gradient_accumulation_steps": 2,
+        "epochs": 2,
+        "max_steps_per_epoch": None,
+        "optimizer_in_bwd": False,
+    }
     (inputs / "tiny.yaml").write_text(json.dumps(config | {"compile": False}))
     command = ["tune", "run", "full_finetune_single_device", "--config", inputs / "tiny.yaml"]
-    return Program("torchtune", command, logs=("out/logs/*.txt",), timings=r"tokens_per_second_per_gpu:\S+")
+    return Program(
+        "torchtune", command, logs=("out/logs/*.txt",), timings=r"tokens_per_second_per_gpu:\S+"
+    )

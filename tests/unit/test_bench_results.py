@@ -16,11 +16,16 @@ def test_every_result_names_its_commit():
     for file in files:
         found = json.loads(file.read_text())
         for result in found if isinstance(found, list) else [found]:
-            assert re.match(r"[0-9a-f]{8}", result.get("commit", "")), f"write {file.name} with python -m bench.record"
+            assert re.match(r"[0-9a-f]{8}", result.get("commit", "")), (
+                f"write {file.name} with python -m bench.record"
+            )
 
 
 def test_the_commit_is_added_to_the_json_that_ends_the_output():
-    assert with_commit('[Gloo] connected\n{"trial": 1}\n{\n "s": 2\n}\n', "abc") == {"commit": "abc", "s": 2}
+    assert with_commit('[Gloo] connected\n{"trial": 1}\n{\n "s": 2\n}\n', "abc") == {
+        "commit": "abc",
+        "s": 2,
+    }
     assert with_commit('[{"s": 2}]', "abc") == [{"commit": "abc", "s": 2}]
     with pytest.raises(ValueError, match="does not end with JSON"):
         with_commit("done\n", "abc")

@@ -38,7 +38,11 @@ def text_of(name: str) -> str:
 
 def blocks(text: str, language: str = "") -> list[str]:
     """Fenced code blocks of one language."""
-    return [code for found, code in re.findall(r"^```(\w*)\n(.*?)^```$", text, re.S | re.M) if found == language]
+    return [
+        code
+        for found, code in re.findall(r"^```(\w*)\n(.*?)^```$", text, re.S | re.M)
+        if found == language
+    ]
 
 
 def rows(text: str) -> Iterator[list[str]]:
@@ -54,7 +58,7 @@ def words(text: str) -> list[str]:
     return re.findall(r"`([^`\n]+)`", text)
 
 
-# -- links -------------------------------------------------------------------------------------------------------------------
+# -- links -----------------------------------------------------------------------------------------
 
 
 def anchor(heading: str) -> str:
@@ -63,7 +67,10 @@ def anchor(heading: str) -> str:
 
 
 def anchors_of(page: Path) -> list[str]:
-    return [anchor(heading) for heading in re.findall(r"^#+ (.*)$", page.read_text(encoding="utf-8"), re.M)]
+    return [
+        anchor(heading)
+        for heading in re.findall(r"^#+ (.*)$", page.read_text(encoding="utf-8"), re.M)
+    ]
 
 
 @pytest.mark.parametrize("document", DOCS, ids=lambda path: str(path.relative_to(ROOT)))
@@ -79,10 +86,21 @@ def test_links_resolve(document: Path) -> None:
 
 
 def test_every_page_and_anchor_that_the_source_names_exists() -> None:
-    patterns = ("unbroken/**/*.py", "bench/**/*.py", "tests/**/*.py", "examples/**/*.py", "examples/**/*.y*ml", "examples/slurm/*")
+    patterns = (
+        "unbroken/**/*.py",
+        "bench/**/*.py",
+        "tests/**/*.py",
+        "examples/**/*.py",
+        "examples/**/*.y*ml",
+        "examples/slurm/*",
+    )
     files = [file for pattern in patterns for file in ROOT.glob(pattern)]
     reference = re.compile(r"(docs/[\w-]+\.md)(?:#([\w-]+))?")
-    named = [(file, *found) for file in files for found in reference.findall(file.read_text(encoding="utf-8"))]
+    named = [
+        (file, *found)
+        for file in files
+        for found in reference.findall(file.read_text(encoding="utf-8"))
+    ]
     assert named
     for file, page, place in named:
         assert (ROOT / page).exists(), f"{file}: there is no {page}"
@@ -90,7 +108,7 @@ def test_every_page_and_anchor_that_the_source_names_exists() -> None:
             assert place in anchors_of(ROOT / page), f"{file}: {page} has no heading {place}"
 
 
-# -- code and commands -------------------------------------------------------------------------------------------------------
+# -- code and commands -----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("document", DOCS, ids=lambda path: path.name)
@@ -105,7 +123,9 @@ def test_snippets_use_names_commands_and_flags_that_exist(document: Path) -> Non
     for line in [*"".join(blocks(text, "sh")).replace("\\\n", "").splitlines(), *words(text)]:
         if match := re.match(r"unbroken ([a-z]+)([^#]*)", line):
             command = commands[match[1]]
-            command = getattr(command, "commands", {}).get(match[2].strip().partition(" ")[0], command)
+            command = getattr(command, "commands", {}).get(
+                match[2].strip().partition(" ")[0], command
+            )
             flags = {flag for option in command.params for flag in option.opts} | {"--help"}
             if match[1] in ("run", "check", "preflight"):
                 flags |= set(parser()._option_string_actions)
@@ -124,21 +144,40 @@ def test_benchmarks_exist_and_only_their_page_links_to_results(document: Path) -
 
 
 def test_the_exit_code_of_every_error_is_listed() -> None:
-    kinds = [kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, errors.UnbrokenError)]
-    assert {str(kind.exit_code) for kind in kinds} <= {cells[0] for cells in rows(text_of("docs/cli.md"))}
+    kinds = [
+        kind
+        for kind in vars(errors).values()
+        if isinstance(kind, type) and issubclass(kind, errors.UnbrokenError)
+    ]
+    assert {str(kind.exit_code) for kind in kinds} <= {
+        cells[0] for cells in rows(text_of("docs/cli.md"))
+    }
 
 
 def test_every_error_on_the_troubleshooting_page_exists() -> None:
-    named = {word for word in words(text_of("docs/troubleshooting.md")) if re.fullmatch(r"([A-Z][a-z]+)+", word)}
+    named = {
+        word
+        for word in words(text_of("docs/troubleshooting.md"))
+        if re.fullmatch(r"([A-Z][a-z]+)+", word)
+    }
     assert named
-    assert not {name for name in named if not hasattr(unbroken, name) and not hasattr(builtins, name)}
+    assert not {
+        name for name in named if not hasattr(unbroken, name) and not hasattr(builtins, name)
+    }
 
 
 @pytest.mark.parametrize("table", [RUN, LAUNCH], ids=lambda table: table.section)
 def test_every_option_is_listed_with_its_default(table: Table) -> None:
-    section = text_of("docs/configuration.md").partition(f"## `[{table.section}]`")[2].partition("\n## ")[0]
+    section = (
+        text_of("docs/configuration.md")
+        .partition(f"## `[{table.section}]`")[2]
+        .partition("\n## ")[0]
+    )
     listed = {name.strip("`"): default.strip("`") for name, default, _ in list(rows(section))[1:]}
-    assert listed == {setting.name: "" if setting.default is None else str(setting.default) for setting in table.settings}
+    assert listed == {
+        setting.name: "" if setting.default is None else str(setting.default)
+        for setting in table.settings
+    }
 
 
 @pytest.mark.defaults
@@ -147,10 +186,14 @@ def test_the_example_configuration_is_accepted() -> None:
     file = SettingsFile("unbroken.toml", text, tomllib.loads(text))
     found = gather(RUN, {}, file) | gather(LAUNCH, {}, file)
     origins = {name: option.origin for name, option in found.items() if option.is_foreign}
-    assert origins == {"lose_at_most": "unbroken.toml:2", "keep": "unbroken.toml:3", "grace_s": "unbroken.toml:6"}
+    assert origins == {
+        "lose_at_most": "unbroken.toml:2",
+        "keep": "unbroken.toml:3",
+        "grace_s": "unbroken.toml:6",
+    }
 
 
-# -- format ------------------------------------------------------------------------------------------------------------------
+# -- format ----------------------------------------------------------------------------------------
 
 
 def layout() -> list[str]:
@@ -164,7 +207,10 @@ def layout() -> list[str]:
             return str(value)[: int(how.split()[1])]
         return f"{value:0{how.split()[0]}d}" if how else str(value)
 
-    return [re.sub(r"<([^>]+)>", put, line) for line in blocks(text_of("docs/format.md"))[0].splitlines()]
+    return [
+        re.sub(r"<([^>]+)>", put, line)
+        for line in blocks(text_of("docs/format.md"))[0].splitlines()
+    ]
 
 
 def test_the_folder_of_the_page_is_that_of_the_code() -> None:
@@ -182,18 +228,31 @@ def test_the_folder_of_the_page_is_that_of_the_code() -> None:
 def stored_records() -> dict[str, tuple[str, ...]]:
     """Every record that a file may hold, from the two that all others hang on."""
     found: dict[str, tuple[str, ...]] = {}
-    waiting: list[object] = [records.RunFacts, records.LogEntry, records.Manifest, *records.Record.__args__]
+    waiting: list[object] = [
+        records.RunFacts,
+        records.LogEntry,
+        records.Manifest,
+        *records.Record.__args__,
+    ]
     while waiting:
         kind = waiting.pop()
         waiting += getattr(kind, "__args__", ())
-        if isinstance(kind, type) and issubclass(kind, msgspec.Struct) and kind.__name__ not in found:
+        if (
+            isinstance(kind, type)
+            and issubclass(kind, msgspec.Struct)
+            and kind.__name__ not in found
+        ):
             found[kind.__name__] = kind.__struct_fields__
             waiting += inspect.get_annotations(kind, eval_str=True).values()
     return found
 
 
 def test_the_records_of_the_page_have_exactly_the_fields_of_the_code() -> None:
-    named = {words(cells[0])[0]: tuple(words(cells[1].partition(" (")[0])) for cells in rows(text_of("docs/format.md")) if words(cells[0])}
+    named = {
+        words(cells[0])[0]: tuple(words(cells[1].partition(" (")[0]))
+        for cells in rows(text_of("docs/format.md"))
+        if words(cells[0])
+    }
     known = stored_records()
     assert {name: fields for name, fields in named.items() if name in known} == known
     assert {name for name in named if name.endswith(("Entry", "Record", "Ref"))} <= known.keys()
@@ -201,7 +260,14 @@ def test_the_records_of_the_page_have_exactly_the_fields_of_the_code() -> None:
 
 def test_the_types_of_pieces_on_the_page_are_those_of_the_code() -> None:
     page = set(words(text_of("docs/format.md").partition("## Pieces")[2].partition("## Order")[0]))
-    known = {*flatten.DICTS.values(), *flatten.LISTS.values(), *flatten.SETS.values(), flatten.DEQUE, flatten.OBJECT, flatten.ALIAS}
+    known = {
+        *flatten.DICTS.values(),
+        *flatten.LISTS.values(),
+        *flatten.SETS.values(),
+        flatten.DEQUE,
+        flatten.OBJECT,
+        flatten.ALIAS,
+    }
     known |= {*scalars._DECODE, *generators.BY_NAME, *tensors.NAMED}
     assert known <= page
     assert {word for word in page if word.startswith("py:")} <= known
@@ -210,15 +276,26 @@ def test_the_types_of_pieces_on_the_page_are_those_of_the_code() -> None:
 @pytest.mark.parametrize("golden", GOLDENS, ids=lambda path: path.parent.name)
 def test_a_reader_written_from_the_page_reads_the_golden_run(golden: Path) -> None:
     folder = Folder(golden)
-    assert [(commit["step"], commit["generation"]) for commit in folder.visible()] == [(2, 0), (3, 1)]
+    assert [(commit["step"], commit["generation"]) for commit in folder.visible()] == [
+        (2, 0),
+        (3, 1),
+    ]
     for commit in folder.visible():
         assert folder.pieces(commit)
         chain, record = list(folder.journal(commit["generation"]))[commit["journal_lines"] - 1]
-        assert (chain, record["type"], record["step"]) == (commit["journal_head"], "root", commit["step"])
+        assert (chain, record["type"], record["step"]) == (
+            commit["journal_head"],
+            "root",
+            commit["step"],
+        )
 
 
-@pytest.mark.parametrize("pattern", ["run.json", "runs/main/log/*6.json", "manifests/*3-1-*.json", "packs/a7/*.pack"])
-def test_I3_a_reader_written_from_the_page_finds_a_changed_byte(tmp_path: Path, pattern: str) -> None:
+@pytest.mark.parametrize(
+    "pattern", ["run.json", "runs/main/log/*6.json", "manifests/*3-1-*.json", "packs/a7/*.pack"]
+)
+def test_I3_a_reader_written_from_the_page_finds_a_changed_byte(
+    tmp_path: Path, pattern: str
+) -> None:
     for file in GOLDEN.rglob("*"):
         if file.is_file():
             copy = tmp_path / file.relative_to(GOLDEN)

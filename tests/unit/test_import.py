@@ -1,4 +1,6 @@
-"""`import unbroken` does nothing else: no thread, no file, no handler, no variable, no warning filter."""
+"""`import unbroken` does nothing else: no thread, no file, no handler, no variable, no warning
+filter.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,12 @@ assert picture() == before
 
 def test_importing_has_no_side_effects(tmp_path: Path) -> None:
     done = subprocess.run(
-        [sys.executable, "-W", "error", "-c", SCRIPT], capture_output=True, text=True, cwd=tmp_path, timeout=60, check=False
+        [sys.executable, "-W", "error", "-c", SCRIPT],
+        capture_output=True,
+        text=True,
+        cwd=tmp_path,
+        timeout=60,
+        check=False,
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
     assert list(tmp_path.iterdir()) == []

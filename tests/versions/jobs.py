@@ -1,4 +1,6 @@
-"""Kill unchanged jobs on three ranks of the installed torch, Trainer and DeepSpeed, and compare them with the plain command."""
+"""Kill unchanged jobs on three ranks of the installed torch, Trainer and DeepSpeed, and compare
+them with the plain command.
+"""
 
 import json
 
@@ -17,24 +19,43 @@ ZERO_3 = {
     "gradient_accumulation_steps": "auto",
     "gradient_clipping": "auto",
     "fp16": {"enabled": False},
-    "zero_optimization": {"stage": 3, "reduce_bucket_size": 10_000, "stage3_gather_16bit_weights_on_model_save": True},
+    "zero_optimization": {
+        "stage": 3,
+        "reduce_bucket_size": 10_000,
+        "stage3_gather_16bit_weights_on_model_save": True,
+    },
 }
 
 
 @pytest.mark.defaults
 @pytest.mark.parametrize("engine", ["ddp", "zero3"])
 def test_an_attached_trainer_job_ends_in_the_plain_bits_after_kills(tmp_path, engine):
-    """An epoch has 8 batches, so it ends inside an accumulation. The kills are in the second and third epoch."""
+    """An epoch has 8 batches, so it ends inside an accumulation.
+
+    The kills are in the second and third epoch.
+    """
     script = [UNMODIFIED / "trainer_script.py", "out", "--accumulation", "3"]
     launcher = ["torchrun", "--nproc-per-node", "3"]
     if engine == "zero3":
         (tmp_path / "hosts").write_text("localhost slots=3\n")
-        launcher = ["deepspeed", "--hostfile", tmp_path / "hosts", "--no_ssh_check", "--master_addr", "127.0.0.1"]
+        launcher = [
+            "deepspeed",
+            "--hostfile",
+            tmp_path / "hosts",
+            "--no_ssh_check",
+            "--master_addr",
+            "127.0.0.1",
+        ]
         (tmp_path / "zero3.json").write_text(json.dumps(ZERO_3))
         script += ["--deepspeed", tmp_path / "zero3.json"]
-    env = {"DS_ACCELERATOR": "cpu", "LOCAL_SIZE": "3", "MASTER_PORT": str(reserve_port())}  # LOCAL_SIZE spares numactl
-    plain = Job(tmp_path / "plain", ["python", UNMODIFIED / "forked.py", 3, *script], env=env).finish()
-    job = Job(tmp_path / "job", [*launcher, *script], attach=[], kills="forward:5:1,forward:8:0", env=env).finish()
+    # LOCAL_SIZE spares numactl.
+    env = {"DS_ACCELERATOR": "cpu", "LOCAL_SIZE": "3", "MASTER_PORT": str(reserve_port())}
+    plain = Job(
+        tmp_path / "plain", ["python", UNMODIFIED / "forked.py", 3, *script], env=env
+    ).finish()
+    job = Job(
+        tmp_path / "job", [*launcher, *script], attach=[], kills="forward:5:1,forward:8:0", env=env
+    ).finish()
     ours, theirs = ((one.folder / "out" / "model.safetensors").read_bytes() for one in (job, plain))
     assert ours == theirs
     assert job.outcome["restarts"] == 2 and job.steps().count(1) == 1

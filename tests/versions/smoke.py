@@ -1,4 +1,7 @@
-"""One short test for each way in which unbroken depends on Python, torch or another package. `make test-versions` runs them."""
+"""One short test for each way in which unbroken depends on Python, torch or another package.
+
+`make test-versions` runs them.
+"""
 
 from __future__ import annotations
 
@@ -27,20 +30,30 @@ pytestmark = pytest.mark.long
 
 
 def command(*arguments: object) -> str:
-    return subprocess.check_output([sys.executable, "-m", "unbroken", *map(str, arguments)], text=True, timeout=120)
+    return subprocess.check_output(
+        [sys.executable, "-m", "unbroken", *map(str, arguments)], text=True, timeout=120
+    )
 
 
-def test_a_killed_fsdp2_run_on_three_ranks_equals_one_process(directory: Path, tmp_path: Path) -> None:
+def test_a_killed_fsdp2_run_on_three_ranks_equals_one_process(
+    directory: Path, tmp_path: Path
+) -> None:
     kill = {"at": "step.backward", "step": 5, "rank": 1, "generation": 0, "action": "kill"}
     launch(3, [kill], "-m", "tests.scripts.sharded_run", str(tmp_path / "killed"), "6", "fsdp")
     sharded_run.train(str(directory), 6, "plain")
-    certificate = json.loads(command("certify", tmp_path / "killed", "--against", directory, "--json"))
+    certificate = json.loads(
+        command("certify", tmp_path / "killed", "--against", directory, "--json")
+    )
     assert (certificate["grade"], certificate["generations"]) == ("exact", 2)
 
 
 def test_a_run_resumes_with_tf32_and_is_exported(directory: Path, tmp_path: Path) -> None:
     matmul = torch.backends.cuda.matmul
-    name, value = ("fp32_precision", "tf32") if hasattr(torch.backends, "fp32_precision") else ("allow_tf32", True)
+    name, value = (
+        ("fp32_precision", "tf32")
+        if hasattr(torch.backends, "fp32_precision")
+        else ("allow_tf32", True)
+    )
     previous = getattr(matmul, name)
     setattr(matmul, name, value)
     try:
@@ -50,15 +63,21 @@ def test_a_run_resumes_with_tf32_and_is_exported(directory: Path, tmp_path: Path
         setattr(matmul, name, previous)
     assert unbroken.open(directory).certify().final_step == 2
     command("export", directory, "--to", tmp_path / "export")
-    assert any("embedding.weight" in name for name in load_file(tmp_path / "export" / "model.safetensors"))
+    assert any(
+        "embedding.weight" in name for name in load_file(tmp_path / "export" / "model.safetensors")
+    )
 
 
 def test_follow_on_two_nodes_equals_plain_ddp(tmp_path: Path) -> None:
     kill = {"at": "step.forward", "step": 6, "rank": 3, "generation": 0}
-    with Cluster(tmp_path, ["-m", "tests.scripts.plain_loops", "ddp", tmp_path / "run"], faults=[kill]) as cluster:
+    with Cluster(
+        tmp_path, ["-m", "tests.scripts.plain_loops", "ddp", tmp_path / "run"], faults=[kill]
+    ) as cluster:
         assert [node.wait() for node in [cluster.start(0), cluster.start(1)]] == [0, 0]
     assert (tmp_path / "launch-0" / "out").read_text().splitlines()[-1] == "same bits"
-    assert unbroken.open(tmp_path / "run").steps()[-1].step == 11, "the loop's `break` was recognised"
+    assert unbroken.open(tmp_path / "run").steps()[-1].step == 11, (
+        "the loop's `break` was recognised"
+    )
 
 
 def test_the_help_is_rendered() -> None:
@@ -91,14 +110,26 @@ def test_extra_lightning_resumes_exactly(directory: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["TensorBoard", "Wandb", "MLflow", "SwanLab"])
-def test_extra_trackers_find_their_last_step(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    offline = {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "SWANLAB_MODE": "offline", "MLFLOW_DISABLE_TELEMETRY": "true"}
-    for variable, value in (offline | {"MLFLOW_ALLOW_FILE_STORE": "true", "HOME": str(tmp_path)}).items():
+def test_extra_trackers_find_their_last_step(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    offline = {
+        "WANDB_MODE": "offline",
+        "WANDB_ERROR_REPORTING": "false",
+        "SWANLAB_MODE": "offline",
+        "MLFLOW_DISABLE_TELEMETRY": "true",
+    }
+    for variable, value in (
+        offline | {"MLFLOW_ALLOW_FILE_STORE": "true", "HOME": str(tmp_path)}
+    ).items():
         monkeypatch.setenv(variable, value)
     monkeypatch.chdir(tmp_path)
     for held in (0, 1):
-        sink = getattr(importlib.import_module(f"unbroken.loggers.to_{name.lower()}"), name)("smoke")
+        sink = getattr(importlib.import_module(f"unbroken.loggers.to_{name.lower()}"), name)(
+            "smoke"
+        )
         assert sink.open(RunInfo("ab" * 16, str(tmp_path), held)) == held
         sink.write([Row(step=held + 1, values={"loss": 0.5, "samples": 4})])
         sink.close()
-        time.sleep(1)  # wandb names an offline run's folder after the second, and would overwrite the first one
+        # Wandb names an offline run's folder after the second, and would overwrite the first one.
+        time.sleep(1)

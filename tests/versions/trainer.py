@@ -1,4 +1,7 @@
-"""Resume the installed Trainer in one process. The versions differ most where an epoch ends inside an accumulation."""
+"""Resume the installed Trainer in one process.
+
+The versions differ most where an epoch ends inside an accumulation.
+"""
 
 import pytest
 import torch
@@ -17,7 +20,9 @@ class Stream(torch.utils.data.IterableDataset):
 
 
 class Hooks(TrainerCallback):
-    """Draws a random number in each hook of an epoch, and fails in the `fails_at`-th batch of this process."""
+    """Draws a random number in each hook of an epoch, and fails in the `fails_at`-th batch of this
+    process.
+    """
 
     def __init__(self, fails_at=0):
         self._batches = iter(range(fails_at - 1, -(10**6), -1))
@@ -41,16 +46,25 @@ def trainer_of(folder, data, *callbacks, **arguments):
 
 
 def logged(trainer):
-    return [{name: entry.get(name) for name in ("step", "epoch", "loss", "eval_loss", "train_loss")} for entry in trainer.state.log_history]
+    return [
+        {name: entry.get(name) for name in ("step", "epoch", "loss", "eval_loss", "train_loss")}
+        for entry in trainer.state.log_history
+    ]
 
 
 CASES = {
     "whole updates": (Sentences(12), {"gradient_accumulation_steps": 2}),
     "no accumulation": (Sentences(6), {"gradient_accumulation_steps": 1}),
     "two batches left": (Sentences(15), {"gradient_accumulation_steps": 3}),
-    "two batches left, of which up to 4.51 use one": (Sentences(16), {"gradient_accumulation_steps": 3}),
+    "two batches left, of which up to 4.51 use one": (
+        Sentences(16),
+        {"gradient_accumulation_steps": 3},
+    ),
     "a short epoch": (Sentences(4), {"gradient_accumulation_steps": 3, "num_train_epochs": 5}),
-    "workers": (Sentences(14), {"gradient_accumulation_steps": 2, "num_train_epochs": 2, "dataloader_num_workers": 1}),
+    "workers": (
+        Sentences(14),
+        {"gradient_accumulation_steps": 2, "num_train_epochs": 2, "dataloader_num_workers": 1},
+    ),
     "a stream": (Stream(), {"gradient_accumulation_steps": 2, "max_steps": 7}),
 }
 

@@ -1,4 +1,7 @@
-"""Run a node agent: `python -m unbroken.agent DIR [LINEAGE [FIRST_RANK]]`. Workers start it, or claim a `warm` one."""
+"""Run a node agent: `python -m unbroken.agent DIR [LINEAGE [FIRST_RANK]]`.
+
+Workers start it, or claim a `warm` one.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     ignore_write_errors("stderr")
     say(f"process {os.getpid()} serves {directory}, lineage {lineage}")
     folder = RunFolder(directory, clock, SystemNonces(), lineage)
-    gc.freeze()  # a checkpoint makes thousands of objects, and each full collection would walk all modules again
+    # A checkpoint makes thousands of objects, and each full collection would walk all modules
+    # again.
+    gc.freeze()
     if first_rank == 0:
         return Coordinator(folder, lock, listener).run()
     from unbroken.agent.follower import Follower  # a single node does not load ZeroMQ

@@ -11,7 +11,10 @@ from unbroken.core.events import REFUSED, Refusal
 from unbroken.core.ports import Clock
 
 MAX_EVENTS_PER_ATTEMPT = 16
-"""Each rank that votes after a denial gets a decision of its own. Only the first few are journaled."""
+"""Each rank that votes after a denial gets a decision of its own.
+
+Only the first few are journaled.
+"""
 
 
 class _Members:
@@ -26,9 +29,14 @@ class _Members:
 
 
 class RetryArbiter:
-    """Answers the workers. Whether a message is of the generation in progress is for the caller to check."""
+    """Answers the workers.
 
-    def __init__(self, server: Server, followers: Followers, registry: SnapshotRegistry, clock: Clock) -> None:
+    Whether a message is of the generation in progress is for the caller to check.
+    """
+
+    def __init__(
+        self, server: Server, followers: Followers, registry: SnapshotRegistry, clock: Clock
+    ) -> None:
         self._server = server
         self._registry = registry
         self._clock = clock
@@ -46,7 +54,11 @@ class RetryArbiter:
 
     def refuse(self, message: m.Refuse) -> None:
         """Record that a worker's attempt failed before it applied anything."""
-        self._pass_on(self._refusals.refuse(message, self._members, self._registry.world_size, self._clock.monotonic()))
+        self._pass_on(
+            self._refusals.refuse(
+                message, self._members, self._registry.world_size, self._clock.monotonic()
+            )
+        )
 
     def applied(self, generation: int, step: int) -> None:
         """Record that a worker has applied a step."""
@@ -82,5 +94,10 @@ class RetryArbiter:
         self._num_events += 1
         if self._num_events > MAX_EVENTS_PER_ATTEMPT:
             return
-        facts: Refusal = {"attempt": decision.attempt, "retry": verdict.retry, "why": verdict.reason, "reasons": decision.reasons}
+        facts: Refusal = {
+            "attempt": decision.attempt,
+            "retry": verdict.retry,
+            "why": verdict.reason,
+            "reasons": decision.reasons,
+        }
         self._registry.write_events([REFUSED.record(decision.step, facts)])

@@ -1,4 +1,6 @@
-"""Run slow startup work, such as downloading a checkpoint, in a thread while the agent keeps serving clients."""
+"""Run slow startup work, such as downloading a checkpoint, in a thread while the agent keeps
+serving clients.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,8 @@ class _Task:
     def run(self) -> None:
         try:
             self.result = self.work(self._say)
-        except Exception as error:  # noqa: BLE001  it is raised in the event loop, which reports it to the client
+        except Exception as error:  # noqa: BLE001
+            # It is raised in the event loop, which reports it to the client.
             self.error = error
 
     def _say(self, text: str) -> None:
@@ -44,7 +47,10 @@ class _Task:
 
 
 class BackgroundTasks:
-    """Runs one task at a time. A request that arrives meanwhile, from a restarted rank 0, starts when that task ends."""
+    """Runs one task at a time.
+
+    A request that arrives meanwhile, from a restarted rank 0, starts when that task ends.
+    """
 
     def __init__(self, server: Server, clock: Clock, refusal: Refusal) -> None:
         self._server = server
@@ -58,8 +64,16 @@ class BackgroundTasks:
         """True while a task is running."""
         return self._task is not None
 
-    def ask(self, client: Client, message: Any, work: Callable[[Say], Any], then: Callable[[Client, Any, Any], None]) -> None:
-        """Run `work` in a thread, then call `then(client, message, result)` in the event loop to answer the client."""
+    def ask(
+        self,
+        client: Client,
+        message: Any,
+        work: Callable[[Say], Any],
+        then: Callable[[Client, Any, Any], None],
+    ) -> None:
+        """Run `work` in a thread, then call `then(client, message, result)` in the event loop to
+        answer the client.
+        """
         task = _Task(client, message, work, then)
         if self._task is None:
             self._begin(task)
@@ -90,7 +104,8 @@ class BackgroundTasks:
             task.then(task.client, task.message, task.result)
         except ConnectionError:
             return
-        except Exception as error:  # noqa: BLE001  the client is told and may end; the agent must outlive any request (I9)
+        except Exception as error:  # noqa: BLE001
+            # The client is told and may end; the agent must outlive any request (I9).
             self._server.send(task.client, self._refusal(task.client, task.message, error))
 
     def _begin(self, task: _Task) -> None:

@@ -1,7 +1,9 @@
-"""The Unix socket between workers, launcher and node agent: one JSON message per packet, with optional file descriptors.
+"""The Unix socket between workers, launcher and node agent: one JSON message per packet, with
+optional file descriptors.
 
-The socket's name is derived from the user id and the real path of the run folder, so all of a node's processes that use the folder reach
-the same agent. The socket is in a directory private to the user, and both ends check the peer's credentials.
+The socket's name is derived from the user id and the real path of the run folder, so all of a
+node's processes that use the folder reach the same agent. The socket is in a directory private to
+the user, and both ends check the peer's credentials.
 """
 
 from __future__ import annotations
@@ -42,28 +44,36 @@ _clock = SystemClock()
 
 AGENT_MODULE = "unbroken.agent"
 _CREDENTIAL_FILES = (
-    "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE", "AWS_WEB_IDENTITY_TOKEN_FILE", "AZURE_FEDERATED_TOKEN_FILE",
-    "GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_SERVICE_ACCOUNT", "SSL_CERT_FILE", "UNBROKEN_PEER_TLS",
+    "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE", "AWS_WEB_IDENTITY_TOKEN_FILE",
+    "AZURE_FEDERATED_TOKEN_FILE", "GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_SERVICE_ACCOUNT",
+    "SSL_CERT_FILE", "UNBROKEN_PEER_TLS",
 )  # fmt: skip
 """Variables that may hold a relative path. The agent has another working directory."""
 
 _FOREIGN_PREFIXES = (
-    "RANK", "WORLD_SIZE", "LOCAL_", "GROUP_", "ROLE_", "MASTER_", "TORCH", "PYTORCH", "NCCL_", "GLOO_", "OMP_", "MKL_", "OPENBLAS_",
-    "KMP_", "CUDA_", "UNBROKEN_LAUNCH_FILE", "UNBROKEN_REPLAY",
+    "RANK", "WORLD_SIZE", "LOCAL_", "GROUP_", "ROLE_", "MASTER_", "TORCH", "PYTORCH", "NCCL_",
+    "GLOO_", "OMP_", "MKL_", "OPENBLAS_", "KMP_", "CUDA_", "UNBROKEN_LAUNCH_FILE",
+    "UNBROKEN_REPLAY",
 )  # fmt: skip
 
 
 def address(directory: str, lineage: str = MAIN_LINEAGE, first_rank: int = 0) -> str:
-    """Return the socket path of the agent for a lineage, on the node whose lowest rank is `first_rank`. The folder need not exist."""
+    """Return the socket path of the agent for a lineage, on the node whose lowest rank is
+    `first_rank`. The folder need not exist.
+    """
     more = () if lineage == MAIN_LINEAGE else (lineage,)
     name = text_digest(str(os.geteuid()), unique_name_of(directory), *more)[:24]
-    return os.path.join(runtime_directory(), f"{name[:16]}-{first_rank}.sock" if first_rank else f"{name}.sock")
+    return os.path.join(
+        runtime_directory(), f"{name[:16]}-{first_rank}.sock" if first_rank else f"{name}.sock"
+    )
 
 
 def local_agents(directory: str, lineage: str) -> list[int]:
     """Return the `first_rank` of each agent of this lineage that has a socket on this machine."""
     first = Path(address(directory, lineage))
-    return [0] * first.exists() + [int(path.stem[17:]) for path in first.parent.glob(f"{first.name[:16]}-*.sock")]
+    return [0] * first.exists() + [
+        int(path.stem[17:]) for path in first.parent.glob(f"{first.name[:16]}-*.sock")
+    ]
 
 
 def log_path(directory: str, lineage: str = MAIN_LINEAGE, first_rank: int = 0) -> str:
@@ -72,7 +82,10 @@ def log_path(directory: str, lineage: str = MAIN_LINEAGE, first_rank: int = 0) -
 
 
 class Channel:
-    """One end of a connection. Preserves message boundaries, and every wait has a timeout. Not thread-safe."""
+    """One end of a connection.
+
+    Preserves message boundaries, and every wait has a timeout. Not thread-safe.
+    """
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
@@ -87,15 +100,21 @@ class Channel:
         """Return the peer's pid and uid."""
         return peer_credentials(self._socket)
 
-    def send(self, message: Message, fds: Sequence[int] = (), timeout_s: float = REPLY_TIMEOUT_S) -> None:
+    def send(
+        self, message: Message, fds: Sequence[int] = (), timeout_s: float = REPLY_TIMEOUT_S
+    ) -> None:
         """Send one message with copies of `fds`.
 
-        Raises TimeoutError if the peer does not read, and ConnectionError if it is gone. Raises ValueError, without sending anything, if
-        the message exceeds MAX_MESSAGE_BYTES or has too many descriptors.
+        Raises TimeoutError if the peer does not read, and ConnectionError if it is gone. Raises
+        ValueError, without sending anything, if the message exceeds MAX_MESSAGE_BYTES or has too
+        many descriptors.
         """
         raw = encode(message)
         if len(fds) > MAX_DESCRIPTORS:
-            raise ValueError(f"{len(fds)} descriptors beside one message, at most {MAX_DESCRIPTORS} are allowed: send several messages")
+            raise ValueError(
+                f"{len(fds)} descriptors beside one message, at most {MAX_DESCRIPTORS} are "
+                "allowed: send several messages"
+            )
         beside = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", fds))] if fds else []
         self._socket.settimeout(timeout_s)
         try:
@@ -108,7 +127,9 @@ class Channel:
         return bool(wait_any([self._socket.fileno()], timeout_s))
 
     def receive(self, timeout_s: float) -> tuple[Message, list[int]]:
-        """Return the next message and its descriptors. The caller owns the descriptors, which are close-on-exec.
+        """Return the next message and its descriptors.
+
+        The caller owns the descriptors, which are close-on-exec.
 
         Raises:
             TimeoutError: No message arrived in time.
@@ -120,7 +141,8 @@ class Channel:
             try:
                 raw, beside, flags = self._receive_packet()
             except ConnectionResetError:
-                # The peer exited with unread input. The kernel reports that once, before delivering the peer's remaining messages.
+                # The peer exited with unread input. The kernel reports that once, before delivering
+                # the peer's remaining messages.
                 raw, beside, flags = self._receive_packet()
         except BlockingIOError as error:
             raise TimeoutError("no message") from error
@@ -129,7 +151,11 @@ class Channel:
             if not raw and not fds:
                 raise ConnectionResetError("the other end of the channel is gone")
             if flags & (socket.MSG_TRUNC | socket.MSG_CTRUNC):
-                raise Damaged("channel", f"a message is larger than {MAX_MESSAGE_BYTES} bytes or {MAX_DESCRIPTORS} descriptors")
+                raise Damaged(
+                    "channel",
+                    f"a message is larger than {MAX_MESSAGE_BYTES} bytes or {MAX_DESCRIPTORS} "
+                    "descriptors",
+                )
             return decode(raw), fds
         except (ConnectionError, Damaged):
             for fd in fds:
@@ -141,7 +167,10 @@ class Channel:
         return self._socket.recvmsg(MAX_MESSAGE_BYTES, space, socket.MSG_CMSG_CLOEXEC)[:3]
 
     def close(self) -> None:
-        """Close the connection. The peer sees this at once, even if a forked child still has a copy of the descriptor."""
+        """Close the connection.
+
+        The peer sees this at once, even if a forked child still has a copy of the descriptor.
+        """
         if os.getpid() == self._owner:
             with contextlib.suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)
@@ -152,7 +181,10 @@ def encode(message: Message) -> bytes:
     """Encode a message as a packet. Raises ValueError if it is too large."""
     raw = msgspec.json.encode(message)
     if len(raw) > MAX_MESSAGE_BYTES:
-        raise ValueError(f"message {type(message).__name__} of {len(raw)} bytes is larger than {MAX_MESSAGE_BYTES}: send it in parts")
+        raise ValueError(
+            f"message {type(message).__name__} of {len(raw)} bytes is larger than "
+            f"{MAX_MESSAGE_BYTES}: send it in parts"
+        )
     return raw
 
 
@@ -161,7 +193,9 @@ def decode(raw: bytes) -> Message:
     try:
         return _decoder.decode(raw)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise Damaged("channel", f"a packet of {len(raw)} bytes is not a valid message: {error}") from error
+        raise Damaged(
+            "channel", f"a packet of {len(raw)} bytes is not a valid message: {error}"
+        ) from error
 
 
 _decoder: msgspec.json.Decoder[Message] = msgspec.json.Decoder(Message)
@@ -176,7 +210,10 @@ def _descriptors(beside: Sequence[tuple[int, int, bytes]]) -> list[int]:
 
 
 def listen(path: str) -> socket.socket:
-    """A listening socket at `path`, non-blocking. A socket left there by a dead agent is replaced: hold the agent's lock."""
+    """A listening socket at `path`, non-blocking.
+
+    A socket left there by a dead agent is replaced: hold the agent's lock.
+    """
     with contextlib.suppress(FileNotFoundError):
         os.unlink(path)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -192,7 +229,10 @@ def listen(path: str) -> socket.socket:
 
 
 def accept(listener: socket.socket) -> Channel | None:
-    """Accept and greet the next pending connection, or return None. A connection from another user is closed at once."""
+    """Accept and greet the next pending connection, or return None.
+
+    A connection from another user is closed at once.
+    """
     while True:
         try:
             connection, _ = listener.accept()
@@ -206,11 +246,15 @@ def accept(listener: socket.socket) -> Channel | None:
         channel.close()
 
 
-def connect(directory: str, start: bool, lineage: str = MAIN_LINEAGE, first_rank: int = 0) -> Channel:
-    """Reach the agent of a lineage of a run folder; with `start`, start one if none answers and wait up to CONNECT_TIMEOUT_S for it.
+def connect(
+    directory: str, start: bool, lineage: str = MAIN_LINEAGE, first_rank: int = 0
+) -> Channel:
+    """Reach the agent of a lineage of a run folder; with `start`, start one if none answers and
+    wait up to CONNECT_TIMEOUT_S for it.
 
     The agent has greeted us when this returns: the kernel also connects to one that is just dying.
-    ConnectionError without an agent: at once without `start`, else with the agent's log path and its last lines.
+    ConnectionError without an agent: at once without `start`, else with the agent's log path and
+    its last lines.
     """
     path = address(directory, lineage, first_rank)
     channel = _dial(path)
@@ -230,8 +274,9 @@ def connect(directory: str, start: bool, lineage: str = MAIN_LINEAGE, first_rank
                 channel = _dial(path)
     if channel is None:
         raise ConnectionRefusedError(
-            f"the agent of {directory} did not answer after {num_starts} starts within {CONNECT_TIMEOUT_S:.0f} s; "
-            f"its log is {log_path(directory, lineage, first_rank)}:\n{_tail(log_path(directory, lineage, first_rank))}"
+            f"the agent of {directory} did not answer after {num_starts} starts within "
+            f"{CONNECT_TIMEOUT_S:.0f} s; its log is {log_path(directory, lineage, first_rank)}:\n"
+            f"{_tail(log_path(directory, lineage, first_rank))}"
         )
     return channel
 
@@ -257,15 +302,23 @@ def _dial(path: str) -> Channel | None:
 
 @contextlib.contextmanager
 def _only_starter(path: str) -> Iterator[bool]:
-    """Yield True in only one of several concurrent callers, so that the ranks do not each start an agent."""
-    fd = os.open(path.removesuffix(".sock") + ".start", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+    """Yield True in only one of several concurrent callers, so that the ranks do not each start an
+    agent.
+    """
+    fd = os.open(
+        path.removesuffix(".sock") + ".start",
+        os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW,
+        0o600,
+    )
     try:
         yield try_lock(fd)
     finally:
         os.close(fd)
 
 
-def _start(directory: str, lineage: str, first_rank: int, path: str, deadline_s: float) -> Channel | None:
+def _start(
+    directory: str, lineage: str, first_rank: int, path: str, deadline_s: float
+) -> Channel | None:
     log = log_path(directory, lineage, first_rank)
     with contextlib.suppress(FileNotFoundError):
         if os.path.getsize(log) > MAX_LOG_BYTES:
@@ -274,7 +327,9 @@ def _start(directory: str, lineage: str, first_rank: int, path: str, deadline_s:
     try:
         pid = claim_warm(args, env, log) or start_module(AGENT_MODULE, args, env, log)
     except subprocess.SubprocessError as error:
-        raise ConnectionRefusedError(f"the agent of {directory} could not be started; its log would be {log}: {error}") from error
+        raise ConnectionRefusedError(
+            f"the agent of {directory} could not be started; its log would be {log}: {error}"
+        ) from error
     while _clock.monotonic() < deadline_s:
         lives = is_alive(pid)
         channel = _dial(path)
@@ -285,16 +340,25 @@ def _start(directory: str, lineage: str, first_rank: int, path: str, deadline_s:
 
 
 def agent_environment() -> dict[str, str]:
-    """The environment of the agent: ours without what belongs to a rank, and with this very package on its path.
+    """The environment of the agent: ours without what belongs to a rank, and with this very package
+    on its path.
 
-    PYTHONSAFEPATH keeps files in the working directory from standing in for modules. NumPy's BLAS gets no threads of its own: they would
-    not yield to training.
+    PYTHONSAFEPATH keeps files in the working directory from standing in for modules. NumPy's BLAS
+    gets no threads of its own: they would not yield to training.
     """
-    env = {name: value for name, value in whole_environment().items() if name in SELECTORS or not name.startswith(_FOREIGN_PREFIXES)}
+    env = {
+        name: value
+        for name, value in whole_environment().items()
+        if name in SELECTORS or not name.startswith(_FOREIGN_PREFIXES)
+    }
     package = str(Path(unbroken.__file__).resolve().parent.parent)
     env["PYTHONPATH"] = os.pathsep.join(filter(None, (package, env.get("PYTHONPATH", ""))))
     env["PYTHONSAFEPATH"] = "1"
-    env |= {name: os.path.abspath(env[name]) for name in _CREDENTIAL_FILES if os.path.exists(env.get(name, ""))}
+    env |= {
+        name: os.path.abspath(env[name])
+        for name in _CREDENTIAL_FILES
+        if os.path.exists(env.get(name, ""))
+    }
     env |= dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
     return env
 

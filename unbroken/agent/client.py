@@ -1,4 +1,6 @@
-"""A connection to a node agent: requests with one reply each, and asynchronous notifications, which only a worker takes in."""
+"""A connection to a node agent: requests with one reply each, and asynchronous notifications, which
+only a worker takes in.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +72,10 @@ def raise_error(error: Error) -> None:
 
 
 class Patience:
-    """Supervises a wait for the agent: logs a long wait once and pings the agent. Call `look` periodically."""
+    """Supervises a wait for the agent: logs a long wait once and pings the agent.
+
+    Call `look` periodically.
+    """
 
     def __init__(self, link: AgentClient, clock: Clock, until: str, timeout_s: float) -> None:
         self._link = link
@@ -86,13 +91,22 @@ class Patience:
         if now_s - self._begin_s >= WAIT_NEWS_S and not self._is_told:
             self._is_told = True
             if self._link.is_aloud:
-                silent_s = f" ({REPLY_TIMEOUT_S:.0f} s if the node agent does not answer)" if self._timeout_s > REPLY_TIMEOUT_S else ""
-                logger.warning(f"waiting {self._until}, for at most {self._timeout_s:.0f} s{silent_s}")
+                silent_s = (
+                    f" ({REPLY_TIMEOUT_S:.0f} s if the node agent does not answer)"
+                    if self._timeout_s > REPLY_TIMEOUT_S
+                    else ""
+                )
+                logger.warning(
+                    f"waiting {self._until}, for at most {self._timeout_s:.0f} s{silent_s}"
+                )
         if now_s - self._asked_s >= PING_S:
             self.ask()
 
     def ask(self) -> dict[str, Any]:
-        """Return the agent's status, or {} if it is gone or silent. After REPLY_TIMEOUT_S of silence it counts as gone."""
+        """Return the agent's status, or {} if it is gone or silent.
+
+        After REPLY_TIMEOUT_S of silence it counts as gone.
+        """
         end_s = self._clock.monotonic() + min(self._timeout_s, REPLY_TIMEOUT_S)
         try:
             if self._link.lost is None:
@@ -110,7 +124,8 @@ class Patience:
                 self.look()
         except AgentLost:
             return {}
-        except (errors.UnbrokenError, ValueError) as error:  # an earlier snapshot or journal record was rejected
+        except (errors.UnbrokenError, ValueError) as error:
+            # An earlier snapshot or journal record was rejected.
             self._link.refused(error)
             return {}
         if self._link.lost is None and self._timeout_s >= REPLY_TIMEOUT_S:
@@ -125,7 +140,8 @@ class AgentClient:
         lost: Why the agent is unavailable, or None.
         is_silent: The agent is connected but does not answer.
         is_aloud: This rank logs long waits.
-        compares_replicas: The ranks compare their snapshots themselves, and roll back if they differ.
+        compares_replicas: The ranks compare their snapshots themselves, and roll back if they
+            differ.
     """
 
     def __init__(self, channel: Channel, clock: Clock) -> None:
@@ -163,7 +179,9 @@ class AgentClient:
         first_rank: int = 0,
         timeout_s: float = REPLY_TIMEOUT_S,
     ) -> AgentClient:
-        """Connect to the agent of this folder and lineage, starting it if `start` is set. Raises the agent's error if it refuses.
+        """Connect to the agent of this folder and lineage, starting it if `start` is set.
+
+        Raises the agent's error if it refuses.
 
         With `start`, an agent that exits before replying is replaced.
         """
@@ -173,7 +191,11 @@ class AgentClient:
             link._is_worker = hello.role == "worker"
             try:
                 welcome = link.ask(hello, Welcome, timeout_s)[0]
-                link.agent_id, link.agent_pid, link.is_aloud = welcome.agent_id, welcome.pid, hello.rank == 0
+                link.agent_id, link.agent_pid, link.is_aloud = (
+                    welcome.agent_id,
+                    welcome.pid,
+                    hello.rank == 0,
+                )
                 return link
             except Exception as error:
                 link.close()
@@ -182,20 +204,36 @@ class AgentClient:
             clock.sleep(ENDING_S)
 
     def send(self, message: Message, fds: Sequence[int] = ()) -> None:
-        """Send without awaiting a reply. Raises AgentLost if the agent is gone or has not read for REPLY_TIMEOUT_S."""
+        """Send without awaiting a reply.
+
+        Raises AgentLost if the agent is gone or has not read for REPLY_TIMEOUT_S.
+        """
         try:
             self._channel.send(message, fds)
         except (ConnectionError, TimeoutError) as error:
             self.lost = f"the node agent has gone: {error}"
             raise AgentLost(self.lost) from error
 
-    def ask(self, message: Message, answer: type[M] | tuple[type[M], ...], timeout_s: float = REPLY_TIMEOUT_S) -> tuple[M, list[int]]:
-        """Send a request, and return the reply with its descriptors. Notifications that arrive first are recorded."""
+    def ask(
+        self,
+        message: Message,
+        answer: type[M] | tuple[type[M], ...],
+        timeout_s: float = REPLY_TIMEOUT_S,
+    ) -> tuple[M, list[int]]:
+        """Send a request, and return the reply with its descriptors.
+
+        Notifications that arrive first are recorded.
+        """
         self.send(message)
         return self.expect(answer, timeout_s)
 
-    def expect(self, answer: type[M] | tuple[type[M], ...], timeout_s: float = REPLY_TIMEOUT_S) -> tuple[M, list[int]]:
-        """Wait for a message of this type, or of one of these. Raises what an `Error` names, AgentLost, TimeoutError."""
+    def expect(
+        self, answer: type[M] | tuple[type[M], ...], timeout_s: float = REPLY_TIMEOUT_S
+    ) -> tuple[M, list[int]]:
+        """Wait for a message of this type, or of one of these.
+
+        Raises what an `Error` names, AgentLost, TimeoutError.
+        """
         end = self._clock.monotonic() + timeout_s
         while True:
             message, fds = self._receive(max(0.0, end - self._clock.monotonic()))
@@ -206,7 +244,10 @@ class AgentClient:
             self._note(message)
 
     def retry(self, refuse: Refuse, why: Exception, is_moot: Callable[[], bool] = bool) -> Verdict:
-        """Return the verdict that lets a failed step be retried in place. Raises StepLost if it is denied, or once `is_moot()`."""
+        """Return the verdict that lets a failed step be retried in place.
+
+        Raises StepLost if it is denied, or once `is_moot()`.
+        """
         verdict, end_s = None, self._clock.monotonic() + REPLY_TIMEOUT_S
         try:
             self.send(refuse)
@@ -216,9 +257,13 @@ class AgentClient:
                 with contextlib.suppress(TimeoutError):
                     verdict, _ = self.expect(Verdict, VERDICT_POLL_S)
         except (AgentLost, TimeoutError) as lost:
-            raise StepLost(f"step {refuse.step} was refused ({why}) and the agent gave no verdict ({lost})") from why
+            raise StepLost(
+                f"step {refuse.step} was refused ({why}) and the agent gave no verdict ({lost})"
+            ) from why
         if not verdict.retry:
-            raise StepLost(f"step {refuse.step} cannot be tried again in place: {verdict.reason} ({why})") from why
+            raise StepLost(
+                f"step {refuse.step} cannot be tried again in place: {verdict.reason} ({why})"
+            ) from why
         return verdict
 
     def leave(self, error: BaseException) -> None:
@@ -248,15 +293,20 @@ class AgentClient:
             self._note(message)
 
     def wait_for_step(self, step: int, timeout_s: float, *, milestone: bool = False) -> None:
-        """Wait until the checkpoint of `step` is committed, as a milestone if requested. Otherwise raise SaveFailed with the cause.
+        """Wait until the checkpoint of `step` is committed, as a milestone if requested.
+
+        Otherwise raise SaveFailed with the cause.
 
         A long wait is logged. The wait ends if the agent is silent for REPLY_TIMEOUT_S.
         """
         end = self._clock.monotonic() + timeout_s
-        patience = Patience(self, self._clock, f"until the checkpoint of step {step} is durable", timeout_s)
+        patience = Patience(
+            self, self._clock, f"until the checkpoint of step {step} is durable", timeout_s
+        )
         self.poll()
         stored = "last_milestone" if milestone else "last_committed"
-        committed = patience.ask().get(stored)  # a commit from before this connection produces no notification
+        # A commit from before this connection produces no notification.
+        committed = patience.ask().get(stored)
         if self.lost is None and isinstance(committed, int) and committed >= step:
             self._newest[milestone] = max(committed, self._newest.get(milestone, -1))
             return
@@ -266,17 +316,29 @@ class AgentClient:
                 return
             for failure in self.failures:
                 if (failure.step, failure.milestone) == (step, milestone):
-                    raise errors.SaveFailed(f"the checkpoint of step {step} was not saved: {failure.text}")
-            if any((overtaken.step, overtaken.milestone) == (step, milestone) for overtaken in self.superseded):
-                raise errors.SaveFailed(f"the checkpoint of step {step} was overtaken by a newer one before it was durable")
+                    raise errors.SaveFailed(
+                        f"the checkpoint of step {step} was not saved: {failure.text}"
+                    )
+            if any(
+                (overtaken.step, overtaken.milestone) == (step, milestone)
+                for overtaken in self.superseded
+            ):
+                raise errors.SaveFailed(
+                    f"the checkpoint of step {step} was overtaken by a newer one before it was "
+                    "durable"
+                )
             if self.is_silent:
-                raise errors.SaveFailed(f"the checkpoint of step {step} is not known to be durable: {self.lost}")
+                raise errors.SaveFailed(
+                    f"the checkpoint of step {step} is not known to be durable: {self.lost}"
+                )
             refused = self.lost or self._refusal
             if refused:
                 raise errors.SaveFailed(f"the checkpoint of step {step} was not saved: {refused}")
             left = end - self._clock.monotonic()
             if left <= 0:
-                raise errors.SaveFailed(f"the checkpoint of step {step} was not durable after {timeout_s:.0f} s")
+                raise errors.SaveFailed(
+                    f"the checkpoint of step {step} was not durable after {timeout_s:.0f} s"
+                )
             try:
                 message, _ = self._receive(min(left, 1.0))
             except (TimeoutError, AgentLost):
@@ -290,7 +352,9 @@ class AgentClient:
         self.failures = [failure for failure in self.failures if not self._is_retaken(failure)]
 
     def _is_retaken(self, failure: Failed) -> bool:
-        return failure.step == self._retaken_step and not (failure.milestone or failure.poisoned or failure.fenced)
+        return failure.step == self._retaken_step and not (
+            failure.milestone or failure.poisoned or failure.fenced
+        )
 
     def refused(self, error: Exception) -> None:
         """The agent has refused what this rank sent."""
@@ -299,7 +363,10 @@ class AgentClient:
     def give_up(self) -> None:
         """Mark the agent as unresponsive, and stop waiting for it."""
         self.is_silent = True
-        self.lost = f"the node agent does not answer, although it was given {REPLY_TIMEOUT_S:.0f} s (is its process stopped?)"
+        self.lost = (
+            f"the node agent does not answer, although it was given {REPLY_TIMEOUT_S:.0f} s (is "
+            "its process stopped?)"
+        )
 
     def has_committed(self, step: int, milestone: bool) -> bool:
         """Return True if this step or a later one was reported durable."""
@@ -308,10 +375,15 @@ class AgentClient:
     def knows_outcome(self, step: int, milestone: bool) -> bool:
         """Return True if this snapshot was committed, has failed or was superseded."""
         failed = ((one.step, one.milestone) for one in (*self.failures, *self.superseded))
-        return self.has_committed(step, milestone) or (step, milestone) in failed or (step == self._retaken_step and not milestone)
+        return (
+            self.has_committed(step, milestone)
+            or (step, milestone) in failed
+            or (step == self._retaken_step and not milestone)
+        )
 
     def settle(self, last: tuple[int, bool] | None, timeout_s: float, *, aloud: bool) -> None:
-        """At the end of a run: wait for its last snapshot, (step, milestone), then say what was not saved.
+        """At the end of a run: wait for its last snapshot, (step, milestone), then say what was not
+        saved.
 
         Warnings only: the run itself has ended well.
         """
@@ -322,14 +394,22 @@ class AgentClient:
             warnings.warn(f"{error}; older checkpoints are untouched", SaveWarning, stacklevel=4)
         if self.superseded and aloud:
             logger.warning(
-                f"{len(self.superseded)} of the snapshots were never on disk, because a newer one came before they were written: "
-                "raise lose_at_most to take fewer"
+                f"{len(self.superseded)} of the snapshots were never on disk, because a newer one "
+                "came before they were written: raise lose_at_most to take fewer"
             )
         if self.failures and aloud:
-            failed = list(dict.fromkeys(failure.step for failure in self.failures))  # one may have been tried more than once
+            # One may have been tried more than once.
+            failed = list(dict.fromkeys(failure.step for failure in self.failures))
             steps = ", ".join(map(str, failed[:MAX_STEPS_NAMED]))
-            more = f" and {len(failed) - MAX_STEPS_NAMED} more" if len(failed) > MAX_STEPS_NAMED else ""
-            logger.warning(f"checkpoints that were not saved: steps {steps}{more} (first: {self.failures[0].text})")
+            more = (
+                f" and {len(failed) - MAX_STEPS_NAMED} more"
+                if len(failed) > MAX_STEPS_NAMED
+                else ""
+            )
+            logger.warning(
+                f"checkpoints that were not saved: steps {steps}{more} (first: "
+                f"{self.failures[0].text})"
+            )
 
     def hand_off(self) -> AgentClient:
         """Return a client that takes over the connection. This one then counts as closed."""
@@ -378,9 +458,17 @@ class AgentClient:
                     self.poison = message.text
                     self.poisoned_step = message.step
                 return
-            if message.diverged and self.compares_replicas and sum(one.diverged for one in self.failures) == 1:
+            if (
+                message.diverged
+                and self.compares_replicas
+                and sum(one.diverged for one in self.failures) == 1
+            ):
                 return  # likewise. A second one shows that no rollback has followed
-            warnings.warn(f"checkpoint of step {message.step} not saved, training continues: {message.text}", SaveWarning, stacklevel=4)
+            warnings.warn(
+                f"checkpoint of step {message.step} not saved, training continues: {message.text}",
+                SaveWarning,
+                stacklevel=4,
+            )
         elif isinstance(message, Note) and message.name == TURNED_OFF:
             warn_of(str(message.facts["reason"]))
         elif isinstance(message, Note):
@@ -388,15 +476,24 @@ class AgentClient:
         elif isinstance(message, Shortage):
             logger.warning(f"WARNING: {message.text}")
         elif isinstance(message, DamageFound):
-            text = f"a stored checkpoint is damaged, training continues, and the next start skips it: {message.text}"
+            text = (
+                "a stored checkpoint is damaged, training continues, and the next start skips it: "
+                f"{message.text}"
+            )
             warnings.warn(text, CheckpointWarning, stacklevel=4)
         elif isinstance(message, Error):  # unsolicited: a snapshot or journal record was rejected
             self._refusal = f"{message.kind}: {message.text}"
-            warnings.warn(f"the node agent refused what this rank sent, training continues: {self._refusal}", SaveWarning, stacklevel=4)
+            warnings.warn(
+                f"the node agent refused what this rank sent, training continues: {self._refusal}",
+                SaveWarning,
+                stacklevel=4,
+            )
 
 
 def ask_agent(run: tuple[str, str, int] | None, notes: Sequence[Note] = ()) -> StatusReply | None:
-    """Deliver `notes` to the agent of a folder, lineage and first rank. Returns its status, or None if none answers.
+    """Deliver `notes` to the agent of a folder, lineage and first rank.
+
+    Returns its status, or None if none answers.
 
     An observer does not keep the agent alive.
     """
@@ -404,7 +501,15 @@ def ask_agent(run: tuple[str, str, int] | None, notes: Sequence[Note] = ()) -> S
         return None
     hello = Hello(role="observer", pid=os.getpid())
     with contextlib.suppress(*AGENT_ERRORS):
-        client = AgentClient.open(run[0], hello, SystemClock(), start=False, lineage=run[1], first_rank=run[2], timeout_s=STATUS_TIMEOUT_S)
+        client = AgentClient.open(
+            run[0],
+            hello,
+            SystemClock(),
+            start=False,
+            lineage=run[1],
+            first_rank=run[2],
+            timeout_s=STATUS_TIMEOUT_S,
+        )
         with contextlib.closing(client):
             for note in notes:
                 client.send(note)

@@ -30,21 +30,27 @@ class _Choice(NamedTuple):
 
     def is_current(self, local: tuple[SnapshotPart, ...], remote: RemoteSnapshot) -> bool:
         if self.parts and not self.has_copy:  # copies that come or go do not matter then
-            return self.local[:1] == local[:1] and self.originals_version == remote.originals_version
+            return (
+                self.local[:1] == local[:1] and self.originals_version == remote.originals_version
+            )
         return self.local == local and self.version == remote.version
 
 
 class ClusterTable(SlotTable):
-    """This node's slots and the followers' inventories. Without followers it behaves as a `SlotTable`.
+    """This node's slots and the followers' inventories.
 
-    A snapshot is a cut when the part of every node, or a peer's copy of it, is in memory. Holding a cut takes a round trip, and `hold`
-    returns False until all followers have confirmed. The registry keeps the previous cut until the new one is also copied or committed, so
-    there is always one step that all nodes can restore (I15).
+    Without followers it behaves as a `SlotTable`.
+
+    A snapshot is a cut when the part of every node, or a peer's copy of it, is in memory. Holding a
+    cut takes a round trip, and `hold` returns False until all followers have confirmed. The
+    registry keeps the previous cut until the new one is also copied or committed, so there is
+    always one step that all nodes can restore (I15).
 
     Attributes:
         inventories: The last inventory of each follower.
         to_hold: The snapshots that followers must protect.
-        inherited: The generation of a lost coordinator. A copy may stand in for this node's part of its snapshots.
+        inherited: The generation of a lost coordinator. A copy may stand in for this node's part of
+            its snapshots.
     """
 
     def __init__(self, memory: NodeMemory) -> None:
@@ -53,7 +59,8 @@ class ClusterTable(SlotTable):
         self._copied: SnapshotId | None = None
         self.inventories = Inventories()
         self._choices: dict[SnapshotId, _Choice] = {}
-        self._given_up: set[SnapshotId] = set()  # followers keep these until the next generation opens
+        # Followers keep these until the next generation opens.
+        self._given_up: set[SnapshotId] = set()
         self._clocks: dict[bool, list[ClockEntry]] = {}
         self._clocks_of: object = None
         self.to_hold: frozenset[SnapshotId] = frozenset()
@@ -67,41 +74,61 @@ class ClusterTable(SlotTable):
         return bool(self._unconfirmed)
 
     def parts(self, cut: MemoryCut) -> dict[SnapshotPart, str]:
-        """Return parts that make up the snapshot, in rank order, each with its agent. Returns {} if it is incomplete."""
+        """Return parts that make up the snapshot, in rank order, each with its agent.
+
+        Returns {} if it is incomplete.
+        """
         return self._choose(SnapshotId.of(cut)).parts
 
     def cuts(self) -> list[MemoryCut]:
         self.memory.update(self)
         partial = self.partial_cuts()
         own = set(map(SnapshotId.of, partial))
-        self._choices = {snapshot: self._choose(snapshot) for snapshot in own | self.inventories.snapshots.keys()}
+        self._choices = {
+            snapshot: self._choose(snapshot) for snapshot in own | self.inventories.snapshots.keys()
+        }
         found = [cut for cut in partial if self.parts(cut)]
 
         # In a rescue, other nodes may have stood in for all ranks of this one.
         self._given_up &= self.inventories.snapshots.keys()
         for snapshot, choice in self._choices.items():
             is_remote = snapshot not in own and snapshot not in self._given_up
-            if is_remote and choice.parts and (not choice.has_copy or snapshot.generation == self.inherited):
+            if (
+                is_remote
+                and choice.parts
+                and (not choice.has_copy or snapshot.generation == self.inherited)
+            ):
                 found.append(snapshot.cut(()))
         return sorted(found, key=SnapshotId.of, reverse=True)
 
-    def copy_orders(self, cut: MemoryCut, bytes_per_s: float, avoided: Callable[[], Collection[int]]) -> list[tuple[str, CopyPart]]:
-        """Return the orders, each with its agent, that give every part of a cut a copy. They are returned once per cut."""
+    def copy_orders(
+        self, cut: MemoryCut, bytes_per_s: float, avoided: Callable[[], Collection[int]]
+    ) -> list[tuple[str, CopyPart]]:
+        """Return the orders, each with its agent, that give every part of a cut a copy.
+
+        They are returned once per cut.
+        """
         snapshot = SnapshotId.of(cut)
         if snapshot == self._copied or not self.needs_copies(cut):
             return []
         self._copied, agents = snapshot, self.parts(cut)
-        return Directory(tuple(agents)).copy_orders(snapshot, tuple(agents.values()), bytes_per_s, avoided())
+        return Directory(tuple(agents)).copy_orders(
+            snapshot, tuple(agents.values()), bytes_per_s, avoided()
+        )
 
     def needs_copies(self, cut: MemoryCut) -> bool:
-        """Return True if a cut spans several nodes, none of which is lost, and some have not finished their copy."""
+        """Return True if a cut spans several nodes, none of which is lost, and some have not
+        finished their copy.
+        """
         snapshot = SnapshotId.of(cut)
         remote, choice = self._remote(snapshot), self._choose(snapshot)
         is_done = (self.memory.is_copy_done(snapshot) or not cut.slots) and not remote.num_copying
         return len(choice.parts) > 1 and not is_done and not choice.has_copy
 
     def clock(self, *, of_copies: bool = False) -> list[ClockEntry]:
-        """Return the generation and step of each rank's newest snapshot, or of its newest copy on a peer."""
+        """Return the generation and step of each rank's newest snapshot, or of its newest copy on a
+        peer.
+        """
         local = {snapshot: self.memory.parts(snapshot) for snapshot in self.memory.update(self)}
         if self._clocks_of != (local, self.inventories.parts_version):
             self._clocks_of = (local, self.inventories.parts_version)
@@ -125,7 +152,9 @@ class ClusterTable(SlotTable):
         for snapshot, remote in self.inventories.snapshots.items():
             if (snapshot.generation, snapshot.step) == (generation, step) and snapshot.at_boundary:
                 present.update(*(parts[0].ranks for parts in remote.parts.values()))
-        return [rank for rank in super().missing(generation, step, world_size) if rank not in present]
+        return [
+            rank for rank in super().missing(generation, step, world_size) if rank not in present
+        ]
 
     def hold(self, cut: MemoryCut) -> bool:
         if not super().hold(cut):
@@ -139,7 +168,9 @@ class ClusterTable(SlotTable):
 
     def discard_after(self, step: int) -> None:
         super().discard_after(step)
-        self._given_up.update(snapshot for snapshot in self.inventories.snapshots if snapshot.step > step)
+        self._given_up.update(
+            snapshot for snapshot in self.inventories.snapshots if snapshot.step > step
+        )
 
     def sweep(self, needed: Collection[MemoryCut], world_size: int) -> None:
         """Also withdraw the holds that were not requested again since the last call."""
@@ -156,7 +187,10 @@ class ClusterTable(SlotTable):
         return self.inventories.snapshots.get(snapshot) or RemoteSnapshot()
 
     def _choose(self, snapshot: SnapshotId) -> _Choice:
-        """Choose the parts of a snapshot. That visits every node, so it is done only if they may be complete and have changed."""
+        """Choose the parts of a snapshot.
+
+        That visits every node, so it is done only if they may be complete and have changed.
+        """
         local, remote = self.memory.parts(snapshot), self._remote(snapshot)
         known = self._choices.get(snapshot)
         if known is not None and known.is_current(local, remote):
@@ -166,6 +200,12 @@ class ClusterTable(SlotTable):
             found = dict.fromkeys(local, LOCAL)
             found |= {part: agent for agent, of_node in remote.parts.items() for part in of_node}
             parts = {part: found[part] for part in complete_set(found, snapshot.world_size)}
-        choice = _Choice(parts, any(part.is_copy for part in parts), local, remote.originals_version, remote.version)
+        choice = _Choice(
+            parts,
+            any(part.is_copy for part in parts),
+            local,
+            remote.originals_version,
+            remote.version,
+        )
         self._choices[snapshot] = choice
         return choice

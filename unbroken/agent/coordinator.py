@@ -1,7 +1,10 @@
-"""The agent on the node of rank 0. It chooses the restore step, writes the journal and commits checkpoints.
+"""The agent on the node of rank 0.
 
-Each node writes its own share of a checkpoint, but only this agent writes the log. The event loop does short disk work only. A second
-thread persists snapshots. On a single node it is the only agent.
+It chooses the restore step, writes the journal and commits checkpoints.
+
+Each node writes its own share of a checkpoint, but only this agent writes the log. The event loop
+does short disk work only. A second thread persists snapshots. On a single node it is the only
+agent.
 """
 
 from __future__ import annotations
@@ -66,7 +69,9 @@ class Coordinator(NodeAgent):
         self._watchdog = Watchdog(self._registry, folder, clock)
         self._followers = Followers(server, self._registry, clock)
         self._registry.has_workers = lambda: self._num_workers() > 0
-        self._judge = HangJudge(clock, lambda: itertools.chain([self._watchdog.stall], self._followers.stalls))
+        self._judge = HangJudge(
+            clock, lambda: itertools.chain([self._watchdog.stall], self._followers.stalls)
+        )
         self._arbiter = RetryArbiter(server, self._followers, self._registry, clock)
         self._tasks = BackgroundTasks(server, clock, self._refusal)
         self._starts = StartHandler(folder, self._registry, self._tasks, say)
@@ -75,7 +80,8 @@ class Coordinator(NodeAgent):
         self._notes: deque[m.Note] = deque(maxlen=MAX_NOTES)
         self._failures: deque[str] = deque(maxlen=MAX_FAILURES)
         self._outcomes: deque[Outcome] = deque()
-        self._absent: dict[int, str] = {}  # the first remote rank that has left: later snapshots cannot become complete
+        # The first remote rank that has left: later snapshots cannot become complete.
+        self._absent: dict[int, str] = {}
         self._retained: set[str] = set()
         self._retained_by: Client | None = None
         self._clocks: dict[str, list[ClockEntry]] = {}
@@ -111,10 +117,16 @@ class Coordinator(NodeAgent):
             self._registry.write_events([found.event(self._registry.last_applied or 0)])
             self._tell(m.DamageFound(text=str(found)[:MAX_FAILURE_CHARS]))
         self._registry.sync_if_due()
-        self._registry.end_restart(only_if_late=bool(self._server.keepers) and self._ending_since is None)
+        self._registry.end_restart(
+            only_if_late=bool(self._server.keepers) and self._ending_since is None
+        )
         self._arbiter.turn()
         facts = self._registry.facts()
-        self._diagnosis.call(lambda: self._judge.look(facts["last_applied"] if facts["last_applied"] != facts["base"] else None))
+        self._diagnosis.call(
+            lambda: self._judge.look(
+                facts["last_applied"] if facts["last_applied"] != facts["base"] else None
+            )
+        )
         self._watchdog.obey(self._judge.alarm, is_default=True)
         self._followers.publish(self._judge)
         self._review_shortages()
@@ -127,7 +139,10 @@ class Coordinator(NodeAgent):
             self._shortages.pop("disk", None)
             return
         which = "the newest checkpoint is" if kept == 1 else f"the newest {kept} checkpoints are"
-        text = f"the disk is nearly full, so only {which} kept, besides milestones. Memory snapshots are not affected"
+        text = (
+            f"the disk is nearly full, so only {which} kept, besides milestones. Memory snapshots "
+            "are not affected"
+        )
         if "disk" not in self._shortages:
             say(text)
             self._server.tell(m.Shortage(text=text), rank=0)
@@ -145,7 +160,8 @@ class Coordinator(NodeAgent):
         super()._need_slots(client, message)
         if any(slot.is_on_disk for slot in self._table.slots_of(client.rank)):
             self._shortages["memory"] = (
-                "host memory is short, so snapshots are staged on disk. A lost node goes back to the newest checkpoint"
+                "host memory is short, so snapshots are staged on disk. A lost node goes back to "
+                "the newest checkpoint"
             )
         else:
             self._shortages.pop("memory", None)
@@ -156,15 +172,24 @@ class Coordinator(NodeAgent):
         self._registry.settle()
 
     def _node_facts(self) -> dict[str, Any]:
-        if (now_s := self._clock.monotonic()) >= self._clocks_due_s:  # this visits every rank, so not at every step
+        # This visits every rank, so not at every step.
+        if (now_s := self._clock.monotonic()) >= self._clocks_due_s:
             clock = self._registry.table.clock
             self._clocks_due_s = now_s + self._followers.heartbeat_s
-            self._clocks = {"memory": clock()[:MAX_CLOCK_ENTRIES], "peer": clock(of_copies=True)[:MAX_CLOCK_ENTRIES]}
+            self._clocks = {
+                "memory": clock()[:MAX_CLOCK_ENTRIES],
+                "peer": clock(of_copies=True)[:MAX_CLOCK_ENTRIES],
+            }
         nodes = self._followers.nodes
         shown = nodes[: MAX_HOSTS_SHOWN - 1]
         hosts = [hostname(), *(node.host for node in shown)]
         names = [own_node_name(), *(node.name or node.host for node in shown)]
-        facts = {"workers": self._num_workers(), "nodes": 1 + len(nodes), "hosts": hosts, "clocks": self._clocks}
+        facts = {
+            "workers": self._num_workers(),
+            "nodes": 1 + len(nodes),
+            "hosts": hosts,
+            "clocks": self._clocks,
+        }
         if names != hosts:
             facts["node_names"] = names
         return facts
@@ -191,7 +216,9 @@ class Coordinator(NodeAgent):
             elif isinstance(message, m.Refuse):
                 self._arbiter.refuse(message)
             else:
-                self._hear_events([record for record in message.records if isinstance(record, EventRecord)])
+                self._hear_events(
+                    [record for record in message.records if isinstance(record, EventRecord)]
+                )
         if is_announced:
             gone = self._absent | gone
         self._settle(gone)
@@ -208,7 +235,9 @@ class Coordinator(NodeAgent):
             elif event.name == LAG:
                 self._registry.lags.note(event.facts, self._registry.generation)
             else:  # the follower's monotonic clock means nothing here
-                self._registry.write_events([structs.replace(event, at=dict.fromkeys(event.at, self._clock.monotonic()))])
+                self._registry.write_events(
+                    [structs.replace(event, at=dict.fromkeys(event.at, self._clock.monotonic()))]
+                )
 
     def _announce(self, ready: m.Ready) -> None:
         self._registry.announce(ready)
@@ -222,7 +251,11 @@ class Coordinator(NodeAgent):
         if self._followers.has_input:
             return 0.0
         patience_s = super()._patience_s()
-        return min(patience_s, SHORT_TICK_S) if self._tasks.is_under_way or self._arbiter.is_open else patience_s
+        return (
+            min(patience_s, SHORT_TICK_S)
+            if self._tasks.is_under_way or self._arbiter.is_open
+            else patience_s
+        )
 
     def _is_persisting(self) -> bool:
         self._registry.settle()
@@ -234,13 +267,17 @@ class Coordinator(NodeAgent):
 
     def _close(self) -> int:
         self._copier.stop(SHORT_TICK_S)
-        self._registry.write_events([_event(note, self._registry.last_applied or 0) for note in self._notes])
+        self._registry.write_events(
+            [_event(note, self._registry.last_applied or 0) for note in self._notes]
+        )
         self._scrub.stop()
         is_durable = self._registry.stop()
         self._followers.close()
         self._server.close()
         self._folder.close()
-        say("ended" if is_durable else "exiting, although a snapshot could not be committed in time")
+        say(
+            "ended" if is_durable else "exiting, although a snapshot could not be committed in time"
+        )
         return 0 if is_durable else 1
 
     def _drained(self, outcome: Outcome) -> None:
@@ -335,8 +372,12 @@ class Coordinator(NodeAgent):
             return
         if note.name == GAVE_UP.name:
             self._registry.end_restart()
-        if note.name == GAVE_UP.name and self._registry.last_applied is not None:  # no generation follows, and `status` may be next
-            self._registry.write_events([_event(one, self._registry.last_applied) for one in (*self._notes, note)], at_once=True)
+        # No generation follows, and `status` may be next.
+        if note.name == GAVE_UP.name and self._registry.last_applied is not None:
+            self._registry.write_events(
+                [_event(one, self._registry.last_applied) for one in (*self._notes, note)],
+                at_once=True,
+            )
             self._notes.clear()
             return
         if note.name != HEALTH.name or self._server.worker(0) is None:
@@ -349,15 +390,22 @@ class Coordinator(NodeAgent):
         if message.ends and client.rank >= 0 and self._registry.phase == "idle":
             self._copier.finish()
         facts = {"pid": os.getpid(), "directory": self._directory, "failures": list(self._failures)}
-        facts["members"] = heapq.nsmallest(MAX_MEMBERS_SHOWN, [*self._server.ranks, *self._followers.ranks])
+        facts["members"] = heapq.nsmallest(
+            MAX_MEMBERS_SHOWN, [*self._server.ranks, *self._followers.ranks]
+        )
         facts["workers"] = self._num_workers()
-        facts |= self._troubles() | {"is_busy": self._tasks.is_under_way or self._registry.persisting is not None}
+        facts |= self._troubles() | {
+            "is_busy": self._tasks.is_under_way or self._registry.persisting is not None
+        }
         facts["rank_times"] = self._watchdog.rank_times()
         facts["copies_from"] = self._memory.copies_from
         client.send(
             m.StatusReply(
                 phase=self._registry.phase,
-                facts=facts | {"hang": self._watchdog.facts, "copy": self._copier.facts()} | self._registry.facts() | self._judge.facts(),
+                facts=facts
+                | {"hang": self._watchdog.facts, "copy": self._copier.facts()}
+                | self._registry.facts()
+                | self._judge.facts(),
             )
         )
 
@@ -369,7 +417,10 @@ class Coordinator(NodeAgent):
 
     def _current(self, generation: int) -> None:
         if generation != self._registry.generation:
-            raise Fenced(f"generation {generation} is not the current one ({self._registry.generation}): end this process")
+            raise Fenced(
+                f"generation {generation} is not the current one ({self._registry.generation}): "
+                "end this process"
+            )
 
 
 def only_rank_0(client: Client) -> None:

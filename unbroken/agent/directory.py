@@ -1,7 +1,10 @@
-"""Tell each node about only those parts of a snapshot that it needs. The list of all parts would cost n² bytes for n nodes.
+"""Tell each node about only those parts of a snapshot that it needs.
 
-To compare replicas, or to choose what to copy, a node needs each distinct layout, and must know whether a second node has it. Two
-*representatives* per layout are enough for that. To write its share, it needs the nodes that store shards of the same tensors.
+The list of all parts would cost n² bytes for n nodes.
+
+To compare replicas, or to choose what to copy, a node needs each distinct layout, and must know
+whether a second node has it. Two *representatives* per layout are enough for that. To write its
+share, it needs the nodes that store shards of the same tensors.
 """
 
 from __future__ import annotations
@@ -17,7 +20,9 @@ from unbroken.core.messages import SnapshotPart
 from unbroken.snapshot.slot_table import SnapshotId
 
 NODES_PER_GROUP = 256
-"""Each group of nodes has representatives of its own, because all its nodes ask them for a new layout."""
+"""Each group of nodes has representatives of its own, because all its nodes ask them for a new
+layout.
+"""
 
 
 class Directory:
@@ -33,13 +38,20 @@ class Directory:
         self._groups: dict[int, tuple[SnapshotPart, ...]] = {}
 
     def representatives(self, node: int) -> tuple[SnapshotPart, ...]:
-        """Return the representatives for a node. A position has the same layout in every node's list, so fingerprints are comparable."""
+        """Return the representatives for a node.
+
+        A position has the same layout in every node's list, so fingerprints are comparable.
+        """
         if self._is_whole:
             return self._parts
         group = node // NODES_PER_GROUP
         if group not in self._groups:
             first = group * NODES_PER_GROUP
-            self._groups[group] = tuple(part for alike in self._alike for part in _pair(alike, first * len(alike) // len(self._parts)))
+            self._groups[group] = tuple(
+                part
+                for alike in self._alike
+                for part in _pair(alike, first * len(alike) // len(self._parts))
+            )
         return self._groups[group]
 
     def tasks(self, request: Prepare | Write, snapshot: SnapshotId) -> list[Task]:
@@ -54,10 +66,20 @@ class Directory:
         return tasks
 
     def copy_orders(
-        self, snapshot: SnapshotId, agents: Sequence[str], bytes_per_s: float, avoided: Collection[int]
+        self,
+        snapshot: SnapshotId,
+        agents: Sequence[str],
+        bytes_per_s: float,
+        avoided: Collection[int],
     ) -> list[tuple[str, CopyPart]]:
-        """Return orders, each with its agent, that give every part a copy. `agents` hold the parts. For `avoided`, see `divert`."""
-        orders = [(agents[node], CopyPart(snapshot, self._parts, source, bytes_per_s)) for node, source in pair_up(self._parts).items()]
+        """Return orders, each with its agent, that give every part a copy.
+
+        `agents` hold the parts. For `avoided`, see `divert`.
+        """
+        orders = [
+            (agents[node], CopyPart(snapshot, self._parts, source, bytes_per_s))
+            for node, source in pair_up(self._parts).items()
+        ]
         orders = divert(orders, avoided)
         if self._is_whole:
             return orders
@@ -66,23 +88,39 @@ class Directory:
 
     def _narrow(self, order: CopyPart, target: int) -> CopyPart:
         parts = self.representatives(target)
-        # The node finds its own part by the first match, so it does no harm if one of these is a representative too.
-        return replace(order, parts=parts, ends=(self._parts[order.source], self._parts[target]), source=len(parts))
+        # The node finds its own part by the first match, so it does no harm if one of these is a
+        # representative too.
+        return replace(
+            order,
+            parts=parts,
+            ends=(self._parts[order.source], self._parts[target]),
+            source=len(parts),
+        )
 
 
 def _pair(alike: list[SnapshotPart], start: int) -> list[SnapshotPart]:
-    """Choose two parts, in different failure domains if there are any. Then one is outside the domain of any node that is copied."""
+    """Choose two parts, in different failure domains if there are any.
+
+    Then one is outside the domain of any node that is copied.
+    """
     if len(alike) <= 2:
         return alike
     others = (alike[(start + step) % len(alike)] for step in range(1, len(alike)))
     following = alike[(start + 1) % len(alike)]
-    return [alike[start], next((part for part in others if part.domain != alike[start].domain), following)]
+    return [
+        alike[start],
+        next((part for part in others if part.domain != alike[start].domain), following),
+    ]
 
 
 def _neighbours(placement: bytes) -> dict[int, set[int]]:
-    """Return, for each node that stores anything, the nodes that store parts of the same tensors."""
+    """Return, for each node that stores anything, the nodes that store parts of the
+    same tensors.
+    """
     found: dict[int, set[int]] = {}
-    for nodes in {frozenset(shard.node for shard in layout) for layout in Placement.decode(placement).layouts}:
+    for nodes in {
+        frozenset(shard.node for shard in layout) for layout in Placement.decode(placement).layouts
+    }:
         for node in nodes:
             found.setdefault(node, set()).update(nodes)
     return found

@@ -21,7 +21,10 @@ BALLAST_BYTES = 64 << 10
 
 
 def usable_bytes(directory: str) -> float:
-    """Return the free space beyond the margin. It is infinite in a bucket, and on a file system that reports no size."""
+    """Return the free space beyond the margin.
+
+    It is infinite in a bucket, and on a file system that reports no size.
+    """
     try:
         disk = os.statvfs(directory)
     except OSError:
@@ -29,9 +32,12 @@ def usable_bytes(directory: str) -> float:
     if not disk.f_blocks:
         return float("inf")
     free_blocks = disk.f_bavail
-    if not os.geteuid():  # root may use the reserved blocks, except those that ext4 keeps for itself
+    # Root may use the reserved blocks, except those that ext4 keeps for itself.
+    if not os.geteuid():
         free_blocks = max(free_blocks, disk.f_bfree - _EXT4_OWN_BLOCKS)
-    return free_blocks * disk.f_frsize - min(MAX_MARGIN_BYTES, MARGIN_SHARE * disk.f_blocks * disk.f_frsize)
+    return free_blocks * disk.f_frsize - min(
+        MAX_MARGIN_BYTES, MARGIN_SHARE * disk.f_blocks * disk.f_frsize
+    )
 
 
 class DiskSpace:
@@ -49,15 +55,21 @@ class DiskSpace:
         self._ballast: int | None = None
 
     def committed(self, step: int, packs: Mapping[str, int]) -> None:
-        """Learn what a checkpoint takes, from the sizes of the packs that its generation has written for it."""
+        """Learn what a checkpoint takes, from the sizes of the packs that its generation has
+        written for it.
+        """
         if step:  # step 0 also has the frozen weights, which are written once
-            self._written_bytes.append(sum(size for path, size in packs.items() if path not in self._packs))
+            self._written_bytes.append(
+                sum(size for path, size in packs.items() if path not in self._packs)
+            )
         self._packs = packs
         self._take_ballast()
 
     def is_short(self) -> bool:
         """Return True if the next checkpoints may not fit."""
-        return self.is_over_quota or usable_bytes(self._directory) < RESERVED_CHECKPOINTS * max(self._written_bytes)
+        return self.is_over_quota or usable_bytes(self._directory) < RESERVED_CHECKPOINTS * max(
+            self._written_bytes
+        )
 
     def is_full(self) -> bool:
         """Return True if only the margin is left."""
@@ -72,6 +84,9 @@ class DiskSpace:
 
     def _take_ballast(self) -> None:
         if self._ballast is None:
-            with contextlib.suppress(OSError, AttributeError):  # NFS and buckets have no files without a name
-                self._ballast = os.open(self._directory, os.O_TMPFILE | os.O_WRONLY | os.O_CLOEXEC, 0o600)
+            # NFS and buckets have no files without a name.
+            with contextlib.suppress(OSError, AttributeError):
+                self._ballast = os.open(
+                    self._directory, os.O_TMPFILE | os.O_WRONLY | os.O_CLOEXEC, 0o600
+                )
                 os.posix_fallocate(self._ballast, 0, BALLAST_BYTES)

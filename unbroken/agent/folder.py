@@ -1,4 +1,6 @@
-"""The coordinator's access to one lineage of a run folder: lease, repository and the startup protocol (Begin, Bad, Opened)."""
+"""The coordinator's access to one lineage of a run folder: lease, repository and the startup
+protocol (Begin, Bad, Opened).
+"""
 
 from __future__ import annotations
 
@@ -52,8 +54,12 @@ def not_used(commits: Sequence[CommitEntry]) -> str:
 
 
 def told_of_loss(choice: Choice, state: LogState | None, at_most: int | None) -> list[str]:
-    """Return a note if the run resumes from a quantised checkpoint, or skips a newer one because it is quantised."""
-    loss = choice.commit.loss if choice.commit is not None and not is_exact(choice.commit) else UNSET
+    """Return a note if the run resumes from a quantised checkpoint, or skips a newer one because it
+    is quantised.
+    """
+    loss = (
+        choice.commit.loss if choice.commit is not None and not is_exact(choice.commit) else UNSET
+    )
     if isinstance(loss, Loss):
         return [f"step {choice.step} is quantised: {in_words(loss)}; what follows is not exact"]
     commits = () if state is None else visible(state, lossy=True)
@@ -73,7 +79,9 @@ class _Start:
 class RunFolder:
     """One lineage of a run folder. Nothing is created in it before a start needs it."""
 
-    def __init__(self, directory: str, clock: Clock, nonces: Nonces, lineage: str = paths.MAIN) -> None:
+    def __init__(
+        self, directory: str, clock: Clock, nonces: Nonces, lineage: str = paths.MAIN
+    ) -> None:
         self.directory = directory
         self.lineage = lineage
         self.clock = clock
@@ -92,7 +100,9 @@ class RunFolder:
         self.remover = Remover()
         self.space = DiskSpace(directory)
         self.num_kept: int | None = None
-        """How many of the newest checkpoints are left, while that is fewer than the rules ask for."""
+        """How many of the newest checkpoints are left, while that is fewer than the rules
+        ask for.
+        """
         self.is_after_outage = False
         self._turn = threading.Lock()
         self._is_starting = False
@@ -109,10 +119,19 @@ class RunFolder:
         return self._repository is not None
 
     def changed(self) -> bool:
-        """Return True, and forget the run, if it was removed, replaced or reverted to an earlier copy since it was opened."""
-        if self._repository is None or (self._read_facts() == self._facts_raw and self._repository.is_there() and not self.is_taken_over):
+        """Return True, and forget the run, if it was removed, replaced or reverted to an earlier
+        copy since it was opened.
+        """
+        if self._repository is None or (
+            self._read_facts() == self._facts_raw
+            and self._repository.is_there()
+            and not self.is_taken_over
+        ):
             return False
-        self._news.append("the folder was removed, replaced or reverted to an earlier copy, so its memory snapshots are discarded")
+        self._news.append(
+            "the folder was removed, replaced or reverted to an earlier copy, so its memory "
+            "snapshots are discarded"
+        )
         self._forget()
         return True
 
@@ -129,28 +148,51 @@ class RunFolder:
         self.close(wait_s=0)
 
     def looks_at_copy(self, request: Begin) -> bool:
-        """Return True if startup should check `copy_to`. If the run is already open here, the folder has its newest checkpoint."""
-        return request.from_copy and bool(request.rules.copy_to) and request.resume != "never" and self._repository is None
+        """Return True if startup should check `copy_to`.
+
+        If the run is already open here, the folder has its newest checkpoint.
+        """
+        return (
+            request.from_copy
+            and bool(request.rules.copy_to)
+            and request.resume != "never"
+            and self._repository is None
+        )
 
     def tell(self, notes: Sequence[str], lacking: str = "") -> None:
-        """Record the result of checking `copy_to`: `notes` for the next plan, `lacking` for a NoCheckpoint error."""
-        self._news += [*self._notes, *notes]  # of the lease, too, which may have been taken over for this
+        """Record the result of checking `copy_to`: `notes` for the next plan, `lacking` for a
+        NoCheckpoint error.
+        """
+        # Of the lease, too, which may have been taken over for this.
+        self._news += [*self._notes, *notes]
         self._lacking = lacking
 
-    def begin(self, request: Begin, memory: Sequence[MemoryCut], *, witnessed: bool, last_applied: int | None) -> Plan:
-        """Choose where to start. Takes the lease; raises what the store raises, NoCheckpoint or Refused.
+    def begin(
+        self,
+        request: Begin,
+        memory: Sequence[MemoryCut],
+        *,
+        witnessed: bool,
+        last_applied: int | None,
+    ) -> Plan:
+        """Choose where to start.
 
-        `last_applied` is the newest step of the generation that ended, None if this agent did not see it.
+        Takes the lease; raises what the store raises, NoCheckpoint or Refused.
+
+        `last_applied` is the newest step of the generation that ended, None if this agent did not
+        see it.
         """
         self.rules = request.rules
         if request.world_size < 1:
             raise ValueError(f"world_size {request.world_size}: must be at least 1")
         with self._turn:
-            self._is_starting = True  # nothing is withdrawn until `opened`: it may be what this start loads (I2)
+            # Nothing is withdrawn until `opened`: it may be what this start loads (I2).
+            self._is_starting = True
         self._start, self._notes, self._news = None, self._news, []
         exists = self._open()
         if not exists:
-            self._choose(request, memory, witnessed, {}, 0)  # a start that is refused must not create the lease
+            # A start that is refused must not create the lease.
+            self._choose(request, memory, witnessed, {}, 0)
             self.take_lease()
             self._open()  # another process may have created the run before we had the lease
         last_step = self._last_step_on_disk() if last_applied is None else last_applied
@@ -159,15 +201,30 @@ class RunFolder:
         self._start = _Start(request=request, choice=choice, plan=plan, witnessed=witnessed)
         return plan
 
-    def bad(self, message: Bad, memory: Sequence[MemoryCut], *, note: str = "", is_repaired: bool = False) -> Plan:
-        """The planned source did not verify: condemn it if it was read from disk, and choose again; the same plan if it is repaired."""
+    def bad(
+        self,
+        message: Bad,
+        memory: Sequence[MemoryCut],
+        *,
+        note: str = "",
+        is_repaired: bool = False,
+    ) -> Plan:
+        """The planned source did not verify: condemn it if it was read from disk, and choose again;
+        the same plan if it is repaired.
+        """
         start = self._started()
         if is_repaired:
             start.plan = msgspec.structs.replace(start.plan, notes=(*start.plan.notes, note))
             return start.plan
         self._notes += [note] * bool(note)
-        if (message.step, message.stored_generation) != (start.choice.step, start.choice.generation):
-            raise UnbrokenError(f"step {message.step} was reported bad, but step {start.choice.step} was planned: start the job again")
+        if (message.step, message.stored_generation) != (
+            start.choice.step,
+            start.choice.generation,
+        ):
+            raise UnbrokenError(
+                f"step {message.step} was reported bad, but step {start.choice.step} was planned: "
+                "start the job again"
+            )
         start.exclude[start.choice.key] = message.reason[:MAX_NOTE_CHARS]
         if start.choice.commit is not None and not message.is_unreadable:
             self._condemn(start.choice, message)
@@ -176,13 +233,20 @@ class RunFolder:
     def replan(self, memory: Sequence[MemoryCut]) -> Plan:
         """Choose again, now that the candidates have changed."""
         start = self._started()
-        start.choice = self._choose(start.request, memory, start.witnessed, start.exclude, start.plan.last_step)
+        start.choice = self._choose(
+            start.request, memory, start.witnessed, start.exclude, start.plan.last_step
+        )
         start.plan = self._plan(start.request, start.choice, start.plan.last_step)
         return start.plan
 
     def take_over_journal(self) -> LiveJournal:
-        """Continue the newest generation's journal, which another agent has written. Raises Damaged or StoreError if that is impossible."""
-        newest = max(self.repository.log.state.generations, key=lambda generation: generation.number)
+        """Continue the newest generation's journal, which another agent has written.
+
+        Raises Damaged or StoreError if that is impossible.
+        """
+        newest = max(
+            self.repository.log.state.generations, key=lambda generation: generation.number
+        )
         return LiveJournal.taken_over(self.repository.tier, self.lineage, newest)
 
     def planned(self) -> Choice | None:
@@ -190,11 +254,16 @@ class RunFolder:
         return self._start.choice if self._start is not None else None
 
     def opened(self, message: Opened) -> LiveJournal:
-        """Every rank stands at the planned step: write run.json if the run is new, then the generation entry, then begin its journal."""
+        """Every rank stands at the planned step: write run.json if the run is new, then the
+        generation entry, then begin its journal.
+        """
         start = self._started()
         plan, choice = start.plan, start.choice
         if (message.generation, message.step) != (plan.generation, plan.step):
-            raise UnbrokenError(f"generation {message.generation} opened at {message.step}; planned was {plan.generation} at {plan.step}")
+            raise UnbrokenError(
+                f"generation {message.generation} opened at {message.step}; planned was "
+                f"{plan.generation} at {plan.step}"
+            )
         if self._repository is None:
             options = plan.options | ({"started_from": message.origin} if message.origin else {})
             facts = RunFacts(run_id=plan.run_id, created=self.clock.utc(), options=options)
@@ -204,8 +273,8 @@ class RunFolder:
             created_from = plan.options.get("started_from", {}).get("source", "nothing")
             now = message.origin.get("source", "nothing")
             raise Refused(
-                f"this run was created with another start_from: start_from={created_from} then, {now} now (or another step "
-                "of it). Pass the original value, or use a new folder"
+                f"this run was created with another start_from: start_from={created_from} then, "
+                f"{now} now (or another step of it). Pass the original value, or use a new folder"
             )
         self._sync_journal()
         journal = Committer(self._repository, self.writer, self.clock).begin(
@@ -221,25 +290,42 @@ class RunFolder:
         )
         entry = journal.generation
         if entry.number != plan.generation:
-            raise Refused(f"generation {plan.generation} was planned but {entry.number} opened: another process wrote to {self.directory}")
+            raise Refused(
+                f"generation {plan.generation} was planned but {entry.number} opened: another "
+                f"process wrote to {self.directory}"
+            )
         self._start = None
         self._is_starting = False
         self._live_journal = journal
         return journal
 
     def withdraw(self, repository: Repository) -> None:
-        """Withdraw old checkpoints, and leave their files to `remover`. Called in the persist thread, and skipped during startup."""
+        """Withdraw old checkpoints, and leave their files to `remover`.
+
+        Called in the persist thread, and skipped during startup.
+        """
         with self._turn:
             if not self._is_starting:
-                self.remover.expect(repository.withdraw(self._keep(repository), writer=self.writer, clock=self.clock))
+                self.remover.expect(
+                    repository.withdraw(
+                        self._keep(repository), writer=self.writer, clock=self.clock
+                    )
+                )
 
     def make_room(self) -> None:
-        """Delete recent checkpoints, oldest first, while the disk is short. Call in the persist thread, between two saves.
+        """Delete recent checkpoints, oldest first, while the disk is short.
 
-        The newest stays, and so does each that another rule than `keep` retains. Raises OSError or UnbrokenError.
+        Call in the persist thread, between two saves.
+
+        The newest stays, and so does each that another rule than `keep` retains. Raises OSError or
+        UnbrokenError.
         """
         repository = self._repository
-        if repository is None or self._live_journal is None or (self.num_kept is None and not self.space.is_short()):
+        if (
+            repository is None
+            or self._live_journal is None
+            or (self.num_kept is None and not self.space.is_short())
+        ):
             return
         keep = self._keep(repository)
         num_stored = min(keep.newest, len(repository.visible()))
@@ -251,18 +337,32 @@ class RunFolder:
                 if self._is_starting or not self.space.is_short():
                     return
                 self.space.drop_ballast()
-                self.remover.expect(repository.withdraw(msgspec.structs.replace(keep, newest=newest), writer=self.writer, clock=self.clock))
-            self.remover.start(lambda error: None)  # the collection after the next commit tries again, and reports it
+                self.remover.expect(
+                    repository.withdraw(
+                        msgspec.structs.replace(keep, newest=newest),
+                        writer=self.writer,
+                        clock=self.clock,
+                    )
+                )
+            # The collection after the next commit tries again, and reports it.
+            self.remover.start(lambda error: None)
             self.num_kept = newest
         self.remover.wait(REMOVAL_WAIT_S)
         self.space.is_over_quota = False
 
     def keep_stacks(self, step: int, generation: int, text: str) -> str:
-        """Save a hang's stack dump, delete the oldest dumps, and return the path. The library never reads these files."""
+        """Save a hang's stack dump, delete the oldest dumps, and return the path.
+
+        The library never reads these files.
+        """
         taken = self._tier.list(paths.HANGS)
-        for path in [path for path in taken if paths.is_stacks(path)][: max(0, len(taken) - MAX_HANG_FILES + 1)]:
+        for path in [path for path in taken if paths.is_stacks(path)][
+            : max(0, len(taken) - MAX_HANG_FILES + 1)
+        ]:
             self._tier.delete(path)
-        number = next(n for n in itertools.count() if paths.stacks(step, generation, n) not in taken)
+        number = next(
+            n for n in itertools.count() if paths.stacks(step, generation, n) not in taken
+        )
         path = paths.stacks(step, generation, number)
         self._tier.create(path, [text.encode(errors="replace")])
         return os.path.join(self.directory, path)
@@ -282,9 +382,12 @@ class RunFolder:
         return self.rules.keep or born_with(repository.facts)
 
     def _sync_journal(self) -> None:
-        """Flush the previous journal, because the next generation entry anchors only the lines that are on disk."""
+        """Flush the previous journal, because the next generation entry anchors only the lines that
+        are on disk.
+        """
         if self._live_journal is not None:
-            with suppress(OSError, UnbrokenError):  # startup does not need it; the persist thread retries and reports errors
+            # Startup does not need it; the persist thread retries and reports errors.
+            with suppress(OSError, UnbrokenError):
                 self._live_journal.sync()
 
     def _started(self) -> _Start:
@@ -302,10 +405,14 @@ class RunFolder:
         with naming(self.directory):
             if not Repository.exists(self._tier):
                 if self.lineage != paths.MAIN:
-                    raise NoCheckpoint(f"no run here, so no lineage {self.lineage!r}: is this the right folder, and is it mounted?")
+                    raise NoCheckpoint(
+                        f"no run here, so no lineage {self.lineage!r}: is this the right folder, "
+                        "and is it mounted?"
+                    )
                 return False
             if self._repository is None and self.lineage != paths.MAIN:
-                Repository.open(self._tier, self.lineage)  # one that was never begun must not get so much as a lock file
+                # One that was never begun must not get so much as a lock file.
+                Repository.open(self._tier, self.lineage)
         self.take_lease()
         if self._repository is None:
             with naming(self.directory):
@@ -350,7 +457,14 @@ class RunFolder:
     def _log_state(self) -> LogState | None:
         return self._repository.log.state if self._repository is not None else None
 
-    def _choose(self, request: Begin, memory: Sequence[MemoryCut], witnessed: bool, exclude: dict[Key, str], last_step: int) -> Choice:
+    def _choose(
+        self,
+        request: Begin,
+        memory: Sequence[MemoryCut],
+        witnessed: bool,
+        exclude: dict[Key, str],
+        last_step: int,
+    ) -> Choice:
         state = self._log_state()
         lossy = visible(state, lossy=True) if state is not None else ()
         with naming(self.directory, self._lacking or not_used(lossy)):
@@ -375,15 +489,30 @@ class RunFolder:
         objects = message.objects or tuple(ref.path for ref in choice.commit.manifests)
         reason = message.reason[:MAX_NOTE_CHARS]
         try:
-            self.repository.condemn(choice.step, choice.generation, objects, reason, writer=self.writer, clock=self.clock)
+            self.repository.condemn(
+                choice.step,
+                choice.generation,
+                objects,
+                reason,
+                writer=self.writer,
+                clock=self.clock,
+            )
         except (OSError, UnbrokenError) as error:
-            # Safe: this start passes the checkpoint over anyway, and the next one finds the same damage.
-            self._notes.append(f"step {choice.step} could not be condemned ({type(error).__name__}: {error})")
+            # Safe: this start passes the checkpoint over anyway, and the next one finds the same
+            # damage.
+            self._notes.append(
+                f"step {choice.step} could not be condemned ({type(error).__name__}: {error})"
+            )
 
     def _plan(self, request: Begin, choice: Choice, last_step: int) -> Plan:
         repository, state = self._repository, self._log_state()
         generations = {g.number: g for g in state.generations} if state is not None else {}
-        notes = (*self._notes, *self._damage(), *choice.notes[:MAX_NOTES], *told_of_loss(choice, state, request.at_most))
+        notes = (
+            *self._notes,
+            *self._damage(),
+            *choice.notes[:MAX_NOTES],
+            *told_of_loss(choice, state, request.at_most),
+        )
         chosen = choice.cut or choice.commit
         stored_world_size = choice.cut.world_size if choice.cut is not None else 0
         if choice.commit is not None and choice.generation in generations:
@@ -405,9 +534,15 @@ class RunFolder:
         )
 
     def _next_generation(self, known: Iterable[int]) -> int:
-        """The number that the store will give: above every journal's, too, because the log entry of one may have been lost."""
+        """The number that the store will give: above every journal's, too, because the log entry of
+        one may have been lost.
+        """
         lineage = self._repository.lineage if self._repository is not None else None
-        journals = [paths.number(path) for path in self._tier.list(paths.journal_folder(lineage))] if lineage is not None else []
+        journals = (
+            [paths.number(path) for path in self._tier.list(paths.journal_folder(lineage))]
+            if lineage is not None
+            else []
+        )
         return 1 + max([*known, *(number for number in journals if number is not None)], default=-1)
 
     def _root(self, choice: Choice) -> str:
@@ -417,14 +552,21 @@ class RunFolder:
             return ""
         for commit in self._repository.visible():
             is_retaken = choice.cut.milestone and not commit.milestone  # its state may differ
-            if (commit.point, commit.generation) == (choice.point, choice.generation) and not is_retaken:
+            if (commit.point, commit.generation) == (
+                choice.point,
+                choice.generation,
+            ) and not is_retaken:
                 return commit.state_root
         return ""
 
     def _last_step_on_disk(self) -> int:
         """Newest step in the journal of the newest generation, looked for in its last lines."""
         state = self._log_state()
-        newest = max(state.generations, key=lambda g: g.number, default=None) if state is not None else None
+        newest = (
+            max(state.generations, key=lambda g: g.number, default=None)
+            if state is not None
+            else None
+        )
         if newest is None:
             return 0
         path = paths.journal(self.repository.lineage, newest.number)

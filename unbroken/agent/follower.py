@@ -1,4 +1,7 @@
-"""The agent of a node other than rank 0's. It holds and writes that node's share, and relays its workers' messages."""
+"""The agent of a node other than rank 0's.
+
+It holds and writes that node's share, and relays its workers' messages.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,16 @@ from unbroken.agent.lock import AgentLock
 from unbroken.agent.network import FollowerSocket
 from unbroken.agent.node_memory import NodeMemory
 from unbroken.agent.outbox import Outbox
-from unbroken.agent.peer_messages import CopyPart, Directive, Done, Inventory, Left, LocalSnapshot, Task, ToCoordinator
+from unbroken.agent.peer_messages import (
+    CopyPart,
+    Directive,
+    Done,
+    Inventory,
+    Left,
+    LocalSnapshot,
+    Task,
+    ToCoordinator,
+)
 from unbroken.agent.receipts import report_of
 from unbroken.agent.server import Client
 from unbroken.agent.service import NodeAgent, only_workers, say
@@ -32,13 +44,18 @@ from unbroken.store.tiers.choose import tier_at
 
 
 class Follower(NodeAgent):
-    """Decides nothing. If it loses the coordinator, it disconnects its workers, which then attach again as after any agent failure.
+    """Decides nothing.
 
-    If its node is given other ranks, as when a job shrinks, it is retired: it has no workers, but offers its snapshots until the job has
-    resumed and no longer needs them.
+    If it loses the coordinator, it disconnects its workers, which then attach again as after any
+    agent failure.
+
+    If its node is given other ranks, as when a job shrinks, it is retired: it has no workers, but
+    offers its snapshots until the job has resumed and no longer needs them.
     """
 
-    def __init__(self, folder: RunFolder, lock: AgentLock, listener: socket.socket, first_rank: int) -> None:
+    def __init__(
+        self, folder: RunFolder, lock: AgentLock, listener: socket.socket, first_rank: int
+    ) -> None:
         super().__init__(folder, lock, listener, first_rank)
         self.generation = -1
         self._table = SlotTable()
@@ -84,7 +101,9 @@ class Follower(NodeAgent):
                 self._tasks.append(self._persister.submit(self._run, message))
                 self._tasks[-1].add_done_callback(lambda _: self._server.wake())
             elif isinstance(message, CopyPart):
-                self._memory.start_copy(message, Routes.load(self._directory, self._folder.lineage, self._first_rank))
+                self._memory.start_copy(
+                    message, Routes.load(self._directory, self._folder.lineage, self._first_rank)
+                )
             elif message.ranks is None:
                 self._server.tell(message.message)
             else:
@@ -98,7 +117,9 @@ class Follower(NodeAgent):
         if not self._socket.is_connected:
             say("lost the coordinator")
             self._disconnect()
-            for client in [client for client in self._server if client.rank >= 0 and self._is_training]:
+            for client in [
+                client for client in self._server if client.rank >= 0 and self._is_training
+            ]:
                 self._rescue.dismiss(client)
 
     def _run(self, task: Task) -> Done:
@@ -112,15 +133,23 @@ class Follower(NodeAgent):
         self._table.sweep(self._held, self._world_size)
 
     def _report(self) -> None:
-        """Send the inventory if it has changed. The workers' messages follow, because the coordinator judges them against it."""
+        """Send the inventory if it has changed.
+
+        The workers' messages follow, because the coordinator judges them against it.
+        """
         if self._outbox.is_waiting(self._server.ranks, self._clock.monotonic()):
             return
         memory, held = self._memory, set(map(SnapshotId.of, self._held))
         snapshots = tuple(
-            LocalSnapshot(one, memory.parts(one), one in held, memory.is_copy_done(one)) for one in memory.update(self._table)
+            LocalSnapshot(one, memory.parts(one), one in held, memory.is_copy_done(one))
+            for one in memory.update(self._table)
         )
         inventory = Inventory(
-            host=hostname(), name=own_node_name(), ranks=self._server.ranks, snapshots=snapshots, stall=self._watchdog.stall
+            host=hostname(),
+            name=own_node_name(),
+            ranks=self._server.ranks,
+            snapshots=snapshots,
+            stall=self._watchdog.stall,
         )
         if inventory != self._reported and self._send(inventory):
             self._reported = inventory
@@ -183,12 +212,17 @@ class Follower(NodeAgent):
             self._world_size = client.hello.world_size
             self._is_training = True
             self._is_retired = False
-        if self._socket is None or self._socket.invitation != message or not self._socket.is_connected:
+        if (
+            self._socket is None
+            or self._socket.invitation != message
+            or not self._socket.is_connected
+        ):
             self._disconnect()
             self._socket = FollowerSocket(self._directory, message, self._id, self._clock)
             self._server.wake_on(self._socket.fd)
             self._memory.serve(message, self._socket.secret)
-        self._writer = NodeWriter(tier_at(self._directory), self._folder.lineage)  # the folder may have been replaced
+        # The folder may have been replaced.
+        self._writer = NodeWriter(tier_at(self._directory), self._folder.lineage)
         self._reported = None
         self._report()
         client.send(message)
@@ -206,11 +240,16 @@ class Follower(NodeAgent):
         self._post(message)
 
     def _note(self, client: Client, note: m.Note) -> None:
-        if note.name in (UNPROTECTED.name, LAG):  # the others are about restarts, which the launcher of node 0 journals
+        # The others are about restarts, which the launcher of node 0 journals.
+        if note.name in (UNPROTECTED.name, LAG):
             self.write_events([EventRecord(name=note.name, step=0, facts=note.facts)])
 
     def _status(self, client: Client, message: m.Status) -> None:
-        shared = self._directive.facts if self._directive.facts.get("generation") == self.generation else {}
+        shared = (
+            self._directive.facts
+            if self._directive.facts.get("generation") == self.generation
+            else {}
+        )
         own = {"pid": os.getpid(), "members": self._server.ranks, "hang": self._watchdog.facts}
         own["slots_bytes"] = self._table.total_bytes + self._memory.copy_bytes
         own["is_busy"] = bool(self._tasks)

@@ -9,7 +9,15 @@ from typing import TYPE_CHECKING
 from unbroken.agent.cluster_table import LOCAL
 from unbroken.agent.hang import Stall
 from unbroken.agent.hang_judge import HangJudge
-from unbroken.agent.peer_messages import Deliver, Directive, Done, Inventory, Left, Relay, ToFollower
+from unbroken.agent.peer_messages import (
+    Deliver,
+    Directive,
+    Done,
+    Inventory,
+    Left,
+    Relay,
+    ToFollower,
+)
 from unbroken.agent.registry import SnapshotRegistry
 from unbroken.agent.server import Server
 from unbroken.core import messages as m
@@ -21,14 +29,22 @@ if TYPE_CHECKING:
     from unbroken.agent.network import CoordinatorSocket
 
 GATHER_S = 10e-6
-"""The wait for further messages, for each follower. Acting on them may visit every node, so a larger job needs larger batches."""
+"""The wait for further messages, for each follower.
+
+Acting on them may visit every node, so a larger job needs larger batches.
+"""
 
 HEARTBEATS_PER_S = 1000
-"""With more followers than this, each gets the unchanged directive less often than once a second."""
+"""With more followers than this, each gets the unchanged directive less often than once
+a second.
+"""
 
 
 class Followers:
-    """Feeds the followers' inventories and receipts to the registry, and sends them its decisions. A single node opens no port."""
+    """Feeds the followers' inventories and receipts to the registry, and sends them its decisions.
+
+    A single node opens no port.
+    """
 
     def __init__(self, server: Server, registry: SnapshotRegistry, clock: Clock) -> None:
         self._server = server
@@ -56,7 +72,9 @@ class Followers:
         inventories = self._inventories
         if self._nodes_version != inventories.nodes_version:
             self._nodes_version = inventories.nodes_version
-            self._nodes = sorted(inventories.by_agent.values(), key=lambda inventory: inventory.ranks)
+            self._nodes = sorted(
+                inventories.by_agent.values(), key=lambda inventory: inventory.ranks
+            )
         return self._nodes
 
     @property
@@ -77,7 +95,11 @@ class Followers:
         """Open the port if necessary, and return the invitation for the followers."""
         from unbroken.agent.network import CoordinatorSocket
 
-        if self._socket is None or self._socket.host != host or not self._socket.secret_path.exists():
+        if (
+            self._socket is None
+            or self._socket.host != host
+            or not self._socket.secret_path.exists()
+        ):
             self.close()
             self._socket = CoordinatorSocket(directory, lineage, host)
             self._server.wake_on(self._socket.fd)
@@ -94,7 +116,9 @@ class Followers:
             self._registry.settle()
 
     def receive(self) -> Iterator[Left | m.Ready | m.Refuse | m.Journal]:
-        """Take in inventories and receipts, and yield the messages of remote workers. A lost node yields `Left` for each rank.
+        """Take in inventories and receipts, and yield the messages of remote workers.
+
+        A lost node yields `Left` for each rank.
 
         Call only if `has_input`, and settle the registry afterwards.
         """
@@ -115,9 +139,20 @@ class Followers:
                 yield message
         while self._unreachable:
             lost = self._forget(self._unreachable.pop())
-            yield from (Left(self._registry.generation, rank, f"the agent on {lost.name or lost.host} was lost") for rank in lost.ranks)
+            yield from (
+                Left(
+                    self._registry.generation,
+                    rank,
+                    f"the agent on {lost.name or lost.host} was lost",
+                )
+                for rank in lost.ranks
+            )
 
-    def tell(self, message: m.Committed | m.Failed | m.DamageFound | m.Verdict, ranks: Iterable[int] | None = None) -> None:
+    def tell(
+        self,
+        message: m.Committed | m.Failed | m.DamageFound | m.Verdict,
+        ranks: Iterable[int] | None = None,
+    ) -> None:
         """Send to those of `ranks` that are remote, or to all remote workers."""
         if ranks is None:
             to_all = Deliver(message)
@@ -132,7 +167,10 @@ class Followers:
             self._send(agent, Deliver(message, tuple(of_agent)))
 
     def publish(self, judge: HangJudge) -> None:
-        """Send new tasks and copy orders, and the directive if it has changed or is due. A failed send reveals a lost node."""
+        """Send new tasks and copy orders, and the directive if it has changed or is due.
+
+        A failed send reveals a lost node.
+        """
         registry = self._registry
         for agent, request in registry.receipts.take_requests():
             self._send(agent, request)
@@ -152,12 +190,19 @@ class Followers:
             self._socket = None
 
     def _greet(self, agent: str, connection: bytes, inventory: Inventory) -> None:
-        """Make up for the messages that a follower may have missed. It can connect again before a send has failed."""
+        """Make up for the messages that a follower may have missed.
+
+        It can connect again before a send has failed.
+        """
         previous = self._connections.get(agent)
         self._connections[agent] = connection
         if previous != connection or agent in self._unreachable:
             self._newcomers.add(agent)
-            self._registry.receipts.fail(agent, f"the connection to the agent on {inventory.name or inventory.host} was interrupted")
+            self._registry.receipts.fail(
+                agent,
+                f"the connection to the agent on {inventory.name or inventory.host} was "
+                "interrupted",
+            )
         self._unreachable.discard(agent)
 
     def _direct(self, judge: HangJudge) -> None:
@@ -172,18 +217,30 @@ class Followers:
             self._published = state
             self._published_s = now_s
             receivers = known
-        directive = Directive(hold=hold, cancelled=cancelled, alarm=judge.alarm, phase=phase, facts=registry.facts() | judge.facts())
+        directive = Directive(
+            hold=hold,
+            cancelled=cancelled,
+            alarm=judge.alarm,
+            phase=phase,
+            facts=registry.facts() | judge.facts(),
+        )
         for agent in receivers:
             self._send(agent, directive)
         self._newcomers.clear()
 
     def _send(self, agent: str, message: ToFollower) -> None:
-        if agent not in self._inventories.by_agent or self._socket is None or not self._socket.send(agent, message):
+        if (
+            agent not in self._inventories.by_agent
+            or self._socket is None
+            or not self._socket.send(agent, message)
+        ):
             self._unreachable.add(agent)
 
     def _forget(self, agent: str) -> Inventory:
         inventory = self._inventories.pop(agent) or Inventory(host="another node")
         self._newcomers.discard(agent)
         self._connections.pop(agent, None)
-        self._registry.receipts.fail(agent, f"the agent on {inventory.name or inventory.host} was lost")
+        self._registry.receipts.fail(
+            agent, f"the agent on {inventory.name or inventory.host} was lost"
+        )
         return inventory

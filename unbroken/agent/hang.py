@@ -1,7 +1,8 @@
 """Decide whether a job hangs: a pure function of what each node reports about its ranks.
 
-Ranks depend on each other, so the job is timed as a whole. It hangs when no rank has sent a heartbeat (a "mark") or done any work for
-longer than the ranks that do not wait are allowed. Time does not count while a rank is in a debugger or the whole job is stopped.
+Ranks depend on each other, so the job is timed as a whole. It hangs when no rank has sent a
+heartbeat (a "mark") or done any work for longer than the ranks that do not wait are allowed. Time
+does not count while a rank is in a debugger or the whole job is stopped.
 """
 
 from __future__ import annotations
@@ -14,7 +15,15 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from unbroken.agent.heartbeat import Phase
-from unbroken.core.limits import EVAL_TIMEOUT_S, HANG_FACTOR, HANG_FLOOR_S, HANG_PATIENCE, IDLE_FLOOR_S, MIN_STEP_TIMES, STEP_TIMEOUT_S
+from unbroken.core.limits import (
+    EVAL_TIMEOUT_S,
+    HANG_FACTOR,
+    HANG_FLOOR_S,
+    HANG_PATIENCE,
+    IDLE_FLOOR_S,
+    MIN_STEP_TIMES,
+    STEP_TIMEOUT_S,
+)
 from unbroken.diagnosis.evidence import Evidence
 from unbroken.diagnosis.hangs import Diagnosis, diagnose
 
@@ -27,7 +36,12 @@ LATE_SHARE = 1 / 3
 PAUSE_FACTOR = 20.0
 """All ranks may be idle in an evaluation or save for this many times the longest earlier one."""
 
-_LONG_PHASES = {Phase.EVAL: EVAL_TIMEOUT_S, Phase.SAVE: STEP_TIMEOUT_S, Phase.VERDICT: STEP_TIMEOUT_S, Phase.OUTSIDE: math.inf}
+_LONG_PHASES = {
+    Phase.EVAL: EVAL_TIMEOUT_S,
+    Phase.SAVE: STEP_TIMEOUT_S,
+    Phase.VERDICT: STEP_TIMEOUT_S,
+    Phase.OUTSIDE: math.inf,
+}
 
 
 class RankStall(Struct, frozen=True):
@@ -40,7 +54,9 @@ class RankStall(Struct, frozen=True):
 
 
 class Stall(Struct, frozen=True, kw_only=True):
-    """A node's report that none of its ranks has made a mark for a while. It holds no running time, so it rarely changes.
+    """A node's report that none of its ranks has made a mark for a while.
+
+    It holds no running time, so it rarely changes.
 
     Attributes:
         marks: Identifies the stall.
@@ -62,7 +78,9 @@ class Stall(Struct, frozen=True, kw_only=True):
 
 
 class Timer(NamedTuple):
-    """For how long no rank has made a mark (`stalled_s`), and none has worked either (`quiet_s`)."""
+    """For how long no rank has made a mark (`stalled_s`), and none has worked
+    either (`quiet_s`).
+    """
 
     marks: int
     stalled_s: float
@@ -78,7 +96,10 @@ class Judgement(NamedTuple):
 
 
 class Alarm(Struct, frozen=True, kw_only=True):
-    """The coordinator's order to report a hang and end the workers. `number` tells one order from the next."""
+    """The coordinator's order to report a hang and end the workers.
+
+    `number` tells one order from the next.
+    """
 
     number: int
     step: int
@@ -87,7 +108,9 @@ class Alarm(Struct, frozen=True, kw_only=True):
 
 
 def limit(times: Sequence[float], timeout_s: float | None) -> float:
-    """Return the seconds that a part of a step may take, given the durations of whole steps and the user's `hang_timeout`."""
+    """Return the seconds that a part of a step may take, given the durations of whole steps and the
+    user's `hang_timeout`.
+    """
     if timeout_s is not None:
         return timeout_s
     if len(times) < MIN_STEP_TIMES:
@@ -112,7 +135,9 @@ def advance(timer: Timer | None, stalls: Sequence[Stall], since_s: float) -> Tim
     states = {one.evidence.state for stall in stalls for one in stall.ranks}
     if "debugged" in states or states == {"frozen"}:
         return Timer(marks, 0.0, 0.0)
-    return Timer(marks, timer.stalled_s + since_s, 0.0 if "working" in states else timer.quiet_s + since_s)
+    return Timer(
+        marks, timer.stalled_s + since_s, 0.0 if "working" in states else timer.quiet_s + since_s
+    )
 
 
 def allowed(one: RankStall, step_s: float, *, is_given: bool, has_hung: bool = False) -> float:
@@ -120,7 +145,8 @@ def allowed(one: RankStall, step_s: float, *, is_given: bool, has_hung: bool = F
 
     Args:
         step_s: The limit for a part of a step.
-        has_hung: The job was restarted after a hang, and has not got past it. A device that stays broken hangs in the first step.
+        has_hung: The job was restarted after a hang, and has not got past it. A device that stays
+            broken hangs in the first step.
     """
     evidence, long_s = one.evidence, max(STEP_TIMEOUT_S, step_s)
     if evidence.state == "frozen":
@@ -139,28 +165,38 @@ def allowed(one: RankStall, step_s: float, *, is_given: bool, has_hung: bool = F
 
 
 def judge(stalls: Sequence[Stall], timer: Timer, patience: float = 1.0) -> Judgement:
-    """Explain the stall and say whether it is a hang. `patience` scales a learned limit that has already fired at this step."""
+    """Explain the stall and say whether it is a hang.
+
+    `patience` scales a learned limit that has already fired at this step.
+    """
     ranks = [one for stall in stalls for one in stall.ranks]
     world_size = max(stall.world_size for stall in stalls)
     diagnosis = diagnose({one.rank: one.evidence for one in ranks}, world_size)
     is_given = any(stall.is_given for stall in stalls)
-    learned = [stall.limit_s for stall in stalls if is_given or stall.limit_s != STEP_TIMEOUT_S]  # a spare has timed no steps yet
+    # A spare has timed no steps yet.
+    learned = [stall.limit_s for stall in stalls if is_given or stall.limit_s != STEP_TIMEOUT_S]
     step_s = max(learned, default=STEP_TIMEOUT_S)
     if diagnosis.kind == "mismatch":  # more time cannot resolve it
         limit_s = min(step_s, HANG_FLOOR_S)
     else:
         step_s *= 1.0 if is_given else patience
-        limit_s = max(allowed(one, step_s, is_given=is_given, has_hung=patience > 1) for one in _timed(ranks))
+        limit_s = max(
+            allowed(one, step_s, is_given=is_given, has_hung=patience > 1) for one in _timed(ranks)
+        )
         if all(map(_is_idle_in_pause, _timed(ranks))):
             limit_s = min(limit_s, max(step_s, _pause_limit(stalls, patience)))
     if len(ranks) < world_size:  # the launcher is about to deal with a rank that has exited
         limit_s = max(limit_s, HANG_FLOOR_S)
     is_working = any(one.evidence.state == "working" for one in ranks)
-    return Judgement(diagnosis, limit_s, (timer.stalled_s if is_working else timer.quiet_s) > limit_s)
+    return Judgement(
+        diagnosis, limit_s, (timer.stalled_s if is_working else timer.quiet_s) > limit_s
+    )
 
 
 def _is_idle_in_pause(one: RankStall) -> bool:
-    """Return True in the script's own evaluation or save, unless a device or a file server may be working for the rank."""
+    """Return True in the script's own evaluation or save, unless a device or a file server may be
+    working for the rank.
+    """
     evidence = one.evidence
     if one.phase in (Phase.SAVE, Phase.OUTSIDE) or evidence.is_on_device or evidence.is_on_storage:
         return False
@@ -168,7 +204,10 @@ def _is_idle_in_pause(one: RankStall) -> bool:
 
 
 def _pause_limit(stalls: Sequence[Stall], patience: float) -> float:
-    """A third alarm would stop the job, and the rank may only be waiting for a slow server. A learned limit therefore fires twice (I23)."""
+    """A third alarm would stop the job, and the rank may only be waiting for a slow server.
+
+    A learned limit therefore fires twice (I23).
+    """
     if patience > HANG_PATIENCE:
         return math.inf
     earlier_s = [stall.pause_s for stall in stalls if stall.pause_s is not None]

@@ -1,4 +1,6 @@
-"""The coordinator's part in hang detection: time a stall of the whole job, say who is late, and raise the alarm."""
+"""The coordinator's part in hang detection: time a stall of the whole job, say who is late, and
+raise the alarm.
+"""
 
 from __future__ import annotations
 
@@ -47,14 +49,18 @@ class HangJudge:
         self._slow = (-1, 0)  # the step of the last alarm, and how many there were at it in a row
 
     def facts(self) -> dict[str, Any]:
-        """Return the Unix time of the last step, and who is `late` now or `was_late` a moment ago."""
+        """Return the Unix time of the last step, and who is `late` now or `was_late` a
+        moment ago.
+        """
         facts: dict[str, Any] = {"stepped_s": self._stepped_s}
         if self._late is not None and self._clock.monotonic() - self._late_s < REMEMBER_S:
             facts["was_late" if self._timer is None else "late"] = asdict(self._late)
         return facts
 
     def look(self, step: int | None) -> None:
-        """Note the last step that this generation has applied, and judge the nodes' reports if that is due."""
+        """Note the last step that this generation has applied, and judge the nodes' reports if that
+        is due.
+        """
         if step is not None and step != self._step:
             self._stepped_s = unix_time(self._clock)
         self._step = step
@@ -65,7 +71,8 @@ class HangJudge:
         self._looked_s = now_s
         try:
             self._judge(min(since_s, LOOK_GAP * max(HEARTBEAT_S, self._interval_s)))
-        except Exception:  # noqa: BLE001  the agent holds the snapshots, and must outlive a fault of the watchdog (I9)
+        except Exception:  # noqa: BLE001
+            # The agent holds the snapshots, and must outlive a fault of the watchdog (I9).
             traceback.print_exc()
 
     def _judge(self, since_s: float) -> None:
@@ -86,7 +93,9 @@ class HangJudge:
         self._timer = timer
         step = min(stall.step for stall in stalls)
         earlier_alarms = self._slow[1] if step == self._slow[0] else 0
-        is_behind_hang = step < self._slow[0] and any(one.is_warming_up for stall in stalls for one in stall.ranks)
+        is_behind_hang = step < self._slow[0] and any(
+            one.is_warming_up for stall in stalls for one in stall.ranks
+        )
         judgement = judge(stalls, timer, HANG_PATIENCE ** max(earlier_alarms, is_behind_hang))
         diagnosis = judgement.diagnosis
         self._late, self._late_s = Late.of(diagnosis, timer.stalled_s), self._looked_s
@@ -94,4 +103,6 @@ class HangJudge:
             self._num_alarms += 1
             self._slow = step, earlier_alarms + 1
             named = replace(diagnosis, ranks=diagnosis.ranks[:MAX_RANKS_ENDED])
-            self.alarm = Alarm(number=self._num_alarms, step=step, seconds=timer.stalled_s, diagnosis=named)
+            self.alarm = Alarm(
+                number=self._num_alarms, step=step, seconds=timer.stalled_s, diagnosis=named
+            )

@@ -1,12 +1,15 @@
-"""A rank's heartbeat: a shared-memory page that records its progress, followed by space for stack dumps.
+"""A rank's heartbeat: a shared-memory page that records its progress, followed by space for stack
+dumps.
 
-The node agent creates and reads the page; the rank writes a few numbers and never blocks. The agent can therefore locate a rank that is
-stopped, stuck in C code or holding the GIL, and no background thread can make a stuck loop look alive. A signal handler writes the rank's
-stacks after the page. The shared file offset gives their length.
+The node agent creates and reads the page; the rank writes a few numbers and never blocks. The agent
+can therefore locate a rank that is stopped, stuck in C code or holding the GIL, and no background
+thread can make a stuck loop look alive. A signal handler writes the rank's stacks after the page.
+The shared file offset gives their length.
 
-The page is an array of float64: heartbeat count, phase, step, unit, steps since startup, 1 while a debugger is tracing, the number
-of step times recorded, and 1 once a step has followed an evaluation or save. The last 64 step times, in seconds, start at index 16.
-They are followed by the compute, collective and loader time and the number of units of each of the last 32 steps.
+The page is an array of float64: heartbeat count, phase, step, unit, steps since startup, 1 while a
+debugger is tracing, the number of step times recorded, and 1 once a step has followed an evaluation
+or save. The last 64 step times, in seconds, start at index 16. They are followed by the compute,
+collective and loader time and the number of units of each of the last 32 steps.
 """
 
 from __future__ import annotations
@@ -50,7 +53,10 @@ class Phase(IntEnum):
 
 
 class Reading(NamedTuple):
-    """The contents of a heartbeat page. `times` are the recent step durations in seconds, in no particular order."""
+    """The contents of a heartbeat page.
+
+    `times` are the recent step durations in seconds, in no particular order.
+    """
 
     marks: int
     phase: Phase
@@ -63,7 +69,9 @@ class Reading(NamedTuple):
 
 
 class Heartbeat:
-    """The rank's end. Without a page (no agent, or nobody watches) it writes into memory of its own.
+    """The rank's end.
+
+    Without a page (no agent, or nobody watches) it writes into memory of its own.
 
     A mark costs one clock reading and a few stores.
     """
@@ -88,11 +96,17 @@ class Heartbeat:
 
     @property
     def step_s(self) -> float:
-        """Duration so far of the step in progress, without evaluations and saves. 0 between steps."""
+        """Duration so far of the step in progress, without evaluations and saves.
+
+        0 between steps.
+        """
         return self._now_s() - self._began_s - self._paused_s if self._is_timed else 0.0
 
     def attach(self, fd: int) -> None:
-        """Switch to this page, carrying over the current position. The caller keeps ownership of `fd`."""
+        """Switch to this page, carrying over the current position.
+
+        The caller keeps ownership of `fd`.
+        """
         before, old = self._page, self._map
         self._map = mmap.mmap(fd, HEAD_BYTES)
         self._page = memoryview(self._map).cast("d")
@@ -128,7 +142,9 @@ class Heartbeat:
         """An attempt at `step` begins."""
         self._page[_STEP] = step
         tracer = sys.gettrace()  # a debugger suspends hang detection; coverage.py must not
-        self._page[_TRACED] = tracer is not None and not type(tracer).__module__.startswith("coverage")
+        self._page[_TRACED] = tracer is not None and not type(tracer).__module__.startswith(
+            "coverage"
+        )
         self._began_s = self._now_s()
         self._paused_s = 0.0
         self._is_timed = True
@@ -137,13 +153,22 @@ class Heartbeat:
         self._units = set()
 
     def done(self) -> None:
-        """The step has been applied: note how long it took, without the evaluations and saves in it."""
+        """The step has been applied: note how long it took, without the evaluations and saves in
+        it.
+        """
         self.mark(Phase.BODY)
         batch.current.clear()
         page, phase_s = self._page, self._phase_s
         if self._is_timed:
-            split = phase_s[Phase.UNIT] + phase_s[Phase.UPDATE], phase_s[Phase.COLLECTIVE], phase_s[Phase.DATA], len(self._units)
-            for index, value in enumerate(split, _SPLITS + int(page[_NOTED]) % NUM_SPLITS * len(split)):
+            split = (
+                phase_s[Phase.UNIT] + phase_s[Phase.UPDATE],
+                phase_s[Phase.COLLECTIVE],
+                phase_s[Phase.DATA],
+                len(self._units),
+            )
+            for index, value in enumerate(
+                split, _SPLITS + int(page[_NOTED]) % NUM_SPLITS * len(split)
+            ):
                 page[index] = value
             page[_TIMES + int(page[_NOTED]) % NUM_TIMES] = self.step_s
             page[_NOTED] += 1
@@ -168,7 +193,10 @@ class Heartbeat:
 
 
 class HeartbeatPage:
-    """The agent's end of a rank's heartbeat page. `times` seeds it with step durations from before a restart."""
+    """The agent's end of a rank's heartbeat page.
+
+    `times` seeds it with step durations from before a restart.
+    """
 
     def __init__(self, rank: int, times: tuple[float, ...] = ()) -> None:
         self.fd = memory_file(f"unbroken-pulse-{rank}", PULSE_BYTES)
@@ -184,18 +212,30 @@ class HeartbeatPage:
         page = memoryview(self._map[:HEAD_BYTES]).cast("d")
         phase = int(page[_PHASE]) if 0 <= page[_PHASE] < len(Phase) else Phase.OUTSIDE
         noted = _count(page[_NOTED])
-        times = tuple(t for t in page[_TIMES : _TIMES + min(noted, NUM_TIMES)] if 0 <= t < float("inf"))
+        times = tuple(
+            t for t in page[_TIMES : _TIMES + min(noted, NUM_TIMES)] if 0 <= t < float("inf")
+        )
         marks, step, unit, steps = (_count(page[place]) for place in (_MARKS, _STEP, _UNIT, _STEPS))
-        return Reading(marks, Phase(phase), step, unit, steps, page[_TRACED] == 1, times, page[_PAUSED] == 1)
+        return Reading(
+            marks, Phase(phase), step, unit, steps, page[_TRACED] == 1, times, page[_PAUSED] == 1
+        )
 
     def phase_times(self) -> dict[str, float] | None:
-        """Return the median compute, collective and loader time and unit count of recent steps, or None if there are too few."""
+        """Return the median compute, collective and loader time and unit count of recent steps, or
+        None if there are too few.
+        """
         page, width = memoryview(self._map[:HEAD_BYTES]).cast("d"), len(_SPLIT_FIELDS)
-        steps = [page[start : start + width] for start in range(_SPLITS, _SPLITS + NUM_SPLITS * width, width)]
+        steps = [
+            page[start : start + width]
+            for start in range(_SPLITS, _SPLITS + NUM_SPLITS * width, width)
+        ]
         steps = [step for step in steps if any(step)]
         if len(steps) < MIN_SPLITS:
             return None
-        return {name: round(median_low(step[index] for step in steps), 6) for index, name in enumerate(_SPLIT_FIELDS)}
+        return {
+            name: round(median_low(step[index] for step in steps), 6)
+            for index, name in enumerate(_SPLIT_FIELDS)
+        }
 
     def ask(self) -> None:
         """Discard the previous stack dump, ready for a new one."""
@@ -213,5 +253,7 @@ class HeartbeatPage:
 
 
 def _count(value: float) -> int:
-    """Convert to a count, mapping invalid values to 0 so that a corrupt page cannot crash the agent."""
+    """Convert to a count, mapping invalid values to 0 so that a corrupt page cannot crash the
+    agent.
+    """
     return int(value) if 0 <= value < 1 << 53 else 0

@@ -1,4 +1,6 @@
-"""The followers' last inventories, indexed so that a message from one node costs the same in a job of any size."""
+"""The followers' last inventories, indexed so that a message from one node costs the same in a job
+of any size.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +80,9 @@ class Inventories:
                 del self.agent_of[rank]
         self.agent_of.update(dict.fromkeys(new, agent))
 
-    def _move_snapshots(self, agent: str, old: tuple[LocalSnapshot, ...], new: tuple[LocalSnapshot, ...]) -> None:
+    def _move_snapshots(
+        self, agent: str, old: tuple[LocalSnapshot, ...], new: tuple[LocalSnapshot, ...]
+    ) -> None:
         if old == new:
             return
         for one in new:

@@ -1,4 +1,7 @@
-"""A file lock that allows only one agent per socket path. The kernel releases it when the process exits."""
+"""A file lock that allows only one agent per socket path.
+
+The kernel releases it when the process exits.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,18 @@ class AgentLock:
         self._fd = -1
 
     def take(self, path: str, clock: Clock, wait_s: float = 0.0) -> bool:
-        """Lock the socket path, waiting for an agent that is shutting down. Returns False if another agent serves it.
+        """Lock the socket path, waiting for an agent that is shutting down.
 
-        A repeated call keeps the lock, or acquires it again if the lock file was removed or the path has changed.
+        Returns False if another agent serves it.
+
+        A repeated call keeps the lock, or acquires it again if the lock file was removed or the
+        path has changed.
         """
-        fd = os.open(path.removesuffix(".sock") + ".lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+        fd = os.open(
+            path.removesuffix(".sock") + ".lock",
+            os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW,
+            0o600,
+        )
         if self._fd >= 0 and os.path.sameopenfile(fd, self._fd):
             os.close(fd)
             return True

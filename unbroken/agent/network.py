@@ -1,7 +1,8 @@
 """The control connection between agents: ZeroMQ sockets, authenticated and encrypted by CurveZMQ.
 
-Both sides derive the server's key pair from the job's secret (`agent.secret`). The public key never travels, and the handshake fails
-without it. So only a process that can read the secret can connect, or pose as the coordinator.
+Both sides derive the server's key pair from the job's secret (`agent.secret`). The public key never
+travels, and the handshake fails without it. So only a process that can read the secret can connect,
+or pose as the coordinator.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ from unbroken.core.ports import Clock
 MAX_PEER_MESSAGE_BYTES = 80 << 20
 """Room for the receipt of a node with 2 TB of shards."""
 
-# Frames are sent and received one by one, with plain integers as flags. pyzmq's multipart calls take three times as long.
+# Frames are sent and received one by one, with plain integers as flags. pyzmq's multipart calls
+# take three times as long.
 _NOW = int(zmq.NOBLOCK)
 _NOW_AND_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 
@@ -51,7 +53,10 @@ def new_socket(context: zmq.Context[Any], kind: int) -> Any:
 
 
 def listen(socket: Any, host: str, secret: bytes) -> tuple[str, int]:
-    """Bind a free port: on loopback if `host` is a loopback address, else on all interfaces. Returns the address to connect to."""
+    """Bind a free port: on loopback if `host` is a loopback address, else on all interfaces.
+
+    Returns the address to connect to.
+    """
     socket.curve_server = True
     socket.curve_secretkey = z85.encode(secret)
     socket.backlog = 1024
@@ -61,7 +66,10 @@ def listen(socket: Any, host: str, secret: bytes) -> tuple[str, int]:
 
 
 def connect(socket: Any, host: str, port: int, secret: bytes) -> None:
-    """Start to connect. The socket never reconnects, because messages could have been lost in between."""
+    """Start to connect.
+
+    The socket never reconnects, because messages could have been lost in between.
+    """
     socket.curve_serverkey = zmq.curve_public(z85.encode(secret))
     socket.curve_publickey, socket.curve_secretkey = zmq.curve_keypair()
     socket.reconnect_ivl = -1
@@ -131,7 +139,10 @@ class CoordinatorSocket(_Endpoint):
         self.invitation = Join(host=host, port=port, secret_file=self.secret_path.name)
 
     def send(self, agent_id: str, message: ToFollower) -> bool:
-        """Queue a message. Returns False if the follower has disconnected or has stopped reading."""
+        """Queue a message.
+
+        Returns False if the follower has disconnected or has stopped reading.
+        """
         route = self._routes.get(agent_id, b"unknown")
         is_sent = self._send(self._sent[route].shorten(message), route)
         if not is_sent:
@@ -139,7 +150,10 @@ class CoordinatorSocket(_Endpoint):
         return is_sent
 
     def connection_of(self, agent_id: str) -> bytes:
-        """Return the name of a follower's newest connection. Messages may have been lost if it changes."""
+        """Return the name of a follower's newest connection.
+
+        Messages may have been lost if it changes.
+        """
         return self._routes[agent_id]
 
     def receive(self) -> Iterator[tuple[str, ToCoordinator]]:
@@ -181,8 +195,9 @@ class FollowerSocket(_Endpoint):
         if not self._socket.poll(int(CONNECT_TIMEOUT_S * 1000), zmq.POLLOUT):
             self.close()
             raise TimeoutError(
-                f"cannot connect to the coordinator at {invitation.host}:{invitation.port}. MASTER_ADDR must name the node of rank 0, and "
-                "the firewall must allow TCP between the nodes"
+                f"cannot connect to the coordinator at {invitation.host}:{invitation.port}. "
+                "MASTER_ADDR must name the node of rank 0, and the firewall must allow TCP "
+                "between the nodes"
             )
 
     @property
@@ -190,7 +205,10 @@ class FollowerSocket(_Endpoint):
         return bool(self._socket.poll(0, zmq.POLLOUT))
 
     def send(self, message: ToCoordinator) -> bool:
-        """Queue a message. Returns False if the coordinator has disconnected or has stopped reading."""
+        """Queue a message.
+
+        Returns False if the coordinator has disconnected or has stopped reading.
+        """
         is_sent = self._send(self._sent.shorten(message))
         if not is_sent:
             self._sent = Repeats()

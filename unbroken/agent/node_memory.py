@@ -1,4 +1,6 @@
-"""The snapshots that an agent offers: its own node's part of each, and its copies of other nodes' parts."""
+"""The snapshots that an agent offers: its own node's part of each, and its copies of other nodes'
+parts.
+"""
 
 from __future__ import annotations
 
@@ -52,12 +54,15 @@ class _Snapshot:
 
 
 class NodeMemory:
-    """Gives other threads and other nodes access to the slots. A copy lives no longer than this node's own part of its snapshot.
+    """Gives other threads and other nodes access to the slots.
+
+    A copy lives no longer than this node's own part of its snapshot.
 
     `source`, `peers` and `layouts` are thread-safe. Call the other methods from the event loop.
 
     Attributes:
-        copies_from: The first rank of the node that was copied last. The health monitor probes the links from it.
+        copies_from: The first rank of the node that was copied last. The health monitor probes the
+            links from it.
     """
 
     def __init__(self, clock: Clock, wake: Callable[[], None] = lambda: None) -> None:
@@ -110,7 +115,11 @@ class NodeMemory:
         found = {}
         for cut in table.partial_cuts():
             known, slots = self._snapshots.get(SnapshotId.of(cut)), table.find(cut.slots)
-            found[SnapshotId.of(cut)] = known if known and known.slots == slots else _Snapshot(tuple(s.rank for s in cut.slots), slots)
+            found[SnapshotId.of(cut)] = (
+                known
+                if known and known.slots == slots
+                else _Snapshot(tuple(s.rank for s in cut.slots), slots)
+            )
         while self._copies_cpu_s:
             table.charge(self._copies_cpu_s.pop())
         self._snapshots = found
@@ -121,17 +130,36 @@ class NodeMemory:
         """Return the parts of a snapshot that are here, this node's own first."""
         if (found := self._snapshots.get(snapshot)) is None:
             return ()
-        host, port, layout = (self._server.host, self._server.port, found.layout_id) if self._server else ("", 0, "")
-        own = SnapshotPart(ranks=found.ranks, domain=self._domain, host=host, faster_host=self._named_host, port=port, layout_id=layout)
+        host, port, layout = (
+            (self._server.host, self._server.port, found.layout_id) if self._server else ("", 0, "")
+        )
+        own = SnapshotPart(
+            ranks=found.ranks,
+            domain=self._domain,
+            host=host,
+            faster_host=self._named_host,
+            port=port,
+            layout_id=layout,
+        )
         # A copy omits replicated pieces, so it does not have the layout of its original.
-        return (own, *(replace(own, ranks=part.ranks, domain=part.domain, is_copy=True, layout_id="") for part in found.copies))
+        return (
+            own,
+            *(
+                replace(own, ranks=part.ranks, domain=part.domain, is_copy=True, layout_id="")
+                for part in found.copies
+            ),
+        )
 
     def source(self, snapshot: SnapshotId, rank: int) -> MemorySource:
-        """Return the part of a snapshot that holds this rank. Raises Damaged if it is gone or corrupt."""
+        """Return the part of a snapshot that holds this rank.
+
+        Raises Damaged if it is gone or corrupt.
+        """
         found = self._snapshots.get(snapshot)
         if found and rank in found.ranks:
             with self._lock, contextlib.suppress(ValueError):  # the slots were closed meanwhile
-                if found.own is None and (read := NodeSnapshot(found.slots)).step == snapshot.step:  # or the slots were reused
+                # Or the slots were reused.
+                if found.own is None and (read := NodeSnapshot(found.slots)).step == snapshot.step:
                     found.own = MemorySource.of(read)
                 if found.own is not None:
                     return found.own
@@ -143,9 +171,15 @@ class NodeMemory:
 
     @contextlib.contextmanager
     def peers(
-        self, snapshot: SnapshotId, parts: Sequence[SnapshotPart], pace: Callable[[int], None] = lambda size_bytes: None
+        self,
+        snapshot: SnapshotId,
+        parts: Sequence[SnapshotPart],
+        pace: Callable[[int], None] = lambda size_bytes: None,
     ) -> Iterator[list[PeerSource]]:
-        """Connect to the parts of a snapshot on demand. A single part is this node's own and needs no connection."""
+        """Connect to the parts of a snapshot on demand.
+
+        A single part is this node's own and needs no connection.
+        """
         if len(parts) == 1:
             yield []
             return
@@ -190,7 +224,8 @@ class NodeMemory:
         if (found := self._snapshots.get(order.id)) is None:
             return
         if order.total:
-            # The process's time includes serving this node's part, which another node copies meanwhile.
+            # The process's time includes serving this node's part, which another node copies
+            # meanwhile.
             began_s = time.process_time()
             self._fetch(order, found)
             self._copies_cpu_s.append(time.process_time() - began_s)
@@ -211,20 +246,38 @@ class NodeMemory:
                 if (ahead_s := own_due_s - self._clock.monotonic()) <= 0:
                     return
                 self._clock.sleep(min(ahead_s, 0.1))
-            raise Damaged(name_of(part.ranks), "was replaced by a newer snapshot before the copy was complete")
+            raise Damaged(
+                name_of(part.ranks), "was replaced by a newer snapshot before the copy was complete"
+            )
 
         try:
             if not self._has_room:
                 raise UnbrokenError("this node's memory plan has no room for a copy")
             older = [copy for one in self._snapshots.values() for copy in one.copies.values()]
             with self.peers(order.id, order.parts, pace) as peers:
-                copy = copy_part(order, peers, self.source(order.id, found.ranks[0]), older, self.layouts, buffers=self._buffers)
-            found.copies = found.copies | {part: copy}  # a new dict, because other threads iterate over it
-            found.frozen_bytes += sum(len(one.data) for one in copy.staged.values() if one.piece.kind in STAGED_ONCE)
-            found.changing_bytes += sum(len(one.data) for one in copy.staged.values() if one.piece.kind not in STAGED_ONCE)
-        except Exception as error:  # noqa: BLE001  without a copy, recovery reads that part from storage
-            if found.own is not None and not found.own.is_intact():  # the ranks have overwritten it with a newer snapshot
+                copy = copy_part(
+                    order,
+                    peers,
+                    self.source(order.id, found.ranks[0]),
+                    older,
+                    self.layouts,
+                    buffers=self._buffers,
+                )
+            # A new dict, because other threads iterate over it.
+            found.copies = found.copies | {part: copy}
+            found.frozen_bytes += sum(
+                len(one.data) for one in copy.staged.values() if one.piece.kind in STAGED_ONCE
+            )
+            found.changing_bytes += sum(
+                len(one.data) for one in copy.staged.values() if one.piece.kind not in STAGED_ONCE
+            )
+        except Exception as error:  # noqa: BLE001
+            # Without a copy, recovery reads that part from storage.
+            # The ranks have overwritten it with a newer snapshot.
+            if found.own is not None and not found.own.is_intact():
                 return
             if not self._is_failing:
-                self._events.append(PEER_COPY_FAILED.record(order.id.step, {"reason": describe(error)}))
+                self._events.append(
+                    PEER_COPY_FAILED.record(order.id.step, {"reason": describe(error)})
+                )
         self._is_failing = part not in found.copies

@@ -1,4 +1,6 @@
-"""Collect what a follower's workers say at about the same time, so that the coordinator gets one message per node."""
+"""Collect what a follower's workers say at about the same time, so that the coordinator gets one
+message per node.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +15,16 @@ from unbroken.core.messages import Ready, Refuse
 
 LINGER_S_PER_RANK = 10e-6
 MAX_LINGER_S = 1.0
-"""The wait for a node's other workers grows with the job, as does the coordinator's work that it saves."""
+"""The wait for a node's other workers grows with the job, as does the coordinator's work that it
+saves.
+"""
 
 
 class Outbox:
-    """Holds messages until every connected worker has sent one, or for a short time. It does no I/O."""
+    """Holds messages until every connected worker has sent one, or for a short time.
+
+    It does no I/O.
+    """
 
     def __init__(self) -> None:
         self._messages: list[Left | Ready | Refuse] = []

@@ -1,6 +1,8 @@
-"""Keep each node's part of a snapshot in a second failure domain, so that a lost node is restored without reading storage.
+"""Keep each node's part of a snapshot in a second failure domain, so that a lost node is restored
+without reading storage.
 
-Data-parallel replicas count as copies. With DDP or HSDP only the ranks' own state, such as their random state, is therefore transferred.
+Data-parallel replicas count as copies. With DDP or HSDP only the ranks' own state, such as their
+random state, is therefore transferred.
 """
 
 from __future__ import annotations
@@ -29,17 +31,28 @@ if TYPE_CHECKING:  # a single node does not load the HTTP server
     from unbroken.snapshot.transfer import PeerSource
 
 HEADROOM = 3
-"""A copy is made only if this many times its size is available, which leaves room for the next snapshot and its copy."""
+"""A copy is made only if this many times its size is available, which leaves room for the next
+snapshot and its copy.
+"""
 
 
 def pair_up(parts: Sequence[SnapshotPart]) -> dict[int, int]:
-    """Map each node to the node that it copies. They are in different domains unless one domain has more than half of the nodes."""
+    """Map each node to the node that it copies.
+
+    They are in different domains unless one domain has more than half of the nodes.
+    """
     ring = sorted(range(len(parts)), key=lambda node: (parts[node].domain, node))
-    return {node: ring[(position + len(ring) // 2) % len(ring)] for position, node in enumerate(ring)}
+    return {
+        node: ring[(position + len(ring) // 2) % len(ring)] for position, node in enumerate(ring)
+    }
 
 
-def divert(orders: Sequence[tuple[str, CopyPart]], avoided: Collection[int]) -> list[tuple[str, CopyPart]]:
-    """Give the copy of each avoided node to the next node that can hold it as its second. An order stays if there is none.
+def divert(
+    orders: Sequence[tuple[str, CopyPart]], avoided: Collection[int]
+) -> list[tuple[str, CopyPart]]:
+    """Give the copy of each avoided node to the next node that can hold it as its second.
+
+    An order stays if there is none.
 
     Args:
         orders: One order for each node of a snapshot, with its agent, as `pair_up` assigns them.
@@ -54,8 +67,14 @@ def divert(orders: Sequence[tuple[str, CopyPart]], avoided: Collection[int]) -> 
     extra = []
     for node in [node for node in by_node if node not in free]:
         agent, order = by_node[node]
-        same_domain = parts[node].domain == parts[order.source].domain  # then another node of that domain is no worse
-        others = [one for one in free if one != order.source and (same_domain or parts[one].domain != parts[order.source].domain)]
+        # Then another node of that domain is no worse.
+        same_domain = parts[node].domain == parts[order.source].domain
+        others = [
+            one
+            for one in free
+            if one != order.source
+            and (same_domain or parts[one].domain != parts[order.source].domain)
+        ]
         if others:
             free.remove(holder := min(others, key=lambda one: (one - node) % len(parts)))
             by_node[node] = agent, replace(order, total=0)
@@ -65,9 +84,11 @@ def divert(orders: Sequence[tuple[str, CopyPart]], avoided: Collection[int]) -> 
 
 
 def complete_set(parts: Iterable[SnapshotPart], world_size: int) -> list[SnapshotPart]:
-    """Choose parts that hold each rank once, in rank order, or return [] if the snapshot may be incomplete.
+    """Choose parts that hold each rank once, in rank order, or return [] if the snapshot may be
+    incomplete.
 
-    A copy omits the pieces that have a replica in another domain. Copies can therefore stand in for the nodes of one domain only.
+    A copy omits the pieces that have a replica in another domain. Copies can therefore stand in for
+    the nodes of one domain only.
     """
     chosen: list[SnapshotPart] = []
     covered: set[int] = set()
@@ -75,18 +96,39 @@ def complete_set(parts: Iterable[SnapshotPart], world_size: int) -> list[Snapsho
         if covered.isdisjoint(part.ranks):
             chosen.append(part)
             covered.update(part.ranks)
-    is_complete = len(covered) == world_size and len({part.domain for part in chosen if part.is_copy}) <= 1
+    is_complete = (
+        len(covered) == world_size and len({part.domain for part in chosen if part.is_copy}) <= 1
+    )
     return sorted(chosen, key=lambda part: part.ranks) if is_complete else []
 
 
-def unreplicated(entries: Iterable[Entry], shards: ShardMap, parts: Sequence[SnapshotPart], source: int, target: int) -> list[Entry]:
-    """Return the pieces of node `source` that neither node `target` nor a node of another domain holds."""
-    safe = {target, *(node for node, part in enumerate(parts) if part.domain != parts[source].domain)}
-    return [e for e in entries if e.piece.scope == "rank" or safe.isdisjoint(shards.tilings[e.piece.pointer].holders.get(e.key.box, ()))]
+def unreplicated(
+    entries: Iterable[Entry],
+    shards: ShardMap,
+    parts: Sequence[SnapshotPart],
+    source: int,
+    target: int,
+) -> list[Entry]:
+    """Return the pieces of node `source` that neither node `target` nor a node of another domain
+    holds.
+    """
+    safe = {
+        target,
+        *(node for node, part in enumerate(parts) if part.domain != parts[source].domain),
+    }
+    return [
+        e
+        for e in entries
+        if e.piece.scope == "rank"
+        or safe.isdisjoint(shards.tilings[e.piece.pointer].holders.get(e.key.box, ()))
+    ]
 
 
 class Buffers:
-    """Reuses the memory of the last copy that was dropped. Fresh pages would cost as much as the transfer."""
+    """Reuses the memory of the last copy that was dropped.
+
+    Fresh pages would cost as much as the transfer.
+    """
 
     def __init__(self) -> None:
         self._spare: deque[NDArray[np.uint8]] = deque(maxlen=1)
@@ -96,7 +138,10 @@ class Buffers:
         return sum(map(len, list(self._spare)))
 
     def take(self, size_bytes: int) -> memoryview:
-        """Return a buffer. It becomes the spare when its last view is gone, so a slow reader of an old copy is safe."""
+        """Return a buffer.
+
+        It becomes the spare when its last view is gone, so a slow reader of an old copy is safe.
+        """
         whole = self._spare.pop() if self._spare else None
         if whole is None or not size_bytes <= len(whole) <= 2 * size_bytes:
             whole = np.empty(size_bytes + size_bytes // 128, np.uint8)
@@ -106,7 +151,13 @@ class Buffers:
 
 
 def copy_part(
-    order: CopyPart, peers: Sequence[PeerSource], own: MemorySource, older: Iterable[MemorySource], layouts: Layouts, *, buffers: Buffers
+    order: CopyPart,
+    peers: Sequence[PeerSource],
+    own: MemorySource,
+    older: Iterable[MemorySource],
+    layouts: Layouts,
+    *,
+    buffers: Buffers,
 ) -> MemorySource:
     """Fetch and verify another node's part of a snapshot.
 
@@ -114,7 +165,8 @@ def copy_part(
         order: What to copy.
         peers: The sources of `order.parts`.
         own: This node's part.
-        older: Earlier copies. Their unchanged pieces, such as frozen tensors, are not fetched again.
+        older: Earlier copies. Their unchanged pieces, such as frozen tensors, are not fetched
+            again.
         layouts: The layouts that this node knows.
         buffers: Supplies the memory for the pieces that are not frozen.
 
@@ -125,13 +177,22 @@ def copy_part(
     shards = layouts.shard_map(order.parts, peers, own.layout())
     entries = unreplicated(peer.entries(), shards, order.parts, order.source, target)
     known = {one.checksum: one.data for copy in older for one in copy.staged.values()}
-    need_bytes = sum(entry.size_bytes for entry in entries if entry.checksum not in known) - buffers.spare_bytes
+    need_bytes = (
+        sum(entry.size_bytes for entry in entries if entry.checksum not in known)
+        - buffers.spare_bytes
+    )
     if HEADROOM * need_bytes > (have_bytes := available_memory_bytes()):
-        raise UnbrokenError(f"a copy of {need_bytes} bytes needs {HEADROOM} times as much available memory, but {have_bytes} bytes are")
+        raise UnbrokenError(
+            f"a copy of {need_bytes} bytes needs {HEADROOM} times as much available memory, but "
+            f"{have_bytes} bytes are"
+        )
 
-    # A buffer lives as long as any of its pieces. Frozen ones outlive this copy, so they have one of their own.
+    # A buffer lives as long as any of its pieces. Frozen ones outlive this copy, so they have one
+    # of their own.
     frozen = [entry for entry in entries if entry.piece.kind in STAGED_ONCE]
-    staged = [_verified(entry, known[entry.checksum]) for entry in frozen if entry.checksum in known]
+    staged = [
+        _verified(entry, known[entry.checksum]) for entry in frozen if entry.checksum in known
+    ]
     missing = [entry for entry in frozen if entry.checksum not in known]
     staged += _pull(peer, missing, np.empty(_size_of(missing), np.uint8).data)
 
@@ -153,7 +214,9 @@ def _size_of(entries: Iterable[Entry]) -> int:
 
 
 def _pull(peer: PeerSource, entries: Sequence[Entry], target: memoryview) -> list[Staged]:
-    return [entry.staged(data) for entry, data in zip(entries, peer.pull(entries, target), strict=True)]
+    return [
+        entry.staged(data) for entry, data in zip(entries, peer.pull(entries, target), strict=True)
+    ]
 
 
 def _verified(entry: Entry, data: memoryview) -> Staged:

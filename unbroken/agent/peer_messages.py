@@ -1,7 +1,8 @@
 """Messages between the coordinator and the followers, the agents of the other nodes.
 
-`Inventory` and `Directive` each carry the sender's whole state, so the newest one is enough. No message is sent per step, and none
-carries tensors: agents read those from each other with `snapshot.transfer`.
+`Inventory` and `Directive` each carry the sender's whole state, so the newest one is enough. No
+message is sent per step, and none carries tensors: agents read those from each other with
+`snapshot.transfer`.
 """
 
 from __future__ import annotations
@@ -13,13 +14,25 @@ from msgspec import Struct
 
 from unbroken.agent.hang import Alarm, Stall
 from unbroken.checkpoint.protocol import Holdings, Receipt, Ticket
-from unbroken.core.messages import Committed, DamageFound, Failed, Journal, Ready, Refuse, SnapshotPart, Verdict
+from unbroken.core.messages import (
+    Committed,
+    DamageFound,
+    Failed,
+    Journal,
+    Ready,
+    Refuse,
+    SnapshotPart,
+    Verdict,
+)
 from unbroken.core.step_point import StepPoint
 from unbroken.snapshot.slot_table import SnapshotId
 
 
 class LocalSnapshot(Struct, frozen=True, gc=False):
-    """The parts of a snapshot on one node, its own first. `held` slots are protected from overwriting."""
+    """The parts of a snapshot on one node, its own first.
+
+    `held` slots are protected from overwriting.
+    """
 
     id: SnapshotId
     parts: tuple[SnapshotPart, ...]
@@ -40,8 +53,8 @@ class Inventory(Struct, frozen=True, kw_only=True, tag="inventory"):
 class Directive(Struct, frozen=True, kw_only=True, tag="directive"):
     """The coordinator's state, sent when it changes and as a heartbeat.
 
-    `hold` names the snapshots to protect, and `cancelled` one that must not be written any further. `alarm` is for the watchdogs.
-    `phase` and `facts` answer the workers' `Status`.
+    `hold` names the snapshots to protect, and `cancelled` one that must not be written any further.
+    `alarm` is for the watchdogs. `phase` and `facts` answer the workers' `Status`.
     """
 
     hold: frozenset[SnapshotId] = frozenset()
@@ -63,10 +76,13 @@ class Write(Struct, frozen=True, tag="write"):
 
 
 class Task(Struct, frozen=True, tag="task"):
-    """A request about one node's part of a snapshot. A node that holds the copy of a lost node gets the tasks of both.
+    """A request about one node's part of a snapshot.
+
+    A node that holds the copy of a lost node gets the tasks of both.
 
     Attributes:
-        parts: All parts or, if there is a `near`, only representatives of their layouts (see `agent.directory`).
+        parts: All parts or, if there is a `near`, only representatives of their layouts (see
+            `agent.directory`).
         near: The node's own part and those that it may read from, by node.
     """
 
@@ -111,10 +127,11 @@ class Done(Struct, frozen=True, tag="done"):
 class CopyPart(Struct, frozen=True, tag="copy"):
     """Keep a copy of `(*parts, *ends)[source]` of a snapshot. The inventory reports the result.
 
-    If `parts` are only representatives (see `agent.directory`), `ends` has the part to copy and the receiver's own.
+    If `parts` are only representatives (see `agent.directory`), `ends` has the part to copy and the
+    receiver's own.
 
-    `total` is the number of orders that the node gets for this snapshot. With 0 it copies nothing, because another node does.
-    Its copies from before `keeps_from` make room for this one.
+    `total` is the number of orders that the node gets for this snapshot. With 0 it copies nothing,
+    because another node does. Its copies from before `keeps_from` make room for this one.
     """
 
     id: SnapshotId

@@ -1,7 +1,8 @@
-"""Turn memory snapshots into checkpoints, one at a time, in a low-priority thread of the coordinator.
+"""Turn memory snapshots into checkpoints, one at a time, in a low-priority thread of the
+coordinator.
 
-The coordinator compares the nodes' replicas, has every node write its share, and commits their receipts. A snapshot with NaN is not
-committed unless `allow_nonfinite` is set.
+The coordinator compares the nodes' replicas, has every node write its share, and commits their
+receipts. A snapshot with NaN is not committed unless `allow_nonfinite` is set.
 """
 
 from __future__ import annotations
@@ -23,8 +24,23 @@ from unbroken.checkpoint.committer import Committer, LiveJournal
 from unbroken.checkpoint.node_writer import NodeWriter
 from unbroken.checkpoint.protocol import Receipt
 from unbroken.checkpoint.restore_plan import MemoryCut
-from unbroken.core.errors import CheckFailed, Fenced, SaveFailed, Transient, UnbrokenError, Unsound, describe
-from unbroken.core.events import COLLECT_FAILED, MEMORY_ALTERED, POISONED, SAVE_FAILED, EventType, Reason
+from unbroken.core.errors import (
+    CheckFailed,
+    Fenced,
+    SaveFailed,
+    Transient,
+    UnbrokenError,
+    Unsound,
+    describe,
+)
+from unbroken.core.events import (
+    COLLECT_FAILED,
+    MEMORY_ALTERED,
+    POISONED,
+    SAVE_FAILED,
+    EventType,
+    Reason,
+)
 from unbroken.core.messages import SnapshotPart
 from unbroken.core.os import yield_to_others
 from unbroken.core.ownership import disagreements
@@ -47,7 +63,10 @@ IDLE_WAIT_S = 2.0
 
 @dataclass(frozen=True)
 class PersistJob:
-    """A held cut and its destination. `parts` maps the parts of the snapshot, in rank order, to the agents that hold them."""
+    """A held cut and its destination.
+
+    `parts` maps the parts of the snapshot, in rank order, to the agents that hold them.
+    """
 
     cut: MemoryCut
     repository: Repository
@@ -67,7 +86,10 @@ class Poisoned(CheckFailed):
 
 @dataclass(frozen=True)
 class Outcome:
-    """The result of a persist job: `state_root` if committed, else `error`. A poisoned snapshot must not be restored."""
+    """The result of a persist job: `state_root` if committed, else `error`.
+
+    A poisoned snapshot must not be restored.
+    """
 
     cut: MemoryCut
     seconds: float
@@ -79,7 +101,10 @@ class Outcome:
 
 
 class Persister:
-    """The persist thread. It calls `done` with each outcome; submit the next job only after that call."""
+    """The persist thread.
+
+    It calls `done` with each outcome; submit the next job only after that call.
+    """
 
     def __init__(self, folder: RunFolder, done: Callable[[Outcome], None]) -> None:
         self._folder = folder
@@ -88,7 +113,8 @@ class Persister:
         self._job: PersistJob | None = None
         self._unsynced: dict[int, LiveJournal] = {}
         self._ending = False
-        self._writer_of = lru_cache(1)(NodeWriter.of)  # a writer remembers the base of the next delta
+        # A writer remembers the base of the next delta.
+        self._writer_of = lru_cache(1)(NodeWriter.of)
         self._thread = threading.Thread(target=self._work, name="drain", daemon=True)
 
     def start(self) -> None:
@@ -109,7 +135,9 @@ class Persister:
             self._turn.notify()
 
     def stop(self, timeout_s: float) -> bool:
-        """End once journals are durable; False if the work in progress does not end in time (it then ends with the process)."""
+        """End once journals are durable; False if the work in progress does not end in time (it
+        then ends with the process).
+        """
         with self._turn:
             self._ending = True
             self._turn.notify()
@@ -120,12 +148,15 @@ class Persister:
         yield_to_others()
         while True:
             with self._turn:
-                self._turn.wait_for(lambda: self._job is not None or self._unsynced or self._ending, IDLE_WAIT_S)
+                self._turn.wait_for(
+                    lambda: self._job is not None or self._unsynced or self._ending, IDLE_WAIT_S
+                )
                 job = self._job
                 self._job = None
                 journals = list(self._unsynced.values())
                 self._unsynced = {}
-                is_ending = self._ending  # read with the journals, so that none is handed over in between
+                # Read with the journals, so that none is handed over in between.
+                is_ending = self._ending
             self._make_room()
             for journal in journals:
                 try_sync(journal)
@@ -138,14 +169,16 @@ class Persister:
                 return
 
     def _make_room(self) -> None:
-        with contextlib.suppress(OSError, UnbrokenError):  # the next turn tries again, and a save that fails is reported
+        # The next turn tries again, and a save that fails is reported.
+        with contextlib.suppress(OSError, UnbrokenError):
             self._folder.make_room()
 
     def _persist(self, job: PersistJob) -> Outcome:
         start_s = self._folder.clock.monotonic()
         try:
             state_root = persist(job, self._folder, self._writer_of(job.repository))
-        except Exception as error:  # noqa: BLE001  a failed save must not harm the run or end the agent (I9); it is reported to all
+        except Exception as error:  # noqa: BLE001
+            # A failed save must not harm the run or end the agent (I9); it is reported to all.
             if not isinstance(error, (OSError, UnbrokenError)):
                 traceback.print_exc()
             text, is_poisoned = describe(error), isinstance(error, Poisoned)
@@ -164,14 +197,19 @@ class Persister:
 
 
 def persist(job: PersistJob, folder: RunFolder, writer: NodeWriter) -> str:
-    """Write and commit one snapshot, and return its state root. If OSError or UnbrokenError is raised, nothing was committed.
+    """Write and commit one snapshot, and return its state root.
+
+    If OSError or UnbrokenError is raised, nothing was committed.
 
     Old checkpoints are withdrawn on return, but their files stay until `folder.remover` is started.
     """
     failpoint("drain.begin")
     cut, rules = job.cut, folder.rules
-    own = [job.memory.source(SnapshotId.of(cut), source.rank) for source in cut.slots[:1]]  # a rescue may leave this node no part
-    committer = Committer(job.repository, folder.writer, folder.clock, check_lease=folder.check_lease)
+    # A rescue may leave this node no part.
+    own = [job.memory.source(SnapshotId.of(cut), source.rank) for source in cut.slots[:1]]
+    committer = Committer(
+        job.repository, folder.writer, folder.clock, check_lease=folder.check_lease
+    )
     prepared = _ask_all(job, Prepare(), writer, committer) if len(job.parts) > 1 else []
     _compare_replicas(job, prepared)
     holdings = [report.holdings for report in prepared if report.holdings is not None]
@@ -179,26 +217,41 @@ def persist(job: PersistJob, folder: RunFolder, writer: NodeWriter) -> str:
         job.journal.check_folder()
         folder.check_lease()
         full_every = FullEvery(rules.full_steps, rules.full_s)
-        ticket = committer.plan(job.journal.generation, cut.step, holdings, milestone=cut.milestone, early=cut.early, full_every=full_every)
+        ticket = committer.plan(
+            job.journal.generation,
+            cut.step,
+            holdings,
+            milestone=cut.milestone,
+            early=cut.early,
+            full_every=full_every,
+        )
         written = _ask_all(job, Write(ticket, rules.allow_nonfinite), writer, committer)
         failpoint("drain.written")
         for source in own:
             require_intact(source)
         try:
-            commit = committer.commit(ticket, _receipts(written), job.journal, failpoint_name="drain.before_commit")
+            commit = committer.commit(
+                ticket, _receipts(written), job.journal, failpoint_name="drain.before_commit"
+            )
             break
         except Transient:
             if attempt == MAX_WRITES:
                 raise
     failpoint("drain.committed")
     origin = paths.origin(job.journal.generation.nonce)
-    packs = {path: size for receipt in _receipts(written) for path, size in receipt.packs.items() if paths.origin_of(path) == origin}
+    packs = {
+        path: size
+        for receipt in _receipts(written)
+        for path, size in receipt.packs.items()
+        if paths.origin_of(path) == origin
+    }
     folder.space.committed(cut.step, packs)
     for text in (report.altered for report in written if report.altered):
         _note(job, MEMORY_ALTERED, text)
         print(f"memory altered: {text}", flush=True)
     try:
-        folder.withdraw(job.repository)  # before the next ticket, so that no node reuses chunks that are about to be deleted (I2)
+        # Before the next ticket, so that no node reuses chunks that are about to be deleted (I2).
+        folder.withdraw(job.repository)
     except (OSError, UnbrokenError) as error:
         _collect_failed(job, error)
     return commit.state_root
@@ -210,19 +263,32 @@ def try_sync(journal: LiveJournal) -> None:
         journal.sync()
     except (OSError, UnbrokenError) as error:
         # Safe: the lines stay in memory and the next commit syncs or fails aloud.
-        print(f"journal of generation {journal.generation.number} could not be synced: {describe(error)}", flush=True)
+        print(
+            f"journal of generation {journal.generation.number} could not be synced: "
+            f"{describe(error)}",
+            flush=True,
+        )
 
 
 def _note(job: PersistJob, kind: EventType[Reason], reason: str) -> None:
-    # Safe to ignore: workers also get a message, and a failed journal has already reported its own error.
+    # Safe to ignore: workers also get a message, and a failed journal has already reported its own
+    # error.
     with contextlib.suppress(UnbrokenError):
         job.journal.add([kind.record(job.cut.step, {"reason": reason})])
 
 
-def _ask_all(job: PersistJob, request: Prepare | Write, writer: NodeWriter, committer: Committer) -> list[Report]:
-    """Run a request for all parts at once, and return the reports in order. If one fails, the shares of the others are removed."""
+def _ask_all(
+    job: PersistJob, request: Prepare | Write, writer: NodeWriter, committer: Committer
+) -> list[Report]:
+    """Run a request for all parts at once, and return the reports in order.
+
+    If one fails, the shares of the others are removed.
+    """
     parts, agents = tuple(job.parts), tuple(job.parts.values())
-    tasks = [(agents[task.node], task) for task in Directory(parts).tasks(request, SnapshotId.of(job.cut))]
+    tasks = [
+        (agents[task.node], task)
+        for task in Directory(parts).tasks(request, SnapshotId.of(job.cut))
+    ]
     job.followers.send([(agent, task) for agent, task in tasks if agent != LOCAL])
     reports: dict[int, Report] = {}
     try:
@@ -237,7 +303,8 @@ def _ask_all(job: PersistJob, request: Prepare | Write, writer: NodeWriter, comm
         if errors or len(reports) < len(parts):
             committer.abandon(_receipts(reports.values()))
         if diverged := [report.error for report in errors if report.is_diverged]:
-            raise DivergedOnNode(first_few(diverged, 3))  # all other nodes, this one included, then fail to read that node's layout
+            # All other nodes, this one included, then fail to read that node's layout.
+            raise DivergedOnNode(first_few(diverged, 3))
     if poisoned := [report.error for report in errors if report.is_poisoned]:
         raise Poisoned(f"the state of step {job.cut.step} is poisoned: {poisoned[0]}")
     if errors:
@@ -250,7 +317,10 @@ def _receipts(reports: Iterable[Report]) -> list[Receipt]:
 
 
 def _compare_replicas(job: PersistJob, reports: Sequence[Report]) -> None:
-    """Raise Diverged if nodes disagree about a piece. Only then are lists of pieces fetched, to name it."""
+    """Raise Diverged if nodes disagree about a piece.
+
+    Only then are lists of pieces fetched, to name it.
+    """
     odd = disagreements(report.fingerprints for report in reports)
     if not odd:
         return
@@ -260,7 +330,9 @@ def _compare_replicas(job: PersistJob, reports: Sequence[Report]) -> None:
             expected = {entry.key: entry.fingerprint for entry in peers[other].entries()}
             for entry in peers[node].entries():
                 if expected.get(entry.key, entry.fingerprint) != entry.fingerprint:
-                    ranks.setdefault(entry.piece.pointer, []).extend([entry.rank] if entry.piece.offsets else peers[node].ranks)
+                    ranks.setdefault(entry.piece.pointer, []).extend(
+                        [entry.rank] if entry.piece.offsets else peers[node].ranks
+                    )
     raise Diverged(job.cut.step, ranks)
 
 

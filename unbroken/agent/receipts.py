@@ -1,7 +1,8 @@
 """Write one node's share of a checkpoint, and pass the receipts of all nodes to the coordinator.
 
-The coordinator sends two requests to each node. `Prepare` is answered with the shapes that the node holds and digests of its replicas.
-`Write` is answered, once the share is durable, with a receipt that names its manifest. Neither answer contains tensors.
+The coordinator sends two requests to each node. `Prepare` is answered with the shapes that the node
+holds and digests of its replicas. `Write` is answered, once the share is durable, with a receipt
+that names its manifest. Neither answer contains tensors.
 """
 
 from __future__ import annotations
@@ -28,12 +29,17 @@ from unbroken.store.packs.parts import Part
 
 
 def run_task(task: Task, memory: NodeMemory, writer: NodeWriter) -> Report:
-    """Answer a request for one part of a snapshot. Raises Unsound for non-finite values, else UnbrokenError or OSError."""
+    """Answer a request for one part of a snapshot.
+
+    Raises Unsound for non-finite values, else UnbrokenError or OSError.
+    """
     near, request = task.near or dict(enumerate(task.parts)), task.request
     source = memory.source(task.id, near[task.node].ranks[0])
     if isinstance(request, Prepare):
         with memory.peers(task.id, task.parts) as peers:
-            fingerprints = fingerprints_of(source, memory.layouts.shard_map(task.parts, peers, source.layout()))
+            fingerprints = fingerprints_of(
+                source, memory.layouts.shard_map(task.parts, peers, source.layout())
+            )
         return Report(holdings=node_state(source).holdings(), fingerprints=fingerprints)
     position = {node: number for number, node in enumerate(near)}
     with memory.peers(task.id, tuple(near.values())) as peers:
@@ -41,7 +47,9 @@ def run_task(task: Task, memory: NodeMemory, writer: NodeWriter) -> Report:
             request.ticket,
             task.node,
             node_state(source),
-            fetch=lambda node, regions: peers[position[node]].read_many([Key(*region) for region in regions]),
+            fetch=lambda node, regions: peers[position[node]].read_many(
+                [Key(*region) for region in regions]
+            ),
             look=None if request.allow_nonfinite else poison,
             is_intact=source.is_intact,
             pace=lambda: memory.gate.wait(task.id),
@@ -50,11 +58,19 @@ def run_task(task: Task, memory: NodeMemory, writer: NodeWriter) -> Report:
     if writer.altered is None:
         return Report(receipt=receipt)
     step, pointers = writer.altered
-    return Report(receipt=receipt, altered=f"the snapshot of step {step} no longer matches its checkpoint: {first_few(pointers)}")
+    return Report(
+        receipt=receipt,
+        altered=(
+            f"the snapshot of step {step} no longer matches its checkpoint: {first_few(pointers)}"
+        ),
+    )
 
 
 def report_of(task: Task, memory: NodeMemory, writer: NodeWriter) -> Report:
-    """Like `run_task`, but return an error as a report. A failed save must not end the agent (I9)."""
+    """Like `run_task`, but return an error as a report.
+
+    A failed save must not end the agent (I9).
+    """
     try:
         return run_task(task, memory, writer)
     except Unsound as error:
@@ -62,11 +78,17 @@ def report_of(task: Task, memory: NodeMemory, writer: NodeWriter) -> Report:
     except Exception as error:  # noqa: BLE001
         if not isinstance(error, (OSError, UnbrokenError)):
             traceback.print_exc()
-        return Report(error=f"node {task.node} ({own_node_name()}): {describe(error)}", is_diverged=isinstance(error, Diverged))
+        return Report(
+            error=f"node {task.node} ({own_node_name()}): {describe(error)}",
+            is_diverged=isinstance(error, Diverged),
+        )
 
 
 def node_state(source: MemorySource) -> NodeState:
-    """Return a part of a snapshot as the writer's input. A piece is verified in the pass that scans and hashes it."""
+    """Return a part of a snapshot as the writer's input.
+
+    A piece is verified in the pass that scans and hashes it.
+    """
     parts: dict[int | None, list[Part]] = {rank: [] for rank in (None, *source.ranks)}
     for key, staged in source.staged.items():
         verifier = Verifier(staged)
@@ -76,17 +98,24 @@ def node_state(source: MemorySource) -> NodeState:
 
 def fingerprints_of(source: MemorySource, shards: ShardMap) -> dict[str, str]:
     """Return one digest for each set of nodes with which this part shares replicas."""
-    return shards.fingerprints({key[:2]: one.fingerprint.hex() for key, one in source.staged.items() if key.rank is None})
+    return shards.fingerprints(
+        {key[:2]: one.fingerprint.hex() for key, one in source.staged.items() if key.rank is None}
+    )
 
 
 def require_intact(source: MemorySource) -> None:
     """Raise SaveFailed if the slots were reused."""
     if not source.is_intact():
-        raise SaveFailed("the snapshot was discarded while it was being written, because the job resumed from another step")
+        raise SaveFailed(
+            "the snapshot was discarded while it was being written, because the job resumed from "
+            "another step"
+        )
 
 
 class ReceiptBox:
-    """Passes one round of tasks at a time from the persist thread to the event loop, and the reports back."""
+    """Passes one round of tasks at a time from the persist thread to the event loop, and the
+    reports back.
+    """
 
     def __init__(self, wake: Callable[[], None] = lambda: None) -> None:
         self._wake = wake
@@ -112,10 +141,16 @@ class ReceiptBox:
             self._wake()
 
     def wait(self) -> Mapping[int, Report]:
-        """Return the round's reports by node. A lost or silent follower gets a report with an error."""
+        """Return the round's reports by node.
+
+        A lost or silent follower gets a report with an error.
+        """
         with self._changed:
             self._changed.wait_for(lambda: not self._awaited, DRAIN_TIMEOUT_S)
-            late = {node: Report(error=f"node {node} sent no receipt within {DRAIN_TIMEOUT_S:g} s") for node in self._awaited}
+            late = {
+                node: Report(error=f"node {node} sent no receipt within {DRAIN_TIMEOUT_S:g} s")
+                for node in self._awaited
+            }
             return self._reports | late
 
     def take_requests(self) -> list[tuple[str, Task]]:

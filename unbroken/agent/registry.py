@@ -39,14 +39,22 @@ SYNC_LINES = 256
 """The journal is made durable after so many lines even without a checkpoint."""
 
 RESTART_S = 30.0
-"""After a failure, a memory snapshot is written once the job has restored it, or else after this long."""
+"""After a failure, a memory snapshot is written once the job has restored it, or else after this
+long.
+"""
 
 SYNC_INTERVAL_S = 5.0
-"""In a folder, no line waits longer than this, so that readers see it. In a bucket, each sync would add an object."""
+"""In a folder, no line waits longer than this, so that readers see it.
+
+In a bucket, each sync would add an object.
+"""
 
 
 class Stamp(NamedTuple):
-    """Sorts from old to new. A step may have an early snapshot, one at its boundary, and one more that is to be kept."""
+    """Sorts from old to new.
+
+    A step may have an early snapshot, one at its boundary, and one more that is to be kept.
+    """
 
     step: int
     generation: int
@@ -59,16 +67,25 @@ def _stamp(cut: MemoryCut) -> Stamp:
 
 
 class SnapshotRegistry:
-    """The slots, journals and persist queue of one run. `tell` broadcasts to all workers. Use only from the event loop."""
+    """The slots, journals and persist queue of one run.
+
+    `tell` broadcasts to all workers. Use only from the event loop.
+    """
 
     def __init__(
-        self, folder: RunFolder, drained: Callable[[Outcome], None], tell: Callable[[Committed | Failed], None], wake: Callable[[], None]
+        self,
+        folder: RunFolder,
+        drained: Callable[[Outcome], None],
+        tell: Callable[[Committed | Failed], None],
+        wake: Callable[[], None],
     ) -> None:
         self.table = ClusterTable(NodeMemory(folder.clock, wake))
         self.receipts = ReceiptBox(wake)
         self.witnessed = False
         self.is_vacating = False
-        """The next start needs the slots' memory, so their snapshots are dropped once the newest is durable."""
+        """The next start needs the slots' memory, so their snapshots are dropped once the newest is
+        durable.
+        """
         self.has_workers: Callable[[], bool] = bool
         self._tell = tell
         self._folder = folder
@@ -124,7 +141,11 @@ class SnapshotRegistry:
     @property
     def phase(self) -> str:
         """ "draining" while a snapshot is on its way to disk or waits for that, else "idle"."""
-        return "draining" if self._draining is not None or self._next() is not None or self.table.is_confirming else "idle"
+        return (
+            "draining"
+            if self._draining is not None or self._next() is not None or self.table.is_confirming
+            else "idle"
+        )
 
     def stop(self) -> bool:
         """Sync the journals and stop the persist thread. Returns False on timeout."""
@@ -138,7 +159,9 @@ class SnapshotRegistry:
         return stopped
 
     def cuts(self) -> list[MemoryCut]:
-        """Cuts that a start may use, newest first: whole, and with every step up to theirs in the journal."""
+        """Cuts that a start may use, newest first: whole, and with every step up to theirs in the
+        journal.
+        """
         return [cut for cut in self.table.cuts() if self._covered(cut) and not self._has_rival(cut)]
 
     def open(self, journal: LiveJournal, base: MemoryCut | None = None) -> None:
@@ -153,18 +176,30 @@ class SnapshotRegistry:
         self._has_closed = False
         self._restart_ends_s = None
         self._bases &= {stamp[:2] for stamp in self._held}
-        self._bases.add((journal.generation.base_step, journal.generation.parent if base is None else base.generation))
+        self._bases.add(
+            (
+                journal.generation.base_step,
+                journal.generation.parent if base is None else base.generation,
+            )
+        )
         self._journals[journal.generation.number] = journal
         if self._last_committed is not None and self._last_committed > self._base_step:
             self._last_committed = self._last_milestone = None  # given up by this start
         self._announced.clear()
-        for stamp in [stamp for stamp, fate in self._fates.items() if fate == "failed" and stamp.step == self._base_step]:
+        for stamp in [
+            stamp
+            for stamp, fate in self._fates.items()
+            if fate == "failed" and stamp.step == self._base_step
+        ]:
             del self._fates[stamp]  # retry persisting the snapshot that the run resumed from
         self.persister.sync(journal)
         self.settle()
 
     def inherit(self, journal: LiveJournal, *, after_step: int) -> None:
-        """Use the snapshots of a lost coordinator's generation. Those up to `after_step` are committed or superseded."""
+        """Use the snapshots of a lost coordinator's generation.
+
+        Those up to `after_step` are committed or superseded.
+        """
         self._journals[journal.generation.number] = journal
         self.table.inherited = journal.generation.number
         self._inherited_after = after_step
@@ -205,13 +240,20 @@ class SnapshotRegistry:
         try:
             self._current.add(records)
         except StoreError as error:
-            self._tell(Failed(step=self._current.last_applied, generation=self.generation, text=f"journal: {describe(error)}"))
+            self._tell(
+                Failed(
+                    step=self._current.last_applied,
+                    generation=self.generation,
+                    text=f"journal: {describe(error)}",
+                )
+            )
         self._unsynced += len(records)
         if self.table.inventories.by_agent and not is_object(self._folder.directory):
             self._prompt_sync.request(self._current)
         events = {record.name for record in records if isinstance(record, EventRecord)}
         self._has_closed |= CLOSED.name in events
-        # without "continued" on disk, the steps that it takes over from the previous journal would count as lost
+        # without "continued" on disk, the steps that it takes over from the previous journal would
+        # count as lost
         is_urgent = bool(events & {CLOSED.name, CONTINUED.name})
         if self._unsynced >= SYNC_LINES or is_urgent:
             self._unsynced = 0
@@ -220,25 +262,41 @@ class SnapshotRegistry:
     def write_events(self, events: Iterable[EventRecord], *, at_once: bool = False) -> None:
         """Append events, if there is a journal. With `at_once`, begin to sync it now."""
         if self._current is not None:
-            with contextlib.suppress(StoreError):  # a journal that takes no more lines has said so when it lost the first
+            # A journal that takes no more lines has said so when it lost the first.
+            with contextlib.suppress(StoreError):
                 self._current.add(events := list(events))
                 self._unsynced += len(events)
             if at_once:
                 self.persister.sync(self._current)
 
     def note_unprotected(self, facts: Mapping[str, Any]) -> None:
-        """Record a worker's report that a step cannot be saved. It stands until a newer checkpoint is committed."""
+        """Record a worker's report that a step cannot be saved.
+
+        It stands until a newer checkpoint is committed.
+        """
         problem, known = Unprotected.parse(facts), self._unprotected
-        if problem is None or self._current is None or (known is not None and known.step == problem.step):
+        if (
+            problem is None
+            or self._current is None
+            or (known is not None and known.step == problem.step)
+        ):
             return  # each rank may report the same step
         since = problem.since if self._last_committed is None else self._last_committed
         if since > problem.step or self._last_committed == problem.step:
             return
-        self._unprotected, self._unprotected_in = structs.replace(problem, since=since), self.generation
-        self.write_events([UNPROTECTED.record(problem.step, structs.asdict(self._unprotected))], at_once=True)
+        self._unprotected, self._unprotected_in = (
+            structs.replace(problem, since=since),
+            self.generation,
+        )
+        self.write_events(
+            [UNPROTECTED.record(problem.step, structs.asdict(self._unprotected))], at_once=True
+        )
 
     def sync_if_due(self) -> None:
-        """Sync the journal if a line has waited for `SYNC_INTERVAL_S`. Call at every turn of the event loop."""
+        """Sync the journal if a line has waited for `SYNC_INTERVAL_S`.
+
+        Call at every turn of the event loop.
+        """
         if self._current is None or not self._unsynced or is_object(self._folder.directory):
             self._sync_due_s = math.inf
             return
@@ -250,48 +308,86 @@ class SnapshotRegistry:
             self.persister.sync(self._current)
 
     def expect_restart(self) -> None:
-        """Leave the cores and the storage to a restart. Call before `settle` hears of a lost rank. Checkpoints that are due go on."""
+        """Leave the cores and the storage to a restart.
+
+        Call before `settle` hears of a lost rank. Checkpoints that are due go on.
+        """
         if not self._has_lost_rank and not self._has_closed:
             self._restart_ends_s = self._folder.clock.monotonic() + RESTART_S
 
     def end_restart(self, *, only_if_late: bool = False) -> None:
         """Begin the write that `expect_restart` has postponed."""
-        if self._restart_ends_s is None or (only_if_late and self._folder.clock.monotonic() < self._restart_ends_s):
+        if self._restart_ends_s is None or (
+            only_if_late and self._folder.clock.monotonic() < self._restart_ends_s
+        ):
             return
         self._restart_ends_s = None
         self.settle()
 
     def settle(self, gone: Mapping[int, str] | None = None) -> None:
-        """Update holds, the persist queue and reported outcomes from the slots. `gone` has ranks that have left, with the reasons."""
+        """Update holds, the persist queue and reported outcomes from the slots.
+
+        `gone` has ranks that have left, with the reasons.
+        """
         if gone:
-            if self._current is not None and not self._has_lost_rank and not is_object(self._folder.directory):
+            if (
+                self._current is not None
+                and not self._has_lost_rank
+                and not is_object(self._folder.directory)
+            ):
                 self.persister.sync(self._current)  # the restart compares the steps that it repeats
             self._has_lost_rank = True
             self._tell_gone(gone)
         cuts = self.cuts()
         for stamp in map(_stamp, cuts):
-            # A rescue or a peer's copy has made up for the rank that left. The job may not restart, so commit it now.
+            # A rescue or a peer's copy has made up for the rank that left. The job may not restart,
+            # so commit it now.
             if self._fates.get(stamp) == "abandoned":
                 del self._fates[stamp]
-        if self.is_vacating and cuts and self._draining is None and self._fates.get(_stamp(cuts[0])) == "committed":
+        if (
+            self.is_vacating
+            and cuts
+            and self._draining is None
+            and self._fates.get(_stamp(cuts[0])) == "committed"
+        ):
             while cuts:
                 self.table.drop(cuts.pop())
         self._hold(cuts)
         self._tell_overtaken()
         waiting = self._next()
-        if waiting is not None and self._restart_ends_s is not None and not self._is_checkpoint(_stamp(waiting)):
+        if (
+            waiting is not None
+            and self._restart_ends_s is not None
+            and not self._is_checkpoint(_stamp(waiting))
+        ):
             return
         if self._draining is None and waiting is not None:
             if waiting.early:
                 self._stored_early.add(_stamp(waiting)[:2])
             self._draining, self._submitted_in = waiting, self.generation
             journal, parts = self._journals[waiting.generation], self.table.parts(waiting)
-            self.persister.submit(PersistJob(waiting, self._folder.repository, journal, self.table.memory, parts, self.receipts))
-        elif self._draining is not None and waiting is not None and self._is_stale(self._draining, waiting):
+            self.persister.submit(
+                PersistJob(
+                    waiting,
+                    self._folder.repository,
+                    journal,
+                    self.table.memory,
+                    parts,
+                    self.receipts,
+                )
+            )
+        elif (
+            self._draining is not None
+            and waiting is not None
+            and self._is_stale(self._draining, waiting)
+        ):
             self.table.memory.gate.cancelled = SnapshotId.of(self._draining)
 
     def copy_orders(self, avoided: Callable[[], Collection[int]]) -> list[tuple[str, CopyPart]]:
-        """Return the new orders for peer copies of the newest cut, each with its agent. `avoided` names the nodes that should hold none."""
+        """Return the new orders for peer copies of the newest cut, each with its agent.
+
+        `avoided` names the nodes that should hold none.
+        """
         rate = self._folder.rules.peer_bytes_per_s
         if self._newest is None or not rate:
             return []
@@ -305,7 +401,11 @@ class SnapshotRegistry:
         """Return the oldest snapshot whose peer copies must stay while the newest is copied."""
         older = {stamp: cut for stamp, cut in self._held.items() if cut.point < newest}
         copied = [cut.point for cut in older.values() if not self._needs_copies(cut)]
-        unwritten = [cut.point for stamp, cut in older.items() if stamp not in self._fates and self._must_persist(stamp)]
+        unwritten = [
+            cut.point
+            for stamp, cut in older.items()
+            if stamp not in self._fates and self._must_persist(stamp)
+        ]
         return min([max(copied, default=StepPoint(0)), *unwritten])
 
     def drained(self, outcome: Outcome) -> None:
@@ -313,9 +413,16 @@ class SnapshotRegistry:
         step = outcome.cut.point.last_boundary
         generation = outcome.cut.generation
         milestone = outcome.cut.milestone
-        left_behind = outcome.cut is self._forgotten or (generation < self.generation and outcome.cut.step > self._base_step)
-        # a save that spanned a restart may have failed with a lost node, whose share can now be written from its copy
-        is_retried = self._submitted_in < self.generation and self._is_base(_stamp(outcome.cut)) and not outcome.is_poisoned
+        left_behind = outcome.cut is self._forgotten or (
+            generation < self.generation and outcome.cut.step > self._base_step
+        )
+        # a save that spanned a restart may have failed with a lost node, whose share can now be
+        # written from its copy
+        is_retried = (
+            self._submitted_in < self.generation
+            and self._is_base(_stamp(outcome.cut))
+            and not outcome.is_poisoned
+        )
         gate = self.table.memory.gate
         left_behind |= gate.cancelled == SnapshotId.of(outcome.cut) and not outcome.is_poisoned
         self._draining = self._forgotten = gate.cancelled = None
@@ -325,13 +432,33 @@ class SnapshotRegistry:
             self._review_unprotected(step, generation)
             self._last_milestone = step if milestone else self._last_milestone
             root, seconds = outcome.state_root, outcome.seconds
-            self._tell(Committed(step=step, generation=generation, milestone=milestone, state_root=root, seconds=seconds))
+            self._tell(
+                Committed(
+                    step=step,
+                    generation=generation,
+                    milestone=milestone,
+                    state_root=root,
+                    seconds=seconds,
+                )
+            )
         elif not left_behind and not is_retried:
             self._set_fate(_stamp(outcome.cut), "failed")
             if outcome.is_poisoned:
                 self.table.drop(outcome.cut)
-            causes = {"poisoned": outcome.is_poisoned, "fenced": outcome.is_fenced, "diverged": outcome.is_diverged}
-            self._tell(Failed(step=step, generation=generation, milestone=milestone, text=outcome.error, **causes))
+            causes = {
+                "poisoned": outcome.is_poisoned,
+                "fenced": outcome.is_fenced,
+                "diverged": outcome.is_diverged,
+            }
+            self._tell(
+                Failed(
+                    step=step,
+                    generation=generation,
+                    milestone=milestone,
+                    text=outcome.error,
+                    **causes,
+                )
+            )
         self.settle()
 
     def facts(self) -> dict[str, Any]:
@@ -347,10 +474,17 @@ class SnapshotRegistry:
             **self.lags.facts(self.generation),
             "removing": self._folder.remover.is_busy,
             "slots_bytes": self.table.total_bytes + self.table.memory.copy_bytes,
-        } | ({} if self._unprotected is None else {unprotected.STATUS_KEY: structs.asdict(self._unprotected)})
+        } | (
+            {}
+            if self._unprotected is None
+            else {unprotected.STATUS_KEY: structs.asdict(self._unprotected)}
+        )
 
     def _review_unprotected(self, step: int, generation: int) -> None:
-        """Update the report after a commit. An older snapshot may still have been on its way when a newer one was rejected."""
+        """Update the report after a commit.
+
+        An older snapshot may still have been on its way when a newer one was rejected.
+        """
         if self._unprotected is None:
             return
         has_restarted = generation > self._unprotected_in and step > self._base_step
@@ -366,7 +500,10 @@ class SnapshotRegistry:
         return journal is not None and cut.step <= journal.last_applied
 
     def _has_rival(self, cut: MemoryCut) -> bool:
-        """Return True if the other snapshot of this step is the one in storage. A generation has only one root for each step."""
+        """Return True if the other snapshot of this step is the one in storage.
+
+        A generation has only one root for each step.
+        """
         stamp = _stamp(cut)
         if stamp[:2] in self._stored_early:
             return not cut.early
@@ -376,15 +513,19 @@ class SnapshotRegistry:
         return self._is_base(stamp) or "committed" in map(self._fates.get, rivals)
 
     def _hold(self, cuts: Sequence[MemoryCut]) -> None:
-        """Protect the newest cut (for a restart), the cut being persisted, and any cut that must still be persisted.
+        """Protect the newest cut (for a restart), the cut being persisted, and any cut that must
+        still be persisted.
 
-        The base must reach the disk so that the generation's initial state can be verified later. The previous cut is kept until the
-        newest one can survive the loss of a node (I15).
+        The base must reach the disk so that the generation's initial state can be verified later.
+        The previous cut is kept until the newest one can survive the loss of a node (I15).
         """
         wanted = {_stamp(self._draining): self._draining} if self._draining is not None else {}
-        next_checkpoint = max(self._announced.intersection(map(_stamp, cuts)), default=None)  # a memory snapshot does not replace it
+        # A memory snapshot does not replace it.
+        next_checkpoint = max(self._announced.intersection(map(_stamp, cuts)), default=None)
         owed = {
-            stamp for stamp in map(_stamp, cuts) if stamp not in self._fates and (stamp == next_checkpoint or self._must_persist(stamp))
+            stamp
+            for stamp in map(_stamp, cuts)
+            if stamp not in self._fates and (stamp == next_checkpoint or self._must_persist(stamp))
         }
         has_one_slot_left = len(owed | wanted.keys()) >= self.table.num_slots - 1
         newest_found, usable = False, []
@@ -393,7 +534,11 @@ class SnapshotRegistry:
             is_owed = stamp in owed
             if newest_found and not is_owed:
                 continue
-            if not is_owed and cut is not cuts[-1] and self._may_be_overwritten(cut, has_one_slot_left=has_one_slot_left):
+            if (
+                not is_owed
+                and cut is not cuts[-1]
+                and self._may_be_overwritten(cut, has_one_slot_left=has_one_slot_left)
+            ):
                 usable.append(cut)
             elif stamp in self._held or self.table.hold(cut):
                 wanted[stamp] = cut
@@ -405,17 +550,22 @@ class SnapshotRegistry:
         self._held = wanted
         self.table.sweep(wanted.values(), self.world_size)
         needed = {snapshot.generation for snapshot in self.table.to_hold} | {self.generation}
-        self._journals = {number: journal for number, journal in self._journals.items() if number in needed}
+        self._journals = {
+            number: journal for number, journal in self._journals.items() if number in needed
+        }
 
     def _may_be_overwritten(self, cut: MemoryCut, *, has_one_slot_left: bool) -> bool:
-        """Return True for a memory-only cut that must stay unheld, because older cuts may occupy the ranks' other slots.
+        """Return True for a memory-only cut that must stay unheld, because older cuts may occupy
+        the ranks' other slots.
 
-        Holding all would stop memory snapshots while a checkpoint is written, and make a checkpoint wait for a peer copy.
+        Holding all would stop memory snapshots while a checkpoint is written, and make a checkpoint
+        wait for a peer copy.
         """
         stamp = _stamp(cut)
         if self._folder.rules.persists_all or stamp in self._announced or stamp in self._fates:
             return False
-        if self._has_lost_rank:  # the restart needs it, and an unheld slot that was lent for a rescue would be closed
+        # The restart needs it, and an unheld slot that was lent for a rescue would be closed.
+        if self._has_lost_rank:
             return False
         if self._draining is not None and has_one_slot_left:
             return _stamp(self._draining) < stamp
@@ -425,27 +575,42 @@ class SnapshotRegistry:
         return self._folder.rules.peer_bytes_per_s > 0 and self.table.needs_copies(cut)
 
     def _next(self) -> MemoryCut | None:
-        waiting = [cut for stamp, cut in self._held.items() if stamp not in self._fates and cut is not self._draining]
+        waiting = [
+            cut
+            for stamp, cut in self._held.items()
+            if stamp not in self._fates and cut is not self._draining
+        ]
         urgent = [cut for cut in waiting if self._must_persist(_stamp(cut))]
         if urgent:
             return min(urgent, key=_stamp)
         if not self._folder.rules.persists_all and not self._has_lost_rank:
             waiting = [cut for cut in waiting if _stamp(cut) in self._announced]
 
-        # Storing an early snapshot rules out the one at the boundary, which a worker or its rescue may still complete.
+        # Storing an early snapshot rules out the one at the boundary, which a worker or its rescue
+        # may still complete.
         if any(cut.early for cut in waiting) and (self.has_workers() or self.table.is_confirming):
             waiting = [cut for cut in waiting if not cut.early]
         return max(waiting, key=_stamp, default=None)
 
     def _is_stale(self, writing: MemoryCut, waiting: MemoryCut) -> bool:
-        """Return True if a write only delays the last checkpoint of a run that has ended. During training, every write is finished."""
+        """Return True if a write only delays the last checkpoint of a run that has ended.
+
+        During training, every write is finished.
+        """
         stamp = _stamp(writing)
         return self._has_closed and stamp < _stamp(waiting) and not self._must_persist(stamp)
 
     def _must_persist(self, stamp: Stamp) -> bool:
-        """Return True if a newer snapshot cannot replace this one. With `keep_best`, any checkpoint may turn out to be the best."""
+        """Return True if a newer snapshot cannot replace this one.
+
+        With `keep_best`, any checkpoint may turn out to be the best.
+        """
         keep = self._folder.rules.keep
-        return stamp.milestone or self._is_base(stamp) or (keep is not None and keep.best is not None and stamp in self._announced)
+        return (
+            stamp.milestone
+            or self._is_base(stamp)
+            or (keep is not None and keep.best is not None and stamp in self._announced)
+        )
 
     def _is_checkpoint(self, stamp: Stamp) -> bool:
         """Return False for a snapshot that is persisted only because of a failure."""
@@ -462,14 +627,30 @@ class SnapshotRegistry:
             step, generation, milestone, _ = stamp
             if stamp in self._fates:
                 self._announced.discard(stamp)
-            elif stamp < newest and SnapshotId(step, generation, milestone, self.world_size) not in self.table.to_hold:
+            elif (
+                stamp < newest
+                and SnapshotId(step, generation, milestone, self.world_size)
+                not in self.table.to_hold
+            ):
                 missing = self.table.missing(generation, step, self.world_size)
-                why = f"ranks [{name_ranks(missing)}] have none of it" if missing else "writing is slower than the interval"
+                why = (
+                    f"ranks [{name_ranks(missing)}] have none of it"
+                    if missing
+                    else "writing is slower than the interval"
+                )
                 text = f"superseded by step {newest.step} before it was durable: {why}"
                 self.write_events([MEMORY_ONLY.record(step, {"reason": text})])
                 self._set_fate(stamp, "superseded")
                 self._announced.discard(stamp)
-                self._tell(Failed(step=step, generation=generation, milestone=milestone, text=text, superseded=True))
+                self._tell(
+                    Failed(
+                        step=step,
+                        generation=generation,
+                        milestone=milestone,
+                        text=text,
+                        superseded=True,
+                    )
+                )
 
     def _tell_gone(self, gone: Mapping[int, str]) -> None:
         """Fail the current generation's announced snapshots that lack a departed rank's part."""
@@ -483,8 +664,14 @@ class SnapshotRegistry:
                 continue
             self._set_fate(stamp, "abandoned")
             self._announced.discard(stamp)
-            text = f"rank {rank} disconnected before its snapshot was complete" + (f": {gone[rank]}" if gone[rank] else "")
-            self._tell(Failed(step=step, generation=generation, milestone=milestone, text=text, abandoned=True))
+            text = f"rank {rank} disconnected before its snapshot was complete" + (
+                f": {gone[rank]}" if gone[rank] else ""
+            )
+            self._tell(
+                Failed(
+                    step=step, generation=generation, milestone=milestone, text=text, abandoned=True
+                )
+            )
 
     def _set_fate(self, stamp: Stamp, fate: str) -> None:
         self._fates[stamp] = fate

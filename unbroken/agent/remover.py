@@ -1,4 +1,5 @@
-"""Delete the files of withdrawn checkpoints in a thread, so that neither a commit's report nor the next checkpoint waits for it.
+"""Delete the files of withdrawn checkpoints in a thread, so that neither a commit's report nor the
+next checkpoint waits for it.
 
 The files are chosen between saves, because the coordinator cannot see which chunks other nodes are
 writing or reusing.
@@ -17,7 +18,10 @@ Report = Callable[[Exception], None]
 
 
 class Remover:
-    """The persist thread calls `expect` before it reports a commit, and `start` afterwards. Any thread may wait or cancel."""
+    """The persist thread calls `expect` before it reports a commit, and `start` afterwards.
+
+    Any thread may wait or cancel.
+    """
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -38,15 +42,19 @@ class Remover:
             self._expected = plan
 
     def start(self, report: Report) -> None:
-        """Choose the files in this thread, and delete them in another. `report` gets the errors of both.
+        """Choose the files in this thread, and delete them in another.
 
-        Call only between saves. The files that other nodes are writing have no hold here, and could be taken for leftovers (I2).
+        `report` gets the errors of both.
+
+        Call only between saves. The files that other nodes are writing have no hold here, and could
+        be taken for leftovers (I2).
         """
         if (plan := self._expected) is None:
             return
         try:
             self._submit(plan, plan(), report)
-        except Exception as error:  # noqa: BLE001  the checkpoint is committed, and the next collection tries again (I9)
+        except Exception as error:  # noqa: BLE001
+            # The checkpoint is committed, and the next collection tries again (I9).
             report(error)
         finally:
             with self._changed:
@@ -59,7 +67,9 @@ class Remover:
             return self._changed.wait_for(lambda: not self.is_busy, timeout_s)
 
     def cancel(self) -> None:
-        """Stop after the requests in flight, because the folder may be replaced by a copy that needs the files."""
+        """Stop after the requests in flight, because the folder may be replaced by a copy that
+        needs the files.
+        """
         with self._changed:
             self._expected = self._next = None
             self._cancellations += 1
@@ -70,7 +80,8 @@ class Remover:
         with self._changed:
             if self._expected is not plan:  # cancelled meanwhile
                 return
-            # A removal includes all that earlier ones have left, so it replaces one that is still waiting.
+            # A removal includes all that earlier ones have left, so it replaces one that is still
+            # waiting.
             self._next = removal, report
             if not self._is_running:
                 threading.Thread(target=self._work, name="remover", daemon=True).start()

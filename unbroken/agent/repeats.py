@@ -1,4 +1,7 @@
-"""Leave out the long fields of a message that its connection has just carried. They rarely change from one checkpoint to the next."""
+"""Leave out the long fields of a message that its connection has just carried.
+
+They rarely change from one checkpoint to the next.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +17,17 @@ from unbroken.checkpoint.protocol import Holdings
 M = TypeVar("M")
 
 _OMITTED: dict[str, Any] = {"parts": (), "placement": b"=", "holdings": Holdings(b"", ())}
-"""Values that these fields never have otherwise. A placement is empty if one node writes all, as after a rescue."""
+"""Values that these fields never have otherwise.
+
+A placement is empty if one node writes all, as after a rescue.
+"""
 
 
 class Repeats:
-    """One end of one direction of a connection. Use a new one if a message that it has shortened could not be sent."""
+    """One end of one direction of a connection.
+
+    Use a new one if a message that it has shortened could not be sent.
+    """
 
     def __init__(self) -> None:
         self._last: dict[str, Any] = {}
@@ -37,10 +46,18 @@ class Repeats:
         if isinstance(message, (Task, CopyPart)):
             message = replace(message, parts=convert("parts", message.parts))
         if isinstance(message, Task) and isinstance(message.request, Write):
-            ticket = replace(message.request.ticket, placement=convert("placement", message.request.ticket.placement))
+            ticket = replace(
+                message.request.ticket,
+                placement=convert("placement", message.request.ticket.placement),
+            )
             message = replace(message, request=replace(message.request, ticket=ticket))
         if isinstance(message, Done) and message.report.holdings is not None:
-            message = replace(message, report=replace(message.report, holdings=convert("holdings", message.report.holdings)))
+            message = replace(
+                message,
+                report=replace(
+                    message.report, holdings=convert("holdings", message.report.holdings)
+                ),
+            )
         return message
 
     def _shorten(self, name: str, value: Any) -> Any:

@@ -1,7 +1,10 @@
-"""Replicate checkpoints to a second tier in a background thread, newest first. Training never waits for it.
+"""Replicate checkpoints to a second tier in a background thread, newest first.
 
-`store/copies/copier.py` chooses the next checkpoint and skips superseded ones, so a slow tier receives fewer copies. An unreachable tier is
-retried with backoff, and reported in the journal and by `status`.
+Training never waits for it.
+
+`store/copies/copier.py` chooses the next checkpoint and skips superseded ones, so a slow tier
+receives fewer copies. An unreachable tier is retried with backoff, and reported in the journal and
+by `status`.
 """
 
 from __future__ import annotations
@@ -13,7 +16,16 @@ from typing import Any
 
 from unbroken.agent.folder import RunFolder
 from unbroken.core.errors import Refused, UnbrokenError, describe
-from unbroken.core.events import COPIED, COPY_COLLECT_FAILED, COPY_FAILED, COPY_LOWER_LEVEL, COPY_REFUSED, Copied, CopyProblem, EventType
+from unbroken.core.events import (
+    COPIED,
+    COPY_COLLECT_FAILED,
+    COPY_FAILED,
+    COPY_LOWER_LEVEL,
+    COPY_REFUSED,
+    Copied,
+    CopyProblem,
+    EventType,
+)
 from unbroken.core.os import yield_to_others
 from unbroken.core.ports import SystemClock
 from unbroken.core.records import CommitEntry, EventRecord
@@ -53,10 +65,16 @@ class Copier:
     @property
     def is_wanted(self) -> bool:
         """True if something remains to be copied and the destination accepts it."""
-        return bool(self._folder.rules.copy_to) and self._thread.is_alive() and not (self._is_settled or self._is_refused or self._error)
+        return (
+            bool(self._folder.rules.copy_to)
+            and self._thread.is_alive()
+            and not (self._is_settled or self._is_refused or self._error)
+        )
 
     def begin(self) -> None:
-        """Resume copying for a new generation: the cause of an earlier refusal may have been fixed."""
+        """Resume copying for a new generation: the cause of an earlier refusal may have
+        been fixed.
+        """
         self._is_refused = self._at_once = False
         self.go_on()
 
@@ -72,7 +90,9 @@ class Copier:
             self._turn.notify()
 
     def finish(self) -> None:
-        """Copy the newest checkpoint now, regardless of the interval, because training has ended."""
+        """Copy the newest checkpoint now, regardless of the interval, because training
+        has ended.
+        """
         if not self._at_once:
             self._at_once = True
             self.go_on()
@@ -94,7 +114,9 @@ class Copier:
 
     def facts(self) -> dict[str, Any]:
         """Return the fields of a status reply."""
-        failing_s = round(self._clock.monotonic() - self._failing_since_s, 1) if self._error else 0.0
+        failing_s = (
+            round(self._clock.monotonic() - self._failing_since_s, 1) if self._error else 0.0
+        )
         last = self._last.step if self._last is not None else None
         return {
             "to": self._folder.rules.copy_to,
@@ -127,14 +149,16 @@ class Copier:
                     self._is_settled = not self._woken
             except Abandoned:
                 return
-            except Exception as error:  # noqa: BLE001  a copy that fails must not harm the run or end the agent (I9); it is reported
+            except Exception as error:  # noqa: BLE001
+                # A copy that fails must not harm the run or end the agent (I9); it is reported.
                 self._failed(error)
             finally:
                 self._copying = None
 
     def _copy_next(self) -> bool:
         """Copy the checkpoint that is due; False when none is."""
-        if not self._folder.is_open or not self._folder.rules.copy_to:  # the run was removed, or is not to be copied any more
+        # The run was removed, or is not to be copied any more.
+        if not self._folder.is_open or not self._folder.rules.copy_to:
             return False
         rules, ends = self._folder.rules, self._reach()
         commit = ends.due(Cadence(rules.copy_steps, rules.copy_s), at_once=self._at_once)
@@ -153,7 +177,9 @@ class Copier:
         repository = self._folder.repository
         url = self._folder.rules.copy_to
         if self._ends is None or self._ends.repository is not repository or self._ends.url != url:
-            self._ends = Ends(folder.directory, repository, url, writer=folder.writer, clock=folder.clock)
+            self._ends = Ends(
+                folder.directory, repository, url, writer=folder.writer, clock=folder.clock
+            )
             if self._ends.note and url not in self._warned:
                 self._warned.add(url)
                 self._tell(COPY_LOWER_LEVEL, self._ends.note)

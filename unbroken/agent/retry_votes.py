@@ -1,4 +1,7 @@
-"""Decide whether to retry a failed step in place. Every rank must report, with `Refuse`, that it applied nothing. No I/O is done here."""
+"""Decide whether to retry a failed step in place.
+
+Every rank must report, with `Refuse`, that it applied nothing. No I/O is done here.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,10 @@ from unbroken.core.messages import Refuse, Verdict
 from unbroken.core.rank_ranges import name_ranks
 
 MAX_REASONS = 64
-"""Reasons in a decision, which is one journal line. In a larger job, ranks with the same reason share an entry."""
+"""Reasons in a decision, which is one journal line.
+
+In a larger job, ranks with the same reason share an entry.
+"""
 
 MAX_DENIED = 16
 """Denied attempts that are remembered for ranks that vote late."""
@@ -20,7 +26,9 @@ Attempt = tuple[int, int, int]
 
 
 class Decision(NamedTuple):
-    """The verdict on `attempt` of `step`, the ranks that receive it, and their reasons for failing, by rank or by ranges of ranks."""
+    """The verdict on `attempt` of `step`, the ranks that receive it, and their reasons for failing,
+    by rank or by ranges of ranks.
+    """
 
     verdict: Verdict
     step: int
@@ -30,7 +38,10 @@ class Decision(NamedTuple):
 
 
 class RetryVotes:
-    """The votes on one failed attempt. Methods return the decision once it is made, otherwise None."""
+    """The votes on one failed attempt.
+
+    Methods return the decision once it is made, otherwise None.
+    """
 
     def __init__(self) -> None:
         self._open: Attempt | None = None
@@ -45,8 +56,13 @@ class RetryVotes:
         """When the vote times out, or None if no vote is open."""
         return self._deadline_s if self._open is not None else None
 
-    def refuse(self, message: Refuse, members: Container[int], world_size: int, now_s: float) -> Decision | None:
-        """Record that a rank's attempt failed before it applied anything. `members` are the currently connected ranks."""
+    def refuse(
+        self, message: Refuse, members: Container[int], world_size: int, now_s: float
+    ) -> Decision | None:
+        """Record that a rank's attempt failed before it applied anything.
+
+        `members` are the currently connected ranks.
+        """
         attempt = (message.generation, message.step, message.attempt)
         is_first = self._open is None
         if is_first:
@@ -58,8 +74,11 @@ class RetryVotes:
         if is_first and attempt in self._denied:
             return self._deny(self._denied[attempt])
         if self._open != attempt:
-            return self._deny(f"ranks refused different attempts: {self._open[1:]} and {attempt[1:]}")
-        # Only the first and the last vote visit all ranks. One that goes in between is reported to `left`.
+            return self._deny(
+                f"ranks refused different attempts: {self._open[1:]} and {attempt[1:]}"
+            )
+        # Only the first and the last vote visit all ranks. One that goes in between is reported to
+        # `left`.
         if is_first or len(self._reasons) >= world_size:
             absent = min(self._why_gone, default=None)
             if absent is None:
@@ -70,7 +89,11 @@ class RetryVotes:
             return self._deny(f"step {message.step} was applied elsewhere")
         if len(self._reasons) < world_size:
             return None
-        return self._decide(True, message.attempt + 1, f"all {world_size} ranks refused attempt {message.attempt} of step {message.step}")
+        return self._decide(
+            True,
+            message.attempt + 1,
+            f"all {world_size} ranks refused attempt {message.attempt} of step {message.step}",
+        )
 
     def applied(self, generation: int, step: int) -> Decision | None:
         """Record that a rank has applied `step`."""
@@ -117,7 +140,10 @@ class RetryVotes:
 
 
 def _summarise(reasons: Mapping[int, str]) -> dict[str, str]:
-    """Return at most MAX_REASONS entries. The earliest are kept, because later failures are usually their effects."""
+    """Return at most MAX_REASONS entries.
+
+    The earliest are kept, because later failures are usually their effects.
+    """
     if len(reasons) <= MAX_REASONS:
         return {str(rank): text for rank, text in reasons.items()}
     ranks_with: dict[str, list[int]] = {}

@@ -1,6 +1,9 @@
-"""The job's secret, which authenticates agents and workers to each other. The coordinator keeps it in the run folder.
+"""The job's secret, which authenticates agents and workers to each other.
 
-Only its user can read the file, and reading it proves that a node sees the same folder. In a bucket, the access policy protects it.
+The coordinator keeps it in the run folder.
+
+Only its user can read the file, and reading it proves that a node sees the same folder. In a
+bucket, the access policy protects it.
 """
 
 from __future__ import annotations
@@ -22,7 +25,11 @@ SECRET_WAIT_S = 10.0
 
 def write_secret(directory: str, lineage: str, secret: bytes) -> Path | _SecretObject:
     """Replace the lineage's secret, and return where it is."""
-    return _SecretObject(directory, lineage, secret) if is_object(directory) else _write_file(directory, lineage, secret)
+    return (
+        _SecretObject(directory, lineage, secret)
+        if is_object(directory)
+        else _write_file(directory, lineage, secret)
+    )
 
 
 def read_secret(directory: str, name: str, clock: Clock) -> bytes:
@@ -32,8 +39,8 @@ def read_secret(directory: str, name: str, clock: Clock) -> bytes:
             return tier_at(directory).read(name, 0, SECRET_BYTES)
         except (FileNotFoundError, Permanent) as error:
             raise Refused(
-                f"cannot read {directory}/{name}, which node 0 has written ({describe(error)}). Give all nodes the same endpoint, and "
-                "credentials for this bucket"
+                f"cannot read {directory}/{name}, which node 0 has written ({describe(error)}). "
+                "Give all nodes the same endpoint, and credentials for this bucket"
             ) from error
     path = Path(directory, os.path.basename(name))
     deadline_s, cause = clock.monotonic() + SECRET_WAIT_S, "it is incomplete"
@@ -43,20 +50,23 @@ def read_secret(directory: str, name: str, clock: Clock) -> bytes:
                 return secret
         except OSError as error:
             cause = error.strerror or str(error)
-        for folder in reversed(path.parents):  # opening a directory makes NFS forget the names that it found missing there
+        # Opening a directory makes NFS forget the names that it found missing there.
+        for folder in reversed(path.parents):
             with contextlib.suppress(OSError):
                 os.close(os.open(folder, os.O_RDONLY | os.O_DIRECTORY))
         clock.sleep(0.2)
     raise Refused(
-        f"cannot read {path}, which node 0 has written ({cause}). Put the run folder on a file system that all nodes share, and run "
-        "as the same user on each. Without a shared file system, use a bucket, such as s3://bucket/run"
+        f"cannot read {path}, which node 0 has written ({cause}). Put the run folder on a file "
+        "system that all nodes share, and run as the same user on each. Without a shared file "
+        "system, use a bucket, such as s3://bucket/run"
     )
 
 
 def _write_file(directory: str, lineage: str, secret: bytes) -> Path:
     for stale in Path(directory).glob(f".secret-{lineage}@*"):
         stale.unlink(missing_ok=True)
-    path = Path(directory, f".secret-{lineage}@{secrets.token_hex(8)}")  # a new name is in no host's cache
+    # A new name is in no host's cache.
+    path = Path(directory, f".secret-{lineage}@{secrets.token_hex(8)}")
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
         file.write(secret)
     return path

@@ -1,4 +1,6 @@
-"""The agent's non-blocking socket server: tracks connections and client processes, and dispatches messages."""
+"""The agent's non-blocking socket server: tracks connections and client processes, and dispatches
+messages.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +49,8 @@ class Client:
     def send(self, message: Message, fds: Sequence[int] = ()) -> None:
         """Send a message, or queue it if the client is not reading.
 
-        Raises ConnectionError if the client is gone or its queue is full, and ValueError if the message is too large.
+        Raises ConnectionError if the client is gone or its queue is full, and ValueError if the
+        message is too large.
         """
         encode(message)
         if len(self.outbox) >= MAX_OUTBOX:
@@ -65,9 +68,18 @@ class Client:
 
 
 class Server:
-    """Serves all connections. During `turn`, it calls `hear` for each message and `gone` for each client that has disconnected."""
+    """Serves all connections.
 
-    def __init__(self, listener: socket.socket, hear: Callable[[Client, Message], None], gone: Callable[[Client], None]) -> None:
+    During `turn`, it calls `hear` for each message and `gone` for each client that has
+    disconnected.
+    """
+
+    def __init__(
+        self,
+        listener: socket.socket,
+        hear: Callable[[Client, Message], None],
+        gone: Callable[[Client], None],
+    ) -> None:
         self._listener = listener
         self._name = _identity(listener.getsockname())
         self._hear = hear
@@ -116,7 +128,8 @@ class Server:
     def watch(self, pid: int, client: Client | None) -> None:
         """Watch for a process's exit.
 
-        A client's socket is not enough, because a forked child may keep it open. A keeper has no `client`.
+        A client's socket is not enough, because a forked child may keep it open. A keeper has no
+        `client`.
         """
         if client is None and pid in self.keepers:
             return
@@ -161,13 +174,17 @@ class Server:
         self._adjust(client)
 
     def drop(self, client: Client) -> None:
-        """Close a connection after processing its queued messages, which may announce the step or snapshot to resume from."""
+        """Close a connection after processing its queued messages, which may announce the step or
+        snapshot to resume from.
+        """
         fd = client.channel.fileno()
         if self._clients.get(fd) is not client:
             return
         del self._clients[fd]
         self._selector.unregister(client.channel)
-        for watched in [watched for watched, (_, owner) in self._processes.items() if owner is client]:
+        for watched in [
+            watched for watched, (_, owner) in self._processes.items() if owner is client
+        ]:
             self._unwatch(watched)
         for message in self._messages(client, MAX_LAST_WORDS):
             if client.hello is not None and not isinstance(message, (Hello, Bye)):
@@ -178,7 +195,10 @@ class Server:
             self._gone(client)
 
     def retire(self) -> bool:
-        """Unlink the socket to stop new connections. If a client has just connected, listen again and return False."""
+        """Unlink the socket to stop new connections.
+
+        If a client has just connected, listen again and return False.
+        """
         path = self._listener.getsockname()
         if self.is_at(path):
             os.unlink(path)
@@ -190,11 +210,17 @@ class Server:
         return False
 
     def is_at(self, path: str) -> bool:
-        """Return True if `path` is still this server's socket. A /tmp cleaner may remove it, or another agent replace it."""
+        """Return True if `path` is still this server's socket.
+
+        A /tmp cleaner may remove it, or another agent replace it.
+        """
         return path == self._listener.getsockname() and _identity(path) == self._name is not None
 
     def listen_at(self, path: str) -> None:
-        """Listen at `path`, first accepting pending connections. The caller must hold that path's lock."""
+        """Listen at `path`, first accepting pending connections.
+
+        The caller must hold that path's lock.
+        """
         listener = listen(path)
         self._accept()
         self._selector.unregister(self._listener)
@@ -232,8 +258,13 @@ class Server:
             self.drop(client)
         self._adjust(client)
 
-    def _messages(self, client: Client, at_most: int, *, is_alive: bool = False) -> Iterator[Message]:
-        """Yield a client's queued messages. With `is_alive`, a disconnect or `Bye` raises ConnectionError."""
+    def _messages(
+        self, client: Client, at_most: int, *, is_alive: bool = False
+    ) -> Iterator[Message]:
+        """Yield a client's queued messages.
+
+        With `is_alive`, a disconnect or `Bye` raises ConnectionError.
+        """
         for _ in range(at_most):
             try:
                 message, fds = client.channel.receive(0.0)

@@ -1,7 +1,9 @@
-"""What every node agent does: serve the local socket, own the memory slots, watch for hangs, and exit when it is no longer needed.
+"""What every node agent does: serve the local socket, own the memory slots, watch for hangs, and
+exit when it is no longer needed.
 
-There is one agent per node and lineage, and it outlives the workers. The agent of rank 0 is the `Coordinator`, the others are `Follower`s.
-Its state is soft: a new agent rebuilds it from the run folder and from the workers that connect.
+There is one agent per node and lineage, and it outlives the workers. The agent of rank 0 is the
+`Coordinator`, the others are `Follower`s. Its state is soft: a new agent rebuilds it from the run
+folder and from the workers that connect.
 """
 
 from __future__ import annotations
@@ -38,21 +40,30 @@ MAX_TEXT_CHARS = 8000
 """Limit on the error text sent to a client, so that it fits in a message and stays readable."""
 
 SERVE_AFTER_SIGNAL_S = 60.0
-"""Keep serving after a job-wide SIGTERM, so that workers can commit their last step. Most schedulers allow 30 s."""
+"""Keep serving after a job-wide SIGTERM, so that workers can commit their last step.
+
+Most schedulers allow 30 s.
+"""
 
 TICK_S = 1.0
 SHORT_TICK_S = 0.05
 
 
 class NodeAgent(ABC):
-    """The event loop. One thread serves all clients and never waits for one. A subclass adds its own messages to `_answers`."""
+    """The event loop.
+
+    One thread serves all clients and never waits for one. A subclass adds its own messages to
+    `_answers`.
+    """
 
     _table: SlotTable
     _slots_changed: Callable[[], None]
     _memory: NodeMemory
     _watchdog: Watchdog
 
-    def __init__(self, folder: RunFolder, lock: AgentLock, listener: socket.socket, first_rank: int) -> None:
+    def __init__(
+        self, folder: RunFolder, lock: AgentLock, listener: socket.socket, first_rank: int
+    ) -> None:
         self._folder = folder
         self._directory = folder.directory
         self._clock = folder.clock
@@ -79,7 +90,14 @@ class NodeAgent(ABC):
 
     def _offer_rescue(self, journal: EventSink) -> None:
         """Call at the end of the constructor."""
-        self._rescue = NodeRescue(self._server, self._table, self._memory, journal, self._clock, slots_changed=self._slots_changed)
+        self._rescue = NodeRescue(
+            self._server,
+            self._table,
+            self._memory,
+            journal,
+            self._clock,
+            slots_changed=self._slots_changed,
+        )
         self._answers |= self._rescue.answers
         self._watchdog.rescue = self._rescue.wait
 
@@ -97,27 +115,36 @@ class NodeAgent(ABC):
 
     @abstractmethod
     def _vacate(self) -> None:
-        """Close the slots that the table has taken back, as soon as the restart can do without them."""
+        """Close the slots that the table has taken back, as soon as the restart can do without
+        them.
+        """
 
     @abstractmethod
     def _close(self) -> int:
         """Shut down, and return the exit code."""
 
     def _is_copying(self) -> bool:
-        """Return True while the last checkpoint is being copied to `copy_to`. Called when the agent is about to exit."""
+        """Return True while the last checkpoint is being copied to `copy_to`.
+
+        Called when the agent is about to exit.
+        """
         return False
 
     def run(self) -> int:
         """Take over this process's signals, and serve. Returns the exit code."""
         signal.signal(signal.SIGTERM, lambda *_: self._end(SERVE_AFTER_SIGNAL_S))
         signal.signal(signal.SIGINT, lambda *_: self._end())
-        for sig in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):  # job-wide signals are meant for the workers
+        # job-wide signals are meant for the workers.
+        for sig in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
             signal.signal(sig, signal.SIG_IGN)
         signal.set_wakeup_fd(self._server.wake_fd, warn_on_full_buffer=False)
         return self.serve()
 
     def serve(self) -> int:
-        """Serve until the last client is gone and all READY snapshots are durable, or until `stop`. Returns the exit code."""
+        """Serve until the last client is gone and all READY snapshots are durable, or until `stop`.
+
+        Returns the exit code.
+        """
         self._memory.gate.path = lock_path(self._directory, self._folder.lineage, self._first_rank)
         self._memory.gate.space = self._folder.space
         while not self._is_over():
@@ -131,7 +158,9 @@ class NodeAgent(ABC):
         return self._close()
 
     def stop(self) -> None:
-        """Make `serve` return once all READY snapshots are durable, even if workers are connected."""
+        """Make `serve` return once all READY snapshots are durable, even if workers
+        are connected.
+        """
         self._end()
         self._server.wake()
 
@@ -145,7 +174,8 @@ class NodeAgent(ABC):
     def _keep_place(self) -> None:
         """Recreate the socket if it was removed, for example by a /tmp cleaner or at logout.
 
-        Otherwise workers would start a second agent, which this one's lease would block. If another agent has taken the path, shut down.
+        Otherwise workers would start a second agent, which this one's lease would block. If another
+        agent has taken the path, shut down.
         """
         if self._ending_since is not None:
             return
@@ -157,7 +187,10 @@ class NodeAgent(ABC):
                 self._server.listen_at(path)
                 say("the socket was deleted: listening on a new one")
             else:
-                say("the socket was deleted, and another agent has taken over: exiting once everything is durable")
+                say(
+                    "the socket was deleted, and another agent has taken over: exiting once "
+                    "everything is durable"
+                )
                 self._end()
             self._is_lost = False
         except (OSError, Refused) as error:
@@ -172,21 +205,28 @@ class NodeAgent(ABC):
 
     def _is_over(self) -> bool:
         now = self._clock.monotonic()
-        needed = bool(self._server.keepers) or any(client.role in ("worker", "launcher") for client in self._server)
+        needed = bool(self._server.keepers) or any(
+            client.role in ("worker", "launcher") for client in self._server
+        )
         if needed:
             self._lonely_since = None
         elif self._lonely_since is None:
             self._lonely_since = now
         since = self._lonely_since if self._ending_since is None else self._ending_since
-        if since is None or (now < self._serve_until_s and any(client.role == "worker" for client in self._server)):
+        if since is None or (
+            now < self._serve_until_s and any(client.role == "worker" for client in self._server)
+        ):
             return False
-        if self._ending_since is not None:  # a worker's last records may have arrived between the last turn and the request to end
+        # A worker's last records may have arrived between the last turn and the request to end.
+        if self._ending_since is not None:
             self._server.hear_queued()
         if self._is_persisting():
             return now - since > DRAIN_TIMEOUT_S
         if self._ending_since is None and now - since < LINGER_S:
             return False
-        if self._is_copying() and now < (self._serve_until_s if self._ending_since is not None else since + COPY_TIMEOUT_S):
+        if self._is_copying() and now < (
+            self._serve_until_s if self._ending_since is not None else since + COPY_TIMEOUT_S
+        ):
             return False
         if self._server.retire() or self._ending_since is not None:
             return True
@@ -199,7 +239,14 @@ class NodeAgent(ABC):
         """Report a part that is turned off. Only workers write to the user's terminal."""
         say(text)
         for rank in self._server.ranks[:1]:
-            self._server.tell(m.Note(name=TURNED_OFF, at={}, facts={"reason": f"on {hostname()}, {text}"[:MAX_TEXT_CHARS]}), rank)
+            self._server.tell(
+                m.Note(
+                    name=TURNED_OFF,
+                    at={},
+                    facts={"reason": f"on {hostname()}, {text}"[:MAX_TEXT_CHARS]},
+                ),
+                rank,
+            )
 
     def _answer(self, client: Client, message: m.Message) -> None:
         began_s = time.thread_time()
@@ -214,7 +261,8 @@ class NodeAgent(ABC):
                 self._answers[type(message)](client, message)
         except ConnectionError:
             raise
-        except Exception as error:  # noqa: BLE001  the client is told and may end; the agent must outlive any request (I9)
+        except Exception as error:  # noqa: BLE001
+            # The client is told and may end; the agent must outlive any request (I9).
             client.send(self._refusal(client, message, error))
         if isinstance(message, m.Ready):
             self._table.charge(time.thread_time() - began_s)
@@ -222,8 +270,15 @@ class NodeAgent(ABC):
     def _refusal(self, client: Client, message: m.Message, error: Exception) -> m.Error:
         if not isinstance(error, (UnbrokenError, ValueError, TypeError, OSError)):
             traceback.print_exc()
-        say(f"{type(message).__name__} of process {client.pid} refused: {type(error).__name__}: {error}")
-        return m.Error(kind=type(error).__name__, text=str(error)[:MAX_TEXT_CHARS], code=getattr(error, "exit_code", 1))
+        say(
+            f"{type(message).__name__} of process {client.pid} refused: {type(error).__name__}: "
+            f"{error}"
+        )
+        return m.Error(
+            kind=type(error).__name__,
+            text=str(error)[:MAX_TEXT_CHARS],
+            code=getattr(error, "exit_code", 1),
+        )
 
     def _gone(self, client: Client) -> None:
         self._rescue.left(client)
@@ -233,12 +288,16 @@ class NodeAgent(ABC):
 
     def _hello(self, client: Client, message: m.Hello) -> None:
         if self._ending_since is not None:
-            raise Refused(f"the agent of {self._directory} (process {os.getpid()}) is exiting: try again in a moment")
+            raise Refused(
+                f"the agent of {self._directory} (process {os.getpid()}) is exiting: try again in "
+                "a moment"
+            )
         if client.hello is not None:
             raise UnbrokenError("Hello was said already")
         if message.role == "worker":
             self._make_room(client, message)
-        if message.role != "observer" and client.pid > 0:  # a process of another container has no pid here
+        # A process of another container has no pid here.
+        if message.role != "observer" and client.pid > 0:
             self._server.watch(client.pid, client)
         client.hello = message
         if message.keeper_pid > 1:
@@ -248,15 +307,23 @@ class NodeAgent(ABC):
 
     def _make_room(self, client: Client, message: m.Hello) -> None:
         if not 0 <= message.rank < message.world_size:
-            raise ValueError(f"rank {message.rank} of {message.world_size} ranks: must be at least 0 and less than {message.world_size}")
+            raise ValueError(
+                f"rank {message.rank} of {message.world_size} ranks: must be at least 0 and less "
+                f"than {message.world_size}"
+            )
         for other in self._server:
             if other.hello is None or other.rank < 0:
                 continue
             if other.rank != message.rank and other.hello.world_size == message.world_size:
                 continue
             if other.pid != client.pid and is_alive(other.pid):
-                holder = f"process {other.pid} on {hostname()} lives, rank {other.rank} of {other.hello.world_size}"
-                raise Fenced(f"{self._directory} is in use: {holder}; end it first, or choose another folder")
+                holder = (
+                    f"process {other.pid} on {hostname()} lives, rank {other.rank} of "
+                    f"{other.hello.world_size}"
+                )
+                raise Fenced(
+                    f"{self._directory} is in use: {holder}; end it first, or choose another folder"
+                )
             self._server.drop(other)
 
     # Answers
@@ -265,20 +332,34 @@ class NodeAgent(ABC):
         only_workers(client)
         slots = self._table.give(client.rank, message)
         self._slots_changed()
-        say(f"rank {client.rank} has {len(slots)} slots; all slots take {self._table.total_bytes} bytes of memory")
-        client.send(m.Slots(sizes=tuple(slot.size_bytes for slot in slots)), [slot.fd for slot in slots])
+        say(
+            f"rank {client.rank} has {len(slots)} slots; all slots take {self._table.total_bytes} "
+            "bytes of memory"
+        )
+        client.send(
+            m.Slots(sizes=tuple(slot.size_bytes for slot in slots)), [slot.fd for slot in slots]
+        )
 
     def _old_slots(self, client: Client, message: m.OldSlots) -> None:
         only_workers(client)
         slots = self._table.find(message.slots)
-        client.send(m.Slots(sizes=tuple(slot.size_bytes for slot in slots)), [slot.fd for slot in slots])
+        client.send(
+            m.Slots(sizes=tuple(slot.size_bytes for slot in slots)), [slot.fd for slot in slots]
+        )
 
     def _find_slots(self, client: Client, message: m.FindSlots) -> None:
         self._require_member(client)
         self._memory.update(self._table)
         for cut in self._table.partial_cuts():
-            if (cut.generation, cut.step, cut.milestone, cut.early) == (message.generation, message.step, message.milestone, message.early):
-                message = structs.replace(message, slots=cut.slots, parts=self._memory.parts(SnapshotId.of(cut)))
+            if (cut.generation, cut.step, cut.milestone, cut.early) == (
+                message.generation,
+                message.step,
+                message.milestone,
+                message.early,
+            ):
+                message = structs.replace(
+                    message, slots=cut.slots, parts=self._memory.parts(SnapshotId.of(cut))
+                )
         client.send(structs.replace(message, secret_file=self._memory.secret_file))
 
     def _watch(self, client: Client, message: m.Watch) -> None:
@@ -291,7 +372,8 @@ class NodeAgent(ABC):
     def _dismiss(self, client: Client, message: m.Dismiss) -> None:
         if message.keeper_pid not in self._server.keepers or self._server.ranks:
             raise Refused("this agent serves another launcher")
-        if client.role == "launcher":  # its node has no ranks, so no worker will ask for the snapshots
+        # Its node has no ranks, so no worker will ask for the snapshots.
+        if client.role == "launcher":
             self._server.forget_keeper(message.keeper_pid)
         self._retire()
         client.send(message)

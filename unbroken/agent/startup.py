@@ -1,4 +1,6 @@
-"""The coordinator's side of startup: plan the restore, plan again if a source is damaged, and fetch from `copy_to` if needed."""
+"""The coordinator's side of startup: plan the restore, plan again if a source is damaged, and fetch
+from `copy_to` if needed.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +25,18 @@ INVENTORY_WAIT_S = 2.0
 
 
 class StartHandler:
-    """Answers rank 0. What takes long is done by `tasks`; `say` writes one line of the agent's log."""
+    """Answers rank 0.
 
-    def __init__(self, folder: RunFolder, registry: SnapshotRegistry, tasks: BackgroundTasks, say: Callable[[str], None]) -> None:
+    What takes long is done by `tasks`; `say` writes one line of the agent's log.
+    """
+
+    def __init__(
+        self,
+        folder: RunFolder,
+        registry: SnapshotRegistry,
+        tasks: BackgroundTasks,
+        say: Callable[[str], None],
+    ) -> None:
         self._folder = folder
         self._registry = registry
         self._tasks = tasks
@@ -37,39 +48,63 @@ class StartHandler:
     def begin(self, client: Client, message: Begin, followers: Iterable[str] = ()) -> None:
         """Send the restore plan, first downloading a newer checkpoint if only `copy_to` has it."""
         if self._folder.changed():
-            self._say("the run folder was removed or replaced, so its memory snapshots are discarded")
+            self._say(
+                "the run folder was removed or replaced, so its memory snapshots are discarded"
+            )
             self._registry.forget()
         self._tried.clear()
         self._request = message
         self._followers = frozenset(followers)
-        if self._cuts()[:1] != self._registry.cuts()[:1]:  # this job can only get the newest step from the disk
+        # This job can only get the newest step from the disk.
+        if self._cuts()[:1] != self._registry.cuts()[:1]:
             self._registry.end_restart()
         writing = self._registry.persisting
         if writing is not None and self._needs_on_disk(writing):
-            self._tasks.ask(client, message, self._wait_for_commit, lambda client, message, _: self._plan(client, message))
+            self._tasks.ask(
+                client,
+                message,
+                self._wait_for_commit,
+                lambda client, message, _: self._plan(client, message),
+            )
             return
         if not self._folder.looks_at_copy(message):
             self._plan(client, message)
             return
         url = message.rules.copy_to
-        self._tasks.ask(client, message, lambda say: bring_back(self._folder, url, say), self._brought)
+        self._tasks.ask(
+            client, message, lambda say: bring_back(self._folder, url, say), self._brought
+        )
 
     def replan(self, client: Client, message: Replan) -> None:
         """Plan again, with the snapshots that a lost coordinator has left on the followers."""
         self._tasks.ask(client, message, self._inherit, self._inherited)
 
     def bad(self, client: Client, message: Bad) -> None:
-        """Plan again after a failed restore. Try to repair a disk checkpoint from `copy_to` before abandoning it."""
+        """Plan again after a failed restore.
+
+        Try to repair a disk checkpoint from `copy_to` before abandoning it.
+        """
         choice = self._folder.planned()
-        is_planned = choice is not None and (choice.step, choice.generation) == (message.step, message.stored_generation)
+        is_planned = choice is not None and (choice.step, choice.generation) == (
+            message.step,
+            message.stored_generation,
+        )
         if choice is not None and is_planned and choice.cut is not None:
             self._registry.drop(choice.cut)
         url, commit = self._folder.rules.copy_to, choice.commit if choice is not None else None
-        if choice is None or not is_planned or commit is None or not url or choice.key in self._tried:
+        if (
+            choice is None
+            or not is_planned
+            or commit is None
+            or not url
+            or choice.key in self._tried
+        ):
             client.send(self._folder.bad(message, self._cuts()))
             return
         self._tried.add(choice.key)
-        self._tasks.ask(client, message, lambda say: mend(self._folder, url, commit, say), self._mended)
+        self._tasks.ask(
+            client, message, lambda say: mend(self._folder, url, commit, say), self._mended
+        )
 
     def _needs_on_disk(self, cut: MemoryCut) -> bool:
         has_several_nodes = bool(self._request.followers) or len(cut.slots) < cut.world_size
@@ -77,10 +112,16 @@ class StartHandler:
 
     def _cuts(self) -> list[MemoryCut]:
         """Return the memory snapshots that the starting job can restore."""
-        return [cut for cut in self._registry.cuts() if self._request.from_peers or len(cut.slots) == cut.world_size]
+        return [
+            cut
+            for cut in self._registry.cuts()
+            if self._request.from_peers or len(cut.slots) == cut.world_size
+        ]
 
     def _wait_for_commit(self, say: Callable[[str], None]) -> None:
-        """Wait for a snapshot that this job cannot restore from memory, because a node was replaced, to reach the disk."""
+        """Wait for a snapshot that this job cannot restore from memory, because a node was
+        replaced, to reach the disk.
+        """
         say("waiting until the newest snapshot is on disk")
         clock = self._folder.clock
         deadline_s = clock.monotonic() + DRAIN_TIMEOUT_S
@@ -89,34 +130,70 @@ class StartHandler:
 
     def _plan(self, client: Client, message: Begin) -> None:
         self._registry.is_vacating = False
-        plan = self._folder.begin(message, self._cuts(), witnessed=self._registry.witnessed, last_applied=self._registry.last_applied)
+        plan = self._folder.begin(
+            message,
+            self._cuts(),
+            witnessed=self._registry.witnessed,
+            last_applied=self._registry.last_applied,
+        )
         self._registry.witnessed |= message.restart_count == 0
         clock = self._registry.table.clock()
-        if message.at_most is None and any(entry.step > plan.step for entry in clock) and (mixed := why_mixed(clock)):
-            plan = structs.replace(plan, notes=(*plan.notes, f"passed over: the newest memory snapshots are of different steps: {mixed}"))
-        is_successor = self._registry.last_applied is None and bool(self._followers) and message.from_peers
-        client.send(structs.replace(plan, is_provisional=is_successor and plan.source == "disk" and plan.last_step > plan.step))
+        if (
+            message.at_most is None
+            and any(entry.step > plan.step for entry in clock)
+            and (mixed := why_mixed(clock))
+        ):
+            plan = structs.replace(
+                plan,
+                notes=(
+                    *plan.notes,
+                    f"passed over: the newest memory snapshots are of different steps: {mixed}",
+                ),
+            )
+        is_successor = (
+            self._registry.last_applied is None and bool(self._followers) and message.from_peers
+        )
+        client.send(
+            structs.replace(
+                plan,
+                is_provisional=is_successor
+                and plan.source == "disk"
+                and plan.last_step > plan.step,
+            )
+        )
 
     def _inherit(self, say: Callable[[str], None]) -> LiveJournal | None:
-        """Return the lost coordinator's journal, if any follower has a snapshot for which it is needed."""
+        """Return the lost coordinator's journal, if any follower has a snapshot for which it is
+        needed.
+        """
         say("looking for memory snapshots on the other nodes")
         clock, inventories = self._folder.clock, self._registry.table.inventories
         deadline_s = clock.monotonic() + INVENTORY_WAIT_S
-        while not self._followers.issubset(inventories.by_agent.copy()) and clock.monotonic() < deadline_s:
+        while (
+            not self._followers.issubset(inventories.by_agent.copy())
+            and clock.monotonic() < deadline_s
+        ):
             clock.sleep(0.005)
         if not inventories.snapshots:
             return None
         try:
             return self._folder.take_over_journal()
         except (OSError, UnbrokenError) as error:
-            self._say(f"the last journal cannot be continued, so the run resumes from a checkpoint: {describe(error)}")
+            self._say(
+                "the last journal cannot be continued, so the run resumes from a checkpoint: "
+                f"{describe(error)}"
+            )
             return None
 
     def _inherited(self, client: Client, message: Replan, journal: LiveJournal | None) -> None:
         if journal is not None:
             commits = self._folder.repository.log.state.commits
-            committed = (commit.step for commit in commits if commit.generation == journal.generation.number)
-            self._registry.inherit(journal, after_step=max(committed, default=journal.generation.base_step))
+            committed = (
+                commit.step for commit in commits if commit.generation == journal.generation.number
+            )
+            self._registry.inherit(
+                journal, after_step=max(committed, default=journal.generation.base_step)
+            )
         client.send(self._folder.replan(self._cuts()))
 
     def _brought(self, client: Client, message: Begin, found: Found) -> None:
@@ -128,4 +205,6 @@ class StartHandler:
     def _mended(self, client: Client, message: Bad, found: Found) -> None:
         self._say(" ".join(found.notes) or found.lacking)
         text = " ".join(found.notes) or found.lacking
-        client.send(self._folder.bad(message, self._cuts(), note=text, is_repaired=bool(found.notes)))
+        client.send(
+            self._folder.bad(message, self._cuts(), note=text, is_repaired=bool(found.notes))
+        )

@@ -1,7 +1,9 @@
-"""Let a new coordinator resume from the memory snapshots that a lost one has left on the other nodes.
+"""Let a new coordinator resume from the memory snapshots that a lost one has left on the other
+nodes.
 
-A snapshot is usable only if the journal has every step up to it. On several nodes, the coordinator therefore writes each step's record to
-the run folder at once. Its successor continues that journal, to commit the snapshot that it resumes from.
+A snapshot is usable only if the journal has every step up to it. On several nodes, the coordinator
+therefore writes each step's record to the run folder at once. Its successor continues that journal,
+to commit the snapshot that it resumes from.
 """
 
 from __future__ import annotations
@@ -18,7 +20,9 @@ MIN_GAP_S = 0.2
 
 
 class PromptSync:
-    """Syncs a journal in a thread of its own, because the persist thread may be busy with a checkpoint for minutes."""
+    """Syncs a journal in a thread of its own, because the persist thread may be busy with a
+    checkpoint for minutes.
+    """
 
     def __init__(self) -> None:
         self._journal: LiveJournal | None = None
@@ -43,7 +47,8 @@ class PromptSync:
             if not self._is_wanted.wait(DRAIN_TIMEOUT_S) or self._is_stopped.is_set():
                 continue
             self._is_wanted.clear()
-            with contextlib.suppress(OSError, UnbrokenError):  # the lines stay in memory, and the next regular sync reports the error
+            # The lines stay in memory, and the next regular sync reports the error.
+            with contextlib.suppress(OSError, UnbrokenError):
                 if self._journal is not None:
                     self._journal.sync()
             self._is_stopped.wait(MIN_GAP_S)

@@ -1,7 +1,9 @@
-"""Start the agent of a spare node ahead of time, so that a replacement does not wait for its imports.
+"""Start the agent of a spare node ahead of time, so that a replacement does not wait for its
+imports.
 
-The agent's ranks are not known yet. The process therefore waits on a socket in the launcher's private folder, until the first worker
-that needs an agent sends it the arguments and the environment of an ordinary start.
+The agent's ranks are not known yet. The process therefore waits on a socket in the launcher's
+private folder, until the first worker that needs an agent sends it the arguments and the
+environment of an ordinary start.
 """
 
 from __future__ import annotations
@@ -35,10 +37,16 @@ class _Order(Struct, frozen=True):
 
 
 def start_warm(module: str, env: Mapping[str, str]) -> None:
-    """Start an agent that waits for `claim_warm`, unless this launcher has one. Best effort. It exits with the launcher if unused."""
+    """Start an agent that waits for `claim_warm`, unless this launcher has one.
+
+    Best effort. It exits with the launcher if unused.
+    """
     if not (path := _path()) or os.path.exists(path):
         return
-    with contextlib.suppress(OSError, subprocess.SubprocessError), socket.socket(socket.AF_UNIX) as listener:
+    with (
+        contextlib.suppress(OSError, subprocess.SubprocessError),
+        socket.socket(socket.AF_UNIX) as listener,
+    ):
         with short_socket_path(path) as name:
             listener.bind(name)
         listener.listen()
@@ -46,7 +54,10 @@ def start_warm(module: str, env: Mapping[str, str]) -> None:
 
 
 def claim_warm(args: Sequence[str], env: Mapping[str, str], log: str) -> int | None:
-    """Make this launcher's warm agent run with `args`, as `start_module` would. Returns its pid, or None if there is none that fits."""
+    """Make this launcher's warm agent run with `args`, as `start_module` would.
+
+    Returns its pid, or None if there is none that fits.
+    """
     if not (path := _path()) or not os.path.exists(path):
         return None
     with contextlib.suppress(OSError, ValueError), socket.socket(socket.AF_UNIX) as connection:
@@ -56,15 +67,24 @@ def claim_warm(args: Sequence[str], env: Mapping[str, str], log: str) -> int | N
                 connection.connect(name)
         finally:
             os.unlink(path)
-        connection.sendall(msgspec.json.encode(_Order(args, dict(env), log, _umask(), sys.executable)))
+        connection.sendall(
+            msgspec.json.encode(_Order(args, dict(env), log, _umask(), sys.executable))
+        )
         connection.shutdown(socket.SHUT_WR)
         return int(connection.recv(32))
     return None
 
 
 def wait_until_claimed(launcher_pid: int) -> list[str] | None:
-    """Wait for `claim_warm`, and adopt its environment and log. Returns the arguments, or None if this process should exit."""
-    with socket.socket(fileno=os.dup(0)) as listener, open(pidfd(launcher_pid), "rb", 0) as launcher, open(os.devnull, "rb") as null:
+    """Wait for `claim_warm`, and adopt its environment and log.
+
+    Returns the arguments, or None if this process should exit.
+    """
+    with (
+        socket.socket(fileno=os.dup(0)) as listener,
+        open(pidfd(launcher_pid), "rb", 0) as launcher,
+        open(os.devnull, "rb") as null,
+    ):
         os.dup2(null.fileno(), 0)
         while not (ready := wait_any([listener.fileno(), launcher.fileno()], _POLL_S)):
             pass
@@ -74,7 +94,11 @@ def wait_until_claimed(launcher_pid: int) -> list[str] | None:
     connection.settimeout(CONNECT_TIMEOUT_S)
     with connection, connection.makefile("rb") as stream:
         order = msgspec.json.decode(stream.read(), type=_Order)
-        if (order.python, order.env.get("PYTHONPATH")) != (sys.executable, environment("PYTHONPATH")):  # it would import other modules
+        # It would import other modules.
+        if (order.python, order.env.get("PYTHONPATH")) != (
+            sys.executable,
+            environment("PYTHONPATH"),
+        ):
             return None
         os.environ.clear()
         os.environ.update(order.env)

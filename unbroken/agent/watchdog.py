@@ -1,8 +1,12 @@
-"""Watch this node's ranks. When they are late, sample them. When the job hangs, collect their stacks, report it and end the workers.
+"""Watch this node's ranks.
 
-The watchdog runs in the agent, which sees all ranks of the node and outlives them. Each node reports its `Stall`, the coordinator's
-`HangJudge` decides, and the node of the rank that it names acts. Nothing here blocks: an alarm is a generator that the event loop resumes.
-While training runs, one check of a rank copies 4 KiB.
+When they are late, sample them. When the job hangs, collect their stacks, report it and end the
+workers.
+
+The watchdog runs in the agent, which sees all ranks of the node and outlives them. Each node
+reports its `Stall`, the coordinator's `HangJudge` decides, and the node of the rank that it names
+acts. Nothing here blocks: an alarm is a generator that the event loop resumes. While training runs,
+one check of a rank copies 4 KiB.
 """
 
 from __future__ import annotations
@@ -22,7 +26,14 @@ from unbroken.agent.server import Client
 from unbroken.agent.watched_rank import WatchedRank
 from unbroken.core.errors import UnbrokenError, describe
 from unbroken.core.events import HANG
-from unbroken.core.limits import DUMP_WAIT_S, END_WAIT_S, HEARTBEAT_S, LOOK_GAP, MAX_DESCRIPTION_CHARS, MIN_HANG_TIMEOUT_S
+from unbroken.core.limits import (
+    DUMP_WAIT_S,
+    END_WAIT_S,
+    HEARTBEAT_S,
+    LOOK_GAP,
+    MAX_DESCRIPTION_CHARS,
+    MIN_HANG_TIMEOUT_S,
+)
 from unbroken.core.messages import Watch, Watched
 from unbroken.core.os import HANG_EXIT_CODE, ask_for_stacks, descendants, process_facts, say_for
 from unbroken.core.ports import Clock
@@ -37,7 +48,10 @@ MAX_SAMPLE_GAP_S = 5.0
 """A late rank is sampled at least this often."""
 
 WAKE_S = 0.01
-"""A stopped rank is resumed to dump its stacks. The dump counts as finished after this long without output."""
+"""A stopped rank is resumed to dump its stacks.
+
+The dump counts as finished after this long without output.
+"""
 
 MAX_SAID_BYTES = 3000
 """Limit on the stack text written to a rank's stderr. It fits in one pipe write."""
@@ -53,16 +67,20 @@ class EventSink(Protocol):
 
 
 class Watchdog:
-    """Only the event loop uses it. An alarm is recorded in the journal, a file and `facts` before any process is ended.
+    """Only the event loop uses it.
+
+    An alarm is recorded in the journal, a file and `facts` before any process is ended.
 
     Attributes:
-        stall: This node's report, or None while its ranks make progress. A node without ranks holds up nobody, and has an empty one.
+        stall: This node's report, or None while its ranks make progress. A node without ranks holds
+            up nobody, and has an empty one.
     """
 
     def __init__(self, journal: EventSink, folder: RunFolder, clock: Clock) -> None:
         self.facts: dict[str, Any] = {}
         self.stall: Stall | None = Stall()
-        self.rescue: Callable[[], Iterable[float]] = tuple  # begins one, and yields the seconds to wait until it is over
+        # Begins one, and yields the seconds to wait until it is over.
+        self.rescue: Callable[[], Iterable[float]] = tuple
         self._journal = journal
         self._folder = folder
         self._clock = clock
@@ -83,7 +101,10 @@ class Watchdog:
 
     @property
     def _timeout_s(self) -> float | None:
-        return max((one.timeout_s for one in self._watched.values() if one.timeout_s is not None), default=None)
+        return max(
+            (one.timeout_s for one in self._watched.values() if one.timeout_s is not None),
+            default=None,
+        )
 
     def answer(self, client: Client, message: Watch) -> None:
         """Start watching a rank. Earlier step times are kept if the world size is unchanged."""
@@ -91,10 +112,14 @@ class Watchdog:
         if hello is None or rank < 0 or client.pid <= 0:
             raise UnbrokenError("only workers whose process this host knows can be watched")
         if message.timeout_s is not None and not message.timeout_s >= MIN_HANG_TIMEOUT_S:
-            raise ValueError(f"a hang timeout of {message.timeout_s} s: at least {MIN_HANG_TIMEOUT_S:g} s")
+            raise ValueError(
+                f"a hang timeout of {message.timeout_s} s: at least {MIN_HANG_TIMEOUT_S:g} s"
+            )
         self.left(rank)
         size, times = self._times.get(rank, (0, ()))
-        watched = self._watched[rank] = WatchedRank(hello, client.pid, message, times if size == hello.world_size else ())
+        watched = self._watched[rank] = WatchedRank(
+            hello, client.pid, message, times if size == hello.world_size else ()
+        )
         self.facts = {}
         self.stall = None
         client.send(Watched(), [watched.page.fd, watched.far_end.fileno()])
@@ -109,22 +134,32 @@ class Watchdog:
 
     def rank_times(self) -> dict[int, dict[str, float]]:
         """Return how each rank's recent steps divide into phases, for the health monitor."""
-        return {rank: times for rank, watched in self._watched.items() if (times := watched.page.phase_times())}
+        return {
+            rank: times
+            for rank, watched in self._watched.items()
+            if (times := watched.page.phase_times())
+        }
 
     def obey(self, alarm: Alarm | None, *, is_default: bool = False) -> None:
-        """Act on an alarm if it names a rank of this node. The node that `is_default` acts on one that names none."""
+        """Act on an alarm if it names a rank of this node.
+
+        The node that `is_default` acts on one that names none.
+        """
         if alarm is None or alarm == self._obeyed or self._sounding is not None:
             return
         self._obeyed = alarm
         named = alarm.diagnosis.ranks
-        if self.stall is not None and (not self._watched.keys().isdisjoint(named) or (is_default and not named)):
+        if self.stall is not None and (
+            not self._watched.keys().isdisjoint(named) or (is_default and not named)
+        ):
             self._sounding, self._resume_s = self._sound(alarm), self._clock.monotonic()
 
     def look(self) -> None:
         """Check all ranks if a check is due, or advance the alarm in progress."""
         try:
             self._look()
-        except Exception:  # noqa: BLE001  the agent holds the snapshots, and must outlive a fault of the watchdog (I9)
+        except Exception:  # noqa: BLE001
+            # The agent holds the snapshots, and must outlive a fault of the watchdog (I9).
             traceback.print_exc()
             self._sounding = None
 
@@ -146,7 +181,9 @@ class Watchdog:
             if one.pause_s is not None:
                 self._pause_s = max(one.pause_s, self._pause_s or 0.0)
         idle_s = min(one.idle_s for one in ranks)
-        late_s = max(late_after(one.reading.times, self._timeout_s) for one in ranks) if idle_s else 0.0
+        late_s = (
+            max(late_after(one.reading.times, self._timeout_s) for one in ranks) if idle_s else 0.0
+        )
         if idle_s <= late_s:
             self.stall = None
             self._has_asked = False
@@ -180,7 +217,10 @@ class Watchdog:
         )
 
     def _sound(self, alarm: Alarm) -> Generator[float, None, None]:
-        """Collect stacks, report the hang and end the workers. Yields the seconds to wait between stages."""
+        """Collect stacks, report the hang and end the workers.
+
+        Yields the seconds to wait between stages.
+        """
         ranks = dict(self._watched)
         marks = {rank: one.reading.marks for rank, one in ranks.items()}
         frozen = [one for one in ranks.values() if process_facts(one.pid).state == "T"]
@@ -188,7 +228,9 @@ class Watchdog:
             one.page.ask()
             ask_for_stacks(one.pid)
         yield DUMP_WAIT_S
-        if frozen:  # pending signals are handled on SIGCONT; stopping them again while they exit could leave them stopped forever
+        # Pending signals are handled on SIGCONT; stopping them again while they exit could leave
+        # them stopped forever.
+        if frozen:
             _send(signal.SIGCONT, *(one.pid for one in frozen))
             yield from self._until_written(frozen)
         if ranks != self._watched:
@@ -198,7 +240,10 @@ class Watchdog:
         own = {rank: one.page.stacks() for rank, one in ranks.items()}
         diagnosis = alarm.diagnosis
         named_first = sorted(own, key=lambda rank: (rank not in diagnosis.ranks, rank))
-        stacks = {f"rank {rank} (process {ranks[rank].pid})": own[rank] or _silent(ranks[rank].pid) for rank in named_first}
+        stacks = {
+            f"rank {rank} (process {ranks[rank].pid})": own[rank] or _silent(ranks[rank].pid)
+            for rank in named_first
+        }
         first = diagnosis.ranks[0] if diagnosis.ranks else min(ranks)
         if first not in ranks:
             yield END_WAIT_S  # another node reports it, and needs its workers until then
@@ -211,7 +256,10 @@ class Watchdog:
         yield from self._end(diagnosis.ranks)
 
     def _until_written(self, ranks: Sequence[WatchedRank]) -> Generator[float, None, None]:
-        """Wait up to DUMP_WAIT_S for these ranks to dump their stacks. On a busy host, they may not be scheduled at once."""
+        """Wait up to DUMP_WAIT_S for these ranks to dump their stacks.
+
+        On a busy host, they may not be scheduled at once.
+        """
         before = [""]
         for _ in range(round(DUMP_WAIT_S / WAKE_S)):
             yield WAKE_S
@@ -220,8 +268,12 @@ class Watchdog:
                 return
             before = now
 
-    def _locate(self, diagnosis: Diagnosis, rank: WatchedRank, dump: str, stacks: dict[str, str]) -> Generator[float, None, Diagnosis]:
-        """Add the line of a rank that could not answer, or of the loader's worker that it waits for. Those workers join `stacks`."""
+    def _locate(
+        self, diagnosis: Diagnosis, rank: WatchedRank, dump: str, stacks: dict[str, str]
+    ) -> Generator[float, None, Diagnosis]:
+        """Add the line of a rank that could not answer, or of the loader's worker that it waits
+        for. Those workers join `stacks`.
+        """
         stack = parse_dump(dump)
         found = ""
         if is_in(stack, "/torch/utils/data/dataloader.py"):
@@ -231,34 +283,61 @@ class Watchdog:
                 yield DUMP_WAIT_S / 2
                 if not self._is_watched(rank):
                     break
-                text = stacks[f"process {child}, started by rank {rank.rank}"] = rank.page.stacks() or _silent(child)
+                text = stacks[f"process {child}, started by rank {rank.rank}"] = (
+                    rank.page.stacks() or _silent(child)
+                )
                 found = found or place_of(loader_work(parse_dump(text)))
-        return replace(diagnosis, place=f"{found}, in a worker of its DataLoader" if found else diagnosis.place or place_of(stack))
+        return replace(
+            diagnosis,
+            place=f"{found}, in a worker of its DataLoader"
+            if found
+            else diagnosis.place or place_of(stack),
+        )
 
     def _report(self, alarm: Alarm, stacks: Mapping[str, str]) -> str:
         """Save, journal and log the alarm. Returns its text."""
         diagnosis, generation = alarm.diagnosis, self._journal.generation
         summary = f"{diagnosis.text} No progress for {alarm.seconds:.0f} s at step {alarm.step}."
-        dump = "\n\n".join([summary, *(f"== {name} ==\n{text}" for name, text in stacks.items())]) + "\n"
+        dump = (
+            "\n\n".join([summary, *(f"== {name} ==\n{text}" for name, text in stacks.items())])
+            + "\n"
+        )
         try:
             where = f"Stacks: {self._folder.keep_stacks(alarm.step, generation, dump)}"
         except (OSError, UnbrokenError) as error:  # safe: they are in our log, and the text says so
             where = f"The stacks are only in the agent's log: {describe(error)}"
         text = f"hang: {summary} {where}"
         late = Late.of(diagnosis, alarm.seconds)
-        self.facts = {"rank": late.rank, "text": text, "generation": generation, "late": asdict(late)}
-        facts = asdict(late) | {"ranks": list(diagnosis.ranks), "reason": text[:MAX_DESCRIPTION_CHARS]}
-        self._journal.write_events([HANG.record(alarm.step, facts, at={"alarm": self._clock.monotonic()})])
+        self.facts = {
+            "rank": late.rank,
+            "text": text,
+            "generation": generation,
+            "late": asdict(late),
+        }
+        facts = asdict(late) | {
+            "ranks": list(diagnosis.ranks),
+            "reason": text[:MAX_DESCRIPTION_CHARS],
+        }
+        self._journal.write_events(
+            [HANG.record(alarm.step, facts, at={"alarm": self._clock.monotonic()})]
+        )
         print(f"{self._clock.utc()} {text}\n{dump}", flush=True)
         return text
 
     def _end(self, named: Sequence[int]) -> Generator[float, None, None]:
         """End this node's workers, or only the named ones if the others can recover in place."""
         yield from self.rescue()
-        others_stay = bool(named) and all(one.stays for rank, one in self._watched.items() if rank not in named)
+        others_stay = bool(named) and all(
+            one.stays for rank, one in self._watched.items() if rank not in named
+        )
         doomed = [one for rank, one in self._watched.items() if rank in named or not others_stay]
         for one in doomed:
-            _send(HANG_EXIT_CODE if process_facts(one.pid).catches(HANG_EXIT_CODE) else signal.SIGKILL, one.pid)
+            _send(
+                HANG_EXIT_CODE
+                if process_facts(one.pid).catches(HANG_EXIT_CODE)
+                else signal.SIGKILL,
+                one.pid,
+            )
             _send(signal.SIGCONT, one.pid)
         yield END_WAIT_S
         _send(signal.SIGKILL, *(one.pid for one in doomed if self._is_watched(one)))
@@ -275,4 +354,7 @@ def _send(sig: int, *pids: int) -> None:
 
 
 def _silent(pid: int) -> str:
-    return f"(no stacks: the process does not handle the signal; its state is {process_facts(pid).state or 'gone'!r})"
+    return (
+        "(no stacks: the process does not handle the signal; its state is "
+        f"{process_facts(pid).state or 'gone'!r})"
+    )

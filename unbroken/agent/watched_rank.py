@@ -1,4 +1,6 @@
-"""The watchdog's view of one rank: its heartbeat, its use of the CPU, and the samples that it sends when it is late."""
+"""The watchdog's view of one rank: its heartbeat, its use of the CPU, and the samples that it sends
+when it is late.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,10 @@ from unbroken.diagnosis.stacks import parse_dump
 MAX_SAMPLE_BYTES = 128 << 10
 
 OWN_SHARE = 0.01
-"""A main thread that uses this share of a core works. One that polls a hundred times a second uses less."""
+"""A main thread that uses this share of a core works.
+
+One that polls a hundred times a second uses less.
+"""
 
 HELPERS_SHARE = 0.1
 """The same for its other threads and its children, among which are trackers that never rest."""
@@ -35,7 +40,9 @@ _TASKS: dict[Phase, Task] = {Phase.EVAL: "evaluating", Phase.SAVE: "saving"}
 
 
 class Usage(NamedTuple):
-    """What a rank has used so far: the CPU time of its main thread, of its process and of its children, and the bytes of its files."""
+    """What a rank has used so far: the CPU time of its main thread, of its process and of its
+    children, and the bytes of its files.
+    """
 
     own_s: float = 0.0
     process_s: float = 0.0
@@ -61,7 +68,8 @@ class WatchedRank:
     Attributes:
         idle_s: For how long it has made no mark.
         stall: What it was doing at the last two samples. None until there are two.
-        pause_s: The longest time without a mark after which it has finished a step. None until that was an evaluation or save.
+        pause_s: The longest time without a mark after which it has finished a step. None until that
+            was an evaluation or save.
     """
 
     def __init__(self, hello: Hello, pid: int, watch: Watch, times: tuple[float, ...]) -> None:
@@ -78,7 +86,8 @@ class WatchedRank:
         self._socket, self.far_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
         self._socket.setblocking(False)
         self._sample = Sample()
-        self._usage: tuple[float, Usage] | None = None  # when it was last seen to work, and what it had used then
+        # When it was last seen to work, and what it had used then.
+        self._usage: tuple[float, Usage] | None = None
         self._overhead_s = 0.0
         self.pause_s: float | None = None
         self._longest_gap_s = 0.0
@@ -125,15 +134,24 @@ class WatchedRank:
         since_s, earlier = self._usage or (now_s, usage)
         may_await_child = not self._sample.stack or self._sample.stack[0].is_standard
         has_worked = is_busy(earlier, usage, now_s - since_s, may_await_child=may_await_child)
-        if self._is_pausing and not self._is_dumping:  # inside a step, a tracker's uploads must not hide a hang
+        # Inside a step, a tracker's uploads must not hide a hang.
+        if self._is_pausing and not self._is_dumping:
             has_worked |= self._transfers.has_moved([self.pid, *descendants(self.pid)], now_s)
         if is_first or has_worked:
             self._usage = now_s, usage
         if not is_first:
             evidence = self._evidence(before, has_worked)
-            self.stall = RankStall(self.rank, self.reading.phase, evidence, self.reading.steps < FIRST_STEPS)
-        # A thread that holds the GIL keeps the rank from answering. A dump needs no GIL, but is only safe while no Python code runs.
-        self._is_dumping = answer is None and not is_first and not has_worked and process_facts(self.pid).state == "S"
+            self.stall = RankStall(
+                self.rank, self.reading.phase, evidence, self.reading.steps < FIRST_STEPS
+            )
+        # A thread that holds the GIL keeps the rank from answering. A dump needs no GIL, but is
+        # only safe while no Python code runs.
+        self._is_dumping = (
+            answer is None
+            and not is_first
+            and not has_worked
+            and process_facts(self.pid).state == "S"
+        )
         if self._is_dumping:
             self.page.ask()
             ask_for_stacks(self.pid)
@@ -150,17 +168,31 @@ class WatchedRank:
             return Evidence("debugged")
         if process.state == "T":
             return Evidence("frozen")
-        evidence = examine(before, self._sample, is_busy=has_worked, is_in_step_collective=self.reading.phase == Phase.COLLECTIVE)
+        evidence = examine(
+            before,
+            self._sample,
+            is_busy=has_worked,
+            is_in_step_collective=self.reading.phase == Phase.COLLECTIVE,
+        )
         evidence = replace(evidence, task=_TASKS.get(self.reading.phase, evidence.task))
-        if evidence.state == "stuck" and any(map(waits_for_file_server, (self.pid, *descendants(self.pid)))):
+        if evidence.state == "stuck" and any(
+            map(waits_for_file_server, (self.pid, *descendants(self.pid)))
+        ):
             return replace(evidence, is_on_storage=True)
         known = self.stall.evidence if self.stall is not None else None
-        if known is not None and known.state == evidence.state == "working" and known.task == evidence.task:
-            return known  # its place changes all the time, and each change would be a message to the coordinator
+        if (
+            known is not None
+            and known.state == evidence.state == "working"
+            and known.task == evidence.task
+        ):
+            # Its place changes all the time, and each change would be a message to the coordinator.
+            return known
         return evidence
 
     def _without_answer(self) -> Sample:
-        """Keep the last sample, with its collectives, unless a dump shows that the rank has moved on."""
+        """Keep the last sample, with its collectives, unless a dump shows that the rank has moved
+        on.
+        """
         stack = parse_dump(self.page.stacks()) if self._is_dumping else ()
         return Sample(stack) if stack and stack[:1] != self._sample.stack[:1] else self._sample
 

@@ -1,7 +1,9 @@
-"""Let a checkpoint's write give way: it pauses while the script saves its own files, and ends when a newer snapshot replaces it.
+"""Let a checkpoint's write give way: it pauses while the script saves its own files, and ends when
+a newer snapshot replaces it.
 
-A script announces its save with a shared lock on a file next to the agent's socket. That needs no connection, and a kill releases it.
-If the disk has no room for both, the write ends instead. The script then waits on a second lock until the space is free again.
+A script announces its save with a shared lock on a file next to the agent's socket. That needs no
+connection, and a kill releases it. If the disk has no room for both, the write ends instead. The
+script then waits on a second lock until the space is free again.
 """
 
 from __future__ import annotations
@@ -22,7 +24,9 @@ from unbroken.snapshot.slot_table import SnapshotId
 POLL_S = 0.05
 
 MAX_PAUSE_S = 600.0
-"""A write gives way for this long after its first pause, so that a save that hangs cannot stop all checkpoints."""
+"""A write gives way for this long after its first pause, so that a save that hangs cannot stop all
+checkpoints.
+"""
 
 MAX_SPACE_WAIT_S = 20.0
 _SPACE_SUFFIX = "-space"
@@ -49,7 +53,8 @@ def own_save() -> Iterator[None]:
                 fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
                 stack.callback(os.close, fd)
                 fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
-                stack.callback(fcntl.flock, fd, fcntl.LOCK_UN)  # a process that is forked meanwhile keeps the descriptor
+                # A process that is forked meanwhile keeps the descriptor.
+                stack.callback(fcntl.flock, fd, fcntl.LOCK_UN)
                 _wait_for_space(path)
         yield
 
@@ -82,13 +87,19 @@ class WriteGate:
         self._probing = threading.Lock()  # one thread's probe must not look like a save to another
 
     def wait(self, snapshot: SnapshotId) -> None:
-        """Return when the write of `snapshot` may continue. Raises SaveFailed if it is cancelled."""
+        """Return when the write of `snapshot` may continue.
+
+        Raises SaveFailed if it is cancelled.
+        """
         self._require_space()
         while snapshot != self.cancelled:
             if not self._is_script_saving():
                 return
-            if self.space is not None and self.space.is_short():  # a paused write would keep what it has written
-                raise SaveFailed("the disk is nearly full, so the write has given way to the script's own save")
+            # A paused write would keep what it has written.
+            if self.space is not None and self.space.is_short():
+                raise SaveFailed(
+                    "the disk is nearly full, so the write has given way to the script's own save"
+                )
             if snapshot != self._paused:
                 self._pause_until_s = self._clock.monotonic() + MAX_PAUSE_S
                 self._paused = snapshot
@@ -99,7 +110,9 @@ class WriteGate:
 
     @contextlib.contextmanager
     def using_space(self) -> Iterator[None]:
-        """If the disk is short, hold the script's saves back during a write and the deletions that follow it."""
+        """If the disk is short, hold the script's saves back during a write and the deletions that
+        follow it.
+        """
         with contextlib.ExitStack() as stack:
             if self.space is not None and self.space.is_short():
                 with contextlib.suppress(OSError):

@@ -1,6 +1,7 @@
 """`unbroken.open` and `import_checkpoint`: work with stored checkpoints outside a training job.
 
-Neither needs a launcher, an agent or a process group. torch is imported only when a state is loaded.
+Neither needs a launcher, an agent or a process group. torch is imported only when a state is
+loaded.
 """
 
 from __future__ import annotations
@@ -45,7 +46,8 @@ class CheckpointInfo(Struct, frozen=True, kw_only=True):
     Attributes:
         size_bytes: Logical size of the state.
         created: UTC time, or "" if unknown.
-        kind: "full", "incremental" (contains deltas), "sharded" (full, from DCP), "replay" (recomputed) or "quantised".
+        kind: "full", "incremental" (contains deltas), "sharded" (full, from DCP), "replay"
+            (recomputed) or "quantised".
         root: The state root.
         loss: Measured error of a quantised checkpoint.
     """
@@ -65,7 +67,8 @@ class Diff(Struct, frozen=True, kw_only=True):
     """The differences between two checkpoints and between their histories.
 
     Attributes:
-        equal: The journals agree, and all restored and compared variables of the common ranks are bit-identical.
+        equal: The journals agree, and all restored and compared variables of the common ranks are
+            bit-identical.
         steps: The two steps compared.
         roots: Their state roots.
     """
@@ -83,10 +86,12 @@ def open(url: str | os.PathLike[str], lineage: str = MAIN_LINEAGE) -> Archive:
 
     Args:
         url: Folder or object store URL, such as "s3://bucket/run".
-        lineage: "main" or the name of a branch. If a launch has gone back, "main" is its branch, and "original" the earlier history.
+        lineage: "main" or the name of a branch. If a launch has gone back, "main" is its branch,
+            and "original" the earlier history.
 
     Returns:
-        An `Archive`. Only its `branch`, `prune`, `compact` and `quantise` modify the run, and they require a folder.
+        An `Archive`. Only its `branch`, `prune`, `compact` and `quantise` modify the run, and they
+        require a folder.
 
     Raises:
         NoCheckpoint: The location is missing or empty, or has no such branch.
@@ -103,7 +108,9 @@ def open_lineage(url: str | os.PathLike[str], lineage: str = MAIN_LINEAGE) -> Ar
         return Archive(Repository.open(tier, check_lineage(lineage)), tier)
 
 
-def import_checkpoint(source: str | os.PathLike[str], directory: str | os.PathLike[str], step: int | None = None) -> Imported:
+def import_checkpoint(
+    source: str | os.PathLike[str], directory: str | os.PathLike[str], step: int | None = None
+) -> Imported:
     """Convert another tool's checkpoint to a new Store folder. No code in the source is executed.
 
     Args:
@@ -115,7 +122,8 @@ def import_checkpoint(source: str | os.PathLike[str], directory: str | os.PathLi
         A report of what was stored and which parts were recognised.
 
     Raises:
-        Refused: The file needs a pickled class. The message names it and shows how to save the file without it.
+        Refused: The file needs a pickled class. The message names it and shows how to save the file
+            without it.
         NoCheckpoint: No checkpoint was found.
         Damaged: The source is damaged.
         MissingExtra: Its format needs an optional package.
@@ -125,14 +133,21 @@ def import_checkpoint(source: str | os.PathLike[str], directory: str | os.PathLi
 
     target = local_path(directory)
     if is_orbax(folder := os.fspath(source).removeprefix("file://")):
-        return import_orbax(folder, target, as_int(step), clock=SystemClock(), nonces=SystemNonces())
+        return import_orbax(
+            folder, target, as_int(step), clock=SystemClock(), nonces=SystemNonces()
+        )
     from unbroken.checkpoint.importing.convert import import_into  # imports torch
 
-    return import_into(os.fspath(source), target, as_int(step), clock=SystemClock(), nonces=SystemNonces())
+    return import_into(
+        os.fspath(source), target, as_int(step), clock=SystemClock(), nonces=SystemNonces()
+    )
 
 
 class Archive(Maintenance):
-    """One lineage of a run, as returned by `unbroken.open`. Each call sees everything committed so far."""
+    """One lineage of a run, as returned by `unbroken.open`.
+
+    Each call sees everything committed so far.
+    """
 
     @property
     def facts(self) -> RunFacts:
@@ -145,8 +160,8 @@ class Archive(Maintenance):
         log = self._fresh().log
         lost = unlogged(log)
         known = (
-            f"{paths.log_folder(log.lineage)}: lists no checkpoint, but {lost} belongs to one: its entries are lost, restore them "
-            "from a copy"
+            f"{paths.log_folder(log.lineage)}: lists no checkpoint, but {lost} belongs to one: "
+            "its entries are lost, restore them from a copy"
         )
         return [*log.damage, *([known] if lost else [])]
 
@@ -154,14 +169,18 @@ class Archive(Maintenance):
         """Return the checkpoints in order of step. Reads only the log."""
         repository = self._fresh()
         commits = repository.visible(lossy=True)
-        times = reader.commit_times(repository.tier, repository.lineage, repository.log.head, commits)
+        times = reader.commit_times(
+            repository.tier, repository.lineage, repository.log.head, commits
+        )
         return [
             CheckpointInfo(
                 step=commit.step,
                 generation=commit.generation,
                 size_bytes=commit.size_bytes,
                 created=times.get((commit.step, commit.generation), ""),
-                kind="replay" if commit.kind != "quantised" and replay_of(repository.log.state) is not None else commit.kind,
+                kind="replay"
+                if commit.kind != "quantised" and replay_of(repository.log.state) is not None
+                else commit.kind,
                 root=commit.state_root,
                 milestone=commit.milestone,
                 lineage=repository.lineage,
@@ -171,7 +190,10 @@ class Archive(Maintenance):
         ]
 
     def stored_bytes(self) -> int:
-        """Return the total size of the packs, manifests, logs and journals of all lineages. Queries the size of every file."""
+        """Return the total size of the packs, manifests, logs and journals of all lineages.
+
+        Queries the size of every file.
+        """
         return sum(reader.sizes(self._tier))
 
     def lineages(self) -> list[LineageInfo]:
@@ -179,21 +201,25 @@ class Archive(Maintenance):
         return list_lineages(self._tier)
 
     def replayable(self) -> list[Replayable]:
-        """Return the step ranges that `unbroken materialize` can recompute. Reads the journals, at about 5 us per step."""
+        """Return the step ranges that `unbroken materialize` can recompute.
+
+        Reads the journals, at about 5 us per step.
+        """
         with naming(self._root):
             return replayable(self._fresh()) if "units" in self.facts.options else []
 
     def branch(self, step: int, name: str, set: Mapping[str, Any] | None = None) -> Branch:
         """Create a branch in the same folder without copying state.
 
-        Train it with `Run(folder, lineage=name)`, even while its parent is training. The branch is durable on return; a failed call leaves
-        none.
+        Train it with `Run(folder, lineage=name)`, even while its parent is training. The branch is
+        durable on return; a failed call leaves none.
 
         Args:
             step: Step of the checkpoint to branch from.
             name: Name of the branch.
-            set: Hyper-parameters to change, such as `{"lr": 1e-4, "1.weight_decay": 0.0}`, where "1." selects a parameter group. Values
-                keep their types. Changing "lr" also scales its schedule.
+            set: Hyper-parameters to change, such as `{"lr": 1e-4, "1.weight_decay": 0.0}`, where
+                "1." selects a parameter group. Values keep their types. Changing "lr" also scales
+                its schedule.
 
         Returns:
             The branch, with the list of changed values.
@@ -205,14 +231,30 @@ class Archive(Maintenance):
             Refused: The name is in use.
         """
         with naming(self._root):
-            return make_branch(self._fresh(), self._tier, as_int(step), name, set or {}, clock=SystemClock(), nonces=SystemNonces())
+            return make_branch(
+                self._fresh(),
+                self._tier,
+                as_int(step),
+                name,
+                set or {},
+                clock=SystemClock(),
+                nonces=SystemNonces(),
+            )
 
-    def load(self, step: int | None = None, keys: Iterable[str] | None = None, *, allow_lossy: bool = False) -> Any:
+    def load(
+        self,
+        step: int | None = None,
+        keys: Iterable[str] | None = None,
+        *,
+        allow_lossy: bool = False,
+    ) -> Any:
         """Load a checkpoint onto the CPU, verifying every byte.
 
         Args:
-            step: Step to load. Default: the newest intact checkpoint, with a CheckpointWarning if others were skipped.
-            keys: Read only these top-level names ("model") or JSON pointers ("/model/parameters/head.weight").
+            step: Step to load. Default: the newest intact checkpoint, with a CheckpointWarning if
+                others were skipped.
+            keys: Read only these top-level names ("model") or JSON pointers
+                ("/model/parameters/head.weight").
             allow_lossy: Allow a quantised checkpoint, as in `Store.load`.
 
         Returns:
@@ -233,7 +275,9 @@ class Archive(Maintenance):
                 return assemble(reader.read_commit(repository, commit))
 
             def read(pointers: Callable[[str], bool]) -> reader.Pieces:
-                return reader.read_commit(repository, commit, lambda s: reader.logical(s) and pointers(s.piece.pointer))
+                return reader.read_commit(
+                    repository, commit, lambda s: reader.logical(s) and pointers(s.piece.pointer)
+                )
 
             return select(read, wanted)
 
@@ -243,7 +287,11 @@ class Archive(Maintenance):
             warnings.warn(note, CheckpointWarning, stacklevel=2)
         if found.passed_over:
             reasons = "; ".join(map(str, found.passed_over))
-            warnings.warn(f"loaded step {found.commit.step} from {self._root}; passed over: {reasons}", CheckpointWarning, stacklevel=2)
+            warnings.warn(
+                f"loaded step {found.commit.step} from {self._root}; passed over: {reasons}",
+                CheckpointWarning,
+                stacklevel=2,
+            )
         return found.value
 
     def variables(self, step: int | None = None) -> list[dict[str, Any]]:
@@ -253,31 +301,50 @@ class Archive(Maintenance):
             step: Step of the checkpoint. Default: the newest.
 
         Returns:
-            One dict per variable, with its name, type, size and hash. Per-rank variables appear once per rank, sharded tensors once.
+            One dict per variable, with its name, type, size and hash. Per-rank variables appear
+            once per rank, sharded tensors once.
 
         Raises:
             NoCheckpoint: No usable checkpoint matches.
         """
         repository = self._fresh()
         with naming(self._root):
-            commit = reader.newest_plausible(repository) if step is None else reader.commit_of(repository, step, lossy=True)
+            commit = (
+                reader.newest_plausible(repository)
+                if step is None
+                else reader.commit_of(repository, step, lossy=True)
+            )
             if commit is None:
                 raise NoCheckpoint("no checkpoint has been committed here yet")
             manifests = repository.manifests(commit)
         seen: dict[tuple[str, int], StoredPiece] = {}
-        unsharded = (one for manifest in manifests for one in manifest.pieces if one.piece.offsets is UNSET)
-        for stored in (*unsharded, *StoredState(self._tier, commit, manifests=manifests).pieces.values()):
-            seen.setdefault((stored.piece.pointer, -1 if stored.rank is None else stored.rank), stored)
+        unsharded = (
+            one for manifest in manifests for one in manifest.pieces if one.piece.offsets is UNSET
+        )
+        for stored in (
+            *unsharded,
+            *StoredState(self._tier, commit, manifests=manifests).pieces.values(),
+        ):
+            seen.setdefault(
+                (stored.piece.pointer, -1 if stored.rank is None else stored.rank), stored
+            )
         return [_described(seen[name]) for name in sorted(seen)]
 
-    def diff(self, other: Archive | str | os.PathLike[str], step: int | None = None, other_step: int | None = None) -> Diff:
+    def diff(
+        self,
+        other: Archive | str | os.PathLike[str],
+        step: int | None = None,
+        other_step: int | None = None,
+    ) -> Diff:
         """Compare a checkpoint with one of another run or branch.
 
-        Reads manifests, journals and only the chunks that differ. Holds a few chunks, or one derived tensor, in memory.
+        Reads manifests, journals and only the chunks that differ. Holds a few chunks, or one
+        derived tensor, in memory.
 
         Args:
             other: An `Archive`, folder or URL.
-            step: Step in this archive. With neither step given, the newest common step is used, or else the newest of each.
+            step: Step in this archive. With neither step given, the newest common step is used, or
+                else the newest of each.
             other_step: Step in `other`.
 
         Returns:
@@ -303,18 +370,26 @@ class Archive(Maintenance):
         )
 
     def export(
-        self, to: str | os.PathLike[str], step: int | None = None, format: str = "safetensors", *, allow_lossy: bool = False
+        self,
+        to: str | os.PathLike[str],
+        step: int | None = None,
+        format: str = "safetensors",
+        *,
+        allow_lossy: bool = False,
     ) -> Export:
-        """Export a checkpoint for other tools. Holds the whole state in memory; a failed export leaves no files.
+        """Export a checkpoint for other tools.
 
-        Weights have the names that `load_state_dict` expects. For `from_pretrained`, add the model's config.json to the folder.
-        `unbroken.state.portable` describes the files.
+        Holds the whole state in memory; a failed export leaves no files.
+
+        Weights have the names that `load_state_dict` expects. For `from_pretrained`, add the
+        model's config.json to the folder. `unbroken.state.portable` describes the files.
 
         Args:
             to: Path to create.
             step: Step to export. Default: the newest intact checkpoint.
-            format: "safetensors" for a folder of safetensors files and JSON, "torch" for one file, or "megatron" for a folder that
-                Megatron-LM loads. The last is for the run of such a job, and holds one block in memory at a time.
+            format: "safetensors" for a folder of safetensors files and JSON, "torch" for one file,
+                or "megatron" for a folder that Megatron-LM loads. The last is for the run of such a
+                job, and holds one block in memory at a time.
             allow_lossy: Allow a quantised checkpoint.
 
         Returns:
@@ -329,10 +404,20 @@ class Archive(Maintenance):
             Permanent: Writing failed, for example on a full disk.
         """
         with naming(self._root):
-            return export(self._fresh(), self._root, step, os.fspath(to), as_choice(format), lossy=allow_lossy, nonces=SystemNonces())
+            return export(
+                self._fresh(),
+                self._root,
+                step,
+                os.fspath(to),
+                as_choice(format),
+                lossy=allow_lossy,
+                nonces=SystemNonces(),
+            )
 
     def verify(self, *others: str) -> VerifyReport:
-        """Read all checkpoints once and verify their digests and roots. Those already marked as damaged are skipped.
+        """Read all checkpoints once and verify their digests and roots.
+
+        Those already marked as damaged are skipped.
 
         Args:
             *others: Further lineages to include. `lineages()` lists them.
@@ -342,7 +427,9 @@ class Archive(Maintenance):
         """
         return self._repository.verify(*others)
 
-    def certify(self, against: str | os.PathLike[str] | None = None, against_lineage: str = MAIN_LINEAGE) -> Certificate:
+    def certify(
+        self, against: str | os.PathLike[str] | None = None, against_lineage: str = MAIN_LINEAGE
+    ) -> Certificate:
         """Check from the stored records that every step and sample was applied exactly once.
 
         Args:
@@ -355,9 +442,12 @@ class Archive(Maintenance):
         other = None if against is None else tier_at(against)
         if other is not None:
             with naming(name_of(other)):
-                Repository.open(other, check_lineage(against_lineage))  # what is wrong with the reference's folder is said with its name
+                # What is wrong with the reference's folder is said with its name.
+                Repository.open(other, check_lineage(against_lineage))
         with naming(self._root):
-            return certify(self._tier, self._repository.lineage, against=other, against_lineage=against_lineage)
+            return certify(
+                self._tier, self._repository.lineage, against=other, against_lineage=against_lineage
+            )
 
     def _fresh(self) -> Repository:
         self._repository.refresh()

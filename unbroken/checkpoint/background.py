@@ -8,7 +8,10 @@ from collections.abc import Callable
 
 
 class Background:
-    """Runs jobs in order. The thread exists only while jobs are pending, so an idle queue never delays exit."""
+    """Runs jobs in order.
+
+    The thread exists only while jobs are pending, so an idle queue never delays exit.
+    """
 
     def __init__(self, name: str = "unbroken-store") -> None:
         self._name = name
@@ -29,7 +32,9 @@ class Background:
     def join(self, timeout_s: float, *, awaited: bool = True) -> bool:
         """Wait for the awaited jobs, or for all jobs. Return False on timeout."""
         with self._changed:
-            return self._changed.wait_for(lambda: not (self._num_awaited if awaited else self._is_running), timeout_s)
+            return self._changed.wait_for(
+                lambda: not (self._num_awaited if awaited else self._is_running), timeout_s
+            )
 
     def _run(self) -> None:
         while True:
@@ -41,7 +46,9 @@ class Background:
                 job, awaited = self._jobs.popleft()
             try:
                 job()
-            except BaseException:  # raised again: a defect of ours ends this thread, and must not keep `join` waiting for it
+            except BaseException:
+                # Raised again: a defect of ours ends this thread, and must not keep `join` waiting
+                # for it.
                 with self._changed:
                     self._is_running = False
                     self._num_awaited = 0

@@ -1,8 +1,9 @@
 """Create a branch: a new lineage in the same folder that shares a checkpoint with its parent.
 
-The branch entry is written first and protects the base's files from deletion. The parent's log is then read again to confirm that the base
-still exists. Packs (changed values only), manifest, journal and commit follow. Only the commit makes the branch visible, so the name can be
-reused after an interruption.
+The branch entry is written first and protects the base's files from deletion. The parent's log is
+then read again to confirm that the base still exists. Packs (changed values only), manifest,
+journal and commit follow. Only the commit makes the branch visible, so the name can be reused after
+an interruption.
 """
 
 from __future__ import annotations
@@ -18,9 +19,22 @@ from unbroken.checkpoint.hyperparameters import Changed, change_settings, is_set
 from unbroken.core.errors import NoCheckpoint, Refused
 from unbroken.core.events import BRANCHED, Branched
 from unbroken.core.ports import Clock, Nonces, Tier, failpoint
-from unbroken.core.records import BeginRecord, BranchEntry, Change, CommitEntry, Generation, Manifest, Writer
+from unbroken.core.records import (
+    BeginRecord,
+    BranchEntry,
+    Change,
+    CommitEntry,
+    Generation,
+    Manifest,
+    Writer,
+)
 from unbroken.store import paths
-from unbroken.store.commits.lineages import is_begun, lineage_names, require_lineage, require_unmarked
+from unbroken.store.commits.lineages import (
+    is_begun,
+    lineage_names,
+    require_lineage,
+    require_unmarked,
+)
 from unbroken.store.logs.journal import JournalWriter
 from unbroken.store.logs.lease import WriterLease, own_writer
 from unbroken.store.logs.log import Log, branch_of, replay_of, visible
@@ -43,7 +57,10 @@ class Branch(Struct, frozen=True, kw_only=True):
 
 
 class LineageInfo(Struct, frozen=True, kw_only=True):
-    """A lineage, its branch point ("" and 0 for `main`) and its newest step, if any. `replay` is the step a replay branch recomputes."""
+    """A lineage, its branch point ("" and 0 for `main`) and its newest step, if any.
+
+    `replay` is the step a replay branch recomputes.
+    """
 
     name: str
     parent: str
@@ -79,7 +96,10 @@ def list_lineages(tier: Tier) -> list[LineageInfo]:
 def check_name(name: str) -> str:
     """Validate a branch name. It cannot consist of digits only, which mean a step in `DIR@STEP`."""
     if name == paths.MAIN or name.isdecimal():
-        raise ValueError(f"lineage {name!r}: {'every run has it already' if name == paths.MAIN else 'digits alone are a step'}")
+        raise ValueError(
+            f"lineage {name!r}: "
+            f"{'every run has it already' if name == paths.MAIN else 'digits alone are a step'}"
+        )
     return paths.check_lineage(name)
 
 
@@ -96,15 +116,19 @@ def make_branch(
 ) -> Branch:
     """Implement `Archive.branch`, reading only the manifests and the changed settings.
 
-    `replay` marks a branch that only recomputes that step. Also raises Fenced while another process creates the same branch, and
-    NoCheckpoint if retention removes the base meanwhile.
+    `replay` marks a branch that only recomputes that step. Also raises Fenced while another process
+    creates the same branch, and NoCheckpoint if retention removes the base meanwhile.
     """
     check_name(name)
     if not isinstance(tier, DiskTier):
         raise Refused("a branch is made in a run's folder, not in an object store")
     base = reader.commit_of(source, step)
     manifests = reader.checked_manifests(source, base)
-    changed = change_settings(_settings(StoredState(tier, base, manifests=manifests)), settings) if settings else Changed({}, ())
+    changed = (
+        change_settings(_settings(StoredState(tier, base, manifests=manifests)), settings)
+        if settings
+        else Changed({}, ())
+    )
     _require_shared(changed, manifests)
     _require_free(Log.open(tier, name), name)
     writer = own_writer(clock)
@@ -124,7 +148,15 @@ def make_branch(
         log.append(branch, writer=writer, clock=clock, check=lambda state: None)
         failpoint("branch.pinned")
         _require_base(source, base)
-        commit = _begin(Repository(tier, source.facts, log), base, manifests, changed, writer=writer, clock=clock, nonces=nonces)
+        commit = _begin(
+            Repository(tier, source.facts, log),
+            base,
+            manifests,
+            changed,
+            writer=writer,
+            clock=clock,
+            nonces=nonces,
+        )
     finally:
         lease.release()
     return Branch(
@@ -139,9 +171,17 @@ def make_branch(
 
 def _require_shared(changed: Changed, manifests: Sequence[Manifest]) -> None:
     """Raise Refused if a change would reach only the first rank."""
-    own = {stored.piece.pointer for manifest in manifests for stored in manifest.pieces if stored.rank is not None}
+    own = {
+        stored.piece.pointer
+        for manifest in manifests
+        for stored in manifest.pieces
+        if stored.rank is not None
+    }
     if pointers := sorted(own & changed.pieces.keys()):
-        raise Refused(f"{pointers[0]} is saved per rank, so a branch cannot change it: branch without it, and set it in the script's loop")
+        raise Refused(
+            f"{pointers[0]} is saved per rank, so a branch cannot change it: branch without it, "
+            "and set it in the script's loop"
+        )
 
 
 def _require_free(log: Log, name: str) -> None:
@@ -151,15 +191,25 @@ def _require_free(log: Log, name: str) -> None:
 
 
 def _require_base(source: Repository, base: CommitEntry) -> None:
-    """Check that the base is still in the parent's log, now that garbage collection can see the branch entry."""
+    """Check that the base is still in the parent's log, now that garbage collection can see the
+    branch entry.
+    """
     source.refresh()
     require_lineage(source.log)
-    if base not in source.visible():  # compare the whole entry: a recommitted step is in other files
-        raise NoCheckpoint(f"the checkpoint of step {base.step} was removed while it was branched from: choose another step")
+    # Compare the whole entry: a recommitted step is in other files.
+    if base not in source.visible():
+        raise NoCheckpoint(
+            f"the checkpoint of step {base.step} was removed while it was branched from: choose "
+            "another step"
+        )
 
 
 def _settings(state: StoredState) -> reader.Pieces:
-    wanted = [pointer for pointer, stored in state.pieces.items() if reader.logical(stored) and is_setting(pointer)]
+    wanted = [
+        pointer
+        for pointer, stored in state.pieces.items()
+        if reader.logical(stored) and is_setting(pointer)
+    ]
     return {stored.piece.pointer: (stored.piece, data) for stored, data in state.read(wanted)}
 
 
@@ -183,10 +233,15 @@ def _begin(
         writer=writer,
         clock=clock,
     )
-    written = [repository.derive(manifest, _parts(manifest, changed), generation) for manifest in manifests[:-1]]
+    written = [
+        repository.derive(manifest, _parts(manifest, changed), generation)
+        for manifest in manifests[:-1]
+    ]
     last = reindexed(manifests[-1], [manifest for manifest, _ in written])
     written.append(repository.derive(last, _parts(last, changed), generation))
-    journal = _journal(repository, generation, base, [manifest for manifest, _ in written], changed, clock=clock)
+    journal = _journal(
+        repository, generation, base, [manifest for manifest, _ in written], changed, clock=clock
+    )
     failpoint("branch.before_commit")
     return repository.commit(
         manifests=written,
@@ -201,16 +256,28 @@ def _begin(
 
 def _parts(manifest: Manifest, changed: Changed) -> list[Part]:
     own = {stored.piece.pointer for stored in manifest.pieces if stored.rank is None}
-    return [Part(piece, memoryview(data)) for pointer, (piece, data) in changed.pieces.items() if pointer in own]
+    return [
+        Part(piece, memoryview(data))
+        for pointer, (piece, data) in changed.pieces.items()
+        if pointer in own
+    ]
 
 
 def _journal(
-    repository: Repository, generation: Generation, base: CommitEntry, manifests: Sequence[Manifest], changed: Changed, *, clock: Clock
+    repository: Repository,
+    generation: Generation,
+    base: CommitEntry,
+    manifests: Sequence[Manifest],
+    changed: Changed,
+    *,
+    clock: Clock,
 ) -> JournalWriter:
     """Write and sync the first records of the branch's journal."""
     branch = branch_of(repository.log.state)
     assert branch is not None
-    journal = JournalWriter(repository.tier, repository.lineage, generation.number, generation.nonce)
+    journal = JournalWriter(
+        repository.tier, repository.lineage, generation.number, generation.nonce
+    )
     begin = BeginRecord(
         generation=generation.number,
         base_step=generation.base_step,
@@ -227,8 +294,19 @@ def _journal(
     }
     journal.add(begin)
     journal.add(BRANCHED.record(base.step, facts))
-    rank_roots = sorted(pair for manifest in manifests for pair in zip(manifest.ranks, manifest.rank_roots, strict=True))
-    journal.add(root_record(base.step, check_cut(manifests), [root for _, root in rank_roots], early=base.point.early))
+    rank_roots = sorted(
+        pair
+        for manifest in manifests
+        for pair in zip(manifest.ranks, manifest.rank_roots, strict=True)
+    )
+    journal.add(
+        root_record(
+            base.step,
+            check_cut(manifests),
+            [root for _, root in rank_roots],
+            early=base.point.early,
+        )
+    )
     journal.sync()
     return journal
 

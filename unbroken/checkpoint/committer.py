@@ -1,4 +1,7 @@
-"""Open generations, plan saves and commit them. `Store`, DCP and the agent all commit through `Committer`."""
+"""Open generations, plan saves and commit them.
+
+`Store`, DCP and the agent all commit through `Committer`.
+"""
 
 from __future__ import annotations
 
@@ -45,18 +48,23 @@ MAX_RANK_ROOTS = 64
 """The journal has one digest in place of more rank roots than this. The manifests have them all."""
 
 
-def root_record(step: int, state_root: str, rank_roots: Sequence[str], *, early: bool = False) -> RootRecord:
+def root_record(
+    step: int, state_root: str, rank_roots: Sequence[str], *, early: bool = False
+) -> RootRecord:
     """Return the journal's record of a snapshot. `rank_roots` are in rank order."""
     if len(rank_roots) > MAX_RANK_ROOTS:
         rank_roots = [text_digest(*rank_roots)]
-    return RootRecord(step=step, state_root=state_root, rank_roots=tuple(rank_roots), early=early or UNSET)
+    return RootRecord(
+        step=step, state_root=state_root, rank_roots=tuple(rank_roots), early=early or UNSET
+    )
 
 
 class LiveJournal:
     """The journal of one generation, which one thread may append to while another commits.
 
     Attributes:
-        may_have_successor: Another process may continue this journal, if it takes this one for dead.
+        may_have_successor: Another process may continue this journal, if it takes this one for
+            dead.
     """
 
     def __init__(self, tier: Tier, lineage: str, generation: Generation) -> None:
@@ -71,7 +79,10 @@ class LiveJournal:
 
     @classmethod
     def taken_over(cls, tier: Tier, lineage: str, generation: Generation) -> LiveJournal:
-        """Continue the journal of a writer that is gone. Raises Damaged or StoreError unless it ends with an intact line."""
+        """Continue the journal of a writer that is gone.
+
+        Raises Damaged or StoreError unless it ends with an intact line.
+        """
         journal = cls(tier, lineage, generation)
         tail = JournalTail(tier, lineage, generation.number, generation.nonce)
         for line in tail.read():
@@ -92,11 +103,16 @@ class LiveJournal:
                 except StoreError as error:
                     self._failure = error
                     raise
-                if isinstance(record, StepRecord) or (isinstance(record, EventRecord) and record.name == STAGED.name):
+                if isinstance(record, StepRecord) or (
+                    isinstance(record, EventRecord) and record.name == STAGED.name
+                ):
                     self.last_applied = record.step
 
     def mark(self, record: RootRecord) -> tuple[str, int]:
-        """Append a root record unless it repeats the last. Return its chain value and the number of lines through it."""
+        """Append a root record unless it repeats the last.
+
+        Return its chain value and the number of lines through it.
+        """
         with self._lock:
             if record not in self._marks:
                 self._writer.add(record)
@@ -117,16 +133,25 @@ class LiveJournal:
 
 
 class Committer:
-    """The one process that changes a lineage's log. It works from receipts, so it needs neither tensors nor the nodes' manifests.
+    """The one process that changes a lineage's log.
+
+    It works from receipts, so it needs neither tensors nor the nodes' manifests.
 
     Args:
         repository: The lineage.
         writer: This process, as recorded in log entries.
         clock: The source of timestamps.
-        check_lease: Raises Fenced if another writer has taken over. It is called just before a commit.
+        check_lease: Raises Fenced if another writer has taken over. It is called just before a
+            commit.
     """
 
-    def __init__(self, repository: Repository, writer: Writer, clock: Clock, check_lease: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self,
+        repository: Repository,
+        writer: Writer,
+        clock: Clock,
+        check_lease: Callable[[], None] = lambda: None,
+    ) -> None:
         self.repository = repository
         self._writer = writer
         self._clock = clock
@@ -163,7 +188,13 @@ class Committer:
         """
         repository = self.repository
         generation = repository.open_generation(
-            base_step=step, base_root=root, source=source, nonce=nonce, world_size=world_size, writer=self._writer, clock=self._clock
+            base_step=step,
+            base_root=root,
+            source=source,
+            nonce=nonce,
+            world_size=world_size,
+            writer=self._writer,
+            clock=self._clock,
         )
         journal = LiveJournal(repository.tier, repository.lineage, generation)
         begin = BeginRecord(
@@ -210,7 +241,9 @@ class Committer:
             step=step,
             milestone=milestone,
             placement=_encoded_placement(tuple(holdings)) if len(holdings) > 1 or tiled else b"",
-            encoding=(full_every or FullEvery()).encoding(self.repository.visible(), step, self._clock.utc(), milestone=milestone),
+            encoding=(full_every or FullEvery()).encoding(
+                self.repository.visible(), step, self._clock.utc(), milestone=milestone
+            ),
             tiled=tiled,
             early=early,
         )
@@ -224,7 +257,9 @@ class Committer:
         extra: Sequence[Part] = (),
         failpoint_name: str = "saving.before_commit",
     ) -> CommitEntry:
-        """Write the index, the journal and the log entry, in that order. The checkpoint is durable and visible on return.
+        """Write the index, the journal and the log entry, in that order.
+
+        The checkpoint is durable and visible on return.
 
         Args:
             ticket: The ticket that the nodes wrote with.
@@ -251,21 +286,35 @@ class Committer:
         for receipt in receipts:
             self.repository.abandon(receipt.manifest, receipt.packs)
 
-    def _commit(self, ticket: Ticket, receipts: Sequence[Receipt], journal: LiveJournal, extra: Sequence[Part], name: str) -> CommitEntry:
+    def _commit(
+        self,
+        ticket: Ticket,
+        receipts: Sequence[Receipt],
+        journal: LiveJournal,
+        extra: Sequence[Part],
+        name: str,
+    ) -> CommitEntry:
         generation = ticket.generation
         rank_roots = _rank_roots(ticket, receipts)
-        whose = Share(ticket.step, generation.number, generation.nonce, len(receipts), generation.world_size)
+        whose = Share(
+            ticket.step, generation.number, generation.nonce, len(receipts), generation.world_size
+        )
         needs = {receipt.manifest: receipt.packs for receipt in receipts}
         root = receipts[0].state_root
         if ticket.placement:
             index = self._index(Placement.decode(ticket.placement), receipts, extra)
             needs[self.repository.write_index(whose, index, extra)] = {}
             root = root_of(index)
-        head, num_lines = journal.mark(root_record(ticket.step, root, rank_roots, early=ticket.early))
+        head, num_lines = journal.mark(
+            root_record(ticket.step, root, rank_roots, early=ticket.early)
+        )
         journal.sync()
         failpoint(name)
         self._check_lease()
-        pieces = [*(part.piece for part in extra), *(stored.piece for receipt in receipts for stored in receipt.pieces)]
+        pieces = [
+            *(part.piece for part in extra),
+            *(stored.piece for receipt in receipts for stored in receipt.pieces),
+        ]
         entry = CommitEntry(
             step=ticket.step,
             generation=generation.number,
@@ -273,7 +322,8 @@ class Committer:
             milestone=ticket.milestone,
             manifests=tuple(needs),
             state_root=root,
-            size_bytes=sum(receipt.size_bytes for receipt in receipts) + sum(part.size_bytes for part in extra),
+            size_bytes=sum(receipt.size_bytes for receipt in receipts)
+            + sum(part.size_bytes for part in extra),
             journal_head=head,
             journal_lines=num_lines,
             time=self._clock.utc(),
@@ -282,28 +332,58 @@ class Committer:
         )
         return self.repository.publish(entry, whose, needs, writer=self._writer, clock=self._clock)
 
-    def _index(self, placement: Placement, receipts: Sequence[Receipt], extra: Sequence[Part]) -> CheckpointIndex:
-        own = [StoredPiece(piece=part.piece, size_bytes=part.size_bytes, digest=digest(part.data), extents=()) for part in extra]
+    def _index(
+        self, placement: Placement, receipts: Sequence[Receipt], extra: Sequence[Part]
+    ) -> CheckpointIndex:
+        own = [
+            StoredPiece(
+                piece=part.piece, size_bytes=part.size_bytes, digest=digest(part.data), extents=()
+            )
+            for part in extra
+        ]
         by_node: list[Sequence[StoredPiece]] = [*(receipt.pieces for receipt in receipts), own]
-        pieces = [(stored, on_node(stored.piece.shape, node)) for node, of_node in enumerate(by_node) for stored in of_node]
+        pieces = [
+            (stored, on_node(stored.piece.shape, node))
+            for node, of_node in enumerate(by_node)
+            for stored in of_node
+        ]
         pieces += self._sharded(placement, receipts, {stored.piece.pointer for stored, _ in pieces})
         packs: dict[str, int] = {}
         for receipt in receipts:
             packs |= {pack: max(end, packs.get(pack, 0)) for pack, end in receipt.packs.items()}
-        return make_index(sorted(pieces, key=lambda pair: pair[0].piece.pointer), (receipt.ranks for receipt in receipts), packs)
+        return make_index(
+            sorted(pieces, key=lambda pair: pair[0].piece.pointer),
+            (receipt.ranks for receipt in receipts),
+            packs,
+        )
 
-    def _sharded(self, placement: Placement, receipts: Sequence[Receipt], unsharded: set[str]) -> list[tuple[StoredPiece, Layout]]:
-        """Join the nodes' leaf digests into tensor digests. Leaves that no node could hash are read from storage."""
-        tensors = [(piece, placement.layouts[layout]) for piece, layout in placement.pieces if piece.pointer not in unsharded]
+    def _sharded(
+        self, placement: Placement, receipts: Sequence[Receipt], unsharded: set[str]
+    ) -> list[tuple[StoredPiece, Layout]]:
+        """Join the nodes' leaf digests into tensor digests.
+
+        Leaves that no node could hash are read from storage.
+        """
+        tensors = [
+            (piece, placement.layouts[layout])
+            for piece, layout in placement.pieces
+            if piece.pointer not in unsharded
+        ]
         leaves: dict[str, dict[int, bytes]] = {piece.pointer: {} for piece, _ in tensors}
         for receipt in receipts:
             for number, first, digests in receipt.leaves:
                 leaves[placement.pieces[number][0].pointer][first] = digests
 
         def is_complete(piece: Piece) -> bool:
-            return sum(map(len, leaves[piece.pointer].values())) // DIGEST_BYTES == -(-size_of(piece) // LEAF_BYTES)
+            return sum(map(len, leaves[piece.pointer].values())) // DIGEST_BYTES == -(
+                -size_of(piece) // LEAF_BYTES
+            )
 
-        incomplete = ((piece.pointer, Tiling.stored(piece, layout)) for piece, layout in tensors if not is_complete(piece))
+        incomplete = (
+            (piece.pointer, Tiling.stored(piece, layout))
+            for piece, layout in tensors
+            if not is_complete(piece)
+        )
         missing = (
             (pointer, tiling, span)
             for pointer, tiling in incomplete
@@ -311,13 +391,23 @@ class Committer:
             if span.start // LEAF_BYTES not in leaves[pointer]
         )
         tier = self.repository.tier
-        storage = ShardReader(tier, lambda node: load_written(tier, receipts[node].manifest, "its receipt"))
+        storage = ShardReader(
+            tier, lambda node: load_written(tier, receipts[node].manifest, "its receipt")
+        )
         for pointer, first, digests in hash_spans(missing, storage.read_regions):
             leaves[pointer][first] = digests
         if wrong := [piece.pointer for piece, _ in tensors if not is_complete(piece)]:
             raise SaveFailed(f"the nodes' digests do not cover {wrong[0]} exactly once")
         return [
-            (StoredPiece(piece=piece, size_bytes=size_of(piece), digest=tensor_digest(leaves[piece.pointer].items()), extents=()), layout)
+            (
+                StoredPiece(
+                    piece=piece,
+                    size_bytes=size_of(piece),
+                    digest=tensor_digest(leaves[piece.pointer].items()),
+                    extents=(),
+                ),
+                layout,
+            )
             for piece, layout in tensors
         ]
 
@@ -329,14 +419,30 @@ def _encoded_placement(holdings: tuple[Holdings, ...]) -> bytes:
 
 
 def _rank_roots(ticket: Ticket, receipts: Sequence[Receipt]) -> tuple[str, ...]:
-    """Return the roots in rank order. Raises SaveFailed unless the receipts form a consistent cut (I5)."""
+    """Return the roots in rank order.
+
+    Raises SaveFailed unless the receipts form a consistent cut (I5).
+    """
     for node, receipt in enumerate(receipts):
         name = paths.manifest_name(receipt.manifest.path)
-        if name is None or (name.step, name.generation, name.node) != (ticket.step, ticket.generation.number, node):
-            raise SaveFailed(f"{receipt.manifest.path} is not the manifest of node {node} for step {ticket.step}")
+        if name is None or (name.step, name.generation, name.node) != (
+            ticket.step,
+            ticket.generation.number,
+            node,
+        ):
+            raise SaveFailed(
+                f"{receipt.manifest.path} is not the manifest of node {node} for step {ticket.step}"
+            )
     if len(receipts) > 1 and not ticket.placement:
-        raise SaveFailed(f"step {ticket.step} was planned for one node, but {len(receipts)} wrote it")
-    roots = sorted(pair for receipt in receipts for pair in zip(receipt.ranks, receipt.rank_roots, strict=True))
+        raise SaveFailed(
+            f"step {ticket.step} was planned for one node, but {len(receipts)} wrote it"
+        )
+    roots = sorted(
+        pair for receipt in receipts for pair in zip(receipt.ranks, receipt.rank_roots, strict=True)
+    )
     if [rank for rank, _ in roots] != list(range(ticket.generation.world_size)):
-        raise SaveFailed(f"only {len(dict(roots))} of {ticket.generation.world_size} ranks still have the snapshot, or one has it twice")
+        raise SaveFailed(
+            f"only {len(dict(roots))} of {ticket.generation.world_size} ranks still have the "
+            "snapshot, or one has it twice"
+        )
     return tuple(root for _, root in roots)

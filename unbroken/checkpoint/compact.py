@@ -1,6 +1,7 @@
 """Compact a lineage: reclaim unused space without changing any checkpoint.
 
-Like pruning, this holds the lease and opens its own generation. It may be interrupted at any point; the next call completes it.
+Like pruning, this holds the lease and opens its own generation. It may be interrupted at any point;
+the next call completes it.
 """
 
 from __future__ import annotations
@@ -43,11 +44,14 @@ class Compaction(Struct, frozen=True, kw_only=True):
     freed_bytes: int
 
 
-def compact(tier: DiskTier, lineage: str, *, dry_run: bool, clock: Clock, nonces: Nonces) -> Compaction:
-    """Rewrite packs that are less than half in use, and shorten delta chains where that frees space.
+def compact(
+    tier: DiskTier, lineage: str, *, dry_run: bool, clock: Clock, nonces: Nonces
+) -> Compaction:
+    """Rewrite packs that are less than half in use, and shorten delta chains where that frees
+    space.
 
-    Changes nothing if there is nothing to gain. Reads the newest checkpoint, and reads and writes the copied data once. Raises Refused as
-    `prune` does, and if the data to copy is damaged.
+    Changes nothing if there is nothing to gain. Reads the newest checkpoint, and reads and writes
+    the copied data once. Raises Refused as `prune` does, and if the data to copy is damaged.
     """
     if dry_run:
         plan = survey(tier, Repository.open(tier, lineage, nonces).log)
@@ -60,13 +64,25 @@ def compact(tier: DiskTier, lineage: str, *, dry_run: bool, clock: Clock, nonces
         before = sum(sizes(tier))
         generation = begin(repository, verified_newest(repository), writer, clock, nonces)
         failpoint("compact.opened")
-        repository.collect(ALL, writer=writer, clock=clock)  # remove files left by an interrupted writer
+        # Remove files left by an interrupted writer.
+        repository.collect(ALL, writer=writer, clock=clock)
         plan = survey(tier, repository.log)
         try:
-            compactor = Compactor(tier, repository.log, repository.holds, generation, writer=writer, clock=clock, nonces=nonces)
+            compactor = Compactor(
+                tier,
+                repository.log,
+                repository.holds,
+                generation,
+                writer=writer,
+                clock=clock,
+                nonces=nonces,
+            )
             written = compactor.run(plan)
         except Damaged as error:
-            raise Refused(f"a file that needs compacting is damaged and was left unchanged: {error}. See `unbroken verify`") from error
+            raise Refused(
+                f"a file that needs compacting is damaged and was left unchanged: {error}. See "
+                "`unbroken verify`"
+            ) from error
         repository.collect(ALL, writer=writer, clock=clock)
         freed = before - sum(sizes(tier))
     return _compaction(lineage, plan, written, freed, dry_run=False)

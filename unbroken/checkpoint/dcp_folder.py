@@ -1,4 +1,7 @@
-"""What a process remembers of a DCP folder between saves, since DCP creates a storage writer for each. Does not import torch.
+"""What a process remembers of a DCP folder between saves, since DCP creates a storage writer for
+each.
+
+Does not import torch.
 
 Each rank is one node of the checkpoint. DCP's coordinator also holds the lease and commits.
 """
@@ -29,7 +32,9 @@ _lock = threading.Lock()
 
 
 class Loaded(NamedTuple):
-    """What this process has loaded from a folder: the checkpoint, and the damaged ones that were skipped for it."""
+    """What this process has loaded from a folder: the checkpoint, and the damaged ones that were
+    skipped for it.
+    """
 
     commit: CommitEntry | None = None
     passed_over: tuple[PassedOver, ...] = ()
@@ -49,7 +54,8 @@ class Shared:
 
     def __init__(self, tier: Tier, lineage: str = MAIN_LINEAGE) -> None:
         self.loaded = Loaded()
-        self.release_agent: Callable[[], None] | None = None  # set while a node agent writes for this process
+        # Set while a node agent writes for this process.
+        self.release_agent: Callable[[], None] | None = None
         self.alone = threading.Lock()
         self._saved: CommitEntry | None = None
         self.tier = tier
@@ -66,19 +72,31 @@ class Shared:
         return self._pid == os.getpid()
 
     def wait_alone(self) -> None:
-        """Wait for another save of this process into the folder to end; `alone.release()` afterwards."""
+        """Wait for another save of this process into the folder to end; `alone.release()`
+        afterwards.
+        """
         if not self.alone.acquire(timeout=DRAIN_TIMEOUT_S):
-            raise Refused(f"another save of this process into {self._place} has not ended in {DRAIN_TIMEOUT_S:.0f} s")
+            raise Refused(
+                f"another save of this process into {self._place} has not ended in "
+                f"{DRAIN_TIMEOUT_S:.0f} s"
+            )
 
     @property
     def writer(self) -> NodeWriter:
         """The writer of this rank's share."""
-        return self._saving.node if self._saving is not None and self._under_way is not None else self._follower
+        return (
+            self._saving.node
+            if self._saving is not None and self._under_way is not None
+            else self._follower
+        )
 
-    def plan(self, step: int, holdings: Sequence[Holdings], *, milestone: bool, full_every: FullEvery) -> Ticket:
+    def plan(
+        self, step: int, holdings: Sequence[Holdings], *, milestone: bool, full_every: FullEvery
+    ) -> Ticket:
         """Begin a save of ranks with these holdings. Call on the coordinator.
 
-        Raises Fenced if another process writes here, Refused for a step out of order, ForeignFolder or NewerFormat.
+        Raises Fenced if another process writes here, Refused for a step out of order, ForeignFolder
+        or NewerFormat.
         """
         with naming(self._place):
             saving = self._open()
@@ -87,13 +105,22 @@ class Shared:
             self._condemn(saving)
             base = self._base(saving, step)
             loaded_root = self.loaded.commit.state_root if self.loaded.commit is not None else ""
-            milestone = milestone or ((again := self._saved_before(saving, step)) is not None and again.milestone)
+            milestone = milestone or (
+                (again := self._saved_before(saving, step)) is not None and again.milestone
+            )
             generation = saving.prepare(step, base, loaded_root, len(holdings)).generation
-            self._under_way = saving.committer.plan(generation, step, holdings, milestone=milestone, full_every=full_every, tiled=True)
+            self._under_way = saving.committer.plan(
+                generation, step, holdings, milestone=milestone, full_every=full_every, tiled=True
+            )
         return self._under_way
 
-    def commit(self, step: int, receipts: Sequence[Receipt], index: Part, *, keep: int) -> list[str]:
-        """Commit the ranks' shares with the piece `/index`, apply retention and return warnings. Call on the coordinator."""
+    def commit(
+        self, step: int, receipts: Sequence[Receipt], index: Part, *, keep: int
+    ) -> list[str]:
+        """Commit the ranks' shares with the piece `/index`, apply retention and return warnings.
+
+        Call on the coordinator.
+        """
         saving, ticket = self._saving, self._under_way
         if saving is None or ticket is None or ticket.step != step:
             raise Refused(f"step {step} was not begun here")
@@ -116,7 +143,9 @@ class Shared:
         self._under_way = None
 
     def take_from_agent(self) -> None:
-        """If this process takes memory snapshots, have its agent finish them and release the folder."""
+        """If this process takes memory snapshots, have its agent finish them and release the
+        folder.
+        """
         if self.release_agent is not None:
             self.release_agent()
 
@@ -135,10 +164,15 @@ class Shared:
 
     def _open(self) -> CheckpointWriter:
         self.take_from_agent()
-        if self._saving is not None and not (self._saving.is_held and self._saving.repository.is_there()):
-            self.leave()  # the folder was taken over, removed or reverted, so the cached state is stale
+        if self._saving is not None and not (
+            self._saving.is_held and self._saving.repository.is_there()
+        ):
+            # The folder was taken over, removed or reverted, so the cached state is stale.
+            self.leave()
         if self._saving is None:
-            self._saving = CheckpointWriter.open(self.tier, SystemClock(), SystemNonces(), self._lineage, kind="dcp")
+            self._saving = CheckpointWriter.open(
+                self.tier, SystemClock(), SystemNonces(), self._lineage, kind="dcp"
+            )
         self._saving.check()
         return self._saving
 
@@ -148,7 +182,9 @@ class Shared:
             self.loaded = self.loaded._replace(passed_over=())
 
     def _base(self, saving: CheckpointWriter, step: int) -> CommitEntry | None:
-        """Return the checkpoint to roll back to before saving `step`, or None if `step` is the newest. Raise Refused if none was loaded."""
+        """Return the checkpoint to roll back to before saving `step`, or None if `step` is the
+        newest. Raise Refused if none was loaded.
+        """
         last = saving.last
         if last is None or step > last.step:
             return None
@@ -159,7 +195,9 @@ class Shared:
         raise out_of_order(step, last.step)
 
     def _saved_before(self, saving: CheckpointWriter, step: int) -> CommitEntry | None:
-        """Return the newest checkpoint if this process saved it for the same `step`, as at the end of a run. The new save replaces it."""
+        """Return the newest checkpoint if this process saved it for the same `step`, as at the end
+        of a run. The new save replaces it.
+        """
         last = saving.last
         return last if last is not None and last == self._saved and last.step == step else None
 
@@ -167,15 +205,20 @@ class Shared:
 def out_of_order(step: int, newest: int) -> Refused:
     """Return the error for saving a step that is not after the newest one."""
     return Refused(
-        f"step {step} does not follow step {newest}, the newest saved step. Nothing was changed. To roll back, first load "
-        "an earlier step in this process; for a new run, use another folder"
+        f"step {step} does not follow step {newest}, the newest saved step. Nothing was changed. "
+        "To roll back, first load an earlier step in this process; for a new run, use another "
+        "folder"
     )
 
 
 def check_entries(index: Part, ticket: Ticket, receipts: Sequence[Receipt]) -> None:
     """Raise CheckFailed unless the ranks wrote everything that the planner's metadata lists."""
     written = {piece.pointer: piece for piece, _ in Placement.decode(ticket.placement).pieces}
-    written |= {stored.piece.pointer: stored.piece for receipt in receipts for stored in receipt.pieces}
+    written |= {
+        stored.piece.pointer: stored.piece for receipt in receipts for stored in receipt.pieces
+    }
     for name, entry in decode_index(index.data, INDEX, ticket.step).items():
         if (piece := written.get(state_pointer(name))) is None or not describes(entry, piece):
-            raise CheckFailed(f"{name} was not written, or with another dtype or shape than planned")
+            raise CheckFailed(
+                f"{name} was not written, or with another dtype or shape than planned"
+            )

@@ -20,7 +20,10 @@ Source = tuple[Piece, Callable[[], Buffer]]
 
 
 class DcpTree(Mapping[str, tuple[Piece, Buffer]]):
-    """The state by pointer, as a `Store` would have saved it. A piece is read each time it is requested."""
+    """The state by pointer, as a `Store` would have saved it.
+
+    A piece is read each time it is requested.
+    """
 
     def __init__(self, state: StoredState) -> None:
         self._state = state
@@ -64,7 +67,10 @@ class DcpTree(Mapping[str, tuple[Piece, Buffer]]):
 
     def _walk(self, pointer: str, node: Any) -> None:
         if isinstance(node, TensorEntry):
-            self._sources[pointer] = Piece(pointer=pointer, dtype=node.dtype, shape=node.shape), lambda: self._tensor(node)
+            self._sources[pointer] = (
+                Piece(pointer=pointer, dtype=node.dtype, shape=node.shape),
+                lambda: self._tensor(node),
+            )
             self.stored_as[pointer] = state_pointer(node.name)
         elif isinstance(node, ValueEntry):
             self._value(pointer, node)
@@ -88,14 +94,18 @@ class DcpTree(Mapping[str, tuple[Piece, Buffer]]):
         top = state_pointer(entry.name)
         for flat in self._flat.pointers_of(entry.name):
             at, stored = pointer + flat.removeprefix(top), self._state.pieces[flat]
-            self._sources[at] = msgspec.structs.replace(stored.piece, pointer=at), self._reader(stored, top, pointer)
+            self._sources[at] = (
+                msgspec.structs.replace(stored.piece, pointer=at),
+                self._reader(stored, top, pointer),
+            )
 
     def _reader(self, stored: StoredPiece, top: str, pointer: str) -> Callable[[], Buffer]:
         def read() -> Buffer:
             data = self._state.get(stored.piece.pointer)
             if stored.piece.dtype != _ALIAS:
                 return data
-            return (pointer + bytes(data).decode("utf-8", "replace").removeprefix(top)).encode()  # the alias's target has moved too
+            # The alias's target has moved too.
+            return (pointer + bytes(data).decode("utf-8", "replace").removeprefix(top)).encode()
 
         return read
 

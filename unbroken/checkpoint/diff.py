@@ -1,7 +1,7 @@
 """Compare two checkpoints variable by variable, reading only chunks whose digests differ.
 
-Arrays are streamed, a few chunks at a time. Only sharded tensors, derived half-precision copies and their counterparts are held in
-memory whole.
+Arrays are streamed, a few chunks at a time. Only sharded tensors, derived half-precision copies and
+their counterparts are held in memory whole.
 """
 
 from __future__ import annotations
@@ -30,7 +30,15 @@ Name = tuple[str, int]
 
 _MAX_SHOWN_CHARS = 80
 _MAX_SHOWN_BYTES = 4096
-_CONTAINERS = ("py:dict", "py:OrderedDict", "py:Counter", "py:state_dict", "py:list", "py:tuple", "py:deque")
+_CONTAINERS = (
+    "py:dict",
+    "py:OrderedDict",
+    "py:Counter",
+    "py:state_dict",
+    "py:list",
+    "py:tuple",
+    "py:deque",
+)
 
 
 class Difference(Struct, frozen=True, kw_only=True):
@@ -58,7 +66,10 @@ class Difference(Struct, frozen=True, kw_only=True):
 
 
 class _Side(NamedTuple):
-    """A stored piece and the manifest that holds it. A sharded tensor has no extents, and is read through `sharded`."""
+    """A stored piece and the manifest that holds it.
+
+    A sharded tensor has no extents, and is read through `sharded`.
+    """
 
     stored: StoredPiece
     manifest: Manifest
@@ -72,16 +83,30 @@ class _Side(NamedTuple):
         return data
 
 
-def compare(a: tuple[Repository, CommitEntry], b: tuple[Repository, CommitEntry]) -> list[Difference]:
-    """Every difference from checkpoint `a` to checkpoint `b`, by name. Raises Damaged naming what cannot be read."""
+def compare(
+    a: tuple[Repository, CommitEntry], b: tuple[Repository, CommitEntry]
+) -> list[Difference]:
+    """Every difference from checkpoint `a` to checkpoint `b`, by name.
+
+    Raises Damaged naming what cannot be read.
+    """
     ours, theirs = _sides(*a), _sides(*b)
     found: dict[Name, Difference] = {}
-    shared = [name for name in ours.keys() & theirs.keys() if _is_other(ours[name].stored, theirs[name].stored)]
+    shared = [
+        name
+        for name in ours.keys() & theirs.keys()
+        if _is_other(ours[name].stored, theirs[name].stored)
+    ]
     for name in ours.keys() ^ theirs.keys():
         side = ours.get(name) or theirs[name]
         form = _form(side.stored)
         is_added = name in theirs
-        found[name] = _told(side, "added" if is_added else "removed", before="" if is_added else form, after=form if is_added else "")
+        found[name] = _told(
+            side,
+            "added" if is_added else "removed",
+            before="" if is_added else form,
+            after=form if is_added else "",
+        )
     num_ranks = [1 + max((rank for _, rank in sides), default=0) for sides in (ours, theirs)]
     moved = {pointer.rpartition("/")[0] for pointer, _ in found}
     for name in sorted(shared, key=lambda name: _place(ours[name])):
@@ -89,10 +114,14 @@ def compare(a: tuple[Repository, CommitEntry], b: tuple[Repository, CommitEntry]
         if mine.stored.piece.dtype in _CONTAINERS and name[0] in moved:
             continue  # reported through its added or removed children
         difference = _difference(a[0], mine, b[0], other)
-        if difference.num_differing or not difference.num_elements:  # in format 3, equal tensors on two meshes have different digests
+        # In format 3, equal tensors on two meshes have different digests.
+        if difference.num_differing or not difference.num_elements:
             found[name] = difference
     return [
-        msgspec.structs.replace(found[name], counts=found[name].role != "recorded" and name[1] < min(num_ranks)) for name in sorted(found)
+        msgspec.structs.replace(
+            found[name], counts=found[name].role != "recorded" and name[1] < min(num_ranks)
+        )
+        for name in sorted(found)
     ]
 
 
@@ -107,12 +136,19 @@ def _sides(repository: Repository, commit: CommitEntry) -> dict[Name, _Side]:
                 side = _Side(state.pieces[tensor_pointer(stored.piece)], manifest, chunks, state)
             else:
                 side = _Side(stored, manifest, chunks)
-            found.setdefault((side.stored.piece.pointer, -1 if stored.rank is None else stored.rank), side)
+            found.setdefault(
+                (side.stored.piece.pointer, -1 if stored.rank is None else stored.rank), side
+            )
     return found
 
 
 def _is_other(a: StoredPiece, b: StoredPiece) -> bool:
-    return (a.digest, a.piece.dtype, a.piece.shape, a.piece.role) != (b.digest, b.piece.dtype, b.piece.shape, b.piece.role)
+    return (a.digest, a.piece.dtype, a.piece.shape, a.piece.role) != (
+        b.digest,
+        b.piece.dtype,
+        b.piece.shape,
+        b.piece.role,
+    )
 
 
 def _place(side: _Side) -> int:
@@ -148,17 +184,27 @@ def _difference(a: Repository, mine: _Side, b: Repository, other: _Side) -> Diff
     )
 
 
-def _whole_blocks(a: Repository, mine: _Side, b: Repository, other: _Side) -> Iterator[tuple[int, Buffer, Buffer]]:
-    """Yield both pieces block by block, after reading each in full. They have the same dtype and shape."""
+def _whole_blocks(
+    a: Repository, mine: _Side, b: Repository, other: _Side
+) -> Iterator[tuple[int, Buffer, Buffer]]:
+    """Yield both pieces block by block, after reading each in full.
+
+    They have the same dtype and shape.
+    """
     x, y = mine.read(a), other.read(b)
     for at in range(0, len(x), CHUNK_BYTES):
         yield at, memoryview(x)[at : at + CHUNK_BYTES], memoryview(y)[at : at + CHUNK_BYTES]
 
 
 def _blocks(mine: _Side, other: _Side, item: int) -> Iterator[tuple[int, bytes, bytes]]:
-    """Whole elements of both pieces, block by block, without the chunks that are the same on both sides."""
+    """Whole elements of both pieces, block by block, without the chunks that are the same on both
+    sides.
+    """
     if mine.stored.size_bytes != other.stored.size_bytes:
-        raise Damaged(mine.stored.piece.pointer, "has the same dtype and shape in both checkpoints, but different sizes")
+        raise Damaged(
+            mine.stored.piece.pointer,
+            "has the same dtype and shape in both checkpoints, but different sizes",
+        )
     offset = 0
     x = b""
     y = b""
@@ -184,7 +230,9 @@ class _At(NamedTuple):
     start: int
 
     def read(self, side: _Side, length: int) -> bytes:
-        return bytes(memoryview(side.chunks.get(self.number).data)[self.start : self.start + length])
+        return bytes(
+            memoryview(side.chunks.get(self.number).data)[self.start : self.start + length]
+        )
 
 
 class _Span(NamedTuple):
@@ -213,7 +261,14 @@ def _extents(side: _Side) -> Iterator[tuple[_At, int]]:
 
 def _told(side: _Side, what: What, *, before: str, after: str) -> Difference:
     piece = side.stored.piece
-    return Difference(name=piece.pointer, rank=side.stored.rank, role=piece.role, what=what, before=before, after=after)
+    return Difference(
+        name=piece.pointer,
+        rank=side.stored.rank,
+        role=piece.role,
+        what=what,
+        before=before,
+        after=after,
+    )
 
 
 def _form(stored: StoredPiece) -> str:
@@ -237,8 +292,11 @@ def _value(repository: Repository, side: _Side) -> str:
     return text if len(text) <= _MAX_SHOWN_CHARS else text[: _MAX_SHOWN_CHARS - 1] + "…"
 
 
-def choose_commits(a: Repository, step_a: int | None, b: Repository, step_b: int | None) -> tuple[CommitEntry, CommitEntry]:
-    """The checkpoints of the named steps; where neither is named, those of the newest step that both hold, else the newest of each.
+def choose_commits(
+    a: Repository, step_a: int | None, b: Repository, step_b: int | None
+) -> tuple[CommitEntry, CommitEntry]:
+    """The checkpoints of the named steps; where neither is named, those of the newest step that
+    both hold, else the newest of each.
 
     NoCheckpoint if there is none.
     """
@@ -249,7 +307,11 @@ def choose_commits(a: Repository, step_a: int | None, b: Repository, step_b: int
 
 
 def _commit(repository: Repository, step: int | None) -> CommitEntry:
-    commit = commit_of(repository, step, lossy=True) if step is not None else newest_plausible(repository)
+    commit = (
+        commit_of(repository, step, lossy=True)
+        if step is not None
+        else newest_plausible(repository)
+    )
     if commit is None:
         raise NoCheckpoint("no checkpoint has been committed here yet")
     return commit

@@ -1,6 +1,7 @@
 """Compare the elements of stored arrays, without torch.
 
-Elements are compared by their bits: -0.0 differs from 0.0, a NaN equals only itself, payload included.
+Elements are compared by their bits: -0.0 differs from 0.0, a NaN equals only itself, payload
+included.
 """
 
 from __future__ import annotations
@@ -35,7 +36,8 @@ def item_bytes(dtype: str) -> int:
 
 
 class Apart:
-    """Accumulates the difference of two arrays block by block: `num` differing elements, the `first` index, and `max_abs`.
+    """Accumulates the difference of two arrays block by block: `num` differing elements, the
+    `first` index, and `max_abs`.
 
     `max_abs` is None if no pair of numbers differs, as with text or a NaN on one side.
     """
@@ -65,7 +67,13 @@ class Apart:
 
     def place(self, shape: Sequence[int]) -> list[int] | None:
         """Index of the first differing element in an array of this shape."""
-        return None if self.first is None else [int(i) for i in np.unravel_index(self.first, tuple(shape))] if shape else []
+        return (
+            None
+            if self.first is None
+            else [int(i) for i in np.unravel_index(self.first, tuple(shape))]
+            if shape
+            else []
+        )
 
     def _differs(self, a: Buffer, b: Buffer) -> Array:
         x, y = (np.frombuffer(raw, np.uint8).reshape(-1, self._size) for raw in (a, b))
@@ -76,7 +84,9 @@ class Apart:
 def numbers(dtype: str, data: Buffer) -> Array | None:
     """The elements as float64, complex128 or integers; None if they are no numbers."""
     if dtype == "bfloat16":
-        return _widened((np.frombuffer(data, np.uint16).astype(np.uint32) << 16).view(np.float32), np.float64)
+        return _widened(
+            (np.frombuffer(data, np.uint16).astype(np.uint32) << 16).view(np.float32), np.float64
+        )
     if dtype in _FLOAT8:
         return _float8_values(dtype)[np.frombuffer(data, np.uint8)]
     raw = np.frombuffer(data, np.dtype(dtype.removeprefix(_NUMPY)))
@@ -100,7 +110,8 @@ def _widened(values: Array, kind: type) -> Array:
 def _farthest(x: Array, y: Array) -> float | int | None:
     if x.dtype.kind in "iu":
         high, low = np.maximum(x, y), np.minimum(x, y)
-        return int((high.astype(np.uint64) - low.astype(np.uint64)).max())  # wraps as it must: the true distance fits 64 bits
+        # Wraps as it must: the true distance fits 64 bits.
+        return int((high.astype(np.uint64) - low.astype(np.uint64)).max())
     with np.errstate(invalid="ignore", over="ignore"):
         apart = np.abs(x - y)
     apart = apart[~np.isnan(apart)]
@@ -113,7 +124,11 @@ def _float8_values(dtype: str) -> Array:
 
 
 def _float8(code: int, exponent_bits: int, mantissa_bits: int, bias: int, special: str) -> float:
-    """The number behind a byte. "fn": only all ones is NaN; "fnuz": only 0x80 is; "ieee": infinities too; "e8m0": an exponent, no sign."""
+    """The number behind a byte.
+
+    "fn": only all ones is NaN; "fnuz": only 0x80 is; "ieee": infinities too; "e8m0": an exponent,
+    no sign.
+    """
     if special == "e8m0":
         return math.nan if code == 0xFF else math.ldexp(1.0, code - bias)
     if special == "fnuz" and code == 0x80:

@@ -25,7 +25,9 @@ Format = Literal["safetensors", "torch", "megatron"]
 
 
 class Export(Struct, frozen=True, kw_only=True):
-    """The result of an export: the new `path`, its `files`, and `notes` with caveats for loading them."""
+    """The result of an export: the new `path`, its `files`, and `notes` with caveats for loading
+    them.
+    """
 
     path: str
     files: list[str]
@@ -35,7 +37,16 @@ class Export(Struct, frozen=True, kw_only=True):
     notes: list[str]
 
 
-def export(repository: Repository, root: str, step: int | None, target: str, format: str, *, lossy: bool = False, nonces: Nonces) -> Export:
+def export(
+    repository: Repository,
+    root: str,
+    step: int | None,
+    target: str,
+    format: str,
+    *,
+    lossy: bool = False,
+    nonces: Nonces,
+) -> Export:
     """Implement `Archive.export`: write under a temporary name, then publish as `target`."""
     if format not in get_args(Format):
         raise ValueError(f"format={format!r}: give 'safetensors', 'torch' or 'megatron'")
@@ -46,16 +57,26 @@ def export(repository: Repository, root: str, step: int | None, target: str, for
     def use(commit: CommitEntry) -> Mapping[str, tuple[Piece, Buffer]]:
         progress.begin(f"Reading step {commit.step}", commit.size_bytes, "bytes")
         if format != "megatron":
-            return reader.read_commit(repository, commit, lambda stored: portable.is_needed(stored) or megatron.is_record(stored))
+            return reader.read_commit(
+                repository,
+                commit,
+                lambda stored: portable.is_needed(stored) or megatron.is_record(stored),
+            )
         # Such a model may not fit into memory, so its blocks are read as they are written.
-        return ChainMap(reader.read_commit(repository, commit, megatron.is_record), reader.on_demand(repository, commit))  # type: ignore[arg-type]
+        return ChainMap(
+            reader.read_commit(repository, commit, megatron.is_record),
+            reader.on_demand(repository, commit),  # type: ignore[arg-type]
+        )
 
     found = reader.find(repository, step, use, lossy=lossy)
     progress.begin(f"Writing {os.path.basename(target)}")
     parts: dict[str, Any] = {}
     if format == "megatron":
         if not megatron.is_of_megatron(found.value):
-            raise Refused("the format 'megatron' is for the run of an attached Megatron-LM job: choose 'safetensors' or 'torch'")
+            raise Refused(
+                "the format 'megatron' is for the run of an attached Megatron-LM job: choose "
+                "'safetensors' or 'torch'"
+            )
         notes = [megatron.NO_RANK_STATE]
     elif megatron.is_of_megatron(found.value):
         parts, notes = megatron.whole_state(found.value), [megatron.OWN_KEYS]
@@ -63,8 +84,17 @@ def export(repository: Repository, root: str, step: int | None, target: str, for
         parts, notes = portable.state_dicts(found.value)
     notes += [f"passed over: {bad}" for bad in found.passed_over]
     commit = found.commit
-    notes += [f"quantised, not what was saved: {in_words(commit.loss)}"] if isinstance(commit.loss, Loss) and not is_exact(commit) else []
-    source = {"step": commit.step, "generation": commit.generation, "lineage": repository.lineage, "root": commit.state_root}
+    notes += (
+        [f"quantised, not what was saved: {in_words(commit.loss)}"]
+        if isinstance(commit.loss, Loss) and not is_exact(commit)
+        else []
+    )
+    source = {
+        "step": commit.step,
+        "generation": commit.generation,
+        "lineage": repository.lineage,
+        "root": commit.state_root,
+    }
     folder, name = os.path.split(target)
     temporary = os.path.join(folder, f".{name[:100]}.tmp-{nonces.nonce()}")
     try:
@@ -86,7 +116,14 @@ def export(repository: Repository, root: str, step: int | None, target: str, for
     finally:
         _remove(temporary)
     sync_directory(folder)
-    return Export(path=target, files=files, step=commit.step, generation=commit.generation, root=commit.state_root, notes=notes)
+    return Export(
+        path=target,
+        files=files,
+        step=commit.step,
+        generation=commit.generation,
+        root=commit.state_root,
+        notes=notes,
+    )
 
 
 def _checked_target(target: str, root: str) -> str:
@@ -106,12 +143,15 @@ def _publish(temporary: str, target: str) -> None:
     """Give the export its final name, unless that now exists."""
     try:
         if os.path.isdir(temporary):
-            os.rename(temporary, target)  # fails where something is, but for an empty folder, of which nothing is lost
+            # Fails where something is, but for an empty folder, of which nothing is lost.
+            os.rename(temporary, target)
         else:
             publish(temporary, target)
     except OSError as error:
         if os.path.lexists(target):
-            raise Refused(f"{target}: was created by another process during the export: choose a new name") from error
+            raise Refused(
+                f"{target}: was created by another process during the export: choose a new name"
+            ) from error
         raise
 
 

@@ -1,11 +1,13 @@
 """Change hyper-parameters in a stored state by name.
 
-These are pure functions from pieces to changed pieces. A value keeps its type, except that a float may replace an integer such as torch's
-default `weight_decay=0`. Each change is reported as (pointer, before, after).
+These are pure functions from pieces to changed pieces. A value keeps its type, except that a float
+may replace an integer such as torch's default `weight_decay=0`. Each change is reported as
+(pointer, before, after).
 
     lr             every group of every optimizer            0.lr        group 0
     disc.lr        every group of optimizer "disc"           disc.0.lr   one group of it
-    /scheduler/base_lrs/0                                    exactly this piece, beneath /optimizer/groups or /scheduler
+    /scheduler/base_lrs/0                                    exactly this piece, beneath
+                                                             /optimizer/groups or /scheduler
 """
 
 from __future__ import annotations
@@ -65,7 +67,10 @@ def change_settings(pieces: Pieces, wanted: Mapping[str, Any]) -> Changed:
         before = found.value(pointer)
         if not _same(before, new[pointer]):
             told.append(Change(pointer=pointer, before=_shown(before), after=_shown(new[pointer])))
-    return Changed({change.pointer: found.piece_of(change.pointer, new[change.pointer]) for change in told}, tuple(told))
+    return Changed(
+        {change.pointer: found.piece_of(change.pointer, new[change.pointer]) for change in told},
+        tuple(told),
+    )
 
 
 class _Settings:
@@ -80,17 +85,36 @@ class _Settings:
         """Return the pointers of the pieces that a name refers to."""
         if name.startswith("/"):
             if name not in self._pieces or _last(name) == "params" or "/params/" in name:
-                raise ValueError(f"{name}: no such setting in the checkpoint; there are {', '.join(self._listed())}")
+                raise ValueError(
+                    f"{name}: no such setting in the checkpoint; there are "
+                    f"{', '.join(self._listed())}"
+                )
             return [name]
         *chosen, option = name.split(".")
         tops = [top for top in self.groups if _is_meant(top, chosen)]
-        found = [f"{top}/{option}" for top in tops if f"{top}/{option}" in self._pieces and option != "params"]
+        found = [
+            f"{top}/{option}"
+            for top in tops
+            if f"{top}/{option}" in self._pieces and option != "params"
+        ]
         if not found:
-            options = sorted({_last(p) for p in self._pieces for top in self.groups if p.rpartition("/")[0] == top} - {"params"})
-            groups = ", ".join(top.removeprefix(GROUPS + "/").replace("/", ".") for top in self.groups) or "none"
+            options = sorted(
+                {
+                    _last(p)
+                    for p in self._pieces
+                    for top in self.groups
+                    if p.rpartition("/")[0] == top
+                }
+                - {"params"}
+            )
+            groups = (
+                ", ".join(top.removeprefix(GROUPS + "/").replace("/", ".") for top in self.groups)
+                or "none"
+            )
             raise ValueError(
-                f"{name!r}: no such setting in the checkpoint; options are {', '.join(options) or 'none'}, groups {groups} "
-                "(as in 0.lr), or give the pointer of a value beneath /optimizer/groups or /scheduler"
+                f"{name!r}: no such setting in the checkpoint; options are "
+                f"{', '.join(options) or 'none'}, groups {groups} (as in 0.lr), or give the "
+                "pointer of a value beneath /optimizer/groups or /scheduler"
             )
         return found
 
@@ -105,19 +129,28 @@ class _Settings:
         return decode(piece.dtype, piece.shape, view)
 
     def fitted(self, pointer: str, value: Any, name: str) -> dict[str, Any]:
-        """Return the new value of each piece at or under `pointer`, converted to its current type."""
+        """Return the new value of each piece at or under `pointer`, converted to its
+        current type.
+        """
         piece, data = self._pieces[pointer]
         if piece.dtype in _LISTS:
             num = msgspec.json.decode(bytes(data), type=int)
             values = _items(value)
             if len(values) != num:
-                raise ValueError(f"{name}={value}: expected {num} values, such as {name}={self._spelled(pointer, num)}")
+                raise ValueError(
+                    f"{name}={value}: expected {num} values, such as "
+                    f"{name}={self._spelled(pointer, num)}"
+                )
             out: dict[str, Any] = {}
             for i, one in enumerate(values):
                 out |= self.fitted(f"{pointer}/{i}", one, name)
             return out
         before = self.value(pointer)
-        return {pointer: _option(before, value, name) if pointer.startswith(GROUPS + "/") else _cast(before, value, name)}
+        return {
+            pointer: _option(before, value, name)
+            if pointer.startswith(GROUPS + "/")
+            else _cast(before, value, name)
+        }
 
     def piece_of(self, pointer: str, value: Any) -> tuple[Piece, bytes]:
         """Encode a new value for the piece at `pointer`."""
@@ -132,13 +165,19 @@ class _Settings:
         return ",".join(_shown(self.value(f"{pointer}/{i}")) for i in range(num))
 
     def _listed(self) -> list[str]:
-        return sorted(p for p, (piece, _) in self._pieces.items() if is_scalar(piece.dtype) and "/params" not in p)
+        return sorted(
+            p
+            for p, (piece, _) in self._pieces.items()
+            if is_scalar(piece.dtype) and "/params" not in p
+        )
 
 
 def _following(found: _Settings, new: Mapping[str, Any], wanted: Iterable[str]) -> dict[str, Any]:
-    """Scale `initial_lr` and the scheduler's `base_lrs` and `_last_lr` along with a learning rate, so the schedule keeps its shape.
+    """Scale `initial_lr` and the scheduler's `base_lrs` and `_last_lr` along with a learning rate,
+    so the schedule keeps its shape.
 
-    Raises ValueError for a scheduler that stores rates elsewhere, because only the user knows which of them to change.
+    Raises ValueError for a scheduler that stores rates elsewhere, because only the user knows which
+    of them to change.
     """
     out: dict[str, Any] = {}
     if any(name.startswith("/") for name in wanted):  # who names pieces knows what they do
@@ -148,34 +187,58 @@ def _following(found: _Settings, new: Mapping[str, Any], wanted: Iterable[str]) 
         if rate not in new or not found.has(f"{top}/initial_lr"):
             continue
         schedule, index = _schedule_of(found, top)
-        own = [key for key in _OWN_RATES if found.has(f"{top}/{key}") or (schedule and found.has(f"{schedule}/{key}"))]
+        own = [
+            key
+            for key in _OWN_RATES
+            if found.has(f"{top}/{key}") or (schedule and found.has(f"{schedule}/{key}"))
+        ]
         bases = [f"{schedule}/base_lrs/{index}", f"{schedule}/_last_lr/{index}"] if schedule else []
         if own or not schedule or not all(map(found.has, bases)):
-            why = f"keeps rates of its own ({', '.join(own)})" if own else "cannot be told apart from the others"
+            why = (
+                f"keeps rates of its own ({', '.join(own)})"
+                if own
+                else "cannot be told apart from the others"
+            )
             raise ValueError(
-                f"lr: is controlled by a scheduler that {why}: name each value by its pointer, such as {top}/lr and /scheduler/..."
+                f"lr: is controlled by a scheduler that {why}: name each value by its pointer, "
+                f"such as {top}/lr and /scheduler/..."
             )
         before = found.value(rate)
         scale = _scaling(before, new[rate])
-        out |= {place: scale(found.value(place)) for place in (f"{top}/initial_lr", *bases) if place not in new}
+        out |= {
+            place: scale(found.value(place))
+            for place in (f"{top}/initial_lr", *bases)
+            if place not in new
+        }
     return out
 
 
 def _scaling(before: Any, after: Any) -> Callable[[Any], float]:
     if before == 0:
-        raise ValueError("lr: it is 0 at this step, so the schedule cannot be scaled to it: branch from another step, or set base_lrs")
-    return lambda value: float(after) if value == before else float(value) * (float(after) / float(before))
+        raise ValueError(
+            "lr: it is 0 at this step, so the schedule cannot be scaled to it: branch from "
+            "another step, or set base_lrs"
+        )
+    return lambda value: (
+        float(after) if value == before else float(value) * (float(after) / float(before))
+    )
 
 
 def _schedule_of(found: _Settings, top: str) -> tuple[str, str]:
-    """Return the scheduler that controls a group's learning rate, judged by names, and the group's index."""
+    """Return the scheduler that controls a group's learning rate, judged by names, and the group's
+    index.
+    """
     key, _, index = top.removeprefix(GROUPS + "/").rpartition("/")
     schedule = f"{SCHEDULER}/{key}" if key else SCHEDULER
     return (schedule if found.has(f"{schedule}/base_lrs") else ""), index
 
 
 def _group_tops(pieces: Pieces) -> set[str]:
-    return {pointer.rpartition("/")[0] for pointer in pieces if pointer.startswith(GROUPS + "/") and pointer.endswith("/params")}
+    return {
+        pointer.rpartition("/")[0]
+        for pointer in pieces
+        if pointer.startswith(GROUPS + "/") and pointer.endswith("/params")
+    }
 
 
 def _is_meant(top: str, chosen: list[str]) -> bool:
@@ -197,12 +260,18 @@ def _items(value: Any) -> list[Any]:
 
 
 def _option(before: Any, value: Any, name: str) -> Any:
-    """Convert an optimizer option. An integer may become a float; negative values are refused, as the optimizer would."""
+    """Convert an optimizer option.
+
+    An integer may become a float; negative values are refused, as the optimizer would.
+    """
     if type(before) is int and not str(value).isdecimal():
         before = float(before)
     after = _cast(before, value, name)
     if isinstance(before, int | float | np.floating) and after < 0 <= before:
-        raise ValueError(f"{name}={value}: expected a number of at least 0, like the current value {_shown(before)}")
+        raise ValueError(
+            f"{name}={value}: expected a number of at least 0, like the current value "
+            f"{_shown(before)}"
+        )
     return after
 
 
@@ -223,7 +292,10 @@ def _cast(before: Any, value: Any, name: str) -> Any:
             return value
     except (ValueError, TypeError, OverflowError):
         pass
-    raise ValueError(f"{name}={value}: expected {_WANTED.get(kind, 'a finite number')}, like the current value {_shown(before)}")
+    raise ValueError(
+        f"{name}={value}: expected {_WANTED.get(kind, 'a finite number')}, like the current value "
+        f"{_shown(before)}"
+    )
 
 
 def _bool(value: Any) -> bool:
@@ -236,7 +308,11 @@ def _bool(value: Any) -> bool:
 
 
 def _same(a: Any, b: Any) -> bool:
-    return type(a) is type(b) and (a == b) and (not isinstance(a, float) or math.copysign(1, a) == math.copysign(1, b))
+    return (
+        type(a) is type(b)
+        and (a == b)
+        and (not isinstance(a, float) or math.copysign(1, a) == math.copysign(1, b))
+    )
 
 
 def _shown(value: Any) -> str:

@@ -1,7 +1,9 @@
-"""Find the digests of the leaves of sharded tensors, from which the committer builds digests that do not depend on the mesh.
+"""Find the digests of the leaves of sharded tensors, from which the committer builds digests that
+do not depend on the mesh.
 
-A leaf that is also a chunk was hashed when it was written. Other leaves in this node's rows are hashed in place, in several threads. Only
-the rest is assembled, with the bytes of other nodes where it has to be.
+A leaf that is also a chunk was hashed when it was written. Other leaves in this node's rows are
+hashed in place, in several threads. Only the rest is assembled, with the bytes of other nodes where
+it has to be.
 """
 
 from __future__ import annotations
@@ -28,13 +30,18 @@ from unbroken.store.packs.shards import tensor_pointer
 from unbroken.store.pipeline import cpu_threads, side_by_side
 
 Fetch = Callable[[int, Sequence[Region]], Buffer | None]
-"""Returns `NodeState.read(regions)` of another node, or None to leave the affected leaves to the committer."""
+"""Returns `NodeState.read(regions)` of another node, or None to leave the affected leaves to the
+committer.
+"""
 
 
 def split_at_leaf(box: Box, tensor: Piece) -> list[Box]:
-    """Split rows where a leaf of the global tensor begins. From there on the chunks are its leaves, and need no second hash.
+    """Split rows where a leaf of the global tensor begins.
 
-    The row is the same for all dtypes wider than a byte, so that a half-precision copy keeps the shape of its master.
+    From there on the chunks are its leaves, and need no second hash.
+
+    The row is the same for all dtypes wider than a byte, so that a half-precision copy keeps the
+    shape of its master.
     """
     if not box.shape or box.shape[1:] != tensor.shape[1:]:
         return [box]
@@ -43,10 +50,15 @@ def split_at_leaf(box: Box, tensor: Piece) -> list[Box]:
     rest = box.shape[0] - head
     if not head or rest * row < 2 * leaf:
         return [box]
-    return [Box(box.offsets, (head, *box.shape[1:])), Box((box.offsets[0] + head, *box.offsets[1:]), (rest, *box.shape[1:]))]
+    return [
+        Box(box.offsets, (head, *box.shape[1:])),
+        Box((box.offsets[0] + head, *box.offsets[1:]), (rest, *box.shape[1:])),
+    ]
 
 
-def hash_leaves(placement: Placement, manifest: Manifest, state: NodeState, fetch: Fetch | None) -> tuple[tuple[int, int, bytes], ...]:
+def hash_leaves(
+    placement: Placement, manifest: Manifest, state: NodeState, fetch: Fetch | None
+) -> tuple[tuple[int, int, bytes], ...]:
     """Return `Receipt.leaves` for the tensors that this node has stored as shards."""
 
     def read(node: int, regions: Sequence[Region]) -> list[memoryview] | None:
@@ -54,7 +66,12 @@ def hash_leaves(placement: Placement, manifest: Manifest, state: NodeState, fetc
             return [state.read_box(pointer, box) for pointer, box in regions]
         if fetch is None or (data := fetch(node, regions)) is None:
             return None
-        ends = [0, *itertools.accumulate(box.volume * ITEM_BYTES[state.tensors[pointer].dtype] for pointer, box in regions)]
+        ends = [
+            0,
+            *itertools.accumulate(
+                box.volume * ITEM_BYTES[state.tensors[pointer].dtype] for pointer, box in regions
+            ),
+        ]
         if len(data) != ends[-1]:
             raise SaveFailed(f"node {node} sent {len(data)} bytes, expected {ends[-1]}")
         return [memoryview(data)[start:end] for start, end in itertools.pairwise(ends)]
@@ -69,23 +86,31 @@ def hash_leaves(placement: Placement, manifest: Manifest, state: NodeState, fetc
             in_place.append((pointer, span.start // LEAF_BYTES, views))
         else:
             assembled.append((pointer, tiling, span))
-    found += side_by_side(in_place, lambda run: (*run[:2], b"".join(leaf_digests(run[2]))), cpu_threads())
+    found += side_by_side(
+        in_place, lambda run: (*run[:2], b"".join(leaf_digests(run[2]))), cpu_threads()
+    )
     found += hash_spans(assembled, read)
     numbers = {piece.pointer: number for number, (piece, _) in enumerate(placement.pieces)}
     return tuple((numbers[pointer], first, digests) for pointer, first, digests in found)
 
 
 def _runs(placement: Placement, manifest: Manifest) -> Iterator[tuple[str, Tiling, range, bytes]]:
-    """Yield the byte ranges that this node owns, each with its leaves' digests if they are chunk ids.
+    """Yield the byte ranges that this node owns, each with its leaves' digests if they are chunk
+    ids.
 
-    A span that needs another node is not split. That node may be unreachable, and the committer makes up only for whole spans.
+    A span that needs another node is not split. That node may be unreachable, and the committer
+    makes up only for whole spans.
     """
 
     @cache
     def tiling_of(form: Piece, layout: int) -> Tiling:
         return Tiling.stored(form, placement.layouts[layout])
 
-    sharded = {tensor_pointer(stored.piece) for stored in manifest.pieces if stored.piece.offsets is not UNSET}
+    sharded = {
+        tensor_pointer(stored.piece)
+        for stored in manifest.pieces
+        if stored.piece.offsets is not UNSET
+    }
     stored_leaves = _stored_leaves(manifest)
     for piece, layout in (pair for pair in placement.pieces if pair[0].pointer in sharded):
         tiling = tiling_of(replace(piece, pointer=""), layout)
@@ -101,8 +126,12 @@ def _runs(placement: Placement, manifest: Manifest) -> Iterator[tuple[str, Tilin
                 yield piece.pointer, tiling, part, b"".join(known.get(leaf, b"") for leaf in run)
 
 
-def _own_views(state: NodeState, node: int, pointer: str, tiling: Tiling, span: range) -> list[memoryview]:
-    """Return views that make up a byte range of a tensor, or nothing unless this node has stored all its rows from memory."""
+def _own_views(
+    state: NodeState, node: int, pointer: str, tiling: Tiling, span: range
+) -> list[memoryview]:
+    """Return views that make up a byte range of a tensor, or nothing unless this node has stored
+    all its rows from memory.
+    """
     num_rows, *others = tiling.whole.shape
     row_bytes = tiling.size_bytes // num_rows
     first, end = span.start // row_bytes, -(-span.stop // row_bytes)
@@ -117,18 +146,27 @@ def _own_views(state: NodeState, node: int, pointer: str, tiling: Tiling, span: 
 
 
 def _stored_leaves(manifest: Manifest) -> dict[str, dict[int, bytes]]:
-    """Return the chunk ids that are digests of a sharded tensor's leaves, by its pointer and the leaf's number."""
+    """Return the chunk ids that are digests of a sharded tensor's leaves, by its pointer and the
+    leaf's number.
+    """
     found: dict[str, dict[int, bytes]] = {}
     for stored in manifest.pieces:
         piece = stored.piece
-        if stored.rank is not None or piece.offsets is UNSET or piece.global_shape is UNSET or piece.shape[1:] != piece.global_shape[1:]:
+        if (
+            stored.rank is not None
+            or piece.offsets is UNSET
+            or piece.global_shape is UNSET
+            or piece.shape[1:] != piece.global_shape[1:]
+        ):
             continue
         row_bytes = stored.size_bytes // piece.shape[0]
         at, end = piece.offsets[0] * row_bytes, piece.global_shape[0] * row_bytes
         leaves = found.setdefault(tensor_pointer(piece), {})
         for extent in stored.extents:
             chunk = manifest.chunks[extent.chunk]
-            if at % LEAF_BYTES == 0 and extent.length == chunk.raw_bytes == min(LEAF_BYTES, end - at):
+            if at % LEAF_BYTES == 0 and extent.length == chunk.raw_bytes == min(
+                LEAF_BYTES, end - at
+            ):
                 leaves[at // LEAF_BYTES] = bytes.fromhex(chunk.id)
             at += extent.length
     return found

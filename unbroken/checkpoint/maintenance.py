@@ -17,7 +17,10 @@ from unbroken.store.tiers.disk import DiskTier
 
 
 class Maintenance:
-    """Maintenance of one lineage. Refused while a run or Store is writing it, and in an object store."""
+    """Maintenance of one lineage.
+
+    Refused while a run or Store is writing it, and in an object store.
+    """
 
     def __init__(self, repository: Repository, tier: Tier) -> None:
         self._repository = repository
@@ -35,7 +38,8 @@ class Maintenance:
     ) -> Pruning:
         """Remove the checkpoints that no rule keeps, and the leftovers of interrupted saves.
 
-        With no rule, uses the rules that the run was last started with. The newest checkpoint is verified first.
+        With no rule, uses the rules that the run was last started with. The newest checkpoint is
+        verified first.
 
         Args:
             keep: Number of recent checkpoints to keep. Defaults to 3 if another rule is given.
@@ -51,13 +55,27 @@ class Maintenance:
             Refused: The lineage is being written, or its log or newest checkpoint is damaged.
             ValueError: A rule is invalid.
         """
-        given = {"keep": keep, "keep_every": keep_every, "keep_hours": keep_hours, "keep_best": keep_best}
+        given = {
+            "keep": keep,
+            "keep_every": keep_every,
+            "keep_hours": keep_hours,
+            "keep_best": keep_best,
+        }
         wanted = None if all(value is None for value in given.values()) else rules(given)
         with naming(self._root):
-            return prune(self._folder(), self._repository.lineage, wanted, dry_run=dry_run, clock=SystemClock(), nonces=SystemNonces())
+            return prune(
+                self._folder(),
+                self._repository.lineage,
+                wanted,
+                dry_run=dry_run,
+                clock=SystemClock(),
+                nonces=SystemNonces(),
+            )
 
     def compact(self, *, dry_run: bool = False) -> Compaction:
-        """Rewrite mostly unused files and shorten delta chains. No checkpoint is removed or changed.
+        """Rewrite mostly unused files and shorten delta chains.
+
+        No checkpoint is removed or changed.
 
         Args:
             dry_run: Report without writing anything.
@@ -69,7 +87,13 @@ class Maintenance:
             Refused: The lineage is being written or is damaged.
         """
         with naming(self._root):
-            return compact(self._folder(), self._repository.lineage, dry_run=dry_run, clock=SystemClock(), nonces=SystemNonces())
+            return compact(
+                self._folder(),
+                self._repository.lineage,
+                dry_run=dry_run,
+                clock=SystemClock(),
+                nonces=SystemNonces(),
+            )
 
     def quantise(
         self,
@@ -82,27 +106,45 @@ class Maintenance:
     ) -> Quantisation:
         """Replace old checkpoints with smaller, inexact ones. This cannot be undone.
 
-        Only weights and optimizer moments lose precision, and branch points stay exact. Loading the result requires `allow_lossy`.
+        Only weights and optimizer moments lose precision, and branch points stay exact. Loading the
+        result requires `allow_lossy`.
 
         Args:
             weights: "fp8", "int8", "int7", "int4" or "int3".
-            moments: The same choices. With "int4", second moments are stored as 3-bit deltas of their square roots.
+            moments: The same choices. With "int4", second moments are stored as 3-bit deltas of
+                their square roots.
             keep_exact: Number of recent checkpoints to keep exact.
             milestones: Also quantise milestones.
             dry_run: Report without writing anything.
 
         Returns:
-            The quantised checkpoints with their measured errors, which are also stored in their commits.
+            The quantised checkpoints with their measured errors, which are also stored in their
+            commits.
 
         Raises:
             Refused: As for `prune`.
             ValueError: An argument is invalid.
         """
-        wanted = Rules(weights=as_choice(weights), moments=as_choice(moments), keep_exact=as_int(keep_exact), milestones=milestones)
+        wanted = Rules(
+            weights=as_choice(weights),
+            moments=as_choice(moments),
+            keep_exact=as_int(keep_exact),
+            milestones=milestones,
+        )
         with naming(self._root):
-            return quantise(self._folder(), self._repository.lineage, wanted, dry_run=dry_run, clock=SystemClock(), nonces=SystemNonces())
+            return quantise(
+                self._folder(),
+                self._repository.lineage,
+                wanted,
+                dry_run=dry_run,
+                clock=SystemClock(),
+                nonces=SystemNonces(),
+            )
 
     def _folder(self) -> DiskTier:
         if not isinstance(self._tier, DiskTier):
-            raise Refused("only a folder can be pruned, compacted or quantised: an object store has no lock that excludes other writers")
+            raise Refused(
+                "only a folder can be pruned, compacted or quantised: an object store has no lock "
+                "that excludes other writers"
+            )
         return self._tier

@@ -19,17 +19,23 @@ from unbroken.store.packs.ranges import crop, join
 
 
 class LazyShard(NamedTuple):
-    """A shard whose bytes are produced on demand. `read` takes a box inside it, in the coordinates of the global tensor."""
+    """A shard whose bytes are produced on demand.
+
+    `read` takes a box inside it, in the coordinates of the global tensor.
+    """
 
     piece: Piece
     read: Callable[[Box], memoryview]
 
 
 class NodeState:
-    """The pieces of all ranks of a node. No data is copied, so it must not change until the checkpoint is committed.
+    """The pieces of all ranks of a node.
+
+    No data is copied, so it must not change until the checkpoint is committed.
 
     Args:
-        logical: The logical pieces. A shard has `offsets`, `global_shape` and the pointer of its tensor. Of replicas, the first is used.
+        logical: The logical pieces. A shard has `offsets`, `global_shape` and the pointer of its
+            tensor. Of replicas, the first is used.
         per_rank: Each rank's own pieces. Every rank of the node needs an entry.
 
     Attributes:
@@ -40,7 +46,9 @@ class NodeState:
         CheckFailed: Shards with the same pointer have different dtypes or global shapes.
     """
 
-    def __init__(self, logical: Iterable[AnyPart | LazyShard], per_rank: Mapping[int, Sequence[AnyPart]]) -> None:
+    def __init__(
+        self, logical: Iterable[AnyPart | LazyShard], per_rank: Mapping[int, Sequence[AnyPart]]
+    ) -> None:
         self.per_rank = dict(sorted(per_rank.items()))
         self.unsharded: dict[str, AnyPart] = {}
         self.tensors: dict[str, Piece] = {}
@@ -54,7 +62,9 @@ class NodeState:
             first = self.tensors.setdefault(piece.pointer, whole_piece(piece))
             if (piece.dtype, piece.global_shape) != (first.dtype, first.shape):
                 raise CheckFailed(f"the ranks hold shards of different tensors as {piece.pointer}")
-            self._shards.setdefault(piece.pointer, {}).setdefault(Box(piece.offsets, piece.shape), part)
+            self._shards.setdefault(piece.pointer, {}).setdefault(
+                Box(piece.offsets, piece.shape), part
+            )
 
     def holdings(self) -> Holdings:
         """Describe the logical pieces for `Committer.plan`."""
@@ -66,31 +76,51 @@ class NodeState:
         return list(self._shards[pointer])
 
     def segments(self, pointer: str, box: Box) -> list[Part]:
-        """Return the buffers in memory whose concatenation is a box, or nothing unless it consists of whole rows of such shards."""
+        """Return the buffers in memory whose concatenation is a box, or nothing unless it consists
+        of whole rows of such shards.
+        """
         found = []
         for place, part in sorted(self._shards[pointer].items(), key=lambda pair: pair[0]):
             if not (common := place.common(box)):
                 continue
-            if not isinstance(part, Part) or not box.shape or not place.shape[1:] == common.shape[1:] == box.shape[1:]:
+            if (
+                not isinstance(part, Part)
+                or not box.shape
+                or not place.shape[1:] == common.shape[1:] == box.shape[1:]
+            ):
                 return []
             row_bytes = part.size_bytes // place.shape[0]
             start = (common.offsets[0] - place.offsets[0]) * row_bytes
             found.append(part.slice(start, start + common.shape[0] * row_bytes))
-        is_complete = sum(part.size_bytes for part in found) == box.volume * ITEM_BYTES[self.tensors[pointer].dtype]
+        is_complete = (
+            sum(part.size_bytes for part in found)
+            == box.volume * ITEM_BYTES[self.tensors[pointer].dtype]
+        )
         return found if is_complete else []
 
     def read_box(self, pointer: str, box: Box) -> memoryview:
-        """Return the bytes of a box, without a copy if they are contiguous in one shard. Raises ValueError if the node lacks them."""
+        """Return the bytes of a box, without a copy if they are contiguous in one shard.
+
+        Raises ValueError if the node lacks them.
+        """
         if pointer not in self.tensors:
             raise ValueError(f"this node holds no shard of {pointer!r}")
         item = ITEM_BYTES[self.tensors[pointer].dtype]
         found = [
-            (common, part.read(common) if isinstance(part, LazyShard) else crop(bytes_of(part), place, common, item))
+            (
+                common,
+                part.read(common)
+                if isinstance(part, LazyShard)
+                else crop(bytes_of(part), place, common, item),
+            )
             for place, part in self._shards[pointer].items()
             if (common := place.common(box))
         ]
         return join(box, found, item)
 
     def read(self, regions: Sequence[Region]) -> bytes:
-        """Return the concatenated bytes of regions for another node. Thread-safe. Raises ValueError if this node lacks them."""
+        """Return the concatenated bytes of regions for another node.
+
+        Thread-safe. Raises ValueError if this node lacks them.
+        """
         return b"".join(self.read_box(pointer, box) for pointer, box in regions)

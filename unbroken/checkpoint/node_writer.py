@@ -37,22 +37,35 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import name_of
 
 TILES = 8
-"""Tiles along the second dimension. Tensor parallelism of 2, 4 or 8 then reads nothing extra, and others at most an eighth."""
+"""Tiles along the second dimension.
+
+Tensor parallelism of 2, 4 or 8 then reads nothing extra, and others at most an eighth.
+"""
 
 _MIN_TILE_BYTES = 256 << 10
 _POLL_S = 0.05
 
 
 class NodeWriter:
-    """Writes a node's packs and manifests, one checkpoint at a time. It needs no lease, because only the committer changes the log.
+    """Writes a node's packs and manifests, one checkpoint at a time.
+
+    It needs no lease, because only the committer changes the log.
 
     Keep it between saves: it caches the node's chunk table and the base for the next delta.
 
     Attributes:
-        altered: The step and pointers of an in-memory delta base that failed verification in the last write, or None.
+        altered: The step and pointers of an in-memory delta base that failed verification in the
+            last write, or None.
     """
 
-    def __init__(self, tier: Tier, lineage: str = MAIN_LINEAGE, *, clock: Clock | None = None, nonces: Nonces | None = None) -> None:
+    def __init__(
+        self,
+        tier: Tier,
+        lineage: str = MAIN_LINEAGE,
+        *,
+        clock: Clock | None = None,
+        nonces: Nonces | None = None,
+    ) -> None:
         self.altered: tuple[int, list[str]] | None = None
         self._tier = tier
         self._lineage = lineage
@@ -87,9 +100,11 @@ class NodeWriter:
             ticket: The result of `Committer.plan`.
             node: This node's position in the holdings that were planned.
             state: The node's pieces.
-            fetch: Reads from other nodes, to hash leaves that span nodes. Without it, the committer reads those from storage.
+            fetch: Reads from other nodes, to hash leaves that span nodes. Without it, the committer
+                reads those from storage.
             look: Inspects the logical bytes while they are hashed.
-            is_intact: Reports whether `state` is still unchanged in memory. While it is, it is the base of the next delta.
+            is_intact: Reports whether `state` is still unchanged in memory. While it is, it is the
+                base of the next delta.
             announce: Called when the manifest is durable, before anything is fetched.
             pace: Called before each chunk is written. It may wait, or raise to end the write.
 
@@ -118,11 +133,20 @@ class NodeWriter:
             fine=ticket.tiled,
             pace=pace,
         )
-        self.altered = (base.key[0], sorted(base.altered)) if base is not None and base.altered else None
+        self.altered = (
+            (base.key[0], sorted(base.altered)) if base is not None and base.altered else None
+        )
         self._remembered = None
         if ticket.encoding is not None and is_intact is not None:
-            views: dict[tuple[int | None, str], memoryview] = {(None, part.piece.pointer): view for part, view in share if view is not None}
-            views |= {(rank, p.piece.pointer): p.data for rank, parts in state.per_rank.items() for p in parts if isinstance(p, Part)}
+            views: dict[tuple[int | None, str], memoryview] = {
+                (None, part.piece.pointer): view for part, view in share if view is not None
+            }
+            views |= {
+                (rank, p.piece.pointer): p.data
+                for rank, parts in state.per_rank.items()
+                for p in parts
+                if isinstance(p, Part)
+            }
             self._remembered = Remembered((ticket.step, generation.number), views, is_intact)
         if announce is not None:
             announce(ref)
@@ -134,15 +158,24 @@ class NodeWriter:
             size_bytes=sum(stored.size_bytes for stored in manifest.pieces),
             has_deltas=any(chunk.base is not UNSET for chunk in manifest.chunks),
             packs=pack_ends([manifest]),
-            pieces=tuple(replace(s, extents=()) for s in manifest.pieces if s.rank is None and s.piece.offsets is UNSET),
+            pieces=tuple(
+                replace(s, extents=())
+                for s in manifest.pieces
+                if s.rank is None and s.piece.offsets is UNSET
+            ),
             leaves=() if placement is None else hash_leaves(placement, manifest, state, fetch),
         )
 
     def _follow(self, ticket: Ticket, node: int) -> Repository:
         """Read the log up to the ticket's entry. A shared file system may show it late."""
         known = self._followed
-        if known is not None and ticket.generation not in known.log.state.generations and not known.is_there():
-            self._followed = None  # the folder was replaced or rolled back, which always starts a new generation
+        if (
+            known is not None
+            and ticket.generation not in known.log.state.generations
+            and not known.is_there()
+        ):
+            # The folder was replaced or rolled back, which always starts a new generation.
+            self._followed = None
         end = self._clock.monotonic() + REPLY_TIMEOUT_S
         while True:
             with suppress(NoCheckpoint):
@@ -150,17 +183,31 @@ class NodeWriter:
                     self._followed = Repository.open(self._tier, self._lineage, self._nonces)
                 else:
                     self._followed.refresh()
-                if ticket.generation in self._followed.log.state.generations and self._followed.log.head >= ticket.log_head:
+                if (
+                    ticket.generation in self._followed.log.state.generations
+                    and self._followed.log.head >= ticket.log_head
+                ):
                     return self._followed
             if self._clock.monotonic() > end:
-                raise Refused(f"node {node} does not see the coordinator's files in {name_of(self._tier)}: all ranks need the same folder")
+                raise Refused(
+                    f"node {node} does not see the coordinator's files in {name_of(self._tier)}: "
+                    "all ranks need the same folder"
+                )
             self._followed = None
             self._clock.sleep(_POLL_S)
 
 
-def _share(state: NodeState, placement: Placement, node: int, tiled: bool) -> Iterator[tuple[AnyPart, memoryview | None]]:
-    """Yield the parts to write, with their bytes if those stay in memory. Pieces that the placement omits are written whole."""
-    own = [[Box(shard.offsets, shard.shape) for shard in layout if shard.node == node] for layout in placement.layouts]
+def _share(
+    state: NodeState, placement: Placement, node: int, tiled: bool
+) -> Iterator[tuple[AnyPart, memoryview | None]]:
+    """Yield the parts to write, with their bytes if those stay in memory.
+
+    Pieces that the placement omits are written whole.
+    """
+    own = [
+        [Box(shard.offsets, shard.shape) for shard in layout if shard.node == node]
+        for layout in placement.layouts
+    ]
     planned = {piece.pointer: (piece, own[layout]) for piece, layout in placement.pieces}
     for pointer, (_, boxes) in planned.items():
         if boxes and pointer not in state.unsharded and pointer not in state.tensors:
@@ -171,7 +218,9 @@ def _share(state: NodeState, placement: Placement, node: int, tiled: bool) -> It
     for pointer, held in state.tensors.items():
         piece, boxes = planned.get(pointer, (held, [whole(held.shape)]))
         if (piece.dtype, piece.shape) != (held.dtype, held.shape):
-            raise CheckFailed(f"node {node} holds {pointer} with another dtype or shape than planned")
+            raise CheckFailed(
+                f"node {node} holds {pointer} with another dtype or shape than planned"
+            )
         if pointer not in planned and (reason := misfit(boxes[0], state.boxes(pointer))):
             raise CheckFailed(f"the ranks' shards do not make up {pointer}: {reason}")
         if tiled and pointer in planned:
@@ -195,11 +244,18 @@ def _shard(piece: Piece, box: Box) -> Piece:
 
 
 def _tiles(box: Box, item_bytes: int) -> list[Box]:
-    """Split a box along its second dimension, unless the tiles would cost more metadata than they save reading."""
-    num = min(TILES, box.volume * item_bytes // _MIN_TILE_BYTES, box.shape[1] if len(box.shape) > 1 else 1)
+    """Split a box along its second dimension, unless the tiles would cost more metadata than they
+    save reading.
+    """
+    num = min(
+        TILES, box.volume * item_bytes // _MIN_TILE_BYTES, box.shape[1] if len(box.shape) > 1 else 1
+    )
     if num < 2:
         return [box]
     return [
-        Box((box.offsets[0], box.offsets[1] + start, *box.offsets[2:]), (box.shape[0], end - start, *box.shape[2:]))
+        Box(
+            (box.offsets[0], box.offsets[1] + start, *box.offsets[2:]),
+            (box.shape[0], end - start, *box.shape[2:]),
+        )
         for start, end in itertools.pairwise(i * box.shape[1] // num for i in range(num + 1))
     ]

@@ -1,7 +1,8 @@
 """Decide which node writes which box of which tensor. The functions are pure.
 
-A node writes only bytes that it holds. Replicas are balanced over their holders. Equal holdings give an equal placement, so a node finds
-unchanged chunks and delta bases in its own previous manifest.
+A node writes only bytes that it holds. Replicas are balanced over their holders. Equal holdings
+give an equal placement, so a node finds unchanged chunks and delta bases in its own previous
+manifest.
 """
 
 from __future__ import annotations
@@ -54,12 +55,17 @@ def holdings_of(pieces: Iterable[Piece]) -> Holdings:
             held[piece.pointer] = whole_piece(piece), set()
         held[piece.pointer][1].add(box_of(piece) or whole(piece.shape))
     groups: dict[tuple[tuple[int, ...], tuple[Box, ...]], int] = {}
-    catalog = [(piece, groups.setdefault((piece.shape, tuple(sorted(boxes))), len(groups))) for piece, boxes in held.values()]
+    catalog = [
+        (piece, groups.setdefault((piece.shape, tuple(sorted(boxes))), len(groups)))
+        for piece, boxes in held.values()
+    ]
     return Holdings(squeeze(msgspec.json.encode(catalog)), tuple(boxes for _, boxes in groups))
 
 
 def place(holdings: Sequence[Holdings]) -> Placement:
-    """Assign every box to one node. Equal catalogs, and tensors that are sharded alike, are processed once.
+    """Assign every box to one node.
+
+    Equal catalogs, and tensors that are sharded alike, are processed once.
 
     Raises:
         CheckFailed: The shards of a tensor do not tile it.
@@ -69,7 +75,11 @@ def place(holdings: Sequence[Holdings]) -> Placement:
         catalogs.setdefault(one.catalog, []).append(node)
     nodes = list(catalogs.values())
     pieces = _merge(catalogs)
-    halves = {(p.pointer.rpartition("/")[2], p.shape) for p, _ in pieces if p.dtype in RULE_FOR and p.kind == "parameter"}
+    halves = {
+        (p.pointer.rpartition("/")[2], p.shape)
+        for p, _ in pieces
+        if p.dtype in RULE_FOR and p.kind == "parameter"
+    }
     options: dict[_Sources, list[Layout]] = {}
     chosen: dict[tuple[str, tuple[int, ...]], int] = {}
     load: Counter[int] = Counter()
@@ -78,13 +88,20 @@ def place(holdings: Sequence[Holdings]) -> Placement:
     for piece, sources in sorted(pieces, key=lambda pair: (-size_of(pair[0]), pair[0].pointer)):
         if sources not in options:
             options[sources] = _replicas(
-                piece, sorted((node, holdings[node].boxes[at]) for catalog, at in sources for node in nodes[catalog])
+                piece,
+                sorted(
+                    (node, holdings[node].boxes[at])
+                    for catalog, at in sources
+                    for node in nodes[catalog]
+                ),
             )
         replicas = options[sources]
         layout = replicas[0]
         if is_large(size_of(piece)):
             loads = [load[replica[0].node] for replica in replicas]
-            layout = replicas[chosen.setdefault(_family(piece, halves), loads.index(min(loads))) % len(replicas)]
+            layout = replicas[
+                chosen.setdefault(_family(piece, halves), loads.index(min(loads))) % len(replicas)
+            ]
             load[layout[0].node] += size_of(piece)
         placed.append((piece, layouts.setdefault(layout, len(layouts))))
     return Placement(tuple(placed), tuple(layouts))
@@ -96,10 +113,15 @@ def size_of(piece: Piece) -> int:
 
 
 def _merge(catalogs: Iterable[bytes]) -> list[tuple[Piece, _Sources]]:
-    """List each piece once. A node that has it with another dtype or shape than the first node does not count as a holder."""
+    """List each piece once.
+
+    A node that has it with another dtype or shape than the first node does not count as a holder.
+    """
     found: dict[str, tuple[Piece, list[tuple[int, int]]]] = {}
     for number, catalog in enumerate(catalogs):
-        for piece, at in msgspec.json.decode(zstandard.decompress(catalog), type=list[tuple[Piece, int]]):
+        for piece, at in msgspec.json.decode(
+            zstandard.decompress(catalog), type=list[tuple[Piece, int]]
+        ):
             first, sources = found.setdefault(piece.pointer, (piece, []))
             if (piece.dtype, piece.shape) == (first.dtype, first.shape):
                 sources.append((number, at))
@@ -124,10 +146,24 @@ def _replicas(piece: Piece, held: Sequence[tuple[int, tuple[Box, ...]]]) -> list
         by_node: dict[int, list[Box]] = {}
         for box, nodes in holders.items():
             by_node.setdefault(nodes[replica % len(nodes)], []).append(box)
-        layouts.append(tuple(ShardRef(*box, node) for node, boxes in by_node.items() for box in merged(tuple(boxes))))
+        layouts.append(
+            tuple(
+                ShardRef(*box, node)
+                for node, boxes in by_node.items()
+                for box in merged(tuple(boxes))
+            )
+        )
     return layouts
 
 
-def _family(piece: Piece, halves: Collection[tuple[str, tuple[int, ...]]]) -> tuple[str, tuple[int, ...]]:
-    """Group a half-precision parameter with the tensors named after it. It can be derived only from a master on the same node."""
-    return next(((name, piece.shape) for name in piece.pointer.split("/") if (name, piece.shape) in halves), (piece.pointer, piece.shape))
+def _family(
+    piece: Piece, halves: Collection[tuple[str, tuple[int, ...]]]
+) -> tuple[str, tuple[int, ...]]:
+    """Group a half-precision parameter with the tensors named after it.
+
+    It can be derived only from a master on the same node.
+    """
+    return next(
+        ((name, piece.shape) for name in piece.pointer.split("/") if (name, piece.shape) in halves),
+        (piece.pointer, piece.shape),
+    )

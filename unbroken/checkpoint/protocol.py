@@ -1,6 +1,7 @@
 """The three messages of a save. None of them carries tensor data.
 
-each node  -- Holdings -->  Committer.plan  -- Ticket -->  NodeWriter.write  -- Receipt -->  Committer.commit
+each node  -- Holdings -->  Committer.plan  -- Ticket -->  NodeWriter.write  -- Receipt -->
+    Committer.commit
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ class Holdings(Struct, frozen=True):
     """The logical state that a node holds.
 
     Attributes:
-        catalog: A compressed list of its pieces, each with a position in `boxes`. It is usually the same on all nodes.
+        catalog: A compressed list of its pieces, each with a position in `boxes`. It is usually the
+            same on all nodes.
         boxes: The boxes that the node holds, once for all tensors that are sharded alike.
     """
 
@@ -29,9 +31,11 @@ class Ticket(Struct, frozen=True, kw_only=True):
 
     Attributes:
         log_head: The log entry that a node must have read before it writes.
-        placement: A compressed `Placement`, or empty if one node writes the whole state into one manifest.
+        placement: A compressed `Placement`, or empty if one node writes the whole state into one
+            manifest.
         encoding: How to compress chunks, or None to store them raw.
-        tiled: Split shards by columns and into small chunks, so that a rank of any mesh reads little more than its share.
+        tiled: Split shards by columns and into small chunks, so that a rank of any mesh reads
+            little more than its share.
         early: See `CommitEntry`.
     """
 
@@ -52,7 +56,8 @@ class Receipt(Struct, frozen=True, kw_only=True):
         state_root: The root of this manifest alone.
         packs: The packs that it needs, each with its minimum size.
         pieces: The unsharded logical pieces in it, without their extents.
-        leaves: For sharded tensors: the position in the placement, a first leaf, and the digests of the leaves from there.
+        leaves: For sharded tensors: the position in the placement, a first leaf, and the digests of
+            the leaves from there.
     """
 
     manifest: ManifestRef

@@ -1,7 +1,8 @@
 """Apply retention rules on request, and remove the leftovers of interrupted saves.
 
-Pruning takes the writer's lease, verifies the newest checkpoint and opens a generation on it. It then runs the same crash-safe garbage
-collection that follows every save (`store/commits/collect.py`). If there is nothing to remove, nothing is written.
+Pruning takes the writer's lease, verifies the newest checkpoint and opens a generation on it. It
+then runs the same crash-safe garbage collection that follows every save
+(`store/commits/collect.py`). If there is nothing to remove, nothing is written.
 """
 
 from __future__ import annotations
@@ -40,8 +41,8 @@ class Judged(Struct, frozen=True, kw_only=True):
 class Pruning(Struct, frozen=True, kw_only=True):
     """The result of pruning, or its forecast in a dry run.
 
-    `freed_bytes` and `num_files` count deleted files; a shared file is deleted with its last checkpoint. `num_leftovers` of the files came
-    from interrupted saves.
+    `freed_bytes` and `num_files` count deleted files; a shared file is deleted with its last
+    checkpoint. `num_leftovers` of the files came from interrupted saves.
     """
 
     lineage: str
@@ -54,16 +55,21 @@ class Pruning(Struct, frozen=True, kw_only=True):
     num_leftovers: int
 
 
-def prune(tier: DiskTier, lineage: str, keep: Keep | None, *, dry_run: bool, clock: Clock, nonces: Nonces) -> Pruning:
+def prune(
+    tier: DiskTier, lineage: str, keep: Keep | None, *, dry_run: bool, clock: Clock, nonces: Nonces
+) -> Pruning:
     """Apply the rules, or those of the newest start (None), to one lineage.
 
-    Refused (Fenced) while another process, or a Store or Run of this one, writes it, and where its newest checkpoint is damaged;
-    NoCheckpoint, Damaged, Transient with nothing deleted. Cost: one read of the newest checkpoint, one delete per file.
+    Refused (Fenced) while another process, or a Store or Run of this one, writes it, and where its
+    newest checkpoint is damaged; NoCheckpoint, Damaged, Transient with nothing deleted. Cost: one
+    read of the newest checkpoint, one delete per file.
     """
     if dry_run:
         repository = Repository.open(tier, lineage, nonces)
         rules = rules_of(repository, keep)
-        forecast = foresee(tier, repository.log, rules, is_written=holder(tier.root, lineage) is not None)
+        forecast = foresee(
+            tier, repository.log, rules, is_written=holder(tier.root, lineage) is not None
+        )
         return _pruning(lineage, rules, forecast, tier.temporaries(), dry_run=True)
     with writing(tier, lineage, clock) as writer:
         repository = Repository.open(tier, lineage, nonces)
@@ -71,25 +77,42 @@ def prune(tier: DiskTier, lineage: str, keep: Keep | None, *, dry_run: bool, clo
         rules = rules_of(repository, keep)
         forecast = foresee(tier, repository.log, rules, is_written=False)
         temporaries = tier.temporaries()
-        if not forecast.objects and not temporaries and all(verdict.stays for verdict in forecast.verdicts):
+        if (
+            not forecast.objects
+            and not temporaries
+            and all(verdict.stays for verdict in forecast.verdicts)
+        ):
             return _pruning(lineage, rules, forecast, {}, dry_run=False)
         begin(repository, verified_newest(repository), writer, clock, nonces)
         failpoint("prune.opened")
         gone = set(repository.collect(rules, writer=writer, clock=clock))
     objects = {path: size for path, size in forecast.objects.items() if path in gone}
     temporaries = {path: size for path, size in temporaries.items() if path in gone}
-    return _pruning(lineage, rules, forecast._replace(objects=objects, leftovers=forecast.leftovers & gone), temporaries, dry_run=False)
+    return _pruning(
+        lineage,
+        rules,
+        forecast._replace(objects=objects, leftovers=forecast.leftovers & gone),
+        temporaries,
+        dry_run=False,
+    )
 
 
 def rules_of(repository: Repository, keep: Keep | None) -> Keep:
     """The rules given, or those of the newest start."""
-    return keep or rules_in_force(repository.tier, repository.lineage, repository.log.state, repository.facts)
+    return keep or rules_in_force(
+        repository.tier, repository.lineage, repository.log.state, repository.facts
+    )
 
 
 @contextmanager
 def writing(tier: DiskTier, lineage: str, clock: Clock) -> Iterator[Writer]:
-    """Hold the lineage's lease. Raise Fenced if there is a writer, even a Store in this process, whose lease could be taken over."""
-    Repository.open(tier, lineage)  # check first, so that no lock file is created in a foreign folder
+    """Hold the lineage's lease.
+
+    Raise Fenced if there is a writer, even a Store in this process, whose lease could be taken
+    over.
+    """
+    # Check first, so that no lock file is created in a foreign folder.
+    Repository.open(tier, lineage)
     with leased(tier, lineage, clock) as writer:
         yield writer
 
@@ -118,11 +141,14 @@ def leased(tier: DiskTier, lineage: str, clock: Clock) -> Iterator[Writer]:
 def verified_newest(repository: Repository) -> CommitEntry:
     """Verify and return the newest checkpoint.
 
-    Raises Refused if it is damaged, since older ones may be all that is left. Also refuses a damaged log, because restoring its entries
-    could recover more checkpoints.
+    Raises Refused if it is damaged, since older ones may be all that is left. Also refuses a
+    damaged log, because restoring its entries could recover more checkpoints.
     """
     if repository.log.damage:
-        raise Refused(f"the log is damaged, and nothing has been removed: restore it from a copy first: {repository.log.damage[0]}")
+        raise Refused(
+            "the log is damaged, and nothing has been removed: restore it from a copy first: "
+            f"{repository.log.damage[0]}"
+        )
     seen = repository.visible()
     if not seen:
         raise NoCheckpoint("no checkpoint here, so it is not known which files can be removed")
@@ -130,15 +156,21 @@ def verified_newest(repository: Repository) -> CommitEntry:
         reader.read_through(repository, seen[-1])
     except Damaged as error:
         raise Refused(
-            f"the newest checkpoint, of step {seen[-1].step}, is damaged, and nothing has been removed: {error}. Resume the run or"
-            " Store, which discards it, then try again"
+            f"the newest checkpoint, of step {seen[-1].step}, is damaged, and nothing has been "
+            f"removed: {error}. Resume the run or Store, which discards it, then try again"
         ) from error
     return seen[-1]
 
 
-def begin(repository: Repository, base: CommitEntry, writer: Writer, clock: Clock, nonces: Nonces) -> Generation:
-    """Open a generation on the newest checkpoint: it fences every older writer, and the next start resumes from the same step."""
-    of_base = next((g for g in repository.log.state.generations if g.number == base.generation), None)
+def begin(
+    repository: Repository, base: CommitEntry, writer: Writer, clock: Clock, nonces: Nonces
+) -> Generation:
+    """Open a generation on the newest checkpoint: it fences every older writer, and the next start
+    resumes from the same step.
+    """
+    of_base = next(
+        (g for g in repository.log.state.generations if g.number == base.generation), None
+    )
     return repository.open_generation(
         base_step=base.step,
         base_root=base.state_root,
@@ -150,7 +182,9 @@ def begin(repository: Repository, base: CommitEntry, writer: Writer, clock: Cloc
     )
 
 
-def _pruning(lineage: str, rules: Keep, forecast: Forecast, temporaries: dict[str, int], *, dry_run: bool) -> Pruning:
+def _pruning(
+    lineage: str, rules: Keep, forecast: Forecast, temporaries: dict[str, int], *, dry_run: bool
+) -> Pruning:
     return Pruning(
         lineage=lineage,
         rules=told(rules),
@@ -165,4 +199,9 @@ def _pruning(lineage: str, rules: Keep, forecast: Forecast, temporaries: dict[st
 
 def _judged(verdict: Verdict) -> Judged:
     commit = verdict.commit
-    return Judged(step=commit.step, generation=commit.generation, size_bytes=commit.size_bytes, reasons=list(verdict.reasons))
+    return Judged(
+        step=commit.step,
+        generation=commit.generation,
+        size_bytes=commit.size_bytes,
+        reasons=list(verdict.reasons),
+    )

@@ -1,7 +1,7 @@
 """Quantise the old checkpoints of a lineage. The newest ones and branch points stay exact.
 
-Like pruning, this holds the lease and opens its own generation. Each checkpoint is replaced atomically, so the next call continues an
-interrupted one.
+Like pruning, this holds the lease and opens its own generation. Each checkpoint is replaced
+atomically, so the next call continues an interrupted one.
 
 Each is quantised against its restored predecessor, so errors do not accumulate. Non-zero second
 moments never become zero, because Adam divides by them. Nothing is shared with exact checkpoints,
@@ -26,7 +26,10 @@ from unbroken.store.tiers.disk import DiskTier
 
 
 class QuantisedStep(Struct, frozen=True, kw_only=True):
-    """One checkpoint that was quantised; `loss` is None after a dry run, which measures nothing. `size_bytes` is that of its state."""
+    """One checkpoint that was quantised; `loss` is None after a dry run, which measures nothing.
+
+    `size_bytes` is that of its state.
+    """
 
     step: int
     generation: int
@@ -35,7 +38,10 @@ class QuantisedStep(Struct, frozen=True, kw_only=True):
 
 
 class Quantisation(Struct, frozen=True, kw_only=True):
-    """The checkpoints quantised and left exact, with reasons. `freed_bytes` is 0 in a dry run, because sizes cannot be predicted."""
+    """The checkpoints quantised and left exact, with reasons.
+
+    `freed_bytes` is 0 in a dry run, because sizes cannot be predicted.
+    """
 
     lineage: str
     dry_run: bool
@@ -46,11 +52,16 @@ class Quantisation(Struct, frozen=True, kw_only=True):
     freed_bytes: int
 
 
-def quantise(tier: DiskTier, lineage: str, rules: Rules, *, dry_run: bool, clock: Clock, nonces: Nonces) -> Quantisation:
-    """Put quantised checkpoints in the place of old exact ones. Nothing is opened or changed where there is none.
+def quantise(
+    tier: DiskTier, lineage: str, rules: Rules, *, dry_run: bool, clock: Clock, nonces: Nonces
+) -> Quantisation:
+    """Put quantised checkpoints in the place of old exact ones.
 
-    Refused as `prune` is, and where one of them is damaged: those before it are done then. Cost per checkpoint: one read, some 30 s of
-    CPU time per GB, one write of what is left, one more read of that. Memory: its largest tensor three times.
+    Nothing is opened or changed where there is none.
+
+    Refused as `prune` is, and where one of them is damaged: those before it are done then. Cost per
+    checkpoint: one read, some 30 s of CPU time per GB, one write of what is left, one more read of
+    that. Memory: its largest tensor three times.
     """
     repository = Repository.open(tier, lineage, nonces)
     fates = choose(repository.log.state, rules, OtherLineages(tier, lineage).bases())
@@ -62,9 +73,19 @@ def quantise(tier: DiskTier, lineage: str, rules: Rules, *, dry_run: bool, clock
         before = sum(sizes(tier))
         generation = begin(repository, verified_newest(repository), writer, clock, nonces)
         failpoint("quantise.opened")
-        repository.collect(ALL, writer=writer, clock=clock)  # remove files left by an interrupted writer
+        # Remove files left by an interrupted writer.
+        repository.collect(ALL, writer=writer, clock=clock)
         fates = choose(repository.log.state, rules, OtherLineages(tier, lineage).bases())
-        quantiser = Quantiser(tier, repository.log, repository.holds, generation, rules=rules, writer=writer, clock=clock, nonces=nonces)
+        quantiser = Quantiser(
+            tier,
+            repository.log,
+            repository.holds,
+            generation,
+            rules=rules,
+            writer=writer,
+            clock=clock,
+            nonces=nonces,
+        )
         made: list[CommitEntry] = []
         chosen = [fate.commit for fate in fates if fate.goes]
         for commit in progress.track("Quantising checkpoints", chosen, len(chosen)):
@@ -72,15 +93,17 @@ def quantise(tier: DiskTier, lineage: str, rules: Rules, *, dry_run: bool, clock
                 made.append(quantiser.run(commit))
             except Damaged as error:
                 raise Refused(
-                    f"the checkpoint of step {commit.step} is damaged, so it and later ones were not quantised: {error}. "
-                    "`unbroken repair` restores it from a copy"
+                    f"the checkpoint of step {commit.step} is damaged, so it and later ones were "
+                    f"not quantised: {error}. `unbroken repair` restores it from a copy"
                 ) from error
         repository.collect(ALL, writer=writer, clock=clock)
         freed = before - sum(sizes(tier))
     return _quantisation(lineage, rules, fates, made, freed)
 
 
-def _quantisation(lineage: str, rules: Rules, fates: tuple[Fate, ...], made: list[CommitEntry] | None, freed: int) -> Quantisation:
+def _quantisation(
+    lineage: str, rules: Rules, fates: tuple[Fate, ...], made: list[CommitEntry] | None, freed: int
+) -> Quantisation:
     going = [fate.commit for fate in fates if fate.goes]
     return Quantisation(
         lineage=lineage,
@@ -88,11 +111,21 @@ def _quantisation(lineage: str, rules: Rules, fates: tuple[Fate, ...], made: lis
         weights=rules.weights,
         moments=rules.moments,
         quantised=[
-            QuantisedStep(step=c.step, generation=c.generation, size_bytes=c.size_bytes, loss=c.loss if isinstance(c.loss, Loss) else None)
+            QuantisedStep(
+                step=c.step,
+                generation=c.generation,
+                size_bytes=c.size_bytes,
+                loss=c.loss if isinstance(c.loss, Loss) else None,
+            )
             for c in (going if made is None else made)
         ],
         stays=[
-            Judged(step=fate.commit.step, generation=fate.commit.generation, size_bytes=fate.commit.size_bytes, reasons=[fate.reason])
+            Judged(
+                step=fate.commit.step,
+                generation=fate.commit.generation,
+                size_bytes=fate.commit.size_bytes,
+                reasons=[fate.reason],
+            )
             for fate in fates
             if not fate.goes
         ],

@@ -1,4 +1,6 @@
-"""Select a checkpoint, either a requested step or the newest intact one, and read it with verification."""
+"""Select a checkpoint, either a requested step or the newest intact one, and read it with
+verification.
+"""
 
 from __future__ import annotations
 
@@ -43,20 +45,31 @@ def logical(stored: StoredPiece) -> bool:
 
 
 def checked_manifests(repository: Repository, commit: CommitEntry) -> list[Manifest]:
-    """Load all manifests of a commit, and check that their packs exist at full size. Raises Damaged. Reads no data."""
+    """Load all manifests of a commit, and check that their packs exist at full size.
+
+    Raises Damaged. Reads no data.
+    """
     manifests = repository.manifests(commit)
     _check_sizes(repository, pack_ends(manifests))
     return manifests
 
 
 def open_checked(repository: Repository, commit: CommitEntry) -> StoredState:
-    """Open a checkpoint, and check that all its files exist at full size. Raises Damaged. If it has an index, only that is read."""
+    """Open a checkpoint, and check that all its files exist at full size.
+
+    Raises Damaged. If it has an index, only that is read.
+    """
     if commit.indexed is UNSET:
         return StoredState(repository.tier, commit, manifests=checked_manifests(repository, commit))
     state = StoredState(repository.tier, commit)
     last = state.shards.node(len(commit.manifests) - 1).manifest
     assert last.index is not UNSET
-    _check_sizes(repository, {ref.path: ref.size_bytes for ref in commit.manifests} | pack_ends([last]) | last.index.packs)
+    _check_sizes(
+        repository,
+        {ref.path: ref.size_bytes for ref in commit.manifests}
+        | pack_ends([last])
+        | last.index.packs,
+    )
     return state
 
 
@@ -73,43 +86,78 @@ def _check_sizes(repository: Repository, ends: Mapping[str, int]) -> None:
 
 
 def read_commit(repository: Repository, commit: CommitEntry, wanted: Wanted = logical) -> Pieces:
-    """Read and verify the wanted pieces, by pointer. Of the per-rank pieces, `wanted` is offered those of rank 0. Raises Damaged."""
+    """Read and verify the wanted pieces, by pointer.
+
+    Of the per-rank pieces, `wanted` is offered those of rank 0. Raises Damaged.
+    """
     state = open_checked(repository, commit)
     if is_dcp(state):
         tree = DcpTree(state)
-        return {at: tree[at] for at in tree if wanted(StoredPiece(piece=tree.piece(at), size_bytes=0, digest="", extents=()))}
+        return {
+            at: tree[at]
+            for at in tree
+            if wanted(StoredPiece(piece=tree.piece(at), size_bytes=0, digest="", extents=()))
+        }
     shared = state.read(pointer for pointer, stored in state.pieces.items() if wanted(stored))
-    own = state.read_rank(0, lambda piece: wanted(StoredPiece(piece=piece, rank=0, size_bytes=0, digest="", extents=())))
-    return {stored.piece.pointer: (stored.piece, data) for found in (shared, own) for stored, data in found}
+    own = state.read_rank(
+        0,
+        lambda piece: wanted(StoredPiece(piece=piece, rank=0, size_bytes=0, digest="", extents=())),
+    )
+    return {
+        stored.piece.pointer: (stored.piece, data)
+        for found in (shared, own)
+        for stored, data in found
+    }
 
 
 def on_demand(
     repository: Repository, commit: CommitEntry, also: str | None = None, held: Sequence[str] = ()
 ) -> Mapping[str, tuple[Piece, Buffer]]:
-    """Return the state and the piece `also` by pointer. Large pieces are read on each access, unless they are under a pointer in `held`."""
+    """Return the state and the piece `also` by pointer.
+
+    Large pieces are read on each access, unless they are under a pointer in `held`.
+    """
     state = open_checked(repository, commit)
-    return DcpTree(state) if is_dcp(state) else OnDemand(state, lambda stored: logical(stored) or stored.piece.pointer == also, held)
+    return (
+        DcpTree(state)
+        if is_dcp(state)
+        else OnDemand(state, lambda stored: logical(stored) or stored.piece.pointer == also, held)
+    )
 
 
 def read_through(repository: Repository, commit: CommitEntry) -> None:
-    """Read a whole checkpoint, the pieces of ranks included, and verify every byte. Damaged names the object. Memory: one piece."""
+    """Read a whole checkpoint, the pieces of ranks included, and verify every byte.
+
+    Damaged names the object. Memory: one piece.
+    """
     for manifest in checked_manifests(repository, commit):
         for _ in repository.read_pieces(manifest, manifest.pieces):
             pass
 
 
 class OnDemand(Mapping[str, tuple[Piece, Buffer]]):
-    """A commit's pieces by pointer, like `read_commit`, except that large pieces are read and verified on each access.
+    """A commit's pieces by pointer, like `read_commit`, except that large pieces are read and
+    verified on each access.
 
-    It holds the small pieces and one large one, so a state that fits in memory only once can be loaded.
+    It holds the small pieces and one large one, so a state that fits in memory only once can be
+    loaded.
     """
 
-    def __init__(self, state: StoredState, wanted: Wanted = logical, held: Sequence[str] = ()) -> None:
+    def __init__(
+        self, state: StoredState, wanted: Wanted = logical, held: Sequence[str] = ()
+    ) -> None:
         self._state = state
         prefixes = tuple(f"{pointer}/" for pointer in held)
         found = {pointer: stored for pointer, stored in state.pieces.items() if wanted(stored)}
-        self._large = {at: s for at, s in found.items() if s.size_bytes > SMALL_PIECE_BYTES and not f"{at}/".startswith(prefixes)}
-        self._small: Pieces = {s.piece.pointer: (s.piece, data) for s, data in state.read(at for at in found if at not in self._large)}
+        self._large = {
+            at: s
+            for at, s in found.items()
+            if s.size_bytes > SMALL_PIECE_BYTES and not f"{at}/".startswith(prefixes)
+        }
+        self._small: Pieces = {
+            s.piece.pointer: (s.piece, data)
+            for s, data in state.read(at for at in found if at not in self._large)
+        }
         self._last: tuple[str, tuple[Piece, Buffer]] | None = None
 
     def __getitem__(self, pointer: str) -> tuple[Piece, Buffer]:
@@ -135,11 +183,18 @@ class OnDemand(Mapping[str, tuple[Piece, Buffer]]):
 def _listed(commits: tuple[CommitEntry, ...]) -> str:
     steps = [str(commit.step) for commit in commits]
     shown = ", ".join(steps[-_MAX_LISTED:])
-    return f"there are {'..., ' if len(steps) > _MAX_LISTED else ''}{shown}" if steps else "there are none"
+    return (
+        f"there are {'..., ' if len(steps) > _MAX_LISTED else ''}{shown}"
+        if steps
+        else "there are none"
+    )
 
 
 def commit_of(repository: Repository, step: int, *, lossy: bool = False) -> CommitEntry:
-    """Return the visible commit of this step. Raises NoCheckpoint if there is none, and Refused for a quantised one unless `lossy`."""
+    """Return the visible commit of this step.
+
+    Raises NoCheckpoint if there is none, and Refused for a quantised one unless `lossy`.
+    """
     commits = repository.visible(lossy=True)
     for commit in commits:
         if commit.step == step:
@@ -152,15 +207,31 @@ def commit_of(repository: Repository, step: int, *, lossy: bool = False) -> Comm
     raise NoCheckpoint(f"no checkpoint of step {step}{where}{why}; {_listed(commits)}")
 
 
-def find(repository: Repository, step: int | None, use: Callable[[CommitEntry], T], *, lossy: bool = False) -> Found[T]:
+def find(
+    repository: Repository,
+    step: int | None,
+    use: Callable[[CommitEntry], T],
+    *,
+    lossy: bool = False,
+) -> Found[T]:
     """The checkpoint of this step, else the newest good one; quantised ones only if `lossy`."""
-    return newest_good(repository, use, lossy=lossy) if step is None else exactly(repository, step, use, lossy=lossy)
+    return (
+        newest_good(repository, use, lossy=lossy)
+        if step is None
+        else exactly(repository, step, use, lossy=lossy)
+    )
 
 
-def exactly(repository: Repository, step: int, use: Callable[[CommitEntry], T], *, lossy: bool = False) -> Found[T]:
-    """Read the checkpoint of this step. Raises Damaged, or NoCheckpoint if it does not exist or was withdrawn during the read."""
+def exactly(
+    repository: Repository, step: int, use: Callable[[CommitEntry], T], *, lossy: bool = False
+) -> Found[T]:
+    """Read the checkpoint of this step.
+
+    Raises Damaged, or NoCheckpoint if it does not exist or was withdrawn during the read.
+    """
     for _ in range(MAX_TRIES):
-        commit = commit_of(repository, step, lossy=lossy)  # compaction may have committed the step again
+        # Compaction may have committed the step again.
+        commit = commit_of(repository, step, lossy=lossy)
         try:
             return Found(commit, use(commit))
         except Damaged as error:
@@ -170,14 +241,36 @@ def exactly(repository: Repository, step: int, use: Callable[[CommitEntry], T], 
     raise damage
 
 
-def newest_good(repository: Repository, use: Callable[[CommitEntry], T], *, lossy: bool = False, below: int | None = None) -> Found[T]:
-    """Return the result of `read_newest`, with interrupted saves among the skipped. Raises NoCheckpoint with all reasons."""
+def newest_good(
+    repository: Repository,
+    use: Callable[[CommitEntry], T],
+    *,
+    lossy: bool = False,
+    below: int | None = None,
+) -> Found[T]:
+    """Return the result of `read_newest`, with interrupted saves among the skipped.
+
+    Raises NoCheckpoint with all reasons.
+    """
     found, passed = read_newest(repository, use, lossy=lossy, below=below)
     if found is not None:
-        return Found(found.commit, found.value, (*_uncommitted(repository, found.commit.step), *passed))
-    reasons = [*map(str, passed), *map(str, _uncommitted(repository, -1)), *repository.log.damage[:_MAX_LISTED]]
-    reasons += [f"step {c.step}: condemned ({c.reason})" for c in repository.log.state.condemned[-_MAX_LISTED:]]
-    reasons += [] if lossy else [why_not(c) for c in repository.visible(lossy=True)[-_MAX_LISTED:] if not is_exact(c)]
+        return Found(
+            found.commit, found.value, (*_uncommitted(repository, found.commit.step), *passed)
+        )
+    reasons = [
+        *map(str, passed),
+        *map(str, _uncommitted(repository, -1)),
+        *repository.log.damage[:_MAX_LISTED],
+    ]
+    reasons += [
+        f"step {c.step}: condemned ({c.reason})"
+        for c in repository.log.state.condemned[-_MAX_LISTED:]
+    ]
+    reasons += (
+        []
+        if lossy
+        else [why_not(c) for c in repository.visible(lossy=True)[-_MAX_LISTED:] if not is_exact(c)]
+    )
     try:
         require_log(repository.log)
     except NoCheckpoint as lost:
@@ -190,7 +283,8 @@ def newest_good(repository: Repository, use: Callable[[CommitEntry], T], *, loss
 def newest_plausible(repository: Repository) -> CommitEntry | None:
     """Return the newest commit that passes `open_checked`. Pack contents are not read.
 
-    Returns None only if nothing was ever committed. Raises NoCheckpoint if checkpoints existed but none is usable.
+    Returns None only if nothing was ever committed. Raises NoCheckpoint if checkpoints existed but
+    none is usable.
     """
 
     def use(commit: CommitEntry) -> None:
@@ -204,11 +298,15 @@ def newest_plausible(repository: Repository) -> CommitEntry | None:
 
 
 def _uncommitted(repository: Repository, newer_than: int) -> Iterator[PassedOver]:
-    """Yield newer steps that have a manifest but no log entry: the commit was interrupted or its entry is lost."""
+    """Yield newer steps that have a manifest but no log entry: the commit was interrupted or its
+    entry is lost.
+    """
     if _is_being_written(repository.tier, repository.lineage):
         return
     manifests = repository.tier.list(paths.MANIFESTS)
-    repository.refresh()  # after the listing: an entry that was written since we read the log is neither damaged nor lost
+    # After the listing: an entry that was written since we read the log is neither damaged nor
+    # lost.
+    repository.refresh()
     state = repository.log.state
     known = {ref.path for commit in state.commits for ref in commit.manifests}
     gone = set(state.pruned) | {(c.step, c.generation) for c in state.condemned}
@@ -217,7 +315,13 @@ def _uncommitted(repository: Repository, newer_than: int) -> Iterator[PassedOver
     elsewhere: set[str] | None = None
     for path in manifests:
         name = paths.manifest_name(path)
-        if name is None or path in known or name.step <= newer_than or name.step in seen or (name.step, name.generation) in gone:
+        if (
+            name is None
+            or path in known
+            or name.step <= newer_than
+            or name.step in seen
+            or (name.step, name.generation) in gone
+        ):
             continue
         if elsewhere is None:
             elsewhere = OtherLineages(repository.tier, repository.lineage).origins()
@@ -252,11 +356,20 @@ def sizes(tier: Tier) -> Iterator[int]:
     for path in tier.list(""):
         if paths.is_ours(path):
             with suppress(FileNotFoundError):
-                yield os.lstat(os.path.join(tier.root, path)).st_size if isinstance(tier, DiskTier) else tier.size(path)
+                yield (
+                    os.lstat(os.path.join(tier.root, path)).st_size
+                    if isinstance(tier, DiskTier)
+                    else tier.size(path)
+                )
 
 
-def commit_times(tier: Tier, lineage: str, head: int, commits: tuple[CommitEntry, ...]) -> Mapping[tuple[int, int], str]:
-    """Return commit times by (step, generation). Older formats lack the field; for those the log is searched backwards."""
+def commit_times(
+    tier: Tier, lineage: str, head: int, commits: tuple[CommitEntry, ...]
+) -> Mapping[tuple[int, int], str]:
+    """Return commit times by (step, generation).
+
+    Older formats lack the field; for those the log is searched backwards.
+    """
     times = {(commit.step, commit.generation): commit.time for commit in commits if commit.time}
     wanted = {(commit.step, commit.generation) for commit in commits} - times.keys()
     for n in range(head, -1, -1):
@@ -266,7 +379,10 @@ def commit_times(tier: Tier, lineage: str, head: int, commits: tuple[CommitEntry
             line, _ = read_sealed(tier, paths.log_entry(lineage, n), "log", LogEntry)
         except (FileNotFoundError, Damaged):
             continue  # safe: a time is only shown to people; the damage is in log.damage
-        if isinstance(line.entry, CommitEntry) and (line.entry.step, line.entry.generation) in wanted:
+        if (
+            isinstance(line.entry, CommitEntry)
+            and (line.entry.step, line.entry.generation) in wanted
+        ):
             times[line.entry.step, line.entry.generation] = line.time
             wanted.remove((line.entry.step, line.entry.generation))
     return times

@@ -18,9 +18,15 @@ class Place(NamedTuple):
 
 
 def chosen(text: str, lineage: str = MAIN, step: int | None = None) -> Place:
-    """Combine a reference with --lineage and --step, and find its branch. Raise ValueError if they conflict."""
+    """Combine a reference with --lineage and --step, and find its branch.
+
+    Raise ValueError if they conflict.
+    """
     place = parse_place(text)
-    for name, of_word, of_option, default in (("lineage", place.lineage, lineage, MAIN), ("step", place.step, step, None)):
+    for name, of_word, of_option, default in (
+        ("lineage", place.lineage, lineage, MAIN),
+        ("step", place.step, step, None),
+    ):
         if default not in (of_word, of_option) and of_word != of_option:
             raise ValueError(f"{text!r} conflicts with --{name} {of_option}: give one of them")
     folder, lineage = locate(place.directory, lineage if place.lineage == MAIN else place.lineage)
@@ -36,12 +42,29 @@ def chosen_lineage(text: str, lineage: str = MAIN) -> tuple[str, str]:
 
 
 def parse_place(text: str) -> Place:
-    """Parse a checkpoint reference. An existing folder with `@` in its name is taken literally. Raises ValueError for bad syntax."""
+    """Parse a checkpoint reference.
+
+    An existing folder with `@` in its name is taken literally. Raises ValueError for bad syntax.
+    """
     directory, separator, rest = text.rpartition("@")
-    is_part_of_url = "://" in directory and ("/" in rest or ":" in directory.split("/")[2])  # in a key, or after credentials
-    if not separator or is_part_of_url or os.path.lexists(os.path.expanduser(text.removeprefix("file://"))):
+    # In a key, or after credentials.
+    is_part_of_url = "://" in directory and ("/" in rest or ":" in directory.split("/")[2])
+    if (
+        not separator
+        or is_part_of_url
+        or os.path.lexists(os.path.expanduser(text.removeprefix("file://")))
+    ):
         return Place(text, MAIN, None)
-    lineage, colon, step = rest.rpartition(":") if ":" in rest else (("", "", rest) if rest.isdecimal() else (rest, "", ""))
-    if not directory or not rest or (colon and not step) or (step and not (step.isascii() and step.isdecimal())):
+    lineage, colon, step = (
+        rest.rpartition(":")
+        if ":" in rest
+        else (("", "", rest) if rest.isdecimal() else (rest, "", ""))
+    )
+    if (
+        not directory
+        or not rest
+        or (colon and not step)
+        or (step and not (step.isascii() and step.isdecimal()))
+    ):
         raise ValueError(f"{text!r}: give DIR, DIR@STEP, DIR@LINEAGE or DIR@LINEAGE:STEP")
     return Place(directory, check_lineage(lineage or MAIN), int(step) if step else None)

@@ -1,4 +1,7 @@
-"""Remove a branch or orphaned files under the writer's lease. `store/commits/removal.py` has the deletion order."""
+"""Remove a branch or orphaned files under the writer's lease.
+
+`store/commits/removal.py` has the deletion order.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,14 @@ from unbroken.core.ports import Clock, Nonces, SystemClock, SystemNonces, Tier, 
 from unbroken.core.records import LogState, PruneEntry, Writer
 from unbroken.store import paths
 from unbroken.store.commits.lineages import is_marked, lineage_names
-from unbroken.store.commits.removal import erase, mark, only_of, orphans, records_of, require_no_children
+from unbroken.store.commits.removal import (
+    erase,
+    mark,
+    only_of,
+    orphans,
+    records_of,
+    require_no_children,
+)
 from unbroken.store.logs.fence import check_collector
 from unbroken.store.logs.log import Log, key_of, newest_number, visible
 from unbroken.store.repository import Repository, naming
@@ -23,7 +33,10 @@ from unbroken.store.tiers.disk import DiskTier
 
 
 class Removed(Struct, frozen=True, kw_only=True):
-    """The `steps` and unshared bytes removed, or their forecast in a dry run. `lineage` is "" for orphaned files."""
+    """The `steps` and unshared bytes removed, or their forecast in a dry run.
+
+    `lineage` is "" for orphaned files.
+    """
 
     lineage: str
     dry_run: bool
@@ -36,14 +49,16 @@ def remove_branch(url: str, name: str, *, dry_run: bool = False) -> Removed:
     """`remove_lineage` in the folder at `url`. Refused for an object store."""
     tier = _folder(url)
     with naming(tier.root):
-        return remove_lineage(tier, name, dry_run=dry_run, clock=SystemClock(), nonces=SystemNonces())
+        return remove_lineage(
+            tier, name, dry_run=dry_run, clock=SystemClock(), nonces=SystemNonces()
+        )
 
 
 def remove_orphans(url: str, *, dry_run: bool = False) -> Removed:
     """Remove the files left behind when `runs/<lineage>` was deleted by hand.
 
-    Restore any lost log first, or its checkpoints are deleted. Raises Fenced while `main` is being written, and Refused for a damaged log
-    or an object store.
+    Restore any lost log first, or its checkpoints are deleted. Raises Fenced while `main` is being
+    written, and Refused for a damaged log or an object store.
     """
     tier = _folder(url)
     count = _Count(tier)
@@ -54,17 +69,24 @@ def remove_orphans(url: str, *, dry_run: bool = False) -> Removed:
         else:
             with writing(tier, paths.MAIN, SystemClock()):
                 count.delete(orphans(tier))
-    return Removed(lineage="", dry_run=dry_run, steps=[], num_files=count.num, freed_bytes=count.num_bytes)
+    return Removed(
+        lineage="", dry_run=dry_run, steps=[], num_files=count.num, freed_bytes=count.num_bytes
+    )
 
 
 def _folder(url: str) -> DiskTier:
     tier = tier_at(url)
     if not isinstance(tier, DiskTier):
-        raise Refused(f"{name_of(tier)}: branches are made and removed in a run's folder, not in an object store")
+        raise Refused(
+            f"{name_of(tier)}: branches are made and removed in a run's folder, not in an object "
+            "store"
+        )
     return tier
 
 
-def remove_lineage(tier: DiskTier, name: str, *, dry_run: bool, clock: Clock, nonces: Nonces) -> Removed:
+def remove_lineage(
+    tier: DiskTier, name: str, *, dry_run: bool, clock: Clock, nonces: Nonces
+) -> Removed:
     """Remove a branch with its log, journals and unshared files, and free its name.
 
     Metric sinks are not touched. Calling again completes an interrupted removal.
@@ -89,15 +111,19 @@ def remove_lineage(tier: DiskTier, name: str, *, dry_run: bool, clock: Clock, no
             require_no_children(tier, name)
             _withdraw(tier, name, writer, clock, nonces)
             failpoint("remove.withdrawn")
-            require_no_children(tier, name)  # check again for a branch that was created before the withdrawal
-            only_of(tier, name)  # raises where what others need is not known: while the lineage can still be looked at
+            # Check again for a branch that was created before the withdrawal.
+            require_no_children(tier, name)
+            # Raises where what others need is not known: while the lineage can still be looked at.
+            only_of(tier, name)
             mark(tier, name, writer)
         count = _Count(tier)
         erase(tier, name, count.delete, lambda: tier.remove_empty(f"{paths.RUNS}/{name}"))
         tier.delete(paths.writer(name))
     tier.remove_empty(f"{paths.RUNS}/{name}")
     tier.remove_empty(paths.removal_mark(name).rpartition("/")[0])
-    return Removed(lineage=name, dry_run=False, steps=steps, num_files=count.num, freed_bytes=count.num_bytes)
+    return Removed(
+        lineage=name, dry_run=False, steps=steps, num_files=count.num, freed_bytes=count.num_bytes
+    )
 
 
 class _Count:
@@ -126,7 +152,9 @@ def _foreseen(tier: DiskTier, name: str) -> Removed:
     count = _Count(tier)
     count.add([*only_of(tier, name), *records_of(tier, name)])
     steps = [commit.step for commit in visible(Log.open(tier, name).state, lossy=True)]
-    return Removed(lineage=name, dry_run=True, steps=steps, num_files=count.num, freed_bytes=count.num_bytes)
+    return Removed(
+        lineage=name, dry_run=True, steps=steps, num_files=count.num, freed_bytes=count.num_bytes
+    )
 
 
 def _withdraw(tier: Tier, name: str, writer: Writer, clock: Clock, nonces: Nonces) -> None:

@@ -16,7 +16,8 @@ from unbroken.store.tiers.disk import DiskTier
 def repair_place(url: str, source: str, lineage: str, *, dry_run: bool) -> RepairReport:
     """Restore damaged or missing objects at `url` from `source`.
 
-    Raises NoCheckpoint if either has no run, Refused if they are different runs, and Fenced while the folder is being written.
+    Raises NoCheckpoint if either has no run, Refused if they are different runs, and Fenced while
+    the folder is being written.
     """
     tier = tier_at(url)
     other = tier_at(source)
@@ -27,7 +28,11 @@ def repair_place(url: str, source: str, lineage: str, *, dry_run: bool) -> Repai
                 raise NoCheckpoint("no run here: the folder is missing or empty")
     Repository.open(tier, paths.check_lineage(lineage))
     writer = own_writer(clock)
-    lease = WriterLease.acquire(tier.root, writer, lineage) if isinstance(tier, DiskTier) and not dry_run else None
+    lease = (
+        WriterLease.acquire(tier.root, writer, lineage)
+        if isinstance(tier, DiskTier) and not dry_run
+        else None
+    )
     try:
         return repair(tier, other, lineage, writer=writer, clock=clock, dry_run=dry_run)
     finally:

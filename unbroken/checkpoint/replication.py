@@ -1,6 +1,7 @@
 """Copy a Store's checkpoints to a second location, and restore from it when the folder is behind.
 
-Copying runs in its own thread and never blocks a save. A failed copy is retried after the next save and by `finish`.
+Copying runs in its own thread and never blocks a save. A failed copy is retried after the next save
+and by `finish`.
 """
 
 from __future__ import annotations
@@ -26,7 +27,14 @@ from unbroken.store.copies.copying import Cadence
 from unbroken.store.copies.fetch import bring_back
 from unbroken.store.copies.repair import Repair
 from unbroken.store.logs.lease import WriterLease, holder, is_held_here, own_writer
-from unbroken.store.tiers.choose import check_place, name_of, place_of, require_apart, shown, tier_at
+from unbroken.store.tiers.choose import (
+    check_place,
+    name_of,
+    place_of,
+    require_apart,
+    shown,
+    tier_at,
+)
 from unbroken.store.tiers.disk import DiskTier
 
 T = TypeVar("T")
@@ -37,7 +45,9 @@ _MIN_TRIES = 5
 
 
 class _Busy(Exception):
-    """Another process of this host writes the folder: it may be restoring the very same checkpoint."""
+    """Another process of this host writes the folder: it may be restoring the very
+    same checkpoint.
+    """
 
 
 class _Place:
@@ -62,7 +72,10 @@ class _Place:
         return holder(self.directory, self.lineage) is not None
 
     def take_lease(self) -> None:
-        """Become its writer, unless this process is. Fenced if another is; _Busy if that one can be waited for."""
+        """Become its writer, unless this process is.
+
+        Fenced if another is; _Busy if that one can be waited for.
+        """
         if self.is_ours:
             return
         try:
@@ -80,9 +93,14 @@ class _Place:
 
 
 class Copies:
-    """Maintains the copy of one lineage. `notes` and `failure` are pending reports for the caller."""
+    """Maintains the copy of one lineage.
 
-    def __init__(self, directory: str, lineage: str, url: str, cadence: Cadence, *, keep: int, clock: Clock) -> None:
+    `notes` and `failure` are pending reports for the caller.
+    """
+
+    def __init__(
+        self, directory: str, lineage: str, url: str, cadence: Cadence, *, keep: int, clock: Clock
+    ) -> None:
         self.directory = directory
         self.url = url
         self.notes: list[str] = []
@@ -101,14 +119,20 @@ class Copies:
         weakref.finalize(self, _report_unseen, self._failures)
 
     def settle(self) -> None:
-        """On the first call, restore the copy's newest intact checkpoint if the folder is behind. Raises as `bring_back` does.
+        """On the first call, restore the copy's newest intact checkpoint if the folder is behind.
 
-        Waits for another local process that is writing the folder, because all ranks of a job arrive here together.
+        Raises as `bring_back` does.
+
+        Waits for another local process that is writing the folder, because all ranks of a job
+        arrive here together.
         """
         if self._is_settled:
             return
         if not self._place.is_ours:  # what is in the folder then is its newest
-            found = self._in_turn(lambda: bring_back(self._place, self.url, logger.warning, reports_wait=False), TASK_TIMEOUT_S)
+            found = self._in_turn(
+                lambda: bring_back(self._place, self.url, logger.warning, reports_wait=False),
+                TASK_TIMEOUT_S,
+            )
             self.notes += found.notes
         self._is_settled = True
 
@@ -141,19 +165,26 @@ class Copies:
         return failure
 
     def finish(self) -> SaveFailed | None:
-        """Copy the newest checkpoint regardless of the cadence and wait for it. Return the failure, if any."""
+        """Copy the newest checkpoint regardless of the cadence and wait for it.
+
+        Return the failure, if any.
+        """
         if self._saving is None or self._saving.last is None:
             return self.take_failure()
         step, end_s = self._saving.last.step, self._clock.monotonic() + COPY_WAIT_S
         self._at_once = True
         self.go_on(self._saving)
         if not self._background.join(WAIT_NEWS_S):
-            logger.warning(f"waiting until step {step} is copied to {self.url}, for at most {COPY_WAIT_S:.0f} s")
+            logger.warning(
+                f"waiting until step {step} is copied to {self.url}, for at most "
+                f"{COPY_WAIT_S:.0f} s"
+            )
             if not self._background.join(max(0.0, end_s - self._clock.monotonic())):
                 self._is_given_up = True
                 return SaveFailed(
-                    f"step {step} is durable in {self.directory}, but its copy to {self.url} was not done after {COPY_WAIT_S:.0f} s and "
-                    "has been given up: the next save of a Store with this copy_to copies the newest checkpoint"
+                    f"step {step} is durable in {self.directory}, but its copy to {self.url} was "
+                    f"not done after {COPY_WAIT_S:.0f} s and has been given up: the next save of "
+                    "a Store with this copy_to copies the newest checkpoint"
                 )
         return self.take_failure()
 
@@ -169,10 +200,14 @@ class Copies:
                 if ends.carry(commit, lambda: self._is_given_up) is None:
                     continue
                 if failure := ends.thin(self._keep):
-                    self.notes.append(f"old checkpoints in {self.url} could not be removed ({failure}); the next copy tries again")
+                    self.notes.append(
+                        f"old checkpoints in {self.url} could not be removed ({failure}); the "
+                        "next copy tries again"
+                    )
         except Abandoned:
             return
-        except Exception as error:  # noqa: BLE001  (a copy that fails harms no save (I9); wait() and close() raise this)
+        except Exception as error:  # noqa: BLE001
+            # A copy that fails harms no save (I9); wait() and close() raise this.
             self._failed(saving, error)
         else:
             self._is_failing = False
@@ -180,7 +215,13 @@ class Copies:
 
     def _reach(self, saving: CheckpointWriter) -> Ends:
         if self._ends is None:
-            self._ends = Ends(self.directory, saving.repository, self.url, writer=self._place.writer, clock=self._clock)
+            self._ends = Ends(
+                self.directory,
+                saving.repository,
+                self.url,
+                writer=self._place.writer,
+                clock=self._clock,
+            )
             if self._ends.note:
                 self.notes.append(f"{self.url}: {self._ends.note}")
         return self._ends
@@ -189,7 +230,11 @@ class Copies:
         self._ends = None  # the cached state of the destination may have caused the error
         last = saving.last
         step = last.step if last is not None else 0
-        failure = save_failed(step, error, f"step {step} is durable in {self.directory}, but was not copied to {self.url}")
+        failure = save_failed(
+            step,
+            error,
+            f"step {step} is durable in {self.directory}, but was not copied to {self.url}",
+        )
         failure.__cause__ = error
         self._failures.append(failure)
         del self._failures[:-1]
@@ -209,18 +254,29 @@ class Copies:
             repair = self._repair()
             is_whole = repair.mend(commit)
             if is_whole:
-                self.notes.append(f"step {commit.step} was damaged ({error}) and has been repaired from {self.url}")
+                self.notes.append(
+                    f"step {commit.step} was damaged ({error}) and has been repaired from "
+                    f"{self.url}"
+                )
             return is_whole
 
         try:
             return self._in_turn(work, COPY_WAIT_S)
-        except (OSError, UnbrokenError) as failure:  # the corruption is raised, with this error attached
+        except (OSError, UnbrokenError) as failure:
+            # The corruption is raised, with this error attached.
             add_note(error, f"nor could it be repaired from {self.url}: {describe(failure)}")
             return False
 
     def _repair(self, *, dry_run: bool = False) -> Repair:
         place, there = self._place, tier_at(self.url, RETRY_S)
-        return Repair(DiskTier(self.directory), there, place.lineage, place.writer, self._clock, dry_run=dry_run)
+        return Repair(
+            DiskTier(self.directory),
+            there,
+            place.lineage,
+            place.writer,
+            self._clock,
+            dry_run=dry_run,
+        )
 
     def _in_turn(self, work: Callable[[], T], timeout_s: float) -> T:
         """Run an action that may need the lease, retrying while another local process holds it."""
@@ -230,28 +286,39 @@ class Copies:
         while True:
             num_tries += 1
             waited_s = self._clock.monotonic() - begin_s
-            self._place.may_wait = waited_s < timeout_s and (num_tries < _MIN_TRIES or self._place.is_written)
+            self._place.may_wait = waited_s < timeout_s and (
+                num_tries < _MIN_TRIES or self._place.is_written
+            )
             try:
                 return work()
             except _Busy as busy:
                 if waited_s > WAIT_NEWS_S and not is_told:
                     is_told = True
                     logger.warning(
-                        f"{busy}; waiting for that process, because the copy in {self.url} is needed, for at most {timeout_s:.0f} s"
+                        f"{busy}; waiting for that process, because the copy in {self.url} is "
+                        f"needed, for at most {timeout_s:.0f} s"
                     )
             finally:
                 self._place.release()
             time.sleep(_POLL_S)
 
 
-def copies_of(tier: Tier, lineage: str, copy_to: str | os.PathLike[str] | None, cadence: Cadence, *, keep: int) -> Copies | None:
-    """Validate the copy options of a Store and return its `Copies`, or None. Does not contact the location."""
+def copies_of(
+    tier: Tier, lineage: str, copy_to: str | os.PathLike[str] | None, cadence: Cadence, *, keep: int
+) -> Copies | None:
+    """Validate the copy options of a Store and return its `Copies`, or None.
+
+    Does not contact the location.
+    """
     if copy_to is None:
         if cadence != Cadence():
             raise ValueError("copy_every without copy_to has no effect: set copy_to as well")
         return None
     if not isinstance(tier, DiskTier):
-        raise ValueError(f"copy_to={shown(copy_to)}: only a Store in a folder is copied, and {name_of(tier)} is not a folder")
+        raise ValueError(
+            f"copy_to={shown(copy_to)}: only a Store in a folder is copied, and {name_of(tier)} "
+            "is not a folder"
+        )
     try:
         url = place_of(check_place(copy_to), lineage)
     except ValueError as error:

@@ -1,7 +1,8 @@
 """The restore planner: choose the memory snapshot or committed checkpoint to load.
 
-`newest` ranks the candidates. The caller loads the best one, and excludes it and asks again if it does not verify. `read_newest` runs that
-loop in one process, for `Store`, DCP and the commands. For a training run, the agent calls `choose` once for each attempt of the ranks.
+`newest` ranks the candidates. The caller loads the best one, and excludes it and asks again if it
+does not verify. `read_newest` runs that loop in one process, for `Store`, DCP and the commands. For
+a training run, the agent calls `choose` once for each attempt of the ranks.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ Key = tuple[Source, int, int]
 """(source, step, generation) of a candidate."""
 
 MAX_TRIES = 16
-"""Attempts when retention removes a checkpoint during a read. Each starts at the newest, which is removed last."""
+"""Attempts when retention removes a checkpoint during a read.
+
+Each starts at the newest, which is removed last.
+"""
 
 
 class Unsuitable(Damaged):
@@ -35,9 +39,12 @@ class Unsuitable(Damaged):
 
 @dataclass(frozen=True, slots=True)
 class PassedOver:
-    """A skipped checkpoint, its damaged objects and the reason. `generation` is None if the log does not list it.
+    """A skipped checkpoint, its damaged objects and the reason.
 
-    `is_unreadable` means that the bytes could not be read. They may be intact, so the checkpoint must not be condemned.
+    `generation` is None if the log does not list it.
+
+    `is_unreadable` means that the bytes could not be read. They may be intact, so the checkpoint
+    must not be condemned.
     """
 
     step: int
@@ -60,7 +67,9 @@ class Found(Generic[T]):
 
 
 class MemoryCut(Struct, frozen=True, kw_only=True):
-    """READY slots of all ranks of one generation at one step (I5): `slots` are those on this node, in rank order."""
+    """READY slots of all ranks of one generation at one step (I5): `slots` are those on this node,
+    in rank order.
+    """
 
     generation: int
     step: int
@@ -101,8 +110,15 @@ class Choice(Struct, frozen=True, kw_only=True):
         return StepPoint(self.step) if chosen is None else chosen.point
 
 
-def newest(memory: Sequence[MemoryCut], commits: Sequence[CommitEntry], exclude: Container[Key], at_most: int | None) -> Choice | None:
-    """Return the newest candidate up to step `at_most` that is not excluded, or None. At the same step, memory is preferred to disk.
+def newest(
+    memory: Sequence[MemoryCut],
+    commits: Sequence[CommitEntry],
+    exclude: Container[Key],
+    at_most: int | None,
+) -> Choice | None:
+    """Return the newest candidate up to step `at_most` that is not excluded, or None.
+
+    At the same step, memory is preferred to disk.
 
     `commits` must be in ascending order.
     """
@@ -110,27 +126,46 @@ def newest(memory: Sequence[MemoryCut], commits: Sequence[CommitEntry], exclude:
     def is_allowed(choice: Choice) -> bool:
         return choice.key not in exclude and (at_most is None or choice.step <= at_most)
 
-    in_memory = (Choice(source="memory", step=cut.step, generation=cut.generation, cut=cut) for cut in memory)
-    on_disk = (Choice(source="disk", step=commit.step, generation=commit.generation, commit=commit) for commit in reversed(commits))
-    return max([*filter(is_allowed, in_memory), *islice(filter(is_allowed, on_disk), 1)], key=lambda choice: choice.point, default=None)
+    in_memory = (
+        Choice(source="memory", step=cut.step, generation=cut.generation, cut=cut) for cut in memory
+    )
+    on_disk = (
+        Choice(source="disk", step=commit.step, generation=commit.generation, commit=commit)
+        for commit in reversed(commits)
+    )
+    return max(
+        [*filter(is_allowed, in_memory), *islice(filter(is_allowed, on_disk), 1)],
+        key=lambda choice: choice.point,
+        default=None,
+    )
 
 
 def read_newest(
-    repository: Repository, use: Callable[[CommitEntry], T], *, lossy: bool = False, below: int | None = None
+    repository: Repository,
+    use: Callable[[CommitEntry], T],
+    *,
+    lossy: bool = False,
+    below: int | None = None,
 ) -> tuple[Found[T] | None, tuple[PassedOver, ...]]:
-    """Try checkpoints from the newest back, or from before step `below`, until `use` does not raise Damaged.
+    """Try checkpoints from the newest back, or from before step `below`, until `use` does not raise
+    Damaged.
 
-    Returns the result, or None if all failed, and the checkpoints that were skipped. One that retention withdrew during the read is not
-    damaged: the search then starts again from the current log.
+    Returns the result, or None if all failed, and the checkpoints that were skipped. One that
+    retention withdrew during the read is not damaged: the search then starts again from the current
+    log.
     """
     passed: dict[Key, PassedOver] = {}
     commits, tries = repository.visible(lossy=lossy), 1
-    while (choice := newest((), commits, passed, None if below is None else below - 1)) and (commit := choice.commit):
+    while (choice := newest((), commits, passed, None if below is None else below - 1)) and (
+        commit := choice.commit
+    ):
         try:
             return Found(commit, use(commit)), tuple(passed.values())
         except Damaged as error:
             generation = None if isinstance(error, Unsuitable) else commit.generation
-            passed[choice.key] = PassedOver(commit.step, generation, (error.path,), str(error), isinstance(error, Unreadable))
+            passed[choice.key] = PassedOver(
+                commit.step, generation, (error.path,), str(error), isinstance(error, Unreadable)
+            )
         if not is_withdrawn(repository, commit):
             commits = commits[: commits.index(commit)]
         elif tries < MAX_TRIES:
@@ -143,7 +178,10 @@ def read_newest(
 
 
 def is_withdrawn(repository: Repository, commit: CommitEntry) -> bool:
-    """Read the log again, and return True if it no longer lists this commit. Its files may then be deleted at any time."""
+    """Read the log again, and return True if it no longer lists this commit.
+
+    Its files may then be deleted at any time.
+    """
     repository.refresh()
     return commit not in repository.log.state.commits
 
@@ -173,7 +211,8 @@ def choose(
         witnessed: The caller saw the job's earlier attempts, and none opened a generation.
         at_most: The newest acceptable step.
         last_step: The newest step in the journal of the newest generation.
-        is_after_outage: The last attempt has failed for a reason that has nothing to do with its snapshot.
+        is_after_outage: The last attempt has failed for a reason that has nothing to do with its
+            snapshot.
 
     Raises:
         NoCheckpoint: A checkpoint is required and none is usable (I10).
@@ -181,7 +220,9 @@ def choose(
     """
     if resume == "never":
         if state is not None:
-            raise Refused('resume="never", but a run exists here: choose another folder, or resume="auto"')
+            raise Refused(
+                'resume="never", but a run exists here: choose another folder, or resume="auto"'
+            )
         return Choice(source="fresh")
     passed: dict[Key, str] = dict(exclude) | dict(_condemned(state))
     for cut in memory:
@@ -190,12 +231,19 @@ def choose(
     if best := newest(memory, commits, passed, at_most):
         older = newest(_at_boundaries(memory), _at_boundaries(commits), passed, at_most)
         if older is not None and not is_after_outage and _has_failed_early(best, state, last_step):
-            passed[best.key] = "the last restart from it did not get past that step's evaluation or save"
+            passed[best.key] = (
+                "the last restart from it did not get past that step's evaluation or save"
+            )
             best = older
-        notes = tuple(f"passed over: {text}" for text in _listing({k: v for k, v in passed.items() if k[1] >= best.step}))
+        notes = tuple(
+            f"passed over: {text}"
+            for text in _listing({k: v for k, v in passed.items() if k[1] >= best.step})
+        )
         return structs.replace(best, notes=notes)
     if at_most is not None:
-        raise NoCheckpoint(f"no checkpoint of step {at_most} or an earlier one is left to go back to")
+        raise NoCheckpoint(
+            f"no checkpoint of step {at_most} or an earlier one is left to go back to"
+        )
     return _nothing_usable(resume, state, passed, restart_count, witnessed)
 
 
@@ -206,7 +254,8 @@ def _at_boundaries(candidates: Sequence[Stored]) -> list[Stored]:
 def _has_failed_early(choice: Choice, state: LogState | None, last_step: int) -> bool:
     """Return True if the last start has resumed from this early snapshot in vain.
 
-    An evaluation may need something that only a training step of the same process leaves behind, such as its last batch.
+    An evaluation may need something that only a training step of the same process leaves behind,
+    such as its last batch.
     """
     if not choice.point.early or state is None:
         return False
@@ -214,16 +263,31 @@ def _has_failed_early(choice: Choice, state: LogState | None, last_step: int) ->
     return last.number > choice.generation and last.base_step == choice.step >= last_step
 
 
-def _nothing_usable(resume: Resume, state: LogState | None, passed: Mapping[Key, str], restart_count: int, witnessed: bool) -> Choice:
+def _nothing_usable(
+    resume: Resume,
+    state: LogState | None,
+    passed: Mapping[Key, str],
+    restart_count: int,
+    witnessed: bool,
+) -> Choice:
     promised = state is not None and bool(state.commits or state.condemned or state.pruned)
     if promised:
         tried = "\n".join(f"  {text}" for text in _listing(passed)) or "  (none is left in the log)"
-        remedy = "A fresh start needs another folder; a branch can be removed (unbroken branch --remove) and created again."
+        remedy = (
+            "A fresh start needs another folder; a branch can be removed (unbroken branch "
+            "--remove) and created again."
+        )
         raise NoCheckpoint(f"this run has made checkpoints, but none is usable:\n{tried}\n{remedy}")
     if resume == "must":
-        raise NoCheckpoint('resume="must", but no checkpoint was ever made here: is this the right folder, and is it mounted?')
+        raise NoCheckpoint(
+            'resume="must", but no checkpoint was ever made here: is this the right folder, and '
+            "is it mounted?"
+        )
     if state is None and restart_count > 0 and not witnessed:
-        raise NoCheckpoint(f"this is restart {restart_count} of a job, but no run is here: is this the right folder, and is it mounted?")
+        raise NoCheckpoint(
+            f"this is restart {restart_count} of a job, but no run is here: is this the right "
+            "folder, and is it mounted?"
+        )
     notes = [f"passed over: {text}" for text in _listing(passed)]
     if state is not None:
         notes.insert(0, "the run here never made a checkpoint: starting fresh at step 0")
@@ -231,7 +295,9 @@ def _nothing_usable(resume: Resume, state: LogState | None, passed: Mapping[Key,
 
 
 def lineage(state: LogState | None) -> dict[int, int | None]:
-    """Map the newest generation and its ancestors to the last step of each that is part of the run (None for all steps)."""
+    """Map the newest generation and its ancestors to the last step of each that is part of the run
+    (None for all steps).
+    """
     if state is None or not state.generations:
         return {}
     table: dict[int, Generation] = {g.number: g for g in state.generations}
@@ -263,4 +329,7 @@ def _condemned(state: LogState | None) -> Iterator[tuple[Key, str]]:
 
 
 def _listing(passed: Mapping[Key, str]) -> list[str]:
-    return [f"step {step} of generation {generation} ({source}): {reason}" for (source, step, generation), reason in sorted(passed.items())]
+    return [
+        f"step {step} of generation {generation} ({source}): {reason}"
+        for (source, step, generation), reason in sorted(passed.items())
+    ]

@@ -12,12 +12,18 @@ from unbroken.store.tiers.choose import identity_of, named, tier_at
 
 
 def is_redirected() -> bool:
-    """Return True under `unbroken check`. All checkpoints are then milestones, so that they can be compared, and none is copied."""
+    """Return True under `unbroken check`.
+
+    All checkpoints are then milestones, so that they can be compared, and none is copied.
+    """
     return trial_in_force() is not None
 
 
 def redirected(url: str | os.PathLike[str], lineage: str) -> tuple[str, str]:
-    """Return the location and lineage in which to save and to look for the newest step. Normally these are the given ones."""
+    """Return the location and lineage in which to save and to look for the newest step.
+
+    Normally these are the given ones.
+    """
     place, trial = named(url), trial_in_force()
     if trial is None:
         return place, lineage
@@ -25,6 +31,13 @@ def redirected(url: str | os.PathLike[str], lineage: str) -> tuple[str, str]:
 
 
 def load_source(url: str | os.PathLike[str], lineage: str) -> tuple[str, str]:
-    """Return the location and lineage to load from. One that the script has not saved to is an input, such as pretrained weights."""
+    """Return the location and lineage to load from.
+
+    One that the script has not saved to is an input, such as pretrained weights.
+    """
     scratch = redirected(url, lineage)
-    return scratch if is_redirected() and Repository.exists(tier_at(scratch[0])) else (named(url), lineage)
+    return (
+        scratch
+        if is_redirected() and Repository.exists(tier_at(scratch[0]))
+        else (named(url), lineage)
+    )

@@ -1,4 +1,6 @@
-"""Open the sites of a run for replication or failover, holding a site's lease while its history changes."""
+"""Open the sites of a run for replication or failover, holding a site's lease while its history
+changes.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +21,24 @@ from unbroken.store.logs.lease import BucketLease, own_writer
 from unbroken.store.logs.log import Log, newest_number
 from unbroken.store.repository import Repository, naming
 from unbroken.store.tiers.aws_profile import NamedProfile
-from unbroken.store.tiers.choose import TIMEOUT_S, is_object, name_of, named, scheme_of, shown, tier_at
+from unbroken.store.tiers.choose import (
+    TIMEOUT_S,
+    is_object,
+    name_of,
+    named,
+    scheme_of,
+    shown,
+    tier_at,
+)
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.store.tiers.retry import RetryTier
 from unbroken.store.tiers.single_writer import settled
 
 
 class Promotion(Struct, frozen=True, kw_only=True):
-    """The checkpoint that a promoted copy resumes from, its commit time (UTC), and the generation that fences the old site."""
+    """The checkpoint that a promoted copy resumes from, its commit time (UTC), and the generation
+    that fences the old site.
+    """
 
     step: int
     state_root: str
@@ -35,7 +47,10 @@ class Promotion(Struct, frozen=True, kw_only=True):
 
 
 def site_at(url: str, profile: str | None = None, timeout_s: float = TIMEOUT_S) -> Tier:
-    """Return the tier for a folder or URL. An AWS `profile` overrides the endpoint, region and keys of the environment."""
+    """Return the tier for a folder or URL.
+
+    An AWS `profile` overrides the endpoint, region and keys of the environment.
+    """
     if profile is None:
         return tier_at(url, timeout_s, timeout_s)
     if scheme_of(url) != "s3":
@@ -43,7 +58,12 @@ def site_at(url: str, profile: str | None = None, timeout_s: float = TIMEOUT_S) 
     from unbroken.store.tiers.object import ObjectTier
 
     settings = NamedProfile(profile)
-    return RetryTier(ObjectTier(named(url), endpoint=settings.endpoint, credentials=settings, timeout_s=timeout_s), total_s=timeout_s)
+    return RetryTier(
+        ObjectTier(
+            named(url), endpoint=settings.endpoint, credentials=settings, timeout_s=timeout_s
+        ),
+        total_s=timeout_s,
+    )
 
 
 def open_replica(
@@ -55,7 +75,9 @@ def open_replica(
     keep_as: str | None = None,
     spool: str | None = None,
 ) -> Replica:
-    """Check both sites and return a `Replica`. With `keep_as`, first move the destination's diverged history to that branch.
+    """Check both sites and return a `Replica`.
+
+    With `keep_as`, first move the destination's diverged history to that branch.
 
     Raises:
         NoCheckpoint: The source holds no run.
@@ -93,7 +115,12 @@ def fail_over(tier: Tier, lineage: str = MAIN_LINEAGE) -> Promotion:
         log.tier = _probed(tier)
         with _exclusive(tier, lineage) as writer:
             base = promote(log, writer=writer, clock=SystemClock(), nonces=SystemNonces())
-    return Promotion(step=base.step, state_root=base.state_root, time=base.time, generation=newest_number(log.state))
+    return Promotion(
+        step=base.step,
+        state_root=base.state_root,
+        time=base.time,
+        generation=newest_number(log.state),
+    )
 
 
 def _probed(tier: Tier) -> Tier:
@@ -110,7 +137,11 @@ def _exclusive(tier: Tier, lineage: str) -> Iterator[Writer]:
     """Hold the lease of a folder or bucket. Raises Fenced if a job is training there."""
     clock = SystemClock()
     with ExitStack() as stack:
-        writer = stack.enter_context(leased(tier, lineage, clock)) if isinstance(tier, DiskTier) else own_writer(clock)
+        writer = (
+            stack.enter_context(leased(tier, lineage, clock))
+            if isinstance(tier, DiskTier)
+            else own_writer(clock)
+        )
         if is_object(name_of(tier)):
             stack.callback(BucketLease.acquire(tier, writer, lineage).release)
         yield writer

@@ -1,4 +1,7 @@
-"""Staging memory for saves. The first pieces are hashed and written while later ones are still being copied in."""
+"""Staging memory for saves.
+
+The first pieces are hashed and written while later ones are still being copied in.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,8 @@ class CopyFailed(SaveFailed):
 class Staging:
     """Memory for one save, reused because fresh pages make the copy 5-10 times slower.
 
-    Call `place`, then `copy` or `give_up`, in the thread that owns the state. The writer thread waits for each part to be ready.
+    Call `place`, then `copy` or `give_up`, in the thread that owns the state. The writer thread
+    waits for each part to be ready.
     """
 
     def __init__(self) -> None:
@@ -50,20 +54,31 @@ class Staging:
         return 0 if self._memory is None else len(self._memory)
 
     def place(self, items: Sequence[Item]) -> list[Part]:
-        """Allocate space for each item, in the order in which the save needs them. Nothing is copied yet."""
+        """Allocate space for each item, in the order in which the save needs them.
+
+        Nothing is copied yet.
+        """
         self._turn += 1
         in_order = sorted(items, key=lambda item: item.piece.pointer)
         *starts, total = places([item.nbytes for item in in_order])
         if self._memory is None or len(self._memory) < total:
             self._memory = mmap.mmap(-1, max(total, mmap.PAGESIZE))
         view = memoryview(self._memory)
-        self._jobs = [(item, view[start : start + item.nbytes]) for item, start in zip(in_order, starts, strict=True)]
+        self._jobs = [
+            (item, view[start : start + item.nbytes])
+            for item, start in zip(in_order, starts, strict=True)
+        ]
         self._num_copied = 0
         self._is_given_up = False
-        return [Part(item.piece, place, self._ready(n)) for n, (item, place) in enumerate(self._jobs)]
+        return [
+            Part(item.piece, place, self._ready(n)) for n, (item, place) in enumerate(self._jobs)
+        ]
 
     def copy(self, write_item: Callable[[Any, memoryview], None] | None = None) -> None:
-        """Copy the current bytes of all items, in one pass. The default `write_item` is that for torch states."""
+        """Copy the current bytes of all items, in one pass.
+
+        The default `write_item` is that for torch states.
+        """
         if write_item is None:
             from unbroken.state import tree
 
@@ -92,7 +107,9 @@ class Staging:
             if self._num_copied > number:
                 return
             with self._changed:
-                there = self._changed.wait_for(lambda: self._num_copied > number or self._is_given_up, DRAIN_TIMEOUT_S)
+                there = self._changed.wait_for(
+                    lambda: self._num_copied > number or self._is_given_up, DRAIN_TIMEOUT_S
+                )
             if not there or self._num_copied <= number:
                 raise CopyFailed("the state has not been copied")
 
@@ -102,7 +119,8 @@ class Staging:
 class Buffers:
     """A Store's two staging buffers. The second is allocated when two saves overlap.
 
-    With `keeps_last` it is also allocated if twice its size is free, so that the last state stays in memory as the base for deltas.
+    With `keeps_last` it is also allocated if twice its size is free, so that the last state stays
+    in memory as the base for deltas.
     """
 
     def __init__(self, *, keeps_last: bool) -> None:
@@ -113,7 +131,11 @@ class Buffers:
     def take(self) -> Staging | None:
         """Return a free buffer, or None after DRAIN_TIMEOUT_S."""
         with self._freed:
-            return self._free.popleft() if self._freed.wait_for(lambda: bool(self._free), DRAIN_TIMEOUT_S) else None
+            return (
+                self._free.popleft()
+                if self._freed.wait_for(lambda: bool(self._free), DRAIN_TIMEOUT_S)
+                else None
+            )
 
     def give_back(self, staging: Staging) -> None:
         """Release a buffer after its save."""

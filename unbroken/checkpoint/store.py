@@ -1,6 +1,7 @@
 """`Store`: save and load checkpoints from a plain script.
 
-It needs no launcher, agent or process group. torch is imported at the first save or load, unless the state is a JAX pytree.
+It needs no launcher, agent or process group. torch is imported at the first save or load, unless
+the state is a JAX pytree.
 """
 
 from __future__ import annotations
@@ -67,7 +68,11 @@ class _Save:
 
 
 def _is_installed(package: str) -> bool:
-    return sys.modules[package] is not None if package in sys.modules else importlib.util.find_spec(package) is not None
+    return (
+        sys.modules[package] is not None
+        if package in sys.modules
+        else importlib.util.find_spec(package) is not None
+    )
 
 
 def _flatten(state: Any) -> Sequence[Item]:
@@ -77,20 +82,27 @@ def _flatten(state: Any) -> Sequence[Item]:
     return flatten(state) + parameter_order.record(state)
 
 
-def _load(repository: Repository, commit: CommitEntry, into: Any, *, strict: bool, cast: bool) -> Any:
+def _load(
+    repository: Repository, commit: CommitEntry, into: Any, *, strict: bool, cast: bool
+) -> Any:
     from unbroken.state import parameter_order
     from unbroken.state.tree import load_into, rebuild
 
     if into is None:
         return rebuild(reader.read_commit(repository, commit), adopt=True)
-    held = [pointer for pointer, _ in parameter_order.objects(into)]  # load_state_dict needs all of an object's state at once
+    # load_state_dict needs all of an object's state at once.
+    held = [pointer for pointer, _ in parameter_order.objects(into)]
     pieces = reader.on_demand(repository, commit, also=parameter_order.POINTER, held=held)
-    return dataclasses.replace(load_into(pieces, into, strict=strict, cast=cast, adopt=True), step=commit.step)
+    return dataclasses.replace(
+        load_into(pieces, into, strict=strict, cast=cast, adopt=True), step=commit.step
+    )
 
 
 def _report_unseen(failures: list[tuple[int, Exception]]) -> None:
     for step, cause in failures:
-        logger.warning(f"{save_failed(step, cause)}; reported at exit: nothing called wait() or close()")
+        logger.warning(
+            f"{save_failed(step, cause)}; reported at exit: nothing called wait() or close()"
+        )
 
 
 class Store:
@@ -104,10 +116,12 @@ class Store:
         store.save(step, state)
         store.close()
 
-    A Store is for state that is the same on every rank: in a multi-process job save() writes on rank 0 only and returns at once
-    elsewhere. One process writes a folder at a time; any number may read it. Use one Store from one thread.
+    A Store is for state that is the same on every rank: in a multi-process job save() writes on
+    rank 0 only and returns at once elsewhere. One process writes a folder at a time; any number may
+    read it. Use one Store from one thread.
 
-    It also takes JAX pytrees. If their arrays span processes, all processes call save() and load(), and each handles its own shards.
+    It also takes JAX pytrees. If their arrays span processes, all processes call save() and load(),
+    and each handles its own shards.
     """
 
     _kind: ClassVar[str] = "store"
@@ -130,17 +144,21 @@ class Store:
         """Configure the store. Nothing is created before the first save.
 
         Args:
-            url: Folder, file:// URL or object store URL (s3://, gs://, az://). An object store has no lock, so a Store's first save fences
-                the writers before it.
+            url: Folder, file:// URL or object store URL (s3://, gs://, az://). An object store has
+                no lock, so a Store's first save fences the writers before it.
             keep: Number of recent checkpoints to keep, at least 1, in addition to milestones.
-            keep_every: Also keep the first checkpoint at or after each multiple of, say, "1000 steps".
+            keep_every: Also keep the first checkpoint at or after each multiple of, say, "1000
+                steps".
             keep_hours: Also keep the last checkpoint of each of this many recent hours.
-            keep_best: Also keep the best by a metric passed to `save`: "val_loss" or "accuracy max 3".
-            full_every: Store lossless deltas, with a full checkpoint at milestones and at least this often: "100 steps", "6h" or "100 steps
-                or 6h". The last saved state then stays in memory if twice its size is free.
-            lineage: Branch to use (see `Archive.branch`). If it does not exist, the first call raises NoCheckpoint.
-            copy_to: Second location ("s3://bucket/prefix", "file:///other/disk/folder") to copy to in the background. The first call
-                restores from it if it is ahead of the folder.
+            keep_best: Also keep the best by a metric passed to `save`: "val_loss" or "accuracy max
+                3".
+            full_every: Store lossless deltas, with a full checkpoint at milestones and at least
+                this often: "100 steps", "6h" or "100 steps or 6h". The last saved state then stays
+                in memory if twice its size is free.
+            lineage: Branch to use (see `Archive.branch`). If it does not exist, the first call
+                raises NoCheckpoint.
+            copy_to: Second location ("s3://bucket/prefix", "file:///other/disk/folder") to copy to
+                in the background. The first call restores from it if it is ahead of the folder.
             copy_every: Interval between copies, such as "10m" or "100 steps".
             copy_keep: Number of recent copies to keep.
 
@@ -149,8 +167,19 @@ class Store:
         """
         if keep is None:
             raise ValueError("keep=None: give a whole number of at least 1")
-        self._keep = rules({"keep": keep, "keep_every": keep_every, "keep_hours": keep_hours, "keep_best": keep_best})
-        full = Interval() if full_every is None else parse_interval(full_every, "full_every", or_both=True)
+        self._keep = rules(
+            {
+                "keep": keep,
+                "keep_every": keep_every,
+                "keep_hours": keep_hours,
+                "keep_best": keep_best,
+            }
+        )
+        full = (
+            Interval()
+            if full_every is None
+            else parse_interval(full_every, "full_every", or_both=True)
+        )
         self._full_every = FullEvery(full.steps, full.seconds)
         self._given = absolute(url), check_lineage(lineage)
         place, self._lineage = scratch.redirected(url, lineage)
@@ -159,7 +188,13 @@ class Store:
         self._is_scratch = scratch.is_redirected()
         copy_to = None if self._is_scratch else copy_to
         often = Interval() if copy_every is None else parse_interval(copy_every, "copy_every")
-        self._copies = copies_of(self._tier, self._lineage, copy_to, Cadence(often.steps, often.seconds), keep=as_int(copy_keep))
+        self._copies = copies_of(
+            self._tier,
+            self._lineage,
+            copy_to,
+            Cadence(often.steps, often.seconds),
+            keep=as_int(copy_keep),
+        )
         self._saving: CheckpointWriter | None = None
         self._background = Background()
         self._buffers = Buffers(keeps_last=full_every is not None)
@@ -171,15 +206,27 @@ class Store:
         self._is_closed = False
         weakref.finalize(self, _report_unseen, self._failures)
 
-    def save(self, step: int, state: Any, *, wait: bool = False, milestone: bool = False, metrics: Mapping[str, Any] | None = None) -> None:
+    def save(
+        self,
+        step: int,
+        state: Any,
+        *,
+        wait: bool = False,
+        milestone: bool = False,
+        metrics: Mapping[str, Any] | None = None,
+    ) -> None:
         """Copy `state` in memory and write it in the background.
 
-        The call costs one memory copy and about 3 us per value. Two saves may be in flight; a third waits.
+        The call costs one memory copy and about 3 us per value. Two saves may be in flight; a third
+        waits.
 
         Args:
-            step: Must exceed the newest saved step. To roll back, `load` an earlier step first; later checkpoints are then discarded.
-            state: Nested containers of tensors, plain values and objects with `state_dict`, or a JAX pytree.
-            wait: Return only when the checkpoint is durable and retention is applied. Expired files are deleted just afterwards.
+            step: Must exceed the newest saved step. To roll back, `load` an earlier step first;
+                later checkpoints are then discarded.
+            state: Nested containers of tensors, plain values and objects with `state_dict`, or a
+                JAX pytree.
+            wait: Return only when the checkpoint is durable and retention is applied. Expired files
+                are deleted just afterwards.
             milestone: Never remove this checkpoint.
             metrics: Values for `keep_best`.
 
@@ -187,8 +234,8 @@ class Store:
             TypeError: A value cannot be stored. The message gives its path, and nothing is written.
             Refused: `step` is out of order.
             Fenced: Another process is writing here.
-            SaveFailed: An earlier save failed and this one was not started, or, with `wait`, this one failed. For a disk error it is also
-                an OSError with `errno`.
+            SaveFailed: An earlier save failed and this one was not started, or, with `wait`, this
+                one failed. For a disk error it is also an OSError with `errno`.
         """
         step = as_int(step)
         if type(step) is not int or not 0 <= step <= _MAX_STEP:
@@ -204,48 +251,75 @@ class Store:
         def begin() -> tuple[Sequence[Item], CommitEntry | None]:
             self._raise_failures()
             items = _flatten(state) if pytrees is None else pytrees.flatten(state)
-            return items, self._base(self._open(step), step) if pytrees is None or pytrees.is_leader else None
+            return items, self._base(
+                self._open(step), step
+            ) if pytrees is None or pytrees.is_leader else None
 
         items, base = begin() if pytrees is None else pytrees.processes.together(begin)
         staging = self._buffer()
         loaded_root = self._loaded.state_root if self._loaded is not None else ""
-        save = _Save(step, bool(milestone) or self._is_scratch, base, loaded_root, logged, staging, staging.place(items))
+        save = _Save(
+            step,
+            bool(milestone) or self._is_scratch,
+            base,
+            loaded_root,
+            logged,
+            staging,
+            staging.place(items),
+        )
         self._in_flight.append(save)
         try:
-            self._background.submit(lambda: self._write(save, pytrees))  # begins with what has been copied
+            # Begins with what has been copied.
+            self._background.submit(lambda: self._write(save, pytrees))
             staging.copy(None if pytrees is None else pytrees.write_item)
-        except BaseException:  # raised again: whatever it was, the writing must not wait for the rest
+        except BaseException:
+            # Raised again: whatever it was, the writing must not wait for the rest.
             staging.give_up()
             with contextlib.suppress(ValueError):  # it was over already
                 self._in_flight.remove(save)
             raise
-        self._loaded = None  # "go back to here" was meant for this save: later steps ascend again, or a repeated one would delete newer
+        # "go back to here" was meant for this save: later steps ascend again, or a repeated one
+        # would delete newer.
+        self._loaded = None
         self._show_notes()
         if wait:
             self._settle()
 
-    def load(self, step: int | None = None, *, into: Any = None, strict: bool = True, cast: bool = False, allow_lossy: bool = False) -> Any:
+    def load(
+        self,
+        step: int | None = None,
+        *,
+        into: Any = None,
+        strict: bool = True,
+        cast: bool = False,
+        allow_lossy: bool = False,
+    ) -> Any:
         """Load a checkpoint, verifying every byte before use. Waits for pending saves first.
 
-        An in-place load verifies everything before it changes anything. It needs memory for a second copy of the modules, optimizers and
-        other objects in `into`. Plain tensors are read twice instead, and need memory only for the largest one.
+        An in-place load verifies everything before it changes anything. It needs memory for a
+        second copy of the modules, optimizers and other objects in `into`. Plain tensors are read
+        twice instead, and need memory only for the largest one.
 
         Args:
-            step: Step to load. Default: the newest intact checkpoint, with a CheckpointWarning if damaged ones were skipped.
-            into: Dict, module or other state to load in place. A JAX pytree of arrays or `ShapeDtypeStruct`s is not changed: it gives
-                the structure and shardings of the result.
+            step: Step to load. Default: the newest intact checkpoint, with a CheckpointWarning if
+                damaged ones were skipped.
+            into: Dict, module or other state to load in place. A JAX pytree of arrays or
+                `ShapeDtypeStruct`s is not changed: it gives the structure and shardings of the
+                result.
             strict: If False, load the values that fit `into` and skip the rest.
             cast: Convert tensors whose dtype differs.
             allow_lossy: Allow a quantised checkpoint, with a CheckpointWarning.
 
         Returns:
-            A `LoadReport` if `into` is given, or the new pytree if it is one of JAX. Otherwise a new state with CPU tensors; large ones
-            do not support `resize_`. In a process that has imported JAX, a pytree comes back with NumPy arrays instead.
+            A `LoadReport` if `into` is given, or the new pytree if it is one of JAX. Otherwise a
+            new state with CPU tensors; large ones do not support `resize_`. In a process that has
+            imported JAX, a pytree comes back with NumPy arrays instead.
 
         Raises:
             NoCheckpoint: No usable checkpoint matches. The message lists the candidates.
             Damaged: The checkpoint of `step` is damaged.
-            LayoutMismatch: With `strict`, values are missing, unexpected or mismatched. `into` is unchanged.
+            LayoutMismatch: With `strict`, values are missing, unexpected or mismatched. `into` is
+                unchanged.
             Refused: The checkpoint of `step` is quantised and `allow_lossy` is False.
         """
         pytrees = self._pytrees_for(into)
@@ -253,13 +327,22 @@ class Store:
         self._arrive()
         with naming(self._place):
             source, lineage = scratch.load_source(*self._given)
-            repository = Repository.open(tier_at(source) if self._is_scratch else self._tier, lineage)
+            repository = Repository.open(
+                tier_at(source) if self._is_scratch else self._tier, lineage
+            )
 
             def use(commit: CommitEntry) -> Any:
                 own = pytrees
-                if own is None and into is None and sys.modules.get("jax") and MARKER in reader.open_checked(repository, commit).pieces:
+                if (
+                    own is None
+                    and into is None
+                    and sys.modules.get("jax")
+                    and MARKER in reader.open_checked(repository, commit).pieces
+                ):
                     own = self._pytrees_of(alone=True)
-                return (_load if own is None else own.load)(repository, commit, into, strict=strict, cast=cast)
+                return (_load if own is None else own.load)(
+                    repository, commit, into, strict=strict, cast=cast
+                )
 
             good = use if self._copies is None else self._copies.mending(use)
             found = reader.find(repository, step, good, lossy=allow_lossy)
@@ -290,7 +373,8 @@ class Store:
         """Wait until all saves so far are durable. Does not wait for `copy_to`.
 
         Raises:
-            SaveFailed: A save or the latest copy failed. Each failure is raised once, and the Store remains usable.
+            SaveFailed: A save or the latest copy failed. Each failure is raised once, and the Store
+                remains usable.
         """
         self._settle()
         if self._copies is not None and (failure := self._copies.take_failure()) is not None:
@@ -299,7 +383,8 @@ class Store:
     def close(self) -> None:
         """Wait for pending saves and release the folder. A second call does nothing.
 
-        With `copy_to`, also copies the newest checkpoint regardless of `copy_every`, waiting up to 120 s.
+        With `copy_to`, also copies the newest checkpoint regardless of `copy_every`, waiting up to
+        120 s.
 
         Raises:
             SaveFailed: A save or the copy failed.
@@ -313,7 +398,11 @@ class Store:
                 add_note(failure, f"besides, {other}")
             raise
         else:
-            if self._copies is not None and not was_closed and (missing := self._copies.finish()) is not None:
+            if (
+                self._copies is not None
+                and not was_closed
+                and (missing := self._copies.finish()) is not None
+            ):
                 raise missing
         finally:
             self._background.join(DRAIN_TIMEOUT_S, awaited=False)
@@ -324,7 +413,10 @@ class Store:
     def _settle(self) -> None:
         """Wait for pending saves and raise their failures."""
         if not self._background.join(DRAIN_TIMEOUT_S):
-            raise SaveFailed(f"steps {[save.step for save in list(self._in_flight)]} have not become durable in {DRAIN_TIMEOUT_S:.0f} s")
+            raise SaveFailed(
+                f"steps {[save.step for save in list(self._in_flight)]} have not become durable "
+                f"in {DRAIN_TIMEOUT_S:.0f} s"
+            )
         self._show_notes()
         self._raise_failures()
 
@@ -336,8 +428,15 @@ class Store:
     def __enter__(self) -> Store:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> None:
-        """close(); when the block failed its error is the one that surfaces, and a save's failure is noted on it."""
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        """close(); when the block failed its error is the one that surfaces, and a save's failure
+        is noted on it.
+        """
         try:
             self.close()
         except SaveFailed as failure:
@@ -348,7 +447,9 @@ class Store:
                 error.__context__ = failure
 
     def _pytrees_for(self, state: Any) -> Pytrees | None:
-        """Return the JAX support if the state has JAX arrays or only JAX is installed, and None if torch handles it."""
+        """Return the JAX support if the state has JAX arrays or only JAX is installed, and None if
+        torch handles it.
+        """
         arrays = arrays_of(state)
         if not arrays and (_is_installed("torch") or not _is_installed("jax")):
             return None
@@ -369,7 +470,13 @@ class Store:
             try:
                 with naming(self._place):
                     self._saving = CheckpointWriter.open(
-                        self._tier, SystemClock(), SystemNonces(), self._lineage, kind=self._kind, facts=self._facts, keep=self._keep
+                        self._tier,
+                        SystemClock(),
+                        SystemNonces(),
+                        self._lineage,
+                        kind=self._kind,
+                        facts=self._facts,
+                        keep=self._keep,
                     )
             except (OSError, StoreError) as error:
                 raise save_failed(step, error) from error
@@ -379,22 +486,30 @@ class Store:
         return self._saving
 
     def _base(self, saving: CheckpointWriter, step: int) -> CommitEntry | None:
-        """Return the checkpoint to roll back to before saving `step`, or None if `step` is the newest. Raise Refused if none was loaded."""
+        """Return the checkpoint to roll back to before saving `step`, or None if `step` is the
+        newest. Raise Refused if none was loaded.
+        """
         last = saving.last
-        newest = self._in_flight[-1].step if self._in_flight else last.step if last is not None else -1
+        newest = (
+            self._in_flight[-1].step if self._in_flight else last.step if last is not None else -1
+        )
         if step > newest:
             return None
         if self._loaded is not None and self._loaded.step <= step:
             return self._loaded
         raise Refused(
-            f"step {step} does not follow step {newest}, the newest in {self._place}. Nothing was changed. To roll back, load() an"
-            " earlier step first; for a new run, use another folder"
+            f"step {step} does not follow step {newest}, the newest in {self._place}. Nothing was "
+            "changed. To roll back, load() an earlier step first; for a new run, use another "
+            "folder"
         )
 
     def _buffer(self) -> Staging:
         if (staging := self._buffers.take()) is None:
             step = self._in_flight[0].step
-            raise SaveFailed(f"step {step} has not become durable in {DRAIN_TIMEOUT_S:.0f} s, so this save was not started")
+            raise SaveFailed(
+                f"step {step} has not become durable in {DRAIN_TIMEOUT_S:.0f} s, so this save was "
+                "not started"
+            )
         return staging
 
     def _write(self, save: _Save, pytrees: Pytrees | None) -> None:
@@ -407,10 +522,19 @@ class Store:
                 write: Callable[..., None] = saving.save
             else:
                 write = partial(pytrees.save, saving)
-            write(save.step, save.parts, save.milestone, base=save.base, loaded_root=save.loaded_root, logged=save.metrics, stays=stays)
+            write(
+                save.step,
+                save.parts,
+                save.milestone,
+                base=save.base,
+                loaded_root=save.loaded_root,
+                logged=save.metrics,
+                stays=stays,
+            )
         except CopyFailed:
             pass  # safe: nothing was written that stays, and the caller has met the error itself
-        except Exception as error:  # noqa: BLE001  (whatever it is, it is raised as SaveFailed at the next call)
+        except Exception as error:  # noqa: BLE001
+            # Whatever it is, it is raised as SaveFailed at the next call.
             self._failures.append((save.step, error))
         else:
             if saving is not None:
@@ -439,12 +563,20 @@ class Store:
     def _pass_over(self, found: Found[Any], damage: Sequence[str]) -> None:
         """Warn once of what was skipped, and withdraw it if this Store may write."""
         reasons = [str(bad) for bad in found.passed_over]
-        reasons += [f"log: {text}" for text in damage if not any(text in reason for reason in reasons)]
+        reasons += [
+            f"log: {text}" for text in damage if not any(text in reason for reason in reasons)
+        ]
         if not reasons:
             return
         self._damaged += found.passed_over
         self._condemn_damaged()
-        _warn([f"loaded step {found.commit.step} from {self._place}; passed over: " + "; ".join(reasons)], 2)
+        _warn(
+            [
+                f"loaded step {found.commit.step} from {self._place}; passed over: "
+                + "; ".join(reasons)
+            ],
+            2,
+        )
 
     def _condemn_damaged(self) -> None:
         saving = self._saving
@@ -456,8 +588,11 @@ class Store:
         def condemn() -> None:
             try:
                 saving.condemn(bad)
-            except Exception as error:  # noqa: BLE001  (safe: the checkpoint is passed over by every load, and this is shown)
-                saving.notes.append(f"damaged checkpoints could not be condemned ({type(error).__name__}: {error})")
+            except Exception as error:  # noqa: BLE001
+                # Safe: the checkpoint is passed over by every load, and this is shown.
+                saving.notes.append(
+                    f"damaged checkpoints could not be condemned ({type(error).__name__}: {error})"
+                )
 
         self._background.submit(condemn)
         self._background.join(DRAIN_TIMEOUT_S)

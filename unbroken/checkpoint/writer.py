@@ -1,4 +1,6 @@
-"""Own a lineage without an agent, as `Store` and DCP do: hold its lease and run its `Committer` in this process."""
+"""Own a lineage without an agent, as `Store` and DCP do: hold its lease and run its `Committer` in
+this process.
+"""
 
 from __future__ import annotations
 
@@ -42,8 +44,14 @@ _WRITERS = {"store": "a Store", "dcp": "torch.distributed.checkpoint", "jax": "a
 def _foreign(root: str, there: str, kind: str) -> str:
     """Explain why a folder that belongs to another kind of writer is refused."""
     if there:
-        return f"{root} is written by {_WRITERS.get(there, repr(there))}, not by {_WRITERS[kind]}: use another folder for it"
-    return f"{root} holds a training run, whose history {_WRITERS[kind]} would fork: use another folder for it"
+        return (
+            f"{root} is written by {_WRITERS.get(there, repr(there))}, not by {_WRITERS[kind]}: "
+            "use another folder for it"
+        )
+    return (
+        f"{root} holds a training run, whose history {_WRITERS[kind]} would fork: use another "
+        "folder for it"
+    )
 
 
 def require_kind(repository: Repository, kind: str) -> None:
@@ -55,7 +63,10 @@ def require_kind(repository: Repository, kind: str) -> None:
 def _require_scratch(tier: Tier) -> None:
     """Raise Refused if a script under `unbroken check` would write outside its scratch folders."""
     if (trial := trial_in_force()) is not None and not name_of(tier).startswith(trial.stores):
-        raise Refused(f"unbroken check does not let the script write to {name_of(tier)}: run this part of it separately")
+        raise Refused(
+            f"unbroken check does not let the script write to {name_of(tier)}: run this part of "
+            "it separately"
+        )
 
 
 class DiskSaveFailed(SaveFailed, OSError):
@@ -66,7 +77,10 @@ class DiskSaveFailed(SaveFailed, OSError):
 
 
 def save_failed(step: int, cause: Exception, what: str = "") -> SaveFailed:
-    """Build a SaveFailed with the cause's type, message and errno. `what` replaces the default description."""
+    """Build a SaveFailed with the cause's type, message and errno.
+
+    `what` replaces the default description.
+    """
     text = f"{what or f'step {step} was not saved'}: {type(cause).__name__}: {cause}"
     link: BaseException | None = cause
     for _ in range(16):
@@ -86,18 +100,29 @@ def saves_failed(failures: Sequence[tuple[int, Exception]]) -> SaveFailed:
 
 
 class CheckpointWriter:
-    """The writer of one lineage. In an object store there is no lease, and the newest generation wins.
+    """The writer of one lineage.
+
+    In an object store there is no lease, and the newest generation wins.
 
     `notes` holds warnings for the caller to show. Set `full_every` to store deltas.
     """
 
     def __init__(
-        self, repository: Repository, lease: WriterLease | None, writer: Writer, keep: Keep, *, clock: Clock, nonces: Nonces
+        self,
+        repository: Repository,
+        lease: WriterLease | None,
+        writer: Writer,
+        keep: Keep,
+        *,
+        clock: Clock,
+        nonces: Nonces,
     ) -> None:
         self.repository = repository
         self.notes: list[str] = []
         self.full_every = FullEvery()
-        self.committer = Committer(repository, writer, clock, lease.check if lease is not None else lambda: None)
+        self.committer = Committer(
+            repository, writer, clock, lease.check if lease is not None else lambda: None
+        )
         self.node = NodeWriter.of(repository)
         self._lease = lease
         self._is_released = False
@@ -108,7 +133,9 @@ class CheckpointWriter:
         self._journal: LiveJournal | None = None
         self._fenced: Fenced | None = None
         if lease is not None and lease.took_over not in (None, OWN_LEASE):
-            self.notes.append(f"{repository.facts.run_id}: took the folder over from {lease.took_over}")
+            self.notes.append(
+                f"{repository.facts.run_id}: took the folder over from {lease.took_over}"
+            )
 
     @classmethod
     def open(
@@ -124,7 +151,8 @@ class CheckpointWriter:
     ) -> CheckpointWriter:
         """Take the lease and open the run, or create it with `facts` and the writer's `kind`.
 
-        Raises Fenced, ForeignFolder, NewerFormat or OSError, and NoCheckpoint if the log has lost its commits.
+        Raises Fenced, ForeignFolder, NewerFormat or OSError, and NoCheckpoint if the log has lost
+        its commits.
         """
         _require_scratch(tier)
         Repository.exists(tier)  # a foreign folder must not get so much as a lock file from us
@@ -132,7 +160,9 @@ class CheckpointWriter:
             Repository.open(tier, lineage)  # nor a lineage that was never begun
         writer = own_writer(clock)
         tier, note = (tier, "") if isinstance(tier, DiskTier) else settled(tier, nonces)
-        lease = WriterLease.acquire(tier.root, writer, lineage) if isinstance(tier, DiskTier) else None
+        lease = (
+            WriterLease.acquire(tier.root, writer, lineage) if isinstance(tier, DiskTier) else None
+        )
         try:
             if Repository.exists(tier):
                 repository = Repository.open(tier, lineage)
@@ -140,7 +170,9 @@ class CheckpointWriter:
                 require_log(repository.log)
             else:
                 options = {"writer": kind, **(facts or {})}
-                repository = Repository.create(tier, RunFacts(run_id=nonces.nonce(), created=clock.utc(), options=options))
+                repository = Repository.create(
+                    tier, RunFacts(run_id=nonces.nonce(), created=clock.utc(), options=options)
+                )
         except BaseException:  # raised again: whatever it was, the folder must not stay taken
             if lease is not None:
                 lease.release()
@@ -160,7 +192,10 @@ class CheckpointWriter:
         if self._fenced is not None:
             raise Fenced(str(self._fenced))
         if self._lease is not None and not self._lease.is_held:
-            raise Fenced(f"{self._lease.path}: another Store of this process writes this folder now: use that one")
+            raise Fenced(
+                f"{self._lease.path}: another Store of this process writes this folder now: use "
+                "that one"
+            )
 
     def save(
         self,
@@ -175,31 +210,47 @@ class CheckpointWriter:
     ) -> None:
         """Write and commit a checkpoint with its `logged` metrics, rolling back to `base` if given.
 
-        `stays` reports later whether the parts are still in memory to serve as the base for deltas. After an error, the next save opens a
-        new generation.
+        `stays` reports later whether the parts are still in memory to serve as the base for deltas.
+        After an error, the next save opens a new generation.
         """
         try:
             journal = self.prepare(step, base, loaded_root)
-            ticket = self.committer.plan(journal.generation, step, milestone=milestone, full_every=self.full_every)
+            ticket = self.committer.plan(
+                journal.generation, step, milestone=milestone, full_every=self.full_every
+            )
             receipt = self.node.write(ticket, 0, NodeState(parts, {0: ()}), is_intact=stays)
             if logged:
                 journal.add([METRICS.record(step, metrics.encode(logged))])
             self.commit(ticket, [receipt])
-        except BaseException:  # the journal's content is now unknown, so the next save must not continue it
+        except BaseException:
+            # The journal's content is now unknown, so the next save must not continue it.
             self.give_up()
             raise
         if self.node.altered is not None:
             old, names = self.node.altered
             self.notes.append(
-                f"the in-memory copy of step {old} was altered after it was saved ({', '.join(names[:_MAX_NAMED])}): it was read back"
+                f"the in-memory copy of step {old} was altered after it was saved "
+                f"({', '.join(names[:_MAX_NAMED])}): it was read back"
             )
 
-    def prepare(self, step: int, base: CommitEntry | None, loaded_root: str, world_size: int = 1) -> LiveJournal:
-        """Return the journal to save this step in. Opens a new generation after an error, a rollback or a change of world size."""
-        if base is not None or self._journal is None or self._journal.generation.world_size != world_size:
+    def prepare(
+        self, step: int, base: CommitEntry | None, loaded_root: str, world_size: int = 1
+    ) -> LiveJournal:
+        """Return the journal to save this step in.
+
+        Opens a new generation after an error, a rollback or a change of world size.
+        """
+        if (
+            base is not None
+            or self._journal is None
+            or self._journal.generation.world_size != world_size
+        ):
             base = base or self.last
             if base is not None and base.step > step:
-                raise Refused(f"step {step} does not follow step {base.step}: the preceding save, which would have rolled back, has failed")
+                raise Refused(
+                    f"step {step} does not follow step {base.step}: the preceding save, which "
+                    "would have rolled back, has failed"
+                )
             root = base.state_root if base is not None else ""
             self._journal = self.committer.begin(
                 step=base.step if base is not None else 0,
@@ -213,7 +264,9 @@ class CheckpointWriter:
             )
         return self._journal
 
-    def commit(self, ticket: Ticket, receipts: Sequence[Receipt], extra: Sequence[Part] = ()) -> CommitEntry:
+    def commit(
+        self, ticket: Ticket, receipts: Sequence[Receipt], extra: Sequence[Part] = ()
+    ) -> CommitEntry:
         """Commit in the prepared generation. After Fenced, `check` fails permanently."""
         assert self._journal is not None, "nothing is prepared"
         try:
@@ -226,10 +279,13 @@ class CheckpointWriter:
         """Abandon the current generation after a failure. Its uncommitted files become garbage."""
         self._journal = None
 
-    def collect(self, keep: Keep | None = None, later: Callable[[Callable[[], None]], None] | None = None) -> None:
+    def collect(
+        self, keep: Keep | None = None, later: Callable[[Callable[[], None]], None] | None = None
+    ) -> None:
         """Apply retention. A failure becomes a note, and the next collection retries.
 
-        Expired checkpoints are withdrawn on return. If given, `later` receives the function that deletes their files.
+        Expired checkpoints are withdrawn on return. If given, `later` receives the function that
+        deletes their files.
         """
 
         def put_off(remove: Callable[[], list[str]]) -> None:
@@ -237,7 +293,12 @@ class CheckpointWriter:
             later(lambda: self._remove(remove))
 
         with self._noting():
-            self.repository.collect(keep or self._keep, writer=self._writer, clock=self._clock, later=None if later is None else put_off)
+            self.repository.collect(
+                keep or self._keep,
+                writer=self._writer,
+                clock=self._clock,
+                later=None if later is None else put_off,
+            )
 
     def _remove(self, remove: Callable[[], list[str]]) -> None:
         with self._noting():
@@ -247,11 +308,17 @@ class CheckpointWriter:
     def _noting(self) -> Iterator[None]:
         try:
             yield
-        except Exception as error:  # noqa: BLE001  (safe: the checkpoint is committed; what stays is removed later, and it is said)
-            self.notes.append(f"old checkpoints could not be removed ({type(error).__name__}: {error}); the next save tries again")
+        except Exception as error:  # noqa: BLE001
+            # Safe: the checkpoint is committed; what stays is removed later, and it is said.
+            self.notes.append(
+                f"old checkpoints could not be removed ({type(error).__name__}: {error}); the "
+                "next save tries again"
+            )
 
     def condemn(self, passed_over: Iterable[PassedOver]) -> None:
-        """Withdraw damaged checkpoints in the log, so that nothing builds on their chunks. The next save begins a new generation.
+        """Withdraw damaged checkpoints in the log, so that nothing builds on their chunks.
+
+        The next save begins a new generation.
 
         One that could not be read stays: a later load may find it intact.
         """
@@ -260,7 +327,14 @@ class CheckpointWriter:
         for bad in passed_over:
             if bad.is_unreadable or bad.generation is None or (bad.step, bad.generation) in known:
                 continue
-            self.repository.condemn(bad.step, bad.generation, bad.objects, bad.reason, writer=self._writer, clock=self._clock)
+            self.repository.condemn(
+                bad.step,
+                bad.generation,
+                bad.objects,
+                bad.reason,
+                writer=self._writer,
+                clock=self._clock,
+            )
             self._journal = None
 
     def release(self) -> None:

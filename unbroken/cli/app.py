@@ -93,7 +93,10 @@ _SETTINGS: dict[str, dict[str, Any]] = {
 
 app = typer.Typer(
     name="unbroken",
-    epilog="Exit codes: 0 ok, 1 the check found a problem, 2 usage, 3 no usable checkpoint, 4 refused, 5 gave up.",
+    epilog=(
+        "Exit codes: 0 ok, 1 the check found a problem, 2 usage, 3 no usable checkpoint, 4 "
+        "refused, 5 gave up."
+    ),
     add_completion=False,
     no_args_is_help=True,
     pretty_exceptions_enable=False,
@@ -112,9 +115,16 @@ def _print_version(wanted: bool) -> None:
 
 @app.callback()
 def options(
-    version: Annotated[bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")] = False,
+    version: Annotated[
+        bool,
+        typer.Option(
+            "--version", callback=_print_version, is_eager=True, help="Print the version and exit."
+        ),
+    ] = False,
 ) -> None:
-    """Fault tolerance for PyTorch training: restart after failures, resume bit for bit, and verify the result."""
+    """Fault tolerance for PyTorch training: restart after failures, resume bit for bit, and verify
+    the result.
+    """
 
 
 def main() -> None:
@@ -127,7 +137,8 @@ def main() -> None:
     except typer.Abort:
         sys.exit(1)
     except Exception as error:  # raised again, unless it is a usage error
-        text = getattr(error, "format_message", None)  # the module of click's UsageError depends on typer's version
+        # The module of click's UsageError depends on typer's version.
+        text = getattr(error, "format_message", None)
         if text is None:
             raise
         raise SystemExit(fail("UsageError", text(), 2, as_json=True)) from None

@@ -6,7 +6,15 @@ from typing import Annotated
 
 import typer
 
-from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, size
+from unbroken.cli.output import (
+    DirArgument,
+    JsonOption,
+    LineageOption,
+    console,
+    errors_as_exit_codes,
+    print_json,
+    size,
+)
 from unbroken.cli.progress import showing_progress
 from unbroken.core.records import MAIN_LINEAGE
 
@@ -14,29 +22,50 @@ from unbroken.core.records import MAIN_LINEAGE
 def command(  # noqa: PLR0917  (typer reads the signature)
     directory: DirArgument,
     step: Annotated[
-        int | None, typer.Argument(metavar="STEP", min=0, help="Step of the checkpoint to branch from.", show_default=False)
+        int | None,
+        typer.Argument(
+            metavar="STEP", min=0, help="Step of the checkpoint to branch from.", show_default=False
+        ),
     ] = None,
     name: Annotated[
-        str | None, typer.Argument(metavar="NAME", help="Name of the new branch: letters, digits, '.', '_', '-'.", show_default=False)
+        str | None,
+        typer.Argument(
+            metavar="NAME",
+            help="Name of the new branch: letters, digits, '.', '_', '-'.",
+            show_default=False,
+        ),
     ] = None,
     settings: Annotated[
         list[str] | None,
         typer.Option(
-            "--set", metavar="NAME=VALUE", help="A hyper-parameter to change: lr=1e-4, or 1.lr=1e-4 in group 1.", show_default=False
+            "--set",
+            metavar="NAME=VALUE",
+            help="A hyper-parameter to change: lr=1e-4, or 1.lr=1e-4 in group 1.",
+            show_default=False,
         ),
     ] = None,
     remove: Annotated[
-        str | None, typer.Option("--remove", metavar="NAME", help="Remove this branch and the files only it uses.", show_default=False)
+        str | None,
+        typer.Option(
+            "--remove",
+            metavar="NAME",
+            help="Remove this branch and the files only it uses.",
+            show_default=False,
+        ),
     ] = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="With --remove: show what would be removed.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="With --remove: show what would be removed.")
+    ] = False,
     lineage: LineageOption = MAIN_LINEAGE,
     as_json: JsonOption = False,
 ) -> None:
     """Create a branch from a checkpoint, or remove one.
 
-    The branch is stored in the same folder and copies no state. Train it with `Run(DIR, lineage=NAME)`.
+    The branch is stored in the same folder and copies no state. Train it with
+    `Run(DIR, lineage=NAME)`.
 
-    --remove NAME deletes a branch with its checkpoints and history, unless it is being trained or has branches of its own.
+    --remove NAME deletes a branch with its checkpoints and history, unless it is being trained or
+    has branches of its own.
     """
     with errors_as_exit_codes(as_json):
         from unbroken.checkpoint.reference import chosen_lineage
@@ -48,7 +77,10 @@ def command(  # noqa: PLR0917  (typer reads the signature)
             _remove(directory, remove, dry_run=dry_run, as_json=as_json)
             return
         if step is None or name is None or dry_run:
-            raise ValueError("give STEP and NAME to create a branch, or --remove NAME to remove one; --dry-run requires --remove")
+            raise ValueError(
+                "give STEP and NAME to create a branch, or --remove NAME to remove one; --dry-run "
+                "requires --remove"
+            )
         from unbroken.checkpoint.archive import open_lineage as open_run
 
         with showing_progress("Branching", as_json):
@@ -58,7 +90,10 @@ def command(  # noqa: PLR0917  (typer reads the signature)
             return
         for change in made.changes:
             console().print(f"changed: {change.pointer}: {change.before} -> {change.after}")
-        console().print(f'lineage {made.lineage} begins at step {made.step} of {made.parent}: train it with lineage="{made.lineage}"')
+        console().print(
+            f"lineage {made.lineage} begins at step {made.step} of {made.parent}: train it with "
+            f'lineage="{made.lineage}"'
+        )
 
 
 def _remove(directory: str, name: str, *, dry_run: bool, as_json: bool) -> None:
@@ -69,8 +104,14 @@ def _remove(directory: str, name: str, *, dry_run: bool, as_json: bool) -> None:
         print_json(gone)
         return
     would, freed = ("would be removed", "would be freed") if dry_run else ("is removed", "freed")
-    steps = f"{len(gone.steps)} checkpoints, steps {gone.steps[0]} to {gone.steps[-1]}" if gone.steps else "without checkpoints"
-    console().print(f"lineage {name} {would}: {steps}; {gone.num_files} files, {size(gone.freed_bytes)} {freed}")
+    steps = (
+        f"{len(gone.steps)} checkpoints, steps {gone.steps[0]} to {gone.steps[-1]}"
+        if gone.steps
+        else "without checkpoints"
+    )
+    console().print(
+        f"lineage {name} {would}: {steps}; {gone.num_files} files, {size(gone.freed_bytes)} {freed}"
+    )
 
 
 def _pairs(settings: list[str]) -> dict[str, str]:

@@ -7,7 +7,15 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.table import Table
 
-from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, styled
+from unbroken.cli.output import (
+    DirArgument,
+    JsonOption,
+    LineageOption,
+    console,
+    errors_as_exit_codes,
+    print_json,
+    styled,
+)
 from unbroken.cli.progress import showing_progress
 from unbroken.core.records import MAIN_LINEAGE
 
@@ -37,13 +45,23 @@ FACTS = (
 def command(
     directory: DirArgument,
     against: Annotated[
-        str | None, typer.Option(metavar="DIR", help="An uninterrupted run to compare with, step by step.", show_default=False)
+        str | None,
+        typer.Option(
+            metavar="DIR",
+            help="An uninterrupted run to compare with, step by step.",
+            show_default=False,
+        ),
     ] = None,
     lineage: LineageOption = MAIN_LINEAGE,
-    against_lineage: Annotated[str, typer.Option(metavar="NAME", help="Branch of the reference to use.")] = MAIN_LINEAGE,
+    against_lineage: Annotated[
+        str, typer.Option(metavar="NAME", help="Branch of the reference to use.")
+    ] = MAIN_LINEAGE,
     as_json: JsonOption = False,
 ) -> None:
-    """Check from the stored bytes that every step and every sample counted once. Exits with 1 if that cannot be shown."""
+    """Check from the stored bytes that every step and every sample counted once.
+
+    Exits with 1 if that cannot be shown.
+    """
     with errors_as_exit_codes(as_json):
         from unbroken.checkpoint.archive import open_lineage as open_run
         from unbroken.checkpoint.reference import chosen_lineage
@@ -51,7 +69,9 @@ def command(
         if against is not None:
             against, against_lineage = chosen_lineage(against, against_lineage)
         with showing_progress("Certifying", as_json):
-            certificate = open_run(*chosen_lineage(directory, lineage)).certify(against, against_lineage)
+            certificate = open_run(*chosen_lineage(directory, lineage)).certify(
+                against, against_lineage
+            )
         if as_json:
             print_json(certificate)
         else:
@@ -63,7 +83,9 @@ def _print(certificate: Certificate) -> None:
     from unbroken.checkpoint.certificate.certify import NO_STEPS
 
     if certificate.problems == [NO_STEPS]:
-        console().print(f"The checkpoints up to step {certificate.final_step} are intact, but {NO_STEPS}.")
+        console().print(
+            f"The checkpoints up to step {certificate.final_step} are intact, but {NO_STEPS}."
+        )
         return
     table = Table(box=None, show_header=False)
     for name in FACTS:
@@ -74,9 +96,14 @@ def _print(certificate: Certificate) -> None:
         )
     console().print(table)
     for branched in certificate.branches:
-        console().print(f"lineage {branched.lineage}: from {branched.parent} at step {branched.step}, generation {branched.generation}")
+        console().print(
+            f"lineage {branched.lineage}: from {branched.parent} at step {branched.step}, "
+            f"generation {branched.generation}"
+        )
         for change in branched.changes:
-            console().print(f"  changed on purpose: {change.pointer}: {change.before} -> {change.after}")
+            console().print(
+                f"  changed on purpose: {change.pointer}: {change.before} -> {change.after}"
+            )
     for step in certificate.skipped:
         console().print(f"skipped: step {step.step}: {step.reason}")
     for rescue in certificate.rescues:
@@ -84,12 +111,19 @@ def _print(certificate: Certificate) -> None:
     for corruption in certificate.corruptions:
         console().print(f"rolled back: {corruption}")
     for found in certificate.approximations:
-        samples = " ".join(map(str, found.samples[:MAX_SAMPLES_SHOWN])) + " ... (see --json)" * (len(found.samples) > MAX_SAMPLES_SHOWN)
-        console().print(f"approximated: step {found.step}: {found.compensation}, without samples {samples}")
+        samples = " ".join(map(str, found.samples[:MAX_SAMPLES_SHOWN])) + " ... (see --json)" * (
+            len(found.samples) > MAX_SAMPLES_SHOWN
+        )
+        console().print(
+            f"approximated: step {found.step}: {found.compensation}, without samples {samples}"
+        )
     for one in certificate.condemned:
         console().print(f"condemned: step {one.step} of generation {one.generation}: {one.reason}")
     if certificate.quantised:
-        console().print(f"kept as quantised checkpoints, not as saved: steps {', '.join(map(str, certificate.quantised))}")
+        console().print(
+            "kept as quantised checkpoints, not as saved: steps "
+            f"{', '.join(map(str, certificate.quantised))}"
+        )
     for difference in certificate.differences:
         console().print(styled("limit", "yellow", f": {difference}"))
     for claim in certificate.unchecked:
@@ -97,15 +131,28 @@ def _print(certificate: Certificate) -> None:
     for problem in certificate.problems:
         console().print(styled("problem", "red", f": {problem}"))
     if certificate.certified and certificate.grade == "sequence":
-        console().print("The history is intact. To test for the grade exact, pass --against with an uninterrupted run.")
+        console().print(
+            "The history is intact. To test for the grade exact, pass --against with an "
+            "uninterrupted run."
+        )
     if certificate.finished is False:
         planned = f" of {certificate.total_steps:,}" if certificate.total_steps else ""
-        console().print(styled("unfinished", "yellow", f": the certificate covers the run up to step {certificate.final_step:,}{planned}"))
+        console().print(
+            styled(
+                "unfinished",
+                "yellow",
+                f": the certificate covers the run up to step {certificate.final_step:,}{planned}",
+            )
+        )
     if not certificate.certified:
         console().print(styled("not certified", "red"))
     elif certificate.grade in ("inexact", "approximate"):
         console().print(
-            styled(f"grade {certificate.grade}", "yellow", ": the stored history is intact, but differs from an uninterrupted run")
+            styled(
+                f"grade {certificate.grade}",
+                "yellow",
+                ": the stored history is intact, but differs from an uninterrupted run",
+            )
         )
     else:
         console().print(styled("certified", "green", f", grade {certificate.grade}"))

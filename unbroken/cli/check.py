@@ -11,32 +11,50 @@ from unbroken.cli.progress import showing_progress
 from unbroken.core.floors import require_torch
 
 ADVICE = {
-    "lost-state": "Two resumes agree with each other, so some state is not saved. Look for counters, iterators and generators that change "
-    "during training, and pass them in extras=, or add them to the state that the script saves.",
-    "nondeterministic": "Two resumes from one checkpoint differ too. Call torch.use_deterministic_algorithms(True), and seed every "
-    "generator, including the one that builds or splits the dataset.",
+    "lost-state": (
+        "Two resumes agree with each other, so some state is not saved. Look for counters, "
+        "iterators and generators that change during training, and pass them in extras=, or add "
+        "them to the state that the script saves."
+    ),
+    "nondeterministic": (
+        "Two resumes from one checkpoint differ too. Call "
+        "torch.use_deterministic_algorithms(True), and seed every generator, including the one "
+        "that builds or splits the dataset."
+    ),
 }
 CARRIED = (
-    "These variables are set before the loop and change in it, but are not saved: {}. Keep a prefetched batch in rank_extras=, and use "
-    "it through that dict. For an iterator, pass its loader as loader= and use run.batches()."
+    "These variables are set before the loop and change in it, but are not saved: {}. Keep a "
+    "prefetched batch in rank_extras=, and use it through that dict. For an iterator, pass its "
+    "loader as loader= and use run.batches()."
 )
 UNSAVED_IN_LOOPS = (
-    "--loops cannot save {}. Keep that state in Python variables and attributes, or use unbroken.follow and pass it in extras=. "
-    "See docs/attach.md#loops-without-a-trainer."
+    "--loops cannot save {}. Keep that state in Python variables and attributes, or use "
+    "unbroken.follow and pass it in extras=. See docs/attach.md#loops-without-a-trainer."
 )
 HIDDEN_IN_LOOPS = "some state that it cannot see, such as that in a file or a C extension"
 
 
 def command(
-    args: Annotated[list[str], typer.Argument(metavar="[torchrun flags] SCRIPT [ARGS]", show_default=False)],
-    steps: Annotated[int, typer.Option(min=2, metavar="N", help="Steps to train. The restart comes after half of them.")] = 8,
-    scratch: Annotated[str | None, typer.Option(metavar="DIR", help="Where to put the temporary run folders.")] = None,
+    args: Annotated[
+        list[str], typer.Argument(metavar="[torchrun flags] SCRIPT [ARGS]", show_default=False)
+    ],
+    steps: Annotated[
+        int,
+        typer.Option(
+            min=2, metavar="N", help="Steps to train. The restart comes after half of them."
+        ),
+    ] = 8,
+    scratch: Annotated[
+        str | None, typer.Option(metavar="DIR", help="Where to put the temporary run folders.")
+    ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Train a few steps with and without a restart, and name what differs. Exits with 1 if anything does.
+    """Train a few steps with and without a restart, and name what differs.
 
-    The script's run and checkpoint folders, copies and metric sinks are not changed. Other files that it writes are written.
-    A script that uses Store or DCP runs until it has saved twice.
+    Exits with 1 if anything does.
+
+    The script's run and checkpoint folders, copies and metric sinks are not changed. Other files
+    that it writes are written. A script that uses Store or DCP runs until it has saved twice.
 
     Give these options before `--attach` and any torchrun flags.
     """
@@ -49,12 +67,27 @@ def command(
     if as_json:
         print_json(result)
     elif result.verdict == "exact":
-        console().print(styled("exact", "green", f": resumed from step {result.resumed_from}, same bits at step {result.last_step}"))
-        console().print("State that first matters later, such as that of a per-epoch scheduler, was not tested. Use --steps to go further.")
+        console().print(
+            styled(
+                "exact",
+                "green",
+                f": resumed from step {result.resumed_from}, same bits at step {result.last_step}",
+            )
+        )
+        console().print(
+            "State that first matters later, such as that of a per-epoch scheduler, was not "
+            "tested. Use --steps to go further."
+        )
     else:
-        difference = "" if result.step is None else f": step {result.step} differs in {', '.join(result.variables)}"
+        difference = (
+            ""
+            if result.step is None
+            else f": step {result.step} differs in {', '.join(result.variables)}"
+        )
         console().print(styled(result.verdict, "red", difference))
-        console().print(_advice(result.verdict, result.carried, has_loops="--loops" in args), markup=False)
+        console().print(
+            _advice(result.verdict, result.carried, has_loops="--loops" in args), markup=False
+        )
     raise typer.Exit(0 if result.verdict == "exact" else 1)
 
 

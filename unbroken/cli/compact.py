@@ -2,7 +2,16 @@
 
 from __future__ import annotations
 
-from unbroken.cli.output import DirArgument, DryRunOption, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, size
+from unbroken.cli.output import (
+    DirArgument,
+    DryRunOption,
+    JsonOption,
+    LineageOption,
+    console,
+    errors_as_exit_codes,
+    print_json,
+    size,
+)
 from unbroken.cli.progress import showing_progress
 from unbroken.core.records import MAIN_LINEAGE
 
@@ -15,7 +24,8 @@ def command(
 ) -> None:
     """Reclaim unused space in checkpoint files.
 
-    Rewrites mostly unused files and shortens delta chains. Use it after `unbroken prune` if checkpoints are incremental or share data.
+    Rewrites mostly unused files and shortens delta chains. Use it after `unbroken prune` if
+    checkpoints are incremental or share data.
 
     No checkpoint is removed or changed. Refused while a run or Store is writing.
     """
@@ -34,6 +44,13 @@ def command(
             return
         about = "would be rewritten" if dry_run else "rewritten"
         steps = ", ".join(map(str, made.steps)) or "none"
-        console().print(f"{about}: {made.num_chunks} chunks copied, {made.num_whole} deltas stored in full; affected checkpoints: {steps}")
-        freed = "about " + size(made.freed_bytes) + " would be freed" if dry_run else size(made.freed_bytes) + " freed"
+        console().print(
+            f"{about}: {made.num_chunks} chunks copied, {made.num_whole} deltas stored in full; "
+            f"affected checkpoints: {steps}"
+        )
+        freed = (
+            "about " + size(made.freed_bytes) + " would be freed"
+            if dry_run
+            else size(made.freed_bytes) + " freed"
+        )
         console().print(f"{made.num_packs} packs, {size(made.written_bytes)} written, {freed}")

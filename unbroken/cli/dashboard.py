@@ -15,26 +15,42 @@ from unbroken.core.ports import SystemClock
 from unbroken.core.records import MAIN_LINEAGE
 
 HostOption = Annotated[
-    str, typer.Option(metavar="ADDRESS", help=f"Address to listen on. Any but loopback needs a token in {DASHBOARD_TOKEN_VARIABLE}.")
+    str,
+    typer.Option(
+        metavar="ADDRESS",
+        help=f"Address to listen on. Any but loopback needs a token in {DASHBOARD_TOKEN_VARIABLE}.",
+    ),
 ]
 StallOption = Annotated[
-    str | None, typer.Option(metavar="TIME", help="Report a stall after this long without a step. Default: 5 minutes, or 20 steps.")
+    str | None,
+    typer.Option(
+        metavar="TIME",
+        help="Report a stall after this long without a step. Default: 5 minutes, or 20 steps.",
+    ),
 ]
 
 
 def command(
     directory: DirArgument,
     *,
-    port: Annotated[int, typer.Option(min=0, max=65535, metavar="PORT", help="Port to listen on. 0 takes a free one.")] = 8470,
+    port: Annotated[
+        int,
+        typer.Option(
+            min=0, max=65535, metavar="PORT", help="Port to listen on. 0 takes a free one."
+        ),
+    ] = 8470,
     host: HostOption = "127.0.0.1",
     stall_after: StallOption = None,
     price: planning.PriceOption = None,
     budget: planning.BudgetOption = None,
     total_steps: planning.TotalStepsOption = None,
     lineage: LineageOption = MAIN_LINEAGE,
-    launcher: Annotated[int | None, typer.Option(hidden=True, help="End with this parent process.")] = None,
+    launcher: Annotated[
+        int | None, typer.Option(hidden=True, help="End with this parent process.")
+    ] = None,
 ) -> None:
-    """Serve a read-only page that shows whether a run needs attention, and Prometheus metrics at /metrics.
+    """Serve a read-only page that shows whether a run needs attention, and Prometheus metrics at
+    /metrics.
 
     DIR is a run folder, a folder of runs, or the --log-dir of a script that only uses the launcher.
     """
@@ -55,7 +71,13 @@ def command(
         folder, lineage = chosen_lineage(directory, lineage)
         per_hour, limit = planning.price_and_budget(price, budget)
         stall_s = None if stall_after is None else seconds("--stall-after", stall_after)
-        options = Options(lineage=lineage, price=per_hour, budget=limit, total_steps=total_steps, stall_after_s=stall_s)
+        options = Options(
+            lineage=lineage,
+            price=per_hour,
+            budget=limit,
+            total_steps=total_steps,
+            stall_after_s=stall_s,
+        )
         watcher: Watcher | Fleet
         if launcher is None and (runs := find_runs(folder)):
             watcher = fleet_of(folder, runs, options, with_metrics=True)
@@ -66,5 +88,8 @@ def command(
             except NoCheckpoint as error:
                 say(f"{error}. Waiting for a run to start there.")
         with listen(host, port) as listener:
-            say(f"the dashboard is at http://{f'[{host}]' if ':' in host else host}:{listener.getsockname()[1]}/")
+            say(
+                "the dashboard is at "
+                f"http://{f'[{host}]' if ':' in host else host}:{listener.getsockname()[1]}/"
+            )
             serve(watcher, listener, token, clock)

@@ -19,13 +19,21 @@ _PLACE = "DIR, DIR@STEP, DIR@LINEAGE or DIR@LINEAGE:STEP"
 
 
 def command(
-    a: Annotated[str, typer.Argument(metavar="A", help=f"{_PLACE}. Default step: the newest that both have.", show_default=False)],
+    a: Annotated[
+        str,
+        typer.Argument(
+            metavar="A",
+            help=f"{_PLACE}. Default step: the newest that both have.",
+            show_default=False,
+        ),
+    ],
     b: Annotated[str, typer.Argument(metavar="B", help=_PLACE + ".", show_default=False)],
     as_json: JsonOption = False,
 ) -> None:
     """Compare two checkpoints and find where the runs diverge.
 
-    Lists the variables that differ and the first step with different samples, loss or state. Exits with 1 if anything differs.
+    Lists the variables that differ and the first step with different samples, loss or state. Exits
+    with 1 if anything differs.
     """
     with errors_as_exit_codes(as_json):
         from unbroken.checkpoint.archive import open_lineage as open_run
@@ -33,7 +41,9 @@ def command(
 
         one, two = chosen(a), chosen(b)
         with showing_progress("Comparing", as_json):
-            found = open_run(one.directory, one.lineage).diff(open_run(two.directory, two.lineage), one.step, two.step)
+            found = open_run(one.directory, one.lineage).diff(
+                open_run(two.directory, two.lineage), one.step, two.step
+            )
         if as_json:
             print_json(found)
         else:
@@ -42,26 +52,48 @@ def command(
 
 
 def _print(found: Diff) -> None:
-    console().print(f"step {found.steps[0]} and step {found.steps[1]}: state roots {'equal' if found.state_equal else 'differ'}")
+    console().print(
+        f"step {found.steps[0]} and step {found.steps[1]}: state roots "
+        f"{'equal' if found.state_equal else 'differ'}"
+    )
     counted = [one for one in found.differences if one.counts]
     if counted:
-        table = Table("variable", "role", "", "A", "B", "elements", "largest difference", "first at", box=None)
+        table = Table(
+            "variable", "role", "", "A", "B", "elements", "largest difference", "first at", box=None
+        )
         for one in counted:
             table.add_row(*_row(one))
         console().print(table)
     for one in found.differences:
         if not one.counts and one.what == "value" and not one.rank:
             console().print(f"recorded only: {one.name} is {one.before} and {one.after}")
-    for name, step in (("samples", found.journal.samples), ("losses", found.journal.losses), ("roots", found.journal.roots)):
+    for name, step in (
+        ("samples", found.journal.samples),
+        ("losses", found.journal.losses),
+        ("roots", found.journal.roots),
+    ):
         console().print(_told(name, step, found.journal))
-    console().print(styled("equal", "green") if found.equal else styled("different", "red", f": {len(counted)} variables"))
+    console().print(
+        styled("equal", "green")
+        if found.equal
+        else styled("different", "red", f": {len(counted)} variables")
+    )
 
 
 def _row(one: Difference) -> tuple[str, ...]:
     name = one.name if one.rank is None else f"{one.name} (rank {one.rank})"
     elements = f"{one.num_differing} of {one.num_elements}" if one.num_elements else ""
     far = "" if one.max_abs is None else f"{one.max_abs:g}"
-    return name, one.role, one.what, one.before, one.after, elements, far, "" if one.first is None else str(one.first)
+    return (
+        name,
+        one.role,
+        one.what,
+        one.before,
+        one.after,
+        elements,
+        far,
+        "" if one.first is None else str(one.first),
+    )
 
 
 def _told(name: str, step: int | None, journal: Parting) -> str:

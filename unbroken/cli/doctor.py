@@ -23,14 +23,23 @@ def command(
         str | None,
         typer.Argument(
             metavar="[DIR]",
-            help="An existing or planned run folder, or an object store URL such as s3://bucket/run.",
+            help=(
+                "An existing or planned run folder, or an object store URL such as s3://bucket/run."
+            ),
             show_default=False,
         ),
     ] = None,
-    config: Annotated[bool, typer.Option("--config", help="Show each option's effective value and source instead.")] = False,
+    config: Annotated[
+        bool,
+        typer.Option("--config", help="Show each option's effective value and source instead."),
+    ] = False,
     as_json: JsonOption = False,
     patches: Annotated[
-        bool, typer.Option("--patches", help="Try and list what --attach patches in the installed libraries instead.")
+        bool,
+        typer.Option(
+            "--patches",
+            help="Try and list what --attach patches in the installed libraries instead.",
+        ),
     ] = False,
 ) -> None:
     """Check that this host and its storage can run training.
@@ -57,7 +66,9 @@ def command(
                 report = examine_place(directory, SystemClock())
             else:
                 folder = local_path(directory) if directory is not None else None
-                report = examine(folder, preload_in_force(), SystemClock(), [_timeouts(), _patches(), _build()])
+                report = examine(
+                    folder, preload_in_force(), SystemClock(), [_timeouts(), _patches(), _build()]
+                )
         if as_json:
             print_json(report)
         else:
@@ -85,7 +96,11 @@ def _timeouts() -> Finding:
         launch, run = (gather(table, {}, read_file(find_file())) for table in (LAUNCH, RUN))
     except ValueError as error:
         return judged("timeouts", "not checked", warning=str(error))
-    return checks.timeouts(Timeouts(launch["node_timeout_s"].value), run["collective_timeout"].value, run["hang_timeout"].value)
+    return checks.timeouts(
+        Timeouts(launch["node_timeout_s"].value),
+        run["collective_timeout"].value,
+        run["hang_timeout"].value,
+    )
 
 
 def _patches() -> Finding:
@@ -118,7 +133,9 @@ def _show_patches(as_json: bool) -> None:
 def _print(report: Report) -> None:
     table = Table(box=None, show_header=False)
     for one in report.findings:
-        detail = styled(one.seen, "") + styled(f"\n→ {one.remedy}" if one.remedy else "", STYLES[one.status])
+        detail = styled(one.seen, "") + styled(
+            f"\n→ {one.remedy}" if one.remedy else "", STYLES[one.status]
+        )
         table.add_row(styled(one.status, STYLES[one.status]), one.name, detail)
     console().print(table)
 
@@ -136,4 +153,6 @@ def _show_options(as_json: bool) -> None:
     console().print(table)
     console().print(f"file: {found.file or 'none'}")
     for name, near in found.strange_variables.items():
-        console().print(f"unknown environment variable {name}{f': did you mean {near}?' if near else ''}")
+        console().print(
+            f"unknown environment variable {name}{f': did you mean {near}?' if near else ''}"
+        )

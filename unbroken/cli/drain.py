@@ -31,29 +31,56 @@ class Scheduler(str, Enum):
 
 
 def command(
-    directory: Annotated[str, typer.Argument(metavar="DIR", help="Run folder, or health_dir if the job has no run in a folder.")],
-    node: Annotated[str | None, typer.Argument(metavar="[NODE]", help="A node's name or index. Without it, list the nodes.")] = None,
+    directory: Annotated[
+        str,
+        typer.Argument(
+            metavar="DIR", help="Run folder, or health_dir if the job has no run in a folder."
+        ),
+    ],
+    node: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="[NODE]", help="A node's name or index. Without it, list the nodes."
+        ),
+    ] = None,
     *,
-    reason: Annotated[str, typer.Option(metavar="TEXT", help="Recorded in the journal and the scheduler.")] = "requested by the user",
-    undo: Annotated[bool, typer.Option("--undo", help="Let the job, and the scheduler, use the node again.")] = False,
-    cordon: Annotated[Scheduler | None, typer.Option(help="Also keep new jobs off the node.")] = None,
-    wait: Annotated[str, typer.Option(metavar="TIME", help="How long to wait for the move.")] = "10min",
+    reason: Annotated[
+        str, typer.Option(metavar="TEXT", help="Recorded in the journal and the scheduler.")
+    ] = "requested by the user",
+    undo: Annotated[
+        bool, typer.Option("--undo", help="Let the job, and the scheduler, use the node again.")
+    ] = False,
+    cordon: Annotated[
+        Scheduler | None, typer.Option(help="Also keep new jobs off the node.")
+    ] = None,
+    wait: Annotated[
+        str, typer.Option(metavar="TIME", help="How long to wait for the move.")
+    ] = "10min",
     as_json: JsonOption = False,
 ) -> None:
-    """Move a job off a node at a step boundary, without losing a step. Exits with 1 if the node still has ranks."""
+    """Move a job off a node at a step boundary, without losing a step.
+
+    Exits with 1 if the node still has ranks.
+    """
     with errors_as_exit_codes(as_json):
         from unbroken.health.drains import read_drains
 
         base, wait_s = _base(directory), seconds("--wait", wait, allow_zero=True)
         if node is None:
             if undo or cordon:
-                raise ValueError(f"name a node. `unbroken drain {shlex.quote(directory)}` lists them.")
+                raise ValueError(
+                    f"name a node. `unbroken drain {shlex.quote(directory)}` lists them."
+                )
             _list(base, as_json)
             return
         name = _resolve(node, _roster(base), read_drains(base), must_exist=undo)
         with showing_progress(f"Waiting for {name}", as_json):
             scheduler = None if cordon is None else cordon.value
-            state, text = _undo(base, name, scheduler) if undo else _drain(base, name, reason, scheduler, wait_s)
+            state, text = (
+                _undo(base, name, scheduler)
+                if undo
+                else _drain(base, name, reason, scheduler, wait_s)
+            )
         if as_json:
             print_json({"node": name, "state": state, "text": text})
         else:
@@ -66,7 +93,10 @@ def _base(directory: str) -> Path:
 
     base = Path(chosen_lineage(directory)[0].removeprefix("file://")).expanduser()
     if not (base / "run.json").exists() and not (base / "health").is_dir():
-        raise ValueError(f"{directory} is not a run folder. For a run in a bucket, or a script without a run, give the job's health_dir.")
+        raise ValueError(
+            f"{directory} is not a run folder. For a run in a bucket, or a script without a run, "
+            "give the job's health_dir."
+        )
     return base
 
 
@@ -80,27 +110,49 @@ def _roster(base: Path) -> list[Launcher]:
     return read_roster(base, _now_s())
 
 
-def _resolve(text: str, roster: list[Launcher], requests: dict[str, Drain], *, must_exist: bool) -> str:
-    """Return the name of the node that `text` stands for. If no job is running, any host name is accepted."""
+def _resolve(
+    text: str, roster: list[Launcher], requests: dict[str, Drain], *, must_exist: bool
+) -> str:
+    """Return the name of the node that `text` stands for.
+
+    If no job is running, any host name is accepted.
+    """
     names = list(dict.fromkeys([*(one.node for one in roster), *requests]))
-    short = [name for name in names if text.lower() in (name.lower(), name.lower().partition(".")[0])]
-    found = [text] if text in names else short or [one.node for one in roster if str(one.index) == text]
+    short = [
+        name for name in names if text.lower() in (name.lower(), name.lower().partition(".")[0])
+    ]
+    found = (
+        [text] if text in names else short or [one.node for one in roster if str(one.index) == text]
+    )
     if len(found) == 1:
         return found[0]
-    if not roster and not must_exist and not text.isdecimal() and re.fullmatch(r"\w[\w.-]{0,240}", text, re.ASCII):
+    if (
+        not roster
+        and not must_exist
+        and not text.isdecimal()
+        and re.fullmatch(r"\w[\w.-]{0,240}", text, re.ASCII)
+    ):
         return text
-    known = f"Its nodes are {', '.join(names[:MAX_NAMED])}{' and more' * (len(names) > MAX_NAMED)}." if names else "No job is running."
+    known = (
+        f"Its nodes are {', '.join(names[:MAX_NAMED])}{' and more' * (len(names) > MAX_NAMED)}."
+        if names
+        else "No job is running."
+    )
     raise ValueError(f"{text!r} does not name one node of this job. {known}")
 
 
-def _drain(base: Path, name: str, reason: str, scheduler: str | None, wait_s: float) -> tuple[str, str]:
+def _drain(
+    base: Path, name: str, reason: str, scheduler: str | None, wait_s: float
+) -> tuple[str, str]:
     from unbroken.cluster.health import schedulers
     from unbroken.health import drains
     from unbroken.health.records import MAX_MESSAGE_CHARS
 
     earlier = drains.read_drains(base).get(name)
     reason = " ".join(reason.split())[:MAX_MESSAGE_CHARS] or "no reason given"
-    request = drains.Drain(name, reason, "user", _now_s(), scheduler=earlier.scheduler if earlier else "")
+    request = drains.Drain(
+        name, reason, "user", _now_s(), scheduler=earlier.scheduler if earlier else ""
+    )
     if scheduler:
         schedulers.cordon(scheduler, name, reason)
         request = replace(request, scheduler=scheduler)
@@ -112,11 +164,20 @@ def _drain(base: Path, name: str, reason: str, scheduler: str | None, wait_s: fl
         if entry.index is None:
             return "drained", f"{name} is drained, and training continues without it.{undo}"
         if obstacle := drains.obstacle(entry, _roster(base), drains.read_drains(base)):
-            return "draining", f"{name} keeps its ranks for now, and a snapshot is requested. {obstacle}{undo}"
+            return (
+                "draining",
+                f"{name} keeps its ranks for now, and a snapshot is requested. {obstacle}{undo}",
+            )
         if _now_s() >= deadline_s:
-            return "draining", f"{name} still has its ranks after {wait_s:g} s. The request stands.{undo}"
+            return (
+                "draining",
+                f"{name} still has its ranks after {wait_s:g} s. The request stands.{undo}",
+            )
         clock.sleep(POLL_S)
-    return "requested", f"No launcher on {name} has reported. The request applies as soon as one does.{undo}"
+    return (
+        "requested",
+        f"No launcher on {name} has reported. The request applies as soon as one does.{undo}",
+    )
 
 
 def _undo(base: Path, name: str, scheduler: str | None) -> tuple[str, str]:
@@ -129,7 +190,9 @@ def _undo(base: Path, name: str, scheduler: str | None) -> tuple[str, str]:
         schedulers.cordon(scheduler, name, None)
     drains.drain_path(base, name).unlink(missing_ok=True)
     also = f" It is no longer {schedulers.SCHEDULERS.get(scheduler)}." if scheduler else ""
-    return "available", (f"The job may use {name} again." if request else f"{name} was not drained.") + also
+    return "available", (
+        f"The job may use {name} again." if request else f"{name} was not drained."
+    ) + also
 
 
 def _list(base: Path, as_json: bool) -> None:
@@ -139,12 +202,34 @@ def _list(base: Path, as_json: bool) -> None:
     nodes = []
     for name in roster | requests:
         index, request = roster[name].index if name in roster else None, requests.get(name)
-        state = ("spare", "drained")[bool(request)] if index is None else ("training", "draining")[bool(request)]
+        state = (
+            ("spare", "drained")[bool(request)]
+            if index is None
+            else ("training", "draining")[bool(request)]
+        )
         health = roster[name].state if name in roster else None
-        nodes.append({"node": name, "index": index, "state": state, "health": health, "reason": request.reason if request else None})
+        nodes.append(
+            {
+                "node": name,
+                "index": index,
+                "state": state,
+                "health": health,
+                "reason": request.reason if request else None,
+            }
+        )
     if as_json:
         print_json({"nodes": nodes})
     elif nodes:
-        planning.print_rows([list(nodes[0]), *(["" if value is None else str(value) for value in node.values()] for node in nodes)])
+        planning.print_rows(
+            [
+                list(nodes[0]),
+                *(
+                    ["" if value is None else str(value) for value in node.values()]
+                    for node in nodes
+                ),
+            ]
+        )
     else:
-        console().print("No launcher has reported. They do so 10 s after their start, unless `health` is off.")
+        console().print(
+            "No launcher has reported. They do so 10 s after their start, unless `health` is off."
+        )

@@ -6,24 +6,46 @@ from typing import Annotated
 
 import typer
 
-from unbroken.cli.output import DirArgument, JsonOption, LineageOption, StepOption, console, errors_as_exit_codes, print_json, say
+from unbroken.cli.output import (
+    DirArgument,
+    JsonOption,
+    LineageOption,
+    StepOption,
+    console,
+    errors_as_exit_codes,
+    print_json,
+    say,
+)
 from unbroken.cli.progress import showing_progress
 from unbroken.core.records import MAIN_LINEAGE
 
 
 def command(  # noqa: PLR0917  (typer reads the signature)
     directory: DirArgument,
-    to: Annotated[str, typer.Option("--to", metavar="PATH", help="A new file (torch), or else a new folder.", show_default=False)],
-    format_: Annotated[str, typer.Option("--format", metavar="safetensors|torch|megatron", help="Output format.")] = "safetensors",
+    to: Annotated[
+        str,
+        typer.Option(
+            "--to",
+            metavar="PATH",
+            help="A new file (torch), or else a new folder.",
+            show_default=False,
+        ),
+    ],
+    format_: Annotated[
+        str, typer.Option("--format", metavar="safetensors|torch|megatron", help="Output format.")
+    ] = "safetensors",
     step: StepOption = None,
     lineage: LineageOption = MAIN_LINEAGE,
-    allow_lossy: Annotated[bool, typer.Option("--allow-lossy", help="Allow a quantised (inexact) checkpoint.")] = False,
+    allow_lossy: Annotated[
+        bool, typer.Option("--allow-lossy", help="Allow a quantised (inexact) checkpoint.")
+    ] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Export a checkpoint as safetensors, as a PyTorch file or for Megatron-LM.
 
-    Writes a folder of safetensors files and JSON, or one file for torch.load(weights_only=True). The run of an attached
-    Megatron-LM job can also become a folder for its --load. Never overwrites.
+    Writes a folder of safetensors files and JSON, or one file for torch.load(weights_only=True).
+    The run of an attached Megatron-LM job can also become a folder for its --load. Never
+    overwrites.
     """
     with errors_as_exit_codes(as_json):
         from unbroken.checkpoint.archive import open_lineage as open_run
@@ -31,7 +53,9 @@ def command(  # noqa: PLR0917  (typer reads the signature)
 
         place = chosen(directory, lineage, step)
         with showing_progress("Exporting", as_json):
-            made = open_run(place.directory, place.lineage).export(to, place.step, format_, allow_lossy=allow_lossy)
+            made = open_run(place.directory, place.lineage).export(
+                to, place.step, format_, allow_lossy=allow_lossy
+            )
         for note in made.notes:
             say(note)
         if as_json:

@@ -1,4 +1,6 @@
-"""`unbroken health`: diagnose a node or saved tool output, and train and evaluate a failure model."""
+"""`unbroken health`: diagnose a node or saved tool output, and train and evaluate a
+failure model.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,14 @@ import typer
 from rich.table import Table
 
 from unbroken.cli import planning
-from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, seconds, styled
+from unbroken.cli.output import (
+    JsonOption,
+    console,
+    errors_as_exit_codes,
+    print_json,
+    seconds,
+    styled,
+)
 from unbroken.cli.progress import showing_progress
 from unbroken.core.hosts import own_node_name
 from unbroken.core.ports import SystemClock
@@ -48,9 +57,18 @@ class TimeUnit(str, Enum):
     DAYS = "days"
 
 
-TelemetryArgument = Annotated[list[Path], typer.Argument(metavar="TELEMETRY...", help="CSV or Parquet files, or directories of them.")]
-TimeUnitOption = Annotated[TimeUnit | None, typer.Option(help="Whether a time such as 45717 is in seconds or a spreadsheet's date.")]
-FailuresOption = Annotated[Path | None, typer.Option(metavar="FILE", help="A table with the time and node of each failure.")]
+TelemetryArgument = Annotated[
+    list[Path],
+    typer.Argument(metavar="TELEMETRY...", help="CSV or Parquet files, or directories of them."),
+]
+TimeUnitOption = Annotated[
+    TimeUnit | None,
+    typer.Option(help="Whether a time such as 45717 is in seconds or a spreadsheet's date."),
+]
+FailuresOption = Annotated[
+    Path | None,
+    typer.Option(metavar="FILE", help="A table with the time and node of each failure."),
+]
 
 
 @app.callback(invoke_without_command=True)
@@ -58,25 +76,57 @@ def command(
     context: typer.Context,
     *,
     saved: Annotated[
-        list[str] | None, typer.Option("--from", metavar="FILE", help="Diagnose saved tool output; - is stdin. Repeatable.")
+        list[str] | None,
+        typer.Option(
+            "--from", metavar="FILE", help="Diagnose saved tool output; - is stdin. Repeatable."
+        ),
     ] = None,
-    watch: Annotated[bool, typer.Option("--watch", help="Keep sampling. Prints each change, or with --json each sample.")] = False,
+    watch: Annotated[
+        bool,
+        typer.Option(
+            "--watch", help="Keep sampling. Prints each change, or with --json each sample."
+        ),
+    ] = False,
     interval: Annotated[str, typer.Option(metavar="TIME", help="Time between samples.")] = "30s",
-    timeout: Annotated[str, typer.Option(metavar="TIME", help="Time limit for each source.")] = "10s",
-    since: Annotated[str, typer.Option(metavar="TIME", help="Ignore older messages in this node's kernel log.")] = "24h",
-    expect_gpus: Annotated[int, typer.Option(metavar="N", min=0, help="Fail if fewer GPUs or NPUs are found.")] = 0,
-    dcgm: Annotated[str | None, typer.Option(metavar="URL", help="Also scrape the DCGM exporter at this address.")] = None,
+    timeout: Annotated[
+        str, typer.Option(metavar="TIME", help="Time limit for each source.")
+    ] = "10s",
+    since: Annotated[
+        str, typer.Option(metavar="TIME", help="Ignore older messages in this node's kernel log.")
+    ] = "24h",
+    expect_gpus: Annotated[
+        int, typer.Option(metavar="N", min=0, help="Fail if fewer GPUs or NPUs are found.")
+    ] = 0,
+    dcgm: Annotated[
+        str | None,
+        typer.Option(metavar="URL", help="Also scrape the DCGM exporter at this address."),
+    ] = None,
     check: Annotated[
-        list[str] | None, typer.Option(metavar="COMMAND", help="Also run this: exit 0 is healthy, 2 failing, others suspect. Repeatable.")
+        list[str] | None,
+        typer.Option(
+            metavar="COMMAND",
+            help="Also run this: exit 0 is healthy, 2 failing, others suspect. Repeatable.",
+        ),
     ] = None,
     record: Annotated[
-        Path | None, typer.Option(metavar="DIR", help="Record telemetry and the verdict, for `health train` and `plan`.")
+        Path | None,
+        typer.Option(
+            metavar="DIR", help="Record telemetry and the verdict, for `health train` and `plan`."
+        ),
     ] = None,
-    record_mib: Annotated[int, typer.Option(metavar="N", min=1, help="Keep at most this many MiB of telemetry per node.")] = 256,
-    model: Annotated[Path | None, typer.Option(metavar="FILE", help="Also apply a model from `health train`.")] = None,
+    record_mib: Annotated[
+        int,
+        typer.Option(metavar="N", min=1, help="Keep at most this many MiB of telemetry per node."),
+    ] = 256,
+    model: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Also apply a model from `health train`.")
+    ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Check this node's GPUs, network ports, memory and disks. Exits with 1 if the node is failing."""
+    """Check this node's GPUs, network ports, memory and disks.
+
+    Exits with 1 if the node is failing.
+    """
     with errors_as_exit_codes(as_json):
         live_options = watch or dcgm or check or record or model
         if context.invoked_subcommand:
@@ -95,15 +145,31 @@ def command(
         predictor, clock = Predictor(expect_gpus), SystemClock()
         if saved:
             if live_options:
-                raise ValueError("--from reads saved output. Use it without --watch, --dcgm, --check, --record and --model.")
+                raise ValueError(
+                    "--from reads saved output. Use it without --watch, --dcgm, --check, --record "
+                    "and --model."
+                )
             sample = merge(map(read_saved, saved))
             for part in blind_spots(sample):
-                sample.unavailable.setdefault(part, f"not in the saved output; add that of {PARTS[part][1]}")
+                sample.unavailable.setdefault(
+                    part, f"not in the saved output; add that of {PARTS[part][1]}"
+                )
             show(report := build_report(sample, predictor.assess(0, sample)))
         else:
             interval_s, timeout_s = seconds("--interval", interval), seconds("--timeout", timeout)
-            collectors = node_collectors(clock, timeout_s=timeout_s, since_s=seconds("--since", since), dcgm_url=dcgm, checks=check or ())
-            monitor = Monitor(clock, predictor, Recorder(record, own_node_name(), record_mib * MIB) if record else None, model)
+            collectors = node_collectors(
+                clock,
+                timeout_s=timeout_s,
+                since_s=seconds("--since", since),
+                dcgm_url=dcgm,
+                checks=check or (),
+            )
+            monitor = Monitor(
+                clock,
+                predictor,
+                Recorder(record, own_node_name(), record_mib * MIB) if record else None,
+                model,
+            )
             show(report := monitor.update(collect(collectors, clock, timeout_s)))
             with contextlib.suppress(KeyboardInterrupt):
                 while watch:
@@ -119,19 +185,39 @@ def train(
     telemetry: TelemetryArgument,
     *,
     failures: FailuresOption = None,
-    model: Annotated[Path, typer.Option(metavar="FILE", help="Where to write the model.")] = DEFAULT_MODEL,
+    model: Annotated[
+        Path, typer.Option(metavar="FILE", help="Where to write the model.")
+    ] = DEFAULT_MODEL,
     out: Annotated[Path | None, typer.Option(hidden=True, help="The same as --model.")] = None,
-    alarm_cost: Annotated[str | None, typer.Option(metavar="TIME", help="Time lost by acting on an alarm. Default: 2min.")] = None,
-    failure_cost: Annotated[str | None, typer.Option(metavar="TIME", help="Time lost by an unexpected failure. Default: 10min.")] = None,
-    gpus: Annotated[str | None, typer.Option(metavar="N", help="Take both costs from the planner, for a job of this size.")] = None,
-    run: Annotated[str | None, typer.Option("--from", metavar="DIR", help="Take both costs from the planner, for this run.")] = None,
+    alarm_cost: Annotated[
+        str | None,
+        typer.Option(metavar="TIME", help="Time lost by acting on an alarm. Default: 2min."),
+    ] = None,
+    failure_cost: Annotated[
+        str | None,
+        typer.Option(metavar="TIME", help="Time lost by an unexpected failure. Default: 10min."),
+    ] = None,
+    gpus: Annotated[
+        str | None,
+        typer.Option(metavar="N", help="Take both costs from the planner, for a job of this size."),
+    ] = None,
+    run: Annotated[
+        str | None,
+        typer.Option(
+            "--from", metavar="DIR", help="Take both costs from the planner, for this run."
+        ),
+    ] = None,
     settings: planning.SetOption = None,
     time_unit: TimeUnitOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Fit a 30-minute failure model on the earliest 70 % of the telemetry, and score it on the rest."""
+    """Fit a 30-minute failure model on the earliest 70 % of the telemetry, and score it on the
+    rest.
+    """
     with errors_as_exit_codes(as_json):
-        threshold = _threshold(alarm_cost, failure_cost, planning.given_inputs(settings, gpus=gpus), run)
+        threshold = _threshold(
+            alarm_cost, failure_cost, planning.given_inputs(settings, gpus=gpus), run
+        )
         from unbroken.health.learning import model as learning
         from unbroken.health.learning.dataset import load_dataset
 
@@ -141,7 +227,10 @@ def train(
             score = learning.evaluate(trained, data)
         trained.save(model := out or model)
         if not as_json:
-            console().print(f"Wrote {model}. It raises an alarm from a risk of {threshold:.1%}. On the held-out period:")
+            console().print(
+                f"Wrote {model}. It raises an alarm from a risk of {threshold:.1%}. On the "
+                "held-out period:"
+            )
         (print_json if as_json else _print_score)(score)
 
 
@@ -149,7 +238,9 @@ def train(
 def evaluate(
     telemetry: TelemetryArgument,
     failures: FailuresOption = None,
-    model: Annotated[Path, typer.Option(metavar="FILE", help="The model to score.")] = DEFAULT_MODEL,
+    model: Annotated[
+        Path, typer.Option(metavar="FILE", help="The model to score.")
+    ] = DEFAULT_MODEL,
     as_json: JsonOption = False,
     time_unit: TimeUnitOption = None,
 ) -> None:
@@ -159,41 +250,71 @@ def evaluate(
         from unbroken.health.learning.dataset import load_dataset
 
         with showing_progress("Reading telemetry", as_json):
-            score = learning.evaluate(learning.Model.load(model), load_dataset(telemetry, failures, time_unit.value if time_unit else None))
+            score = learning.evaluate(
+                learning.Model.load(model),
+                load_dataset(telemetry, failures, time_unit.value if time_unit else None),
+            )
         (print_json if as_json else _print_score)(score)
 
 
-def _threshold(alarm_cost: str | None, failure_cost: str | None, inputs: dict[str, float], run: str | None) -> float:
+def _threshold(
+    alarm_cost: str | None, failure_cost: str | None, inputs: dict[str, float], run: str | None
+) -> float:
     from unbroken.planner.policies import alarm_costs_s
 
-    alarm_s, failure_s = alarm_costs_s(planning.scenario_of(inputs, run, "meta-rsc1")) if inputs or run else DEFAULT_COSTS_S
+    alarm_s, failure_s = (
+        alarm_costs_s(planning.scenario_of(inputs, run, "meta-rsc1"))
+        if inputs or run
+        else DEFAULT_COSTS_S
+    )
     alarm_s = alarm_s if alarm_cost is None else seconds("--alarm-cost", alarm_cost)
     failure_s = failure_s if failure_cost is None else seconds("--failure-cost", failure_cost)
     if alarm_s >= failure_s:
-        raise ValueError(f"--alarm-cost {alarm_s:g}s must be below --failure-cost {failure_s:g}s, or no alarm is worth acting on.")
+        raise ValueError(
+            f"--alarm-cost {alarm_s:g}s must be below --failure-cost {failure_s:g}s, or no alarm "
+            "is worth acting on."
+        )
     return alarm_s / failure_s
 
 
 def _problems(report: Report) -> set[tuple[object, ...]]:
-    """Identify what a report complains about, without the readings that change with every sample."""
-    return {(one.device, one.rule, one.severity) for one in report.reasons} | {(one.device, one.kind, one.xid) for one in report.events}
+    """Identify what a report complains about, without the readings that change with
+    every sample.
+    """
+    return {(one.device, one.rule, one.severity) for one in report.reasons} | {
+        (one.device, one.kind, one.xid) for one in report.events
+    }
 
 
 def _print_report(report: Report) -> None:
     out = console()
-    out.print(f"{report.node} at {report.time}:" if report.node else "Verdict:", styled(report.verdict, STYLES[report.verdict]))
+    out.print(
+        f"{report.node} at {report.time}:" if report.node else "Verdict:",
+        styled(report.verdict, STYLES[report.verdict]),
+    )
     if report.risk is not None:
         out.print(f"Risk of failure within 30 minutes: {report.risk:.1%}")
     table = Table(box=None, show_header=False)
     for device in report.devices:
-        readings = ", ".join(form.format(device[name]) for name, form in HEADLINE_READINGS.items() if device.get(name) is not None)
+        readings = ", ".join(
+            form.format(device[name])
+            for name, form in HEADLINE_READINGS.items()
+            if device.get(name) is not None
+        )
         state = "link down" if device.get("link_up") == 0 else readings
-        table.add_row(device["id"], device["name"] or device["kind"], styled(device["verdict"], STYLES[device["verdict"]]), state)
+        table.add_row(
+            device["id"],
+            device["name"] or device["kind"],
+            styled(device["verdict"], STYLES[device["verdict"]]),
+            state,
+        )
     if report.devices:
         out.print(table)
     groups: dict[tuple[str, str, str], list[str]] = {}
     for finding in report.reasons:
-        groups.setdefault((finding.severity, finding.reason, finding.remedy), []).append(finding.device)
+        groups.setdefault((finding.severity, finding.reason, finding.remedy), []).append(
+            finding.device
+        )
     messages: dict[str, str] = {}
     for event in report.events:
         if event.message and not event.xid:
@@ -201,8 +322,17 @@ def _print_report(report: Report) -> None:
         if event.severity == "healthy":
             groups.setdefault(("note", event.summary, event.remedy), []).append(event.device)
     for (severity, reason, remedy), devices in groups.items():
-        more = f" and {len(devices) - MAX_DEVICES_NAMED} more" if len(devices) > MAX_DEVICES_NAMED else ""
-        out.print(styled(f"{severity}: {reason} ({', '.join(devices[:MAX_DEVICES_NAMED])}{more})", STYLES.get(severity, "")))
+        more = (
+            f" and {len(devices) - MAX_DEVICES_NAMED} more"
+            if len(devices) > MAX_DEVICES_NAMED
+            else ""
+        )
+        out.print(
+            styled(
+                f"{severity}: {reason} ({', '.join(devices[:MAX_DEVICES_NAMED])}{more})",
+                STYLES.get(severity, ""),
+            )
+        )
         if reason in messages:
             out.print(styled(f"  {messages[reason]}", "dim"))
         out.print(f"  → {remedy}")
@@ -213,10 +343,20 @@ def _print_report(report: Report) -> None:
 def _print_score(score: Score) -> None:
     table = Table(box=None, show_header=False)
     for name, value, form, detail in (
-        ("precision", score.precision, "{:.1%}", f"{score.alarms - score.false_alarms} of {score.alarms} alarms"),
+        (
+            "precision",
+            score.precision,
+            "{:.1%}",
+            f"{score.alarms - score.false_alarms} of {score.alarms} alarms",
+        ),
         ("recall", score.recall, "{:.1%}", f"{score.predicted} of {score.failures} failures"),
         ("median lead time", score.median_lead_time_s, "{:.0f} s", ""),
-        ("false alarms per node-day", score.false_alarms_per_node_day, "{:.3g}", f"over {score.node_days:.1f} node-days"),
+        (
+            "false alarms per node-day",
+            score.false_alarms_per_node_day,
+            "{:.3g}",
+            f"over {score.node_days:.1f} node-days",
+        ),
         ("Brier score", score.brier_score, "{:.3g}", ""),
     ):
         table.add_row(name, "n/a" if value is None else form.format(value), detail)

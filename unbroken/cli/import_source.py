@@ -13,14 +13,21 @@ _STEP_HELP = "Step to import if SOURCE has several, or the number to assign if S
 
 
 def command(
-    source: Annotated[str, typer.Argument(metavar="SOURCE", help="Checkpoint file or folder.", show_default=False)],
-    directory: Annotated[str, typer.Argument(metavar="DIR", help="A new folder.", show_default=False)],
-    step: Annotated[int | None, typer.Option(min=0, metavar="STEP", help=_STEP_HELP, show_default=False)] = None,
+    source: Annotated[
+        str, typer.Argument(metavar="SOURCE", help="Checkpoint file or folder.", show_default=False)
+    ],
+    directory: Annotated[
+        str, typer.Argument(metavar="DIR", help="A new folder.", show_default=False)
+    ],
+    step: Annotated[
+        int | None, typer.Option(min=0, metavar="STEP", help=_STEP_HELP, show_default=False)
+    ] = None,
     as_json: JsonOption = False,
 ) -> None:
     """Import a checkpoint written by another tool.
 
-    Reads torch, DCP, safetensors, Hugging Face, Lightning and Orbax checkpoints into a new folder. No code in the source is executed.
+    Reads torch, DCP, safetensors, Hugging Face, Lightning and Orbax checkpoints into a new folder.
+    No code in the source is executed.
     """
     with errors_as_exit_codes(as_json):
         from unbroken.checkpoint.archive import import_checkpoint
@@ -34,7 +41,10 @@ def command(
             print_json(made)
             return
         out = console()
-        out.print(f"{made.format}: imported {made.num_tensors} tensors ({size(made.size_bytes)}) into {made.path} as step {made.step}")
+        out.print(
+            f"{made.format}: imported {made.num_tensors} tensors ({size(made.size_bytes)}) into "
+            f"{made.path} as step {made.step}"
+        )
         out.print(f"understood: {', '.join(made.taken) or 'nothing, but all is stored'}")
         if made.left_over:
             out.print(f"stored, but not understood: {printable(', '.join(made.left_over))}")

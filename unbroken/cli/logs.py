@@ -6,16 +6,32 @@ from typing import Annotated
 
 import typer
 
-from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json
+from unbroken.cli.output import (
+    DirArgument,
+    JsonOption,
+    LineageOption,
+    console,
+    errors_as_exit_codes,
+    print_json,
+)
 from unbroken.cli.progress import showing_progress
 from unbroken.core.records import MAIN_LINEAGE
 
 SinkOption = Annotated[
-    str, typer.Option(metavar="SINK", help="jsonl, jsonl:FILE, tensorboard:DIR, wandb:PROJECT, mlflow:URI or swanlab:PROJECT.")
+    str,
+    typer.Option(
+        metavar="SINK",
+        help="jsonl, jsonl:FILE, tensorboard:DIR, wandb:PROJECT, mlflow:URI or swanlab:PROJECT.",
+    ),
 ]
 
 
-def command(directory: DirArgument, to: SinkOption = "jsonl", lineage: LineageOption = MAIN_LINEAGE, as_json: JsonOption = False) -> None:
+def command(
+    directory: DirArgument,
+    to: SinkOption = "jsonl",
+    lineage: LineageOption = MAIN_LINEAGE,
+    as_json: JsonOption = False,
+) -> None:
     """Send a run's metrics to a file or an experiment tracker.
 
     Writes the committed steps that the sink does not have yet. A new sink receives all of them.
@@ -33,4 +49,7 @@ def command(directory: DirArgument, to: SinkOption = "jsonl", lineage: LineageOp
         if as_json:
             print_json({"sink": str(target), "held": before, "written": now - before, "holds": now})
         else:
-            console().print(f"{target}: wrote {now - before} steps after step {before}; now complete up to step {now}")
+            console().print(
+                f"{target}: wrote {now - before} steps after step {before}; now complete up to "
+                f"step {now}"
+            )

@@ -7,7 +7,17 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
-from unbroken.cli.output import DirArgument, JsonOption, LineagesOption, console, errors_as_exit_codes, histories, print_json, say, size
+from unbroken.cli.output import (
+    DirArgument,
+    JsonOption,
+    LineagesOption,
+    console,
+    errors_as_exit_codes,
+    histories,
+    print_json,
+    say,
+    size,
+)
 from unbroken.core.log import terminal_safe
 from unbroken.core.records import MAIN_LINEAGE
 
@@ -20,7 +30,10 @@ def command(
     directory: DirArgument,
     lineage: LineagesOption = None,
     with_replayable: Annotated[
-        bool, typer.Option("--replayable", help="Also list the steps that `unbroken materialize` can recompute.")
+        bool,
+        typer.Option(
+            "--replayable", help="Also list the steps that `unbroken materialize` can recompute."
+        ),
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
@@ -30,14 +43,22 @@ def command(
 
         directory, names = histories(directory, lineage)
         archives = [open_run(directory, name) for name in names]
-        trained = [one.name for one in archives[0].lineages() if one.replay is None and one.name in names]
+        trained = [
+            one.name for one in archives[0].lineages() if one.replay is None and one.name in names
+        ]
         found = [one for archive in archives for one in archive.steps()]
-        between = [one for name in trained for one in open_run(directory, name).replayable()] if with_replayable else []
+        between = (
+            [one for name in trained for one in open_run(directory, name).replayable()]
+            if with_replayable
+            else []
+        )
         damage = [text for archive in archives for text in archive.damage]
         for text in damage:
             say(f"damaged: {text}")
         if as_json:
-            print_json([*found, *({"kind": "replayable", **msgspec.to_builtins(one)} for one in between)])
+            print_json(
+                [*found, *({"kind": "replayable", **msgspec.to_builtins(one)} for one in between)]
+            )
             return
         if not found and not damage:
             console().print("no checkpoint yet")
@@ -57,7 +78,11 @@ def _told(one: Replayable) -> str:
     of = "" if one.lineage == MAIN_LINEAGE else f" of lineage {one.lineage}"
     if one.problem:
         return f"{steps}{of} cannot be recomputed: {one.problem}"
-    roots = f"the state roots of {len(one.roots)} of them are recorded" if one.roots else "only their losses are recorded"
+    roots = (
+        f"the state roots of {len(one.roots)} of them are recorded"
+        if one.roots
+        else "only their losses are recorded"
+    )
     return f"{steps}{of} can be recomputed from {one.base}; {roots}"
 
 
@@ -66,10 +91,28 @@ def _table(found: list[CheckpointInfo], *, with_lineage: bool) -> str:
     rows = [("step", "generation", "size", "created", "kind", "root", "lineage")]
     for one in found:
         kind = f"{one.kind}, milestone" if one.milestone else one.kind
-        kind = kind if one.loss is None else f"{kind} (weights within {one.loss.weights.rms:.2%}, moments {one.loss.moments.rms:.2%})"
-        rows.append((str(one.step), str(one.generation), size(one.size_bytes), one.created, kind, one.root[:16], one.lineage))
+        kind = (
+            kind
+            if one.loss is None
+            else (
+                f"{kind} (weights within {one.loss.weights.rms:.2%}, moments "
+                f"{one.loss.moments.rms:.2%})"
+            )
+        )
+        rows.append(
+            (
+                str(one.step),
+                str(one.generation),
+                size(one.size_bytes),
+                one.created,
+                kind,
+                one.root[:16],
+                one.lineage,
+            )
+        )
     columns = list(zip(*rows, strict=True))[: None if with_lineage else -1]
     widths = [max(map(len, column)) for column in columns]
     return "\n".join(
-        "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in zip(*columns, strict=True)
+        "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
+        for row in zip(*columns, strict=True)
     )

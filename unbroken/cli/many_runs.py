@@ -20,7 +20,9 @@ from unbroken.web.overview import Overview, overview_of
 from unbroken.web.watcher import Options
 
 STATUS_READING_S = 2.5
-"""`status` reads whole journals, which only the lost time needs, in what the runs' states leave of this time."""
+"""`status` reads whole journals, which only the lost time needs, in what the runs' states leave of
+this time.
+"""
 MIN_HISTORY_SHARE = 0.2
 STEPS_PER_S = 70_000
 """About how fast a journal is read."""
@@ -30,13 +32,29 @@ POINTS_PER_RUN = 100_000
 _STYLES = {"act": "bold red", "watch": "yellow", "fine": ""}
 
 
-def fleet_of(directory: str, runs: dict[str, str], options: Options, *, with_metrics: bool = False) -> Fleet:
-    """Read the present state of each run. Raises ValueError for an option that describes a single run."""
-    given = {"--total-steps": options.total_steps, "--budget": options.budget, "--lineage": options.lineage != MAIN_LINEAGE}
+def fleet_of(
+    directory: str, runs: dict[str, str], options: Options, *, with_metrics: bool = False
+) -> Fleet:
+    """Read the present state of each run.
+
+    Raises ValueError for an option that describes a single run.
+    """
+    given = {
+        "--total-steps": options.total_steps,
+        "--budget": options.budget,
+        "--lineage": options.lineage != MAIN_LINEAGE,
+    }
     for flag, value in given.items():
         if value:
-            raise ValueError(f"{flag} is for one run, but {directory} is a folder of runs. Give one, such as {next(iter(runs.values()))}")
-    shared = Options(price=options.price, stall_after_s=options.stall_after_s, max_points=POINTS_PER_RUN if with_metrics else 0)
+            raise ValueError(
+                f"{flag} is for one run, but {directory} is a folder of runs. Give one, such as "
+                f"{next(iter(runs.values()))}"
+            )
+    shared = Options(
+        price=options.price,
+        stall_after_s=options.stall_after_s,
+        max_points=POINTS_PER_RUN if with_metrics else 0,
+    )
     fleet = Fleet(directory, runs, shared, SystemClock())
     fleet.update()
     return fleet
@@ -46,7 +64,10 @@ def status(fleet: Fleet, *, watch: bool, as_json: bool) -> None:
     """Print the runs, with the lost time of as many as can be read at once."""
     clock = SystemClock()
     while True:
-        deadline_s = max(fleet.opened_s + STATUS_READING_S, clock.monotonic() + MIN_HISTORY_SHARE * STATUS_READING_S)
+        deadline_s = max(
+            fleet.opened_s + STATUS_READING_S,
+            clock.monotonic() + MIN_HISTORY_SHARE * STATUS_READING_S,
+        )
         views = fleet.views()
         for name in fleet.unloaded():
             if clock.monotonic() + views[name].step / STEPS_PER_S < deadline_s:
@@ -59,7 +80,12 @@ def status(fleet: Fleet, *, watch: bool, as_json: bool) -> None:
                 console().clear()
             _print(overview, fleet.options.price, STATUS_NODES)
             if fleet.unloaded():
-                console().print("", "The other journals are too long to read here. `unbroken report` adds up all of them.", sep="\n")
+                console().print(
+                    "",
+                    "The other journals are too long to read here. `unbroken report` adds up all "
+                    "of them.",
+                    sep="\n",
+                )
         if not watch:
             return
         clock.sleep(IDLE_POLL_S)
@@ -79,7 +105,10 @@ def report(fleet: Fleet, html: Path | None, *, as_json: bool) -> None:
     if html is not None:
         from unbroken.web.overview_page import overview_page
 
-        html.write_text(overview_page(fleet.directory, overview, fleet.options.price, is_live=False), encoding="utf-8")
+        html.write_text(
+            overview_page(fleet.directory, overview, fleet.options.price, is_live=False),
+            encoding="utf-8",
+        )
         say(f"wrote {html}")
     if as_json:
         _print_json(overview)
@@ -88,7 +117,10 @@ def report(fleet: Fleet, html: Path | None, *, as_json: bool) -> None:
 
 
 def _print_json(overview: Overview) -> None:
-    runs = [asdict(run) | {"concerns": [asdict(one) | {"level": one.level} for one in run.concerns]} for run in overview.runs]
+    runs = [
+        asdict(run) | {"concerns": [asdict(one) | {"level": one.level} for one in run.concerns]}
+        for run in overview.runs
+    ]
     print_json({"runs": runs, "totals": overview.totals})
 
 
@@ -100,10 +132,17 @@ def _print(overview: Overview, price: Money | None, most_nodes: int | None) -> N
             advice = " ".join(filter(None, (concern.text, concern.remedy, concern.command)))
             out.print(styled(run.name, _STYLES[concern.level], f": {advice}"))
     has_jobs = any(run.job for run in overview.runs)
-    table = Table("run", "state", *(["job"] if has_jobs else []), *tables.FIGURES, box=None, pad_edge=False)
+    table = Table(
+        "run", "state", *(["job"] if has_jobs else []), *tables.FIGURES, box=None, pad_edge=False
+    )
     table.columns[0].overflow = "fold"
     for run in overview.runs:
-        table.add_row(run.name, styled(run.state, _STYLES[run.level]), *([run.job] if has_jobs else []), *tables.figures(run))
+        table.add_row(
+            run.name,
+            styled(run.state, _STYLES[run.level]),
+            *([run.job] if has_jobs else []),
+            *tables.figures(run),
+        )
     out.print("", table, sep="\n")
     if overview.totals.runs:
         out.print("", styled(tables.total_line(overview.totals, price), "bold"), sep="\n")

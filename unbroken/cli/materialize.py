@@ -6,7 +6,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, say, styled
+from unbroken.cli.output import (
+    DirArgument,
+    JsonOption,
+    LineageOption,
+    console,
+    errors_as_exit_codes,
+    print_json,
+    say,
+    styled,
+)
 from unbroken.core.records import MAIN_LINEAGE
 
 if TYPE_CHECKING:
@@ -15,32 +24,55 @@ if TYPE_CHECKING:
 
 def command(  # noqa: PLR0917  (typer reads the signature)
     directory: DirArgument,
-    step: Annotated[int, typer.Argument(metavar="STEP", min=0, help="Step to recompute.", show_default=False)],
+    step: Annotated[
+        int, typer.Argument(metavar="STEP", min=0, help="Step to recompute.", show_default=False)
+    ],
     script: Annotated[
         list[str] | None,
-        typer.Argument(metavar="-- SCRIPT [ARGS]", help="The training script of the run, as `unbroken run` takes it.", show_default=False),
+        typer.Argument(
+            metavar="-- SCRIPT [ARGS]",
+            help="The training script of the run, as `unbroken run` takes it.",
+            show_default=False,
+        ),
     ] = None,
     name: Annotated[
-        str | None, typer.Option("--as", metavar="NAME", help="Branch to store it in. Default: replay-STEP.", show_default=False)
+        str | None,
+        typer.Option(
+            "--as",
+            metavar="NAME",
+            help="Branch to store it in. Default: replay-STEP.",
+            show_default=False,
+        ),
     ] = None,
     num_ranks: Annotated[
-        int | None, typer.Option("--nproc-per-node", min=1, metavar="N", help="Workers. Default: as in the run.", show_default=False)
+        int | None,
+        typer.Option(
+            "--nproc-per-node",
+            min=1,
+            metavar="N",
+            help="Workers. Default: as in the run.",
+            show_default=False,
+        ),
     ] = None,
     lineage: LineageOption = MAIN_LINEAGE,
     as_json: JsonOption = False,
 ) -> None:
     """Recompute a checkpoint that is not stored, and verify it.
 
-    Runs the training script from the nearest earlier checkpoint. Exits with 1 if the result differs from what the run recorded.
+    Runs the training script from the nearest earlier checkpoint. Exits with 1 if the result differs
+    from what the run recorded.
 
-    The result is a milestone on a new branch; the run is not modified. Repeat the command to resume after an interruption.
+    The result is a milestone on a new branch; the run is not modified. Repeat the command to resume
+    after an interruption.
     """
     with errors_as_exit_codes(as_json):
         from unbroken.checkpoint.reference import chosen_lineage
         from unbroken.training.run_loop.materialize import materialize
 
         directory, lineage = chosen_lineage(directory, lineage)
-        made = materialize(directory, step, script or [], say, lineage=lineage, name=name, num_ranks=num_ranks)
+        made = materialize(
+            directory, step, script or [], say, lineage=lineage, name=name, num_ranks=num_ranks
+        )
         if as_json:
             print_json(made)
         else:
@@ -51,7 +83,9 @@ def command(  # noqa: PLR0917  (typer reads the signature)
 def _print(made: Materialized) -> None:
     where = f"step {made.step}"
     if made.outcome == "stored":
-        console().print(f"{where} is stored in lineage {made.lineage}: nothing to make, root {made.root[:16]}")
+        console().print(
+            f"{where} is stored in lineage {made.lineage}: nothing to make, root {made.root[:16]}"
+        )
         return
     for text in made.differences:
         console().print(styled("environment changed", "yellow", f": {text}"))
@@ -60,7 +94,20 @@ def _print(made: Materialized) -> None:
     elif made.outcome == "unfinished":
         console().print(styled("unfinished", "red", f": {made.reason}"))
     elif made.proof is not None:
-        by = "the recorded state root" if made.proof.by_root else "the recorded losses; no root of this step is recorded"
+        by = (
+            "the recorded state root"
+            if made.proof.by_root
+            else "the recorded losses; no root of this step is recorded"
+        )
         before = "was already recomputed" if made.outcome == "there" else "was recomputed"
-        console().print(f"{where} {before}, as milestone of lineage {made.lineage}, from step {made.base}, root {made.root[:16]}")
-        console().print(styled("proven", "green", f" by {by}: {made.proof.steps} steps and {made.proof.roots} roots are equal"))
+        console().print(
+            f"{where} {before}, as milestone of lineage {made.lineage}, from step {made.base}, "
+            f"root {made.root[:16]}"
+        )
+        console().print(
+            styled(
+                "proven",
+                "green",
+                f" by {by}: {made.proof.steps} steps and {made.proof.roots} roots are equal",
+            )
+        )

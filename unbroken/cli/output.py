@@ -23,17 +23,36 @@ from unbroken.core.records import MAIN_LINEAGE
 
 JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as one JSON document.")]
 DirArgument = Annotated[
-    str, typer.Argument(metavar="DIR", help="Run folder or URL (s3://bucket/run). DIR@NAME selects a branch.", show_default=False)
+    str,
+    typer.Argument(
+        metavar="DIR",
+        help="Run folder or URL (s3://bucket/run). DIR@NAME selects a branch.",
+        show_default=False,
+    ),
 ]
 LineageOption = Annotated[str, typer.Option("--lineage", metavar="NAME", help="Branch to use.")]
 LineagesOption = Annotated[
     str | None,
-    typer.Option("--lineage", metavar="NAME", help="Branch to use. Default: all branches.", show_default=False),
+    typer.Option(
+        "--lineage",
+        metavar="NAME",
+        help="Branch to use. Default: all branches.",
+        show_default=False,
+    ),
 ]
 StepOption = Annotated[
-    int | None, typer.Option("--step", min=0, metavar="STEP", help="Step of the checkpoint. Default: the newest.", show_default=False)
+    int | None,
+    typer.Option(
+        "--step",
+        min=0,
+        metavar="STEP",
+        help="Step of the checkpoint. Default: the newest.",
+        show_default=False,
+    ),
 ]
-DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Show what would be done, and change nothing.")]
+DryRunOption = Annotated[
+    bool, typer.Option("--dry-run", help="Show what would be done, and change nothing.")
+]
 
 PIPE_COLUMNS = 4096
 """Width used for pipes and files, where lines must not be truncated."""
@@ -43,12 +62,18 @@ _NON_ASCII = re.compile(r"[^\x00-\x7f]+")
 
 
 def seconds(option: str, text: str, *, at_most_h: int = 480, allow_zero: bool = False) -> float:
-    """Parse the value of a TIME option: a duration such as "5min", or a number of seconds. Raises ValueError otherwise."""
+    """Parse the value of a TIME option: a duration such as "5min", or a number of seconds.
+
+    Raises ValueError otherwise.
+    """
     with suppress(ValueError):
         value = to_seconds(f"{text}s" if text.replace(".", "").isdigit() else text)
         if (value or allow_zero) and value <= at_most_h * 3600:
             return value
-    raise ValueError(f"{option} {text[:80]!r} must be a positive time of at most {at_most_h}h, such as 30s, 5min or 1h.")
+    raise ValueError(
+        f"{option} {text[:80]!r} must be a positive time of at most {at_most_h}h, such as 30s, "
+        "5min or 1h."
+    )
 
 
 def histories(directory: str, lineage: str | None) -> tuple[str, list[str]]:
@@ -68,7 +93,10 @@ class _LiteralConsole(Console):
 
 
 def console() -> Console:
-    """Return a console for standard output that prints strings and table cells literally. Use `styled` for colour."""
+    """Return a console for standard output that prints strings and table cells literally.
+
+    Use `styled` for colour.
+    """
     width = None if sys.stdout.isatty() else PIPE_COLUMNS
     return _LiteralConsole(markup=False, emoji=False, highlight=False, soft_wrap=True, width=width)
 
@@ -103,7 +131,9 @@ def print_json(value: Any) -> None:
 
 
 def _as_unicode(value: Any) -> Any:
-    """Read as UTF-8 the bytes of paths, arguments and variables that the locale could not decode."""
+    """Read as UTF-8 the bytes of paths, arguments and variables that the locale could
+    not decode.
+    """
     if isinstance(value, str):
         return value.encode(errors="surrogateescape").decode(errors="replace")
     if isinstance(value, dict):
@@ -125,7 +155,10 @@ def size(num_bytes: int) -> str:
 
 @contextmanager
 def errors_as_exit_codes(as_json: bool) -> Iterator[None]:
-    """Report expected errors without a traceback. Exit with the error's own code, or with 2 for a usage error."""
+    """Report expected errors without a traceback.
+
+    Exit with the error's own code, or with 2 for a usage error.
+    """
     try:
         yield
     except UnbrokenError as error:
@@ -146,7 +179,15 @@ def errors_as_exit_codes(as_json: bool) -> Iterator[None]:
 def fail(kind: str, text: str, code: int, *, as_json: bool) -> int:
     """Report an error on standard error, and as JSON if requested. Return `code`."""
     if as_json:
-        print_json({"error": {"kind": kind, "text": text.encode(errors="backslashreplace").decode(), "exit_code": code}})
+        print_json(
+            {
+                "error": {
+                    "kind": kind,
+                    "text": text.encode(errors="backslashreplace").decode(),
+                    "exit_code": code,
+                }
+            }
+        )
     say(f"{kind}: {text}")
     return code
 

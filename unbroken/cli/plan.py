@@ -26,13 +26,26 @@ def command(
     days: planning.DaysOption = None,
     preset: planning.PresetOption = "meta-rsc1",
     run: planning.FromOption = None,
-    price: Annotated[str, typer.Option(metavar="AMOUNT", help="Price of a GPU-hour, such as 2.50 or '2,30 EUR'.")] = "2.50 USD",
+    price: Annotated[
+        str, typer.Option(metavar="AMOUNT", help="Price of a GPU-hour, such as 2.50 or '2,30 EUR'.")
+    ] = "2.50 USD",
     settings: planning.SetOption = None,
     explain: planning.ExplainOption = False,
-    jobs: Annotated[str | None, typer.Option(metavar="FILE", help="Rank the jobs of a CSV: job, nodes, value, hours, deadline.")] = None,
+    jobs: Annotated[
+        str | None,
+        typer.Option(
+            metavar="FILE", help="Rank the jobs of a CSV: job, nodes, value, hours, deadline."
+        ),
+    ] = None,
     node_risks: Annotated[
         str | None,
-        typer.Option(metavar="PATH", help="With --jobs: the free nodes, as a CSV (node, risk) or a folder with health verdicts."),
+        typer.Option(
+            metavar="PATH",
+            help=(
+                "With --jobs: the free nodes, as a CSV (node, risk) or a folder with health "
+                "verdicts."
+            ),
+        ),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -42,7 +55,12 @@ def command(
 
         given = planning.given_inputs(settings, gpus=gpus, params=params, days=days)
         if jobs is not None:
-            _rank(jobs, node_risks, planning.scenario_of(given, None, preset).nodes if given else None, as_json)
+            _rank(
+                jobs,
+                node_risks,
+                planning.scenario_of(given, None, preset).nodes if given else None,
+                as_json,
+            )
             return
         if node_risks is not None:
             raise ValueError("--node-risks assigns nodes to jobs: also pass --jobs FILE")
@@ -50,7 +68,10 @@ def command(
             scenario = planning.scenario_of(given, run, preset)
             plan = make_plan(scenario, planning.parsed("--price", price, to_money))
         if as_json:
-            print_json(asdict(plan) | {"preset": preset.lower(), "inputs": scenario.inputs(), "formulas": FORMULAS})
+            print_json(
+                asdict(plan)
+                | {"preset": preset.lower(), "inputs": scenario.inputs(), "formulas": FORMULAS}
+            )
             return
         _print_inputs(plan, scenario, preset)
         _print_table(plan)
@@ -65,11 +86,18 @@ def _print_inputs(plan: Plan, scenario: Scenario, preset: str) -> None:
 
     out = console()
     size_of_job = f"{_counted(plan.gpus, 'GPU')} on {_counted(plan.nodes, 'node')}"
-    out.print(f"Forecast for {describe_model(scenario)}, {size_of_job}, {_counted(plan.days, 'day')} at {plan.price} per GPU-hour")
+    out.print(
+        f"Forecast for {describe_model(scenario)}, {size_of_job}, {_counted(plan.days, 'day')} at "
+        f"{plan.price} per GPU-hour"
+    )
     source = scenario.sources.get("failure_rate", f"preset {preset.lower()}")
-    crashes = f" and {scenario.crashes_per_day:.3g} crashes a day" if scenario.crashes_per_day else ""
+    crashes = (
+        f" and {scenario.crashes_per_day:.3g} crashes a day" if scenario.crashes_per_day else ""
+    )
     failures = "no failures" if plan.mtbf_s is None else f"one failure per {duration(plan.mtbf_s)}"
-    out.print(f"{scenario.failure_rate:g} faults per 1,000 node-days ({source}){crashes}: {failures}")
+    out.print(
+        f"{scenario.failure_rate:g} faults per 1,000 node-days ({source}){crashes}: {failures}"
+    )
     for warning in plan.warnings:
         out.print(styled("Warning:", "bold yellow", f" {warning}"))
 
@@ -94,19 +122,38 @@ def _print_table(plan: Plan) -> None:
         ]
     )
     legend = [f"{one.name}: {one.description}" for one in strategies]
-    console().print("", "ETTR: the effective training time ratio, productive time divided by wall time", *legend, "", sep="\n")
+    console().print(
+        "",
+        "ETTR: the effective training time ratio, productive time divided by wall time",
+        *legend,
+        "",
+        sep="\n",
+    )
 
 
 def _print_advice(plan: Plan, scenario: Scenario) -> None:
     out = console()
     (best,) = [one for one in plan.strategies if one.name == plan.recommended]
     spares = _counted(plan.spares, "spare node")
-    where = f" Run it on {_counted(plan.nodes + plan.spares, 'node')}." if best.name == "barrier" and plan.spares else ""
-    out.print(styled(f"Recommended: {plan.recommended}", "bold green", f", with {spares}.{where}\n  {plan.command}"))
+    where = (
+        f" Run it on {_counted(plan.nodes + plan.spares, 'node')}."
+        if best.name == "barrier" and plan.spares
+        else ""
+    )
+    out.print(
+        styled(
+            f"Recommended: {plan.recommended}",
+            "bold green",
+            f", with {spares}.{where}\n  {plan.command}",
+        )
+    )
     out.print(f"For an unchanged command that is built on a trainer:\n  {plan.attach_command}")
     if scenario.node_faults_per_s:
         if plan.spares:
-            weighed = f"Without a spare, the cost would be {Money(plan.cost_without_spares, plan.price.currency)}."
+            weighed = (
+                "Without a spare, the cost would be "
+                f"{Money(plan.cost_without_spares, plan.price.currency)}."
+            )
         else:
             weighed = f"The job is expected to wait for repairs {best.waiting:.1%} of the time."
         out.print(
@@ -116,14 +163,19 @@ def _print_advice(plan: Plan, scenario: Scenario) -> None:
     if memory := plan.memory_snapshots:
         survived = "A failed worker or node" if plan.nodes > 1 else "A failed worker"
         out.print(
-            f"\nTo write less, keep most snapshots in memory. {survived} resumes from those, and the loss of the whole job costs up to "
-            f"{duration(memory.lose_at_most_s)}. The table does not forecast this variant.\n  {memory.command}"
+            "\n"
+            f"To write less, keep most snapshots in memory. {survived} resumes from those, and "
+            f"the loss of the whole job costs up to {duration(memory.lose_at_most_s)}. The table "
+            "does not forecast this variant.\n"
+            f"  {memory.command}"
         )
     if more := plan.with_run:
         saving = Money(more.saving, plan.price.currency)
         out.print(
-            f"\nA loop that is written with unbroken.Run can also use {more.policy}. "
-            f"With {_counted(more.spares, 'spare node')}, that would save {saving}.\n  {more.command}"
+            "\n"
+            f"A loop that is written with unbroken.Run can also use {more.policy}. With "
+            f"{_counted(more.spares, 'spare node')}, that would save {saving}.\n"
+            f"  {more.command}"
         )
 
 
@@ -138,16 +190,29 @@ def _rank(path: str, risks_path: str | None, capacity: int | None, as_json: bool
     now_s = unix_time(SystemClock())
     jobs, risks = read_jobs(path, now_s), {}
     if risks_path:
-        risks = daily_risks(Path(risks_path), now_s) if Path(risks_path).is_dir() else read_risks(risks_path)
+        risks = (
+            daily_risks(Path(risks_path), now_s)
+            if Path(risks_path).is_dir()
+            else read_risks(risks_path)
+        )
     placements = place_jobs(jobs, risks, capacity)
     if as_json:
         print_json({"jobs": placements})
         return
     if not risks_path and capacity is None:
-        console().print("Assuming just enough nodes for the largest job. Pass --node-risks FILE or --gpus N for the real capacity.")
+        console().print(
+            "Assuming just enough nodes for the largest job. Pass --node-risks FILE or --gpus N "
+            "for the real capacity."
+        )
     rows = [["rank", "job", "starts", "reason"]]
     for one in placements:
-        starts = "never" if one.start_s is None else f"in {duration(one.start_s)}" if one.start_s else "now"
+        starts = (
+            "never"
+            if one.start_s is None
+            else f"in {duration(one.start_s)}"
+            if one.start_s
+            else "now"
+        )
         rows.append([str(one.rank), one.job, starts, one.reason])
     planning.print_rows(rows)
     console().print("", *(one.command for one in placements), sep="\n")

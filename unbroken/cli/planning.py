@@ -21,23 +21,54 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 GpusOption = Annotated[str | None, typer.Option(metavar="N", help="GPUs of the job.")]
-ParamsOption = Annotated[str | None, typer.Option(metavar="N", help="Model parameters. Default: 70B.")]
-DaysOption = Annotated[str | None, typer.Option(metavar="D", help="Wall time of the job. Default: 30.")]
-PresetOption = Annotated[str, typer.Option(metavar="NAME", help="Published failure rate: good, meta-rsc2, llama3 or meta-rsc1.")]
-FromOption = Annotated[str | None, typer.Option("--from", metavar="DIR", help="Use the values measured in this run.")]
-SetOption = Annotated[list[str] | None, typer.Option("--set", metavar="NAME=VALUE", help="Set a planner input; see plan --explain.")]
-ExplainOption = Annotated[bool, typer.Option("--explain", help="Show every input and whether it is measured, published or assumed.")]
-PriceOption = Annotated[str | None, typer.Option(metavar="AMOUNT", help="Price of a GPU-hour, such as 2.50 or '2,30 EUR'.")]
-BudgetOption = Annotated[str | None, typer.Option(metavar="AMOUNT", help="Warn if the forecast total is higher, such as 250k.")]
+ParamsOption = Annotated[
+    str | None, typer.Option(metavar="N", help="Model parameters. Default: 70B.")
+]
+DaysOption = Annotated[
+    str | None, typer.Option(metavar="D", help="Wall time of the job. Default: 30.")
+]
+PresetOption = Annotated[
+    str,
+    typer.Option(
+        metavar="NAME", help="Published failure rate: good, meta-rsc2, llama3 or meta-rsc1."
+    ),
+]
+FromOption = Annotated[
+    str | None, typer.Option("--from", metavar="DIR", help="Use the values measured in this run.")
+]
+SetOption = Annotated[
+    list[str] | None,
+    typer.Option("--set", metavar="NAME=VALUE", help="Set a planner input; see plan --explain."),
+]
+ExplainOption = Annotated[
+    bool,
+    typer.Option(
+        "--explain", help="Show every input and whether it is measured, published or assumed."
+    ),
+]
+PriceOption = Annotated[
+    str | None,
+    typer.Option(metavar="AMOUNT", help="Price of a GPU-hour, such as 2.50 or '2,30 EUR'."),
+]
+BudgetOption = Annotated[
+    str | None,
+    typer.Option(metavar="AMOUNT", help="Warn if the forecast total is higher, such as 250k."),
+]
 
 
 def _step_count(steps: int | None) -> int | None:
-    if steps is not None and not 1 <= steps <= 1 << 62:  # typer's own `max` would be printed in the help
+    # Typer's own `max` would be printed in the help.
+    if steps is not None and not 1 <= steps <= 1 << 62:
         raise typer.BadParameter("must be from 1 to 2**62")
     return steps
 
 
-TotalStepsOption = Annotated[int | None, typer.Option(callback=_step_count, metavar="N", help="Length of the run, if it is not recorded.")]
+TotalStepsOption = Annotated[
+    int | None,
+    typer.Option(
+        callback=_step_count, metavar="N", help="Length of the run, if it is not recorded."
+    ),
+]
 
 
 @contextlib.contextmanager
@@ -64,8 +95,12 @@ def parsed(option: str, text: str, parse: Callable[[str], T]) -> T:
 def price_and_budget(price: str | None, budget: str | None) -> tuple[Money | None, Money | None]:
     """Parse `--price` and `--budget`."""
     if budget is not None and price is None:
-        raise ValueError("--budget needs the price of a GPU-hour: also pass --price, such as --price 2.50")
-    return None if price is None else parsed("--price", price, to_money), None if budget is None else parsed("--budget", budget, to_money)
+        raise ValueError(
+            "--budget needs the price of a GPU-hour: also pass --price, such as --price 2.50"
+        )
+    return None if price is None else parsed(
+        "--price", price, to_money
+    ), None if budget is None else parsed("--budget", budget, to_money)
 
 
 def input_value(name: str, text: str) -> float:
@@ -78,7 +113,11 @@ def input_value(name: str, text: str) -> float:
 
 def given_inputs(settings: Sequence[str] | None, **options: str | None) -> dict[str, float]:
     """Collect the inputs from `--set` and from the options of the same name."""
-    given = {name: parsed(f"--{name}", text, to_number) for name, text in options.items() if text is not None}
+    given = {
+        name: parsed(f"--{name}", text, to_number)
+        for name, text in options.items()
+        if text is not None
+    }
     for setting in settings or ():
         name, text = split_setting("--set", setting)
         given[name] = input_value(name, text)
@@ -89,11 +128,19 @@ def split_setting(option: str, setting: str) -> tuple[str, str]:
     """Split NAME=VALUE."""
     name, equals, text = setting.partition("=")
     if not equals:
-        raise ValueError(f"{option} {setting!r}: write NAME=VALUE, such as detect_s=30; --explain lists the names")
+        raise ValueError(
+            f"{option} {setting!r}: write NAME=VALUE, such as detect_s=30; --explain lists the "
+            "names"
+        )
     return name.strip().lower().replace("-", "_"), text
 
 
-def scenario_of(given: Mapping[str, float], run: str | None, preset: str, traced: Mapping[str, float] | None = None) -> Scenario:
+def scenario_of(
+    given: Mapping[str, float],
+    run: str | None,
+    preset: str,
+    traced: Mapping[str, float] | None = None,
+) -> Scenario:
     """Build the scenario from the options, the run of `--from`, and the values of a trace."""
     from unbroken.planner.calibration import calibrate
     from unbroken.planner.scenario import build_scenario
@@ -104,14 +151,19 @@ def scenario_of(given: Mapping[str, float], run: str | None, preset: str, traced
         with opened(run) as repository:
             measured = calibrate(repository, None if gpus is None else int(gpus)) | measured
     elif gpus is None:
-        raise ValueError("give the size of the job, such as --gpus 1024, or a run to measure with --from DIR")
+        raise ValueError(
+            "give the size of the job, such as --gpus 1024, or a run to measure with --from DIR"
+        )
     if "params" in given:
         measured.pop("state_bytes", None)
     return build_scenario(given, measured, preset)
 
 
 def print_rows(rows: Sequence[Sequence[str]]) -> None:
-    """Print a table whose first row is the header, after an empty line. Prints nothing if there is no other row."""
+    """Print a table whose first row is the header, after an empty line.
+
+    Prints nothing if there is no other row.
+    """
     if len(rows) > 1:
         table = Table(*rows[0], box=None, pad_edge=False)
         for row in rows[1:]:
@@ -121,4 +173,9 @@ def print_rows(rows: Sequence[Sequence[str]]) -> None:
 
 def print_inputs(scenario: Scenario) -> None:
     """Print every input with its source."""
-    print_rows([("input", "value", "source", ""), *((one.name, f"{one.value:g}", one.source, one.meaning) for one in scenario.inputs())])
+    print_rows(
+        [
+            ("input", "value", "source", ""),
+            *((one.name, f"{one.value:g}", one.source, one.meaning) for one in scenario.inputs()),
+        ]
+    )

@@ -20,9 +20,15 @@ WORKER = "unbroken.cluster.preflight"
 
 
 def command(
-    flags: Annotated[list[str] | None, typer.Argument(metavar="[torchrun flags]", show_default=False)] = None, as_json: JsonOption = False
+    flags: Annotated[
+        list[str] | None, typer.Argument(metavar="[torchrun flags]", show_default=False)
+    ] = None,
+    as_json: JsonOption = False,
 ) -> None:
-    """Test devices and links before training, and name the bad node. Start it on every node with the job's torchrun flags."""
+    """Test devices and links before training, and name the bad node.
+
+    Start it on every node with the job's torchrun flags.
+    """
     with errors_as_exit_codes(as_json), tempfile.TemporaryDirectory() as scratch:
         from unbroken.cluster import script_of, start
         from unbroken.health.files import read_json
@@ -30,7 +36,9 @@ def command(
 
         arguments = [*(flags or ()), "--max-restarts", "0", "--preload", "torch", "-m", WORKER]
         if (script := script_of(arguments)) != WORKER:
-            raise ValueError(f"preflight runs no script. Remove {script!r} and give only torchrun's flags.")
+            raise ValueError(
+                f"preflight runs no script. Remove {script!r} and give only torchrun's flags."
+            )
         path = Path(scratch, "result.json")
         set_environment(RESULT_VARIABLE, str(path))
         set_environment("UNBROKEN_HEALTH", "false")
@@ -42,13 +50,28 @@ def command(
 
 
 def _print(result: Preflight) -> None:
-    devices = [[one.node, str(one.rank), one.device, f"{one.flops / 1e9:,.0f}" if one.flops else "failed"] for one in result.devices]
+    devices = [
+        [one.node, str(one.rank), one.device, f"{one.flops / 1e9:,.0f}" if one.flops else "failed"]
+        for one in result.devices
+    ]
     print_rows([["node", "rank", "device", "GFLOP/s"], *devices])
     rows = [["node", "interface", "from", "state", "round trip", "loss", "Mb/s"]]
     for node, links in result.links.items():
         for link in links:
-            readings = ((link.latency_s, 1e3, "{:.3f} ms"), (link.loss, 1, "{:.1%}"), (link.bytes_per_s, 8e-6, "{:,.0f}"))
-            cells = ["n/a" if value is None else form.format(value * scale) for value, scale, form in readings]
+            readings = (
+                (link.latency_s, 1e3, "{:.3f} ms"),
+                (link.loss, 1, "{:.1%}"),
+                (link.bytes_per_s, 8e-6, "{:,.0f}"),
+            )
+            cells = [
+                "n/a" if value is None else form.format(value * scale)
+                for value, scale, form in readings
+            ]
             rows.append([node, link.interface, link.address, link.state, *cells])
     print_rows(rows)
-    console().print("", *result.problems, styled("passed", "bold green") if result.passed else styled("failed", "bold red"), sep="\n")
+    console().print(
+        "",
+        *result.problems,
+        styled("passed", "bold green") if result.passed else styled("failed", "bold red"),
+        sep="\n",
+    )

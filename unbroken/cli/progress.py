@@ -21,7 +21,10 @@ BAR_COLUMNS = 24
 
 
 class Display:
-    """Draws a meter from a background thread, and erases it at the end. Lines written to standard error appear above it."""
+    """Draws a meter from a background thread, and erases it at the end.
+
+    Lines written to standard error appear above it.
+    """
 
     def __init__(self, meter: Meter, *, is_enabled: bool) -> None:
         from rich.live import Live
@@ -33,7 +36,11 @@ class Display:
         terminal = Console(stderr=True, soft_wrap=True)
         self._is_enabled = is_enabled and terminal.is_interactive
         self._live = Live(
-            console=terminal, get_renderable=self._render, refresh_per_second=REFRESHES_PER_S, transient=True, redirect_stdout=False
+            console=terminal,
+            get_renderable=self._render,
+            refresh_per_second=REFRESHES_PER_S,
+            transient=True,
+            redirect_stdout=False,
         )
 
     def start(self) -> None:
@@ -61,16 +68,26 @@ class Display:
         if elapsed_s < DELAY_S:
             return ""
         bar = [ProgressBar(stage.total, stage.done, width=BAR_COLUMNS)] if stage.total else []
-        figures = Text(f"{amount(stage)}  {elapsed_s // 60}:{elapsed_s % 60:02d}".lstrip(), "dim", no_wrap=True)
+        figures = Text(
+            f"{amount(stage)}  {elapsed_s // 60}:{elapsed_s % 60:02d}".lstrip(), "dim", no_wrap=True
+        )
         line = Table.grid(padding=(0, 1))
-        line.add_row(self._spinner, Text(terminal_safe(stage.label), no_wrap=True, overflow="ellipsis"), *bar, figures)
+        line.add_row(
+            self._spinner,
+            Text(terminal_safe(stage.label), no_wrap=True, overflow="ellipsis"),
+            *bar,
+            figures,
+        )
         return line
 
 
 def amount(stage: Stage) -> str:
     """Describe how much of a stage is done."""
     if stage.total:
-        return f"{_figure(min(stage.done, stage.total), stage.unit)} of {_figure(stage.total, stage.unit)}"
+        return (
+            f"{_figure(min(stage.done, stage.total), stage.unit)} of "
+            f"{_figure(stage.total, stage.unit)}"
+        )
     return _figure(stage.done, stage.unit) if stage.done else ""
 
 
@@ -80,7 +97,8 @@ def _figure(count: int, unit: Unit) -> str:
 
 @contextmanager
 def showing_progress(label: str, as_json: bool) -> Iterator[Display]:
-    """Show what the library reports to `unbroken.core.progress`, if standard error is a terminal and `--json` is not given.
+    """Show what the library reports to `unbroken.core.progress`, if standard error is a terminal
+    and `--json` is not given.
 
     Print results after the block, or inside `Display.hidden`.
     """

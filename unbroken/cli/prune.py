@@ -8,7 +8,16 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.table import Table
 
-from unbroken.cli.output import DirArgument, DryRunOption, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, size
+from unbroken.cli.output import (
+    DirArgument,
+    DryRunOption,
+    JsonOption,
+    LineageOption,
+    console,
+    errors_as_exit_codes,
+    print_json,
+    size,
+)
 from unbroken.cli.progress import showing_progress
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.records import MAIN_LINEAGE
@@ -19,19 +28,40 @@ if TYPE_CHECKING:
 
 def command(  # noqa: PLR0917  (typer reads the signature)
     directory: DirArgument,
-    keep: Annotated[int | None, typer.Option(metavar="N", help="Keep the newest N checkpoints.", show_default=False)] = None,
+    keep: Annotated[
+        int | None,
+        typer.Option(metavar="N", help="Keep the newest N checkpoints.", show_default=False),
+    ] = None,
     keep_every: Annotated[
-        str | None, typer.Option(metavar="STEPS", help="Keep the first checkpoint at or after each multiple of STEPS.", show_default=False)
+        str | None,
+        typer.Option(
+            metavar="STEPS",
+            help="Keep the first checkpoint at or after each multiple of STEPS.",
+            show_default=False,
+        ),
     ] = None,
     keep_hours: Annotated[
-        int | None, typer.Option(metavar="H", help="Keep one per hour for the last H hours that have one.", show_default=False)
+        int | None,
+        typer.Option(
+            metavar="H",
+            help="Keep one per hour for the last H hours that have one.",
+            show_default=False,
+        ),
     ] = None,
     keep_best: Annotated[
         str | None,
-        typer.Option(metavar="METRIC", help='Keep the best by a logged metric: val_loss, or "accuracy max 3".', show_default=False),
+        typer.Option(
+            metavar="METRIC",
+            help='Keep the best by a logged metric: val_loss, or "accuracy max 3".',
+            show_default=False,
+        ),
     ] = None,
     orphans: Annotated[
-        bool, typer.Option("--orphans", help="Instead, remove the files of branches that were deleted from runs/ by hand.")
+        bool,
+        typer.Option(
+            "--orphans",
+            help="Instead, remove the files of branches that were deleted from runs/ by hand.",
+        ),
     ] = False,
     dry_run: DryRunOption = False,
     lineage: LineageOption = MAIN_LINEAGE,
@@ -39,24 +69,38 @@ def command(  # noqa: PLR0917  (typer reads the signature)
 ) -> None:
     """Remove old checkpoints and the leftovers of interrupted saves.
 
-    With no rule, uses the rules that the run was last started with. With any rule, --keep defaults to 3.
+    With no rule, uses the rules that the run was last started with. With any rule, --keep defaults
+    to 3.
 
-    Always keeps the newest checkpoint, milestones and data that branches need. Refused while a run or Store is writing.
+    Always keeps the newest checkpoint, milestones and data that branches need. Refused while a run
+    or Store is writing.
     """
     with errors_as_exit_codes(as_json):
         from unbroken.checkpoint.reference import chosen_lineage
 
         directory, lineage = chosen_lineage(directory, lineage)
         if orphans:
-            if lineage != MAIN_LINEAGE or (keep, keep_every, keep_hours, keep_best) != (None, None, None, None):
-                raise ValueError("--orphans takes no rules and no --lineage: it removes files that belong to no lineage")
+            if lineage != MAIN_LINEAGE or (keep, keep_every, keep_hours, keep_best) != (
+                None,
+                None,
+                None,
+                None,
+            ):
+                raise ValueError(
+                    "--orphans takes no rules and no --lineage: it removes files that belong to "
+                    "no lineage"
+                )
             _remove_orphans(directory, dry_run=dry_run, as_json=as_json)
             return
         from unbroken.checkpoint.archive import open_lineage as open_run
 
         with showing_progress("Pruning", as_json):
             made = open_run(directory, lineage).prune(
-                keep=keep, keep_every=keep_every, keep_hours=keep_hours, keep_best=keep_best, dry_run=dry_run
+                keep=keep,
+                keep_every=keep_every,
+                keep_hours=keep_hours,
+                keep_best=keep_best,
+                dry_run=dry_run,
             )
         if as_json:
             print_json(made)
@@ -74,7 +118,10 @@ def _remove_orphans(directory: str, *, dry_run: bool, as_json: bool) -> None:
         print_json(gone)
         return
     would = "would be freed" if dry_run else "freed"
-    console().print(f"{size(gone.freed_bytes)} {would}: {gone.num_files} files that no lineage has written or needs")
+    console().print(
+        f"{size(gone.freed_bytes)} {would}: {gone.num_files} files that no lineage has written or "
+        "needs"
+    )
 
 
 def _hint(directory: str) -> None:
@@ -88,10 +135,17 @@ def _hint(directory: str) -> None:
 
 def _print(made: Pruning) -> None:
     table = Table("step", "generation", "size", "", "why", box=None)
-    rows = [(one, "kept") for one in made.stays] + [(one, "would be removed" if made.dry_run else "removed") for one in made.goes]
+    rows = [(one, "kept") for one in made.stays] + [
+        (one, "would be removed" if made.dry_run else "removed") for one in made.goes
+    ]
     for one, fate in sorted(rows, key=lambda row: (row[0].step, row[0].generation)):
-        table.add_row(str(one.step), str(one.generation), size(one.size_bytes), fate, "; ".join(one.reasons))
+        table.add_row(
+            str(one.step), str(one.generation), size(one.size_bytes), fate, "; ".join(one.reasons)
+        )
     console().print(table)
     console().print(f"kept: {made.rules}")
     would = "would be freed" if made.dry_run else "freed"
-    console().print(f"{size(made.freed_bytes)} {would}: {made.num_files} files, {made.num_leftovers} of them left by interrupted saves")
+    console().print(
+        f"{size(made.freed_bytes)} {would}: {made.num_files} files, {made.num_leftovers} of them "
+        "left by interrupted saves"
+    )

@@ -24,7 +24,13 @@ from unbroken.core.records import MAIN_LINEAGE
 def command(
     directory: DirArgument,
     source: Annotated[
-        str, typer.Option("--from", metavar="URL", help="A copy of the run: s3://bucket/run or a folder.", show_default=False)
+        str,
+        typer.Option(
+            "--from",
+            metavar="URL",
+            help="A copy of the run: s3://bucket/run or a folder.",
+            show_default=False,
+        ),
     ],
     dry_run: DryRunOption = False,
     lineage: LineageOption = MAIN_LINEAGE,
@@ -46,12 +52,19 @@ def command(
         else:
             done = "would be repaired" if dry_run else "repaired"
             for fault in report.faults:
-                verdict = styled("cannot be repaired", "red", f": {fault.why}") if fault.why else styled(done, "green")
+                verdict = (
+                    styled("cannot be repaired", "red", f": {fault.why}")
+                    if fault.why
+                    else styled(done, "green")
+                )
                 console().print(f"{fault.path}: {fault.reason}:", verdict)
             named = {fault.path for fault in report.faults}
             for path, reason in report.bad:
                 if path not in named:
                     console().print(f"{path}: {reason}:", styled("cannot be repaired", "red"))
             verdict = styled("all good", "green") if report.ok else styled("damaged", "red")
-            console().print(verdict + f": {len(report.faults)} objects were bad, {size(report.written_bytes)} written")
+            console().print(
+                verdict
+                + f": {len(report.faults)} objects were bad, {size(report.written_bytes)} written"
+            )
     raise typer.Exit(0 if report.ok else 1)

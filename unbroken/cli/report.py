@@ -9,7 +9,16 @@ import typer
 from msgspec.structs import asdict
 
 from unbroken.cli import planning
-from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, say, styled
+from unbroken.cli.output import (
+    DirArgument,
+    JsonOption,
+    LineageOption,
+    console,
+    errors_as_exit_codes,
+    print_json,
+    say,
+    styled,
+)
 from unbroken.cli.progress import showing_progress
 from unbroken.core.records import MAIN_LINEAGE
 
@@ -17,7 +26,10 @@ from unbroken.core.records import MAIN_LINEAGE
 def command(
     directory: DirArgument,
     *,
-    html: Annotated[Path | None, typer.Option(metavar="FILE", help="Also write a page with the loss curve and a timeline.")] = None,
+    html: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Also write a page with the loss curve and a timeline."),
+    ] = None,
     price: planning.PriceOption = None,
     budget: planning.BudgetOption = None,
     total_steps: planning.TotalStepsOption = None,
@@ -49,12 +61,18 @@ def command(
             html.write_text(report_page(directory, history), encoding="utf-8")
             say(f"wrote {html}")
         if as_json:
-            print_json({name: value for name, value in asdict(ledger).items() if name != "timeline"} | {"cost": cost})
+            print_json(
+                {name: value for name, value in asdict(ledger).items() if name != "timeline"}
+                | {"cost": cost}
+            )
             return
         console().print(styled(ledger.summary(), "bold"))
         if ledger.finished is False:
             where = f" at step {ledger.step:,}" if ledger.step else ""
-            console().print(f"The run is unfinished{where}. An interruption is counted once the run has resumed from it.")
+            console().print(
+                f"The run is unfinished{where}. An interruption is counted once the run has "
+                "resumed from it."
+            )
         if ledger.gave_up is not None:
             console().print(styled(ledger.gave_up.text, "bold red", f" {ledger.gave_up.remedy}"))
         planning.print_rows(summaries.cause_rows(ledger, cost))

@@ -1,4 +1,6 @@
-"""`unbroken run`: start a training script like torchrun does, and start it again when a worker dies."""
+"""`unbroken run`: start a training script like torchrun does, and start it again when a worker
+dies.
+"""
 
 from __future__ import annotations
 
@@ -24,18 +26,22 @@ PASS_EVERYTHING_ON = {"ignore_unknown_options": True, "allow_interspersed_args":
 
 
 NOTHING_ATTACHED = (
-    "WARNING: the job has opened no run, so it had no snapshots. --attach needs a supported trainer, or --loops for a plain loop, and "
-    "a command that keeps PYTHONPATH when it sets it (PYTHONPATH=src:$PYTHONPATH). See docs/attach.md"
+    "WARNING: the job has opened no run, so it had no snapshots. --attach needs a supported "
+    "trainer, or --loops for a plain loop, and a command that keeps PYTHONPATH when it sets it "
+    "(PYTHONPATH=src:$PYTHONPATH). See docs/attach.md"
 )
 
 
 def command(
-    args: Annotated[list[str] | None, typer.Argument(metavar="[torchrun flags] script [args]", show_default=False)] = None,
+    args: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[torchrun flags] script [args]", show_default=False),
+    ] = None,
 ) -> None:
     """Start a training script like torchrun does, and start it again when a worker dies.
 
-    Takes all of torchrun's flags (`unbroken run --help` lists them) and `--json`, before the script.
-    `--attach DIR -- COMMAND` protects an unchanged command that is built on a trainer.
+    Takes all of torchrun's flags (`unbroken run --help` lists them) and `--json`, before the
+    script. `--attach DIR -- COMMAND` protects an unchanged command that is built on a trainer.
     """
     with errors_as_exit_codes(as_json="--json" in (args or [])):
         from unbroken.cluster import start
@@ -46,34 +52,53 @@ def command(
         outcome, wants_json = start(args or [], say_on_own_line)
     if outcome.restarts:
         say_on_own_line(_summary(outcome))
-    if attachment_in_force() and outcome.directory is None and not (outcome.exit_code or outcome.end_signal or outcome.is_spare):
+    if (
+        attachment_in_force()
+        and outcome.directory is None
+        and not (outcome.exit_code or outcome.end_signal or outcome.is_spare)
+    ):
         say_on_own_line(NOTHING_ATTACHED)
     if wants_json:
         print_json(outcome)
     if outcome.gave_up is not None and outcome.gave_up.cause is not None:
         say_on_own_line(f"{outcome.gave_up.cause.text} {outcome.gave_up.remedy}")
     if outcome.exit_code and outcome.failures and outcome.failures[-1].message:
-        say_on_own_line(f"the full error of rank {outcome.failures[-1].rank}:\n{outcome.failures[-1].message}")
+        say_on_own_line(
+            f"the full error of rank {outcome.failures[-1].rank}:\n{outcome.failures[-1].message}"
+        )
     if outcome.exit_code or outcome.end_signal:
-        say_on_own_line(outcome.reason + (f" (logs: {outcome.log_dir})" if outcome.exit_code and outcome.log_dir else ""))
+        say_on_own_line(
+            outcome.reason
+            + (f" (logs: {outcome.log_dir})" if outcome.exit_code and outcome.log_dir else "")
+        )
     if outcome.unprotected is not None:
         say_on_own_line(f"WARNING: {outcome.unprotected}")
-    gc.freeze()  # nothing here waits for a destructor, and to take torch apart object by object costs a second of the grace
+    # Nothing here waits for a destructor, and to take torch apart object by object costs a second
+    # of the grace.
+    gc.freeze()
     raise typer.Exit(outcome.exit_code)
 
 
 def _summary(outcome: Outcome) -> str:
-    """Describe this launch's failures and lost time. The journal is not read after a signal, when the job must end quickly."""
+    """Describe this launch's failures and lost time.
+
+    The journal is not read after a signal, when the job must end quickly.
+    """
     from unbroken.planner.launches import FOLDER
     from unbroken.planner.ledger import read_ledger
 
-    restarts = f"{outcome.restarts} restart{'s' * (outcome.restarts != 1)} in {duration(outcome.seconds)}"
+    restarts = (
+        f"{outcome.restarts} restart{'s' * (outcome.restarts != 1)} in {duration(outcome.seconds)}"
+    )
     if outcome.directory is None:
         if outcome.log_dir is not None and Path(outcome.log_dir, FOLDER).is_dir():
             return f"{restarts}; see `unbroken report {outcome.log_dir}`"
         return f"{restarts}; pass --log-dir DIR to see the lost time with `unbroken report DIR`"
     if not outcome.end_signal and not outcome.exit_code:
-        with contextlib.suppress(UnbrokenError, OSError, ValueError), opened(outcome.directory) as repository:
+        with (
+            contextlib.suppress(UnbrokenError, OSError, ValueError),
+            opened(outcome.directory) as repository,
+        ):
             ledger = read_ledger(repository, since_s=unix_time(SystemClock()) - outcome.seconds)
             return f"{ledger.summary()}; see `unbroken report {outcome.directory}`"
     return f"{restarts}; see `unbroken report {outcome.directory}`"

@@ -7,7 +7,16 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.table import Table
 
-from unbroken.cli.output import DirArgument, JsonOption, LineageOption, StepOption, console, errors_as_exit_codes, print_json, size
+from unbroken.cli.output import (
+    DirArgument,
+    JsonOption,
+    LineageOption,
+    StepOption,
+    console,
+    errors_as_exit_codes,
+    print_json,
+    size,
+)
 from unbroken.core.errors import NoCheckpoint
 from unbroken.core.records import MAIN_LINEAGE
 
@@ -25,8 +34,12 @@ DATA_GRADES = {
 def command(
     directory: DirArgument,
     *,
-    variables: Annotated[bool, typer.Option("--variables", help="List every variable of the checkpoint.")] = False,
-    clock: Annotated[bool, typer.Option("--clock", help="Show each rank's generation and step.")] = False,
+    variables: Annotated[
+        bool, typer.Option("--variables", help="List every variable of the checkpoint.")
+    ] = False,
+    clock: Annotated[
+        bool, typer.Option("--clock", help="Show each rank's generation and step.")
+    ] = False,
     step: StepOption = None,
     lineage: LineageOption = MAIN_LINEAGE,
     as_json: JsonOption = False,
@@ -42,7 +55,9 @@ def command(
         place = chosen(directory, lineage, step)
         archive = open_run(place.directory, place.lineage)
         if clock and (variables or place.step is not None):
-            raise ValueError("--clock shows the run as it is now: give it without a step and without --variables")
+            raise ValueError(
+                "--clock shows the run as it is now: give it without a step and without --variables"
+            )
         if clock:
             _show_clock(place, as_json)
         elif variables:
@@ -95,12 +110,25 @@ def _show_overview(archive: Archive, place: Place, as_json: bool) -> None:
     step = place.step
     checkpoints = archive.steps()
     newest = checkpoints[-1] if checkpoints else None
-    one = newest if step is None else next((found for found in checkpoints if found.step == step), None)
+    one = (
+        newest
+        if step is None
+        else next((found for found in checkpoints if found.step == step), None)
+    )
     if one is None and step is not None:
         where = f"{place.directory}, lineage {place.lineage}"
-        raise NoCheckpoint(f"{where}: no checkpoint of step {step}: `unbroken ls {place.directory}` lists the available steps")
+        raise NoCheckpoint(
+            f"{where}: no checkpoint of step {step}: `unbroken ls {place.directory}` lists the "
+            "available steps"
+        )
     if as_json:
-        print_json({"facts": archive.facts, "num_checkpoints": len(checkpoints), "newest" if step is None else "checkpoint": one})
+        print_json(
+            {
+                "facts": archive.facts,
+                "num_checkpoints": len(checkpoints),
+                "newest" if step is None else "checkpoint": one,
+            }
+        )
         return
     table = Table(box=None, show_header=False)
     table.add_row("run", archive.facts.run_id)
@@ -109,13 +137,19 @@ def _show_overview(archive: Archive, place: Place, as_json: bool) -> None:
         if name == "grade":  # a property of the data loader; only `certify` grades the run
             table.add_row("data resumes", DATA_GRADES.get(str(value), str(value)))
         elif isinstance(value, dict):
-            table.add_row(name, ", ".join(f"{key}={item}" for key, item in value.items() if item is not None))
+            table.add_row(
+                name, ", ".join(f"{key}={item}" for key, item in value.items() if item is not None)
+            )
         else:
             table.add_row(name, str(value))
     table.add_row("checkpoints", str(len(checkpoints)))
     if one is not None:
         name = "newest" if step is None else "checkpoint"
-        table.add_row(name, f"step {one.step}, generation {one.generation}, {size(one.size_bytes)}, {one.kind}, root {one.root}")
+        table.add_row(
+            name,
+            f"step {one.step}, generation {one.generation}, {size(one.size_bytes)}, {one.kind}, "
+            f"root {one.root}",
+        )
         if one.loss is not None:
             table.add_row("quantisation error", in_words(one.loss))
             table.add_row("exact root", one.loss.exact_root)

@@ -30,16 +30,40 @@ def command(
     params: planning.ParamsOption = None,
     days: planning.DaysOption = None,
     preset: planning.PresetOption = "meta-rsc1",
-    policy: Annotated[str | None, typer.Option(metavar="NAME", help="full, incremental, barrier (default), async or shadow.")] = None,
-    spares: Annotated[str | None, typer.Option(metavar="N", help="Spare nodes. Default: enough for 99% of the time.")] = None,
-    seed: Annotated[int, typer.Option(min=0, metavar="N", help="Equal seeds give equal results.")] = 0,
-    replications: Annotated[int, typer.Option(metavar="N", help="Independent runs to average.")] = 20,
-    trace: Annotated[str | None, typer.Option(metavar="FILE", help="Replay faults: CSV, Slurm events, InfiniteHBD or spot.")] = None,
-    trace_nodes: Annotated[int | None, typer.Option(min=1, max=1 << 20, metavar="N", help="Nodes of the traced cluster.")] = None,
+    policy: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="full, incremental, barrier (default), async or shadow."),
+    ] = None,
+    spares: Annotated[
+        str | None,
+        typer.Option(metavar="N", help="Spare nodes. Default: enough for 99% of the time."),
+    ] = None,
+    seed: Annotated[
+        int, typer.Option(min=0, metavar="N", help="Equal seeds give equal results.")
+    ] = 0,
+    replications: Annotated[
+        int, typer.Option(metavar="N", help="Independent runs to average.")
+    ] = 20,
+    trace: Annotated[
+        str | None,
+        typer.Option(metavar="FILE", help="Replay faults: CSV, Slurm events, InfiniteHBD or spot."),
+    ] = None,
+    trace_nodes: Annotated[
+        int | None,
+        typer.Option(min=1, max=1 << 20, metavar="N", help="Nodes of the traced cluster."),
+    ] = None,
     run: planning.FromOption = None,
     settings: planning.SetOption = None,
-    sweep: Annotated[str | None, typer.Option(metavar="NAME=A,B,...", help="Compare the policies at these values of an input.")] = None,
-    html: Annotated[Path | None, typer.Option(metavar="FILE", help="Where --sweep writes its plot. Default: sweep.html.")] = None,
+    sweep: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME=A,B,...", help="Compare the policies at these values of an input."
+        ),
+    ] = None,
+    html: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Where --sweep writes its plot. Default: sweep.html."),
+    ] = None,
     explain: planning.ExplainOption = False,
     as_json: JsonOption = False,
 ) -> None:
@@ -51,7 +75,9 @@ def command(
         from unbroken.planner.traces import read_trace
 
         if html is not None and sweep is None:
-            raise ValueError("--html plots a sweep: also pass one, such as --sweep gpus=1024,16384,131072")
+            raise ValueError(
+                "--html plots a sweep: also pass one, such as --sweep gpus=1024,16384,131072"
+            )
         given = planning.given_inputs(settings, gpus=gpus, params=params, days=days, spares=spares)
         recorded = None
         summary = None
@@ -60,15 +86,27 @@ def command(
             recorded = read_trace(trace, trace_nodes)
             summary = summarize(recorded)
             size = recorded.nodes * given.get("gpus_per_node", 8)
-            traced = {"gpus": size, "days": recorded.span_s / DAY_S, "failure_rate": summary.rate_per_1000_node_days}
+            traced = {
+                "gpus": size,
+                "days": recorded.span_s / DAY_S,
+                "failure_rate": summary.rate_per_1000_node_days,
+            }
             if trace_nodes is None:
-                say(f"assuming that the traced cluster has {recorded.nodes:,} nodes; pass --trace-nodes if it has more")
+                say(
+                    f"assuming that the traced cluster has {recorded.nodes:,} nodes; pass "
+                    "--trace-nodes if it has more"
+                )
             _say_what_is_left_out(summary, recorded.warnings)
         run_one = partial(simulate, seed=seed, replications=replications, trace=recorded)
         if sweep is not None:
             name, values = _sweep_values(sweep)
-            scenarios = {text: planning.scenario_of(given | {name: value}, run, preset, traced) for text, value in values.items()}
-            _sweep(name, scenarios, policy, run_one, html=html or Path("sweep.html"), as_json=as_json)
+            scenarios = {
+                text: planning.scenario_of(given | {name: value}, run, preset, traced)
+                for text, value in values.items()
+            }
+            _sweep(
+                name, scenarios, policy, run_one, html=html or Path("sweep.html"), as_json=as_json
+            )
             return
         scenario = planning.scenario_of(given, run, preset, traced)
         for warning in input_warnings(scenario):
@@ -76,7 +114,11 @@ def command(
         with showing_progress("Simulating", as_json):
             result = run_one(scenario, (policy or "barrier").lower())
         if as_json:
-            print_json(asdict(result) | {"trace": summary} | ({"inputs": scenario.inputs()} if explain else {}))
+            print_json(
+                asdict(result)
+                | {"trace": summary}
+                | ({"inputs": scenario.inputs()} if explain else {})
+            )
             return
         if summary is not None:
             _print_trace(summary)
@@ -89,7 +131,10 @@ def _sweep_values(sweep: str) -> tuple[str, dict[str, float]]:
     name, listed = planning.split_setting("--sweep", sweep)
     texts = [text.strip() for text in listed.split(",")]
     if not 2 <= len(texts) <= MAX_SWEEP_VALUES:
-        raise ValueError(f"--sweep {sweep[:80]!r}: give 2 to {MAX_SWEEP_VALUES} values, such as gpus=1024,16384,131072")
+        raise ValueError(
+            f"--sweep {sweep[:80]!r}: give 2 to {MAX_SWEEP_VALUES} values, such as "
+            "gpus=1024,16384,131072"
+        )
     return name, {text: planning.input_value(name, text) for text in texts}
 
 
@@ -107,12 +152,24 @@ def _sweep(
     from unbroken.web.reports import sweep_page
 
     has_replicas = all(scenario.replicas > 1 for scenario in scenarios.values())
-    policies = [policy.lower()] if policy else [one for one in POLICIES if has_replicas or one not in NEED_REPLICAS]
+    policies = (
+        [policy.lower()]
+        if policy
+        else [one for one in POLICIES if has_replicas or one not in NEED_REPLICAS]
+    )
     with showing_progress("Simulating", as_json):
-        results = {one: [run_one(scenario, one) for scenario in scenarios.values()] for one in policies}
+        results = {
+            one: [run_one(scenario, one) for scenario in scenarios.values()] for one in policies
+        }
     html.write_text(sweep_page(name, list(scenarios), results), encoding="utf-8")
     if as_json:
-        print_json({"input": name, "values": [getattr(scenario, name) for scenario in scenarios.values()], "results": results})
+        print_json(
+            {
+                "input": name,
+                "values": [getattr(scenario, name) for scenario in scenarios.values()],
+                "results": results,
+            }
+        )
     else:
         console().print("Simulated effective training time (ETTR)")
         planning.print_rows(sweep_rows(name, list(scenarios), results))
@@ -121,7 +178,10 @@ def _sweep(
 
 def _say_what_is_left_out(trace: TraceSummary, warnings: list[str]) -> None:
     if trace.planned_outages:
-        say(f"left out planned maintenance: {trace.planned_outages:,} node outages, {trace.planned_node_hours:,.0f} node-hours")
+        say(
+            f"left out planned maintenance: {trace.planned_outages:,} node outages, "
+            f"{trace.planned_node_hours:,.0f} node-hours"
+        )
     for warning in warnings:
         say(f"WARNING: {warning}")
 
@@ -132,17 +192,30 @@ def _print_trace(trace: TraceSummary) -> None:
         f"Trace: {trace.faults:,} faults on {trace.nodes:,} nodes in {trace.days:.4g} days, "
         f"{trace.rate_per_1000_node_days:.2f} per 1,000 node-days\n"
         f"Nodes down at once: mean {trace.down_mean:.1f}, 99th percentile {trace.down_p99}\n"
-        f"Sized on the first half, {fitted.spares} spares cover {fitted.coverage:.1%} of the second half; "
-        f"the binomial rule's {binomial.spares} cover {binomial.coverage:.1%}\n"
+        f"Sized on the first half, {fitted.spares} spares cover {fitted.coverage:.1%} of the "
+        f"second half; the binomial rule's {binomial.spares} cover {binomial.coverage:.1%}\n"
     )
 
 
 def _print_result(result: Simulation) -> None:
     out, (low, high) = console(), result.ci95
-    interval = f" (95% interval {low:.2%} to {high:.2%}, {result.replications} replications)" if result.replications > 1 else ""
-    out.print(styled(f"Simulated effective training time (ETTR) {result.ettr:.2%}", "bold", interval))
-    out.print(f"{result.gpus:,} GPUs and {result.spares:,} spare nodes for {duration(result.wall_s)}: {result.failures:,.1f} failures")
+    interval = (
+        f" (95% interval {low:.2%} to {high:.2%}, {result.replications} replications)"
+        if result.replications > 1
+        else ""
+    )
+    out.print(
+        styled(f"Simulated effective training time (ETTR) {result.ettr:.2%}", "bold", interval)
+    )
+    out.print(
+        f"{result.gpus:,} GPUs and {result.spares:,} spare nodes for {duration(result.wall_s)}: "
+        f"{result.failures:,.1f} failures"
+    )
     out.print(f"Policy {result.policy}, a snapshot every {duration(result.interval_s)}")
     lost = sorted(result.lost_s.items(), key=lambda item: -item[1])
-    rows = [(cause, duration(seconds), f"{seconds / result.wall_s:.2%}") for cause, seconds in lost if seconds]
+    rows = [
+        (cause, duration(seconds), f"{seconds / result.wall_s:.2%}")
+        for cause, seconds in lost
+        if seconds
+    ]
     planning.print_rows([("lost to", "time", "share"), *rows])

@@ -1,4 +1,6 @@
-"""`unbroken replicate` and `unbroken failover`: keep a copy of a run at a second site, and switch to it."""
+"""`unbroken replicate` and `unbroken failover`: keep a copy of a run at a second site, and switch
+to it.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, seconds, size
+from unbroken.cli.output import (
+    DirArgument,
+    JsonOption,
+    LineageOption,
+    console,
+    errors_as_exit_codes,
+    print_json,
+    seconds,
+    size,
+)
 from unbroken.cli.progress import showing_progress
 from unbroken.core import progress
 from unbroken.core.records import MAIN_LINEAGE
@@ -16,28 +27,64 @@ from unbroken.core.records import MAIN_LINEAGE
 if TYPE_CHECKING:
     from unbroken.store.copies.replica import Lag
 
-_Profile = Annotated[str | None, typer.Option(metavar="NAME", help="AWS profile with this site's endpoint_url, region and keys.")]
+_Profile = Annotated[
+    str | None,
+    typer.Option(
+        metavar="NAME", help="AWS profile with this site's endpoint_url, region and keys."
+    ),
+]
 
 
 def replicate(
-    source: Annotated[str, typer.Argument(metavar="SRC", help="Run folder or URL. SRC@NAME selects a branch.", show_default=False)],
-    destination: Annotated[str, typer.Argument(metavar="DST", help="Folder or URL of the copy.", show_default=False)],
+    source: Annotated[
+        str,
+        typer.Argument(
+            metavar="SRC", help="Run folder or URL. SRC@NAME selects a branch.", show_default=False
+        ),
+    ],
+    destination: Annotated[
+        str, typer.Argument(metavar="DST", help="Folder or URL of the copy.", show_default=False)
+    ],
     *,
-    watch: Annotated[bool, typer.Option("--watch", help="Keep copying new checkpoints, and retry after outages.")] = False,
-    follow: Annotated[bool, typer.Option("--follow", hidden=True, help="The same as --watch.")] = False,
-    interval: Annotated[str, typer.Option(metavar="TIME", help="With --watch: time between polls.")] = "2s",
-    keep: Annotated[int | None, typer.Option(metavar="N", min=1, help="Keep only milestones and the newest N checkpoints in DST.")] = None,
-    keep_as: Annotated[str | None, typer.Option(metavar="NAME", help="Fail back: keep DST's diverged history as this branch.")] = None,
-    spool: Annotated[str | None, typer.Option(metavar="DIR", help="Hold each checkpoint in this directory during its upload.")] = None,
-    timeout: Annotated[str, typer.Option(metavar="TIME", help="Time limit for an object store call, with retries.")] = "60s",
+    watch: Annotated[
+        bool, typer.Option("--watch", help="Keep copying new checkpoints, and retry after outages.")
+    ] = False,
+    follow: Annotated[
+        bool, typer.Option("--follow", hidden=True, help="The same as --watch.")
+    ] = False,
+    interval: Annotated[
+        str, typer.Option(metavar="TIME", help="With --watch: time between polls.")
+    ] = "2s",
+    keep: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N", min=1, help="Keep only milestones and the newest N checkpoints in DST."
+        ),
+    ] = None,
+    keep_as: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="Fail back: keep DST's diverged history as this branch."),
+    ] = None,
+    spool: Annotated[
+        str | None,
+        typer.Option(
+            metavar="DIR", help="Hold each checkpoint in this directory during its upload."
+        ),
+    ] = None,
+    timeout: Annotated[
+        str, typer.Option(metavar="TIME", help="Time limit for an object store call, with retries.")
+    ] = "60s",
     src_profile: _Profile = None,
     dst_profile: _Profile = None,
     lineage: LineageOption = MAIN_LINEAGE,
-    as_json: Annotated[bool, typer.Option("--json", help="Print each report as one line of JSON.")] = False,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print each report as one line of JSON.")
+    ] = False,
 ) -> None:
     """Copy a run to a second site and report the lag.
 
-    Copies the newest checkpoint and all milestones while the run trains. Exits with 4 once DST has been promoted.
+    Copies the newest checkpoint and all milestones while the run trains. Exits with 4 once DST has
+    been promoted.
     """
     with errors_as_exit_codes(as_json):
         from unbroken.checkpoint.reference import chosen_lineage
@@ -51,8 +98,13 @@ def replicate(
         source, lineage = chosen_lineage(source, lineage)
         outer, inner = sorted(Path(identity_of(named(url))) for url in (source, destination))
         if src_profile == dst_profile and inner.is_relative_to(outer):
-            raise ValueError(f"SRC {source} and DST {destination} overlap. Choose separate locations.")
-        sites = site_at(source, src_profile, timeout_s), site_at(destination, dst_profile, timeout_s)
+            raise ValueError(
+                f"SRC {source} and DST {destination} overlap. Choose separate locations."
+            )
+        sites = (
+            site_at(source, src_profile, timeout_s),
+            site_at(destination, dst_profile, timeout_s),
+        )
         replica = open_replica(*sites, lineage, keep=keep, keep_as=keep_as, spool=spool)
         previous = None
         with showing_progress("Copying", as_json) as display:
@@ -69,7 +121,11 @@ def replicate(
 
 
 def failover(
-    directory: DirArgument, *, profile: _Profile = None, lineage: LineageOption = MAIN_LINEAGE, as_json: JsonOption = False
+    directory: DirArgument,
+    *,
+    profile: _Profile = None,
+    lineage: LineageOption = MAIN_LINEAGE,
+    as_json: JsonOption = False,
 ) -> None:
     """Promote a copy and fence the old site out of it.
 
@@ -86,12 +142,22 @@ def failover(
             print_json(promotion)
         else:
             saved = f" (saved {promotion.time})" if promotion.time else ""
-            console().print(f"Promoted {directory} at step {promotion.step}{saved}. The old site can no longer commit to it.")
+            console().print(
+                f"Promoted {directory} at step {promotion.step}{saved}. The old site can no "
+                "longer commit to it."
+            )
 
 
 def _describe(lag: Lag) -> str:
-    source, copy = ("has no checkpoint" if step is None else f"at step {step}" for step in (lag.source_step, lag.copy_step))
+    source, copy = (
+        "has no checkpoint" if step is None else f"at step {step}"
+        for step in (lag.source_step, lag.copy_step)
+    )
     text = f"Source {source}, copy {copy}"
     if lag.lag_steps is not None:
-        text += f", lag {lag.lag_steps} steps" + ("" if lag.lag_s is None else f" and {lag.lag_s:.1f} s")
-    return f"{text}, {size(lag.sent_bytes)} sent." + (f" Retrying: {lag.failure}" if lag.failure else "")
+        text += f", lag {lag.lag_steps} steps" + (
+            "" if lag.lag_s is None else f" and {lag.lag_s:.1f} s"
+        )
+    return f"{text}, {size(lag.sent_bytes)} sent." + (
+        f" Retrying: {lag.failure}" if lag.failure else ""
+    )

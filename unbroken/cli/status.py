@@ -14,7 +14,16 @@ import typer
 from msgspec.structs import asdict
 
 from unbroken.cli import planning
-from unbroken.cli.output import DirArgument, JsonOption, LineageOption, console, errors_as_exit_codes, print_json, say, styled
+from unbroken.cli.output import (
+    DirArgument,
+    JsonOption,
+    LineageOption,
+    console,
+    errors_as_exit_codes,
+    print_json,
+    say,
+    styled,
+)
 from unbroken.core.errors import NoCheckpoint
 from unbroken.core.ports import SystemClock, unix_time
 from unbroken.core.records import MAIN_LINEAGE
@@ -33,20 +42,32 @@ COST_INTERVAL_S = 60.0
 
 SPIKES_SHOWN = 5
 
-_STYLES = {"running": "bold green", "recovering": "bold yellow", "stopped": "bold", "finished": "bold green", "dead": "bold red"}
+_STYLES = {
+    "running": "bold green",
+    "recovering": "bold yellow",
+    "stopped": "bold",
+    "finished": "bold green",
+    "dead": "bold red",
+}
 
 
 def command(
     directory: DirArgument,
     *,
-    watch: Annotated[bool, typer.Option("--watch", help="Refresh until Ctrl-C. With --json, print one line each time.")] = False,
+    watch: Annotated[
+        bool,
+        typer.Option(
+            "--watch", help="Refresh until Ctrl-C. With --json, print one line each time."
+        ),
+    ] = False,
     total_steps: planning.TotalStepsOption = None,
     price: planning.PriceOption = None,
     budget: planning.BudgetOption = None,
     lineage: LineageOption = MAIN_LINEAGE,
     as_json: JsonOption = False,
 ) -> None:
-    """Show whether a run is alive, its progress, its nodes' health, what a failure would lose now, and its cost.
+    """Show whether a run is alive, its progress, its nodes' health, what a failure would lose now,
+    and its cost.
 
     For a folder of runs, list them with those that need action first.
     """
@@ -62,11 +83,20 @@ def command(
             per_hour, limit = planning.price_and_budget(price, budget)
             options = Options(lineage=branch, price=per_hour, budget=limit, total_steps=total_steps)
             with contextlib.suppress(KeyboardInterrupt):
-                many_runs.status(many_runs.fleet_of(parent, runs, options), watch=watch, as_json=as_json)
+                many_runs.status(
+                    many_runs.fleet_of(parent, runs, options), watch=watch, as_json=as_json
+                )
             return
         with contextlib.suppress(KeyboardInterrupt):
             if not _show_wait_before_run(parent, watch=watch, as_json=as_json):
-                _show_run(directory, lineage, total_steps, planning.price_and_budget(price, budget), watch=watch, as_json=as_json)
+                _show_run(
+                    directory,
+                    lineage,
+                    total_steps,
+                    planning.price_and_budget(price, budget),
+                    watch=watch,
+                    as_json=as_json,
+                )
 
 
 def _show_wait_before_run(folder: str, *, watch: bool, as_json: bool) -> bool:
@@ -76,9 +106,14 @@ def _show_wait_before_run(folder: str, *, watch: bool, as_json: bool) -> bool:
     from unbroken.store.tiers.choose import tier_at
 
     clock, tier = SystemClock(), tier_at(folder)
-    while (status := status_before_run(tier, unix_time(clock)) or _ask_local_agent(folder, unix_time(clock))) is not None:
+    while (
+        status := status_before_run(tier, unix_time(clock))
+        or _ask_local_agent(folder, unix_time(clock))
+    ) is not None:
         if as_json:
-            print_json(asdict(status) | {"health": None, "outlook": None, "cost": None, "spikes": []})
+            print_json(
+                asdict(status) | {"health": None, "outlook": None, "cost": None, "spikes": []}
+            )
         else:
             _print(status, None, clear=watch)
         if not watch:
@@ -101,7 +136,13 @@ def _ask_local_agent(folder: str, now_s: float) -> Status | None:
 
 
 def _show_run(
-    directory: str, lineage: str, total_steps: int | None, prices: tuple[Money | None, Money | None], *, watch: bool, as_json: bool
+    directory: str,
+    lineage: str,
+    total_steps: int | None,
+    prices: tuple[Money | None, Money | None],
+    *,
+    watch: bool,
+    as_json: bool,
 ) -> None:
     with planning.opened(directory, lineage) as repository:
         from unbroken.health.job.reports import read_health
@@ -112,7 +153,10 @@ def _show_run(
 
         clock, folder = SystemClock(), name_of(repository.tier)
         if is_object(folder) and not repository.tier.list(writer_register(repository.lineage)):
-            say("a copy in a bucket does not show whether the run is alive; give the run folder for that")
+            say(
+                "a copy in a bucket does not show whether the run is alive; give the run folder "
+                "for that"
+            )
         per_hour, limit = prices
         cost, priced_s = None, -math.inf
         while True:
@@ -120,11 +164,18 @@ def _show_run(
             if per_hour is not None and (cost is None or now_s - priced_s >= COST_INTERVAL_S):
                 cost, priced_s = _cost(repository, per_hour, limit, total_steps), now_s
             health = read_health(folder, repository.lineage, now_s)
-            status = read_status(repository, read_lease(folder, repository.lineage), now_s, total_steps)
-            outlook = _outlook(repository, Path(folder), health, now_s) if health is not None else None
+            status = read_status(
+                repository, read_lease(folder, repository.lineage), now_s, total_steps
+            )
+            outlook = (
+                _outlook(repository, Path(folder), health, now_s) if health is not None else None
+            )
             spikes = _recent_spikes(repository, folder)
             if as_json:
-                print_json(asdict(status) | {"health": health, "outlook": outlook, "cost": cost, "spikes": spikes})
+                print_json(
+                    asdict(status)
+                    | {"health": health, "outlook": outlook, "cost": cost, "spikes": spikes}
+                )
             else:
                 _print(status, health, clear=watch)
                 for spike in spikes[-SPIKES_SHOWN:]:
@@ -149,7 +200,9 @@ def _recent_spikes(repository: Repository, folder: str) -> list[SpikeRecord]:
     return recent.spikes if recent is not None and recent.run_id == run_id else []
 
 
-def _outlook(repository: Repository, folder: Path, health: JobHealth, now_s: float) -> Outlook | None:
+def _outlook(
+    repository: Repository, folder: Path, health: JobHealth, now_s: float
+) -> Outlook | None:
     from unbroken.core.order.scaling import BatchScaling
     from unbroken.health.drains import read_roster
     from unbroken.health.job.outlook import outlook
@@ -157,7 +210,9 @@ def _outlook(repository: Repository, folder: Path, health: JobHealth, now_s: flo
     return outlook(health, read_roster(folder, now_s), BatchScaling.of(repository.facts.options))
 
 
-def _cost(repository: Repository, price: Money, budget: Money | None, total_steps: int | None) -> Cost | None:
+def _cost(
+    repository: Repository, price: Money, budget: Money | None, total_steps: int | None
+) -> Cost | None:
     from unbroken.planner.budget import cost_of
     from unbroken.planner.ledger import read_ledger
 
@@ -177,7 +232,9 @@ def _print_cost(cost: Cost) -> None:
 def _print(status: Status, health: JobHealth | None, *, clear: bool) -> None:
     from unbroken.health.job.reports import DATA_REMEDY
 
-    progress = [f"step {status.step:,}" + (f" of {status.total_steps:,}" if status.total_steps else "")]
+    progress = [
+        f"step {status.step:,}" + (f" of {status.total_steps:,}" if status.total_steps else "")
+    ]
     if status.steps_per_s:
         progress.append(f"{duration(1 / status.steps_per_s)} per step")
     if status.eta_s is not None:
@@ -190,54 +247,105 @@ def _print(status: Status, health: JobHealth | None, *, clear: bool) -> None:
     state = "finished" if status.finished else status.state
     out.print(styled(state, _STYLES[state], f": {status.text}"))
     if status.state == "dead" and status.gave_up is None:
-        out.print("Run the same command again to resume, unless the scheduler has requeued the job.")
+        out.print(
+            "Run the same command again to resume, unless the scheduler has requeued the job."
+        )
     if status.state == "running" and health is not None and (wait := health.data_wait()):
         out.print(styled(wait, "bold yellow", f" {DATA_REMEDY}"))
     if status.gave_up is not None:
         out.print(styled(status.gave_up.text, "bold red", f" {status.gave_up.remedy}"))
         if status.gave_up.cause is not None and status.gave_up.cause.message:
             out.print(styled("The whole error:", "bold", f" {status.gave_up.cause.message}"))
-    if status.state == "stopped" and not status.finished and 0 < status.step < (status.total_steps or 0):
+    if (
+        status.state == "stopped"
+        and not status.finished
+        and 0 < status.step < (status.total_steps or 0)
+    ):
         out.print("Training is unfinished. Run the same command again to resume.")
     if status.waiting is not None and status.waiting.remedy:
         out.print(styled(status.waiting.remedy, "bold yellow"))
     for shortage in status.shortages:
         out.print(styled(shortage, "bold yellow"))
     if status.late is not None:
-        out.print(styled(status.late.text, "bold" if status.late.kind == "working" else "bold yellow"))
+        out.print(
+            styled(status.late.text, "bold" if status.late.kind == "working" else "bold yellow")
+        )
     if status.unprotected is not None:
         out.print(styled(str(status.unprotected), "bold red"))
     if status.lag is not None:
         tier = status.nearest_tier
-        out.print(styled(str(status.lag), "bold yellow", "" if tier is None else f". Steps at risk: {tier.at_risk_steps:,}"))
+        out.print(
+            styled(
+                str(status.lag),
+                "bold yellow",
+                "" if tier is None else f". Steps at risk: {tier.at_risk_steps:,}",
+            )
+        )
     for move in status.excluded:
         out.print(styled(move.standing, "bold yellow", f": {move.reason}"))
     out.print(", ".join(progress))
     names = status.node_names or status.hosts
-    out.print(f"ranks: {status.ranks}, nodes: {status.nodes}" + (f" ({', '.join(names)})" if names else ""))
+    out.print(
+        f"ranks: {status.ranks}, nodes: {status.nodes}"
+        + (f" ({', '.join(names)})" if names else "")
+    )
     if status.job:
         out.print(f"job: {status.job}")
     rows = [["tier", "newest step", "steps at risk"]]
     for name, tier in status.tiers.items():
-        rows.append([name, f"{tier.step:,}", f"{tier.at_risk_steps:,}" + (f" ({duration(tier.at_risk_s)})" if tier.at_risk_s else "")])
+        rows.append(
+            [
+                name,
+                f"{tier.step:,}",
+                f"{tier.at_risk_steps:,}"
+                + (f" ({duration(tier.at_risk_s)})" if tier.at_risk_s else ""),
+            ]
+        )
     planning.print_rows(rows)
 
 
 def _print_health(health: JobHealth, now_s: float) -> None:
     out = console()
-    counts = ", ".join(f"{count} {state}" for state, count in Counter(verdict.state for verdict in health.nodes).items())
+    counts = ", ".join(
+        f"{count} {state}"
+        for state, count in Counter(verdict.state for verdict in health.nodes).items()
+    )
     out.print(f"\nnode health: {counts} (checked {duration(max(0, now_s - health.checked_s))} ago)")
     for drain in health.drains:
-        out.print(f"drain of {drain.node}, {duration(max(0, now_s - drain.time_s))} ago: {drain.reason}")
+        out.print(
+            f"drain of {drain.node}, {duration(max(0, now_s - drain.time_s))} ago: {drain.reason}"
+        )
     if health.silent:
         out.print(f"no health report from {', '.join(map(health.silent_name, health.silent))}")
     if health.unchecked:
-        out.print("not checked: " + ", ".join(f"{part} ({count} of {len(health.ranks)} nodes)" for part, count in health.unchecked.items()))
+        out.print(
+            "not checked: "
+            + ", ".join(
+                f"{part} ({count} of {len(health.ranks)} nodes)"
+                for part, count in health.unchecked.items()
+            )
+        )
     if ranks := health.rank_times.values():
-        phases = {phase: median(getattr(times, f"{phase}_s") for times in ranks) for phase in ("compute", "collective", "loader")}
-        out.print("median rank: " + ", ".join(f"{phase} {duration(seconds)}" for phase, seconds in phases.items()))
+        phases = {
+            phase: median(getattr(times, f"{phase}_s") for times in ranks)
+            for phase in ("compute", "collective", "loader")
+        }
+        out.print(
+            "median rank: "
+            + ", ".join(f"{phase} {duration(seconds)}" for phase, seconds in phases.items())
+        )
     rows = [["node", "state", "where", "reason"]]
     for verdict in health.nodes:
-        left = f" ({duration(verdict.probation_until_s - now_s)} left)" if verdict.state == "probation" else ""
-        rows += [[verdict.node, verdict.state + left, finding.device, finding.reason] for finding in verdict.reasons[:3]]
-    planning.print_rows(rows + [["unknown", fault.severity, fault.device, fault.reason] for fault in health.link_faults])
+        left = (
+            f" ({duration(verdict.probation_until_s - now_s)} left)"
+            if verdict.state == "probation"
+            else ""
+        )
+        rows += [
+            [verdict.node, verdict.state + left, finding.device, finding.reason]
+            for finding in verdict.reasons[:3]
+        ]
+    planning.print_rows(
+        rows
+        + [["unknown", fault.severity, fault.device, fault.reason] for fault in health.link_faults]
+    )

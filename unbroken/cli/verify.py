@@ -4,11 +4,22 @@ from __future__ import annotations
 
 import typer
 
-from unbroken.cli.output import DirArgument, JsonOption, LineagesOption, console, errors_as_exit_codes, histories, print_json, styled
+from unbroken.cli.output import (
+    DirArgument,
+    JsonOption,
+    LineagesOption,
+    console,
+    errors_as_exit_codes,
+    histories,
+    print_json,
+    styled,
+)
 from unbroken.cli.progress import showing_progress
 
 
-def command(directory: DirArgument, lineage: LineagesOption = None, as_json: JsonOption = False) -> None:
+def command(
+    directory: DirArgument, lineage: LineagesOption = None, as_json: JsonOption = False
+) -> None:
     """Verify the checksums of all checkpoints.
 
     Reads all their data, including that of branches. Exits with 1 if anything is damaged.
@@ -28,5 +39,8 @@ def command(directory: DirArgument, lineage: LineagesOption = None, as_json: Jso
                 console().print(f"condemned: step {step} of generation {generation}: {reason}")
             verdict = styled("all good", "green") if report.ok else styled("damaged", "red")
             lossy = f" ({report.num_quantised} of them quantised)" if report.num_quantised else ""
-            console().print(verdict + f": {report.num_checkpoints} checkpoints{lossy}, {report.num_chunks} chunks")
+            console().print(
+                verdict
+                + f": {report.num_checkpoints} checkpoints{lossy}, {report.num_chunks} chunks"
+            )
     raise typer.Exit(0 if report.ok else 1)

@@ -1,4 +1,6 @@
-"""Start a node's workers, detect their failure within milliseconds, and decide whether to restart them."""
+"""Start a node's workers, detect their failure within milliseconds, and decide whether to restart
+them.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,10 @@ def start(argv: Sequence[str], say: Callable[[str], None]) -> tuple[Outcome, boo
 
 
 def check(argv: Sequence[str]) -> None:
-    """Validate a command line without starting anything. Raises ValueError, or MissingExtra if torch is not installed."""
+    """Validate a command line without starting anything.
+
+    Raises ValueError, or MissingExtra if torch is not installed.
+    """
     with _importing_torch():
         from unbroken.cluster.flags.command import parse
     with tempfile.TemporaryDirectory() as scratch:  # torchrun's parser makes the folder for logs
@@ -39,7 +44,10 @@ def script_of(argv: Sequence[str]) -> str:
 
 @contextmanager
 def _importing_torch() -> Iterator[None]:
-    """Import torch for the launcher. Its C++ code would print a stack trace for each lost node; workers keep the default level."""
+    """Import torch for the launcher.
+
+    Its C++ code would print a stack trace for each lost node; workers keep the default level.
+    """
     require_torch()
     is_given = "TORCH_CPP_LOG_LEVEL" in os.environ
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")

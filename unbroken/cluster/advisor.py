@@ -1,4 +1,7 @@
-"""The process that makes one steering decision: JSON in, JSON out. Training never waits for it (I17)."""
+"""The process that makes one steering decision: JSON in, JSON out.
+
+Training never waits for it (I17).
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,10 @@ class Request(Struct, frozen=True, kw_only=True):
 
 
 def advise(request: Request) -> Decision:
-    """Add the health risks to the situation, and decide. A rollback reaches no further than the oldest checkpoint."""
+    """Add the health risks to the situation, and decide.
+
+    A rollback reaches no further than the oldest checkpoint.
+    """
     risks = read_risks(request.local_directory, request.lineage, request.situation.now_s)
     decision = decide(replace(request.situation, risks=risks), request.previous)
     if decision.distrusted:
@@ -49,7 +55,9 @@ def read_risks(directory: str, lineage: str, now_s: float) -> tuple[Risk, ...]:
         if verdict.node not in health.links:
             continue
         daily = max(DAILY_RISK[verdict.state], verdict.model_risk or 0)
-        is_corrupt = verdict.state == "failing" and any(one.severity == "failing" and one.is_ecc for one in verdict.reasons)
+        is_corrupt = verdict.state == "failing" and any(
+            one.severity == "failing" and one.is_ecc for one in verdict.reasons
+        )
         if daily > DAILY_RISK["healthy"]:
             risks.append(Risk(verdict.node, daily, verdict.since_s if is_corrupt else None))
     return tuple(risks)
@@ -57,4 +65,6 @@ def read_risks(directory: str, lineage: str, now_s: float) -> tuple[Risk, ...]:
 
 if __name__ == "__main__":
     yield_to_others()
-    sys.stdout.buffer.write(msgspec.json.encode(advise(msgspec.json.decode(sys.stdin.buffer.read(), type=Request))))
+    sys.stdout.buffer.write(
+        msgspec.json.encode(advise(msgspec.json.decode(sys.stdin.buffer.read(), type=Request)))
+    )

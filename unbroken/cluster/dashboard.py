@@ -1,4 +1,7 @@
-"""Run `unbroken dashboard` beside a launcher. It is a separate process that only reads files, so it cannot affect training (I17)."""
+"""Run `unbroken dashboard` beside a launcher.
+
+It is a separate process that only reads files, so it cannot affect training (I17).
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,10 @@ def require_dashboard(host: str) -> None:
 
 
 class DashboardSupervisor:
-    """Keeps a dashboard running while this node has rank 0. Until the script opens a run, it shows `log_dir`, if there is one."""
+    """Keeps a dashboard running while this node has rank 0.
+
+    Until the script opens a run, it shows `log_dir`, if there is one.
+    """
 
     def __init__(self, address: tuple[str, int], links: WorkerLinks, log_dir: str | None) -> None:
         self._address = address
@@ -34,7 +40,9 @@ class DashboardSupervisor:
         self._log_dir = log_dir
         self._closing = threading.Event()
         arguments = "dashboard", self._serve, self._closing, POLL_S, "it stays off"
-        threading.Thread(target=supervise, args=arguments, name="dashboard supervisor", daemon=True).start()
+        threading.Thread(
+            target=supervise, args=arguments, name="dashboard supervisor", daemon=True
+        ).start()
 
     def close(self) -> None:
         """End the dashboard, without waiting for it."""
@@ -43,16 +51,25 @@ class DashboardSupervisor:
     def _target(self) -> tuple[str, str] | None:
         if run := self._links.run:
             return run[:2] if run[2] == 0 else None
-        if self._log_dir and any(Path(self._log_dir, FOLDER).glob(f"*-{current_pid()}.json")):  # only node 0 records its launch
+        # Only node 0 records its launch.
+        if self._log_dir and any(Path(self._log_dir, FOLDER).glob(f"*-{current_pid()}.json")):
             return self._log_dir, MAIN_LINEAGE
         return None
 
     def _serve(self) -> int | None:
-        """Serve until the launcher ends or the target changes. Returns the exit code if the process ends before that."""
+        """Serve until the launcher ends or the target changes.
+
+        Returns the exit code if the process ends before that.
+        """
         if (target := self._target()) is None:
             return None
         (host, port), (directory, lineage) = self._address, target
-        options = [f"--launcher={current_pid()}", f"--host={host}", f"--port={port}", f"--lineage={lineage}"]
+        options = [
+            f"--launcher={current_pid()}",
+            f"--host={host}",
+            f"--port={port}",
+            f"--lineage={lineage}",
+        ]
         with start_sidecar("unbroken", "dashboard", *options, "--", directory) as process:
             while not self._closing.wait(POLL_S) and self._target() == target:
                 if process.poll() is not None:

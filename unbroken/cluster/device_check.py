@@ -24,18 +24,25 @@ def usable_accelerator() -> str | None:
     """Return the type of this node's accelerators, or None if it has none.
 
     Raises:
-        RuntimeError: It has some, but their runtime does not start. torch alone would then fall back to the CPU.
+        RuntimeError: It has some, but their runtime does not start. torch alone would then fall
+            back to the CPU.
     """
     if (available := current_accelerator(check_available=True)) is not None:
         return available.type
     built = current_accelerator()
     if built is not None and (evidence := _evidence_of(built.type)):
-        raise RuntimeError(f"{built.type} does not start, although {evidence}. Check the driver, and that it supports this build of torch")
+        raise RuntimeError(
+            f"{built.type} does not start, although {evidence}. Check the driver, and that it "
+            "supports this build of torch"
+        )
     return None
 
 
 def _evidence_of(kind: str) -> str:
-    """Return why this node should have a usable device of a kind, or "". A variable that hides all devices asks for the CPU."""
+    """Return why this node should have a usable device of a kind, or "".
+
+    A variable that hides all devices asks for the CPU.
+    """
     variables = whole_environment()
     if lists := [name for name in VARIABLES if VARIABLES[name] == kind and name in variables]:
         return f"{lists[0]} lists devices" if all(listed(variables[name]) for name in lists) else ""
@@ -46,7 +53,10 @@ def _evidence_of(kind: str) -> str:
 
 
 def own_device(local_rank: int) -> torch.device:
-    """Select and return the device that a worker with this local rank uses by convention. Raises RuntimeError if it does not start."""
+    """Select and return the device that a worker with this local rank uses by convention.
+
+    Raises RuntimeError if it does not start.
+    """
     kind = usable_accelerator()
     if kind is None:
         return torch.device("cpu")
@@ -59,11 +69,15 @@ def check_own_device(node: str, rank: int, local_rank: int) -> DeviceResult:
     try:
         device = own_device(local_rank)
     except RuntimeError as error:
-        return DeviceResult(node, rank, f"{current_accelerator()}:{local_rank}", error=describe(error))
+        return DeviceResult(
+            node, rank, f"{current_accelerator()}:{local_rank}", error=describe(error)
+        )
     return check_device(node, rank, device)
 
 
-def check_device(node: str, rank: int, device: torch.device, *, is_quick: bool = False) -> DeviceResult:
+def check_device(
+    node: str, rank: int, device: torch.device, *, is_quick: bool = False
+) -> DeviceResult:
     """Run a matrix product and a memory test. An error of the device is a result too."""
     result, is_cpu = DeviceResult(node, rank, str(device)), device.type == "cpu"
     try:
@@ -81,13 +95,19 @@ def _check_memory(device: torch.device, size_bytes: int) -> None:
 
 
 def _check_product(device: torch.device, size: int) -> float:
-    """Return the best rate. Products of small integers are exact in any order, so the row sums can be verified on the host."""
-    left, right = torch.randint(-4, 5, (2, size, size), generator=torch.Generator().manual_seed(0), dtype=torch.float32)
+    """Return the best rate.
+
+    Products of small integers are exact in any order, so the row sums can be verified on the host.
+    """
+    left, right = torch.randint(
+        -4, 5, (2, size, size), generator=torch.Generator().manual_seed(0), dtype=torch.float32
+    )
     expected = left.double() @ right.double().sum(1)
     left = left.to(device)
     right = right.to(device)
     seconds = []
-    clock = time.thread_time if device.type == "cpu" else time.monotonic  # CPU time does not depend on other processes
+    # CPU time does not depend on other processes.
+    clock = time.thread_time if device.type == "cpu" else time.monotonic
     for _ in range(REPEATS):
         began_s = clock()
         sums = torch.matmul(left, right).sum(1).cpu()

@@ -16,7 +16,13 @@ from types import ModuleType
 import msgspec
 from msgspec import structs
 
-from unbroken.core.attachment import ATTACHMENT, LOCAL_RANK, Attachment, attachment_in_force, remove_bootstrap
+from unbroken.core.attachment import (
+    ATTACHMENT,
+    LOCAL_RANK,
+    Attachment,
+    attachment_in_force,
+    remove_bootstrap,
+)
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.log import logger
 from unbroken.core.patches import Patch
@@ -38,7 +44,9 @@ def patch_torchrun(module: ModuleType) -> None:
         rank_argument = [] if module.get_use_env(args) else [f"--local-rank={LOCAL_RANK}"]
         flags = flags_of(module.get_args_parser(), args)
         flags.pop("run_path", None)  # it only saves a process
-        _launch(attachment, flags, [args.training_script, *rank_argument, *args.training_script_args])
+        _launch(
+            attachment, flags, [args.training_script, *rank_argument, *args.training_script_args]
+        )
 
     Patch(module, run=attached_run)
 
@@ -53,20 +61,33 @@ def patch_deepspeed(module: ModuleType) -> None:
             main()
             return
         args = module.parse_args()
-        nodes: list[list[int]] = list(json.loads(base64.urlsafe_b64decode(args.world_info)).values())
+        nodes: list[list[int]] = list(
+            json.loads(base64.urlsafe_b64decode(args.world_info)).values()
+        )
         devices = nodes[args.node_rank]
         module.get_accelerator().set_visible_devices_envs(os.environ, devices)
-        os.environ.update(LOCAL_SIZE=str(len(devices)), CROSS_RANK=str(args.node_rank), CROSS_SIZE=str(len(nodes)))
+        os.environ.update(
+            LOCAL_SIZE=str(len(devices)), CROSS_RANK=str(args.node_rank), CROSS_SIZE=str(len(nodes))
+        )
         if args.bind_cores_to_rank:
-            logger.warning("WARNING: --bind_cores_to_rank is ignored. Pass --numa-binding to `unbroken run` instead.")
+            logger.warning(
+                "WARNING: --bind_cores_to_rank is ignored. Pass --numa-binding to `unbroken run` "
+                "instead."
+            )
         rank_argument = [] if args.no_local_rank else [f"--local_rank={LOCAL_RANK}"]
-        _launch(attachment, _deepspeed_flags(args, nodes), [args.training_script, *rank_argument, *args.training_script_args])
+        _launch(
+            attachment,
+            _deepspeed_flags(args, nodes),
+            [args.training_script, *rank_argument, *args.training_script_args],
+        )
 
     Patch(module, main=attached_main)
 
 
 def patch_deepspeed_runner(module: ModuleType) -> None:
-    """Make the `deepspeed` command pass our settings to the other nodes, as it does with PYTHONPATH."""
+    """Make the `deepspeed` command pass our settings to the other nodes, as it does with
+    PYTHONPATH.
+    """
     from unbroken.core.settings import PREFIX
 
     Patch(module, EXPORT_ENVS=[*module.EXPORT_ENVS, PREFIX])
@@ -75,7 +96,12 @@ def patch_deepspeed_runner(module: ModuleType) -> None:
 def _deepspeed_flags(args: Namespace, nodes: Sequence[Sequence[int]]) -> dict[str, str]:
     values = {"nproc_per_node": len(nodes[args.node_rank])}
     if len(nodes) > 1:
-        values |= {"nnodes": len(nodes), "node_rank": args.node_rank, "master_addr": args.master_addr, "master_port": args.master_port}
+        values |= {
+            "nnodes": len(nodes),
+            "node_rank": args.node_rank,
+            "master_addr": args.master_addr,
+            "master_port": args.master_port,
+        }
     if args.enable_each_rank_log != "None":
         values |= {"log_dir": args.enable_each_rank_log, "redirects": 3}
     switches = {name: f"--{name}" for name in ("module", "no_python") if getattr(args, name)}
@@ -83,18 +109,27 @@ def _deepspeed_flags(args: Namespace, nodes: Sequence[Sequence[int]]) -> dict[st
 
 
 def _attachment() -> Attachment | None:
-    """Return the attachment if a launcher in this thread is to be replaced. One that a rank starts is the script's own business."""
+    """Return the attachment if a launcher in this thread is to be replaced.
+
+    One that a rank starts is the script's own business.
+    """
     attachment = attachment_in_force()
     if attachment is None or attachment.is_rank:
         return None
     if threading.current_thread() is not threading.main_thread():
-        logger.warning("WARNING: a launcher outside the main thread cannot be replaced. A failure restarts the whole command.")
+        logger.warning(
+            "WARNING: a launcher outside the main thread cannot be replaced. A failure restarts "
+            "the whole command."
+        )
         return None
     return attachment
 
 
 def _launch(attachment: Attachment, flags: dict[str, str], program: Sequence[str]) -> None:
-    """Run the job. Like the launchers that it replaces, this returns only if the job has finished."""
+    """Run the job.
+
+    Like the launchers that it replaces, this returns only if the job has finished.
+    """
     from unbroken.cluster.flags.attach import combined
     from unbroken.cluster.launch import Outcome, launch
     from unbroken.cluster.launcher.task_vote import process_state
@@ -102,14 +137,22 @@ def _launch(attachment: Attachment, flags: dict[str, str], program: Sequence[str
     restore = process_state()
     num_trained = join(attachment, Joined("launcher"))
     remove_bootstrap()
-    os.environ[ATTACHMENT] = structs.replace(attachment, is_rank=True, trainings_before=num_trained).encoded()
+    os.environ[ATTACHMENT] = structs.replace(
+        attachment, is_rank=True, trainings_before=num_trained
+    ).encoded()
     try:
-        outcome, _ = launch([*combined(flags, attachment.flags, attachment.slurm_nodes), "--", *program], logger.info)
+        outcome, _ = launch(
+            [*combined(flags, attachment.flags, attachment.slurm_nodes), "--", *program],
+            logger.info,
+        )
     except (UnbrokenError, ValueError) as error:
         code = error.exit_code if isinstance(error, UnbrokenError) else 2
         outcome = Outcome(exit_code=code, reason=f"{type(error).__name__}: {error}")
     except SystemExit as end:  # the launcher of another Slurm task has run this node's workers
-        outcome = Outcome(exit_code=int(end.code or 0), reason="the launcher of this node's first Slurm task has ended")
+        outcome = Outcome(
+            exit_code=int(end.code or 0),
+            reason="the launcher of this node's first Slurm task has ended",
+        )
     finally:
         signal.set_wakeup_fd(-1)
         restore()
@@ -118,5 +161,6 @@ def _launch(attachment: Attachment, flags: dict[str, str], program: Sequence[str
         return
     if not is_reported:
         logger.warning(outcome.reason)
-    # After a stop, the command must not go on as if the training had finished. The supervisor exits with the outcome's own code.
+    # After a stop, the command must not go on as if the training had finished. The supervisor exits
+    # with the outcome's own code.
     sys.exit(outcome.exit_code or 128 + signal.Signals[str(outcome.end_signal)])

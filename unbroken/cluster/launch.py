@@ -1,4 +1,6 @@
-"""Run a parsed `unbroken run` command: start this node's launcher and its helper processes, and report how the job ended."""
+"""Run a parsed `unbroken run` command: start this node's launcher and its helper processes, and
+report how the job ended.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,13 @@ from unbroken.cluster.launcher.node_tester import NodeTester
 from unbroken.cluster.launcher.progress import ProgressMonitor
 from unbroken.cluster.launcher.signals import ALWAYS, Interrupted, SignalInbox, named
 from unbroken.cluster.launcher.surroundings import Surroundings
-from unbroken.cluster.launcher.task_vote import OneJob, TaskOfItsOwn, TaskVote, process_state, voting
+from unbroken.cluster.launcher.task_vote import (
+    OneJob,
+    TaskOfItsOwn,
+    TaskVote,
+    process_state,
+    voting,
+)
 from unbroken.cluster.leader.endpoint import reports_unfinished
 from unbroken.cluster.leader.job_state import JobState
 from unbroken.cluster.leader.meeting import ElasticRendezvous, JobOfOne, Meeting
@@ -60,17 +68,27 @@ from unbroken.worker.attach.plugins import export_plugins
 from unbroken.worker.link import LAUNCH_FILE, REPLACED_VARIABLE, Launching, tell
 
 FAILURES_FILE = "failures.json"
-"""The list of failures in the log folder. It is written even if the workers' output is not kept there."""
+"""The list of failures in the log folder.
 
-STANDBY_COST = "each hot standby takes one more copy of the model and the optimizer state, on a worker's device"
+It is written even if the workers' output is not kept there.
+"""
+
+STANDBY_COST = (
+    "each hot standby takes one more copy of the model and the optimizer state, on a worker's "
+    "device"
+)
 
 
 class Outcome(Struct, frozen=True, kw_only=True):
-    """How a launch ended. `exit_code` is the launcher's, `worker_exit_codes` those of the workers that failed last, by global rank.
+    """How a launch ended.
 
-    `log_dir` is where the workers' output and error files and the list of failures are, or None if nothing failed. `end_signal` is
-    the signal that stopped the job, and `committed` the newest committed step then, if known. `evicted` lists the parts left out.
-    `is_spare` means that this node had no ranks at the end.
+    `exit_code` is the launcher's, `worker_exit_codes` those of the workers that failed last, by
+    global rank.
+
+    `log_dir` is where the workers' output and error files and the list of failures are, or None if
+    nothing failed. `end_signal` is the signal that stopped the job, and `committed` the newest
+    committed step then, if known. `evicted` lists the parts left out. `is_spare` means that this
+    node had no ranks at the end.
     """
 
     exit_code: int
@@ -90,7 +108,10 @@ class Outcome(Struct, frozen=True, kw_only=True):
 
 
 def launch(argv: Sequence[str], say: Callable[[str], None]) -> tuple[Outcome, bool]:
-    """Run a command line to its end. Returns the outcome, and whether JSON was asked for. Takes over the process's signals."""
+    """Run a command line to its end.
+
+    Returns the outcome, and whether JSON was asked for. Takes over the process's signals.
+    """
     ignore_write_errors("stderr")
     quieten_native_log()
     restore = process_state()
@@ -103,7 +124,9 @@ def launch(argv: Sequence[str], say: Callable[[str], None]) -> tuple[Outcome, bo
 
 
 def _unless_unfinished(outcome: Outcome) -> Outcome:
-    """Turn a success into a failure if the command has not opened the unfinished run that an earlier launch left in its folder (I25)."""
+    """Turn a success into a failure if the command has not opened the unfinished run that an
+    earlier launch left in its folder (I25).
+    """
     attachment = attachment_in_force()
     if attachment is None or attachment.supervisor != os.getpid() or trial_in_force() is not None:
         return outcome
@@ -116,10 +139,16 @@ def _unless_unfinished(outcome: Outcome) -> Outcome:
         return outcome
     if is_finished(events):
         return outcome
-    return structs.replace(outcome, exit_code=Refused.exit_code, reason=f"the run in {attachment.directory} was not opened. {NOT_REOPENED}")
+    return structs.replace(
+        outcome,
+        exit_code=Refused.exit_code,
+        reason=f"the run in {attachment.directory} was not opened. {NOT_REOPENED}",
+    )
 
 
-def _launch(argv: Sequence[str], say: Callable[[str], None], *, is_one_job: bool) -> tuple[Outcome, bool]:
+def _launch(
+    argv: Sequence[str], say: Callable[[str], None], *, is_one_job: bool
+) -> tuple[Outcome, bool]:
     scratch = tempfile.mkdtemp(prefix=SCRATCH_PREFIX)
     keep, started_s = False, SystemClock().monotonic()
     try:
@@ -132,21 +161,43 @@ def _launch(argv: Sequence[str], say: Callable[[str], None], *, is_one_job: bool
         if not tasks.is_launcher:
             raise SystemExit(tasks.wait(named(command.end_signals) | set(ALWAYS), SystemClock()))
         tasks.gather()
-        links = WorkerLinks(os.path.join(scratch, "launch"), keeps_survivors=_keeps_survivors(command, say))
+        links = WorkerLinks(
+            os.path.join(scratch, "launch"), keeps_survivors=_keeps_survivors(command, say)
+        )
         links.launch.replaces_signalled = command.replaces_signalled
         _report_to_supervisor(command, links)
         try:
-            with contextlib.closing(links), voting(command.slurm_step, argv, links, command.endpoint.rules.timeouts, say) as vote:
+            with (
+                contextlib.closing(links),
+                voting(
+                    command.slurm_step, argv, links, command.endpoint.rules.timeouts, say
+                ) as vote,
+            ):
                 outcome = _run(command, links, say, vote)
         except Delegated as ended:
             outcome = _delegated_outcome(links, ended.code)
-            restarts, failures = len(ended.failures) + outcome.restarts, ended.failures + outcome.failures
-            seconds = round(SystemClock().monotonic() - started_s, 3) if ended.failures else outcome.seconds
-            return structs.replace(outcome, restarts=restarts, failures=failures, seconds=seconds), command.wants_json
+            restarts, failures = (
+                len(ended.failures) + outcome.restarts,
+                ended.failures + outcome.failures,
+            )
+            seconds = (
+                round(SystemClock().monotonic() - started_s, 3)
+                if ended.failures
+                else outcome.seconds
+            )
+            return structs.replace(
+                outcome, restarts=restarts, failures=failures, seconds=seconds
+            ), command.wants_json
         tasks.finish(outcome.exit_code)
         failed = outcome.exit_code != 0 and bool(outcome.failures)
         if failed:
-            _write_failures(outcome, os.path.join(command.log_dir or os.path.join(scratch, "logs"), command.config.run_id), say)
+            _write_failures(
+                outcome,
+                os.path.join(
+                    command.log_dir or os.path.join(scratch, "logs"), command.config.run_id
+                ),
+                say,
+            )
         keep = command.log_dir is None and failed
         log_dir = command.log_dir or (os.path.join(scratch, "logs") if keep else None)
         return structs.replace(outcome, log_dir=log_dir), command.wants_json
@@ -159,11 +210,15 @@ def _attach_one_folder(command: Command, argv: Sequence[str], say: Callable[[str
     if command.attached_step is None or command.attachment is None:
         return False
     timeouts = command.endpoint.rules.timeouts
-    return AttachedTasks(command.attached_step, argv, command.attachment.directory, timeouts, SystemClock()).are_one_job(say)
+    return AttachedTasks(
+        command.attached_step, argv, command.attachment.directory, timeouts, SystemClock()
+    ).are_one_job(say)
 
 
 def _report_to_supervisor(command: Command, links: WorkerLinks) -> None:
-    """If this launcher runs inside an attached command, tell its supervisor what that needs to recover from its death."""
+    """If this launcher runs inside an attached command, tell its supervisor what that needs to
+    recover from its death.
+    """
     attachment = attachment_in_force()
     if attachment is None or not attachment.is_rank:
         return
@@ -171,12 +226,15 @@ def _report_to_supervisor(command: Command, links: WorkerLinks) -> None:
     if outer is None:
         return
     links.supervisor = attachment.link
-    links.launch.is_supervised = command.config.max_nodes == 1  # on several nodes, the others rescue the step
+    # On several nodes, the others rescue the step.
+    links.launch.is_supervised = command.config.max_nodes == 1
     if links.launch.is_supervised:
         links.launch.id = outer.id
 
 
-def _run(command: Command, links: WorkerLinks, say: Callable[[str], None], vote: TaskVote | None) -> Outcome:
+def _run(
+    command: Command, links: WorkerLinks, say: Callable[[str], None], vote: TaskVote | None
+) -> Outcome:
     """Run this node's launcher and its helper processes until the job ends."""
     started_s = SystemClock().monotonic()
     around = _surroundings(command, links, say)
@@ -185,7 +243,11 @@ def _run(command: Command, links: WorkerLinks, say: Callable[[str], None], vote:
     if pool.setup.server is not None:
         pool.setup.server.open()
     launcher = Launcher(_meeting(command, around, vote), pool, around)
-    health = supervise_health(command.health, command.config, launcher, links) if command.health else None
+    health = (
+        supervise_health(command.health, command.config, launcher, links)
+        if command.health
+        else None
+    )
     dashboard = command.dashboard and DashboardSupervisor(command.dashboard, links, command.log_dir)
 
     def close_helpers() -> None:
@@ -199,7 +261,8 @@ def _run(command: Command, links: WorkerLinks, say: Callable[[str], None], vote:
     gave_up: Surrender | None = None
     try:
         job = launcher.run()
-        if reports_unfinished(command.config) and not job.exit_code and job.round in links.stops:  # only the workers may have got it
+        # Only the workers may have got it.
+        if reports_unfinished(command.config) and not job.exit_code and job.round in links.stops:
             launcher.end_signal = launcher.end_signal or signal.Signals[links.stops[job.round]]
         gave_up = _surrender(command, launcher, job, around)
     except Interrupted as error:
@@ -246,40 +309,73 @@ def _is_spare(launcher: Launcher) -> bool:
     return job is not None and bool(job.members) and job.index_of(launcher.meeting.node.id) is None
 
 
-def _surrender(command: Command, launcher: Launcher, job: JobState, around: Surroundings) -> Surrender | None:
-    """If the job has ended in a failure, describe it. Node 0 also journals it and sends the alert."""
-    was_stopped = launcher.end_signal is not None or (job.failure is not None and job.failure.asked_to_end)
+def _surrender(
+    command: Command, launcher: Launcher, job: JobState, around: Surroundings
+) -> Surrender | None:
+    """If the job has ended in a failure, describe it.
+
+    Node 0 also journals it and sends the alert.
+    """
+    was_stopped = launcher.end_signal is not None or (
+        job.failure is not None and job.failure.asked_to_end
+    )
     if not job.exit_code or was_stopped or not launcher.history:
         return None
     gave_up = Surrender.of(job.reason, launcher.history[-1], launcher.meeting.node.host)
     if launcher.meeting.node.index == 0:
-        announce(gave_up, job.exit_code, around.monitor, command.health.notify if command.health else None, around.clock)
+        announce(
+            gave_up,
+            job.exit_code,
+            around.monitor,
+            command.health.notify if command.health else None,
+            around.clock,
+        )
     return gave_up
 
 
 def _delegated_outcome(links: WorkerLinks, code: int) -> Outcome:
-    """Return the outcome of the command's last launcher. If that one has finished its job, the command's exit code counts."""
+    """Return the outcome of the command's last launcher.
+
+    If that one has finished its job, the command's exit code counts.
+    """
     ended = f"the command ended with {describe(code)}"
     exit_code = code if code >= 0 else 128 - code
     if len(links.outcomes) < sum(role == "launcher" for _, role in links.members):
-        return Outcome(exit_code=exit_code or 1, reason=f"{ended}, and the launcher inside it did not finish")
+        return Outcome(
+            exit_code=exit_code or 1, reason=f"{ended}, and the launcher inside it did not finish"
+        )
     outcome = msgspec.json.decode(links.outcomes[-1], type=Outcome)
     if outcome.exit_code or outcome.end_signal or not code:
         return outcome
     if links.launch.awaited:
-        return structs.replace(outcome, exit_code=exit_code, reason=f"the run in {links.launch.awaited} was not reopened. {NOT_REOPENED}")
-    return structs.replace(outcome, exit_code=exit_code, reason=f"{ended} after its training had finished", failures=())
+        return structs.replace(
+            outcome,
+            exit_code=exit_code,
+            reason=f"the run in {links.launch.awaited} was not reopened. {NOT_REOPENED}",
+        )
+    return structs.replace(
+        outcome, exit_code=exit_code, reason=f"{ended} after its training had finished", failures=()
+    )
 
 
-def _exit_status(command: Command, job: JobState | None, end_signal: signal.Signals | None) -> tuple[int, str]:
-    """Return the launcher's exit code and its reason. `job` is None if a signal interrupted the launcher."""
+def _exit_status(
+    command: Command, job: JobState | None, end_signal: signal.Signals | None
+) -> tuple[int, str]:
+    """Return the launcher's exit code and its reason.
+
+    `job` is None if a signal interrupted the launcher.
+    """
     if job is None:
         assert end_signal is not None
-        while_what = "waiting for other nodes" if command.config.max_nodes > 1 else "no worker was running"
+        while_what = (
+            "waiting for other nodes" if command.config.max_nodes > 1 else "no worker was running"
+        )
         return 128 + end_signal, f"{end_signal.name} came while {while_what}"
     if end_signal is None or job.exit_code:
         return job.exit_code, job.reason
-    is_unfinished = reports_unfinished(command.config) or (command.leaves_on_signal and not command.has_rendezvous)
+    is_unfinished = reports_unfinished(command.config) or (
+        command.leaves_on_signal and not command.has_rendezvous
+    )
     reason = job.reason if command.has_rendezvous else f"{end_signal.name}: {job.reason}"
     return 128 + end_signal if is_unfinished else 0, reason
 
@@ -294,16 +390,25 @@ def _surroundings(command: Command, links: WorkerLinks, say: Callable[[str], Non
     _set_environment(links, end_signals)
     os.environ.update(command.policy.environment())
     if command.attachment is not None:
-        os.environ[ATTACHMENT] = structs.replace(command.attachment, link=links.path, supervisor=os.getpid()).encoded()
+        os.environ[ATTACHMENT] = structs.replace(
+            command.attachment, link=links.path, supervisor=os.getpid()
+        ).encoded()
         export_plugins()
-        if early_option("launch", "launch_record") != "off":  # the order of a set of strings is a random draw too
+        # The order of a set of strings is a random draw too.
+        if early_option("launch", "launch_record") != "off":
             os.environ.setdefault("PYTHONHASHSEED", "1")
     monitor, attachment = ProgressMonitor(links), attachment_in_force()
-    attached = "" if attachment is None else attachment.directory_of(attachment.trainings_before + 1)
+    attached = (
+        "" if attachment is None else attachment.directory_of(attachment.trainings_before + 1)
+    )
     target = command.health.notify if command.health else None
     return Surroundings(
         monitor=monitor,
-        bulletin=Bulletin(lambda: monitor.directory or attached, partial(notify, target) if target else None, clock),
+        bulletin=Bulletin(
+            lambda: monitor.directory or attached,
+            partial(notify, target) if target else None,
+            clock,
+        ),
         tester=NodeTester,
         launches=LaunchRecorder(clock, command.log_dir),
         inbox=SignalInbox(end_signals),
@@ -316,7 +421,9 @@ def _surroundings(command: Command, links: WorkerLinks, say: Callable[[str], Non
 def _pool(command: Command, links: WorkerLinks, around: Surroundings) -> WorkerPool:
     server = standbys = None
     if command.preload:
-        server = ForkServer(command.preload, f"{links.path}.imports" if command.learns_imports else "")
+        server = ForkServer(
+            command.preload, f"{links.path}.imports" if command.learns_imports else ""
+        )
         # By default there are none, except on a spare that is about to replace a drained node.
         if count := 0 if isinstance(command.standby, str) else command.standby:
             around.say(f"--standby {count}: {STANDBY_COST}")
@@ -336,7 +443,12 @@ def _pool(command: Command, links: WorkerLinks, around: Surroundings) -> WorkerP
     if command.attachment is not None and not command.attachment.is_rank:
         return CommandPool(setup, around.clock, around.say, command.grace_s)
     step = command.slurm_step
-    if command.attachment is not None and step is not None and not step.is_undecided and step.launchers != step.tasks:
+    if (
+        command.attachment is not None
+        and step is not None
+        and not step.is_undecided
+        and step.launchers != step.tasks
+    ):
         return TaskPool(setup, around.clock, around.say)
     return WorkerPool(setup, around.clock, around.say)
 
@@ -346,7 +458,9 @@ def _meeting(command: Command, around: Surroundings, vote: TaskVote | None) -> M
     if command.has_rendezvous:
         return Rendezvous(*arguments)
     if command.config.max_nodes > 1:
-        return ElasticRendezvous(*arguments, config=command.config, waiting=around.inbox.interrupting, say=around.say)
+        return ElasticRendezvous(
+            *arguments, config=command.config, waiting=around.inbox.interrupting, say=around.say
+        )
     if vote is not None:
         return TaskOfItsOwn(*arguments, vote)
     return JobOfOne(*arguments)
@@ -354,24 +468,34 @@ def _meeting(command: Command, around: Surroundings, vote: TaskVote | None) -> M
 
 def _keeps_survivors(command: Command, say: Callable[[str], None]) -> bool:
     if command.survivors == "stay" and command.config.max_nodes > 1 and not command.has_rendezvous:
-        say("--survivors stay needs the c10d or static rendezvous on several nodes: after a failure, all workers are restarted")
+        say(
+            "--survivors stay needs the c10d or static rendezvous on several nodes: after a "
+            "failure, all workers are restarted"
+        )
         return False
     return command.survivors == "stay"
 
 
 def _set_environment(links: WorkerLinks, end_signals: set[signal.Signals]) -> None:
-    """Set the variables that workers inherit. Terminal hangups and keyboard signals reach workers only through the launcher."""
+    """Set the variables that workers inherit.
+
+    Terminal hangups and keyboard signals reach workers only through the launcher.
+    """
     more = sorted(sig.name for sig in end_signals - {signal.SIGINT, signal.SIGHUP, signal.SIGQUIT})
     os.environ["UNBROKEN_STOP_SIGNALS"] = ",".join(more)
     os.environ["UNBROKEN_LAUNCHER_PID"] = os.environ["UNBROKEN_KEEPER_PID"] = str(os.getpid())
     os.environ[LAUNCH_FILE] = links.path
     for name in (ROUND_VARIABLE, REPLACED_VARIABLE):
         os.environ.pop(name, None)
-    os.environ.pop("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", None)  # each attempt has a store of its own; rank 0 must not make another
+    # Each attempt has a store of its own; rank 0 must not make another.
+    os.environ.pop("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", None)
 
 
 def _write_failures(outcome: Outcome, folder: str, say: Callable[[str], None]) -> None:
-    """Write all failures beside this launch's logs. They are also printed, in case the disk is full."""
+    """Write all failures beside this launch's logs.
+
+    They are also printed, in case the disk is full.
+    """
     try:
         os.makedirs(folder, exist_ok=True)
         with open(os.path.join(folder, FAILURES_FILE), "wb") as file:

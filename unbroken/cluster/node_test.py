@@ -1,6 +1,8 @@
-"""The worker of a node test: check this rank's host and device, then run a collective with the other node of its pair.
+"""The worker of a node test: check this rank's host and device, then run a collective with the
+other node of its pair.
 
-It writes its progress to the file that its argument names, so that the launcher can tell where it has failed, hung or died.
+It writes its progress to the file that its argument names, so that the launcher can tell where it
+has failed, hung or died.
 """
 
 from __future__ import annotations
@@ -25,17 +27,34 @@ MESSAGE_BYTES = 4 << 20
 
 
 def check_host() -> str:
-    """Run those of `unbroken doctor`'s checks without which no worker can train. Returns the first problem, or ""."""
-    findings = [checks.memory_files(probes.try_memory_file()), checks.loopback(["127.0.0.1"], probes.try_loopback())]
-    return next((f"{finding.name}: {finding.seen}" for finding in findings if finding.status == "problem"), "")
+    """Run those of `unbroken doctor`'s checks without which no worker can train.
+
+    Returns the first problem, or "".
+    """
+    findings = [
+        checks.memory_files(probes.try_memory_file()),
+        checks.loopback(["127.0.0.1"], probes.try_loopback()),
+    ]
+    return next(
+        (f"{finding.name}: {finding.seen}" for finding in findings if finding.status == "problem"),
+        "",
+    )
 
 
 def check_collective(device: torch.device) -> None:
     """Sum a tensor over the ranks of the pair. Raises if that fails or gives a wrong result."""
     rank, size = int(environment("RANK")), int(environment("WORLD_SIZE"))
-    store = dist.TCPStore(environment("MASTER_ADDR"), int(environment("MASTER_PORT")), timeout=TIMEOUT)  # type: ignore[attr-defined]
+    store = dist.TCPStore(  # type: ignore[attr-defined]
+        environment("MASTER_ADDR"), int(environment("MASTER_PORT")), timeout=TIMEOUT
+    )
     own_keys = dist.PrefixStore(environment(NAME_VARIABLE), store)  # type: ignore[attr-defined]
-    dist.init_process_group(dist.get_default_backend_for_device(device), store=own_keys, rank=rank, world_size=size, timeout=TIMEOUT)
+    dist.init_process_group(
+        dist.get_default_backend_for_device(device),
+        store=own_keys,
+        rank=rank,
+        world_size=size,
+        timeout=TIMEOUT,
+    )
     values = torch.full((MESSAGE_BYTES // 4,), rank + 1.0, device=device)
     dist.all_reduce(values)
     if not bool((values == size * (size + 1) / 2).all()):

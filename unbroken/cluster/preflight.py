@@ -1,4 +1,6 @@
-"""The worker of `unbroken preflight`: test this rank's device and this node's links, and compare them with the other nodes'."""
+"""The worker of `unbroken preflight`: test this rank's device and this node's links, and compare
+them with the other nodes'.
+"""
 
 from __future__ import annotations
 
@@ -30,18 +32,30 @@ T = TypeVar("T")
 
 
 def _gather(store: Any, name: str, count: int, kind: type[T]) -> list[T]:
-    return [msgspec.json.decode(raw, type=kind) for raw in get_many(store, [f"{name}/{index}" for index in range(count)])]
+    return [
+        msgspec.json.decode(raw, type=kind)
+        for raw in get_many(store, [f"{name}/{index}" for index in range(count)])
+    ]
 
 
 def _check_links(store: Any, report: NodeReport, num_nodes: int) -> list[NodeReport]:
     prober = Prober(environment("MASTER_ADDR"), report.ranks[0])
 
     def exchange(name: str) -> list[NodeReport]:
-        store.set(f"{name}/{report.index}", msgspec.json.encode(replace(report, contact=prober.contact, links=prober.links)))
+        store.set(
+            f"{name}/{report.index}",
+            msgspec.json.encode(replace(report, contact=prober.contact, links=prober.links)),
+        )
         return _gather(store, name, num_nodes, NodeReport)
 
     reports = exchange("contacts")
-    prober.set_peers({index: contact for index in neighbours(report.index, num_nodes) if (contact := reports[index].contact)})
+    prober.set_peers(
+        {
+            index: contact
+            for index in neighbours(report.index, num_nodes)
+            if (contact := reports[index].contact)
+        }
+    )
     for turn in range(WINDOW):
         rates = good_rates(reports)
         for link in prober.links:
@@ -54,14 +68,25 @@ def _check_links(store: Any, report: NodeReport, num_nodes: int) -> list[NodeRep
 def main() -> None:
     """Run the tests. The first worker of each node writes the whole job's result."""
     store, rank, world_size = next(rendezvous("env://", timeout=TIMEOUT))
-    local, index, num_nodes = (int(environment(name)) for name in ("LOCAL_RANK", "GROUP_RANK", "GROUP_WORLD_SIZE"))
-    node = node_name(gather(LAUNCH, {}, read_file(find_file()))["health_node"].value, environment("MASTER_ADDR"), index, num_nodes)
+    local, index, num_nodes = (
+        int(environment(name)) for name in ("LOCAL_RANK", "GROUP_RANK", "GROUP_WORLD_SIZE")
+    )
+    node = node_name(
+        gather(LAUNCH, {}, read_file(find_file()))["health_node"].value,
+        environment("MASTER_ADDR"),
+        index,
+        num_nodes,
+    )
     torch.set_num_threads(1)
     result = check_own_device(node, rank, local)
     store.set(f"devices/{rank}", msgspec.json.encode(result))
     if local == 0:
         devices = _gather(store, "devices", world_size, DeviceResult)
-        reports = _check_links(store, NodeReport(node, index, (rank,)), num_nodes) if num_nodes > 1 else []
+        reports = (
+            _check_links(store, NodeReport(node, index, (rank,)), num_nodes)
+            if num_nodes > 1
+            else []
+        )
         write_json(Path(environment(RESULT_VARIABLE)), judge_preflight(devices, reports))
 
 

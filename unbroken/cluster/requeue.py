@@ -1,4 +1,6 @@
-"""`--requeue`: put a Slurm job back into the queue when it has stopped for its time limit or a preemption."""
+"""`--requeue`: put a Slurm job back into the queue when it has stopped for its time limit or a
+preemption.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +13,12 @@ _WHY_NOT = {
 
 
 def requeue() -> str:
-    """Requeue this job, which has stopped after a signal, unless a person has stopped it. Returns a line for the user.
+    """Requeue this job, which has stopped after a signal, unless a person has stopped it.
 
-    Every node with ranks calls this before it exits, because srun may kill the step at the first exit. Only the first call acts.
+    Returns a line for the user.
+
+    Every node with ranks calls this before it exits, because srun may kill the step at the first
+    exit. Only the first call acts.
     """
     job = job_id()
     try:
@@ -23,7 +28,10 @@ def requeue() -> str:
         if cause != "requeued":
             _request(job)
     except OSError as error:
-        return f"could not requeue Slurm job {job} ({error}). It needs `scontrol` and `#SBATCH --requeue`. Submit it again to resume"
+        return (
+            f"could not requeue Slurm job {job} ({error}). It needs `scontrol` and `#SBATCH "
+            "--requeue`. Submit it again to resume"
+        )
     return f"Slurm job {job} is requeued"
 
 

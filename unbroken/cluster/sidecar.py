@@ -1,4 +1,7 @@
-"""Keep a process running beside the launcher, such as the health monitor or the dashboard. Its failure never affects training (I17)."""
+"""Keep a process running beside the launcher, such as the health monitor or the dashboard.
+
+Its failure never affects training (I17).
+"""
 
 from __future__ import annotations
 
@@ -13,15 +16,28 @@ from unbroken.core.ports import whole_environment
 MAX_FAILURES = 5
 
 
-def start_sidecar(module: str, *arguments: str, stdin: int = subprocess.DEVNULL) -> subprocess.Popen[bytes]:
-    """Run `python -m module` in a session of its own, so that signals for the launcher's process group do not reach it."""
+def start_sidecar(
+    module: str, *arguments: str, stdin: int = subprocess.DEVNULL
+) -> subprocess.Popen[bytes]:
+    """Run `python -m module` in a session of its own, so that signals for the launcher's process
+    group do not reach it.
+    """
     environment = whole_environment() | {"OMP_NUM_THREADS": "1"}
-    environment.pop("UNBROKEN_LAUNCH_FILE", None)  # it marks the processes that are killed with the workers
+    # It marks the processes that are killed with the workers.
+    environment.pop("UNBROKEN_LAUNCH_FILE", None)
     command = [sys.executable, "-m", module, *arguments]
-    return subprocess.Popen(command, stdin=stdin, stdout=subprocess.DEVNULL, env=environment, start_new_session=True)
+    return subprocess.Popen(
+        command, stdin=stdin, stdout=subprocess.DEVNULL, env=environment, start_new_session=True
+    )
 
 
-def supervise(name: str, run: Callable[[], int | None], closing: threading.Event, delay_s: float, given_up: str) -> None:
+def supervise(
+    name: str,
+    run: Callable[[], int | None],
+    closing: threading.Event,
+    delay_s: float,
+    given_up: str,
+) -> None:
     """Call `run` again and again, until `closing` is set or it has failed `MAX_FAILURES` times.
 
     Args:

@@ -1,11 +1,11 @@
 """Derive the launcher's flags from the Slurm job step that it runs in.
 
-With `--nnodes`, or if they attach the same folder, the step's tasks form one job. Otherwise they start as independent jobs, until
-`launcher/task_vote.py` finds that they open the same run.
+With `--nnodes`, or if they attach the same folder, the step's tasks form one job. Otherwise they
+start as independent jobs, until `launcher/task_vote.py` finds that they open the same run.
 
-In one job, a node normally has one launcher. If srun starts several tasks there, the first one launches all workers and the others wait
-for it, so that the workers share one agent and its memory. Where Slurm binds GPUs to tasks, no task can use the others' GPUs, and each is a
-launcher.
+In one job, a node normally has one launcher. If srun starts several tasks there, the first one
+launches all workers and the others wait for it, so that the workers share one agent and its memory.
+Where Slurm binds GPUs to tasks, no task can use the others' GPUs, and each is a launcher.
 """
 
 from __future__ import annotations
@@ -53,7 +53,8 @@ class Step:
         variable: Lists `gpus`, the GPUs that this task sees.
         node_gpus: The number of GPUs that the step has on this node.
         is_undecided: The tasks may be independent jobs.
-        is_wrapped: The task is another program, such as a shell script, that has started this launcher.
+        is_wrapped: The task is another program, such as a shell script, that has started this
+            launcher.
     """
 
     name: str
@@ -79,7 +80,10 @@ class Step:
 
     @property
     def launchers(self) -> tuple[int, ...]:
-        """The number of launchers on each node. With unequal task counts, a node cannot tell whether GPUs are bound on the others."""
+        """The number of launchers on each node.
+
+        With unequal task counts, a node cannot tell whether GPUs are bound on the others.
+        """
         return self.tasks if self.is_bound or len(set(self.tasks)) > 1 else (1,) * len(self.tasks)
 
     def first_address(self) -> str:
@@ -92,7 +96,8 @@ class Step:
 
 
 def current_step(env: Mapping[str, str]) -> Step | None:
-    """Return the step whose tasks all run this command, or None in a batch script, an interactive shell, a worker, or outside Slurm.
+    """Return the step whose tasks all run this command, or None in a batch script, an interactive
+    shell, a worker, or outside Slurm.
 
     Raises:
         ValueError: Slurm's variables are incomplete.
@@ -103,7 +108,8 @@ def current_step(env: Mapping[str, str]) -> Step | None:
     try:
         if int(env["SLURM_STEP_ID"]) not in range(_FIRST_SPECIAL_STEP):
             return None
-        counts = re.findall(r"(\d+)(?:\(x(\d{1,6})\))?", env["SLURM_STEP_TASKS_PER_NODE"])  # such as 8(x3),4
+        # Such as 8(x3),4.
+        counts = re.findall(r"(\d+)(?:\(x(\d{1,6})\))?", env["SLURM_STEP_TASKS_PER_NODE"])
         names = _expand(env["SLURM_STEP_NODELIST"])
         restarts = env.get("SLURM_RESTART_COUNT", "0")
         step = Step(
@@ -113,14 +119,21 @@ def current_step(env: Mapping[str, str]) -> Step | None:
             node=_position(names, env),
             local_task=int(env["SLURM_LOCALID"]),
             variable=variable,
-            gpus=tuple(name for name in env.get(variable, "").split(",") if name not in ("", "-1", "NoDevFiles")),
+            gpus=tuple(
+                name
+                for name in env.get(variable, "").split(",")
+                if name not in ("", "-1", "NoDevFiles")
+            ),
             node_gpus=int(env.get("SLURM_GPUS_ON_NODE") or 0),
             is_wrapped=env.get("SLURM_TASK_PID", "") not in ("", str(os.getpid())),
         )
         if not 0 <= step.local_task < step.tasks[step.node]:
             raise ValueError("SLURM_LOCALID exceeds SLURM_STEP_TASKS_PER_NODE")
     except (LookupError, ValueError) as error:
-        raise ValueError(f"cannot read the Slurm step from the environment ({error}). Pass --rdzv-endpoint or --standalone") from None
+        raise ValueError(
+            f"cannot read the Slurm step from the environment ({error}). Pass --rdzv-endpoint or "
+            "--standalone"
+        ) from None
     return step
 
 
@@ -129,7 +142,9 @@ def _expand(hosts: str) -> list[str]:
     names: list[str] = []
     for pattern in re.findall(r"(?:[^,[]|\[[^]]*\])+", hosts):
         pieces = re.split(r"\[([^]]*)\]", pattern)  # every second piece was in brackets
-        choices = [_numbers(piece) if number % 2 else [piece] for number, piece in enumerate(pieces)]
+        choices = [
+            _numbers(piece) if number % 2 else [piece] for number, piece in enumerate(pieces)
+        ]
         names += map("".join, itertools.product(*choices))
     return names
 
@@ -138,18 +153,26 @@ def _numbers(ranges: str) -> list[str]:
     numbers: list[str] = []
     for one in ranges.split(","):
         first, _, last = one.partition("-")
-        numbers += [str(number).zfill(len(first)) for number in range(int(first), int(last or first) + 1)]
+        numbers += [
+            str(number).zfill(len(first)) for number in range(int(first), int(last or first) + 1)
+        ]
     return numbers
 
 
 def _position(names: list[str], env: Mapping[str, str]) -> int:
-    """Return this node's place in the step's lists. In a heterogeneous step they are sorted by name, but SLURM_NODEID is not."""
+    """Return this node's place in the step's lists.
+
+    In a heterogeneous step they are sorted by name, but SLURM_NODEID is not.
+    """
     own = env.get("SLURMD_NODENAME", "")
     return names.index(own) if names.count(own) == 1 else int(env["SLURM_NODEID"])
 
 
 def _is_shell(env: Mapping[str, str]) -> bool:
-    """Detect `srun --pty` and batch scripts. Variables cannot tell, because srun and sbatch pass on those of the step that called them."""
+    """Detect `srun --pty` and batch scripts.
+
+    Variables cannot tell, because srun and sbatch pass on those of the step that called them.
+    """
     if "SLURM_PTY_PORT" in env and psutil.Process().terminal():
         return True
     with contextlib.suppress(psutil.Error):
@@ -159,14 +182,17 @@ def _is_shell(env: Mapping[str, str]) -> bool:
     return False
 
 
-def fill_flags(args: Namespace, given: Collection[str], env: Mapping[str, str], *, is_one_job: bool = False) -> Step | None:
+def fill_flags(
+    args: Namespace, given: Collection[str], env: Mapping[str, str], *, is_one_job: bool = False
+) -> Step | None:
     """Complete torchrun's flags in place.
 
     Args:
         args: The parsed flags.
         given: The names of those that the user gave. They are kept.
         env: This task's environment.
-        is_one_job: The tasks are known to form one job. Otherwise only `--nnodes` says so, and without it no flag changes.
+        is_one_job: The tasks are known to form one job. Otherwise only `--nnodes` says so, and
+            without it no flag changes.
 
     Returns:
         The step, or None if there is none or the flags already say where the nodes meet.
@@ -185,7 +211,10 @@ def fill_flags(args: Namespace, given: Collection[str], env: Mapping[str, str], 
         raise ValueError(f"--nnodes {args.nnodes}: needs 1 <= MIN <= MAX")
     launchers, num_nodes = step.launchers, len(step.tasks)
     if least > num_nodes:
-        raise ValueError(f"--nnodes {args.nnodes}: the Slurm step has {num_nodes}. Raise srun's --nodes, or pass --rdzv-endpoint")
+        raise ValueError(
+            f"--nnodes {args.nnodes}: the Slurm step has {num_nodes}. Raise srun's --nodes, or "
+            "pass --rdzv-endpoint"
+        )
     if step.tasks == (1,):  # nothing has to meet, and a single process may use all of its GPUs
         return None
     if "nnodes" not in given or least == num_nodes:
@@ -194,7 +223,10 @@ def fill_flags(args: Namespace, given: Collection[str], env: Mapping[str, str], 
         args.nnodes = f"{sum(sorted(launchers)[:least])}:{sum(launchers[:most])}"
     args.nproc_per_node = _workers(step, args.nproc_per_node if "nproc_per_node" in given else None)
     if sum(launchers) > 1:
-        args.rdzv_backend, args.rdzv_id = "static", args.rdzv_id if "rdzv_id" in given else step.name
+        args.rdzv_backend, args.rdzv_id = (
+            "static",
+            args.rdzv_id if "rdzv_id" in given else step.name,
+        )
         args.node_rank = sum(launchers[: step.node]) + step.local_task % launchers[step.node]
         args.master_addr = step.first_address()
         args.master_port = args.master_port or step.port()
@@ -217,17 +249,25 @@ def undecided_step(env: Mapping[str, str]) -> Step | None:
 
 
 def _workers(step: Step, per_node: str | None) -> str:
-    """Return --nproc-per-node for this launcher. If several launchers see the same GPUs, hide those of the others."""
+    """Return --nproc-per-node for this launcher.
+
+    If several launchers see the same GPUs, hide those of the others.
+    """
     launchers, gpus = step.launchers[step.node], step.gpus
     if launchers == 1:
-        return per_node or str((len(gpus) if step.variable else step.node_gpus) or step.tasks[step.node])
+        return per_node or str(
+            (len(gpus) if step.variable else step.node_gpus) or step.tasks[step.node]
+        )
     if gpus and not step.is_bound:
         gpus = gpus[step.local_task :: launchers]
         os.environ[step.variable] = ",".join(gpus)
     if per_node is None or not per_node.isdecimal():
         return per_node or str(len(gpus) or 1)
     if int(per_node) % launchers:
-        raise ValueError(f"--nproc-per-node {per_node}: must be a multiple of this node's {launchers} Slurm tasks. Omit it")
+        raise ValueError(
+            f"--nproc-per-node {per_node}: must be a multiple of this node's {launchers} Slurm "
+            "tasks. Omit it"
+        )
     return str(int(per_node) // launchers)
 
 
@@ -237,25 +277,41 @@ def _address_of(node: str) -> str:
         socket.getaddrinfo(node, None)
         return node
     with contextlib.suppress(OSError, subprocess.SubprocessError):
-        if found := re.search(r"NodeAddr=(\S+)", subprocess.check_output(["scontrol", "show", "node", node], text=True, timeout=60)):
+        if found := re.search(
+            r"NodeAddr=(\S+)",
+            subprocess.check_output(["scontrol", "show", "node", node], text=True, timeout=60),
+        ):
             return found[1]
     return node
 
 
 class LocalTasks:
-    """The tasks of a node that share one launcher. They lend it their CPUs, and exit with its code."""
+    """The tasks of a node that share one launcher.
+
+    They lend it their CPUs, and exit with its code.
+    """
 
     def __init__(self, step: Step | None, argv: Sequence[str]) -> None:
-        self._count = step.tasks[step.node] // step.launchers[step.node] if step and not step.is_undecided else 1
+        self._count = (
+            step.tasks[step.node] // step.launchers[step.node]
+            if step and not step.is_undecided
+            else 1
+        )
         self._command = text_digest(*map(ascii, argv))
         self._peers: list[socket.socket] = []
         self.is_launcher = True
         if step and self._count > 1:
             self.is_launcher = step.local_task == 0
-            self._path = os.path.join(runtime_directory(), f"{text_digest(step.name, str(step.node))[:16]}.tasks")
+            self._path = os.path.join(
+                runtime_directory(), f"{text_digest(step.name, str(step.node))[:16]}.tasks"
+            )
 
     def gather(self) -> None:
-        """Wait for the other tasks. Call on the launcher. Raises Refused if their commands differ, and GaveUp if one does not come."""
+        """Wait for the other tasks.
+
+        Call on the launcher. Raises Refused if their commands differ, and GaveUp if one does not
+        come.
+        """
         if self._count == 1:
             return
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as server:
@@ -264,25 +320,38 @@ class LocalTasks:
             server.settimeout(TASK_TIMEOUT_S)
             try:
                 self._peers = [server.accept()[0] for _ in range(1, self._count)]
-                others = [msgspec.json.decode(peer.recv(_MAX_MESSAGE_BYTES), type=tuple[str, set[int]]) for peer in self._peers]
+                others = [
+                    msgspec.json.decode(peer.recv(_MAX_MESSAGE_BYTES), type=tuple[str, set[int]])
+                    for peer in self._peers
+                ]
             except (OSError, msgspec.DecodeError):
                 raise self._absent() from None
             finally:
                 os.unlink(self._path)
         if any(command != self._command for command, _ in others):
             self.finish(Refused.exit_code)
-            raise Refused(f"the Slurm tasks on this node have different arguments, but they form one job. {_ALONE}")
+            raise Refused(
+                "the Slurm tasks on this node have different arguments, but they form one job. "
+                f"{_ALONE}"
+            )
         os.sched_setaffinity(0, os.sched_getaffinity(0).union(*(cpus for _, cpus in others)))
 
     def finish(self, code: int) -> None:
-        """Send the exit code. The connections close only with this process, because srun may end the step when a task exits."""
+        """Send the exit code.
+
+        The connections close only with this process, because srun may end the step when a task
+        exits.
+        """
         for peer in self._peers:
             with contextlib.suppress(OSError):
                 peer.send(bytes([code]))
             peer.detach()
 
     def wait(self, end_signals: Collection[signal.Signals], clock: Clock) -> int:
-        """Return the launcher's exit code once it has exited. Call on the other tasks. They leave `end_signals` to the launcher."""
+        """Return the launcher's exit code once it has exited.
+
+        Call on the other tasks. They leave `end_signals` to the launcher.
+        """
         deadline_s = clock.monotonic() + TASK_TIMEOUT_S
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as launcher:
             while launcher.connect_ex(self._path):
@@ -299,5 +368,8 @@ class LocalTasks:
             return code
 
     def _absent(self) -> GaveUp:
-        what = f"the {self._count} Slurm tasks of this node did not meet at {self._path} within {TASK_TIMEOUT_S} s"
+        what = (
+            f"the {self._count} Slurm tasks of this node did not meet at {self._path} within "
+            f"{TASK_TIMEOUT_S} s"
+        )
         return GaveUp(f"{what}. Use srun --ntasks-per-node 1. {_ALONE}")

@@ -13,12 +13,19 @@ from unbroken.diagnosis.causes import Surrender
 from unbroken.health.job.alerts import Alert
 
 
-def announce(gave_up: Surrender, exit_code: int, monitor: ProgressMonitor, target: str | None, clock: Clock) -> None:
+def announce(
+    gave_up: Surrender, exit_code: int, monitor: ProgressMonitor, target: str | None, clock: Clock
+) -> None:
     """Call on one node, while the agent still runs. `target` is `health_notify`."""
     facts = msgspec.to_builtins(gave_up)
-    if exit_code not in (NoCheckpoint.exit_code, Refused.exit_code):  # the run may belong to another job
+    # The run may belong to another job.
+    if exit_code not in (NoCheckpoint.exit_code, Refused.exit_code):
         monitor.note(GAVE_UP, {"end": clock.monotonic()}, facts)
     if target:
         nodes = [gave_up.cause.node] if gave_up.cause and gave_up.cause.node else []
         alert = Alert(f"{gave_up.text} {gave_up.remedy}".strip(), "failing", nodes, snapshot=False)
-        notify(target, msgspec.to_builtins(alert) | {"gave_up": facts, "time": clock.utc(), "run": monitor.directory})
+        notify(
+            target,
+            msgspec.to_builtins(alert)
+            | {"gave_up": facts, "time": clock.utc(), "run": monitor.directory},
+        )

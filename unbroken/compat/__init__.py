@@ -1,1 +1,4 @@
-"""What differs between the supported versions of Python and of each library. Their lowest versions are in `core/floors.py`."""
+"""What differs between the supported versions of Python and of each library.
+
+Their lowest versions are in `core/floors.py`.
+"""

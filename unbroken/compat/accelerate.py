@@ -7,9 +7,13 @@ from typing import Any
 
 
 def self_stepping_engine(accelerator: Any) -> Any:
-    """Return the DeepSpeed engine if it decides by its own count when to update, as before Accelerate 1.8. Otherwise return None.
+    """Return the DeepSpeed engine if it decides by its own count when to update, as before
+    Accelerate 1.8.
 
-    After an epoch that ends inside an accumulation, such an engine updates at other batches than `sync_gradients` says.
+    Otherwise return None.
+
+    After an epoch that ends inside an accumulation, such an engine updates at other batches than
+    `sync_gradients` says.
     """
     wrapper = getattr(accelerator, "deepspeed_engine_wrapped", None)
     if wrapper is None or "sync_gradients" in inspect.signature(wrapper.backward).parameters:

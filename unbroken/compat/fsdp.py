@@ -15,13 +15,23 @@ _CUSTOM = "_unbroken_reduce_scatter"
 
 
 def sum_gradients(module: Any, group: Any, reduce_scatter: Any) -> Callable[[], None]:
-    """Make a module's parameter group sum its gradients instead of averaging them. Returns a function that undoes this.
+    """Make a module's parameter group sum its gradients instead of averaging them.
 
-    `reduce_scatter` has FSDP2's `ReduceScatter` interface, or is None if the module has a single shard.
+    Returns a function that undoes this.
+
+    `reduce_scatter` has FSDP2's `ReduceScatter` interface, or is None if the module has a single
+    shard.
     """
     if not hasattr(module, "set_custom_reduce_scatter"):
         return _mark_parameters(group, reduce_scatter)
-    before = {name: getattr(group, name) for name in ("force_sum_reduction_for_comms", "gradient_divide_factor", "_reduce_scatter_comm")}
+    before = {
+        name: getattr(group, name)
+        for name in (
+            "force_sum_reduction_for_comms",
+            "gradient_divide_factor",
+            "_reduce_scatter_comm",
+        )
+    }
     module.set_force_sum_reduction_for_comms(True)
     module.set_gradient_divide_factor(1.0)
     if reduce_scatter is not None:
@@ -31,7 +41,9 @@ def sum_gradients(module: Any, group: Any, reduce_scatter: Any) -> Callable[[], 
 
 def reduce_scatter_of(group: Any) -> Any:
     """Return a parameter group's reduce-scatter, which may be FSDP2's own or None."""
-    return getattr(group, "_reduce_scatter_comm", None) or getattr(group.fsdp_params[0], _CUSTOM, None)
+    return getattr(group, "_reduce_scatter_comm", None) or getattr(
+        group.fsdp_params[0], _CUSTOM, None
+    )
 
 
 def _mark_parameters(group: Any, reduce_scatter: Any) -> Callable[[], None]:
@@ -48,13 +60,18 @@ def _mark_parameters(group: Any, reduce_scatter: Any) -> Callable[[], None]:
 
 @functools.cache
 def _wrap_foreach_reduce() -> None:
-    """Wrap the function that reduces the gradients of a group. It is unchanged for parameters without a mark."""
+    """Wrap the function that reduces the gradients of a group.
+
+    It is unchanged for parameters without a mark.
+    """
     from torch.distributed.fsdp._fully_shard import _fsdp_collectives, _fsdp_param_group
 
     theirs: Any = _fsdp_collectives.foreach_reduce
     signature = inspect.signature(theirs)
     # From torch 2.8, `_get_gradient_divide_factors` also returns the operations.
-    operations = (dist.ReduceOp.SUM,) * 2 if "force_sum_reduction_for_comms" in signature.parameters else ()
+    operations = (
+        (dist.ReduceOp.SUM,) * 2 if "force_sum_reduction_for_comms" in signature.parameters else ()
+    )
 
     def foreach_reduce(*args: Any, **kwargs: Any) -> Any:
         given = signature.bind(*args, **kwargs).arguments
@@ -73,7 +90,11 @@ def _wrap_foreach_reduce() -> None:
                 custom(output, input, group, op)
 
         collectives = SimpleNamespace(reduce_scatter_tensor=reduce_scatter_tensor)
-        with _globals(_fsdp_collectives, dist=collectives, _get_gradient_divide_factors=lambda *_: (None, None, *operations)):
+        with _globals(
+            _fsdp_collectives,
+            dist=collectives,
+            _get_gradient_divide_factors=lambda *_: (None, None, *operations),
+        ):
             return theirs(**given)
 
     vars(_fsdp_param_group)["foreach_reduce"] = foreach_reduce

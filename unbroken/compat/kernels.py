@@ -1,6 +1,7 @@
 """Run Python code around operators, at the dispatcher's last key before the device.
 
-Unlike a `TorchDispatchMode`, this sees all threads and calls from C++, and changes neither autograd's formulas nor what is compiled.
+Unlike a `TorchDispatchMode`, this sees all threads and calls from C++, and changes neither
+autograd's formulas nor what is compiled.
 """
 
 from __future__ import annotations
@@ -19,9 +20,12 @@ Handler = Callable[[str, dict[str, Any], Callable[[], Any]], Any]
 
 
 class Interception:
-    """Routes operators through a handler. The kernels are never removed, because another thread may be inside one.
+    """Routes operators through a handler.
 
-    Operators that this version of PyTorch lacks, or that have a kernel at the key already, are left out.
+    The kernels are never removed, because another thread may be inside one.
+
+    Operators that this version of PyTorch lacks, or that have a kernel at the key already, are left
+    out.
     """
 
     def __init__(self, namespace: str, names: Iterable[str]) -> None:
@@ -36,12 +40,15 @@ class Interception:
         self.handler = handler
         if self._cover is not None:
             self._cover._destroy()
-        self._cover = None if handler else self._register(lambda _: torch.library.fallthrough_kernel)
+        self._cover = (
+            None if handler else self._register(lambda _: torch.library.fallthrough_kernel)
+        )
 
     def _register(self, kernel_of: Callable[[str], Any]) -> Any:
         library: Any = torch.library.Library(self._namespace, "IMPL")  # type: ignore[no-untyped-call]
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # about overriding a kernel, which `Library.impl` refuses in older versions
+            # About overriding a kernel, which `Library.impl` refuses in older versions.
+            warnings.simplefilter("ignore")
             for name in self._names:
                 library.m.impl(name, _KEY, kernel_of(name), True)
         return library
@@ -64,14 +71,22 @@ class Interception:
 def operator_named(name: str, namespace: str = "aten") -> Any:
     """Return an operator such as "mm.out", or None if this version of PyTorch lacks it."""
     packet, _, overload = name.partition(".")
-    return getattr(getattr(getattr(torch.ops, namespace), packet, None), overload or "default", None)
+    return getattr(
+        getattr(getattr(torch.ops, namespace), packet, None), overload or "default", None
+    )
 
 
 def operators_of(namespace: str) -> list[str]:
     """Return the names of all operators in a namespace."""
     prefix = f"{namespace}::"
-    return [name.removeprefix(prefix) for name in torch._C._dispatch_get_all_op_names() if name.startswith(prefix)]
+    return [
+        name.removeprefix(prefix)
+        for name in torch._C._dispatch_get_all_op_names()
+        if name.startswith(prefix)
+    ]
 
 
 def _can_intercept(operator: Any) -> bool:
-    return operator is not None and not torch._C._dispatch_has_kernel_for_dispatch_key(operator.name(), _KEY)
+    return operator is not None and not torch._C._dispatch_has_kernel_for_dispatch_key(
+        operator.name(), _KEY
+    )

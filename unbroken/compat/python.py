@@ -16,7 +16,10 @@ HAS_SAFE_PATH = bool(getattr(sys.flags, "safe_path", False))
 
 
 def finished(future: Future[T], timeout_s: float) -> Future[T]:
-    """Wait for a future and return it. Raises the built-in TimeoutError, which differs from that of futures in Python 3.10."""
+    """Wait for a future and return it.
+
+    Raises the built-in TimeoutError, which differs from that of futures in Python 3.10.
+    """
     from concurrent import futures
 
     try:
@@ -44,7 +47,10 @@ if sys.version_info >= (3, 11):
         return tomllib.loads(text)
 
     def module_flags(module: str) -> list[str]:
-        """Return the flags that run a module. With PYTHONSAFEPATH, it imports nothing from the working directory."""
+        """Return the flags that run a module.
+
+        With PYTHONSAFEPATH, it imports nothing from the working directory.
+        """
         return ["-m", module]
 
 else:
@@ -52,7 +58,8 @@ else:
 
     def add_note(error: BaseException, note: str) -> None:
         vars(error).setdefault("__notes__", []).append(note)
-        # A traceback does not print notes, so the note joins the message. Other arguments, such as a missing key, must stay as they are.
+        # A traceback does not print notes, so the note joins the message. Other arguments, such as
+        # a missing key, must stay as they are.
         if error.args == (str(error),):
             error.args = (f"{error}\n{note}",)
         else:
@@ -68,5 +75,8 @@ else:
         return document
 
     def module_flags(module: str) -> list[str]:
-        code = "import sys; del sys.path[0]; import runpy; runpy.run_module(sys.argv.pop(1), run_name='__main__', alter_sys=True)"
+        code = (
+            "import sys; del sys.path[0]; import runpy; runpy.run_module(sys.argv.pop(1), "
+            "run_name='__main__', alter_sys=True)"
+        )
         return ["-c", code, module]

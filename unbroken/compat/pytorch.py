@@ -1,4 +1,7 @@
-"""What differs in torch 2.6 to 2.10. The differences of its launcher are in `torchrun`, and those of FSDP2 in `fsdp`."""
+"""What differs in torch 2.6 to 2.10.
+
+The differences of its launcher are in `torchrun`, and those of FSDP2 in `fsdp`.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +19,19 @@ ADOPTED_SOCKET_OPTIONS: dict[str, Any] = {"use_libuv": False} if _IS_BEFORE_2_8 
 
 
 def current_accelerator(*, check_available: bool = False) -> torch.device | None:
-    """Return the kind of accelerator that torch was built for. Without `check_available`, the process may still fork afterwards."""
+    """Return the kind of accelerator that torch was built for.
+
+    Without `check_available`, the process may still fork afterwards.
+    """
     if not _IS_BEFORE_2_8:
         return torch.accelerator.current_accelerator(check_available=check_available)
     # Older versions of that function initialize the driver, and raise if there is no device.
     vendor = torch._C._get_privateuse1_backend_name()
-    is_built = {vendor: hasattr(torch, vendor), "cuda": torch.backends.cuda.is_built(), "xpu": torch.xpu._is_compiled()}  # type: ignore[no-untyped-call]
+    is_built = {
+        vendor: hasattr(torch, vendor),
+        "cuda": torch.backends.cuda.is_built(),  # type: ignore[no-untyped-call]
+        "xpu": torch.xpu._is_compiled(),
+    }
     kind = next(filter(is_built.get, is_built), None)
     if kind is None or (check_available and not torch.get_device_module(kind).is_available()):
         return None
@@ -61,7 +71,12 @@ def _on_stream(stream: torch.Stream) -> Iterator[None]:
 
 
 def ddp_start_collectives() -> tuple[str, ...]:
-    """Name the functions in DDP's module that `init_sync=False` would skip, if DDP lacks that argument."""
-    if "init_sync" in inspect.signature(torch.nn.parallel.DistributedDataParallel.__init__).parameters:
+    """Name the functions in DDP's module that `init_sync=False` would skip, if DDP lacks that
+    argument.
+    """
+    if (
+        "init_sync"
+        in inspect.signature(torch.nn.parallel.DistributedDataParallel.__init__).parameters
+    ):
         return ()
     return "_verify_param_shape_across_processes", "_sync_module_states"

@@ -9,7 +9,10 @@ import os
 from collections.abc import Callable
 from typing import Any, TextIO
 
-from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler, get_subprocess_handler
+from torch.distributed.elastic.multiprocessing.subprocess_handler import (
+    SubprocessHandler,
+    get_subprocess_handler,
+)
 from torch.distributed.elastic.multiprocessing.tail_log import TailLog
 
 _DEFAULTS = {
@@ -25,7 +28,10 @@ _DEFAULTS = {
 
 
 def newer_option(owner: object, name: str) -> Any:
-    """Read an option of torchrun's arguments, config or log files. A version that lacks it gets its default."""
+    """Read an option of torchrun's arguments, config or log files.
+
+    A version that lacks it gets its default.
+    """
     return getattr(owner, name, _DEFAULTS[name])
 
 
@@ -36,7 +42,13 @@ def start_process(config: object, *arguments: Any) -> SubprocessHandler:
     return get_subprocess_handler(*arguments)
 
 
-def tail_log(role: str, sources: dict[int, str], target: TextIO, prefixes: dict[int, str], keeps: Callable[[str], bool]) -> TailLog:
+def tail_log(
+    role: str,
+    sources: dict[int, str],
+    target: TextIO,
+    prefixes: dict[int, str],
+    keeps: Callable[[str], bool],
+) -> TailLog:
     """Create a TailLog. A version that cannot filter lines has no flag that asks for it."""
     if "log_line_filter" in inspect.signature(TailLog).parameters:
         return TailLog(role, sources, target, prefixes, log_line_filter=keeps)
@@ -46,7 +58,8 @@ def tail_log(role: str, sources: dict[int, str], target: TextIO, prefixes: dict[
 def quieten_native_log() -> None:
     """Show only errors of torch's C++ code, which prints a stack trace for each lost node.
 
-    TORCH_CPP_LOG_LEVEL is read when torch is imported, and an attached torchrun has done that already.
+    TORCH_CPP_LOG_LEVEL is read when torch is imported, and an attached torchrun has done that
+    already.
     """
     if "TORCH_CPP_LOG_LEVEL" not in os.environ:
         with contextlib.suppress(OSError, ValueError):  # a build with glog

@@ -1,7 +1,9 @@
-"""Give the Trainer of transformers 4.46 to 5.2 the hook for epochs and the `_tr_loss` of later versions.
+"""Give the Trainer of transformers 4.46 to 5.2 the hook for epochs and the `_tr_loss` of later
+versions.
 
-These versions train in one method, `_inner_training_loop`. It is compiled again from its source, so that each version keeps its own
-arithmetic, and tracebacks keep their lines. Its loop over epochs stays as it is, and runs unless the Trainer has the attribute `HOOK`.
+These versions train in one method, `_inner_training_loop`. It is compiled again from its source, so
+that each version keeps its own arithmetic, and tracebacks keep their lines. Its loop over epochs
+stays as it is, and runs unless the Trainer has the attribute `HOOK`.
 """
 
 from __future__ import annotations
@@ -44,15 +46,26 @@ elif epochs_trained < num_train_epochs:
         rest_of_epoch=_rest_of_epoch,
     )
 """
-"""Replaces the loop over epochs. The two functions get its body before and after `on_epoch_begin`, and the loop itself replaces `pass`."""
+"""Replaces the loop over epochs.
 
-# The Trainer's own resume counts an epoch's batches from 0 again, and so ends other updates than an uninterrupted epoch does.
+The two functions get its body before and after `on_epoch_begin`, and the loop itself replaces
+`pass`.
+"""
+
+# The Trainer's own resume counts an epoch's batches from 0 again, and so ends other updates than an
+# uninterrupted epoch does.
 _POSITION = "step, update_step = _first_batch - 1, _first_group - 1"
 
 
 def split_epochs(kind: type) -> None:
-    """Prepare a Trainer class and its bases. Leaves alone a newer version, and a loop that has no source or another shape. Idempotent."""
-    if any("_run_epoch" in vars(base) and base.__module__.startswith("transformers.") for base in kind.__mro__):
+    """Prepare a Trainer class and its bases.
+
+    Leaves alone a newer version, and a loop that has no source or another shape. Idempotent.
+    """
+    if any(
+        "_run_epoch" in vars(base) and base.__module__.startswith("transformers.")
+        for base in kind.__mro__
+    ):
         return
     for base in kind.__mro__:
         method = vars(base).get(_METHOD)
@@ -71,8 +84,14 @@ def _split(method: Any) -> Callable[..., Any] | None:
     try:
         lines, first = inspect.getsourcelines(method.__code__)
         # The padding keeps the line numbers, and the `if` the indentation.
-        function: Any = ast.parse("\n" * (first - 2) + "if True:\n" + "".join(lines)).body[0].body[0]  # type: ignore[attr-defined]
-        loop = _only(node for node in function.body if isinstance(node, ast.For) and ast.unparse(node.target) == "epoch")
+        function: Any = (
+            ast.parse("\n" * (first - 2) + "if True:\n" + "".join(lines)).body[0].body[0]  # type: ignore[attr-defined]
+        )
+        loop = _only(
+            node
+            for node in function.body
+            if isinstance(node, ast.For) and ast.unparse(node.target) == "epoch"
+        )
         place = function.body.index(loop)
         outer = _assigned(function.body[:place])
         function.body[place : place + 1] = _epochs(loop, outer - _ATTRIBUTES.keys())
@@ -90,9 +109,16 @@ def _epochs(loop: ast.For, outer: set[str]) -> list[ast.stmt]:
     """Fill in `_EPOCHS`. `outer` are the variables that keep their values between epochs."""
     body = copy.deepcopy(loop.body)
     hook = body.index(_only(node for node in body if "on_epoch_begin" in ast.unparse(node)))
-    groups = _only(node for node in body if isinstance(node, ast.For) and "get_batch_samples" in ast.unparse(node))
+    groups = _only(
+        node
+        for node in body
+        if isinstance(node, ast.For) and "get_batch_samples" in ast.unparse(node)
+    )
     assert isinstance(groups, ast.For)
-    if ast.unparse(groups.iter) != "range(total_updates)" or ast.unparse(body[-1]).split()[-1] != "break":
+    if (
+        ast.unparse(groups.iter) != "range(total_updates)"
+        or ast.unparse(body[-1]).split()[-1] != "break"
+    ):
         raise ValueError("the loop has another shape")
     groups.iter = _code("range(_first_group, total_updates)", groups)[0].value
     body.insert(body.index(groups), _code(_POSITION, groups)[0])
@@ -119,7 +145,9 @@ def _only(nodes: Iterable[ast.stmt]) -> Any:
 
 def _assigned(statements: Iterable[ast.stmt]) -> set[str]:
     nodes = (node for statement in statements for node in ast.walk(statement))
-    return {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
+    return {
+        node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)
+    }
 
 
 class _ToAttributes(ast.NodeTransformer):
@@ -132,4 +160,8 @@ class _ToAttributes(ast.NodeTransformer):
     def visit_AnnAssign(self, node: ast.AnnAssign) -> ast.AST:
         """An annotation would keep an inner function from assigning the variable."""
         self.generic_visit(node)
-        return node if node.value is None else ast.copy_location(ast.Assign([node.target], node.value), node)
+        return (
+            node
+            if node.value is None
+            else ast.copy_location(ast.Assign([node.target], node.value), node)
+        )

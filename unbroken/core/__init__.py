@@ -1,1 +1,3 @@
-"""Records, messages, errors, limits, OS calls and fault injection; `codec` and `order` hold the pure arithmetic."""
+"""Records, messages, errors, limits, OS calls and fault injection; `codec` and `order` hold the
+pure arithmetic.
+"""

@@ -13,7 +13,8 @@ _LINE_BYTES = 64
 def places(sizes: Sequence[int]) -> list[int]:
     """Return the byte offset of each item, followed by the end of the last.
 
-    Items are aligned to 64 bytes, and large ones to 4096 so that direct I/O can write them without a copy.
+    Items are aligned to 64 bytes, and large ones to 4096 so that direct I/O can write them without
+    a copy.
     """
     starts, end = [], 0
     for size in sizes:

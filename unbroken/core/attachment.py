@@ -16,7 +16,9 @@ LOCAL_RANK = "${local_rank}"
 """TorchElastic replaces this in each worker's arguments."""
 
 BOOTSTRAP = str(Path(__file__).parents[1] / "worker" / "attach" / "bootstrap")
-"""The folder whose `sitecustomize` installs the hooks in Python processes that the launcher has not started itself."""
+"""The folder whose `sitecustomize` installs the hooks in Python processes that the launcher has not
+started itself.
+"""
 
 
 class Attachment(Struct, frozen=True, kw_only=True):
@@ -24,14 +26,18 @@ class Attachment(Struct, frozen=True, kw_only=True):
 
     Attributes:
         directory: The run folder of the first training.
-        flags: The user's flags of `unbroken run`, by name. They override those of a launcher inside the command.
+        flags: The user's flags of `unbroken run`, by name. They override those of a launcher inside
+            the command.
         loops: Also protect training loops that have no trainer.
         loops_in: Installed packages in which to look for such loops.
         arguments: Those of `unbroken run`, quoted for a shell, for advice that can be pasted.
-        is_rank: A launcher has started this process as one of the job's ranks. Otherwise it is part of the command.
+        is_rank: A launcher has started this process as one of the job's ranks. Otherwise it is part
+            of the command.
         trainings_before: How many trainings the command had finished when that launcher started.
-        slurm_nodes: The number of Slurm tasks that attach this folder, one on each node, or 0. A launcher for one node joins them.
-        link, supervisor: The socket and the pid of the `unbroken run` that supervises the command. They exist only on its host.
+        slurm_nodes: The number of Slurm tasks that attach this folder, one on each node, or 0. A
+            launcher for one node joins them.
+        link, supervisor: The socket and the pid of the `unbroken run` that supervises the command.
+            They exist only on its host.
     """
 
     directory: str

@@ -1,4 +1,6 @@
-"""Decide which steps a run leaves out because a restart cannot get past them: pure functions of what earlier attempts have recorded."""
+"""Decide which steps a run leaves out because a restart cannot get past them: pure functions of
+what earlier attempts have recorded.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,8 @@ class Skip(Struct, frozen=True, kw_only=True):
 
     Attributes:
         ranks: The ranks whose batches are suspected.
-        is_spike: The rule for loss spikes has asked for it, so it does not count against `skip_bad_steps`.
+        is_spike: The rule for loss spikes has asked for it, so it does not count against
+            `skip_bad_steps`.
     """
 
     first: int
@@ -44,14 +47,21 @@ class Skip(Struct, frozen=True, kw_only=True):
 
 
 def repeated(errors: Iterable[StepError], skips: Sequence[Skip]) -> Skip | None:
-    """Return a skip for the first step that has failed in the same way in two generations, and is not skipped yet."""
+    """Return a skip for the first step that has failed in the same way in two generations, and is
+    not skipped yet.
+    """
     alike: defaultdict[tuple[int, str], list[StepError]] = defaultdict(list)
     for one in errors:
         alike[one.step, fingerprint(one.error)].append(one)
     for (step, _), found in sorted(alike.items()):
         if len({one.generation for one in found}) > 1 and covering(skips, step) is None:
             ranks = sorted({one.rank for one in found})[:MAX_RANKS]
-            return Skip(first=step, last=step, reason=f"rank {found[-1].rank} failed twice with {found[-1].error}", ranks=tuple(ranks))
+            return Skip(
+                first=step,
+                last=step,
+                reason=f"rank {found[-1].rank} failed twice with {found[-1].error}",
+                ranks=tuple(ranks),
+            )
     return None
 
 
@@ -72,9 +82,15 @@ def refusal(skips: Sequence[Skip], step: int, limit: int) -> str:
     """Return why `skip_bad_steps=limit` does not allow to skip this step too, or ""."""
     counted = [skip for skip in skips if not skip.is_spike]
     if not limit:
-        return "UNBROKEN_SKIP_BAD_STEPS=N (in a script: skip_bad_steps=N) would leave out up to N such steps"
+        return (
+            "UNBROKEN_SKIP_BAD_STEPS=N (in a script: skip_bad_steps=N) would leave out up to N "
+            "such steps"
+        )
     if len(counted) >= limit:
         return f"skip_bad_steps={limit} is used up"
     if num_before(counted, step) >= MAX_IN_A_ROW:
-        return f"the {MAX_IN_A_ROW} steps before it were skipped too, so the cause is probably not in the data"
+        return (
+            f"the {MAX_IN_A_ROW} steps before it were skipped too, so the cause is probably not "
+            "in the data"
+        )
     return ""

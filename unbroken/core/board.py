@@ -6,7 +6,11 @@ from msgspec import Struct
 
 from unbroken.core.failures import CauseKind, Move
 
-_AWAITED: dict[CauseKind, str] = {"storage": "storage", "service": "a service", "node": "a node's driver"}
+_AWAITED: dict[CauseKind, str] = {
+    "storage": "storage",
+    "service": "a service",
+    "node": "a node's driver",
+}
 
 
 class Waiting(Struct, frozen=True, kw_only=True):
@@ -26,11 +30,17 @@ class Waiting(Struct, frozen=True, kw_only=True):
     remedy: str = ""
 
     def __str__(self) -> str:
-        return f"waiting for {self.subject}, for {self.lasted_s:.0f} s of at most {self.limit_s:.0f} s: {self.error}"
+        return (
+            f"waiting for {self.subject}, for {self.lasted_s:.0f} s of at most {self.limit_s:.0f} "
+            f"s: {self.error}"
+        )
 
 
 class Board(Struct, frozen=True, kw_only=True):
-    """The state at the Unix time `time_s`. `excluded` has the moves whose parts are out of the job."""
+    """The state at the Unix time `time_s`.
+
+    `excluded` has the moves whose parts are out of the job.
+    """
 
     time_s: float = 0.0
     waiting: Waiting | None = None

@@ -33,9 +33,12 @@ class Box(NamedTuple):
         return Box(starts, tuple(end - start for start, end in zip(starts, ends, strict=True)))
 
     def slices(self, inside: Box) -> tuple[slice, ...]:
-        """Return the slices that select this box from an array that holds the enclosing box `inside`."""
+        """Return the slices that select this box from an array that holds the enclosing box
+        `inside`.
+        """
         return tuple(
-            slice(at - base, at - base + length) for at, base, length in zip(self.offsets, inside.offsets, self.shape, strict=True)
+            slice(at - base, at - base + length)
+            for at, base, length in zip(self.offsets, inside.offsets, self.shape, strict=True)
         )
 
 
@@ -45,7 +48,10 @@ def whole(shape: Sequence[int]) -> Box:
 
 
 def flat_range(shape: Sequence[int], start: int, end: int) -> list[Box]:
-    """Return the boxes that hold elements [start, end) of a tensor in C order. There are at most two per dimension."""
+    """Return the boxes that hold elements [start, end) of a tensor in C order.
+
+    There are at most two per dimension.
+    """
     if start >= end:
         return []
     if not shape:
@@ -59,7 +65,9 @@ def flat_range(shape: Sequence[int], start: int, end: int) -> list[Box]:
     first, stop = -(-start // row), end // row
     if first > stop:
         return within(stop)
-    rows = [Box((first, *(0 for _ in shape[1:])), (stop - first, *shape[1:]))] if first < stop else []
+    rows = (
+        [Box((first, *(0 for _ in shape[1:])), (stop - first, *shape[1:]))] if first < stop else []
+    )
     return [*within(first - 1), *rows, *within(stop)]
 
 
@@ -70,9 +78,14 @@ def coalesce(boxes: Iterable[Box]) -> list[Box]:
     for d in reversed(range(num_dims)):
         lines: dict[tuple[int, ...], list[Box]] = {}
         for box in sorted(found):
-            line = lines.setdefault((*box.offsets[:d], *box.offsets[d + 1 :], *box.shape[:d], *box.shape[d + 1 :]), [])
+            line = lines.setdefault(
+                (*box.offsets[:d], *box.offsets[d + 1 :], *box.shape[:d], *box.shape[d + 1 :]), []
+            )
             if line and line[-1].ends[d] == box.offsets[d]:
-                line[-1] = Box(line[-1].offsets, (*box.shape[:d], line[-1].shape[d] + box.shape[d], *box.shape[d + 1 :]))
+                line[-1] = Box(
+                    line[-1].offsets,
+                    (*box.shape[:d], line[-1].shape[d] + box.shape[d], *box.shape[d + 1 :]),
+                )
             else:
                 line.append(box)
         found = [box for line in lines.values() for box in line]
@@ -82,7 +95,8 @@ def coalesce(boxes: Iterable[Box]) -> list[Box]:
 def misfit(region: Box, boxes: Iterable[Box]) -> str:
     """Explain why the boxes do not tile the region exactly, or return "". Empty boxes are ignored.
 
-    Costs O(n log n), plus one comparison per pair that overlaps along the most finely cut dimension.
+    Costs O(n log n), plus one comparison per pair that overlaps along the most finely cut
+    dimension.
     """
     found = [box for box in boxes if box.volume]
     dims = len(region.shape)
@@ -90,7 +104,10 @@ def misfit(region: Box, boxes: Iterable[Box]) -> str:
         if len(box.offsets) != dims or len(box.shape) != dims:
             return f"a shard has {len(box.shape)} dimensions, expected {dims}"
         if box.common(region) != box:
-            return f"a shard at {list(box.offsets)} of {list(box.shape)} leads outside {list(region.shape)}"
+            return (
+                f"a shard at {list(box.offsets)} of {list(box.shape)} leads outside "
+                f"{list(region.shape)}"
+            )
     volume = sum(box.volume for box in found)
     if volume > region.volume:
         return f"its shards overlap: they hold {volume} elements, expected {region.volume}"

@@ -1,7 +1,7 @@
 """Read the memory, CPU and process limits of the container or job, from cgroups v1 or v2.
 
-The effective limit is the lowest among this group and its visible ancestors. Reclaimable page cache counts as free; otherwise a container
-that has just written a checkpoint would look full.
+The effective limit is the lowest among this group and its visible ancestors. Reclaimable page cache
+counts as free; otherwise a container that has just written a checkpoint would look full.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ _NO_LIMIT = 1 << 60
 
 @dataclass(frozen=True, kw_only=True)
 class Limits:
-    """Cgroup limits, or None if unlimited or unreadable. `memory_free_bytes` is the headroom of the tightest group."""
+    """Cgroup limits, or None if unlimited or unreadable.
+
+    `memory_free_bytes` is the headroom of the tightest group.
+    """
 
     memory_bytes: int | None = None
     memory_free_bytes: int | None = None
@@ -42,8 +45,14 @@ def limits(root: str = ROOT, membership: str = MEMBERSHIP) -> Limits:
 
 
 def cpu_seconds(root: str = ROOT, membership: str = MEMBERSHIP) -> float | None:
-    """Return the CPU time that the group with the tightest quota has used, or None if there is no quota or no count."""
-    quotas = {folder: quota for folder in _upwards(*_groups(root, membership)["cpu"]) if (quota := _processors(folder))}
+    """Return the CPU time that the group with the tightest quota has used, or None if there is no
+    quota or no count.
+    """
+    quotas = {
+        folder: quota
+        for folder in _upwards(*_groups(root, membership)["cpu"])
+        if (quota := _processors(folder))
+    }
     if not quotas:
         return None
     folder = min(quotas, key=quotas.__getitem__)
@@ -54,7 +63,9 @@ def cpu_seconds(root: str = ROOT, membership: str = MEMBERSHIP) -> float | None:
 
 
 def oom_kills(root: str = ROOT, membership: str = MEMBERSHIP, vmstat: str = "/proc/vmstat") -> int:
-    """Count the processes that the kernel's OOM killer has ended in this group or, if the group does not say, on the host."""
+    """Count the processes that the kernel's OOM killer has ended in this group or, if the group
+    does not say, on the host.
+    """
     for folder in _upwards(*_groups(root, membership)["memory"]):
         for name in ("memory.events", "memory.oom_control"):
             if "oom_kill " in _text(os.path.join(folder, name)):
@@ -77,7 +88,9 @@ def _groups(root: str, membership: str) -> dict[str, tuple[str, str]]:
 
 
 def _upwards(mount: str, group: str) -> Iterator[str]:
-    """Our group's folder and all above it; a group that lies outside of what is mounted here is skipped."""
+    """Our group's folder and all above it; a group that lies outside of what is mounted here is
+    skipped.
+    """
     parts = [part for part in group.split("/") if part not in ("", ".", "..")]
     for length in range(len(parts), -1, -1):
         folder = os.path.join(mount, *parts[:length])
@@ -94,17 +107,28 @@ def _memory(folder: str) -> tuple[int, int] | None:
         limit = _number(os.path.join(folder, limit_name))
         used = _number(os.path.join(folder, used_name))
         if limit is not None and used is not None:
-            # A file that was read twice is on the active list. Shared memory, such as a slot, is on neither.
+            # A file that was read twice is on the active list. Shared memory, such as a slot, is on
+            # neither.
             stat = os.path.join(folder, "memory.stat")
-            droppable = _field(stat, f"{prefix}inactive_file") + _field(stat, f"{prefix}active_file")
+            droppable = _field(stat, f"{prefix}inactive_file") + _field(
+                stat, f"{prefix}active_file"
+            )
             return limit, max(0, min(limit, limit - used + min(droppable, used)))
     return None
 
 
 def _processors(folder: str) -> float | None:
     words = _text(os.path.join(folder, "cpu.max")).split()
-    quota = int(words[0]) if len(words) == 2 and words[0].isdigit() else _number(os.path.join(folder, "cpu.cfs_quota_us"))
-    period = int(words[1]) if len(words) == 2 and words[1].isdigit() else _number(os.path.join(folder, "cpu.cfs_period_us"))
+    quota = (
+        int(words[0])
+        if len(words) == 2 and words[0].isdigit()
+        else _number(os.path.join(folder, "cpu.cfs_quota_us"))
+    )
+    period = (
+        int(words[1])
+        if len(words) == 2 and words[1].isdigit()
+        else _number(os.path.join(folder, "cpu.cfs_period_us"))
+    )
     return quota / period if quota and period and quota > 0 else None
 
 

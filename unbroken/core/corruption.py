@@ -1,4 +1,6 @@
-"""The journal's record of silent data corruption, which the certificate and the time ledger read."""
+"""The journal's record of silent data corruption, which the certificate and the time
+ledger read.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,10 @@ from unbroken.core.events import CORRUPTION, CORRUPTION_TRACED, EventType, Open
 from unbroken.core.records import EventRecord
 
 SILENT_CORRUPTION = "silent data corruption"
-"""Begins the text of every error about one. The launcher sees only that text, and must not take it for the loss of a peer."""
+"""Begins the text of every error about one.
+
+The launcher sees only that text, and must not take it for the loss of a peer.
+"""
 
 
 class Corruption(Struct, frozen=True, kw_only=True):
@@ -40,8 +45,14 @@ class Corruption(Struct, frozen=True, kw_only=True):
 
     def __str__(self) -> str:
         pairs = zip(self.ranks, self.devices, strict=False)
-        named = ", ".join(f"rank {rank} ({device.removesuffix(f' of rank {rank}')})" for rank, device in pairs)
-        fault = f"{'persistent fault' if self.persistent else 'fault'} on {named}, by {self.evidence}" if named else "rank not identified"
+        named = ", ".join(
+            f"rank {rank} ({device.removesuffix(f' of rank {rank}')})" for rank, device in pairs
+        )
+        fault = (
+            f"{'persistent fault' if self.persistent else 'fault'} on {named}, by {self.evidence}"
+            if named
+            else "rank not identified"
+        )
         return f"{SILENT_CORRUPTION} at step {self.step}: {self.reason}; {fault}"
 
     def event(self, kind: EventType[Open] = CORRUPTION) -> EventRecord:
@@ -50,7 +61,10 @@ class Corruption(Struct, frozen=True, kw_only=True):
 
 
 def collect(found: list[Corruption], event: EventRecord) -> bool:
-    """Add a corruption event to `found`, or apply a traced one to its entry. Returns True if an entry was added."""
+    """Add a corruption event to `found`, or apply a traced one to its entry.
+
+    Returns True if an entry was added.
+    """
     if event.name not in (CORRUPTION.name, CORRUPTION_TRACED.name):
         return False
     with contextlib.suppress(msgspec.ValidationError):

@@ -1,7 +1,8 @@
 """Map local ranks to devices, and move a rank to another device.
 
-By torchrun's convention, the worker with LOCAL_RANK i uses the i-th visible device. A rank is moved by changing that list, so a script
-needs to know nothing of it. Visible devices that no rank uses are spares.
+By torchrun's convention, the worker with LOCAL_RANK i uses the i-th visible device. A rank is moved
+by changing that list, so a script needs to know nothing of it. Visible devices that no rank uses
+are spares.
 """
 
 from __future__ import annotations
@@ -29,7 +30,9 @@ _ASCEND = "ASCEND_RT_VISIBLE_DEVICES"
 
 
 class Devices(Struct, frozen=True):
-    """The visible devices, in order of local rank. Empty if ranks have no device of their own, as on a CPU or when they share one.
+    """The visible devices, in order of local rank.
+
+    Empty if ranks have no device of their own, as on a CPU or when they share one.
 
     Attributes:
         foreign: Further devices, which stay visible but get no rank.
@@ -43,7 +46,10 @@ class Devices(Struct, frozen=True):
 
     @property
     def has_fixed_order(self) -> bool:
-        """True if the runtime accepts only an ascending list. Devices can then be left out, but not exchanged."""
+        """True if the runtime accepts only an ascending list.
+
+        Devices can then be left out, but not exchanged.
+        """
         return _ASCEND in (self.variable, *self.mirrors)
 
     def of(self, local_rank: int) -> str | None:
@@ -56,7 +62,9 @@ class Devices(Struct, frozen=True):
         if self.has_fixed_order:
             return replace(self, names=names)
         last_moves = {move.part.device: move for move in moves if move.part.launcher == launcher}
-        idle = [name for name, move in last_moves.items() if move.stays_visible and name not in names]
+        idle = [
+            name for name, move in last_moves.items() if move.stays_visible and name not in names
+        ]
         return replace(self, names=names, foreign=(*idle, *self.foreign))
 
     def environment(self) -> dict[str, str]:
@@ -64,8 +72,12 @@ class Devices(Struct, frozen=True):
         return dict.fromkeys((self.variable, *self.mirrors), ",".join((*self.names, *self.foreign)))
 
 
-def after_moves(names: tuple[str, ...], moves: Sequence[Move], launcher: str, *, has_fixed_order: bool = False) -> tuple[str, ...]:
-    """Return a node's devices as the moves leave them. A spare takes the replaced device's position, so no other rank moves.
+def after_moves(
+    names: tuple[str, ...], moves: Sequence[Move], launcher: str, *, has_fixed_order: bool = False
+) -> tuple[str, ...]:
+    """Return a node's devices as the moves leave them.
+
+    A spare takes the replaced device's position, so no other rank moves.
 
     With `has_fixed_order`, the later ranks move up by one device instead.
     """
@@ -75,7 +87,9 @@ def after_moves(names: tuple[str, ...], moves: Sequence[Move], launcher: str, *,
         if move.part.launcher != launcher or old not in order:
             continue
         if move.kind == "exchange":
-            order = [{old: new, new: old}.get(name, name) for name in order] if new in order else order
+            order = (
+                [{old: new, new: old}.get(name, name) for name in order] if new in order else order
+            )
         elif new in names:
             order = [new if name == old else name for name in order if name != new]
         else:
@@ -83,19 +97,28 @@ def after_moves(names: tuple[str, ...], moves: Sequence[Move], launcher: str, *,
     return tuple(sorted(order, key=names.index) if has_fixed_order else order)
 
 
-def visible(environment: Mapping[str, str], num_workers: int, num_accelerators: int, kind: str = "") -> Devices:
+def visible(
+    environment: Mapping[str, str], num_workers: int, num_accelerators: int, kind: str = ""
+) -> Devices:
     """Return the devices of this node's workers.
 
-    If no variable lists them, assume the first `num_workers` and no spares, because other jobs may use the rest. `num_accelerators` counts
-    the devices of `kind` that torch finds. The result is empty if no variable can hide that kind of device.
+    If no variable lists them, assume the first `num_workers` and no spares, because other jobs may
+    use the rest. `num_accelerators` counts the devices of `kind` that torch finds. The result is
+    empty if no variable can hide that kind of device.
     """
-    lists = {variable: listed(environment[variable]) for variable in VARIABLES if variable in environment}
+    lists = {
+        variable: listed(environment[variable]) for variable in VARIABLES if variable in environment
+    }
     if lists:
         variable = _HIP if _HIP in lists else next(iter(lists))
         names = lists.pop(variable)
         if len(names) < num_workers or len(set(names)) < len(names):
             return Devices()
-        mirrors = tuple(other for other in lists if lists[other] == names or VARIABLES[other] == VARIABLES[variable])
+        mirrors = tuple(
+            other
+            for other in lists
+            if lists[other] == names or VARIABLES[other] == VARIABLES[variable]
+        )
         return Devices(variable, names, mirrors=mirrors)
     hiding = [variable for variable, hidden in VARIABLES.items() if hidden == kind]
     if num_accelerators < num_workers or not hiding:
@@ -105,7 +128,9 @@ def visible(environment: Mapping[str, str], num_workers: int, num_accelerators: 
 
 
 def listed(value: str) -> tuple[str, ...]:
-    """Return the entries before the first one that hides the rest, which for CUDA is a negative number."""
+    """Return the entries before the first one that hides the rest, which for CUDA is a negative
+    number.
+    """
     names: list[str] = []
     for name in (word.strip() for word in value.split(",")):
         if not name or name.startswith("-"):

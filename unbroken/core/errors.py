@@ -26,7 +26,8 @@
 
     StepLost (RuntimeError)                   this process must end; the launcher restarts all ranks
 
-Invalid arguments raise ValueError or TypeError with the fix in the message. An AssertionError is a bug in unbroken.
+Invalid arguments raise ValueError or TypeError with the fix in the message. An AssertionError is a
+bug in unbroken.
 """
 
 from __future__ import annotations
@@ -75,15 +76,22 @@ class Damaged(CheckFailed):
         self.needs_remedy = needs_remedy
 
     def __reduce__(self) -> tuple[type[Damaged], tuple[str, str, bool]]:
-        return type(self), (self.path, self.reason, self.needs_remedy)  # other libraries send errors from rank to rank
+        # Other libraries send errors from rank to rank.
+        return type(self), (self.path, self.reason, self.needs_remedy)
 
 
 class Unreadable(Damaged):
-    """The system or device refused a read. The data may be intact, so the checkpoint is not condemned."""
+    """The system or device refused a read.
+
+    The data may be intact, so the checkpoint is not condemned.
+    """
 
 
 class NoCheckpoint(UnbrokenError):
-    """A checkpoint is required but none is usable. The message lists the candidates and why each was skipped."""
+    """A checkpoint is required but none is usable.
+
+    The message lists the candidates and why each was skipped.
+    """
 
     exit_code = 3
 
@@ -99,7 +107,10 @@ class Fenced(Refused):
 
 
 class HeldByTask(Fenced):
-    """Another task of the Slurm step has asked for the run first. If this ends the script, the tasks start again as one job."""
+    """Another task of the Slurm step has asked for the run first.
+
+    If this ends the script, the tasks start again as one job.
+    """
 
 
 class BelowFloor(Refused):
@@ -137,7 +148,9 @@ class LayoutMismatch(Refused):
 
 
 class GaveUp(UnbrokenError):
-    """The restart budget is used up, the same step failed too often, or too many steps in a row were not finite."""
+    """The restart budget is used up, the same step failed too often, or too many steps in a row
+    were not finite.
+    """
 
     exit_code = 5
 
@@ -170,11 +183,16 @@ class MissingExtra(ImportError):
 
 
 class StepLost(RuntimeError):
-    """A collective failed and the step cannot be retried in place. The process must exit so that the launcher restarts all ranks."""
+    """A collective failed and the step cannot be retried in place.
+
+    The process must exit so that the launcher restarts all ranks.
+    """
 
 
 class SaveWarning(UserWarning):
-    """An automatic save failed or could not start; training continued and older checkpoints are untouched."""
+    """An automatic save failed or could not start; training continued and older checkpoints are
+    untouched.
+    """
 
 
 class AnomalyWarning(UserWarning):
@@ -182,7 +200,9 @@ class AnomalyWarning(UserWarning):
 
 
 class EnvironmentChanged(UserWarning):
-    """A version, thread count, kernel setting or structure differs from when the checkpoint was written."""
+    """A version, thread count, kernel setting or structure differs from when the checkpoint was
+    written.
+    """
 
 
 class CheckpointWarning(UserWarning):
@@ -192,8 +212,13 @@ class CheckpointWarning(UserWarning):
 def describe(error: BaseException) -> str:
     """Format an error and its cause, truncated to fit a message."""
     cause = error.__cause__
-    may_pass = isinstance(error, Permanent) and isinstance(cause, OSError)  # a full disk is permanent only for that request
+    # A full disk is permanent only for that request.
+    may_pass = isinstance(error, Permanent) and isinstance(cause, OSError)
     kind = StoreError if may_pass else type(error)
     text = f"{kind.__name__}: {error}"[:MAX_DESCRIPTION_CHARS]
     known = cause is None or str(cause)[:MAX_DESCRIPTION_CHARS] in text
-    return text if known else f"{text} (caused by {type(cause).__name__}: {str(cause)[:MAX_DESCRIPTION_CHARS]})"
+    return (
+        text
+        if known
+        else f"{text} (caused by {type(cause).__name__}: {str(cause)[:MAX_DESCRIPTION_CHARS]})"
+    )

@@ -1,7 +1,10 @@
-"""Every kind of journal event, with the facts that it carries. Names and keys are stored, so they never change: see docs/format.md.
+"""Every kind of journal event, with the facts that it carries.
 
-A writer calls `ROLLBACK.record(step, {...})`, and mypy checks the facts. A reader compares `record.name` with `ROLLBACK.name`. It must
-tolerate missing and malformed facts, because any version may have written the journal.
+Names and keys are stored, so they never change: see docs/format.md.
+
+A writer calls `ROLLBACK.record(step, {...})`, and mypy checks the facts. A reader compares
+`record.name` with `ROLLBACK.name`. It must tolerate missing and malformed facts, because any
+version may have written the journal.
 """
 
 from __future__ import annotations
@@ -15,7 +18,10 @@ from unbroken.core.records import EventRecord
 Facts = TypeVar("Facts", bound=Mapping[str, Any])
 
 Open = Mapping[str, Any]
-"""Facts whose keys vary, or that a struct of a higher layer defines. The event's docstring says which."""
+"""Facts whose keys vary, or that a struct of a higher layer defines.
+
+The event's docstring says which.
+"""
 
 
 @dataclass(frozen=True)
@@ -53,7 +59,9 @@ class StartedFrom(TypedDict):
 
 
 class Branched(TypedDict):
-    """The lineage, step and generation that a branch begins at, and the settings that it changes."""
+    """The lineage, step and generation that a branch begins at, and the settings that
+    it changes.
+    """
 
     parent: str
     step: int
@@ -92,7 +100,9 @@ class OnceKey(TypedDict):
 
 
 START = EventType[Open]("start")
-"""The first event of a generation: its `source`, `attempt`, `nodes`, `total_steps` and the scheduler's job. `at` has the phases."""
+"""The first event of a generation: its `source`, `attempt`, `nodes`, `total_steps` and the
+scheduler's job. `at` has the phases.
+"""
 STARTED_FROM = EventType[StartedFrom]("started_from")
 BRANCHED = EventType[Branched]("branched")
 RESTORED = EventType[Mapping[str, int]]("restored")
@@ -106,7 +116,9 @@ EVALUATION = EventType[Duration]("evaluation")
 ONCE = EventType[OnceKey]("once")
 """Written by JAX runs only."""
 STOPPED = EventType[Mapping[str, str]]("stopped")
-"""A stop on request: the `signal`, Slurm's `cause`, why the launcher wants a `restart`, or what the script was `paused_by`."""
+"""A stop on request: the `signal`, Slurm's `cause`, why the launcher wants a `restart`, or what the
+script was `paused_by`.
+"""
 CLOSED = EventType[Closed]("closed")
 
 
@@ -139,7 +151,10 @@ class _Copy(TypedDict):
 
 
 class Copied(_Copy, total=False):
-    """A checkpoint has reached `copy_to`. `failed_for_s` is the length of the outage that this ends."""
+    """A checkpoint has reached `copy_to`.
+
+    `failed_for_s` is the length of the outage that this ends.
+    """
 
     failed_for_s: float
 
@@ -181,7 +196,9 @@ COPY_COLLECT_FAILED = EventType[CopyProblem]("copy_collect_failed")
 
 
 class Refusal(TypedDict):
-    """A failed attempt at a step: the ranks' `reasons`, and whether and `why` it is retried in place."""
+    """A failed attempt at a step: the ranks' `reasons`, and whether and `why` it is retried in
+    place.
+    """
 
     attempt: int
     retry: bool
@@ -218,7 +235,9 @@ REFUSED = EventType[Refusal]("refused")
 HANG = EventType[Open]("hang")
 """The diagnosis of the late rank, with the `ranks` that it names and the `reason`."""
 RECOVERY = EventType[Open]("recovery")
-"""The launcher's account of the failure before this generation: the `attempt`, `rank`, `node` and `cause`."""
+"""The launcher's account of the failure before this generation: the `attempt`, `rank`, `node` and
+`cause`.
+"""
 GAVE_UP = EventType[Open]("gave_up")
 """The fields of `diagnosis.causes.Surrender`."""
 RESCUED = EventType[Rescued]("rescued")

@@ -9,8 +9,9 @@ from typing import Literal
 from msgspec import Struct
 
 CauseKind = Literal[
-    "script", "data", "host_memory", "device_memory", "network", "timeout", "peer", "device", "node", "refused", "unknown",
-    "hang", "device_hang", "mismatch", "slow_rank", "storage", "service",
+    "script", "data", "host_memory", "device_memory", "network", "timeout", "peer", "device",
+    "node", "refused", "unknown", "hang", "device_hang", "mismatch", "slow_rank", "storage",
+    "service",
 ]  # fmt: skip
 
 OUTAGES: tuple[CauseKind, ...] = ("storage", "service", "network")
@@ -19,7 +20,10 @@ OUTAGES: tuple[CauseKind, ...] = ("storage", "service", "network")
 HANGS: tuple[CauseKind, ...] = ("hang", "device_hang", "mismatch", "slow_rank")
 
 HEARSAY: dict[CauseKind, int] = {"network": 1, "timeout": 1, "peer": 2}
-"""How surely an error only follows from another rank's failure. NCCL reports a dead peer as a fault of the network."""
+"""How surely an error only follows from another rank's failure.
+
+NCCL reports a dead peer as a fault of the network.
+"""
 
 Part = Literal["", "device", "node"]
 
@@ -32,7 +36,8 @@ NODE_LOST = "the loss of its node"
 class Place(Struct, frozen=True):
     """A device, named as in its host's list of visible devices, or a whole node.
 
-    A node that is started again has another `launcher`, so nothing is held against it after a repair.
+    A node that is started again has another `launcher`, so nothing is held against it after a
+    repair.
     """
 
     node: str
@@ -55,11 +60,12 @@ class Move(Struct, frozen=True, kw_only=True):
     """Takes the ranks off a device or node.
 
     Attributes:
-        kind: "evict" is for a part that is known to be broken. "set_aside" is for a suspect, which becomes the last spare. "exchange"
-            gives the part the ranks of `to`.
+        kind: "evict" is for a part that is known to be broken. "set_aside" is for a suspect, which
+            becomes the last spare. "exchange" gives the part the ranks of `to`.
         to: Where the ranks go. None if the job shrinks.
         reason: The evidence against the part.
-        stays_visible: The device gets no rank, but the script still sees it. One that uses several devices per rank then fails as before.
+        stays_visible: The device gets no rank, but the script still sees it. One that uses several
+            devices per rank then fails as before.
     """
 
     kind: Literal["evict", "set_aside", "exchange"]
@@ -77,32 +83,40 @@ class Move(Struct, frozen=True, kw_only=True):
     def outcome(self) -> str:
         """What happens to the part, as a clause."""
         if self.kind == "exchange":
-            return f"{self.part} and {self.to} exchange their ranks, to see what the failure follows"
-        return f"{self.standing}, and " + (f"{self.to} takes its place" if self.to else "the job continues without it")
+            return (
+                f"{self.part} and {self.to} exchange their ranks, to see what the failure follows"
+            )
+        return f"{self.standing}, and " + (
+            f"{self.to} takes its place" if self.to else "the job continues without it"
+        )
 
 
 class Failure(Struct, frozen=True, kw_only=True):
     """A failed attempt.
 
     Attributes:
-        codes: (global rank, exit code) of the workers that failed by themselves. Signals are negative.
+        codes: (global rank, exit code) of the workers that failed by themselves. Signals are
+            negative.
         rank: The rank of the root cause, or -1 if the evidence singles out none.
         error: A one-line description of the root cause.
         run: The run that `step` and `committed` refer to.
         step: The step in progress, or None if it is unknown or none was reached.
         committed: The newest committed step at the time.
         asked_to_end: The job had already received a stop signal.
-        is_mistake: This launch has completed no step, and every rank raised an error that would recur, such as a wrong name or argument or
-            a missing module or file.
-        place: The smallest part that has all ranks with this error. None if most nodes have it, or only waited for another (I20).
+        is_mistake: This launch has completed no step, and every rank raised an error that would
+            recur, such as a wrong name or argument or a missing module or file.
+        place: The smallest part that has all ranks with this error. None if most nodes have it, or
+            only waited for another (I20).
         evicted: A part was evicted or set aside after this failure.
         message: The full error, if `error` is only its first line.
         node: The name of the node of `rank`, in a job with several nodes.
         kind, summary, line, batch: See `diagnosis.causes.Cause`, whose `error` is `summary` here.
-        broken: The part of `rank` that the error proves to be broken, as an uncorrectable ECC error does. Most errors prove nothing.
+        broken: The part of `rank` that the error proves to be broken, as an uncorrectable ECC error
+            does. Most errors prove nothing.
         index: The node index of `rank`.
         is_shared: Other ranks of that node have the same error.
-        is_run_full: The run folder has no space. Only rank 0 may notice, but no other node would fare better.
+        is_run_full: The run folder has no space. Only rank 0 may notice, but no other node would
+            fare better.
         is_skippable: The script allows `step` to be left out.
         ran_s: How long the attempt has lasted.
         failed_test: How `place` has failed the test that followed.
@@ -150,11 +164,18 @@ class Failure(Struct, frozen=True, kw_only=True):
     @property
     def is_from_outside(self) -> bool:
         """True for a kill or a lost node, which the script has probably not caused."""
-        is_killed = dict(self.codes).get(self.rank) in (-signal.SIGKILL, -signal.SIGTERM, 128 + signal.SIGTERM)
+        is_killed = dict(self.codes).get(self.rank) in (
+            -signal.SIGKILL,
+            -signal.SIGTERM,
+            128 + signal.SIGTERM,
+        )
         return self.is_node_lost or (self.kind == "unknown" and is_killed)
 
     def is_like(self, other: Failure) -> bool:
-        """Return True for the same symptom. The text of a hang varies with where the other ranks wait."""
+        """Return True for the same symptom.
+
+        The text of a hang varies with where the other ranks wait.
+        """
         if self.kind != other.kind:
             return False
         return self.kind in HANGS or fingerprint(self.error) == fingerprint(other.error)
@@ -171,6 +192,9 @@ def describe(code: int) -> str:
 
 
 def fingerprint(error: str) -> str:
-    """Mask numbers that vary between attempts, such as ports and addresses. Exit codes and signal numbers are kept."""
+    """Mask numbers that vary between attempts, such as ports and addresses.
+
+    Exit codes and signal numbers are kept.
+    """
     head, _, text = error.partition(":")
     return head + re.sub(r"0x[0-9a-fA-F]+|\d+", "#", text)

@@ -1,14 +1,17 @@
 """Inject faults at the failpoints of the training loop.
 
-`UNBROKEN_FAULTS` is a JSON list such as `[{"at": "step.backward", "step": 12, "rank": 1, "generation": 0, "action": "kill"}]`. A fault
-fires once per process, when its rank first passes `at` in that generation at `step` or later. It is first logged to the file
-`UNBROKEN_FAULT_LOG`, from which detection and recovery times are measured.
+`UNBROKEN_FAULTS` is a JSON list such as `[{"at": "step.backward", "step": 12, "rank": 1,
+"generation": 0, "action": "kill"}]`. A fault fires once per process, when its rank first passes
+`at` in that generation at `step` or later. It is first logged to the file `UNBROKEN_FAULT_LOG`,
+from which detection and recovery times are measured.
 
-"drain" is not a failpoint: it fires while the agent persists the snapshot and the rank is in its next forward pass. The action "preempt"
-sends SIGTERM to the launcher, or to the rank if there is none, as a scheduler would.
+"drain" is not a failpoint: it fires while the agent persists the snapshot and the rank is in its
+next forward pass. The action "preempt" sends SIGTERM to the launcher, or to the rank if there is
+none, as a scheduler would.
 
-The action "flip" changes one bit of `target` and lets the process continue. A flip of "gradients" takes effect in the next backward pass,
-so plan it at "step.forward" or "step.backward". A flip does not fire again in the steps that a rollback replays, unless it is `persistent`.
+The action "flip" changes one bit of `target` and lets the process continue. A flip of "gradients"
+takes effect in the next backward pass, so plan it at "step.forward" or "step.backward". A flip does
+not fire again in the steps that a rollback replays, unless it is `persistent`.
 """
 
 from __future__ import annotations
@@ -42,7 +45,10 @@ FAILPOINTS = (
     "rescue.begin",
     "rescue.copied",
 )
-"""The trainer's failpoints in execution order. The last four are passed during a rollback or a rescue."""
+"""The trainer's failpoints in execution order.
+
+The last four are passed during a rollback or a rescue.
+"""
 
 DRAIN = "drain"
 DRAIN_WAIT_S = 5.0
@@ -50,7 +56,9 @@ DRAIN_WAIT_S = 5.0
 
 
 class Fault(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """One planned fault. `generation` None means every generation: a fault that comes back after each restart.
+    """One planned fault.
+
+    `generation` None means every generation: a fault that comes back after each restart.
 
     Attributes:
         skip: How many passes of `at` to let through first, such as earlier units of the step.
@@ -76,7 +84,9 @@ class Fault(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_
 
     def __post_init__(self) -> None:
         if self.at not in FAILPOINTS and self.at != DRAIN:
-            raise ValueError(f"unknown place {self.at!r}; choose from {', '.join((*FAILPOINTS, DRAIN))}")
+            raise ValueError(
+                f"unknown place {self.at!r}; choose from {', '.join((*FAILPOINTS, DRAIN))}"
+            )
 
 
 Flip = Callable[[str, int], bool]
@@ -86,7 +96,9 @@ _flipped: set[Fault] = set()
 
 
 class Struck(Struct, frozen=True, kw_only=True):
-    """A line of the fault log: the fault, the trainer's position, the monotonic time and the process."""
+    """A line of the fault log: the fault, the trainer's position, the monotonic time and the
+    process.
+    """
 
     at: str
     step: Count
@@ -98,7 +110,10 @@ class Struck(Struct, frozen=True, kw_only=True):
 
 
 class InjectedFault(RuntimeError):
-    """The error of the "raise" action. It is a RuntimeError, like the error of a failed collective."""
+    """The error of the "raise" action.
+
+    It is a RuntimeError, like the error of a failed collective.
+    """
 
 
 def parse_faults(text: str) -> tuple[Fault, ...]:
@@ -112,7 +127,10 @@ def parse_faults(text: str) -> tuple[Fault, ...]:
 
 
 def record_strike(path: str, struck: Struck) -> None:
-    """Append a line to the fault log, if `path` is set. A single write keeps the lines of different processes apart."""
+    """Append a line to the fault log, if `path` is set.
+
+    A single write keeps the lines of different processes apart.
+    """
     if not path:
         return
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
@@ -131,7 +149,10 @@ def read_strikes(path: str) -> list[Struck]:
 
 
 class Injector:
-    """Injects the faults of one rank and generation. `phase` returns the agent's state, "idle" or "draining"."""
+    """Injects the faults of one rank and generation.
+
+    `phase` returns the agent's state, "idle" or "draining".
+    """
 
     def __init__(
         self,
@@ -198,25 +219,42 @@ class Injector:
         )
         record_strike(self._log, struck)
         if fault.action == "raise":
-            raise InjectedFault(fault.error or f"injected at {fault.at} of step {position[0]} on rank {fault.rank}")
+            raise InjectedFault(
+                fault.error or f"injected at {fault.at} of step {position[0]} on rank {fault.rank}"
+            )
         if fault.action == "preempt":
             os.kill(int(environment("UNBROKEN_LAUNCHER_PID", str(os.getpid()))), signal.SIGTERM)
         elif fault.action != "flip":
             os.kill(os.getpid(), signal.SIGKILL if fault.action == "kill" else signal.SIGSTOP)
 
     def _try_flip(self, fault: Fault) -> bool:
-        if self._flip is None or fault.generation not in (None, position[1]) or (fault in _flipped and not fault.persistent):
+        if (
+            self._flip is None
+            or fault.generation not in (None, position[1])
+            or (fault in _flipped and not fault.persistent)
+        ):
             return False
-        if not self._flip(fault.target, fault.seed + (self._passes[fault] + (position[1] << 20) << 32) * fault.persistent):
+        if not self._flip(
+            fault.target,
+            fault.seed + (self._passes[fault] + (position[1] << 20) << 32) * fault.persistent,
+        ):
             return False
         _flipped.add(fault)
         return True
 
 
-def arm_from_environment(rank: int, generation: int, phase: Callable[[], str] | None = None, flip: Flip | None = None) -> None:
+def arm_from_environment(
+    rank: int, generation: int, phase: Callable[[], str] | None = None, flip: Flip | None = None
+) -> None:
     """Install the faults that `UNBROKEN_FAULTS` lists for this rank and generation."""
     visible = dict(enumerate(environment("CUDA_VISIBLE_DEVICES").split(",")))
-    planned = [fault for fault in parse_faults(environment("UNBROKEN_FAULTS")) if fault.rank == rank]
-    planned = [fault for fault in planned if not fault.device or fault.device == visible.get(int(environment("LOCAL_RANK", "0")))]
+    planned = [
+        fault for fault in parse_faults(environment("UNBROKEN_FAULTS")) if fault.rank == rank
+    ]
+    planned = [
+        fault
+        for fault in planned
+        if not fault.device or fault.device == visible.get(int(environment("LOCAL_RANK", "0")))
+    ]
     faults = tuple(fault for fault in planned if fault.generation in (None, generation))
     Injector(faults, log=environment("UNBROKEN_FAULT_LOG"), phase=phase, flip=flip).arm()

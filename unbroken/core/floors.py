@@ -45,22 +45,33 @@ def too_old(package: str, version: str | None) -> str:
 
 
 def warn_of_old_frameworks(say: Callable[[str], None]) -> None:
-    """Name the installed versions below a floor. The job may not use them, so only their integrations refuse."""
+    """Name the installed versions below a floor.
+
+    The job may not use them, so only their integrations refuse.
+    """
     for package in FLOORS:
         if text := too_old(package, installed(package)):
             say(f"WARNING: {text}, if the job trains with it")
 
 
 def require_floor(package: str, version: str | None) -> None:
-    """Raise BelowFloor for a version below the floor. If nothing catches it, the process prints one line and exits with its code."""
+    """Raise BelowFloor for a version below the floor.
+
+    If nothing catches it, the process prints one line and exits with its code.
+    """
     if text := too_old(package, version):
         _omit_traceback()
         raise BelowFloor(f"{text}. Upgrade it, or run the job without unbroken.")
 
 
 def require_torch() -> None:
-    """Call before importing the modules that need a supported torch. A missing torch is left to those imports."""
-    require_floor("torch", getattr(sys.modules.get("torch"), "__version__", None) or installed("torch"))
+    """Call before importing the modules that need a supported torch.
+
+    A missing torch is left to those imports.
+    """
+    require_floor(
+        "torch", getattr(sys.modules.get("torch"), "__version__", None) or installed("torch")
+    )
 
 
 def _omit_traceback() -> None:

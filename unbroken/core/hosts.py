@@ -33,7 +33,10 @@ NODE_NAME_VARIABLE = "UNBROKEN_NODE_NAME"
 """Tells a launcher's processes the name that it has chosen for their node."""
 
 ROUND_VARIABLE = "UNBROKEN_ROUND"
-"""Tells the workers of a job with several nodes which start they belong to, as "JOB/TERM/ROUND". Later starts sort higher."""
+"""Tells the workers of a job with several nodes which start they belong to, as "JOB/TERM/ROUND".
+
+Later starts sort higher.
+"""
 
 SPARE_FILES = 256
 """What a launcher has open besides its connections to other nodes."""
@@ -43,7 +46,10 @@ _SIOCGIFADDR = 0x8915
 
 @dataclass(frozen=True)
 class Timeouts:
-    """The timeouts between launchers. All derive from the setting `node_timeout_s`, so their order cannot be wrong (I12)."""
+    """The timeouts between launchers.
+
+    All derive from the setting `node_timeout_s`, so their order cannot be wrong (I12).
+    """
 
     node_s: float = NODE_TIMEOUT_S
 
@@ -54,7 +60,10 @@ class Timeouts:
 
     @property
     def suspect_s(self) -> float:
-        """The silence after which a node counts as lost if there is a second sign. It spans at least three heartbeats."""
+        """The silence after which a node counts as lost if there is a second sign.
+
+        It spans at least three heartbeats.
+        """
         return max(1.5, self.node_s / 6)
 
     @property
@@ -66,7 +75,9 @@ class Timeouts:
 def node_timeout_s() -> float:
     """Return the setting as the launcher exports it to workers and agents, or the default."""
     try:
-        return max(MIN_NODE_TIMEOUT_S, min(MAX_NODE_TIMEOUT_S, float(environment(NODE_TIMEOUT_VARIABLE))))
+        return max(
+            MIN_NODE_TIMEOUT_S, min(MAX_NODE_TIMEOUT_S, float(environment(NODE_TIMEOUT_VARIABLE)))
+        )
     except ValueError:
         return NODE_TIMEOUT_S
 
@@ -75,41 +86,63 @@ def require_job_size(num_ranks: int, num_nodes: int = 1) -> None:
     """Raise Refused if a job is too large."""
     for what, num, limit in (("ranks", num_ranks, MAX_RANKS), ("nodes", num_nodes, MAX_NODES)):
         if num > limit:
-            raise Refused(f"the job has {num:,} {what}, but at most {limit:,} are supported: start it on fewer nodes")
+            raise Refused(
+                f"the job has {num:,} {what}, but at most {limit:,} are supported: start it on "
+                "fewer nodes"
+            )
 
 
 def require_open_files(num_ranks: int, num_nodes: int) -> None:
-    """Raise Refused if this process could not host the stores of a job: one connection per rank, and two per node."""
+    """Raise Refused if this process could not host the stores of a job: one connection per rank,
+    and two per node.
+    """
     needed = num_ranks + 2 * num_nodes + SPARE_FILES
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     if 0 <= limit < needed:
         raise Refused(
-            f"a job of {num_ranks:,} ranks needs {needed:,} open files on a node, but the hard limit here is {limit:,}. Raise it with "
-            "`ulimit -Hn`, limits.conf or the container runtime's nofile setting"
+            f"a job of {num_ranks:,} ranks needs {needed:,} open files on a node, but the hard "
+            f"limit here is {limit:,}. Raise it with `ulimit -Hn`, limits.conf or the container "
+            "runtime's nofile setting"
         )
 
 
 def node_name(given: str | None, master: str, label: int, num_nodes: int) -> str:
-    """Return this node's name. Nodes that meet on loopback share a host, so `label` tells them apart."""
+    """Return this node's name.
+
+    Nodes that meet on loopback share a host, so `label` tells them apart.
+    """
     host = environment("SLURMD_NODENAME") or hostname()
     return given or (f"{host}-{label}" if num_nodes > 1 and is_loopback(master) else host)
 
 
 def own_node_name() -> str:
-    """Return the name of this node in messages, incidents and verdicts. Unlike a host name, it need not resolve."""
+    """Return the name of this node in messages, incidents and verdicts.
+
+    Unlike a host name, it need not resolve.
+    """
     return environment(NODE_NAME_VARIABLE) or environment("SLURMD_NODENAME") or hostname()
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """Listen on `host` if it is a loopback address, and otherwise on all interfaces. Raises OSError if the port is taken."""
+    """Listen on `host` if it is a loopback address, and otherwise on all interfaces.
+
+    Raises OSError if the port is taken.
+    """
     if is_loopback(host):
-        return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+        return socket.create_server(
+            (host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET
+        )
     both = socket.has_dualstack_ipv6()
-    return socket.create_server(("", port), family=socket.AF_INET6 if both else socket.AF_INET, dualstack_ipv6=both)
+    return socket.create_server(
+        ("", port), family=socket.AF_INET6 if both else socket.AF_INET, dualstack_ipv6=both
+    )
 
 
 def is_loopback(host: str) -> bool:
-    """Return True for "localhost" and literal loopback addresses. Other names may resolve differently on other hosts."""
+    """Return True for "localhost" and literal loopback addresses.
+
+    Other names may resolve differently on other hosts.
+    """
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -117,15 +150,24 @@ def is_loopback(host: str) -> bool:
 
 
 def dashboard_token(host: str) -> str | None:
-    """Return the token of a dashboard that listens on `host`. Raises ValueError if it is easy to guess, or missing off loopback."""
+    """Return the token of a dashboard that listens on `host`.
+
+    Raises ValueError if it is easy to guess, or missing off loopback.
+    """
     token = environment(DASHBOARD_TOKEN_VARIABLE)
     if 0 < len(token) < GOOD_TOKEN_CHARS:
-        problem = f"{DASHBOARD_TOKEN_VARIABLE} is short enough to guess: set it to the output of `openssl rand -hex 24`"
+        problem = (
+            f"{DASHBOARD_TOKEN_VARIABLE} is short enough to guess: set it to the output of "
+            "`openssl rand -hex 24`"
+        )
         if len(token) < MIN_TOKEN_CHARS:
             raise ValueError(problem)
         logger.warning("%s", problem)
     if not token and not is_loopback(host):
-        raise ValueError(f"a dashboard on {host!r} can be reached from other hosts: set {DASHBOARD_TOKEN_VARIABLE} to a long random text")
+        raise ValueError(
+            f"a dashboard on {host!r} can be reached from other hosts: set "
+            f"{DASHBOARD_TOKEN_VARIABLE} to a long random text"
+        )
     return token or None
 
 
@@ -141,7 +183,10 @@ def own_addresses(host: str) -> list[str]:
 
 
 def address_towards(host: str) -> str:
-    """Return the address under which the nodes that know `host` can reach this machine. Sends no packet."""
+    """Return the address under which the nodes that know `host` can reach this machine.
+
+    Sends no packet.
+    """
     if is_loopback(host) or own_addresses(host):
         return host
     with contextlib.suppress(OSError, UnicodeError):
@@ -155,10 +200,12 @@ def address_towards(host: str) -> str:
 def gloo_interface(first: str, peer: str) -> str | None:
     """Return the interface that Gloo must use, or None if its own choice will do.
 
-    Gloo listens on the first address of the host name, which Debian and Ubuntu often map to 127.0.1.1.
+    Gloo listens on the first address of the host name, which Debian and Ubuntu often map to
+    127.0.1.1.
 
     Args:
-        first: The address of node 0. On that node, it may be the very name that resolves to loopback.
+        first: The address of node 0. On that node, it may be the very name that resolves to
+            loopback.
         peer: The address of a node on another host, or "".
     """
     if not is_loopback(first) and not all(map(is_loopback, own_addresses(hostname())[:1])):
@@ -170,8 +217,14 @@ def gloo_interface(first: str, peer: str) -> str | None:
 
 
 def own_ipv4(towards: str) -> int:
-    """Return the address that is used to reach a host, as a number. It is 0 for loopback, or if there is none. Sends no packet."""
-    with contextlib.suppress(OSError, UnicodeError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+    """Return the address that is used to reach a host, as a number.
+
+    It is 0 for loopback, or if there is none. Sends no packet.
+    """
+    with (
+        contextlib.suppress(OSError, UnicodeError),
+        socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe,
+    ):
         probe.connect((towards, 1))
         address = ipaddress.IPv4Address(probe.getsockname()[0])
         return 0 if address.is_loopback else int(address)
@@ -179,7 +232,8 @@ def own_ipv4(towards: str) -> int:
 
 
 def interface_between_hosts(master: str, peer: int) -> str | None:
-    """Return the interface for a Gloo group beside an accelerator's backend, or None to leave the choice to Gloo.
+    """Return the interface for a Gloo group beside an accelerator's backend, or None to leave the
+    choice to Gloo.
 
     Args:
         master: MASTER_ADDR. On that node, the name may resolve to loopback.
@@ -195,7 +249,10 @@ def interface_between_hosts(master: str, peer: int) -> str | None:
 
 
 def interface_towards(host: str) -> str | None:
-    """Return the name of the interface whose IPv4 address is used to reach `host`. Sends no packet."""
+    """Return the name of the interface whose IPv4 address is used to reach `host`.
+
+    Sends no packet.
+    """
     with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.connect((host, 1))
         for _, name in socket.if_nameindex():

@@ -1,4 +1,7 @@
-"""The phrase that marks a resume as inexact. Journals store it, and the certificate's grade follows from it: see docs/format.md."""
+"""The phrase that marks a resume as inexact.
+
+Journals store it, and the certificate's grade follows from it: see docs/format.md.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Intervals in steps or seconds, parsed from values such as "1h30m", "100 steps" or a `timedelta`."""
+"""Intervals in steps or seconds, parsed from values such as "1h30m", "100 steps" or
+a `timedelta`.
+"""
 
 from __future__ import annotations
 
@@ -32,24 +34,38 @@ _STEPS = re.compile(rf"({_NUMBER}|[1-9]\d{{0,2}}(?:[,_]\d{{3}}){{1,5}})(k?)(?: ?
 
 @dataclass(frozen=True, kw_only=True)
 class Interval:
-    """A period in steps or in seconds. Only `full_every` may set both; the one that elapses first counts."""
+    """A period in steps or in seconds.
+
+    Only `full_every` may set both; the one that elapses first counts.
+    """
 
     steps: int | None = None
     seconds: float | None = None
 
     def __str__(self) -> str:
-        return f"a checkpoint every {self.steps} steps" if self.steps is not None else f"a checkpoint every {self.seconds:g} s"
+        return (
+            f"a checkpoint every {self.steps} steps"
+            if self.steps is not None
+            else f"a checkpoint every {self.seconds:g} s"
+        )
 
     def due(self, step: int, since_s: float, step_s: float) -> bool:
-        """Return whether a snapshot is due after `step`, given the time since the last one and the duration of a step."""
+        """Return whether a snapshot is due after `step`, given the time since the last one and the
+        duration of a step.
+        """
         if self.steps is not None:
             return step % self.steps == 0
         assert self.seconds is not None
         return since_s + step_s >= self.seconds
 
 
-def parse_interval(text: str | timedelta, name: str = "lose_at_most", *, or_both: bool = False) -> Interval:
-    """Parse the option `name`, and name it in the ValueError. `or_both` also allows "100 steps or 6h"."""
+def parse_interval(
+    text: str | timedelta, name: str = "lose_at_most", *, or_both: bool = False
+) -> Interval:
+    """Parse the option `name`, and name it in the ValueError.
+
+    `or_both` also allows "100 steps or 6h".
+    """
     try:
         return to_interval_or_both(text) if or_both else to_interval(text)
     except ValueError as error:
@@ -57,16 +73,21 @@ def parse_interval(text: str | timedelta, name: str = "lose_at_most", *, or_both
 
 
 def to_seconds(value: Any) -> float:
-    """Parse a duration of zero or more: "500ms", "1h30m", "7 days", "01:30:00", Slurm's "2-00:00:00" or a `timedelta`.
+    """Parse a duration of zero or more: "500ms", "1h30m", "7 days", "01:30:00", Slurm's
+    "2-00:00:00" or a `timedelta`.
 
     Raises:
-        ValueError: For anything else. A bare number and "1:30" are refused because their unit is ambiguous.
+        ValueError: For anything else. A bare number and "1:30" are refused because their unit is
+            ambiguous.
     """
     if isinstance(value, timedelta) and value >= timedelta(0):
         return value.total_seconds()
     text = _normalized(value)
     if clock := _CLOCK.fullmatch(text):
-        return sum(float(part or 0) * _UNITS_S[unit] for part, unit in zip(clock.groups(), "dhms", strict=True))
+        return sum(
+            float(part or 0) * _UNITS_S[unit]
+            for part, unit in zip(clock.groups(), "dhms", strict=True)
+        )
     terms = _TERM.findall(text)
     if terms and not _TERM.sub("", text) and all(unit in _UNITS_S for _, unit in terms):
         return sum(float(number) * _UNITS_S[unit] for number, unit in terms)
@@ -74,9 +95,14 @@ def to_seconds(value: Any) -> float:
 
 
 def to_steps(value: Any) -> int:
-    """Parse a positive step count: 100, "100", "10,000 steps" or "10k steps". Raise ValueError for anything else."""
+    """Parse a positive step count: 100, "100", "10,000 steps" or "10k steps".
+
+    Raise ValueError for anything else.
+    """
     value = as_int(value)
-    if match := _STEPS.fullmatch(str(value) if type(value) is int and 0 < value < 1 << 63 else _normalized(value)):
+    if match := _STEPS.fullmatch(
+        str(value) if type(value) is int and 0 < value < 1 << 63 else _normalized(value)
+    ):
         steps = Fraction(match[1].replace(",", "")) * (1000 if match[2] else 1)
         if 1 <= steps < 1 << 63 and steps.denominator == 1:
             return int(steps)
@@ -84,7 +110,10 @@ def to_steps(value: Any) -> int:
 
 
 def to_interval(value: Any) -> Interval:
-    """Parse a positive step count or duration. Raise ValueError for anything else, including a number without a unit."""
+    """Parse a positive step count or duration.
+
+    Raise ValueError for anything else, including a number without a unit.
+    """
     with contextlib.suppress(ValueError):
         if "step" in _normalized(value):
             return Interval(steps=to_steps(value))
@@ -102,9 +131,17 @@ def to_interval_or_both(value: Any) -> Interval:
                 return one
             case [Interval(steps=int(steps)), Interval(seconds=float(seconds))]:
                 return Interval(steps=steps, seconds=seconds)
-    raise ValueError('give steps such as "100 steps", a time such as "6h", or both: "100 steps or 6h"')
+    raise ValueError(
+        'give steps such as "100 steps", a time such as "6h", or both: "100 steps or 6h"'
+    )
 
 
 def _normalized(value: Any) -> str:
-    """Return the text in lower case with single spaces, or "" if it is not a string of plausible length."""
-    return " ".join(value.lower().split()) if isinstance(value, str) and len(value) <= _MAX_LENGTH else ""
+    """Return the text in lower case with single spaces, or "" if it is not a string of plausible
+    length.
+    """
+    return (
+        " ".join(value.lower().split())
+        if isinstance(value, str) and len(value) <= _MAX_LENGTH
+        else ""
+    )

@@ -1,7 +1,10 @@
-"""Find out what a failure follows, by moving its rank. These are pure functions of the failure history.
+"""Find out what a failure follows, by moving its rank.
 
-A rank's data and random numbers do not depend on where it runs, so a move changes no bit. A failure that stays with a device or node
-is that part's. One that moves with the rank is the script's, the data's or an outage. The text of an error only saves attempts.
+These are pure functions of the failure history.
+
+A rank's data and random numbers do not depend on where it runs, so a move changes no bit. A failure
+that stays with a device or node is that part's. One that moves with the rank is the script's, the
+data's or an outage. The text of an error only saves attempts.
 """
 
 from __future__ import annotations
@@ -19,14 +22,22 @@ PROGRESS_S = 600.0
 """Where no steps are known, an attempt that has lasted this long has made progress."""
 
 REMEMBER_S = 86400.0
-"""Failures more than a day apart say little: over a month, one of eight devices sees two by chance."""
+"""Failures more than a day apart say little: over a month, one of eight devices sees two
+by chance.
+"""
 
 NODE_FAILURES = 3
-"""A node on which training advances between failures is left after this many in a row. A device is left after two."""
+"""A node on which training advances between failures is left after this many in a row.
+
+A device is left after two.
+"""
 
 NODE_OUTAGE_S = 10.0
 DEVICE_OUTAGE_S = 60.0
-"""An outage that only one part has seen for this long may be its own mount or NIC. A node that is left by mistake remains a spare."""
+"""An outage that only one part has seen for this long may be its own mount or NIC.
+
+A node that is left by mistake remains a spare.
+"""
 
 
 class Room(Struct, frozen=True, kw_only=True):
@@ -53,7 +64,8 @@ class Finding(Struct, frozen=True, kw_only=True):
 
     Attributes:
         undone: The moves that have proved wrong or have served their purpose.
-        culprit, evidence: The part that is known to be at fault, and why. Without a `move`, nothing can replace it.
+        culprit, evidence: The part that is known to be at fault, and why. Without a `move`, nothing
+            can replace it.
         is_open: The failure may yet turn out to be a part's.
     """
 
@@ -94,9 +106,14 @@ def excluded(moves: Sequence[Move]) -> list[Move]:
 
 
 def investigate(history: Sequence[Failure], room: Room, *, may_exchange: bool) -> Finding:
-    """Judge the last failure. `may_exchange` is False if there are no restarts to spend on an experiment."""
+    """Judge the last failure.
+
+    `may_exchange` is False if there are no restarts to spend on an experiment.
+    """
     last, streak = history[-1], streaks(history)[-1]
-    exchanges = tuple(one.move for one in streak if one.move in room.moves and one.move.kind == "exchange")
+    exchanges = tuple(
+        one.move for one in streak if one.move in room.moves and one.move.kind == "exchange"
+    )
     if last.place is None:
         return Finding(undone=exchanges if last.kind in ("script", "data") else ())
     case = _case(history, len(streak))
@@ -112,21 +129,35 @@ def investigate(history: Sequence[Failure], room: Room, *, may_exchange: bool) -
             return Finding(culprit=culprit, evidence=evidence)
 
     if len(case) == 1:
-        # A new error right after an exchange may be caused by it, as with data on a node's own disk.
+        # A new error right after an exchange may be caused by it, as with data on a node's own
+        # disk.
         return Finding(undone=exchanges if last.kind in ("script", "data") else (), is_open=True)
     is_stuck = any(one is case[-2] for one in streak)
     is_settled = _is_settled(followed, last, room, is_stuck=is_stuck)
-    if not is_settled and (move := _experiment(case, room, tried, may_exchange=may_exchange and is_stuck, is_stuck=is_stuck)):
+    if not is_settled and (
+        move := _experiment(
+            case, room, tried, may_exchange=may_exchange and is_stuck, is_stuck=is_stuck
+        )
+    ):
         return Finding(move=move, is_open=True)
     return Finding(undone=tuple(move for move in followed if move in room.moves))
 
 
 def _case(history: Sequence[Failure], streak_length: int) -> list[Failure]:
-    """Return the failures that may have the last one's cause, oldest first. While training advances, they must follow each other."""
+    """Return the failures that may have the last one's cause, oldest first.
+
+    While training advances, they must follow each other.
+    """
     last, found = history[-1], []
     for age, failure in enumerate(reversed(history)):
-        is_related = failure.place is not None and failure.index == last.index and (failure.place == last.place or failure.is_like(last))
-        if age >= streak_length and not (is_related and failure.rank == last.rank and last.at_s - failure.at_s <= REMEMBER_S):
+        is_related = (
+            failure.place is not None
+            and failure.index == last.index
+            and (failure.place == last.place or failure.is_like(last))
+        )
+        if age >= streak_length and not (
+            is_related and failure.rank == last.rank and last.at_s - failure.at_s <= REMEMBER_S
+        ):
             break
         if is_related:
             found.append(failure)
@@ -138,7 +169,9 @@ def _followed(case: Sequence[Failure]) -> list[Move]:
     found = []
     for position, failure in enumerate(case):
         move, later = failure.move, case[position + 1 :]
-        if move is not None and any(one.is_like(failure) and not move.part.contains(one.place) for one in later):
+        if move is not None and any(
+            one.is_like(failure) and not move.part.contains(one.place) for one in later
+        ):
             found.append(move)
     return found
 
@@ -162,13 +195,16 @@ def _proof(failure: Failure, *, is_doubted: bool) -> tuple[Place, str] | None:
     assert failure.place is not None
     if failure.failed_test:
         return failure.place, failure.failed_test
-    if not failure.broken or is_doubted:  # some devices also report a faulty kernel as their own loss
+    # Some devices also report a faulty kernel as their own loss.
+    if not failure.broken or is_doubted:
         return None
     part = failure.place if failure.broken == "device" else failure.place.whole_node
     return part, failure.summary or failure.error
 
 
-def _replacement(culprit: Place, evidence: str, last: Failure, room: Room, tried: Sequence[Place]) -> Move | None:
+def _replacement(
+    culprit: Place, evidence: str, last: Failure, room: Room, tried: Sequence[Place]
+) -> Move | None:
     """Choose the cheapest way to do without a part. A spare is better than a smaller job."""
     may_pass = last.kind in OUTAGES or bool(last.failed_test)  # as a link that flaps
     node = culprit.whole_node
@@ -192,28 +228,51 @@ def _is_settled(followed: Sequence[Move], last: Failure, room: Room, *, is_stuck
     # A fault of a node, such as its NIC or its mount, follows a rank from device to device.
     has_other_nodes = bool(room.other_nodes or room.spare_nodes)
     decisive = [move for move in followed if not (move.part.device and has_other_nodes)]
-    if any(move.kind == "exchange" for move in decisive):  # that place has just worked, whereas a spare may be broken too
+    # That place has just worked, whereas a spare may be broken too.
+    if any(move.kind == "exchange" for move in decisive):
         return True
     return len(decisive) >= (2 if last.kind in HARDWARE else 1)
 
 
-def _experiment(case: Sequence[Failure], room: Room, tried: Sequence[Place], *, may_exchange: bool, is_stuck: bool) -> Move | None:
-    """Choose where the rank runs next: on a spare, else in exchange with another rank. A smaller job is the last resort."""
+def _experiment(
+    case: Sequence[Failure],
+    room: Room,
+    tried: Sequence[Place],
+    *,
+    may_exchange: bool,
+    is_stuck: bool,
+) -> Move | None:
+    """Choose where the rank runs next: on a spare, else in exchange with another rank.
+
+    A smaller job is the last resort.
+    """
     last, place = case[-1], case[-1].place
     assert place is not None
     node, lasted_s = place.whole_node, last.at_s - case[0].at_s
     is_outage, is_hardware = last.kind in OUTAGES, last.kind in HARDWARE
     has_other_nodes = bool(room.other_nodes or room.spare_nodes)
 
-    may_be_device = bool(place.device) and case[-2].rank == last.rank and "host_memory" not in (last.kind, case[-2].kind)
+    may_be_device = (
+        bool(place.device)
+        and case[-2].rank == last.rank
+        and "host_memory" not in (last.kind, case[-2].kind)
+    )
     may_be_node = is_stuck or len(case) >= NODE_FAILURES
     if is_outage:
-        may_be_device = may_be_device and last.kind == "network" and lasted_s >= DEVICE_OUTAGE_S and is_stuck
+        may_be_device = (
+            may_be_device and last.kind == "network" and lasted_s >= DEVICE_OUTAGE_S and is_stuck
+        )
         may_be_node = len(case) >= NODE_FAILURES and lasted_s >= NODE_OUTAGE_S
-        may_exchange = may_exchange and room.may_lose_node  # otherwise the job waits whatever the result
-    may_exchange = may_exchange and not last.is_from_outside  # it would only take the ranks away from their snapshots
+        # Otherwise the job waits whatever the result.
+        may_exchange = may_exchange and room.may_lose_node
+    # It would only take the ranks away from their snapshots.
+    may_exchange = may_exchange and not last.is_from_outside
     has_tried_devices = any(one.move is not None and one.move.part.device for one in case)
-    tries_device_first = not has_other_nodes or not is_stuck or (last.kind not in ("script", "data") and not has_tried_devices)
+    tries_device_first = (
+        not has_other_nodes
+        or not is_stuck
+        or (last.kind not in ("script", "data") and not has_tried_devices)
+    )
 
     def set_aside(part: Place, to: Place | None = None) -> Move:
         count = sum(part.contains(one.place) for one in case)
@@ -227,7 +286,12 @@ def _experiment(case: Sequence[Failure], room: Room, tried: Sequence[Place], *, 
         return set_aside(node, spare)
     if may_be_node and may_exchange and (other := _untried(room.other_nodes, tried)):
         return Move(kind="exchange", part=node, to=other)
-    if may_be_device and may_exchange and not has_other_nodes and (other := _untried(room.other_devices, tried)):
+    if (
+        may_be_device
+        and may_exchange
+        and not has_other_nodes
+        and (other := _untried(room.other_devices, tried))
+    ):
         return Move(kind="exchange", part=place, to=other)
     if not is_hardware or any(one.move is not None for one in case):
         return None

@@ -1,4 +1,6 @@
-"""The state of a run whose checkpoints work, but whose memory snapshots or step records stay behind its steps."""
+"""The state of a run whose checkpoints work, but whose memory snapshots or step records stay behind
+its steps.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,11 @@ class Lag(Struct, frozen=True, kw_only=True):
     reason: str
 
     def __str__(self) -> str:
-        what = "steps cannot be rescued" if self.cause == "step_records" else "memory snapshots are behind"
+        what = (
+            "steps cannot be rescued"
+            if self.cause == "step_records"
+            else "memory snapshots are behind"
+        )
         return f"{what} on rank {self.rank}: {self.reason}"
 
 

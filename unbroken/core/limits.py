@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 LEAF_BYTES = 1 << 20
-"""Size of a Merkle leaf: small enough to locate corruption, and large enough that hashes are 0.003 % of the data."""
+"""Size of a Merkle leaf: small enough to locate corruption, and large enough that hashes are 0.003
+% of the data.
+"""
 
 CHUNK_BYTES = 4 << 20
-"""Unit of storage and of deduplication. A whole number of leaves; 100 B of metadata per chunk stays far below 0.1 %."""
+"""Unit of storage and of deduplication.
+
+A whole number of leaves; 100 B of metadata per chunk stays far below 0.1 %.
+"""
 
 PACK_BYTES = 256 << 20
 """A pack is closed at this size. It costs one fsync, and bounds the loss from one corrupt file."""
@@ -15,7 +20,9 @@ MAX_CHAIN = 64
 """Longest delta chain accepted when reading. Written chains are much shorter."""
 
 SMALL_PIECE_BYTES = 64 << 10
-"""Pieces up to this size share a chunk, so that hundreds of scalars do not become hundreds of chunks."""
+"""Pieces up to this size share a chunk, so that hundreds of scalars do not become hundreds of
+chunks.
+"""
 
 MAX_JSON_BYTES = 256 << 20
 """A manifest, log entry or run.json larger than this is refused before it is read."""
@@ -27,13 +34,18 @@ MAX_POINTER_CHARS = 4096
 """Length of one JSON pointer, and of a path inside the run folder."""
 
 MAX_COUNT = 10**17
-"""Largest counter value: its successor must fit 18 digits in a file name and 64 bits in a header."""
+"""Largest counter value: its successor must fit 18 digits in a file name and 64 bits in
+a header.
+"""
 
 MAX_DEPTH = 64
 """Nesting depth of containers in a state."""
 
 MAX_MESSAGE_BYTES = 128 << 10
-"""One message between trainer and agent. Bulk data never travels there, only descriptors and numbers."""
+"""One message between trainer and agent.
+
+Bulk data never travels there, only descriptors and numbers.
+"""
 
 MAX_NODES = 1 << 14
 MAX_RANKS = 1 << 17
@@ -58,28 +70,43 @@ MILESTONE_WAIT_S = 30.0
 """How long a rank with no free slot keeps a milestone's slot while the agent does not respond."""
 
 SLOT_WAIT_S = 1.0
-"""An automatic snapshot waits this long for a slot that the agent is just letting go, then it is skipped and that is reported."""
+"""An automatic snapshot waits this long for a slot that the agent is just letting go, then it is
+skipped and that is reported.
+"""
 
 GRACE_S = 25.0
-"""Slurm and Kubernetes kill everything 30 s after their signal: by then the agent must have written what workers left in memory."""
+"""Slurm and Kubernetes kill everything 30 s after their signal: by then the agent must have written
+what workers left in memory.
+"""
 
 RESCUE_S = 60.0
-"""The longest that a rescue delays a restart. One rank copies a node's 100 GB of replicated state from its device in about 30 s."""
+"""The longest that a rescue delays a restart.
+
+One rank copies a node's 100 GB of replicated state from its device in about 30 s.
+"""
 
 CATCH_UP_S = 5.0
 """A rescue waits this long for a rank that is still logging or evaluating before the boundary."""
 
 TRAILING_WAIT_S = 2.0
-"""A rescue waits this long for a snapshot that is being copied in the background, before it makes its own copy."""
+"""A rescue waits this long for a snapshot that is being copied in the background, before it makes
+its own copy.
+"""
 
 RESCUE_ANSWER_S = 10.0
-"""A rank that has not checked its state by then counts as absent. It may be stopped, or hold the GIL."""
+"""A rank that has not checked its state by then counts as absent.
+
+It may be stopped, or hold the GIL.
+"""
 
 WARD_SILENT_S = 2.0
 """After a failure, a node stands in for another one whose agent is silent for this long."""
 
 LEAVE_WAIT_S = 10.0
-"""Slot wait when a single-process run leaves its loop early. Without that snapshot, finished steps would be recomputed."""
+"""Slot wait when a single-process run leaves its loop early.
+
+Without that snapshot, finished steps would be recomputed.
+"""
 
 CONNECT_TIMEOUT_S = 20.0
 """A trainer waits this long for its agent to answer; a cold start of the agent takes 0.3 s."""
@@ -118,7 +145,10 @@ EXIT_TIMEOUT_S = 30.0
 """A rank that ends without close() waits this long for the others' last snapshots."""
 
 COLLECTIVE_TIMEOUT_S = 600.0
-"""A collective fails after this long without progress. It is generous because rank 0 may evaluate while the others wait."""
+"""A collective fails after this long without progress.
+
+It is generous because rank 0 may evaluate while the others wait.
+"""
 
 MAX_ATTEMPTS = 3
 """In-place attempts at a step before the processes are restarted."""
@@ -133,7 +163,10 @@ MAX_GLOBAL_BATCH = 1 << 24
 """Samples per step. Their ids take 128 MB."""
 
 MAX_SKIPPED = 1 << 24
-"""Samples of one dataset that a run may skip. The list and its positions take 128 MB each. For more, use a subset."""
+"""Samples of one dataset that a run may skip.
+
+The list and its positions take 128 MB each. For more, use a subset.
+"""
 
 MAX_DATASETS = 256
 """Data sets in one mixture: all of them stand in the run metadata, which travel as one message."""
@@ -145,7 +178,10 @@ MAX_WEIGHT = 1 << 32
 """Weight of one unit, in tokens."""
 
 MAX_EPOCHS_PER_STEP = 1024
-"""Epochs that one step may span. Each costs a permutation, so corrupt metadata could otherwise cause an endless loop."""
+"""Epochs that one step may span.
+
+Each costs a permutation, so corrupt metadata could otherwise cause an endless loop.
+"""
 
 MAX_DESCRIPTION_CHARS = 4000
 """Length of an error description, which must fit messages and journal lines."""
@@ -154,7 +190,10 @@ VERDICT_TIMEOUT_S = 30.0
 """Ranks that have not voted on a failed step by then are hung or have applied it."""
 
 REPLACE_WAIT_S = 5.0
-"""How long surviving ranks wait for the launcher's decision. It notices a death within milliseconds, or a new leader within a second."""
+"""How long surviving ranks wait for the launcher's decision.
+
+It notices a death within milliseconds, or a new leader within a second.
+"""
 
 STAY_S = 30.0
 """How long survivors have to notice that a rank was replaced. One busy rank delays all."""
@@ -163,13 +202,20 @@ HEARTBEAT_S = 1.0
 """The agent looks at every rank this often, and four times within a shorter `hang_timeout`."""
 
 HANG_FLOOR_S = 30.0
-"""Minimum automatic hang timeout: garbage collection, a cold file or compiling a new shape takes seconds."""
+"""Minimum automatic hang timeout: garbage collection, a cold file or compiling a new shape takes
+seconds.
+"""
 
 HANG_FACTOR = 5.0
-"""The automatic hang timeout is this multiple of the median plus the spread of recent step times."""
+"""The automatic hang timeout is this multiple of the median plus the spread of recent
+step times.
+"""
 
 HANG_PATIENCE = 4.0
-"""Timeout multiplier for a step that was reported as hung. A slow step then passes, and a real hang stops the job."""
+"""Timeout multiplier for a step that was reported as hung.
+
+A slow step then passes, and a real hang stops the job.
+"""
 
 MIN_STEP_TIMES = 5
 """Steps to time before their median is used."""
@@ -178,19 +224,28 @@ FIRST_STEPS = 2
 """Warm-up steps after each start, which compile, allocate and fill caches."""
 
 STEP_TIMEOUT_S = 3600.0
-"""Timeout without timing history: first steps, code after `run.step()`, saves, and all ranks in one collective."""
+"""Timeout without timing history: first steps, code after `run.step()`, saves, and all ranks in one
+collective.
+"""
 
 IDLE_FLOOR_S = 90.0
-"""The least time for which all ranks may be idle outside a step: in a restart, an evaluation, a save or an exit."""
+"""The least time for which all ranks may be idle outside a step: in a restart, an evaluation, a
+save or an exit.
+"""
 
 EVAL_TIMEOUT_S = 86400.0
 """Timeout of one `with run.eval()` block, whose length is unknown."""
 
 MIN_HANG_TIMEOUT_S = 1.0
-"""The smallest `hang_timeout`. A lower one would report ordinary steps on a busy machine as hangs."""
+"""The smallest `hang_timeout`.
+
+A lower one would report ordinary steps on a busy machine as hangs.
+"""
 
 LOOK_GAP = 2.0
-"""A gap between watchdog checks counts as at most this many intervals, because the agent or host was suspended."""
+"""A gap between watchdog checks counts as at most this many intervals, because the agent or host
+was suspended.
+"""
 
 DUMP_WAIT_S = 0.3
 """Ranks get this long to write their stacks; a signal handler needs milliseconds."""
@@ -199,7 +254,9 @@ END_WAIT_S = 2.0
 """Ranks get this long to end with HANG_EXIT_CODE after an alarm, then they are killed."""
 
 PULSE_BYTES = 256 << 10
-"""Size of a rank's heartbeat page: 4 KiB of counters, then stack dumps of the rank and its loader workers, about 5 KiB each."""
+"""Size of a rank's heartbeat page: 4 KiB of counters, then stack dumps of the rank and its loader
+workers, about 5 KiB each.
+"""
 
 MAX_HANG_FILES = 16
 """Stack dumps to keep in a run folder. The oldest are deleted first."""
@@ -210,11 +267,14 @@ LADDER: tuple[tuple[str, float], ...] = (
     ("quorum", COLLECTIVE_TIMEOUT_S + VERDICT_TIMEOUT_S),
     ("step", STEP_TIMEOUT_S),
 )
-"""Default seconds from a stall until each level reacts. Each level must expire before the next (I12).
+"""Default seconds from a stall until each level reacts.
 
-heartbeat: the agent has checked. collective: waiting ranks get an error. quorum: all ranks have voted on the step, or the missing ones are
-known. step: the watchdog ends the group. With learned step times the watchdog acts sooner on a stalled rank, which cannot vote anyway.
-Restart and scheduler limits are not covered.
+Each level must expire before the next (I12).
+
+heartbeat: the agent has checked. collective: waiting ranks get an error. quorum: all ranks have
+voted on the step, or the missing ones are known. step: the watchdog ends the group. With learned
+step times the watchdog acts sooner on a stalled rank, which cannot vote anyway. Restart and
+scheduler limits are not covered.
 """
 
 ORDERS: tuple[tuple[str, float, str, float], ...] = (
@@ -238,18 +298,29 @@ MAX_METRIC_TEXT_CHARS = 1000
 """Length of a string metric: a word or a line, not a model output."""
 
 MAX_METRICS_BYTES = 64 << 10
-"""Size of one step's metrics, which must fit one message: about 1,000 numbers with 20-character names."""
+"""Size of one step's metrics, which must fit one message: about 1,000 numbers with 20-character
+names.
+"""
 
 MAX_ONCE_KEY_CHARS = 200
 """Length of a `run.once` key."""
 
 MAX_ONCE_KEYS = 4096
-"""Keys of `run.once`. Every checkpoint stores them, so a key per step would grow it without bound."""
+"""Keys of `run.once`.
+
+Every checkpoint stores them, so a key per step would grow it without bound.
+"""
 
 LOG_CLOSE_S = 15.0
-"""How long closing a run waits for its metric sinks. It must be shorter than the launcher's grace period."""
+"""How long closing a run waits for its metric sinks.
+
+It must be shorter than the launcher's grace period.
+"""
 MAX_SETTINGS_KEY_DOTS = 16
-"""Dots in one key of unbroken.toml. The memory that `tomllib` needs is quadratic in their number."""
+"""Dots in one key of unbroken.toml.
+
+The memory that `tomllib` needs is quadratic in their number.
+"""
 
 MAX_SETTINGS_BYTES = 1 << 20
 """Largest accepted unbroken.toml."""
@@ -262,4 +333,6 @@ MAX_SKIPPED_WINDOWS = 16
 
 MAX_DOUBT_STEPS = 128
 MAX_CHECKS_BACK = 4
-"""Outside `Run`, `verify` explains a mismatch within so many steps, and goes back by at most so many checks before it."""
+"""Outside `Run`, `verify` explains a mismatch within so many steps, and goes back by at most so
+many checks before it.
+"""

@@ -1,4 +1,7 @@
-"""The library's logger. It writes to standard error: standard output belongs to the user's script and to `--json`."""
+"""The library's logger.
+
+It writes to standard error: standard output belongs to the user's script and to `--json`.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,8 @@ from typing import Any
 
 logger = logging.getLogger("unbroken")
 
-# Control characters except tab and newline, bidirectional overrides, and the surrogates of undecodable file names.
+# Control characters except tab and newline, bidirectional overrides, and the surrogates of
+# undecodable file names.
 _UNSAFE = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 
 
@@ -22,9 +26,13 @@ def terminal_safe(text: str) -> str:
 
 
 def _above_progress_bars() -> AbstractContextManager[object]:
-    """Clear tqdm's bars and draw them again afterwards. Otherwise a message continues the line of a trainer's bar."""
+    """Clear tqdm's bars and draw them again afterwards.
+
+    Otherwise a message continues the line of a trainer's bar.
+    """
     tqdm = getattr(sys.modules.get("tqdm.std"), "tqdm", None)
-    # To wait for tqdm's lock could block a report of a hang. Without the lock, only the thread that draws the bars may touch them.
+    # To wait for tqdm's lock could block a report of a hang. Without the lock, only the thread that
+    # draws the bars may touch them.
     if tqdm is None or threading.current_thread() is not threading.main_thread():
         return nullcontext()
     cleared: AbstractContextManager[object] = tqdm.external_write_mode(file=sys.stderr, nolock=True)
@@ -40,15 +48,24 @@ class _LossyFile(io.FileIO):
 
 
 def ignore_write_errors(name: str) -> None:
-    """Make `sys.stdout` or `sys.stderr` drop what it cannot write. A full disk or a closed terminal must not end one of our processes."""
+    """Make `sys.stdout` or `sys.stderr` drop what it cannot write.
+
+    A full disk or a closed terminal must not end one of our processes.
+    """
     stream = getattr(sys, name)
     if stream is not None and stream is getattr(sys, f"__{name}__"):
         lossy = io.BufferedWriter(_LossyFile(stream.fileno(), "w", closefd=False))
-        setattr(sys, name, io.TextIOWrapper(lossy, stream.encoding, "backslashreplace", line_buffering=True))
+        setattr(
+            sys,
+            name,
+            io.TextIOWrapper(lossy, stream.encoding, "backslashreplace", line_buffering=True),
+        )
 
 
 class _StandardError(logging.Handler):
-    """Write to the current `sys.stderr`, which notebooks and forked workers replace after import."""
+    """Write to the current `sys.stderr`, which notebooks and forked workers replace
+    after import.
+    """
 
     def emit(self, record: logging.LogRecord) -> None:
         try:

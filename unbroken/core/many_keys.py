@@ -1,4 +1,6 @@
-"""Read and write many keys of torch's TCPStore in short requests, because its CPU time grows faster than the length of a request."""
+"""Read and write many keys of torch's TCPStore in short requests, because its CPU time grows faster
+than the length of a request.
+"""
 
 from __future__ import annotations
 
@@ -25,4 +27,7 @@ def has_all(store: Any, keys: Sequence[str]) -> bool:
 
 
 def _batches(keys: Sequence[str]) -> list[list[str]]:
-    return [list(keys[start : start + KEYS_PER_REQUEST]) for start in range(0, len(keys), KEYS_PER_REQUEST)]
+    return [
+        list(keys[start : start + KEYS_PER_REQUEST])
+        for start in range(0, len(keys), KEYS_PER_REQUEST)
+    ]

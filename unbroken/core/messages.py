@@ -1,12 +1,15 @@
-"""Messages between workers, the launcher and the node agent: one tagged record per packet on a local socket.
+"""Messages between workers, the launcher and the node agent: one tagged record per packet on a
+local socket.
 
 - `Hello` -> `Welcome` opens a connection.
-- Rank 0 sends `Begin` and gets the `Plan` that every rank loads. It then sends `Bad`, for another `Plan`, or `Opened`, which is echoed.
+- Rank 0 sends `Begin` and gets the `Plan` that every rank loads. It then sends `Bad`, for another
+  `Plan`, or `Opened`, which is echoed.
 - `NeedSlots` -> `Slots` and `Watch` -> `Watched` return file descriptors.
 - `Ready` has no reply. The snapshot's outcome reaches all workers as `Committed` or `Failed`.
 - `Refuse` -> `Verdict`, once all ranks have voted.
 
-Messages between the agents of different nodes are in `agent/peer_messages.py`, and those of a rescue in `rescue_messages.py`.
+Messages between the agents of different nodes are in `agent/peer_messages.py`, and those of a
+rescue in `rescue_messages.py`.
 """
 
 from __future__ import annotations
@@ -26,10 +29,14 @@ FOLLOWERS_PER_MESSAGE = 1024
 
 
 class Hello(Struct, frozen=True, kw_only=True, tag="hello"):
-    """The first message. A "worker" has a rank, a "launcher" keeps the agent alive across restarts, and an "observer" only queries.
+    """The first message.
+
+    A "worker" has a rank, a "launcher" keeps the agent alive across restarts, and an "observer"
+    only queries.
 
     Attributes:
-        keeper_pid: Another process that keeps the agent alive: the elastic agent that restarts this worker. 0 for none.
+        keeper_pid: Another process that keeps the agent alive: the elastic agent that restarts this
+            worker. 0 for none.
         stays: This worker could currently survive the replacement of others.
     """
 
@@ -55,14 +62,18 @@ class Rules(Struct, frozen=True, kw_only=True):
     Attributes:
         allow_nonfinite: Commit snapshots that contain NaN.
         keep: The retention policy. None uses the one that the run was created with.
-        full_steps, full_s: Store deltas, with a full checkpoint when the last one is this many steps or seconds old.
+        full_steps, full_s: Store deltas, with a full checkpoint when the last one is this many
+            steps or seconds old.
         scrub_s: The interval at which all stored data is verified.
         copy_to: The URL of a second tier to copy checkpoints to, or "".
-        copy_steps, copy_s: The copy interval. With neither, copy every checkpoint as far as the tier keeps up.
+        copy_steps, copy_s: The copy interval. With neither, copy every checkpoint as far as the
+            tier keeps up.
         copy_keep: How many copies to keep, besides milestones.
         allow_lossy: Allow resuming from a quantised checkpoint.
-        peer_bytes_per_s: The rate at which each node copies another node's snapshots. 0 turns peer copies off.
-        persists_all: Every snapshot is meant for storage, so one may be written before its `Ready` arrives.
+        peer_bytes_per_s: The rate at which each node copies another node's snapshots. 0 turns peer
+            copies off.
+        persists_all: Every snapshot is meant for storage, so one may be written before its `Ready`
+            arrives.
     """
 
     allow_nonfinite: bool = False
@@ -83,10 +94,12 @@ class Begin(Struct, frozen=True, kw_only=True, tag="begin"):
     """Rank 0: request a restore plan.
 
     Attributes:
-        options: Written to run.json if the run is new. Otherwise the plan returns the stored options.
+        options: Written to run.json if the run is new. Otherwise the plan returns the stored
+            options.
         at_most: The newest acceptable step.
         from_copy: Also check `copy_to` for a checkpoint newer than the folder's.
-        followers: The `agent_id` of each other node, besides those of a preceding `Retain`. Only these agents' memory snapshots count.
+        followers: The `agent_id` of each other node, besides those of a preceding `Retain`. Only
+            these agents' memory snapshots count.
         from_peers: Allow a memory snapshot that was taken on several nodes.
     """
 
@@ -103,7 +116,10 @@ class Begin(Struct, frozen=True, kw_only=True, tag="begin"):
     def in_packets(self) -> tuple[list[Retain], Begin]:
         """Split the request so that each message fits a packet. Send them in this order."""
         size = FOLLOWERS_PER_MESSAGE
-        more = [Retain(followers=self.followers[first : first + size]) for first in range(size, len(self.followers), size)]
+        more = [
+            Retain(followers=self.followers[first : first + size])
+            for first in range(size, len(self.followers), size)
+        ]
         return more, msgspec.structs.replace(self, followers=self.followers[:size])
 
 
@@ -121,10 +137,13 @@ class SlotSource(Struct, frozen=True, kw_only=True):
 
 
 class Plan(Struct, frozen=True, kw_only=True, tag="plan"):
-    """The step that every rank loads. `source` "fresh" means nothing to load. For "memory", `slots` are those of rank 0's node.
+    """The step that every rank loads.
 
-    `last_step` is the newest step that the parent generation's journal holds: the one after it was lost in flight.
-    With `is_provisional`, the coordinator is new. Once the followers have joined, `Replan` may find a later step in their memory.
+    `source` "fresh" means nothing to load. For "memory", `slots` are those of rank 0's node.
+
+    `last_step` is the newest step that the parent generation's journal holds: the one after it was
+    lost in flight. With `is_provisional`, the coordinator is new. Once the followers have joined,
+    `Replan` may find a later step in their memory.
     """
 
     generation: int
@@ -158,7 +177,10 @@ class Wait(Struct, frozen=True, kw_only=True, tag="wait"):
 
 
 class Bad(Struct, frozen=True, kw_only=True, tag="bad"):
-    """From rank 0: the planned source failed verification. Condemn `objects`, unless `is_unreadable`, and plan again."""
+    """From rank 0: the planned source failed verification.
+
+    Condemn `objects`, unless `is_unreadable`, and plan again.
+    """
 
     step: int
     stored_generation: int
@@ -168,7 +190,9 @@ class Bad(Struct, frozen=True, kw_only=True, tag="bad"):
 
 
 class Opened(Struct, frozen=True, kw_only=True, tag="opened"):
-    """Rank 0: all ranks have loaded the planned step with `loaded_root`. The agent writes the generation entry, then echoes this.
+    """Rank 0: all ranks have loaded the planned step with `loaded_root`.
+
+    The agent writes the generation entry, then echoes this.
 
     `origin` describes a new run's `start_from`, or is empty. It is fixed when the run is created.
     """
@@ -187,8 +211,10 @@ class NeedSlots(Struct, frozen=True, kw_only=True, tag="need_slots"):
     Attributes:
         spare_bytes: Added to the size of new slots.
         most_bytes: If set, larger slots are not reused.
-        on_disk: How many of them are files in `directory`. The agent uses more files if memory is short.
-        frozen: Request the write-once slot for frozen tensors. With `num` 0, the reply has the rank's current one, if any.
+        on_disk: How many of them are files in `directory`. The agent uses more files if memory is
+            short.
+        frozen: Request the write-once slot for frozen tensors. With `num` 0, the reply has the
+            rank's current one, if any.
         keeps_copies: The node's memory plan has room for copies of another node's snapshots.
     """
 
@@ -209,13 +235,18 @@ class OldSlots(Struct, frozen=True, kw_only=True, tag="old_slots"):
 
 
 class Slots(Struct, frozen=True, kw_only=True, tag="slots"):
-    """Carries the file descriptors of memory slots as ancillary data. `sizes` has the same order."""
+    """Carries the file descriptors of memory slots as ancillary data.
+
+    `sizes` has the same order.
+    """
 
     sizes: tuple[int, ...]
 
 
 class Watch(Struct, frozen=True, kw_only=True, tag="watch"):
-    """Enable hang detection for this rank. If `timeout_s` is None, it is learned from the run's step times.
+    """Enable hang detection for this rank.
+
+    If `timeout_s` is None, it is learned from the run's step times.
 
     `aloud` also reports a hang on this process's stderr, for jobs not started by `unbroken run`.
     """
@@ -229,7 +260,10 @@ class Watched(Struct, frozen=True, kw_only=True, tag="watched"):
 
 
 class Ready(Struct, frozen=True, kw_only=True, tag="ready"):
-    """This rank has finished writing a snapshot to its slot. One that is `memory_only` is persisted only after a failure."""
+    """This rank has finished writing a snapshot to its slot.
+
+    One that is `memory_only` is persisted only after a failure.
+    """
 
     generation: int
     step: int
@@ -258,9 +292,12 @@ class Refuse(Struct, frozen=True, kw_only=True, tag="refuse"):
 
 
 class Verdict(Struct, frozen=True, kw_only=True, tag="verdict"):
-    """The decision on a failed step. With `retry`, repeat it as `attempt`. Otherwise exit, and the launcher restarts all workers.
+    """The decision on a failed step.
 
-    A nonzero `rejoin` comes from the launcher: keep running, meet the replacements in that attempt, and restore.
+    With `retry`, repeat it as `attempt`. Otherwise exit, and the launcher restarts all workers.
+
+    A nonzero `rejoin` comes from the launcher: keep running, meet the replacements in that attempt,
+    and restore.
     """
 
     retry: bool
@@ -276,7 +313,10 @@ class Leaving(Struct, frozen=True, kw_only=True, tag="leaving"):
 
 
 class Committed(Struct, frozen=True, kw_only=True, tag="committed"):
-    """The checkpoint (step, generation) is visible and durable. Here and in `Failed`, `step` is a `StepPoint.last_boundary`."""
+    """The checkpoint (step, generation) is visible and durable.
+
+    Here and in `Failed`, `step` is a `StepPoint.last_boundary`.
+    """
 
     step: int
     generation: int
@@ -286,11 +326,14 @@ class Committed(Struct, frozen=True, kw_only=True, tag="committed"):
 
 
 class Failed(Struct, frozen=True, kw_only=True, tag="failed"):
-    """A snapshot will not become a checkpoint; training goes on. `text` keeps the cause's type and words.
+    """A snapshot will not become a checkpoint; training goes on.
 
-    `superseded`: nothing went wrong, a newer snapshot overtook it while it was in memory only. `poisoned`: it holds NaN or infinities.
-    `fenced`: another writer has taken over the run, so training must stop. `diverged`: its replicas differ. `abandoned`: a rank left
-    before it had taken its part.
+    `text` keeps the cause's type and words.
+
+    `superseded`: nothing went wrong, a newer snapshot overtook it while it was in memory only.
+    `poisoned`: it holds NaN or infinities. `fenced`: another writer has taken over the run, so
+    training must stop. `diverged`: its replicas differ. `abandoned`: a rank left before it had
+    taken its part.
     """
 
     step: int
@@ -311,20 +354,28 @@ class DamageFound(Struct, frozen=True, kw_only=True, tag="damage_found"):
 
 
 class Status(Struct, frozen=True, kw_only=True, tag="status"):
-    """Request the agent's status. `ends` reports that the run has ended, so its newest checkpoint should be copied now."""
+    """Request the agent's status.
+
+    `ends` reports that the run has ended, so its newest checkpoint should be copied now.
+    """
 
     ends: bool = False
 
 
 class StatusReply(Struct, frozen=True, kw_only=True, tag="status_reply"):
-    """The agent's status. `phase` is "draining" while it persists a snapshot, else "idle". `facts` holds the details."""
+    """The agent's status.
+
+    `phase` is "draining" while it persists a snapshot, else "idle". `facts` holds the details.
+    """
 
     phase: str
     facts: dict[str, Any]
 
 
 class Note(Struct, frozen=True, kw_only=True, tag="note"):
-    """From the launcher or a trainer: an event with monotonic timestamps, for the journal of the next generation."""
+    """From the launcher or a trainer: an event with monotonic timestamps, for the journal of the
+    next generation.
+    """
 
     name: str
     at: dict[str, float]
@@ -332,7 +383,9 @@ class Note(Struct, frozen=True, kw_only=True, tag="note"):
 
 
 class Retrying(Struct, frozen=True, kw_only=True, tag="retrying"):
-    """From the launcher, before it starts workers after a failure: what the job has run out of, which the agent then gives back."""
+    """From the launcher, before it starts workers after a failure: what the job has run out of,
+    which the agent then gives back.
+    """
 
     is_after_outage: bool = False
     lacks_memory: bool = False
@@ -340,13 +393,18 @@ class Retrying(Struct, frozen=True, kw_only=True, tag="retrying"):
 
 
 class Shortage(Struct, frozen=True, kw_only=True, tag="shortage"):
-    """To rank 0, for the user: what the agent has given back to the job, and what protection remains."""
+    """To rank 0, for the user: what the agent has given back to the job, and what protection
+    remains.
+    """
 
     text: str
 
 
 class Posted(Struct, frozen=True, kw_only=True, tag="posted"):
-    """From the launcher: what the job has waited for at the Unix time `time_s`. The agent can show that while the disk takes no files."""
+    """From the launcher: what the job has waited for at the Unix time `time_s`.
+
+    The agent can show that while the disk takes no files.
+    """
 
     time_s: float
     waiting: Waiting | None
@@ -365,13 +423,19 @@ class Bye(Struct, frozen=True, kw_only=True, tag="bye"):
 
 
 class Listen(Struct, frozen=True, kw_only=True, tag="listen"):
-    """Rank 0 to the coordinator: accept other nodes' agents, which know this node as `host`. Answered by the `Join` to pass on."""
+    """Rank 0 to the coordinator: accept other nodes' agents, which know this node as `host`.
+
+    Answered by the `Join` to pass on.
+    """
 
     host: str
 
 
 class Join(Struct, frozen=True, kw_only=True, tag="join"):
-    """To a follower: connect to the coordinator. `secret_file` is a name in the run folder. Echoed on success."""
+    """To a follower: connect to the coordinator.
+
+    `secret_file` is a name in the run folder. Echoed on success.
+    """
 
     host: str
     port: int
@@ -379,7 +443,10 @@ class Join(Struct, frozen=True, kw_only=True, tag="join"):
 
 
 class SnapshotPart(Struct, frozen=True, kw_only=True, gc=False):
-    """One node's part of a snapshot: its ranks and failure domain, and the agent that serves it. With `is_copy`, that is a peer's."""
+    """One node's part of a snapshot: its ranks and failure domain, and the agent that serves it.
+
+    With `is_copy`, that is a peer's.
+    """
 
     ranks: tuple[int, ...]
     domain: str = ""
@@ -391,7 +458,10 @@ class SnapshotPart(Struct, frozen=True, kw_only=True, gc=False):
 
 
 class FindSlots(Struct, frozen=True, kw_only=True, tag="find_slots"):
-    """Ask what this node has of a snapshot. Echoed with its `slots` and `parts`, and the file with the secret for reading parts."""
+    """Ask what this node has of a snapshot.
+
+    Echoed with its `slots` and `parts`, and the file with the secret for reading parts.
+    """
 
     generation: int
     step: int
@@ -410,13 +480,18 @@ class Resumed(Struct, frozen=True, kw_only=True, tag="resumed"):
 
 
 class Dismiss(Struct, frozen=True, kw_only=True, tag="dismiss"):
-    """The launcher `keeper_pid` has other ranks now, or none. An idle agent that it keeps alive echoes this and exits; others refuse."""
+    """The launcher `keeper_pid` has other ranks now, or none.
+
+    An idle agent that it keeps alive echoes this and exits; others refuse.
+    """
 
     keeper_pid: int
 
 
 class Release(Struct, frozen=True, kw_only=True, tag="release"):
-    """Rank 0: drop the snapshots and the lease, because the workers will write to the folder themselves. Echoed."""
+    """Rank 0: drop the snapshots and the lease, because the workers will write to the folder
+    themselves. Echoed.
+    """
 
 
 Message = (

@@ -1,7 +1,8 @@
 """Notice that a file system has been unmounted.
 
-Its paths then lead into the empty folder below the mount point. Reads find nothing, and writes succeed on the wrong disk, where the next
-mount hides them. Each process remembers the mount points that it has seen, and treats a missing one as an outage.
+Its paths then lead into the empty folder below the mount point. Reads find nothing, and writes
+succeed on the wrong disk, where the next mount hides them. Each process remembers the mount points
+that it has seen, and treats a missing one as an outage.
 """
 
 from __future__ import annotations
@@ -17,14 +18,19 @@ from unbroken.core.patches import Patch
 
 TABLE = "/proc/self/mountinfo"
 
-_OF_THE_SYSTEM = re.compile(r"/(proc|sys|dev|run(?!/media)|snap|var/lib/(docker|containers|kubelet))(/|$)")
+_OF_THE_SYSTEM = re.compile(
+    r"/(proc|sys|dev|run(?!/media)|snap|var/lib/(docker|containers|kubelet))(/|$)"
+)
 """Mounts here come and go with logins and containers."""
 
 
 def _mounted() -> set[str]:
     with open(TABLE, "rb") as file:
         escaped = [line.split()[4] for line in file]
-    return {os.fsdecode(re.sub(rb"\\([0-7]{3})", lambda octal: bytes([int(octal[1], 8)]), point)) for point in escaped}
+    return {
+        os.fsdecode(re.sub(rb"\\([0-7]{3})", lambda octal: bytes([int(octal[1], 8)]), point))
+        for point in escaped
+    }
 
 
 class Mounts:
@@ -46,7 +52,9 @@ class Mounts:
 
     def expect(self, points: Iterable[str]) -> None:
         """Add mount points, such as those that an older process of the job has seen."""
-        self._seen |= {point for point in points if point != "/" and not _OF_THE_SYSTEM.match(point)}
+        self._seen |= {
+            point for point in points if point != "/" and not _OF_THE_SYSTEM.match(point)
+        }
 
     def point_of(self, path: str | os.PathLike[str]) -> str:
         """Return the known mount point that holds a path, or ""."""
@@ -56,7 +64,10 @@ class Mounts:
         return folder.rstrip("/")
 
     def is_lost(self, point: str) -> bool:
-        """Return True if nothing is mounted at a result of `point_of`. Costs one `stat` while the same file system is there."""
+        """Return True if nothing is mounted at a result of `point_of`.
+
+        Costs one `stat` while the same file system is there.
+        """
         if not point:
             return False
         root = None
@@ -87,7 +98,10 @@ def not_mounted(point: str) -> str:
 
 @functools.cache
 def guard_folders() -> None:
-    """Keep all Python code of this process from creating folders below a lost mount point. `makedirs` and pathlib end in `os.mkdir`."""
+    """Keep all Python code of this process from creating folders below a lost mount point.
+
+    `makedirs` and pathlib end in `os.mkdir`.
+    """
     mkdir = os.mkdir
 
     def guarded_mkdir(path: str, mode: int = 0o777, *, dir_fd: int | None = None) -> None:

@@ -18,7 +18,10 @@ class OnceKeys:
         if key in self._keys:
             return False
         if len(self._keys) >= MAX_ONCE_KEYS:
-            raise ValueError(f"run.once({key[:80]!r}): there are {MAX_ONCE_KEYS} keys already; every checkpoint keeps them all")
+            raise ValueError(
+                f"run.once({key[:80]!r}): there are {MAX_ONCE_KEYS} keys already; every "
+                "checkpoint keeps them all"
+            )
         self._keys[key] = None
         return True
 
@@ -26,6 +29,10 @@ class OnceKeys:
 def check_key(key: str) -> None:
     """Raise TypeError or ValueError for an invalid key."""
     if not isinstance(key, str):
-        raise TypeError(f"run.once() got a {type(key).__name__}: give a text, such as run.once('config')")
+        raise TypeError(
+            f"run.once() got a {type(key).__name__}: give a text, such as run.once('config')"
+        )
     if not 0 < len(key) <= MAX_ONCE_KEY_CHARS or not key.isprintable():
-        raise ValueError(f"run.once({key[:80]!r}): a key has 1 to {MAX_ONCE_KEY_CHARS} printable characters")
+        raise ValueError(
+            f"run.once({key[:80]!r}): a key has 1 to {MAX_ONCE_KEY_CHARS} printable characters"
+        )

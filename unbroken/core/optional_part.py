@@ -1,4 +1,6 @@
-"""Turn a part of unbroken off after an unexpected error in it, so that a bug of ours does not end a job that works (I23)."""
+"""Turn a part of unbroken off after an unexpected error in it, so that a bug of ours does not end a
+job that works (I23).
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,9 @@ PACKAGE = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
 
 
 class OptionalPart:
-    """Something that training can do without. Its first unexpected error turns it off for the rest of the process.
+    """Something that training can do without.
+
+    Its first unexpected error turns it off for the rest of the process.
 
     Args:
         name: The subject of the warning, such as "hang detection".
@@ -31,7 +35,11 @@ class OptionalPart:
     """
 
     def __init__(
-        self, name: str, *, is_own: Callable[[Exception], bool] = lambda error: True, on_off: Callable[[str], None] | None = None
+        self,
+        name: str,
+        *,
+        is_own: Callable[[Exception], bool] = lambda error: True,
+        on_off: Callable[[str], None] | None = None,
     ) -> None:
         self.name = name
         self.is_off = False
@@ -47,7 +55,9 @@ class OptionalPart:
 
     @contextlib.contextmanager
     def guard(self) -> Iterator[None]:
-        """Run the block, also if the part is off already, and turn the part off if the block fails."""
+        """Run the block, also if the part is off already, and turn the part off if the
+        block fails.
+        """
         try:
             yield
         except Exception as error:
@@ -60,7 +70,10 @@ class OptionalPart:
             return
         self.is_off = True
         logger.debug("".join(traceback.format_exception(error)))
-        self.on_off(f"{self.name} is turned off after an unexpected error{_place(error)} ({describe(error)})")
+        self.on_off(
+            f"{self.name} is turned off after an unexpected error{_place(error)} "
+            f"({describe(error)})"
+        )
 
 
 def warn_of(text: str) -> None:
@@ -70,5 +83,9 @@ def warn_of(text: str) -> None:
 
 def _place(error: Exception) -> str:
     """Name the innermost line of this package."""
-    ours = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename.startswith(PACKAGE)]
+    ours = [
+        frame
+        for frame in traceback.extract_tb(error.__traceback__)
+        if frame.filename.startswith(PACKAGE)
+    ]
     return f" at {ours[-1].filename.removeprefix(PACKAGE)}:{ours[-1].lineno}" if ours else ""

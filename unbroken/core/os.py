@@ -28,9 +28,25 @@ from unbroken.core.cgroups import limits
 from unbroken.core.ports import environment
 
 MAX_OPEN_FILES = 1 << 18
-"""Enough for the largest job. A hard limit can be a billion, and some child processes close every possible descriptor."""
+"""Enough for the largest job.
 
-NETWORK_FILE_SYSTEMS = ("nfs", "cifs", "smb", "fuse", "9p", "lustre", "gpfs", "beegfs", "ceph", "gluster", "afs", "virtiofs")
+A hard limit can be a billion, and some child processes close every possible descriptor.
+"""
+
+NETWORK_FILE_SYSTEMS = (
+    "nfs",
+    "cifs",
+    "smb",
+    "fuse",
+    "9p",
+    "lustre",
+    "gpfs",
+    "beegfs",
+    "ceph",
+    "gluster",
+    "afs",
+    "virtiofs",
+)
 """How the names of their types begin."""
 
 PR_SET_PDEATHSIG = 1
@@ -54,10 +70,16 @@ _UNSUPPORTED = (errno.ENOSYS, errno.EOPNOTSUPP)
 PROCESS_POLL_S = 0.02
 
 DUMP_SIGNAL = 42
-"""Makes a watched rank dump the stacks of all threads. It is a real-time signal, which schedulers and libraries do not send."""
+"""Makes a watched rank dump the stacks of all threads.
+
+It is a real-time signal, which schedulers and libraries do not send.
+"""
 
 HANG_EXIT_CODE = 43
-"""Both the signal that terminates a hung rank and that rank's exit code. The rank may be restarted."""
+"""Both the signal that terminates a hung rank and that rank's exit code.
+
+The rank may be restarted.
+"""
 
 
 def hostname() -> str:
@@ -110,7 +132,10 @@ def orphans(name: str) -> list[int]:
 
 
 def descendants(pid: int) -> list[int]:
-    """Return the ids of all living descendants of a process. Processes that exit during the call may be missing."""
+    """Return the ids of all living descendants of a process.
+
+    Processes that exit during the call may be missing.
+    """
     found: list[int] = []
     for task in glob.glob(f"/proc/{pid}/task/*/children"):
         try:
@@ -124,11 +149,17 @@ def descendants(pid: int) -> list[int]:
 
 
 def set_oom_score(pid: int, score: int) -> int | None:
-    """Set the `oom_score_adj` of a process and its descendants, best effort. Returns its previous one, or None if that failed."""
+    """Set the `oom_score_adj` of a process and its descendants, best effort.
+
+    Returns its previous one, or None if that failed.
+    """
     previous: dict[int, int] = {}
 
     def write(one: int) -> None:
-        with contextlib.suppress(OSError), open(f"/proc/{one}/oom_score_adj", "r+b", buffering=0) as file:
+        with (
+            contextlib.suppress(OSError),
+            open(f"/proc/{one}/oom_score_adj", "r+b", buffering=0) as file,
+        ):
             found = int(file.read())
             file.write(b"%d" % score)
             previous[one] = found
@@ -140,11 +171,18 @@ def set_oom_score(pid: int, score: int) -> int | None:
 
 
 def _system_call(name: str, *args: int | bytes) -> int:
-    """Make a system call by number. Python builds for an old C library, such as conda's, have no wrappers for these calls."""
+    """Make a system call by number.
+
+    Python builds for an old C library, such as conda's, have no wrappers for these calls.
+    """
     number = (_COMMON_CALLS | _MACHINE_CALLS.get(os.uname().machine, {})).get(name)
     libc = ctypes.CDLL(None, use_errno=True)
     values = [ctypes.c_long(arg) if isinstance(arg, int) else arg for arg in args]
-    result: int = getattr(libc, name)(*values) if number is None else libc.syscall(ctypes.c_long(number), *values)
+    result: int = (
+        getattr(libc, name)(*values)
+        if number is None
+        else libc.syscall(ctypes.c_long(number), *values)
+    )
     if result < 0:
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code))
@@ -154,7 +192,8 @@ def _system_call(name: str, *args: int | bytes) -> int:
 def pidfd(pid: int) -> int:
     """Return a descriptor that becomes readable when the process exits.
 
-    If the kernel (before 5.3) or the container has no pidfd, a thread polls the process until the descriptor is closed.
+    If the kernel (before 5.3) or the container has no pidfd, a thread polls the process until the
+    descriptor is closed.
 
     Raises:
         ProcessLookupError: There is no such process.
@@ -167,13 +206,16 @@ def pidfd(pid: int) -> int:
     with contextlib.suppress(PermissionError):
         os.kill(pid, 0)
     reader, writer = socket.socketpair()
-    threading.Thread(target=_poll_process, args=(pid, writer), name="unbroken-pidfd", daemon=True).start()
+    threading.Thread(
+        target=_poll_process, args=(pid, writer), name="unbroken-pidfd", daemon=True
+    ).start()
     return reader.detach()
 
 
 def _poll_process(pid: int, writer: socket.socket) -> None:
     with writer, contextlib.suppress(OSError):
-        while is_alive(pid) or len(glob.glob(f"/proc/{pid}/task/*")) > 1:  # it cannot be reaped until its last thread has exited
+        # It cannot be reaped until its last thread has exited.
+        while is_alive(pid) or len(glob.glob(f"/proc/{pid}/task/*")) > 1:
             if wait_any([writer.fileno()], PROCESS_POLL_S):
                 return
         writer.shutdown(socket.SHUT_WR)  # unlike close(), this works if a forked child has a copy
@@ -197,7 +239,10 @@ def wait_any(fds: Sequence[int], timeout_s: float) -> list[int]:
 
 
 def raise_open_files_limit() -> None:
-    """Raise this process's soft limit towards the hard one. The usual 1,024 is too low for a server with a connection per node or rank."""
+    """Raise this process's soft limit towards the hard one.
+
+    The usual 1,024 is too low for a server with a connection per node or rank.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(OSError, ValueError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, MAX_OPEN_FILES)), hard))
@@ -230,15 +275,20 @@ def peek_exit(pid: int) -> int | None:
 
 
 def kill_group(leader: int) -> None:
-    """Kill the process group of `leader`, even if the leader has exited. An empty group is ignored."""
+    """Kill the process group of `leader`, even if the leader has exited.
+
+    An empty group is ignored.
+    """
     with contextlib.suppress(ProcessLookupError):
         os.killpg(leader, signal.SIGKILL)
 
 
 def processes_with(entry: str) -> Iterator[tuple[int, int]]:
-    """Yield the pid and a pidfd of this user's other processes that were started with `entry` ("NAME=value") in their environment.
+    """Yield the pid and a pidfd of this user's other processes that were started with `entry`
+    ("NAME=value") in their environment.
 
-    The caller closes the descriptors. Costs 3 us per process on the host, and 15 us more for each of this user's.
+    The caller closes the descriptors. Costs 3 us per process on the host, and 15 us more for each
+    of this user's.
     """
     wanted = entry.encode()
     for found in os.scandir("/proc"):
@@ -259,11 +309,19 @@ def processes_with(entry: str) -> Iterator[tuple[int, int]]:
             os.close(fd)
 
 
-def start_module(module: str, args: Sequence[str], env: Mapping[str, str], log: str, *, stdin: int = subprocess.DEVNULL) -> int:
+def start_module(
+    module: str,
+    args: Sequence[str],
+    env: Mapping[str, str],
+    log: str,
+    *,
+    stdin: int = subprocess.DEVNULL,
+) -> int:
     """Start `python -m module args` as a daemon, and return its pid.
 
-    An intermediate process forks it, so the caller does not have to reap it. Below a launcher, it stays in the workers' session, which has
-    no terminal, so that `yield_to_others` applies to them. Otherwise it gets its own.
+    An intermediate process forks it, so the caller does not have to reap it. Below a launcher, it
+    stays in the workers' session, which has no terminal, so that `yield_to_others` applies to them.
+    Otherwise it gets its own.
     """
     is_below_launcher = environment("UNBROKEN_LAUNCHER_PID") not in ("", str(os.getpid()))
     detach = "os.setpgrp" if is_below_launcher else "os.setsid"
@@ -273,21 +331,25 @@ def start_module(module: str, args: Sequence[str], env: Mapping[str, str], log: 
         f"stderr=subprocess.STDOUT,preexec_fn={detach},close_fds=True);print(p.pid,flush=True);os._exit(0)"
     )
     command = [sys.executable, "-S", "-c", code, log, sys.executable, *module_flags(module), *args]
-    done = subprocess.run(command, env=dict(env), stdin=stdin, stdout=subprocess.PIPE, check=True, timeout=30)
+    done = subprocess.run(
+        command, env=dict(env), stdin=stdin, stdout=subprocess.PIPE, check=True, timeout=30
+    )
     return int(done.stdout)
 
 
 def memory_file(name: str, size_bytes: int, *, fill: bool = True) -> int:
     """Create an anonymous memory file and return its descriptor.
 
-    With `fill`, preallocate the pages: copying into fresh pages is 5-10x slower. Otherwise use `fill_memory` to allocate incrementally.
+    With `fill`, preallocate the pages: copying into fresh pages is 5-10x slower. Otherwise use
+    `fill_memory` to allocate incrementally.
     """
     fd = _system_call("memfd_create", os.fsencode(name), MFD_CLOEXEC | MFD_ALLOW_SEALING)
     try:
         os.ftruncate(fd, size_bytes)
         if fill:
             fill_memory(fd, 0, size_bytes)
-        # Its size is fixed from here on: a process that cut it short would kill every other one that has it mapped.
+        # Its size is fixed from here on: a process that cut it short would kill every other one
+        # that has it mapped.
         fcntl.fcntl(fd, F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL)
     except OSError:
         os.close(fd)
@@ -296,12 +358,17 @@ def memory_file(name: str, size_bytes: int, *, fill: bool = True) -> int:
 
 
 def fill_memory(fd: int, offset: int, size_bytes: int) -> None:
-    """Allocate pages of a memory file, at about 0.2 s per GB. Raises OSError if memory is exhausted."""
+    """Allocate pages of a memory file, at about 0.2 s per GB.
+
+    Raises OSError if memory is exhausted.
+    """
     os.posix_fallocate(fd, offset, size_bytes)
 
 
 def available_memory_bytes() -> int:
-    """Return the memory available without swapping, within the container's limit if there is one."""
+    """Return the memory available without swapping, within the container's limit if there
+    is one.
+    """
     _, available = host_memory_bytes()
     free = limits().memory_free_bytes
     return available if free is None else min(available, free)
@@ -340,7 +407,9 @@ class LocksUnsupported(OSError):
 
 
 def try_lock(fd: int, *, required: bool = True) -> bool:
-    """Take an exclusive lock on an open file without waiting. The kernel releases it when the process exits.
+    """Take an exclusive lock on an open file without waiting.
+
+    The kernel releases it when the process exits.
 
     Returns:
         False if another process holds the lock.
@@ -356,7 +425,10 @@ def try_lock(fd: int, *, required: bool = True) -> bool:
         if error.errno not in (*_UNSUPPORTED, errno.ENOLCK):
             raise
         if required:
-            raise LocksUnsupported(error.errno, "The file system has no file locks. Enable them (Lustre: mount -o flock)") from error
+            raise LocksUnsupported(
+                error.errno,
+                "The file system has no file locks. Enable them (Lustre: mount -o flock)",
+            ) from error
     return True
 
 
@@ -367,11 +439,14 @@ def unlock(fd: int) -> None:
 
 
 def publish(temporary: str, final: str) -> None:
-    """Give a finished file its name atomically, unless the name is taken. The caller removes `temporary` if it still exists.
+    """Give a finished file its name atomically, unless the name is taken.
+
+    The caller removes `temporary` if it still exists.
 
     Raises:
         FileExistsError: `final` exists.
-        OSError: Among other reasons, the file system has neither hard links nor a rename that refuses to overwrite.
+        OSError: Among other reasons, the file system has neither hard links nor a rename that
+            refuses to overwrite.
     """
     try:
         os.link(temporary, final, follow_symlinks=False)
@@ -380,24 +455,34 @@ def publish(temporary: str, final: str) -> None:
         if error.errno not in (*_UNSUPPORTED, errno.EPERM):
             raise
     try:
-        _system_call("renameat2", AT_FDCWD, os.fsencode(temporary), AT_FDCWD, os.fsencode(final), RENAME_NOREPLACE)
+        _system_call(
+            "renameat2",
+            AT_FDCWD,
+            os.fsencode(temporary),
+            AT_FDCWD,
+            os.fsencode(final),
+            RENAME_NOREPLACE,
+        )
     except OSError as error:
         if error.errno not in (*_UNSUPPORTED, errno.EPERM, errno.EINVAL):
             raise
         raise OSError(
             error.errno,
-            "The file system supports neither hard links nor exclusive renames, so it cannot commit a checkpoint atomically. "
-            'If it is a mounted bucket, use a local directory and copy_to="s3://..." (or gs://, az://)',
+            "The file system supports neither hard links nor exclusive renames, so it cannot "
+            "commit a checkpoint atomically. "
+            'If it is a mounted bucket, use a local directory and copy_to="s3://..." (or gs://, '
+            "az://)",
         ) from error
 
 
 def yield_to_others() -> None:
     """Give the calling thread the lowest ordinary priority.
 
-    With the kernel's autogroups, it yields only to processes of the same session.
-    SCHED_IDLE is not used: on busy cores, such a thread would block its whole process while it holds the GIL.
+    With the kernel's autogroups, it yields only to processes of the same session. SCHED_IDLE is not
+    used: on busy cores, such a thread would block its whole process while it holds the GIL.
     """
-    with contextlib.suppress(OSError):  # a container may forbid it; then the thread is merely less polite
+    # A container may forbid it; then the thread is merely less polite.
+    with contextlib.suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), 19)
 
 
@@ -413,7 +498,8 @@ def sync_directory(path: str) -> None:
 def heed_only(pid: int, ignored: Sequence[signal.Signals] = ()) -> None:
     """Exit on SIGTERM only if `pid` sent it, and ignore the signals in `ignored`.
 
-    A signal to the whole job also reaches DataLoader workers, which the trainer needs to finish its step.
+    A signal to the whole job also reaches DataLoader workers, which the trainer needs to finish its
+    step.
     """
     for sig in ignored:
         if sig != signal.SIGTERM:
@@ -429,7 +515,9 @@ def heed_only(pid: int, ignored: Sequence[signal.Signals] = ()) -> None:
 
 
 def forget_pages(fd: int) -> None:
-    """Evict a durable file from the page cache, so that checkpoints do not displace cached training data."""
+    """Evict a durable file from the page cache, so that checkpoints do not displace cached training
+    data.
+    """
     os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
@@ -447,13 +535,15 @@ def heed_watchdog(fd: int) -> None:
     libc = ctypes.CDLL(None)
     libc.signal.argtypes = (ctypes.c_int, ctypes.c_void_p)
     libc.signal.restype = ctypes.c_void_p
-    libc.signal(HANG_EXIT_CODE, ctypes.cast(libc._exit, ctypes.c_void_p))  # a handler is called with its signal's number
+    # A handler is called with its signal's number.
+    libc.signal(HANG_EXIT_CODE, ctypes.cast(libc._exit, ctypes.c_void_p))
 
 
 def ask_for_stacks(pid: int) -> None:
     """Make a process that has called `heed_watchdog` dump its stacks.
 
-    The signal goes to the main thread. Otherwise that thread could move on before a stopped process handles it.
+    The signal goes to the main thread. Otherwise that thread could move on before a stopped process
+    handles it.
     """
     if process_facts(pid).catches(DUMP_SIGNAL):
         with contextlib.suppress(OSError):
@@ -471,7 +561,9 @@ def ignore_watchdog(fd: int) -> None:
 
 
 class ProcessFacts(NamedTuple):
-    """A process's state as in ps ("R", "S", "D", "T", or "" if it has exited), its tracer's pid or 0, and the signals that it handles."""
+    """A process's state as in ps ("R", "S", "D", "T", or "" if it has exited), its tracer's pid or
+    0, and the signals that it handles.
+    """
 
     state: str
     tracer: int
@@ -497,23 +589,34 @@ def process_facts(pid: int) -> ProcessFacts:
     try:
         with open(f"/proc/{pid}/status", encoding="ascii", errors="replace") as f:
             fields = dict(line.split(":", 1) for line in f if ":" in line)
-        return ProcessFacts(fields["State"].split()[0], int(fields["TracerPid"]), int(fields["SigCgt"], 16))
+        return ProcessFacts(
+            fields["State"].split()[0], int(fields["TracerPid"]), int(fields["SigCgt"], 16)
+        )
     except (OSError, LookupError, ValueError):
         return ProcessFacts("", 0, 0)
 
 
 def destination(fd: int) -> tuple[int, int] | None:
-    """Identify where a worker's output goes. Pipes and terminals all count as one, because each worker has its own to the launcher's."""
+    """Identify where a worker's output goes.
+
+    Pipes and terminals all count as one, because each worker has its own to the launcher's.
+    """
     found = os.fstat(fd)
     return None if stat.S_ISFIFO(found.st_mode) or os.isatty(fd) else (found.st_dev, found.st_ino)
 
 
 def say_for(pids: Sequence[int], text: str) -> None:
-    """Write to the standard error of other processes, once per destination. Never blocks or raises."""
+    """Write to the standard error of other processes, once per destination.
+
+    Never blocks or raises.
+    """
     said = set()
     for pid in pids:
         with contextlib.suppress(OSError):
-            fd = os.open(f"/proc/{pid}/fd/2", os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC)
+            fd = os.open(
+                f"/proc/{pid}/fd/2",
+                os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC,
+            )
             try:
                 if (where := destination(fd)) not in said:
                     said.add(where)

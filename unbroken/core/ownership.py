@@ -1,8 +1,10 @@
-"""Describe how tensors are sharded over holders (nodes or ranks), and hash them without gathering them.
+"""Describe how tensors are sharded over holders (nodes or ranks), and hash them without gathering
+them.
 
-A `Tiling` says who has which box of a tensor, in memory or in a checkpoint, and who hashes which leaves. A tensor's digest is built from
-the 1 MiB leaves of the global tensor, so it is the same on every mesh. A leaf belongs to a holder of the row that it starts in, who fetches
-the rest of it from the others. Holders exchange `Layout`s, and each builds the same `ShardMap` of tilings from them.
+A `Tiling` says who has which box of a tensor, in memory or in a checkpoint, and who hashes which
+leaves. A tensor's digest is built from the 1 MiB leaves of the global tensor, so it is the same on
+every mesh. A leaf belongs to a holder of the row that it starts in, who fetches the rest of it from
+the others. Holders exchange `Layout`s, and each builds the same `ShardMap` of tilings from them.
 """
 
 from __future__ import annotations
@@ -50,8 +52,15 @@ ReadRegions = Callable[[int, Sequence[Region]], Sequence[Buffer] | None]
 
 
 def whole_piece(piece: Piece) -> Piece:
-    """Return the description of the full tensor that a shard belongs to. Other pieces are returned unchanged."""
-    return piece if piece.global_shape is UNSET else replace(piece, shape=piece.global_shape, offsets=UNSET, global_shape=UNSET)
+    """Return the description of the full tensor that a shard belongs to.
+
+    Other pieces are returned unchanged.
+    """
+    return (
+        piece
+        if piece.global_shape is UNSET
+        else replace(piece, shape=piece.global_shape, offsets=UNSET, global_shape=UNSET)
+    )
 
 
 def shard_piece(piece: Piece, box: Box) -> Piece:
@@ -60,16 +69,22 @@ def shard_piece(piece: Piece, box: Box) -> Piece:
 
 
 def shard_key(piece: Piece) -> ShardKey:
-    """Return a piece's pointer and box. An unsharded piece is one shard, and so is a tensor without elements."""
+    """Return a piece's pointer and box.
+
+    An unsharded piece is one shard, and so is a tensor without elements.
+    """
     shape = piece.global_shape or piece.shape
-    return piece.pointer, whole(shape) if piece.offsets is UNSET or 0 in shape else Box(piece.offsets, piece.shape)
+    return piece.pointer, whole(shape) if piece.offsets is UNSET or 0 in shape else Box(
+        piece.offsets, piece.shape
+    )
 
 
 class Layout(NamedTuple):
     """The logical pieces of one holder, in groups that differ only in their pointers.
 
     Attributes:
-        names: Each group's description and pointers. They are usually the same for all holders, and then need not be sent.
+        names: Each group's description and pointers. They are usually the same for all holders, and
+            then need not be sent.
         boxes: The shards that the holder has of each group's tensors.
     """
 
@@ -85,7 +100,10 @@ class Layout(NamedTuple):
         groups: defaultdict[tuple[Piece, tuple[Box, ...]], list[str]] = defaultdict(list)
         for piece in sorted(held, key=lambda piece: piece.pointer):
             groups[replace(piece, pointer=""), tuple(sorted(held[piece]))].append(piece.pointer)
-        return cls(tuple((piece, tuple(pointers)) for (piece, _), pointers in groups.items()), tuple(boxes for _, boxes in groups))
+        return cls(
+            tuple((piece, tuple(pointers)) for (piece, _), pointers in groups.items()),
+            tuple(boxes for _, boxes in groups),
+        )
 
     @property
     def names_digest(self) -> str:
@@ -107,20 +125,25 @@ class Tiling:
     Attributes:
         piece: Their description, without a pointer.
         holders: The holders of each shard.
-        size_bytes: The size of each full tensor. It is 0 for values that are not tensors, which are never divided.
+        size_bytes: The size of each full tensor. It is 0 for values that are not tensors, which are
+            never divided.
     """
 
     def __init__(self, piece: Piece, holders: Mapping[Box, tuple[int, ...]]) -> None:
         self.piece = piece
         self.whole = whole(piece.shape)
-        self.holders = {box: found for box, found in holders.items() if box.volume or box == self.whole}
+        self.holders = {
+            box: found for box, found in holders.items() if box.volume or box == self.whole
+        }
         self._item = ITEM_BYTES.get(piece.dtype, 0)
         self.size_bytes = self.whole.volume * self._item
         self._eligible: dict[int, list[tuple[int, range, Sequence[int]]]] = {}
 
     @classmethod
     def stored(cls, piece: Piece, shards: Iterable[ShardRef]) -> Tiling:
-        """Return the tiling of a tensor in a checkpoint, where each box has one holder: the node that writes it."""
+        """Return the tiling of a tensor in a checkpoint, where each box has one holder: the node
+        that writes it.
+        """
         return cls(piece, {Box(shard.offsets, shard.shape): (shard.node,) for shard in shards})
 
     @property
@@ -133,11 +156,22 @@ class Tiling:
         return self.whole not in self.holders
 
     def spans(self, pointer: str, holder: int) -> list[range]:
-        """Return the byte ranges of one tensor that this holder hashes. They start at leaf boundaries."""
+        """Return the byte ranges of one tensor that this holder hashes.
+
+        They start at leaf boundaries.
+        """
         if holder not in self._eligible:
-            self._eligible[holder] = [(number, span, among) for number, (span, among) in enumerate(self._spans) if holder in among]
+            self._eligible[holder] = [
+                (number, span, among)
+                for number, (span, among) in enumerate(self._spans)
+                if holder in among
+            ]
         turn = zlib.crc32(pointer.encode(errors="replace"))
-        return [span for number, span, among in self._eligible[holder] if among[(turn + number) % len(among)] == holder]
+        return [
+            span
+            for number, span, among in self._eligible[holder]
+            if among[(turn + number) % len(among)] == holder
+        ]
 
     def overlaps(self, want: Box) -> list[Overlap]:
         """Return the parts of shards that make up a box. Raises ValueError if some are missing."""
@@ -150,8 +184,14 @@ class Tiling:
         for shard in shards:
             if common := shard.common(want):
                 strides = self._strides(shard)
-                start = sum((at - base) * stride for at, base, stride in zip(common.offsets, shard.offsets, strides, strict=True))
-                last = start + sum((length - 1) * stride for length, stride in zip(common.shape, strides, strict=True))
+                start = sum(
+                    (at - base) * stride
+                    for at, base, stride in zip(common.offsets, shard.offsets, strides, strict=True)
+                )
+                last = start + sum(
+                    (length - 1) * stride
+                    for length, stride in zip(common.shape, strides, strict=True)
+                )
                 found.append(Overlap(shard, common, start, last + self._item))
         if sum(one.common.volume for one in found) != want.volume:
             raise ValueError(f"the shards do not cover {list(want.shape)} at {list(want.offsets)}")
@@ -162,7 +202,10 @@ class Tiling:
         return flat_range(self.piece.shape, span.start // self._item, span.stop // self._item)
 
     def assemble(self, boxes: Sequence[Box], read: ReadShard) -> memoryview:
-        """Return the bytes of these boxes, one after another. Nothing is copied if they are one range of one shard."""
+        """Return the bytes of these boxes, one after another.
+
+        Nothing is copied if they are one range of one shard.
+        """
         parts = [self.overlaps(box) for box in boxes]
         flat = [one for found in parts for one in found]
         size = sum(box.volume for box in boxes) * self._item
@@ -174,15 +217,23 @@ class Tiling:
             at += target.size
             for shard, common, start, end in found:
                 strides = (*self._strides(shard), 1)
-                target[common.slices(box)] = np.ndarray((*common.shape, self._item), np.uint8, read(shard, start, end), strides=strides)
+                target[common.slices(box)] = np.ndarray(
+                    (*common.shape, self._item), np.uint8, read(shard, start, end), strides=strides
+                )
         return out.data
 
     def hash_leaves(self, span: range, read: ReadShard) -> bytes:
-        """Return the concatenated digests of the leaves in a byte range. `read` is called once for each overlap of each of its boxes."""
+        """Return the concatenated digests of the leaves in a byte range.
+
+        `read` is called once for each overlap of each of its boxes.
+        """
         return b"".join(leaf_digests(self.assemble([box], read) for box in self.boxes(span)))
 
     def needs(self, span: range) -> dict[Box, range]:
-        """Return the bytes of each shard that lie in a byte range of the tensor. They are always contiguous in the shard."""
+        """Return the bytes of each shard that lie in a byte range of the tensor.
+
+        They are always contiguous in the shard.
+        """
         found: dict[Box, range] = {}
         for box in self.boxes(span):
             for shard, _, start, end in self.overlaps(box):
@@ -219,16 +270,22 @@ class Tiling:
         if size <= LEAF_BYTES:
             return [(range(size), holders_of(self.holders))]
         starts, owners = [], []
-        for among, bands in groupby(zip(*self._bands, strict=True), key=lambda band: holders_of(band[1])):
+        for among, bands in groupby(
+            zip(*self._bands, strict=True), key=lambda band: holders_of(band[1])
+        ):
             first_byte = next(bands)[0] * (size // self.piece.shape[0])
             starts.append(min(size, first_byte + -first_byte % LEAF_BYTES))
             owners.append(among)
         spans: list[tuple[range, Sequence[int]]] = []
         for start, end, among in zip(starts, [*starts[1:], size], owners, strict=True):
             if start < end:
-                last = end if end == size else end - LEAF_BYTES  # this leaf may reach into the next rows, so it gets its own span
+                # This leaf may reach into the next rows, so it gets its own span.
+                last = end if end == size else end - LEAF_BYTES
                 step = min(SPAN_BYTES, -(-(end - start) // (len(among) * LEAF_BYTES)) * LEAF_BYTES)
-                spans += [(range(*ends), among) for ends in pairwise(sorted({*range(start, last, step), last, end}))]
+                spans += [
+                    (range(*ends), among)
+                    for ends in pairwise(sorted({*range(start, last, step), last, end}))
+                ]
         return spans
 
 
@@ -246,7 +303,9 @@ class ShardMap:
     """
 
     def __init__(self, layouts: Mapping[int, Layout], *, complete: bool = True) -> None:
-        groups: defaultdict[tuple[Piece, tuple[str, ...]], list[tuple[int, tuple[Box, ...]]]] = defaultdict(list)
+        groups: defaultdict[tuple[Piece, tuple[str, ...]], list[tuple[int, tuple[Box, ...]]]] = (
+            defaultdict(list)
+        )
         for holder, layout in sorted(layouts.items()):
             for name, boxes in zip(*layout, strict=True):
                 groups[name].append((holder, boxes))
@@ -266,17 +325,29 @@ class ShardMap:
         return replace(self.tilings[pointer].piece, pointer=pointer)
 
     def share(self, holder: int) -> Iterator[tuple[str, Tiling, range]]:
-        """Yield the byte ranges that this holder owns, in pointer order. The range is empty for a value that is not a tensor."""
-        return ((pointer, tiling, span) for pointer, tiling in self.tilings.items() for span in tiling.spans(pointer, holder))
+        """Yield the byte ranges that this holder owns, in pointer order.
+
+        The range is empty for a value that is not a tensor.
+        """
+        return (
+            (pointer, tiling, span)
+            for pointer, tiling in self.tilings.items()
+            for span in tiling.spans(pointer, holder)
+        )
 
     def fingerprints(self, digests: Mapping[ShardKey, str]) -> dict[str, str]:
-        """Reduce one holder's shard digests to one digest per set of replicas. Holders must agree wherever they have the same key."""
+        """Reduce one holder's shard digests to one digest per set of replicas.
+
+        Holders must agree wherever they have the same key.
+        """
         sets: defaultdict[tuple[int, ...], list[tuple[ShardKey, str]]] = defaultdict(list)
         for (pointer, box), value in sorted(digests.items()):
             if len(holders := self.tilings[pointer].holders.get(box, ())) > 1:
                 sets[holders].append(((pointer, box), value))
         encode = msgspec.msgpack.encode
-        return {digest(encode(holders))[:16]: digest(encode(found)) for holders, found in sets.items()}
+        return {
+            digest(encode(holders))[:16]: digest(encode(found)) for holders, found in sets.items()
+        }
 
 
 def disagreements(fingerprints: Iterable[Mapping[str, str]]) -> dict[int, int]:
@@ -291,8 +362,12 @@ def disagreements(fingerprints: Iterable[Mapping[str, str]]) -> dict[int, int]:
     return found
 
 
-def hash_spans(spans: Iterable[tuple[str, Tiling, range]], read: ReadRegions) -> Iterator[tuple[str, int, bytes]]:
-    """Yield the pointer, first leaf and leaf digests of each span. Spans that need an unreachable holder are left out.
+def hash_spans(
+    spans: Iterable[tuple[str, Tiling, range]], read: ReadRegions
+) -> Iterator[tuple[str, int, bytes]]:
+    """Yield the pointer, first leaf and leaf digests of each span.
+
+    Spans that need an unreachable holder are left out.
 
     Holds less than twice SPAN_BYTES at a time, and makes one call per holder for them.
     """
@@ -308,7 +383,10 @@ def hash_spans(spans: Iterable[tuple[str, Tiling, range]], read: ReadRegions) ->
 
 
 def leaf_digests(blocks: Iterable[memoryview]) -> Iterator[bytes]:
-    """Yield the digest of each leaf of the concatenated blocks. No bytes at all count as one empty leaf."""
+    """Yield the digest of each leaf of the concatenated blocks.
+
+    No bytes at all count as one empty leaf.
+    """
     hasher, filled = blake3(), 0
     for block in blocks:
         at = 0
@@ -327,11 +405,17 @@ def tensor_digest(spans: Iterable[tuple[int, bytes]]) -> str:
     leaves = b"".join(digests for _, digests in sorted(spans))
     if len(leaves) == DIGEST_BYTES:
         return join_leaves([leaves])
-    return join_leaves([leaves[:DIGEST_BYTES], leaves[DIGEST_BYTES:]])  # they are concatenated anyway
+    # They are concatenated anyway.
+    return join_leaves([leaves[:DIGEST_BYTES], leaves[DIGEST_BYTES:]])
 
 
-def _hash_batch(batch: Sequence[tuple[str, Tiling, range]], read: ReadRegions) -> Iterator[tuple[str, int, bytes]]:
-    overlaps = [[one for box in tiling.boxes(span) for one in tiling.overlaps(box)] for _, tiling, span in batch]
+def _hash_batch(
+    batch: Sequence[tuple[str, Tiling, range]], read: ReadRegions
+) -> Iterator[tuple[str, int, bytes]]:
+    overlaps = [
+        [one for box in tiling.boxes(span) for one in tiling.overlaps(box)]
+        for _, tiling, span in batch
+    ]
     wanted: defaultdict[int, list[Region]] = defaultdict(list)
     for (pointer, tiling, _), found in zip(batch, overlaps, strict=True):
         for one in found:
@@ -342,17 +426,26 @@ def _hash_batch(batch: Sequence[tuple[str, Tiling, range]], read: ReadRegions) -
             data.update(zip(regions, answer, strict=True))
     for (pointer, tiling, span), found in zip(batch, overlaps, strict=True):
         if all((pointer, one.common) in data for one in found):
-            parts = {(one.shard, one.start, one.end): data[pointer, one.common] for one in found}  # a span is contiguous in each shard
-            yield pointer, span.start // LEAF_BYTES, tiling.hash_leaves(span, lambda *part: parts[part])  # noqa: B023
+            # A span is contiguous in each shard.
+            parts = {(one.shard, one.start, one.end): data[pointer, one.common] for one in found}
+            yield (
+                pointer,
+                span.start // LEAF_BYTES,
+                tiling.hash_leaves(span, lambda *part: parts[part]),  # noqa: B023
+            )
 
 
-def _tiling(pointer: str, groups: Sequence[tuple[Piece, list[tuple[int, tuple[Box, ...]]]]], complete: bool) -> Tiling:
+def _tiling(
+    pointer: str, groups: Sequence[tuple[Piece, list[tuple[int, tuple[Box, ...]]]]], complete: bool
+) -> Tiling:
     piece = groups[0][0]
     holders: defaultdict[Box, list[int]] = defaultdict(list)
     for other, held in groups:
         if (other.dtype, other.shape) != (piece.dtype, piece.shape):
             forms = f"{piece.dtype}{list(piece.shape)} and {other.dtype}{list(other.shape)}"
-            raise CheckFailed(f"replicas have diverged: the ranks hold different tensors as {pointer}, {forms}")
+            raise CheckFailed(
+                f"replicas have diverged: the ranks hold different tensors as {pointer}, {forms}"
+            )
         for holder, boxes in held:
             for box in boxes:
                 holders[box].append(holder)

@@ -28,6 +28,15 @@ class Pace(Struct, frozen=True, array_like=True):
 
     def is_close_to(self, other: Pace) -> bool:
         """Return True if the leader need not hear of the difference."""
-        times = ((self.window_s, other.window_s), (self.probe_s, other.probe_s), (self.left_s or 0, other.left_s or 0))
-        is_same_share = abs(self.forward_share - other.forward_share) <= SHARE_TOLERANCE and self.units == other.units
-        return is_same_share and all(math.isclose(first, second, rel_tol=TOLERANCE) for first, second in times)
+        times = (
+            (self.window_s, other.window_s),
+            (self.probe_s, other.probe_s),
+            (self.left_s or 0, other.left_s or 0),
+        )
+        is_same_share = (
+            abs(self.forward_share - other.forward_share) <= SHARE_TOLERANCE
+            and self.units == other.units
+        )
+        return is_same_share and all(
+            math.isclose(first, second, rel_tol=TOLERANCE) for first, second in times
+        )

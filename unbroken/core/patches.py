@@ -1,4 +1,7 @@
-"""The one way to change another library's module, class or object. A patch checks its target, is recorded, and can be undone."""
+"""The one way to change another library's module, class or object.
+
+A patch checks its target, is recorded, and can be undone.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +15,12 @@ _applied: dict[Patch, None] = {}
 
 
 class Patch:
-    """Replace attributes until `undo`. As a context manager, it undoes them at the end of the block.
+    """Replace attributes until `undo`.
 
-    Afterwards the owner's `__dict__` is as before: an inherited attribute is inherited again. A scheduler's state depends on that.
+    As a context manager, it undoes them at the end of the block.
+
+    Afterwards the owner's `__dict__` is as before: an inherited attribute is inherited again. A
+    scheduler's state depends on that.
 
     Args:
         owner: A module, a class or an instance.
@@ -22,7 +28,8 @@ class Patch:
         **replacements: The new values, by name.
 
     Raises:
-        AttributeError: The owner lacks an attribute, as it may in another version of its library. Nothing is changed.
+        AttributeError: The owner lacks an attribute, as it may in another version of its library.
+            Nothing is changed.
     """
 
     def __init__(self, owner: Any, /, *, may_add: Any = False, **replacements: Any) -> None:
@@ -33,7 +40,8 @@ class Patch:
         self._before = {name: vars(owner).get(name, _ABSENT) for name in replacements}
         for name, value in replacements.items():
             _assign(owner, name, value)
-        if isinstance(owner, type | ModuleType):  # the record would keep an instance alive, with its tensors
+        # The record would keep an instance alive, with its tensors.
+        if isinstance(owner, type | ModuleType):
             _applied[self] = None
 
     @property

@@ -1,8 +1,11 @@
-"""Parse a pickle into a description without importing or calling anything. A class becomes a `Global`, and a call a `Made`.
+"""Parse a pickle into a description without importing or calling anything.
 
-This reads both `torch.save` files and DCP metadata. It supports the opcodes that protocols 2 to 5 use for data, and raises Damaged for
-others. The input is untrusted: the description's size is bounded by the input's, and one whose shared references would expand into far more
-values is refused.
+A class becomes a `Global`, and a call a `Made`.
+
+This reads both `torch.save` files and DCP metadata. It supports the opcodes that protocols 2 to 5
+use for data, and raises Damaged for others. The input is untrusted: the description's size is
+bounded by the input's, and one whose shared references would expand into far more values is
+refused.
 """
 
 from __future__ import annotations
@@ -29,7 +32,9 @@ class Global:
 
 @dataclass(eq=False, slots=True)
 class Made:
-    """A recorded call of `kind` with `args`, and the items and state that the pickle would put into its result."""
+    """A recorded call of `kind` with `args`, and the items and state that the pickle would put into
+    its result.
+    """
 
     kind: Any
     args: Any
@@ -51,7 +56,9 @@ class Table:
 
     def get(self, key: str) -> Any:
         """Return the value of a string key, or None."""
-        return next((value for name, value in self.pairs if isinstance(name, str) and name == key), None)
+        return next(
+            (value for name, value in self.pairs if isinstance(name, str) and name == key), None
+        )
 
 
 @dataclass(eq=False, slots=True)
@@ -67,10 +74,15 @@ class _Mark:
 
 _MARK: Any = _Mark()
 _CONSTANT = {"NONE": None, "NEWTRUE": True, "NEWFALSE": False}
-_EMPTY: dict[str, Callable[[], Any]] = {"EMPTY_TUPLE": tuple, "EMPTY_LIST": list, "EMPTY_DICT": Table}
+_EMPTY: dict[str, Callable[[], Any]] = {
+    "EMPTY_TUPLE": tuple,
+    "EMPTY_LIST": list,
+    "EMPTY_DICT": Table,
+}
 _ARGUMENT = frozenset({
-    "INT", "BININT", "BININT1", "BININT2", "LONG", "LONG1", "LONG4", "FLOAT", "BINFLOAT", "STRING", "BINSTRING", "SHORT_BINSTRING",
-    "UNICODE", "BINUNICODE", "SHORT_BINUNICODE", "BINUNICODE8", "BINBYTES", "SHORT_BINBYTES", "BINBYTES8",
+    "INT", "BININT", "BININT1", "BININT2", "LONG", "LONG1", "LONG4", "FLOAT", "BINFLOAT", "STRING",
+    "BINSTRING", "SHORT_BINSTRING", "UNICODE", "BINUNICODE", "SHORT_BINUNICODE", "BINUNICODE8",
+    "BINBYTES", "SHORT_BINBYTES", "BINBYTES8",
 })  # fmt: skip
 _TUPLES = {"TUPLE1": 1, "TUPLE2": 2, "TUPLE3": 3}
 
@@ -139,7 +151,13 @@ class _Machine:
                 stack.append(Global(_spelled(*argument.split(" ", 1))))
             case "STACK_GLOBAL":
                 attribute, module = self._pop(), self._pop()
-                stack.append(Global(_spelled(module, attribute) if isinstance(module, str) and isinstance(attribute, str) else "?"))
+                stack.append(
+                    Global(
+                        _spelled(module, attribute)
+                        if isinstance(module, str) and isinstance(attribute, str)
+                        else "?"
+                    )
+                )
             case "REDUCE" | "NEWOBJ":
                 args, kind = self._pop(), self._pop()
                 stack.append(Made(kind, args))
@@ -204,7 +222,9 @@ def _in_pairs(values: list[Any]) -> list[tuple[Any, Any]]:
 
 
 def describe_pickle(data: bytes, path: str) -> Any:
-    """Parse a pickle into a description, at about 3 us per opcode and with memory proportional to `data`. Raises Damaged."""
+    """Parse a pickle into a description, at about 3 us per opcode and with memory proportional to
+    `data`. Raises Damaged.
+    """
     machine, is_whole = _Machine(path), False
     try:
         for opcode, argument, _ in pickletools.genops(data):
@@ -212,7 +232,15 @@ def describe_pickle(data: bytes, path: str) -> Any:
                 is_whole = True
             else:
                 machine.step(opcode.name, argument)
-    except (ValueError, KeyError, IndexError, UnicodeDecodeError, OverflowError, AttributeError, TypeError) as error:
+    except (
+        ValueError,
+        KeyError,
+        IndexError,
+        UnicodeDecodeError,
+        OverflowError,
+        AttributeError,
+        TypeError,
+    ) as error:
         raise Damaged(path, f"is not a valid pickle: {error}") from error
     if not is_whole or len(machine.stack) != 1 or machine.stack[0] is _MARK:
         raise Damaged(path, "is not a valid pickle: it has no valid end")
@@ -252,7 +280,9 @@ def everything(value: Any) -> Iterator[Any]:
 
 
 def _require_small(value: Any, path: str) -> None:
-    """Raise Damaged for a description that is cyclic, nested too deeply, or expands to too many values."""
+    """Raise Damaged for a description that is cyclic, nested too deeply, or expands to too many
+    values.
+    """
     known: dict[int, int] = {}
     open_now: set[int] = set()
 
@@ -262,14 +292,23 @@ def _require_small(value: Any, path: str) -> None:
         if id(one) in known:
             return known[id(one)]
         if id(one) in open_now or depth > _MAX_DEPTH:
-            raise Damaged(path, f"is not a valid pickle: it holds itself, or is nested more than {_MAX_DEPTH} deep")
+            raise Damaged(
+                path,
+                f"is not a valid pickle: it holds itself, or is nested more than {_MAX_DEPTH} deep",
+            )
         open_now.add(id(one))
-        if isinstance(one, Table):  # drop references to an enclosing object, such as the parent of an OmegaConf node
-            one.pairs = [(key, None if isinstance(child, Made) and id(child) in open_now else child) for key, child in one.pairs]
+        # Drop references to an enclosing object, such as the parent of an OmegaConf node.
+        if isinstance(one, Table):
+            one.pairs = [
+                (key, None if isinstance(child, Made) and id(child) in open_now else child)
+                for key, child in one.pairs
+            ]
         total = 1 + sum(count(child, depth + 1) for child in inner(one))
         open_now.discard(id(one))
         known[id(one)] = total
         return total
 
     if count(value, 0) > MAX_VALUES:
-        raise Damaged(path, f"describes more than {MAX_VALUES} values, which is implausible for its size")
+        raise Damaged(
+            path, f"describes more than {MAX_VALUES} values, which is implausible for its size"
+        )

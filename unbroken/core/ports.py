@@ -1,6 +1,7 @@
 """Interfaces to the outside world: clock, randomness, storage, environment and failpoints.
 
-Code takes them as arguments so that tests can replace them. The model checker uses an in-memory tier whose calls are atomic steps.
+Code takes them as arguments so that tests can replace them. The model checker uses an in-memory
+tier whose calls are atomic steps.
 """
 
 from __future__ import annotations
@@ -67,17 +68,25 @@ class SystemNonces:
 
 
 class Tier(Protocol):
-    """Named objects under one root. Paths are relative, '/'-separated, checked against escaping the root.
+    """Named objects under one root.
 
-    Errors: FileNotFoundError, FileExistsError (`create` only), else `Permanent` or `Transient` with the OS error chained.
-    Any call may run concurrently with any other. `create` is atomic: readers see nothing or the whole object.
+    Paths are relative, '/'-separated, checked against escaping the root.
+
+    Errors: FileNotFoundError, FileExistsError (`create` only), else `Permanent` or `Transient` with
+    the OS error chained. Any call may run concurrently with any other. `create` is atomic: readers
+    see nothing or the whole object.
     """
 
     def create(self, path: str, parts: Iterable[Buffer]) -> int:
-        """Put-if-absent, durable on return; bytes written. The concatenation of `parts` is the object."""
+        """Put-if-absent, durable on return; bytes written.
+
+        The concatenation of `parts` is the object.
+        """
 
     def append(self, path: str, data: Buffer) -> None:
-        """Append durably, creating the object if needed. Empty `data` syncs the existing content. One writer per path.
+        """Append durably, creating the object if needed.
+
+        Empty `data` syncs the existing content. One writer per path.
 
         May raise Permanent for an object that `create` wrote with content.
         """
@@ -89,13 +98,22 @@ class Tier(Protocol):
         """Size in bytes."""
 
     def sweep(self) -> list[str]:
-        """Remove temporary files left by interrupted `create` calls of writers that have exited. Returns their paths."""
+        """Remove temporary files left by interrupted `create` calls of writers that have exited.
+
+        Returns their paths.
+        """
 
     def list(self, prefix: str) -> builtins.list[str]:
-        """Return the sorted paths of all objects under `prefix`, without temporary files. A missing folder is empty."""
+        """Return the sorted paths of all objects under `prefix`, without temporary files.
+
+        A missing folder is empty.
+        """
 
     def folders(self, prefix: str) -> builtins.list[str]:
-        """Return the sorted names of the folders directly under `prefix`. The result may be stale, like that of `list`."""
+        """Return the sorted names of the folders directly under `prefix`.
+
+        The result may be stale, like that of `list`.
+        """
 
     def delete(self, path: str) -> None:
         """Delete an object. A missing one is ignored."""
@@ -123,7 +141,10 @@ def arm(name: str, strike: Callable[[], None] | None) -> None:
 
 
 def environment(name: str, default: str = "") -> str:
-    """Read an environment variable. All UNBROKEN_* and launcher variables are read through this function."""
+    """Read an environment variable.
+
+    All UNBROKEN_* and launcher variables are read through this function.
+    """
     return os.environ.get(name, default)
 
 
@@ -147,9 +168,17 @@ def temporary_environment(name: str, value: str) -> Iterator[None]:
 
 
 def stop_signals() -> tuple[signal.Signals, ...]:
-    """Return the signals that ask a trainer to finish its step and exit: SIGTERM, SIGUSR1 and any that the launcher was given."""
-    more = (name for name in environment("UNBROKEN_STOP_SIGNALS").split(",") if name in signal.Signals.__members__)
-    return tuple(dict.fromkeys((signal.SIGTERM, signal.SIGUSR1, *(signal.Signals[name] for name in more))))
+    """Return the signals that ask a trainer to finish its step and exit: SIGTERM, SIGUSR1 and any
+    that the launcher was given.
+    """
+    more = (
+        name
+        for name in environment("UNBROKEN_STOP_SIGNALS").split(",")
+        if name in signal.Signals.__members__
+    )
+    return tuple(
+        dict.fromkeys((signal.SIGTERM, signal.SIGUSR1, *(signal.Signals[name] for name in more)))
+    )
 
 
 def whole_environment() -> dict[str, str]:

@@ -15,7 +15,8 @@ LOWEST = 19
 def lower_priority(pid: int) -> None:
     """Make a process and its descendants yield to the others.
 
-    Linux lets only a privileged user take back a nice value. For anyone else, they merely stop preempting other processes.
+    Linux lets only a privileged user take back a nice value. For anyone else, they merely stop
+    preempting other processes.
     """
     _apply(pid, os.SCHED_BATCH, LOWEST if _can_undo_nice() else _own_nice())
 

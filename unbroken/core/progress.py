@@ -1,6 +1,7 @@
 """The progress of a long operation. The library reports it here, and the command line displays it.
 
-There is one meter per process, so that worker threads can advance it. Reports are ignored unless a command is `watching`.
+There is one meter per process, so that worker threads can advance it. Reports are ignored unless a
+command is `watching`.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ _meters: list[Meter] = []
 
 @contextmanager
 def watching(label: str) -> Iterator[Meter]:
-    """Collect this process's reports. `label` names the operation until it begins a stage, and counts the bytes read and written."""
+    """Collect this process's reports.
+
+    `label` names the operation until it begins a stage, and counts the bytes read and written.
+    """
     _meters.append(Meter(label))
     try:
         yield _meters[-1]

@@ -1,8 +1,9 @@
 """Immutable records that packages exchange and files store. Decoding validates types and bounds.
 
-Words: a *piece* is one named part of the state (JSON pointer, RFC 6901). A *logical* piece is the same whoever computes it and
-enters the state root; a *rank* piece belongs to one rank and enters that rank's rank root. An *extent* is a byte range of a chunk.
-Digests are lower-case hex BLAKE3-256.
+Words: a *piece* is one named part of the state (JSON pointer, RFC 6901). A *logical* piece is the
+same whoever computes it and enters the state root; a *rank* piece belongs to one rank and enters
+that rank's rank root. An *extent* is a byte range of a chunk. Digests are lower-case hex
+BLAKE3-256.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ Scope = Literal["logical", "rank"]
 
 
 OPAQUE = "opaque"
-"""The `kind` of a piece whose bytes differ each time the same state is serialised. It is restored, but enters no root."""
+"""The `kind` of a piece whose bytes differ each time the same state is serialised.
+
+It is restored, but enters no root.
+"""
 
 MAIN_LINEAGE = "main"
 """The lineage that a run starts with."""
@@ -42,9 +46,9 @@ STAGED_ONCE = ("frozen", CONSTANT)
 class Piece(Struct, frozen=True, kw_only=True, cache_hash=True):
     """The description of a piece, without its bytes.
 
-    `dtype` is a torch dtype name ("float32") or a tag for a scalar or container ("py:int", "py:dict", "alias"). The bytes are
-    little-endian, contiguous and in logical order. A piece with `offsets` is a shard: the box of `shape` that starts there in a tensor of
-    `global_shape`.
+    `dtype` is a torch dtype name ("float32") or a tag for a scalar or container ("py:int",
+    "py:dict", "alias"). The bytes are little-endian, contiguous and in logical order. A piece with
+    `offsets` is a shard: the box of `shape` that starts there in a tensor of `global_shape`.
     """
 
     pointer: Pointer
@@ -60,7 +64,10 @@ class Piece(Struct, frozen=True, kw_only=True, cache_hash=True):
 
 
 class Placed(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A piece and the position of its bytes in a slot's data area. If `is_stored` is False, the bytes are in another slot."""
+    """A piece and the position of its bytes in a slot's data area.
+
+    If `is_stored` is False, the bytes are in another slot.
+    """
 
     piece: Piece
     offset: Count
@@ -69,7 +76,10 @@ class Placed(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class SlotIndex(Struct, frozen=True, kw_only=True):
-    """The directory of one rank's snapshot. Ranks of a node with the same `stage` must have the same unsharded logical pieces."""
+    """The directory of one rank's snapshot.
+
+    Ranks of a node with the same `stage` must have the same unsharded logical pieces.
+    """
 
     generation: Count
     step: Count
@@ -84,8 +94,9 @@ class SlotIndex(Struct, frozen=True, kw_only=True):
 class ChunkRef(Struct, frozen=True, kw_only=True):
     """The location and encoding of a chunk.
 
-    `id` is the digest of its raw bytes, and `sum` that of the stored bytes if they differ. `codec` identifies the decoder. For a delta,
-    `base` is the index of its base, an earlier chunk of the same manifest.
+    `id` is the digest of its raw bytes, and `sum` that of the stored bytes if they differ. `codec`
+    identifies the decoder. For a delta, `base` is the index of its base, an earlier chunk of the
+    same manifest.
     """
 
     id: Digest
@@ -107,14 +118,18 @@ class Extent(Struct, frozen=True, array_like=True):
 
 
 class Derivation(Struct, frozen=True, array_like=True):
-    """What a copy is made of: the piece `master` of the same manifest and rank, which is stored, by a rule of `core.codec.halves`."""
+    """What a copy is made of: the piece `master` of the same manifest and rank, which is stored, by
+    a rule of `core.codec.halves`.
+    """
 
     master: Pointer
     rule: str
 
 
 class StoredPiece(Struct, frozen=True, kw_only=True):
-    """A piece with its digest and the extents that hold its bytes. `rank` is None for a logical piece.
+    """A piece with its digest and the extents that hold its bytes.
+
+    `rank` is None for a logical piece.
 
     A piece with `derived_from` has no extents, because its bytes are computed from another piece.
     """
@@ -128,7 +143,10 @@ class StoredPiece(Struct, frozen=True, kw_only=True):
 
 
 class ShardRef(Struct, frozen=True, array_like=True):
-    """A box of a tensor, and the node whose manifest stores it in one or more pieces. The node is -1 for an empty box."""
+    """A box of a tensor, and the node whose manifest stores it in one or more pieces.
+
+    The node is -1 for an empty box.
+    """
 
     offsets: tuple[Count, ...]
     shape: tuple[Count, ...]
@@ -136,7 +154,10 @@ class ShardRef(Struct, frozen=True, array_like=True):
 
 
 class IndexedPiece(Struct, frozen=True, array_like=True):
-    """A logical piece in the index. A sharded tensor has its global shape, size and digest. `layout` is a position in `layouts`."""
+    """A logical piece in the index.
+
+    A sharded tensor has its global shape, size and digest. `layout` is a position in `layouts`.
+    """
 
     piece: Piece
     size_bytes: Count
@@ -166,11 +187,14 @@ def _require_marker(name: str, value: bool | UnsetType) -> None:
 
 
 class Manifest(Struct, frozen=True, kw_only=True):
-    """All pieces that one node contributes to a checkpoint. Immutable; carries its generation's nonce.
+    """All pieces that one node contributes to a checkpoint.
 
-    `state_root` covers the logical restored pieces, `rank_roots[i]` the restored rank pieces of global rank `ranks[i]`.
-    `partial`: the logical pieces here are only this node's part of them; those of all nodes together are the state.
-    From format 7, the last of the partial manifests has the `index`.
+    Immutable; carries its generation's nonce.
+
+    `state_root` covers the logical restored pieces, `rank_roots[i]` the restored rank pieces of
+    global rank `ranks[i]`. `partial`: the logical pieces here are only this node's part of them;
+    those of all nodes together are the state. From format 7, the last of the partial manifests has
+    the `index`.
     """
 
     step: Count
@@ -191,10 +215,11 @@ class Manifest(Struct, frozen=True, kw_only=True):
 
 
 class TensorEntry(Struct, frozen=True, kw_only=True, tag="tensor"):
-    """One tensor of a sharded state, by the flat name that torch's planner gave it; its pieces lie beneath `/state/<name>`.
+    """One tensor of a sharded state, by the flat name that torch's planner gave it; its pieces lie
+    beneath `/state/<name>`.
 
-    `path` are the keys and list indices that lead to it in the nested state, where that is known. The last four fields are torch's.
-    Only format 3 stores `shards`.
+    `path` are the keys and list indices that lead to it in the nested state, where that is known.
+    The last four fields are torch's. Only format 3 stores `shards`.
     """
 
     name: Pointer
@@ -209,7 +234,10 @@ class TensorEntry(Struct, frozen=True, kw_only=True, tag="tensor"):
 
 
 class ValueEntry(Struct, frozen=True, kw_only=True, tag="value"):
-    """Anything else in a sharded state: the tree of pieces at `/state/<name>`. Only format 3 uses `node`."""
+    """Anything else in a sharded state: the tree of pieces at `/state/<name>`.
+
+    Only format 3 uses `node`.
+    """
 
     name: Pointer
     path: tuple[str | int, ...] | None
@@ -232,9 +260,12 @@ class ManifestRef(Struct, frozen=True, kw_only=True):
 
 
 class Generation(Struct, frozen=True, kw_only=True):
-    """One entry of the lineage table. Every start of the run opens a generation; the first has number 0 and no parent.
+    """One entry of the lineage table.
 
-    `base_step` is the step that it resumes from, or 0 for a fresh start. An ancestor's commits after that step are invisible.
+    Every start of the run opens a generation; the first has number 0 and no parent.
+
+    `base_step` is the step that it resumes from, or 0 for a fresh start. An ancestor's commits
+    after that step are invisible.
     """
 
     number: Count
@@ -245,7 +276,10 @@ class Generation(Struct, frozen=True, kw_only=True):
 
 
 class Writer(Struct, frozen=True, kw_only=True):
-    """The identity of the process that wrote an entry or holds a run. It is used in messages and to decide on a takeover."""
+    """The identity of the process that wrote an entry or holds a run.
+
+    It is used in messages and to decide on a takeover.
+    """
 
     host: str
     pid: Count
@@ -254,10 +288,13 @@ class Writer(Struct, frozen=True, kw_only=True):
 
 
 class GenerationEntry(Struct, frozen=True, kw_only=True, tag="generation"):
-    """Opens `generation` and fences older ones. `base_root` is the state root that it resumes from, or "" for a fresh start.
+    """Opens `generation` and fences older ones.
 
-    `parent_head` is the chain value of the last durable journal line of the previously opened generation. It is "" if there was none, if it
-    could not be read, and in entries of older versions.
+    `base_root` is the state root that it resumes from, or "" for a fresh start.
+
+    `parent_head` is the chain value of the last durable journal line of the previously opened
+    generation. It is "" if there was none, if it could not be read, and in entries of older
+    versions.
     """
 
     generation: Generation
@@ -269,9 +306,10 @@ class GenerationEntry(Struct, frozen=True, kw_only=True, tag="generation"):
 class Deviation(Struct, frozen=True, kw_only=True):
     """The relative error of quantised tensors, measured after reading them back.
 
-    `scheme` is one of `codec.quantised`, and `num` counts the quantised elements. `largest` is the maximum error of an element divided by
-    its tensor's largest element. `rms` is the RMS of all errors divided by that of all elements. NaN and infinities are stored exactly and
-    are excluded from both.
+    `scheme` is one of `codec.quantised`, and `num` counts the quantised elements. `largest` is the
+    maximum error of an element divided by its tensor's largest element. `rms` is the RMS of all
+    errors divided by that of all elements. NaN and infinities are stored exactly and are excluded
+    from both.
     """
 
     scheme: str
@@ -281,7 +319,9 @@ class Deviation(Struct, frozen=True, kw_only=True):
 
 
 class Loss(Struct, frozen=True, kw_only=True):
-    """The error of a quantised checkpoint relative to the state with `exact_root`, which is no longer stored."""
+    """The error of a quantised checkpoint relative to the state with `exact_root`, which is no
+    longer stored.
+    """
 
     exact_root: Digest
     weights: Deviation
@@ -289,10 +329,13 @@ class Loss(Struct, frozen=True, kw_only=True):
 
 
 class CommitEntry(Struct, frozen=True, kw_only=True, tag="commit"):
-    """Makes a checkpoint visible. Except for `time`, it is determined by the manifests and the journal.
+    """Makes a checkpoint visible.
+
+    Except for `time`, it is determined by the manifests and the journal.
 
     Attributes:
-        kind: "full", "incremental" (contains deltas), "sharded" (full, from DCP) or "quantised" (inexact; only these have `loss`).
+        kind: "full", "incremental" (contains deltas), "sharded" (full, from DCP) or "quantised"
+            (inexact; only these have `loss`).
         time: UTC, informational; "" from older writers.
         journal_head: Chain value of the journal line of `step`.
         journal_lines: Number of lines up to and including it.
@@ -324,7 +367,11 @@ class CommitEntry(Struct, frozen=True, kw_only=True, tag="commit"):
 
 
 class CondemnEntry(Struct, frozen=True, kw_only=True, tag="condemn"):
-    """Names damaged objects. The commit (step, generation) stops being visible; chunks of `objects` are never referenced again."""
+    """Names damaged objects.
+
+    The commit (step, generation) stops being visible; chunks of `objects` are never referenced
+    again.
+    """
 
     step: Count
     generation: Count
@@ -350,8 +397,9 @@ class Change(Struct, frozen=True, kw_only=True):
 class BranchEntry(Struct, frozen=True, kw_only=True, tag="branch"):
     """First entry of a branch, whose base is the commit (step, generation) of `parent`.
 
-    It makes nothing visible, but protects the parent's `manifests` and their packs until a commit follows. `state_root` is the parent's,
-    and `changes` lists the edited values. `replay`, if set, is the one step of the parent that the branch recomputes.
+    It makes nothing visible, but protects the parent's `manifests` and their packs until a commit
+    follows. `state_root` is the parent's, and `changes` lists the edited values. `replay`, if set,
+    is the one step of the parent that the branch recomputes.
     """
 
     parent: str
@@ -367,7 +415,10 @@ Entry = GenerationEntry | CommitEntry | CondemnEntry | PruneEntry | BranchEntry
 
 
 class LogState(Struct, frozen=True, kw_only=True):
-    """The result of applying all log entries so far. Every 256th entry stores it as a summary. `branch` is omitted if unset."""
+    """The result of applying all log entries so far.
+
+    Every 256th entry stores it as a summary. `branch` is omitted if unset.
+    """
 
     generations: tuple[Generation, ...] = ()
     commits: tuple[CommitEntry, ...] = ()
@@ -377,7 +428,10 @@ class LogState(Struct, frozen=True, kw_only=True):
 
 
 class LogEntry(Struct, frozen=True, kw_only=True):
-    """Body of `log/<n>.json`. `previous` is the digest of the file of entry n-1 ("" for 0, or when that one is damaged)."""
+    """Body of `log/<n>.json`.
+
+    `previous` is the digest of the file of entry n-1 ("" for 0, or when that one is damaged).
+    """
 
     n: Count
     previous: str
@@ -389,7 +443,9 @@ class LogEntry(Struct, frozen=True, kw_only=True):
 
 
 class Best(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Retention rule: keep the `num` checkpoints with the smallest values of a metric, or with the `largest`."""
+    """Retention rule: keep the `num` checkpoints with the smallest values of a metric, or with the
+    `largest`.
+    """
 
     metric: str
     largest: bool = False
@@ -415,7 +471,10 @@ class Keep(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
 
 class RunFacts(Struct, frozen=True, kw_only=True):
-    """Body of `run.json`: metadata fixed at creation. `options` holds the trainer's units, seed, threads and sample order."""
+    """Body of `run.json`: metadata fixed at creation.
+
+    `options` holds the trainer's units, seed, threads and sample order.
+    """
 
     run_id: str
     created: str
@@ -426,10 +485,11 @@ class RunFacts(Struct, frozen=True, kw_only=True):
 class StepRecord(Struct, frozen=True, kw_only=True, tag="step"):
     """Journal record of one step that all ranks applied.
 
-    `units` has, for each unit, the digest (32 hex digits) of the sample ids that the loader produced. `loss` is the float64 loss as 16 hex
-    digits. `clock` has each rank's generation and step as [generation, step, count] runs. `root` is the state root if a snapshot was taken.
-    `status` is "applied", or "skipped" if the data was consumed without an update. `reason` explains a step skipped for an anomaly, and is
-    omitted otherwise.
+    `units` has, for each unit, the digest (32 hex digits) of the sample ids that the loader
+    produced. `loss` is the float64 loss as 16 hex digits. `clock` has each rank's generation and
+    step as [generation, step, count] runs. `root` is the state root if a snapshot was taken.
+    `status` is "applied", or "skipped" if the data was consumed without an update. `reason`
+    explains a step skipped for an anomaly, and is omitted otherwise.
     """
 
     step: Count
@@ -444,7 +504,10 @@ class StepRecord(Struct, frozen=True, kw_only=True, tag="step"):
 
 
 class RootRecord(Struct, frozen=True, kw_only=True, tag="root"):
-    """Journal: the roots of a snapshot, written when it has been hashed, before its commit entry. `early` is as in that entry."""
+    """Journal: the roots of a snapshot, written when it has been hashed, before its commit entry.
+
+    `early` is as in that entry.
+    """
 
     step: Count
     state_root: Digest
@@ -453,7 +516,8 @@ class RootRecord(Struct, frozen=True, kw_only=True, tag="root"):
 
 
 class BeginRecord(Struct, frozen=True, kw_only=True, tag="begin"):
-    """The first journal record of a generation: its starting step, the source of its state, and the verified state root.
+    """The first journal record of a generation: its starting step, the source of its state, and the
+    verified state root.
 
     `loss` is set only if the state came from a quantised checkpoint.
     """
@@ -469,9 +533,11 @@ class BeginRecord(Struct, frozen=True, kw_only=True, tag="begin"):
 
 
 class EventRecord(Struct, frozen=True, kw_only=True, tag="event"):
-    """Journal record of any other event, such as a recovery phase, a failed save, a retried step or a signal.
+    """Journal record of any other event, such as a recovery phase, a failed save, a retried step or
+    a signal.
 
-    `at` maps names to times on the host's monotonic clock, in seconds. `facts` holds the event's details.
+    `at` maps names to times on the host's monotonic clock, in seconds. `facts` holds the event's
+    details.
     """
 
     name: str
@@ -484,7 +550,10 @@ Record = StepRecord | RootRecord | BeginRecord | EventRecord
 
 
 class JournalLine(Struct, frozen=True, kw_only=True):
-    """One line of `journal/<generation>.jsonl`: `chain` = BLAKE3(previous chain || encoded record). The first previous is the nonce."""
+    """One line of `journal/<generation>.jsonl`: `chain` = BLAKE3(previous chain || encoded record).
+
+    The first previous is the nonce.
+    """
 
     chain: Digest
     record: Record

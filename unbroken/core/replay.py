@@ -16,7 +16,10 @@ REPLAY = "UNBROKEN_REPLAY"
 
 
 class Replay(Struct, frozen=True, kw_only=True):
-    """A request to recompute `step` of lineage `source` in `lineage`. A divergence is written to the file `report`."""
+    """A request to recompute `step` of lineage `source` in `lineage`.
+
+    A divergence is written to the file `report`.
+    """
 
     directory: str
     source: str
@@ -26,7 +29,10 @@ class Replay(Struct, frozen=True, kw_only=True):
 
 
 class Parted(Struct, frozen=True, kw_only=True):
-    """The first step at which a replay differs from the record, with both values. `differences` lists changes in the environment."""
+    """The first step at which a replay differs from the record, with both values.
+
+    `differences` lists changes in the environment.
+    """
 
     step: Count
     what: str
@@ -39,11 +45,17 @@ class Parted(Struct, frozen=True, kw_only=True):
 
 
 def replay_in_force() -> Replay | None:
-    """Return this process's replay request, or None. Raise ValueError if the variable is malformed."""
+    """Return this process's replay request, or None.
+
+    Raise ValueError if the variable is malformed.
+    """
     text = environment(REPLAY)
     if not text:
         return None
     try:
         return msgspec.json.decode(text, type=Replay)
     except msgspec.MsgspecError as error:
-        raise ValueError(f"{REPLAY} is {text[:80]!r}, which `unbroken materialize` has not written ({error}): unset it") from None
+        raise ValueError(
+            f"{REPLAY} is {text[:80]!r}, which `unbroken materialize` has not written ({error}): "
+            "unset it"
+        ) from None

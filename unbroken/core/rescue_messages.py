@@ -1,8 +1,11 @@
-"""Messages of a rescue, between a node's agent and its ranks. `agent/rescue` describes the procedure.
+"""Messages of a rescue, between a node's agent and its ranks.
+
+`agent/rescue` describes the procedure.
 
 - A rank's rescue thread has a connection of its own, which it opens with `Enlist`.
 - Anyone may send `Rescue`. It is echoed when the rescue is over.
-- The agent then sends `Hold` -> `Held` and `Give` -> `Given` to the rescue threads, which ask `Borrow` -> `Slots` in between.
+- The agent then sends `Hold` -> `Held` and `Give` -> `Given` to the rescue threads, which ask
+  `Borrow` -> `Slots` in between.
 """
 
 from __future__ import annotations
@@ -15,11 +18,14 @@ Address = tuple[str, int]
 
 
 class Enlist(Struct, frozen=True, kw_only=True, tag="enlist"):
-    """This connection serves a rescue for `rank`. The echo carries the descriptor of the rank's step record.
+    """This connection serves a rescue for `rank`.
+
+    The echo carries the descriptor of the rank's step record.
 
     Attributes:
         node_ranks: The ranks of this node.
-        address: In the echo: where the agent takes the step records of another node, if the job has several.
+        address: In the echo: where the agent takes the step records of another node, if the job has
+            several.
     """
 
     run_id: str
@@ -30,7 +36,10 @@ class Enlist(Struct, frozen=True, kw_only=True, tag="enlist"):
 
 
 class Pair(Struct, frozen=True, kw_only=True, tag="pair"):
-    """Send this node's step records to `guardian`, and keep those of `ward`. Both nodes hold replicas of this node's state."""
+    """Send this node's step records to `guardian`, and keep those of `ward`.
+
+    Both nodes hold replicas of this node's state.
+    """
 
     guardian: Address
     ward: Address
@@ -41,13 +50,17 @@ class Recorded(Struct, frozen=True, kw_only=True, tag="recorded"):
 
 
 class Rescue(Struct, frozen=True, kw_only=True, tag="rescue"):
-    """The job has failed: save the last boundary from the ranks that are alive. `gone` are ranks that are known to be dead."""
+    """The job has failed: save the last boundary from the ranks that are alive.
+
+    `gone` are ranks that are known to be dead.
+    """
 
     gone: tuple[int, ...] = ()
 
 
 class Hold(Struct, frozen=True, kw_only=True, tag="hold"):
-    """Keep the optimizer from running, and check that the live state is that of the boundary of `step` or a later one.
+    """Keep the optimizer from running, and check that the live state is that of the boundary of
+    `step` or a later one.
 
     Attributes:
         gone: Ranks that are known to be dead. If one has no replica, the rescue cannot succeed.
@@ -75,10 +88,13 @@ class Held(Struct, frozen=True, kw_only=True, tag="held"):
 
 
 class Give(Struct, frozen=True, kw_only=True, tag="give"):
-    """Write the snapshots of these ranks, whose records it carries, then let training go on. Without ranks it has no reply.
+    """Write the snapshots of these ranks, whose records it carries, then let training go on.
+
+    Without ranks it has no reply.
 
     Attributes:
-        elsewhere: The ranks of this node that another node stands in for. Their shares of the replicated state fall to the others.
+        elsewhere: The ranks of this node that another node stands in for. Their shares of the
+            replicated state fall to the others.
     """
 
     ranks: tuple[int, ...] = ()
@@ -92,7 +108,10 @@ class Given(Struct, frozen=True, kw_only=True, tag="given"):
 
 
 class Borrow(Struct, frozen=True, kw_only=True, tag="borrow"):
-    """Request a slot to write the snapshot of `rank` into. For `frozen` and `num`, see `NeedSlots`."""
+    """Request a slot to write the snapshot of `rank` into.
+
+    For `frozen` and `num`, see `NeedSlots`.
+    """
 
     rank: int
     size_bytes: int

@@ -41,17 +41,30 @@ class RescueOutcome(Struct, frozen=True, kw_only=True):
 
 
 def outcome_of(events: Sequence[EventRecord], resumed_step: int) -> RescueOutcome | None:
-    """Sum up the rescue events of one generation, given the step that the next one resumed from. Returns None if none mattered."""
+    """Sum up the rescue events of one generation, given the step that the next one resumed from.
+
+    Returns None if none mattered.
+    """
     step = max((event.step for event in events), default=-1)
     if step < resumed_step:
         return None
     events = [event for event in events if event.step == step]
     reasons = [str(event.facts.get("reason")) for event in events if event.name == NOT_RESCUED.name]
     if step > resumed_step:
-        reason = reasons[0] if reasons else "its snapshot was incomplete on another node, or the restart passed over it"
+        reason = (
+            reasons[0]
+            if reasons
+            else "its snapshot was incomplete on another node, or the restart passed over it"
+        )
         return RescueOutcome(step=step, is_used=False, reason=reason)
     if len(reasons) == len(events):  # an ordinary snapshot or a peer's copy has served
         return None
     listed = (event.facts.get("stood_in_for") for event in events)
-    ranks = {rank for ranks in listed if isinstance(ranks, list) for rank in ranks if isinstance(rank, int)}
+    ranks = {
+        rank
+        for ranks in listed
+        if isinstance(ranks, list)
+        for rank in ranks
+        if isinstance(rank, int)
+    }
     return RescueOutcome(step=step, is_used=True, stood_in_for=sorted(ranks))

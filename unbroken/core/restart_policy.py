@@ -1,4 +1,7 @@
-"""Decide what follows a failure: a restart, a move of its rank, a wait or the end. A pure function of the failure history."""
+"""Decide what follows a failure: a restart, a move of its rank, a wait or the end.
+
+A pure function of the failure history.
+"""
 
 from __future__ import annotations
 
@@ -13,20 +16,27 @@ from unbroken.core.isolation import Finding, Room, excluded, investigate, streak
 
 OUTAGE_S = 1800
 NODE_START_S = 300.0
-"""A node's driver or fabric manager may still be starting. One that is not up after this long will not come."""
+"""A node's driver or fabric manager may still be starting.
+
+One that is not up after this long will not come.
+"""
 
 MAX_PAUSE_S = 60.0
 PAUSE_SHARE = 0.25
-"""Each pause is this share of the outage so far, which is then the most that the job loses after the outage's end."""
+"""Each pause is this share of the outage so far, which is then the most that the job loses after
+the outage's end.
+"""
 
 
 class Options(Struct, frozen=True, kw_only=True):
     """Limits of the restart policy.
 
     Attributes:
-        max_restarts: Restarts allowed without a new committed step. All those of one outage count as one.
+        max_restarts: Restarts allowed without a new committed step. All those of one outage count
+            as one.
         same_step: Stop after this many identical errors at one step.
-        same_start: Stop after this many identical errors before any step. None if the user set `max_restarts`.
+        same_start: Stop after this many identical errors before any step. None if the user set
+            `max_restarts`.
         outage_s: How long an outage is waited for.
         min_workers, max_workers: The allowed range of a node's worker count.
     """
@@ -40,7 +50,10 @@ class Options(Struct, frozen=True, kw_only=True):
 
 
 class Outage(Struct, frozen=True):
-    """An outage has lasted for `lasted_s` of at most `limit_s`. The next attempt starts after `pause_s`."""
+    """An outage has lasted for `lasted_s` of at most `limit_s`.
+
+    The next attempt starts after `pause_s`.
+    """
 
     lasted_s: float
     limit_s: float
@@ -67,15 +80,22 @@ class Verdict(Struct, frozen=True):
     def applied_to(self, failure: Failure) -> Failure:
         """Return the failure as the history must have it."""
         is_eviction = self.move is not None and self.move.kind != "exchange"
-        return replace(failure, move=self.move, evicted=is_eviction, culprit=self.culprit, skips=self.skips)
+        return replace(
+            failure, move=self.move, evicted=is_eviction, culprit=self.culprit, skips=self.skips
+        )
 
 
 DEFAULT_OPTIONS = Options()
 NO_ROOM = Room()
 
 
-def decide(now_s: float, history: Sequence[Failure], options: Options, room: Room = NO_ROOM) -> Verdict:
-    """Decide what to do after the last failure in `history`. `now_s` uses the clock of `Failure.at_s`."""
+def decide(
+    now_s: float, history: Sequence[Failure], options: Options, room: Room = NO_ROOM
+) -> Verdict:
+    """Decide what to do after the last failure in `history`.
+
+    `now_s` uses the clock of `Failure.at_s`.
+    """
     if not history:
         return Verdict("done", "all workers ended by themselves")
     last, what = history[-1], history[-1].what
@@ -89,7 +109,11 @@ def decide(now_s: float, history: Sequence[Failure], options: Options, room: Roo
         return Verdict("restart", reason, found.move, found.undone, found.culprit)
 
     moves = [move for move in room.moves if move not in found.undone]
-    verdict = _wait(history, options) or _judge_repeats(history, options, found, moves) or Verdict("restart", "")
+    verdict = (
+        _wait(history, options)
+        or _judge_repeats(history, options, found, moves)
+        or Verdict("restart", "")
+    )
     verdict = replace(verdict, undone=found.undone, culprit=found.culprit)
     if verdict.decision == "stop":
         return verdict
@@ -98,15 +122,24 @@ def decide(now_s: float, history: Sequence[Failure], options: Options, room: Roo
         restarts = "1 restart" if options.max_restarts == 1 else f"{options.max_restarts} restarts"
         reason = f"{restarts} in {now_s - since_s:.0f} s brought no new checkpoint: {what}"
         return Verdict("stop", reason, undone=found.undone, culprit=found.culprit)
-    remarks = [verdict.reason or f"restart {used} of at most {options.max_restarts} without a new checkpoint"]
+    remarks = [
+        verdict.reason
+        or f"restart {used} of at most {options.max_restarts} without a new checkpoint"
+    ]
     if found.culprit is not None:
         remarks.append(f"{found.culprit} is at fault, and nothing can take its place")
-    remarks += [f"{move.part} was not the cause" for move in found.undone if move.kind != "exchange"]
+    remarks += [
+        f"{move.part} was not the cause" for move in found.undone if move.kind != "exchange"
+    ]
     return replace(verdict, reason="; ".join([what, *remarks]))
 
 
-def exit_code(history: Sequence[Failure], end_signal: int | None, options: Options = DEFAULT_OPTIONS) -> int:
-    """Return the launcher's exit code: that of a worker whose failure was final, 128 plus the terminating signal, or 5."""
+def exit_code(
+    history: Sequence[Failure], end_signal: int | None, options: Options = DEFAULT_OPTIONS
+) -> int:
+    """Return the launcher's exit code: that of a worker whose failure was final, 128 plus the
+    terminating signal, or 5.
+    """
     for _, code in history[-1].codes:
         if code in FINAL_EXIT_CODES or (_is_hopeless(history[-1], options) and end_signal is None):
             return code
@@ -125,60 +158,115 @@ def _final_reason(last: Failure, options: Options) -> str:
 
 
 def _wait(history: Sequence[Failure], options: Options) -> Verdict | None:
-    """Wait out an outage with growing pauses. The first retry is immediate, because most last only a moment."""
+    """Wait out an outage with growing pauses.
+
+    The first retry is immediate, because most last only a moment.
+    """
     last, outage = history[-1], _outage(streaks(history)[-1])
     if not options.outage_s or not outage or outage[-1] is not last:
         return None
     lasted_s = last.at_s - outage[0].at_s
     limit_s = min(options.outage_s, NODE_START_S) if last.kind == "node" else options.outage_s
     if lasted_s >= limit_s:
-        return Verdict("stop", f"the outage has lasted for {lasted_s:.0f} s, which is the limit (outage_timeout_s): {last.what}")
-    pause_s = min(max(1.0, PAUSE_SHARE * lasted_s), MAX_PAUSE_S, limit_s - lasted_s) if len(outage) > 1 else 0.0
+        return Verdict(
+            "stop",
+            f"the outage has lasted for {lasted_s:.0f} s, which is the limit (outage_timeout_s): "
+            f"{last.what}",
+        )
+    pause_s = (
+        min(max(1.0, PAUSE_SHARE * lasted_s), MAX_PAUSE_S, limit_s - lasted_s)
+        if len(outage) > 1
+        else 0.0
+    )
     when = f"in {pause_s:.0f} s" if pause_s else "now"
-    reason = f"this may be an outage, so it is tried again {when}, and for up to {limit_s - lasted_s:.0f} s"
+    reason = (
+        f"this may be an outage, so it is tried again {when}, and for up to "
+        f"{limit_s - lasted_s:.0f} s"
+    )
     return Verdict("restart", reason, outage=Outage(lasted_s, limit_s, pause_s))
 
 
 def _outage(streak: Sequence[Failure]) -> list[Failure]:
-    """Return the failures that belong to an outage. Once one has begun, some attempts only see their peers go."""
+    """Return the failures that belong to an outage.
+
+    Once one has begun, some attempts only see their peers go.
+    """
     found: list[Failure] = []
     for failure in streak:
         is_starting = failure.kind == "node" and not failure.is_node_lost
-        if failure.kind in OUTAGES or is_starting or (found and failure.kind in ("peer", "timeout")):
+        if (
+            failure.kind in OUTAGES
+            or is_starting
+            or (found and failure.kind in ("peer", "timeout"))
+        ):
             found.append(failure)
     return found
 
 
-def _judge_repeats(history: Sequence[Failure], options: Options, found: Finding, moves: Sequence[Move]) -> Verdict | None:
-    """Skip the step or stop the job if the last failure keeps recurring, and no move is left to try."""
+def _judge_repeats(
+    history: Sequence[Failure], options: Options, found: Finding, moves: Sequence[Move]
+) -> Verdict | None:
+    """Skip the step or stop the job if the last failure keeps recurring, and no move is left to
+    try.
+    """
     last, alike = history[-1], _alike(history, moves)
     limit = options.same_step if last.step is not None else options.same_start
     if found.culprit is not None:
         if limit is None or len(streaks(history)[-1]) < limit:
             return None
-        return Verdict("stop", f"{found.culprit} is at fault ({found.evidence}), and nothing can take its place: {last.what}")
-    if last.is_skippable and len(alike) > 1 and not found.is_open and not any(failure.skips for failure in alike):
-        return Verdict("restart", f"the failure follows the data, so step {last.step} is skipped", skips=True)
+        return Verdict(
+            "stop",
+            f"{found.culprit} is at fault ({found.evidence}), and nothing can take its place: "
+            f"{last.what}",
+        )
+    if (
+        last.is_skippable
+        and len(alike) > 1
+        and not found.is_open
+        and not any(failure.skips for failure in alike)
+    ):
+        return Verdict(
+            "restart", f"the failure follows the data, so step {last.step} is skipped", skips=True
+        )
     if limit is None or len(alike) < limit:
         return None
     if last.step is not None:
-        return Verdict("stop", f"step {last.step} failed {len(alike)} times with the same error{_on_places(alike)}: {last.what}")
+        return Verdict(
+            "stop",
+            f"step {last.step} failed {len(alike)} times with the same error{_on_places(alike)}: "
+            f"{last.what}",
+        )
     if all(code > 0 for _, code in last.codes):  # a signal comes from outside, and may not recur
-        return Verdict("stop", f"failed {len(alike)} times before any step with the same error{_on_places(alike)}: {last.what}")
+        return Verdict(
+            "stop",
+            f"failed {len(alike)} times before any step with the same error{_on_places(alike)}: "
+            f"{last.what}",
+        )
     return None
 
 
 def _alike(history: Sequence[Failure], moves: Sequence[Move]) -> list[Failure]:
-    """Return the failures with the run, step and error of the last one. Those on parts that have left the job do not count."""
+    """Return the failures with the run, step and error of the last one.
+
+    Those on parts that have left the job do not count.
+    """
     last = history[-1]
     recent = history if last.step is not None else streaks(history)[-1]
-    found = [one for one in _on_present_parts(recent, moves) if (one.run, one.step) == (last.run, last.step) and one.is_like(last)]
+    found = [
+        one
+        for one in _on_present_parts(recent, moves)
+        if (one.run, one.step) == (last.run, last.step) and one.is_like(last)
+    ]
     return [one for one in found if one.rank == last.rank] if last.is_from_outside else found
 
 
 def _on_present_parts(failures: Sequence[Failure], moves: Sequence[Move]) -> list[Failure]:
     gone = {move.part for move in excluded(moves)}
-    return [one for one in failures if one.place is None or gone.isdisjoint((one.place, one.place.whole_node))]
+    return [
+        one
+        for one in failures
+        if one.place is None or gone.isdisjoint((one.place, one.place.whole_node))
+    ]
 
 
 def _on_places(failures: Sequence[Failure]) -> str:
@@ -196,7 +284,9 @@ def _is_hopeless(failure: Failure, options: Options) -> bool:
 
 
 def _spent(history: Sequence[Failure], moves: Sequence[Move]) -> tuple[int, float]:
-    """Return the number of restarts since the last new commit, and the time of the first failure since."""
+    """Return the number of restarts since the last new commit, and the time of the first failure
+    since.
+    """
     retries = {id(failure) for streak in streaks(history) for failure in _outage(streak)[1:]}
     counted = {id(failure) for failure in _on_present_parts(history, moves)} - retries
     best: dict[str, int] = {}

@@ -20,18 +20,26 @@ _STOP_CAUSES = {
 
 
 def job_facts() -> dict[str, str]:
-    """Return the `scheduler` and the `job_id` for the journal's `start` event, or nothing outside a scheduler."""
+    """Return the `scheduler` and the `job_id` for the journal's `start` event, or nothing outside a
+    scheduler.
+    """
     if job_id := slurm_stop.job_id():
         return {"scheduler": "slurm", "job_id": job_id}
     if environment("KUBERNETES_SERVICE_HOST"):
         # The host name of an indexed Job's pod is JOB-INDEX. Any other pod stands for its job.
         pod, index = hostname().partition(".")[0], environment("JOB_COMPLETION_INDEX")
-        return {"scheduler": "kubernetes", "job_id": pod.removesuffix(f"-{index}") if index else pod}
+        return {
+            "scheduler": "kubernetes",
+            "job_id": pod.removesuffix(f"-{index}") if index else pod,
+        }
     return {}
 
 
 def with_stop_cause(facts: dict[str, str]) -> dict[str, str]:
-    """Add to the facts of a `stopped` event why Slurm has signalled the job, if it answers in time. Call on one rank."""
+    """Add to the facts of a `stopped` event why Slurm has signalled the job, if it answers in time.
+
+    Call on one rank.
+    """
     if "restart" in facts or not slurm_stop.job_id():
         return facts
     answer: dict[str, str] = {}

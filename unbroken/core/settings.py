@@ -1,7 +1,10 @@
-"""Resolve settings and record their source. Precedence: argument, UNBROKEN_* variable, unbroken.toml, default.
+"""Resolve settings and record their source.
 
-A `Table` defines one section of unbroken.toml. Variable names, validation and error messages all derive from it. A dataclass that
-holds the parsed values can declare its settings itself, with `option` and `settings_of`.
+Precedence: argument, UNBROKEN_* variable, unbroken.toml, default.
+
+A `Table` defines one section of unbroken.toml. Variable names, validation and error messages all
+derive from it. A dataclass that holds the parsed values can declare its settings itself, with
+`option` and `settings_of`.
 """
 
 from __future__ import annotations
@@ -27,7 +30,9 @@ PREFIX = "UNBROKEN_"
 MAX_STRANGE = 8
 
 _STRING_OR_COMMENT = re.compile(
-    r'"{3}(?:\\.|[^\\])*?(?:"{3,5}|\\?\Z)|"(?:\\.|[^"\\\n])*"?|' + r"'{3}.*?(?:'{3,5}|\Z)|'[^'\n]*'?|#[^\n]*", re.DOTALL
+    r'"{3}(?:\\.|[^\\])*?(?:"{3,5}|\\?\Z)|"(?:\\.|[^"\\\n])*"?|'
+    + r"'{3}.*?(?:'{3,5}|\Z)|'[^'\n]*'?|#[^\n]*",
+    re.DOTALL,
 )
 
 SECTIONS = ("run", "launch")
@@ -36,9 +41,27 @@ SECTIONS = ("run", "launch")
 OTHER_VARIABLES = frozenset(
     PREFIX + name
     for name in (
-        *("CONFIG", "LAUNCHER_PID", "KEEPER_PID", "LAUNCH_FILE", "STOP_SIGNALS", "REPLAY", "SEVERAL_NODES"),
+        *(
+            "CONFIG",
+            "LAUNCHER_PID",
+            "KEEPER_PID",
+            "LAUNCH_FILE",
+            "STOP_SIGNALS",
+            "REPLAY",
+            "SEVERAL_NODES",
+        ),
         *("ATTACHMENT", "ATTACH_PLUGINS", "WORKER_THREADS"),
-        *("TRIAL", "FAULTS", "FAULT_LOG", "CAMPAIGN", "FUZZ", "PREFLIGHT_FILE", "FAILURE_DOMAIN", "PEER_TLS", "DASHBOARD_TOKEN"),
+        *(
+            "TRIAL",
+            "FAULTS",
+            "FAULT_LOG",
+            "CAMPAIGN",
+            "FUZZ",
+            "PREFLIGHT_FILE",
+            "FAILURE_DOMAIN",
+            "PEER_TLS",
+            "DASHBOARD_TOKEN",
+        ),
         "NODE_NAME",
         "DEFAULT_GLOO_IFNAME",
     )
@@ -72,14 +95,23 @@ class Setting:
 
 
 def option(default: Any, check: Callable[[Any], Any], help: str, **more: Any) -> Any:
-    """Return a dataclass field that is also a `Setting`, with these attributes. Its name is the field's, unless `more` has one."""
+    """Return a dataclass field that is also a `Setting`, with these attributes.
+
+    Its name is the field's, unless `more` has one.
+    """
     setting = {"default": default, "check": check, "help": help, **more}
-    return field(default_factory=lambda: None if default is None else check(default), metadata=setting)
+    return field(
+        default_factory=lambda: None if default is None else check(default), metadata=setting
+    )
 
 
 def settings_of(holder: type, prefix: str = "") -> tuple[Setting, ...]:
     """Return the settings that a dataclass declares with `option`, in order."""
-    return tuple(Setting(**{"name": prefix + one.name, **one.metadata}) for one in fields(holder) if one.metadata)
+    return tuple(
+        Setting(**{"name": prefix + one.name, **one.metadata})
+        for one in fields(holder)
+        if one.metadata
+    )
 
 
 @dataclass(frozen=True)
@@ -99,7 +131,8 @@ class Table:
 class Found:
     """A resolved setting.
 
-    `given` is the raw value and `value` the parsed one. `origin` is "argument", "default", a variable or file:line.
+    `given` is the raw value and `value` the parsed one. `origin` is "argument", "default", a
+    variable or file:line.
     """
 
     setting: Setting
@@ -122,18 +155,24 @@ class SettingsFile:
     content: Mapping[str, Any]
 
     def place(self, section: str, key: str = "") -> str:
-        """Return file:line of a key or of its section header, or only the file if the line cannot be found."""
+        """Return file:line of a key or of its section header, or only the file if the line cannot
+        be found.
+        """
         inside = ""
         for number, line in enumerate(self.text.splitlines(), 1):
             if head := re.match(r"\s*\[\s*([^\[\]]+?)\s*\]", line):
                 inside = head[1].strip("\"'")
-            if inside == section and (re.match(rf"\s*[\"']?{re.escape(key)}[\"']?\s*[=.]", line) if key else head):
+            if inside == section and (
+                re.match(rf"\s*[\"']?{re.escape(key)}[\"']?\s*[=.]", line) if key else head
+            ):
                 return f"{self.path}:{number}"
         return self.path
 
 
 def find_file() -> str | None:
-    """Return the file that UNBROKEN_CONFIG names, or unbroken.toml in the working directory or its nearest parent within the repository."""
+    """Return the file that UNBROKEN_CONFIG names, or unbroken.toml in the working directory or its
+    nearest parent within the repository.
+    """
     named = environment(FILE_VARIABLE)
     if named:
         return os.path.abspath(named)
@@ -144,7 +183,11 @@ def find_file() -> str | None:
     parents = [folder]
     while os.path.dirname(parents[-1]) != parents[-1]:
         parents.append(os.path.dirname(parents[-1]))
-    roots = [number for number, parent in enumerate(parents) if os.path.exists(os.path.join(parent, ".git"))]
+    roots = [
+        number
+        for number, parent in enumerate(parents)
+        if os.path.exists(os.path.join(parent, ".git"))
+    ]
     num_searched = roots[0] + 1 if roots else 1
     for parent in parents[:num_searched]:
         path = os.path.join(parent, FILE_NAME)
@@ -154,7 +197,10 @@ def find_file() -> str | None:
 
 
 def read_file(path: str | None) -> SettingsFile | None:
-    """Parse a settings file, if there is one. Raises ValueError with the file, the line and the fix."""
+    """Parse a settings file, if there is one.
+
+    Raises ValueError with the file, the line and the fix.
+    """
     if path is None:
         return None
     try:
@@ -162,9 +208,15 @@ def read_file(path: str | None) -> SettingsFile | None:
             raw = file.read(MAX_SETTINGS_BYTES + 1)
     except OSError as error:
         why = f"{path} cannot be read: {error.strerror}"
-        raise ValueError(f"{why}; {FILE_VARIABLE} names it: correct or unset it" if environment(FILE_VARIABLE) else why) from None
+        raise ValueError(
+            f"{why}; {FILE_VARIABLE} names it: correct or unset it"
+            if environment(FILE_VARIABLE)
+            else why
+        ) from None
     if len(raw) > MAX_SETTINGS_BYTES:
-        raise ValueError(f"{path}: larger than {MAX_SETTINGS_BYTES} bytes, the limit for a settings file")
+        raise ValueError(
+            f"{path}: larger than {MAX_SETTINGS_BYTES} bytes, the limit for a settings file"
+        )
     try:
         text = decode(raw)
     except UnicodeDecodeError as error:
@@ -173,7 +225,8 @@ def read_file(path: str | None) -> SettingsFile | None:
     _check_key_depth(path, text)
     try:
         content = parse_toml(text)
-    except (ValueError, RecursionError) as error:  # also of Python itself, for numbers of thousands of digits
+    except (ValueError, RecursionError) as error:
+        # Also of Python itself, for numbers of thousands of digits.
         where = re.search(r"at line (\d+)", str(error))
         raise ValueError(f"{path}{f':{where[1]}' if where else ''}: not TOML: {error}") from None
     return SettingsFile(path, text, content)
@@ -184,35 +237,58 @@ def _check_key_depth(path: str, text: str) -> None:
     bare = _STRING_OR_COMMENT.sub(lambda match: "\n" * match[0].count("\n"), text)
     for number, line in enumerate(bare.split("\n"), 1):
         if any(key.count(".") > MAX_SETTINGS_KEY_DOTS for key in re.split("[=,]", line)):
-            raise ValueError(f"{path}:{number}: a key has more than {MAX_SETTINGS_KEY_DOTS} dots: write `name = value` under a [section]")
+            raise ValueError(
+                f"{path}:{number}: a key has more than {MAX_SETTINGS_KEY_DOTS} dots: write `name "
+                "= value` under a [section]"
+            )
 
 
 def gather(table: Table, given: Mapping[str, Any], file: SettingsFile | None) -> dict[str, Found]:
-    """Resolve every setting of a table, with explicit arguments in `given`. Raises ValueError or TypeError for a bad value."""
+    """Resolve every setting of a table, with explicit arguments in `given`.
+
+    Raises ValueError or TypeError for a bad value.
+    """
     _require_known(table, given)
     section = _section(table, file)
     found = {}
     for setting in table.settings:
-        if setting.name in given and (given[setting.name] is not None or setting.default is not None):
-            found[setting.name] = _checked(setting, given[setting.name], "argument", f"{setting.name}={setting.shown(given[setting.name])}")
+        if setting.name in given and (
+            given[setting.name] is not None or setting.default is not None
+        ):
+            found[setting.name] = _checked(
+                setting,
+                given[setting.name],
+                "argument",
+                f"{setting.name}={setting.shown(given[setting.name])}",
+            )
         elif text := environment(setting.variable):
             found[setting.name] = _checked(
-                setting, setting.from_text(text), setting.variable, f"{setting.variable} is {setting.shown(text)}"
+                setting,
+                setting.from_text(text),
+                setting.variable,
+                f"{setting.variable} is {setting.shown(text)}",
             )
         elif setting.name in section:
             assert file is not None
             value, place = section[setting.name], file.place(table.section, setting.name)
             if isinstance(value, str) and setting.from_text is number:  # keep = "5"
                 value = number(value)
-            found[setting.name] = _checked(setting, value, place, f"{place}: {setting.name} = {setting.shown(value)}")
+            found[setting.name] = _checked(
+                setting, value, place, f"{place}: {setting.name} = {setting.shown(value)}"
+            )
         else:
             value = None if setting.default is None else setting.check(setting.default)
-            found[setting.name] = Found(setting=setting, given=setting.default, value=value, origin="default")
+            found[setting.name] = Found(
+                setting=setting, given=setting.default, value=value, origin="default"
+            )
     return found
 
 
 def early_option(section: str, name: str) -> Any:
-    """Return an option as the environment or the file gives it, or None, before a script can. The value is checked elsewhere."""
+    """Return an option as the environment or the file gives it, or None, before a script can.
+
+    The value is checked elsewhere.
+    """
     if text := environment(PREFIX + name.upper()):
         return text
     with contextlib.suppress(ValueError, AttributeError):
@@ -224,14 +300,26 @@ def early_option(section: str, name: str) -> Any:
 def strange_variables(names: Mapping[str, str], *tables: Table) -> dict[str, str]:
     """Map each unknown UNBROKEN_* variable to the closest known name, or ""."""
     known = OTHER_VARIABLES | {setting.variable for table in tables for setting in table.settings}
-    return {name: _nearest(name, known) for name in sorted(names) if name.startswith(PREFIX) and name not in known}
+    return {
+        name: _nearest(name, known)
+        for name in sorted(names)
+        if name.startswith(PREFIX) and name not in known
+    }
 
 
 def told_strange(names: Mapping[str, str], *tables: Table) -> str:
-    """Return a warning about unknown UNBROKEN_* variables, or "". A typo would otherwise be ignored silently."""
+    """Return a warning about unknown UNBROKEN_* variables, or "".
+
+    A typo would otherwise be ignored silently.
+    """
     found = strange_variables(names, *tables)
     told = [f"{name} (did you mean {near}?)" if near else name for name, near in found.items()]
-    return f"unknown environment variable {', '.join(told[:MAX_STRANGE])}{', ...' if len(told) > MAX_STRANGE else ''}" if told else ""
+    return (
+        "unknown environment variable "
+        f"{', '.join(told[:MAX_STRANGE])}{', ...' if len(told) > MAX_STRANGE else ''}"
+        if told
+        else ""
+    )
 
 
 def _require_known(table: Table, given: Mapping[str, Any]) -> None:
@@ -239,7 +327,10 @@ def _require_known(table: Table, given: Mapping[str, Any]) -> None:
     if unknown:
         near = sorted({_nearest(name, table.names) for name in unknown} - {""})
         meant = f" (did you mean {' or '.join(map(repr, near))}?)" if near else ""
-        raise TypeError(f"{table.section.title()}() got unknown options {unknown}; known are {table.names}{meant}")
+        raise TypeError(
+            f"{table.section.title()}() got unknown options {unknown}; known are "
+            f"{table.names}{meant}"
+        )
 
 
 def _section(table: Table, file: SettingsFile | None) -> Mapping[str, Any]:
@@ -250,17 +341,26 @@ def _section(table: Table, file: SettingsFile | None) -> Mapping[str, Any]:
         if name not in SECTIONS:
             here = f"did you mean {name!r} in [{table.section}]?" if name in table.names else ""
             near = _nearest(name, SECTIONS) if isinstance(value, dict) else ""
-            meant = here or (f"did you mean [{near}]?" if near else f"sections are {', '.join(f'[{one}]' for one in SECTIONS)}")
+            meant = here or (
+                f"did you mean [{near}]?"
+                if near
+                else f"sections are {', '.join(f'[{one}]' for one in SECTIONS)}"
+            )
             place = file.place(name) if isinstance(value, dict) else file.place("", name)
             raise ValueError(f"{place}: {name!r} is not known here: {meant}")
         if not isinstance(value, dict):
-            raise ValueError(f"{file.place('', name)}: {name!r} must be a section: write [{name}] and its keys below")
+            raise ValueError(
+                f"{file.place('', name)}: {name!r} must be a section: write [{name}] and its keys "
+                "below"
+            )
     section: Mapping[str, Any] = file.content.get(table.section, {})
     for key in section:
         if key not in table.names:
             near = _nearest(key, table.names)
             meant = f"did you mean {near!r}?" if near else f"known are {', '.join(table.names)}"
-            raise ValueError(f"{file.place(table.section, key)}: [{table.section}] has no {key!r}: {meant}")
+            raise ValueError(
+                f"{file.place(table.section, key)}: [{table.section}] has no {key!r}: {meant}"
+            )
     return section
 
 
@@ -272,7 +372,8 @@ def _checked(setting: Setting, given: Any, origin: str, head: str) -> Found:
     except TypeError as error:
         if origin == "argument":
             raise
-        raise ValueError(f"{head}: {error}") from None  # the value came from a variable or a file, so name it
+        # The value came from a variable or a file, so name it.
+        raise ValueError(f"{head}: {error}") from None
 
 
 def _nearest(name: str, known: Any) -> str:
@@ -303,10 +404,15 @@ def boolean(value: Any) -> bool:
 
 
 def one_of(value: Any, allowed: Mapping[str, str]) -> str:
-    """Validate a choice in any letter case. `allowed` maps each choice to its explanation, or ""."""
+    """Validate a choice in any letter case.
+
+    `allowed` maps each choice to its explanation, or "".
+    """
     value = as_choice(value)
     if not isinstance(value, str) or value not in allowed:
-        words = [f'"{word}"' + (f" ({meaning})" if meaning else "") for word, meaning in allowed.items()]
+        words = [
+            f'"{word}"' + (f" ({meaning})" if meaning else "") for word, meaning in allowed.items()
+        ]
         raise ValueError(f"give {', '.join(words[:-1])} or {words[-1]}")
     return value
 

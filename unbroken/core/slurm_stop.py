@@ -1,4 +1,7 @@
-"""Ask Slurm why it has signalled this job. The signal cannot tell: a time limit, a preemption and `scancel` all send SIGTERM."""
+"""Ask Slurm why it has signalled this job.
+
+The signal cannot tell: a time limit, a preemption and `scancel` all send SIGTERM.
+"""
 
 from __future__ import annotations
 
@@ -20,15 +23,28 @@ ASSUMED_WARNING_S = 3600
 
 
 def job_id() -> str:
-    """Return this job's id for `scontrol`, or "" outside Slurm. The plain id of an array's last task would name the whole array."""
+    """Return this job's id for `scontrol`, or "" outside Slurm.
+
+    The plain id of an array's last task would name the whole array.
+    """
     array, task = environment("SLURM_ARRAY_JOB_ID"), environment("SLURM_ARRAY_TASK_ID")
     return f"{array}_{task}" if array and task else environment("SLURM_JOB_ID")
 
 
 def scontrol(*args: str) -> str:
-    """Return the output of `scontrol`. Raises OSError if it is missing, fails or does not answer."""
+    """Return the output of `scontrol`.
+
+    Raises OSError if it is missing, fails or does not answer.
+    """
     try:
-        done = subprocess.run(["scontrol", *args], capture_output=True, text=True, errors="replace", timeout=TIMEOUT_S, check=False)
+        done = subprocess.run(
+            ["scontrol", *args],
+            capture_output=True,
+            text=True,
+            errors="replace",
+            timeout=TIMEOUT_S,
+            check=False,
+        )
     except subprocess.TimeoutExpired:
         raise OSError(f"scontrol did not answer within {TIMEOUT_S:g} s") from None
     if done.returncode:
@@ -37,12 +53,17 @@ def scontrol(*args: str) -> str:
 
 
 def stop_cause() -> StopCause:
-    """Return why this job has got a stop signal. It is "unknown" for a signal sent by hand. Raises OSError as `scontrol` does."""
+    """Return why this job has got a stop signal.
+
+    It is "unknown" for a signal sent by hand. Raises OSError as `scontrol` does.
+    """
     shown = scontrol("show", "job", job_id())
     # The first line has the job's name, which is any text. Of equal keys, the first counts.
     job = dict(reversed(re.findall(r"(\w+)=(\S*)", shown.partition("\n")[2])))
     state = job.get("JobState", "")
-    if state in ("PENDING", "REQUEUED") or job.get("Restarts", "0") != environment("SLURM_RESTART_COUNT", "0"):
+    if state in ("PENDING", "REQUEUED") or job.get("Restarts", "0") != environment(
+        "SLURM_RESTART_COUNT", "0"
+    ):
         return "requeued"
     if state == "TIMEOUT" or job.get("Reason") == "TimeLimit":
         return "time_limit"

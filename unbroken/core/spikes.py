@@ -13,7 +13,9 @@ from unbroken.core.events import SPIKE
 from unbroken.core.records import EventRecord
 
 SPIKES_FILE = "spikes.json"
-"""Holds `RecentSpikes` beside the health reports, because `status` reads only the end of one journal."""
+"""Holds `RecentSpikes` beside the health reports, because `status` reads only the end of one
+journal.
+"""
 
 Outcome = Literal["applied", "repeating", "data", "hardware", "inconclusive"]
 
@@ -21,8 +23,13 @@ _OUTCOMES: dict[Outcome, str] = {
     "applied": "it is applied",
     "repeating": "the step is repeated, to rule out the hardware",
     "data": "a repeat had it too, so it comes from the data or the model, and is applied",
-    "hardware": "a repeat did not have it, so a device has computed wrongly, and the repeat is kept",
-    "inconclusive": "a repeat gave another result, which is kept, but the steps are not reproducible enough to blame a device",
+    "hardware": (
+        "a repeat did not have it, so a device has computed wrongly, and the repeat is kept"
+    ),
+    "inconclusive": (
+        "a repeat gave another result, which is kept, but the steps are not reproducible enough "
+        "to blame a device"
+    ),
 }
 
 
@@ -31,7 +38,8 @@ class SpikeRecord(Struct, frozen=True, kw_only=True):
 
     Attributes:
         rank: The rank that stands out, or None if none does.
-        samples: The step's first and last sample, counted from 0 in the order of training. None if they are unknown.
+        samples: The step's first and last sample, counted from 0 in the order of training. None if
+            they are unknown.
     """
 
     step: int

@@ -1,7 +1,8 @@
 """The two points of a step at which its state can be saved.
 
-A step ends at its boundary, after its evaluation and the trainer's own save. These may take long, and they change the small state.
-A trainer therefore also takes an *early* snapshot before them. A restart from that one repeats them, and reaches the same boundary.
+A step ends at its boundary, after its evaluation and the trainer's own save. These may take long,
+and they change the small state. A trainer therefore also takes an *early* snapshot before them. A
+restart from that one repeats them, and reaches the same boundary.
 
 Both snapshots are kept. With only the early one, a failure in the next step would repeat the
 evaluation. Replacing it would need a barrier, because ranks end a save at different times.
@@ -31,5 +32,8 @@ class StepPoint(NamedTuple):
 
     @property
     def last_boundary(self) -> int:
-        """The newest step that is complete here, including its evaluation. A commit is reported under this step."""
+        """The newest step that is complete here, including its evaluation.
+
+        A commit is reported under this step.
+        """
         return self.step - self.early

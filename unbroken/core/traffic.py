@@ -1,4 +1,7 @@
-"""The bytes that other processes have moved over TCP, from the kernel's socket statistics. /proc counts neither `send` nor `recv`."""
+"""The bytes that other processes have moved over TCP, from the kernel's socket statistics.
+
+/proc counts neither `send` nor `recv`.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,10 @@ _ACKED_AND_RECEIVED = struct.Struct("=120xQQ")
 
 
 def tcp_bytes(pids: Iterable[int]) -> dict[int, int]:
-    """Return the bytes sent and received on each open connection of these processes, by inode. Empty if the kernel does not say."""
+    """Return the bytes sent and received on each open connection of these processes, by inode.
+
+    Empty if the kernel does not say.
+    """
     inodes = {inode for pid in pids for inode in _socket_inodes(pid)}
     found: dict[int, int] = {}
     for family in (socket.AF_INET, socket.AF_INET6):
@@ -51,7 +57,9 @@ def _socket_inodes(pid: int) -> Iterator[int]:
 def _connections(family: int) -> Iterator[bytes]:
     """Yield the kernel's record of each established connection. See sock_diag(7)."""
     header = _HEADER.pack(_HEADER.size + _REQUEST.size, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST, 0, 0)
-    request = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << (_INET_DIAG_INFO - 1), 1 << _ESTABLISHED)
+    request = _REQUEST.pack(
+        family, socket.IPPROTO_TCP, 1 << (_INET_DIAG_INFO - 1), 1 << _ESTABLISHED
+    )
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
         kernel.settimeout(1.0)
         kernel.send(header + request)

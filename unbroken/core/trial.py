@@ -13,7 +13,8 @@ TRIAL = "UNBROKEN_TRIAL"
 class Trial(Struct, frozen=True, kw_only=True):
     """Train in `directory` instead of the script's run folder, and exit after `last_step`.
 
-    After `kill_step`, the folder is copied to each of `copies`, as a kill at that moment would leave it.
+    After `kill_step`, the folder is copied to each of `copies`, as a kill at that moment would
+    leave it.
     """
 
     directory: str
@@ -28,7 +29,9 @@ class Trial(Struct, frozen=True, kw_only=True):
 
     @property
     def carried_file(self) -> str:
-        """Where `follow` lists the variables that seem to carry data from one iteration to the next."""
+        """Where `follow` lists the variables that seem to carry data from one iteration to the
+        next.
+        """
         return f"{self.directory}.carried"
 
     @property

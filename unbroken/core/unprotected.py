@@ -1,4 +1,7 @@
-"""The state of a run whose snapshots are being rejected (I21). Every view of the run shows it in the same words."""
+"""The state of a run whose snapshots are being rejected (I21).
+
+Every view of the run shows it in the same words.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,10 @@ class Unprotected(Struct, frozen=True, kw_only=True):
 
     @classmethod
     def parse(cls, facts: object) -> Unprotected | None:
-        """Read the facts of an event or a status. Returns None if there are none, or they are malformed."""
+        """Read the facts of an event or a status.
+
+        Returns None if there are none, or they are malformed.
+        """
         with contextlib.suppress(msgspec.ValidationError):
             return msgspec.convert(facts, cls)
         return None

@@ -14,14 +14,22 @@ MIN_TRANSFER_BYTES_PER_S = 1000
 READ_DISCOUNT = 100
 """Reads of files count this much less, because trackers read /proc all the time."""
 
-_FILE_SERVER = re.compile(r"rpc_wait|nfs|ptlrpc|ldlm|cl_sync_io|ceph_|request_wait_answer|fuse_|cxiWait|d_alloc_parallel")
-"""Where the kernel's clients of NFS, Lustre, CephFS, FUSE and GPFS wait for their server, or for another process that does."""
+_FILE_SERVER = re.compile(
+    r"rpc_wait|nfs|ptlrpc|ldlm|cl_sync_io|ceph_|request_wait_answer|fuse_|cxiWait|d_alloc_parallel"
+)
+"""Where the kernel's clients of NFS, Lustre, CephFS, FUSE and GPFS wait for their server, or for
+another process that does.
+"""
 
 
 def cpu_seconds(pid: int, *, thread: int | None = None) -> float:
-    """Return the CPU time of one thread, or of the process and the children that it has waited for."""
+    """Return the CPU time of one thread, or of the process and the children that it has
+    waited for.
+    """
     try:
-        with open(f"/proc/{pid}/stat" if thread is None else f"/proc/{pid}/task/{thread}/stat", "rb") as file:
+        with open(
+            f"/proc/{pid}/stat" if thread is None else f"/proc/{pid}/task/{thread}/stat", "rb"
+        ) as file:
             fields = file.read().rpartition(b")")[2].split()
         ticks = sum(map(int, fields[11:15] if thread is None else fields[11:13]))
     except (OSError, ValueError):
@@ -33,13 +41,17 @@ def moved_bytes(pid: int) -> int:
     """Return the bytes that the process's main thread has read from and written to files."""
     try:
         with open(f"/proc/{pid}/task/{pid}/io", "rb") as file:
-            return sum(int(line.split()[1]) for line in file if line.startswith((b"rchar", b"wchar")))
+            return sum(
+                int(line.split()[1]) for line in file if line.startswith((b"rchar", b"wchar"))
+            )
     except (OSError, ValueError, LookupError):
         return 0
 
 
 class TransferMeter:
-    """Tells whether some processes move data through files or the network, in any of their threads."""
+    """Tells whether some processes move data through files or the network, in any of
+    their threads.
+    """
 
     def __init__(self) -> None:
         self._read_s: float | None = None
@@ -55,21 +67,27 @@ class TransferMeter:
         self._read_s = now_s
         self._files = files
         self._connections = connections
-        return before_s is not None and moved > MIN_TRANSFER_BYTES_PER_S * max(1.0, now_s - before_s)
+        return before_s is not None and moved > MIN_TRANSFER_BYTES_PER_S * max(
+            1.0, now_s - before_s
+        )
 
 
 def _file_bytes(pid: int) -> int:
     try:
         with open(f"/proc/{pid}/io", encoding="ascii") as file:
             counts = {name: int(count) for name, count in (line.split(":") for line in file)}
-        read = counts["rchar"] + counts["read_bytes"]  # only the latter has the pages of mapped files
+        # Only the latter has the pages of mapped files.
+        read = counts["rchar"] + counts["read_bytes"]
         return counts["wchar"] + read // READ_DISCOUNT
     except (OSError, ValueError, LookupError):
         return 0
 
 
 def waits_for_file_server(pid: int) -> bool:
-    """Return True if the process's main thread is blocked on a network file system. A hard mount gives no error during an outage."""
+    """Return True if the process's main thread is blocked on a network file system.
+
+    A hard mount gives no error during an outage.
+    """
     try:
         with open(f"/proc/{pid}/wchan", encoding="ascii", errors="replace") as file:
             return bool(_FILE_SERVER.search(file.read()))

@@ -10,7 +10,10 @@ from unbroken.data.source import HasExample, Source, Unit, kept_streams
 
 
 class Cursor:
-    """Reads units from a bound source. It loads at most one unit ahead, and only after the step boundary."""
+    """Reads units from a bound source.
+
+    It loads at most one unit ahead, and only after the step boundary.
+    """
 
     def __init__(self, source: Source, block: Sequence[int]) -> None:
         self._source = source
@@ -21,7 +24,10 @@ class Cursor:
         self.is_broken = False
 
     def start(self, step: int, state: Mapping[str, Any]) -> None:
-        """Start at `step`. `state` is the loader's state at the preceding boundary, or {} if it needs none."""
+        """Start at `step`.
+
+        `state` is the loader's state at the preceding boundary, or {} if it needs none.
+        """
         if state:
             self._source.load_state(state, step - 1)
             self._units = self._source.units()
@@ -37,9 +43,14 @@ class Cursor:
         self.is_broken = False
 
     def has_step(self) -> bool:
-        """Return False when the data has ended. This loads the step's first unit and moves the position, so call it after the boundary."""
+        """Return False when the data has ended.
+
+        This loads the step's first unit and moves the position, so call it after the boundary.
+        """
         if self._ahead is None and len(self.block):
-            self.is_broken = True  # an exception also ends the iterator, which must not be mistaken for the end of the data
+            # An exception also ends the iterator, which must not be mistaken for the end of the
+            # data.
+            self.is_broken = True
             self._ahead = next(self._units, None)
             self.is_broken = False
         return not len(self.block) or self._ahead is not None
@@ -48,19 +59,30 @@ class Cursor:
         """Return unit `number` of `step`. Raises RuntimeError if the data ends within a step."""
         if not self.has_step():
             raise RuntimeError(
-                f"the data ended inside step {step}, before unit {number}: make its length a whole number of steps, or use unbroken.Batches"
+                f"the data ended inside step {step}, before unit {number}: make its length a "
+                "whole number of steps, or use unbroken.Batches"
             )
         unit = self._ahead
         self._ahead = None
         assert unit is not None
-        assert (unit.step, unit.unit) == (step, number), f"loader gave {unit.step, unit.unit}, due was {step, number}"
+        assert (unit.step, unit.unit) == (step, number), (
+            f"loader gave {unit.step, unit.unit}, due was {step, number}"
+        )
         return unit
 
     def padding(self, step: int) -> Unit:
-        """Return a unit of weight 0 with valid data. The data is loaded once and then copied, because the loop may modify it."""
+        """Return a unit of weight 0 with valid data.
+
+        The data is loaded once and then copied, because the loop may modify it.
+        """
         if self._example is None:
             if not isinstance(self._source, HasExample):
-                raise RuntimeError(f"the loader returned an empty batch in step {step}, which a sharded model cannot skip: filter it out")
+                raise RuntimeError(
+                    f"the loader returned an empty batch in step {step}, which a sharded model "
+                    "cannot skip: filter it out"
+                )
             with kept_streams():
                 self._example = self._source.example(step)
-        return Unit(step, self._example.unit, self._example.ids, 0, copy.deepcopy(self._example.data))
+        return Unit(
+            step, self._example.unit, self._example.ids, 0, copy.deepcopy(self._example.data)
+        )

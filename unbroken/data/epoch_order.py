@@ -1,8 +1,10 @@
-"""Finish an epoch with another batch size or number of processes, starting at its first unused sample.
+"""Finish an epoch with another batch size or number of processes, starting at its first unused
+sample.
 
-The standard samplers of PyTorch, Accelerate and Lightning all deal consecutive batches from one order of the dataset: `range(n)`, or a
-`torch.randperm(n)`. Each snapshot records how to draw that order again. After a change of the split, the rest of the epoch is dealt from
-it, even if the script now uses another of these samplers. The next epoch comes from the script's sampler again.
+The standard samplers of PyTorch, Accelerate and Lightning all deal consecutive batches from one
+order of the dataset: `range(n)`, or a `torch.randperm(n)`. Each snapshot records how to draw that
+order again. After a change of the split, the rest of the epoch is dealt from it, even if the script
+now uses another of these samplers. The next epoch comes from the script's sampler again.
 """
 
 from __future__ import annotations
@@ -18,13 +20,18 @@ from torch.utils.data import BatchSampler, DistributedSampler, RandomSampler, Se
 from unbroken.data.kept_batch import DealtBatchSampler
 
 Record = Mapping[str, Any]
-"""An epoch's order: "epoch", "size", "global_batch" and the "generator" state, which is None without shuffling. After a change of the
-split, batch n starts at position `n * global_batch + shift`."""
+"""An epoch's order: "epoch", "size", "global_batch" and the "generator" state, which is None
+without shuffling. After a change of the split, batch n starts at position
+`n * global_batch + shift`.
+"""
 
 
 @dataclass(frozen=True)
 class Dealer:
-    """How a standard batch sampler divides an epoch among `ranks` data-parallel ranks. `batch` is the size per rank."""
+    """How a standard batch sampler divides an epoch among `ranks` data-parallel ranks.
+
+    `batch` is the size per rank.
+    """
 
     sampler: Any
     batch: int
@@ -35,7 +42,10 @@ class Dealer:
 
     @classmethod
     def of(cls, batches: Any) -> Dealer | None:
-        """Describe a batch sampler, or return None if its order is unknown. A subclass may have any order."""
+        """Describe a batch sampler, or return None if its order is unknown.
+
+        A subclass may have any order.
+        """
         if isinstance(batches, DealtBatchSampler):
             present = cls.of(batches._inner)
             return None if present is None else replace(present, ranks=batches.kept.plan.ranks)
@@ -44,7 +54,9 @@ class Dealer:
             if whole is None or whole.ranks > 1 or not batches.even_batches:
                 return None
             batch = whole.batch // ranks if batches.split_batches else whole.batch
-            return replace(whole, batch=batch, ranks=ranks, rank=batches.process_index, fills_batches=True)
+            return replace(
+                whole, batch=batch, ranks=ranks, rank=batches.process_index, fills_batches=True
+            )
         if type(batches) is not BatchSampler:
             return None
         sampler: Any = batches.sampler
@@ -53,13 +65,19 @@ class Dealer:
             return replace(dealer, ranks=sampler.num_replicas, rank=sampler.rank)
         if type(sampler) is RandomSampler or _is_accelerates(sampler, "SeedableRandomSampler"):
             is_on_host = sampler.generator is None or sampler.generator.device.type == "cpu"
-            return dealer if is_on_host and not sampler.replacement and sampler.num_samples == dealer.size else None
+            return (
+                dealer
+                if is_on_host and not sampler.replacement and sampler.num_samples == dealer.size
+                else None
+            )
         return dealer if type(sampler) is SequentialSampler else None
 
     @property
     def size(self) -> int:
         """The number of samples in the dataset."""
-        return len(self.sampler.dataset if hasattr(self.sampler, "dataset") else self.sampler.data_source)
+        return len(
+            self.sampler.dataset if hasattr(self.sampler, "dataset") else self.sampler.data_source
+        )
 
     @property
     def global_batch(self) -> int:
@@ -68,23 +86,43 @@ class Dealer:
 
     def record(self, epoch: int) -> Record:
         """Describe the order that the sampler is about to draw. Changes no generator."""
-        return {"epoch": epoch, "size": self.size, "global_batch": self.global_batch, "generator": self._generator_state()}
+        return {
+            "epoch": epoch,
+            "size": self.size,
+            "global_batch": self.global_batch,
+            "generator": self._generator_state(),
+        }
 
     def convert(self, record: Record, done: int) -> tuple[Record, int]:
-        """Convert a record, and the number of batches finished under it, so that the remaining batches hold the remaining samples."""
+        """Convert a record, and the number of batches finished under it, so that the remaining
+        batches hold the remaining samples.
+        """
         used = min(done * record["global_batch"] + record.get("shift", 0), self.size)
         done = self._num_batches(self.size) - self._num_batches(self.size - used)
-        return {**record, "global_batch": self.global_batch, "shift": used - done * self.global_batch}, done
+        return {
+            **record,
+            "global_batch": self.global_batch,
+            "shift": used - done * self.global_batch,
+        }, done
 
     def batches(self, record: Record) -> Iterator[list[int]]:
-        """Yield this rank's batches of a converted record. The last one is padded or cut by the sampler's own rule."""
+        """Yield this rank's batches of a converted record.
+
+        The last one is padded or cut by the sampler's own rule.
+        """
         size, state = self.size, record["generator"]
-        order = torch.arange(size) if state is None else torch.randperm(size, generator=torch.Generator().set_state(state))
+        order = (
+            torch.arange(size)
+            if state is None
+            else torch.randperm(size, generator=torch.Generator().set_state(state))
+        )
         for start in count(record["shift"], self.global_batch):
             if self.fills_batches:
                 positions = self.rank * self.batch + torch.arange(self.batch)
             else:
-                positions = self.rank + self.ranks * torch.arange(min(self.batch, max(self._per_rank(size - start), 1)))
+                positions = self.rank + self.ranks * torch.arange(
+                    min(self.batch, max(self._per_rank(size - start), 1))
+                )
             yield order[(start + positions) % size].tolist()
 
     def batches_of(self, record: Record, ranks: Sequence[int]) -> list[Iterator[list[int]]]:
@@ -96,7 +134,11 @@ class Dealer:
         return samples // self.ranks if drops else -(-samples // self.ranks)
 
     def _num_batches(self, samples: int) -> int:
-        return self._per_rank(samples) // self.batch if self.drop_last else -(-self._per_rank(samples) // self.batch)
+        return (
+            self._per_rank(samples) // self.batch
+            if self.drop_last
+            else -(-self._per_rank(samples) // self.batch)
+        )
 
     def _generator_state(self) -> torch.Tensor | None:
         sampler = self.sampler
@@ -109,7 +151,11 @@ class Dealer:
         elif isinstance(sampler.generator, torch.Generator):
             return sampler.generator.get_state()
         else:  # RandomSampler draws a seed from the global generator
-            seed = int(torch.empty((), dtype=torch.int64, device="cpu").random_(generator=torch.default_generator.clone_state()))
+            seed = int(
+                torch.empty((), dtype=torch.int64, device="cpu").random_(
+                    generator=torch.default_generator.clone_state()
+                )
+            )
         return torch.Generator().manual_seed(seed).get_state()
 
 

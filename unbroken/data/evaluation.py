@@ -1,9 +1,12 @@
-"""Resume the loaders other than the training loader, such as those for validation, between their iterations.
+"""Resume the loaders other than the training loader, such as those for validation, between their
+iterations.
 
-A DataLoader draws a seed from the global generator when it starts workers. With `persistent_workers=True` that happens only once, so a
-restarted process would draw once too often, and shift all later dropout masks and shuffles. A snapshot therefore lists the loaders whose
-workers are running, with the workers' generators. After a restart these loaders start without a draw, and their workers continue.
-A snapshot also holds what determines a loader's next order: its own generators, and Accelerate's count of its iterations.
+A DataLoader draws a seed from the global generator when it starts workers. With
+`persistent_workers=True` that happens only once, so a restarted process would draw once too often,
+and shift all later dropout masks and shuffles. A snapshot therefore lists the loaders whose workers
+are running, with the workers' generators. After a restart these loaders start without a draw, and
+their workers continue. A snapshot also holds what determines a loader's next order: its own
+generators, and Accelerate's count of its iterations.
 """
 
 from __future__ import annotations
@@ -25,7 +28,10 @@ from unbroken.state.packing import decode, encode
 
 
 class EvaluationLoaders:
-    """Tracks loaders until `remove` is called. Workers that are already running are left alone: a restart starts them as early."""
+    """Tracks loaders until `remove` is called.
+
+    Workers that are already running are left alone: a restart starts them as early.
+    """
 
     def __init__(self) -> None:
         self._tracked: list[tuple[str, ResumableWorkers]] = []
@@ -37,10 +43,13 @@ class EvaluationLoaders:
         """Of the loaders that a framework has not created again yet."""
 
     def find(self, training_loader: Any) -> None:
-        """Track all loaders that exist now, except the training loader. A restarted script has made the same ones at this point.
+        """Track all loaders that exist now, except the training loader.
 
-        If the training loader is None or no DataLoader, any of them may feed training, and the script or a replay of the epoch puts it in
-        position. Then only the workers of unshuffled loaders are tracked.
+        A restarted script has made the same ones at this point.
+
+        If the training loader is None or no DataLoader, any of them may feed training, and the
+        script or a replay of the epoch puts it in position. Then only the workers of unshuffled
+        loaders are tracked.
 
         Costs one pass of the garbage collector's C code over the process's containers.
         """
@@ -48,7 +57,8 @@ class EvaluationLoaders:
         known = {id(_base(loader)) for loader in (*training, *self._named.values())}
         is_training_known = isinstance(_base(training_loader), DataLoader)
         found = _find_loaders(known)
-        if any(len(alike) > 1 for alike in found.values()):  # some may be left over, as from an earlier run of a notebook cell
+        # Some may be left over, as from an earlier run of a notebook cell.
+        if any(len(alike) > 1 for alike in found.values()):
             found.clear()
             gc.collect()
             found = _find_loaders(known)
@@ -56,11 +66,15 @@ class EvaluationLoaders:
             for loader in filter(_has_workers_to_start, alike):
                 if is_training_known or isinstance(loader.sampler, SequentialSampler):
                     self._add(kind, loader)
-            if is_training_known and len(alike) == 1 and generators_of(alike[0]):  # the order in which several are found may change
+            # The order in which several are found may change.
+            if is_training_known and len(alike) == 1 and generators_of(alike[0]):
                 self._named.setdefault(kind, alike[0])
 
     def track(self, name: str, loader: Any) -> None:
-        """Track the loader that a framework keeps under `name`. If it replaces another, it starts like a new one."""
+        """Track the loader that a framework keeps under `name`.
+
+        If it replaces another, it starts like a new one.
+        """
         if self._named.get(name) is loader:
             return
         if name in self._named:
@@ -73,12 +87,25 @@ class EvaluationLoaders:
 
     def state(self) -> dict[str, Any]:
         """Return the entries to add to a rank's saved state. Most loaders need none."""
-        running = self._saved | {key: encode(workers.read()) for key, workers in self._running.items() if workers.are_running}
-        orders = self._saved_orders | {name: order for name, loader in self._named.items() if (order := _read_order(loader))}
-        return {key: value for key, value in (("evaluation_workers", running), ("evaluation_orders", orders)) if value}
+        running = self._saved | {
+            key: encode(workers.read())
+            for key, workers in self._running.items()
+            if workers.are_running
+        }
+        orders = self._saved_orders | {
+            name: order for name, loader in self._named.items() if (order := _read_order(loader))
+        }
+        return {
+            key: value
+            for key, value in (("evaluation_workers", running), ("evaluation_orders", orders))
+            if value
+        }
 
     def restore(self, rank_state: Mapping[str, Any]) -> None:
-        """Go back to the state that holds the entries of `state`. Call it again after evaluations that a restart has repeated."""
+        """Go back to the state that holds the entries of `state`.
+
+        Call it again after evaluations that a restart has repeated.
+        """
         for workers in self._running.values():
             workers.load({}, are_running=False)
         self._running.clear()
@@ -109,7 +136,11 @@ class EvaluationLoaders:
 
     def _starting(self, kind: str, workers: ResumableWorkers) -> None:
         """Name a loader. Those that look alike are numbered in the order in which they start."""
-        key = next(key for number in count() if self._running.get(key := f"{kind} {number}", workers) is workers)
+        key = next(
+            key
+            for number in count()
+            if self._running.get(key := f"{kind} {number}", workers) is workers
+        )
         self._running[key] = workers
         saved = self._saved.pop(key, None)
         workers.load({} if saved is None else decode(saved), are_running=saved is not None)
@@ -118,9 +149,11 @@ class EvaluationLoaders:
 def _find_loaders(known: set[int]) -> dict[str, list[Any]]:
     """Return the process's loaders that have state to save, by their description."""
     found: dict[str, list[Any]] = defaultdict(list)
-    for loader in gc.get_referrers(*_with_subclasses(DataLoader)):  # an instance refers to its class
+    # An instance refers to its class.
+    for loader in gc.get_referrers(*_with_subclasses(DataLoader)):
         is_loader = issubclass(type(loader), DataLoader) and "_iterator" in vars(loader)
-        if not is_loader or id(loader) in known or hasattr(loader, "state_dict"):  # the script restores a stateful one itself
+        # The script restores a stateful one itself.
+        if not is_loader or id(loader) in known or hasattr(loader, "state_dict"):
             continue
         if _has_workers_to_start(loader) or generators_of(loader):
             found[_describe(loader)].append(loader)
@@ -132,7 +165,11 @@ def _base(loader: Any) -> Any:
 
 
 def _read_order(loader: Any) -> dict[str, Any]:
-    order: dict[str, Any] = {"iteration": loader.iteration} if _base(loader) is not loader and hasattr(loader, "iteration") else {}
+    order: dict[str, Any] = (
+        {"iteration": loader.iteration}
+        if _base(loader) is not loader and hasattr(loader, "iteration")
+        else {}
+    )
     if generators := generators_of(loader):
         order["generators"] = [generator.get_state() for generator in generators]
     return order
@@ -141,7 +178,8 @@ def _read_order(loader: Any) -> dict[str, Any]:
 def _write_order(loader: Any, order: Mapping[str, Any]) -> None:
     if "iteration" in order:
         loader.iteration = order["iteration"]
-        if loader.iteration and hasattr(_base(loader), "state_dict"):  # Accelerate has made torchdata's first iterator in advance
+        # Accelerate has made torchdata's first iterator in advance.
+        if loader.iteration and hasattr(_base(loader), "state_dict"):
             _base(loader)._initial_iter_for_state_dict = False
     for generator, state in zip(generators_of(loader), order.get("generators", ()), strict=False):
         generator.set_state(state)
@@ -150,7 +188,10 @@ def _write_order(loader: Any, order: Mapping[str, Any]) -> None:
 def _has_workers_to_start(loader: Any) -> bool:
     if not isinstance(loader, DataLoader) or "_get_iterator" in vars(loader):
         return False
-    return bool(getattr(loader, "persistent_workers", False)) and getattr(loader, "_iterator", True) is None
+    return (
+        bool(getattr(loader, "persistent_workers", False))
+        and getattr(loader, "_iterator", True) is None
+    )
 
 
 def _describe(loader: Any) -> str:
@@ -158,7 +199,10 @@ def _describe(loader: Any) -> str:
         length = len(loader.dataset)
     except (TypeError, NotImplementedError):
         length = -1
-    return f"{type(loader.dataset).__name__} {length} {type(loader.sampler).__name__} {loader.batch_size} {loader.num_workers}"
+    return (
+        f"{type(loader.dataset).__name__} {length} {type(loader.sampler).__name__} "
+        f"{loader.batch_size} {loader.num_workers}"
+    )
 
 
 def _with_subclasses(kind: type[Any]) -> Iterator[type[Any]]:

@@ -1,6 +1,8 @@
-"""Deliver a loader's exception in the place of its batch, so that the loop can skip that batch and go on.
+"""Deliver a loader's exception in the place of its batch, so that the loop can skip that batch and
+go on.
 
-Frameworks fetch ahead inside generators. An exception would end such a generator, and would arrive in the step before its own.
+Frameworks fetch ahead inside generators. An exception would end such a generator, and would arrive
+in the step before its own.
 """
 
 from __future__ import annotations
@@ -16,7 +18,10 @@ from unbroken.core.patches import Patch
 
 
 class FailedBatch:
-    """Stands for a batch whose samples could not be loaded. Indexing it raises the loader's error."""
+    """Stands for a batch whose samples could not be loaded.
+
+    Indexing it raises the loader's error.
+    """
 
     def __init__(self, error: Exception | ExceptionWrapper, indices: Any) -> None:
         self._error = error
@@ -41,7 +46,9 @@ def loaded(batch: Any) -> Any:
 
 
 def tolerant_iterator(loader: Any) -> Any:
-    """Return an iterator over a DataLoader without workers that yields a `FailedBatch` instead of raising."""
+    """Return an iterator over a DataLoader without workers that yields a `FailedBatch` instead of
+    raising.
+    """
     iterator = type(loader)._get_iterator(loader)
     fetch: Callable[[Any], Any] = iterator._dataset_fetcher.fetch
 
@@ -56,7 +63,9 @@ def tolerant_iterator(loader: Any) -> Any:
 
 
 def tolerate_in_worker() -> None:
-    """Make this worker of a DataLoader pass a `FailedBatch` to its `collate_fn` instead of raising."""
+    """Make this worker of a DataLoader pass a `FailedBatch` to its `collate_fn` instead
+    of raising.
+    """
     fetch, info = _MapDatasetFetcher.fetch, get_worker_info()
     assert info is not None
 
@@ -64,6 +73,11 @@ def tolerate_in_worker() -> None:
         try:
             return fetch(fetcher, indices)  # type: ignore[no-untyped-call]
         except Exception:  # noqa: BLE001  (raised when the batch is used)
-            return fetcher.collate_fn(FailedBatch(ExceptionWrapper(where=f"in DataLoader worker process {info.id}"), indices))  # type: ignore[no-untyped-call]
+            return fetcher.collate_fn(
+                FailedBatch(
+                    ExceptionWrapper(where=f"in DataLoader worker process {info.id}"),  # type: ignore[no-untyped-call]
+                    indices,
+                )
+            )
 
     Patch(_MapDatasetFetcher, fetch=tolerant)

@@ -1,7 +1,9 @@
-"""Resume a training loader that Accelerate, the Hugging Face Trainer or Lightning iterates, with the random numbers of the plain script.
+"""Resume a training loader that Accelerate, the Hugging Face Trainer or Lightning iterates, with
+the random numbers of the plain script.
 
-These frameworks fetch ahead of training, so a snapshot may lie between a batch's fetch and its step. A restart loads that batch again
-with the generators that it had: those of the process, or those of its worker.
+These frameworks fetch ahead of training, so a snapshot may lie between a batch's fetch and its
+step. A restart loads that batch again with the generators that it had: those of the process, or
+those of its worker.
 """
 
 from __future__ import annotations
@@ -18,20 +20,33 @@ from unbroken.data.workers import ResumableWorkers
 from unbroken.state.packing import decode, encode
 from unbroken.state.rng import Streams
 
-UNORDERED = "the loader's workers deliver batches as they become ready (in_order=False), so a restart may repeat or omit some"
+UNORDERED = (
+    "the loader's workers deliver batches as they become ready (in_order=False), so a restart may "
+    "repeat or omit some"
+)
 
 
 class FrameworkLoader(PositionedLoader):
-    """Tracks a framework's training loader until `remove` is called. The arguments are those of `PositionedLoader` and `PlainLoader`.
+    """Tracks a framework's training loader until `remove` is called.
 
-    After `begin` or `enter`, iterate over the loader and drop its first `unskipped` batches, as `iterate` does.
+    The arguments are those of `PositionedLoader` and `PlainLoader`.
+
+    After `begin` or `enter`, iterate over the loader and drop its first `unskipped` batches, as
+    `iterate` does.
 
     Attributes:
-        starts_early: Whether `iter()` already draws the order, because of workers or an iterable dataset.
+        starts_early: Whether `iter()` already draws the order, because of workers or an iterable
+            dataset.
     """
 
     def __init__(
-        self, loader: Any, seed: int, rank: int, previous: FrameworkLoader | None = None, *, digest_of: Callable[[Any], str]
+        self,
+        loader: Any,
+        seed: int,
+        rank: int,
+        previous: FrameworkLoader | None = None,
+        *,
+        digest_of: Callable[[Any], str],
     ) -> None:
         super().__init__(loader, None, rank, previous)
         base = self._loader
@@ -44,9 +59,12 @@ class FrameworkLoader(PositionedLoader):
         self._workers: ResumableWorkers | None = None
         self._fetches: _Fetches | None = None
         self._seeds_fetches = False
-        # Accelerate's dispatcher takes several batches for one, and its stateful loader has an iterator before the sampler is tracked.
+        # Accelerate's dispatcher takes several batches for one, and its stateful loader has an
+        # iterator before the sampler is tracked.
         self._is_stateful = base is not loader and hasattr(base, "state_dict")
-        self._reads_again = self._batches is None or hasattr(loader, "_fetch_batches") or self._is_stateful
+        self._reads_again = (
+            self._batches is None or hasattr(loader, "_fetch_batches") or self._is_stateful
+        )
         self._reads_again |= self._batches is not None and _is_regrouped(loader, base)
         if not isinstance(base, DataLoader):
             return
@@ -89,7 +107,9 @@ class FrameworkLoader(PositionedLoader):
             self._seed_fetches()
         self._restored = saved
 
-    def begin(self, number: int, streams: Streams, saved: Mapping[str, Any] | None = None, skip: int = 0) -> None:
+    def begin(
+        self, number: int, streams: Streams, saved: Mapping[str, Any] | None = None, skip: int = 0
+    ) -> None:
         self.unskipped = skip if self._reads_again else 0
         self._skips_all = self._is_end(skip)
         super().begin(number, streams, saved, skip - self.unskipped)
@@ -104,7 +124,10 @@ class FrameworkLoader(PositionedLoader):
                 self._workers.load(**self._saved_workers(restored, number)["latest"])
             are_running = self._workers.are_running
             self._workers.begin(skip - self.unskipped)
-            self._at_start = {"states": dict(self._workers.states.latest), "are_running": are_running}
+            self._at_start = {
+                "states": dict(self._workers.states.latest),
+                "are_running": are_running,
+            }
 
     def enter(self, number: int, streams: Streams, saved: Mapping[str, Any], skip: int = 0) -> None:
         if "draws" not in saved:
@@ -113,7 +136,9 @@ class FrameworkLoader(PositionedLoader):
         self._drop_first_iterator(number)
         position = 0 if self._reads_again else skip
         if self._workers is not None:
-            position = self._enter_workers(self._workers, self._saved_workers(saved, number), position)
+            position = self._enter_workers(
+                self._workers, self._saved_workers(saved, number), position
+            )
         if self._fetches is not None:
             record = None if self._is_resplit else saved.get("fetches")
             self._fetches.begin(record, self._catching_up(streams.read(), saved))
@@ -136,13 +161,17 @@ class FrameworkLoader(PositionedLoader):
             return takewhile(lambda batch: batch is not None, batches)
         return batches
 
-    def catch_up(self, streams: Streams, now: dict[str, Any], saved: Mapping[str, Any] | None) -> None:
+    def catch_up(
+        self, streams: Streams, now: dict[str, Any], saved: Mapping[str, Any] | None
+    ) -> None:
         if self._fetches is not None and self._fetches.has_caught_up:
             now = with_live_host(now, streams)
         super().catch_up(streams, now, saved)
 
     def end_epoch(self) -> None:
-        """Account for the batches that persistent workers have prefetched in an epoch that ends early."""
+        """Account for the batches that persistent workers have prefetched in an epoch that ends
+        early.
+        """
         if self._workers is not None:
             self._workers.drain()
 
@@ -168,7 +197,9 @@ class FrameworkLoader(PositionedLoader):
                 self._fetches = None
 
     def _drop_first_iterator(self, epoch: int) -> None:
-        """Drop the iterator that Accelerate makes for a stateful loader's first epoch, if that epoch is over."""
+        """Drop the iterator that Accelerate makes for a stateful loader's first epoch, if that
+        epoch is over.
+        """
         if self._is_stateful and epoch:
             self._loader._initial_iter_for_state_dict = False
 
@@ -179,7 +210,9 @@ class FrameworkLoader(PositionedLoader):
         return {"start": unknown, "rounds": {}, "latest": unknown}
 
     def _enter_workers(self, workers: ResumableWorkers, saved: Mapping[str, Any], done: int) -> int:
-        """Go back to the last full round of the workers up to batch `done`, so that each batch has the same worker. Returns its end."""
+        """Go back to the last full round of the workers up to batch `done`, so that each batch has
+        the same worker. Returns its end.
+        """
         self._at_start = start = saved["start"] or saved["latest"]
         position = max((end for end in saved["rounds"] if end <= done), default=done)
         states = saved["rounds"].get(position, start["states"])
@@ -187,7 +220,9 @@ class FrameworkLoader(PositionedLoader):
         workers.begin(position, states)
         return int(position)
 
-    def _catching_up(self, streams_then: dict[str, Any], saved: Mapping[str, Any]) -> Callable[[], None]:
+    def _catching_up(
+        self, streams_then: dict[str, Any], saved: Mapping[str, Any]
+    ) -> Callable[[], None]:
         def catch_up() -> None:
             Streams(0, torch.device("cpu")).write(streams_then)
             if self._batches is None:
@@ -197,15 +232,19 @@ class FrameworkLoader(PositionedLoader):
 
 
 class _Fetches:
-    """Counts the fetches of a loader without workers that a restart reads again from the start of the epoch.
+    """Counts the fetches of a loader without workers that a restart reads again from the start of
+    the epoch.
 
     Attributes:
-        record: The "count" of the epoch's fetches, and the "number", "digest" and generators ("streams") of the one ahead of training.
+        record: The "count" of the epoch's fetches, and the "number", "digest" and generators
+            ("streams") of the one ahead of training.
         has_caught_up: Whether a restart has gone beyond the saved count.
         mismatch: Why the data that was read again differs, or "".
     """
 
-    def __init__(self, loader: Any, batches_per_fetch: int, digest_of: Callable[[Any], str]) -> None:
+    def __init__(
+        self, loader: Any, batches_per_fetch: int, digest_of: Callable[[Any], str]
+    ) -> None:
         self._loader = loader
         self._stride = batches_per_fetch
         self._digest_of = digest_of
@@ -217,14 +256,20 @@ class _Fetches:
         self.record: dict[str, Any] = {"count": 0}
         vars(loader)["_get_iterator"] = self._get_iterator
 
-    def begin(self, saved: Mapping[str, Any] | None = None, catch_up: Callable[[], None] | None = None) -> None:
-        """Track the next iteration. With a `saved` record, repeat its fetches and call `catch_up` before the first new one."""
+    def begin(
+        self, saved: Mapping[str, Any] | None = None, catch_up: Callable[[], None] | None = None
+    ) -> None:
+        """Track the next iteration.
+
+        With a `saved` record, repeat its fetches and call `catch_up` before the first new one.
+        """
         self._saved = saved or {}
         self._catch_up = catch_up if self._saved.get("count") else None
         self.record = {"count": 0}
         self._is_expected = True
         self.has_caught_up = False
-        if getattr(self._loader, "_initial_iter_for_state_dict", False):  # torchdata hands this one out next
+        # Torchdata hands this one out next.
+        if getattr(self._loader, "_initial_iter_for_state_dict", False):
             self._loader._iterator = self._track(self._loader._iterator)
 
     def remove(self) -> None:
@@ -257,7 +302,10 @@ class _Fetches:
             batch = next(batches)
             self.record["digest"] = self._digest_of(batch)
         finally:  # the data may also end too early or too late
-            if is_saved_fetch and self._saved.get("digest", self.record["digest"]) != self.record["digest"]:
+            if (
+                is_saved_fetch
+                and self._saved.get("digest", self.record["digest"]) != self.record["digest"]
+            ):
                 self.mismatch = warn_of_other_samples(self._loader)
         return batch
 
@@ -280,7 +328,9 @@ class _Observed:
 
 
 def _is_regrouped(loader: Any, base: Any) -> bool:
-    """Return True for a wrapper that repeats or joins the batches of its DataLoader, so that its position is not the sampler's."""
+    """Return True for a wrapper that repeats or joins the batches of its DataLoader, so that its
+    position is not the sampler's.
+    """
     try:
         return loader is not base and len(loader) != len(base)
     except TypeError:
@@ -289,6 +339,10 @@ def _is_regrouped(loader: Any, base: Any) -> bool:
 
 def _batches_per_fetch(loader: Any) -> int:
     """Return how many batches the first rank loads at once for Accelerate's dispatcher."""
-    if not hasattr(loader, "_fetch_batches") or loader.split_batches or getattr(loader, "submesh_tp", None):
+    if (
+        not hasattr(loader, "_fetch_batches")
+        or loader.split_batches
+        or getattr(loader, "submesh_tp", None)
+    ):
         return 1
     return int(loader.state.num_processes)

@@ -1,12 +1,16 @@
 """Keep each step's samples and their weights on another number of ranks.
 
-A run records how its steps are split: its *plan*. On another number of ranks, a trainer gets another gradient accumulation.
+A run records how its steps are split: its *plan*. On another number of ranks, a trainer gets
+another gradient accumulation.
 
-If the loader's sampler can stand in for other ranks, the planned micro-batches are *dealt* to the present ranks. The shares may be
-uneven. All ranks must still make the same collectives, so a smaller share is filled with a repeated micro-batch of weight 0. Cutting the
-micro-batches differently would need no fillers, but would change the memory, the shapes and any loss that is not a mean over samples.
+If the loader's sampler can stand in for other ranks, the planned micro-batches are *dealt* to the
+present ranks. The shares may be uneven. All ranks must still make the same collectives, so a
+smaller share is filled with a repeated micro-batch of weight 0. Cutting the micro-batches
+differently would need no fillers, but would change the memory, the shapes and any loss that is not
+a mean over samples.
 
-Any other loader divides the data itself. It keeps its global batch only if that divides, so the launcher prefers such sizes.
+Any other loader divides the data itself. It keeps its global batch only if that divides, so the
+launcher prefers such sizes.
 """
 
 from __future__ import annotations
@@ -21,14 +25,19 @@ from msgspec import Meta, Struct
 from torch.utils.data import BatchSampler
 
 KEPT_BATCH = "kept_batch"
-"""The key of the plan in a run's options, and in a rank's state once it has changed. Without the option, each rank keeps its batch."""
+"""The key of the plan in a run's options, and in a rank's state once it has changed.
+
+Without the option, each rank keeps its batch.
+"""
 
 Draw = Callable[[Sequence[int]], Sequence[Iterable[Any]]]
 """Draws an epoch's order once, and returns the batches of these planned ranks."""
 
 
 class StepSplit(Struct, frozen=True):
-    """The samples of a micro-batch (0 if unknown), a rank's micro-batches in a step, and the number of data-parallel ranks."""
+    """The samples of a micro-batch (0 if unknown), a rank's micro-batches in a step, and the number
+    of data-parallel ranks.
+    """
 
     batch: Annotated[int, Meta(ge=0)]
     accumulation: Annotated[int, Meta(ge=1)]
@@ -47,7 +56,8 @@ class KeptBatch:
     Attributes:
         can_deal: Whether the loader can yield the batches of other ranks.
         required_sizes: The only world sizes at which the stack starts, if it has such a limit.
-        is_global: Whether the loader's batch size is that of all ranks together, so that there is nothing to adapt.
+        is_global: Whether the loader's batch size is that of all ranks together, so that there is
+            nothing to adapt.
     """
 
     plan: StepSplit
@@ -58,10 +68,14 @@ class KeptBatch:
 
     @classmethod
     def choose(cls, stored: StepSplit | None, given: StepSplit) -> KeptBatch:
-        """Keep the run's plan, unless the script asks for another batch size or accumulation. That becomes the new plan."""
+        """Keep the run's plan, unless the script asks for another batch size or accumulation.
+
+        That becomes the new plan.
+        """
         if stored is None or stored.batch != given.batch or stored.num_batches == given.num_batches:
             return cls(given, given.ranks)
-        derived = stored.num_batches // given.ranks  # many scripts compute their accumulation like this
+        # Many scripts compute their accumulation like this.
+        derived = stored.num_batches // given.ranks
         is_same_job = given.accumulation in (stored.accumulation, derived)
         return cls(stored if is_same_job else given, given.ranks)
 
@@ -80,7 +94,10 @@ class KeptBatch:
         return math.ceil(share) if self.can_deal else max(round(share), 1)
 
     def world_sizes(self, world_size: int) -> tuple[int, ...]:
-        """Return the world sizes that keep the batch, or none if all do. `world_size` is the present one."""
+        """Return the world sizes that keep the batch, or none if all do.
+
+        `world_size` is the present one.
+        """
         if self.required_sizes or self.can_deal or self.is_global:
             return self.required_sizes
         return tuple(ranks * world_size // self.ranks for ranks in divisors(self.plan.num_batches))
@@ -90,17 +107,27 @@ class KeptBatch:
         if self.divides:
             how = "even shares"
         elif self.can_deal:
-            how = f"uneven shares, filled up with {self.accumulation * self.ranks - plan.num_batches} of weight 0"
+            how = (
+                "uneven shares, filled up with "
+                f"{self.accumulation * self.ranks - plan.num_batches} of weight 0"
+            )
         else:
-            how = f"{self.accumulation * self.ranks} instead, because this loader allows no uneven shares"
+            how = (
+                f"{self.accumulation * self.ranks} instead, because this loader allows no uneven "
+                "shares"
+            )
         return (
-            f"A step has {plan.num_batches} micro-batches on {plan.ranks} ranks. These {self.ranks} ranks compute {how} "
-            f'(accumulation {plan.accumulation} -> {self.accumulation}). batch_scaling="per_rank" would keep the accumulation.'
+            f"A step has {plan.num_batches} micro-batches on {plan.ranks} ranks. These "
+            f"{self.ranks} ranks compute {how} "
+            f'(accumulation {plan.accumulation} -> {self.accumulation}). batch_scaling="per_rank" '
+            "would keep the accumulation."
         )
 
 
 class DealtBatchSampler(BatchSampler):
-    """Replaces a loader's batch sampler. It yields `kept.accumulation` batches for each planned step, even for a short last one.
+    """Replaces a loader's batch sampler.
+
+    It yields `kept.accumulation` batches for each planned step, even for a short last one.
 
     Args:
         inner: The loader's batch sampler.
@@ -108,17 +135,22 @@ class DealtBatchSampler(BatchSampler):
         planned_length: The batches of a planned rank in an epoch.
     """
 
-    def __init__(self, inner: Any, kept: KeptBatch, rank: int, planned_length: int, draw: Draw) -> None:
+    def __init__(
+        self, inner: Any, kept: KeptBatch, rank: int, planned_length: int, draw: Draw
+    ) -> None:
         self._inner = inner
         self._draw = draw
         self.kept = kept
         self.planned_length = planned_length
 
-        # A contiguous share belongs to few planned ranks, so the work does not grow with the world size.
+        # A contiguous share belongs to few planned ranks, so the work does not grow with the world
+        # size.
         first = rank * kept.plan.num_batches // kept.ranks
         stop = (rank + 1) * kept.plan.num_batches // kept.ranks
         self._share = [divmod(number, kept.plan.accumulation) for number in range(first, stop)]
-        self._sources = sorted({first // kept.plan.accumulation, *(source for source, _ in self._share)})
+        self._sources = sorted(
+            {first // kept.plan.accumulation, *(source for source, _ in self._share)}
+        )
 
     def __getattr__(self, name: str) -> Any:
         if "_inner" not in vars(self):  # while being copied
@@ -134,7 +166,10 @@ class DealtBatchSampler(BatchSampler):
     def deal(self, draw: Draw) -> Iterator[Any]:
         """Yield this rank's batches of an epoch."""
         sources = [islice(batches, self.planned_length) for batches in draw(self._sources)]
-        rounds = (dict(zip(self._sources, batches, strict=True)) for batches in zip(*sources, strict=False))
+        rounds = (
+            dict(zip(self._sources, batches, strict=True))
+            for batches in zip(*sources, strict=False)
+        )
         while step := list(islice(rounds, self.kept.plan.accumulation)):
             own = [step[index][source] for source, index in self._share if index < len(step)]
             filler = step[0][self._sources[0]]
@@ -146,19 +181,31 @@ class DealtBatchSampler(BatchSampler):
         return min(whole, self.planned_length - step * whole)
 
     def planned_ranks(self, step: int) -> list[int]:
-        """Return the planned rank of each of this rank's batches in a step. The fillers follow them."""
+        """Return the planned rank of each of this rank's batches in a step.
+
+        The fillers follow them.
+        """
         return [source for source, index in self._share if index < self.planned_accumulation(step)]
 
     def weight(self, number: int) -> float:
-        """Return the factor on the loss that a planned rank would have had for this batch. Gradients are averaged over the ranks."""
+        """Return the factor on the loss that a planned rank would have had for this batch.
+
+        Gradients are averaged over the ranks.
+        """
         step, index = divmod(number, self.kept.accumulation)
         is_filler = index >= len(self.planned_ranks(step))
         return 0.0 if is_filler else self.kept.ranks / self.kept.plan.ranks
 
     def settings(self) -> dict[str, int]:
-        """Return the entries of the loader's metadata by which positions count in planned batches."""
+        """Return the entries of the loader's metadata by which positions count in
+        planned batches.
+        """
         plan = self.kept.plan
-        return {"accumulation": plan.accumulation, "batches": self.planned_length, "planned_ranks": plan.ranks}
+        return {
+            "accumulation": plan.accumulation,
+            "batches": self.planned_length,
+            "planned_ranks": plan.ranks,
+        }
 
 
 def divisors(number: int) -> list[int]:

@@ -1,4 +1,6 @@
-"""The objects below a loader's samplers, dataset or collate function, and the random number generators that they can reach."""
+"""The objects below a loader's samplers, dataset or collate function, and the random number
+generators that they can reach.
+"""
 
 from __future__ import annotations
 
@@ -18,22 +20,37 @@ from unbroken.state.discovery.graph import ObjectGraph
 from unbroken.state.discovery.kinds import Kind, kind_of
 
 MAX_MEMBERS = 256
-"""The attributes of this many objects are read for each batch. Of the other objects, only the generators that they have now count."""
+"""The attributes of this many objects are read for each batch.
+
+Of the other objects, only the generators that they have now count.
+"""
 
 _LEAVES = (Kind.SCALAR, Kind.TENSOR, Kind.ARRAY)
 _MAX_SAMPLE_DEPTH = 4
-_CLOSED_PACKAGES = {"datasets", "litdata", "lightning", "logging", "multiprocessing", "pandas", "streaming", "threading", "unbroken"}
+_CLOSED_PACKAGES = {
+    "datasets",
+    "litdata",
+    "lightning",
+    "logging",
+    "multiprocessing",
+    "pandas",
+    "streaming",
+    "threading",
+    "unbroken",
+}
 
 
 class LoaderGraph(ObjectGraph):
-    """Walks attributes and short containers breadth first. `other_generators` continues through all else.
+    """Walks attributes and short containers breadth first.
+
+    `other_generators` continues through all else.
 
     Args:
         dataset: If given, the roots are samplers, and no dataset is looked into.
 
     Attributes:
-        members: The objects of the first walk, by class name and number. Paths would change with the number of processes, for
-            which frameworks add wrappers. Checkpoints hold these keys.
+        members: The objects of the first walk, by class name and number. Paths would change with
+            the number of processes, for which frameworks add wrappers. Checkpoints hold these keys.
     """
 
     def __init__(self, roots: Iterable[Any], dataset: Any = None) -> None:
@@ -50,7 +67,9 @@ class LoaderGraph(ObjectGraph):
         self.walk()
 
     def other_generators(self) -> dict[str, Any]:
-        """Return the host's generators that are no attribute of a member: those in containers, slots, closures, classes and globals."""
+        """Return the host's generators that are no attribute of a member: those in containers,
+        slots, closures, classes and globals.
+        """
         self._is_second_walk = True
         for path in self._postponed:
             self.visit(path, self.objects[path])
@@ -58,14 +77,19 @@ class LoaderGraph(ObjectGraph):
             self._add_parts(key, member)
         self.walk()
         owned = {id(value) for member in self.members.values() for value in vars(member).values()}
-        return {path: generator for path, generator in self.with_state.items() if id(generator) not in owned}
+        return {
+            path: generator
+            for path, generator in self.with_state.items()
+            if id(generator) not in owned
+        }
 
     def add(self, path: str, value: Any, parent: str = "", key: Any = None) -> Any:
         return value if _is_sample(value) else super().add(path, value, parent, key)
 
     def visit(self, path: str, value: Any) -> None:
         if kind_of(value) is Kind.GENERATOR:
-            if str(getattr(value, "device", "cpu")) == "cpu":  # a forked worker cannot read a device's
+            # A forked worker cannot read a device's.
+            if str(getattr(value, "device", "cpu")) == "cpu":
                 self.with_state[path] = value
         elif self._is_second_walk:
             self._add_parts(path, value)
@@ -87,7 +111,11 @@ class LoaderGraph(ObjectGraph):
         return str(code.__module__).partition(".")[0] not in origins.LIBRARIES
 
     def _is_member(self, value: Any) -> bool:
-        if _is_container(value) or kind_of(value) in (Kind.CODE, Kind.MODULE) or self._is_closed(value):
+        if (
+            _is_container(value)
+            or kind_of(value) in (Kind.CODE, Kind.MODULE)
+            or self._is_closed(value)
+        ):
             return False
         return hasattr(value, "__dict__")
 
@@ -100,7 +128,8 @@ class LoaderGraph(ObjectGraph):
             return True
         if kind_of(value) is Kind.MODULE:  # a transform has no parameters
             return next(value.parameters(), None) is not None
-        return isinstance(value, ModuleType) or "callback_handler" in getattr(value, "__dict__", ())  # a whole Hugging Face Trainer
+        # A whole Hugging Face Trainer.
+        return isinstance(value, ModuleType) or "callback_handler" in getattr(value, "__dict__", ())
 
     def _add_member(self, value: Any) -> None:
         name = type(value).__name__
@@ -115,16 +144,20 @@ class LoaderGraph(ObjectGraph):
             self.add(f"{path}[{number}]", item)
 
     def _add_parts(self, path: str, value: Any) -> None:
-        with contextlib.suppress(Exception):  # any object may be here, and the job would run without us (I23)
+        # Any object may be here, and the job would run without us (I23).
+        with contextlib.suppress(Exception):
             for name, part in self._parts(value):
                 self.add(f"{path}.{name}", part)
 
     def _parts(self, value: Any) -> Iterator[tuple[Any, Any]]:
         if _is_container(value):
-            yield from ((number, item) for number, item in enumerate(_items_of(value)) if _may_draw(item))
+            yield from (
+                (number, item) for number, item in enumerate(_items_of(value)) if _may_draw(item)
+            )
             return
         if self._is_closed(value):
-            yield "transform", vars(value).get("_format_kwargs", {}).get("transform")  # of `datasets.Dataset.set_transform`
+            # Of `datasets.Dataset.set_transform`.
+            yield "transform", vars(value).get("_format_kwargs", {}).get("transform")
             return
         yield from self.links(value)
         if type(value) in (staticmethod, classmethod):
@@ -132,7 +165,9 @@ class LoaderGraph(ObjectGraph):
         elif kind_of(value) is not Kind.CODE:
             yield from (entries.read(value) or {}).items()
         elif type(value) is FunctionType and self.is_from_project(value):
-            mentioned = ((name, value.__globals__.get(name)) for name in origins.names_in(value.__code__))
+            mentioned = (
+                (name, value.__globals__.get(name)) for name in origins.names_in(value.__code__)
+            )
             yield from ((name, part) for name, part in mentioned if _may_draw(part))
         elif isinstance(value, type) and self.is_from_project(value):
             yield from ((name, part) for name, part in vars(value).items() if name != "__init__")
@@ -145,9 +180,16 @@ def objects_below(loader: Any) -> list[Any]:
 
 
 def ids_below(loader: Any) -> set[int]:
-    """Return the ids of a loader's objects, and of the data and the generators in their attributes."""
+    """Return the ids of a loader's objects, and of the data and the generators in
+    their attributes.
+    """
     objects = objects_below(loader)
-    values = [value for owner in objects for value in vars(owner).values() if kind_of(value) is not Kind.MODULE]
+    values = [
+        value
+        for owner in objects
+        for value in vars(owner).values()
+        if kind_of(value) is not Kind.MODULE
+    ]
     in_tuples = [item for value in values if type(value) is tuple for item in value[:MAX_MEMBERS]]
     return set(map(id, (loader, *objects, *values, *in_tuples)))
 
@@ -162,12 +204,18 @@ def _items_of(container: Any) -> Iterable[Any]:
 
 
 def _may_draw(value: Any) -> bool:
-    """Return True for a generator, a dataset or a transform. Any other item of a long container is a sample."""
+    """Return True for a generator, a dataset or a transform.
+
+    Any other item of a long container is a sample.
+    """
     return kind_of(value) in (Kind.GENERATOR, Kind.DATA) or callable(value)
 
 
 def _is_sample(value: Any, depth: int = 0) -> bool:
-    """Return True for plain data, which gets no path. A long container is judged by its first item."""
+    """Return True for plain data, which gets no path.
+
+    A long container is judged by its first item.
+    """
     if not _is_container(value) or depth == _MAX_SAMPLE_DEPTH:
         return kind_of(value) in _LEAVES
     if len(value) > MAX_MEMBERS:

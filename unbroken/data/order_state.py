@@ -1,8 +1,11 @@
-"""Save and restore the state that a user's samplers, dataset and collate function keep in their attributes.
+"""Save and restore the state that a user's samplers, dataset and collate function keep in their
+attributes.
 
-Every random number generator that they can reach is saved. For samplers, so is every attribute that has changed since the run was opened,
-such as an epoch counter or a list shuffled in place. Unchanged attributes come from the script. A dataset's other attributes are left
-alone, because they usually describe caches and open files. What an object returns from its own `state_dict` is saved in addition.
+Every random number generator that they can reach is saved. For samplers, so is every attribute that
+has changed since the run was opened, such as an epoch counter or a list shuffled in place.
+Unchanged attributes come from the script. A dataset's other attributes are left alone, because they
+usually describe caches and open files. What an object returns from its own `state_dict` is saved in
+addition.
 """
 
 from __future__ import annotations
@@ -23,31 +26,48 @@ from unbroken.state.generators import BY_NAME, KINDS
 from unbroken.state.packing import SCALARS, decode, encode
 
 Numbers = dict[str, float]
-"""The samplers' numeric attributes, by the sampler's key and the attribute's name, such as "DistributedSampler 0.epoch"."""
+"""The samplers' numeric attributes, by the sampler's key and the attribute's name, such as
+"DistributedSampler 0.epoch".
+"""
 
 _NO_OWNER = "others"
 
 
 class OrderState:
-    """The stateful objects below a DataLoader. Keeps a copy of the samplers' lists and arrays, and compares them on each `read`."""
+    """The stateful objects below a DataLoader.
+
+    Keeps a copy of the samplers' lists and arrays, and compares them on each `read`.
+    """
 
     def __init__(self, loader: Any, previous: OrderState | None = None) -> None:
-        """Find the objects. `previous` belongs to a loader that this one replaces, and with which it may share samplers."""
+        """Find the objects.
+
+        `previous` belongs to a loader that this one replaces, and with which it may share samplers.
+        """
         base = getattr(loader, "base_dataloader", loader)
         self._dataset = getattr(base, "dataset", base)
-        samplers = LoaderGraph([getattr(base, "batch_sampler", None), getattr(base, "sampler", None)], self._dataset)
+        samplers = LoaderGraph(
+            [getattr(base, "batch_sampler", None), getattr(base, "sampler", None)], self._dataset
+        )
         sources = LoaderGraph([self._dataset, getattr(base, "collate_fn", None)])
         self.samplers = samplers.members
         self._objects = self.samplers | _of_data(sources.members)
         self._other_generators = samplers.other_generators() | _of_data(sources.other_generators())
         for path in samplers.lost + sources.lost:
-            warnings.warn(f"the loader's random number generators are not saved in {path}", SaveWarning, stacklevel=2)
+            warnings.warn(
+                f"the loader's random number generators are not saved in {path}",
+                SaveWarning,
+                stacklevel=2,
+            )
         given = {id(getattr(base, name, None)) for name in ("dataset", "collate_fn")}
         self._stateful = {
             key: owner
             for key, owner in self._objects.items()
-            if id(owner) in given or isinstance(owner, Dataset) or (key in self.samplers and hasattr(type(owner), "__iter__"))
-            if has_own_state(owner)  # never a loader: its `state_dict` may start an iterator, which draws random numbers
+            if id(owner) in given
+            or isinstance(owner, Dataset)
+            or (key in self.samplers and hasattr(type(owner), "__iter__"))
+            # Never a loader: its `state_dict` may start an iterator, which draws random numbers.
+            if has_own_state(owner)
         }
         self.unsaved = ""
         """Names an object whose `state_dict` could not be read."""
@@ -59,20 +79,34 @@ class OrderState:
 
     def member_ids(self) -> set[int]:
         """Return the ids of the objects and of their generators, which nothing else may restore."""
-        generators = (value for owner in self._objects.values() for value in vars(owner).values() if type(value) in KINDS)
+        generators = (
+            value
+            for owner in self._objects.values()
+            for value in vars(owner).values()
+            if type(value) in KINDS
+        )
         return {*map(id, self._objects.values()), *map(id, generators)}
 
     def leave_generators(self, is_saved: Callable[[Any], object]) -> None:
         """Drop those generators in globals, closures and containers that the caller saves."""
-        self._other_generators = {path: one for path, one in self._other_generators.items() if not is_saved(one)}
+        self._other_generators = {
+            path: one for path, one in self._other_generators.items() if not is_saved(one)
+        }
 
     def read(self) -> dict[str, Any]:
         """Return a copy of the state."""
-        attributes = {key: changed for key in self._objects if self._has_attributes(key) and (changed := self._changed(key)) is not None}
+        attributes = {
+            key: changed
+            for key in self._objects
+            if self._has_attributes(key) and (changed := self._changed(key)) is not None
+        }
         return self._generators() | self._own_states(self._objects) | {"attributes": attributes}
 
     def read_generators(self) -> dict[str, Any]:
-        """Return the part of the state that loading a batch may change. It is copied for every batch."""
+        """Return the part of the state that loading a batch may change.
+
+        It is copied for every batch.
+        """
         return self._generators() | self._own_states(self._stateful.keys() - self.samplers.keys())
 
     def read_numbers(self) -> Numbers:
@@ -97,7 +131,11 @@ class OrderState:
             except (TypeError, ValueError, NotImplementedError) as error:
                 del self._stateful[key]
                 self.unsaved = f"{type(owner).__name__}.state_dict() cannot be saved"
-                warnings.warn(f"{self.unsaved}, so a restart may change the data: {error}", SaveWarning, stacklevel=2)
+                warnings.warn(
+                    f"{self.unsaved}, so a restart may change the data: {error}",
+                    SaveWarning,
+                    stacklevel=2,
+                )
         return {"state_dicts": found} if found else {}
 
     def _generators(self) -> dict[str, Any]:
@@ -116,11 +154,14 @@ class OrderState:
 
         Args:
             saved: The state. Objects that no longer exist are ignored.
-            is_resplit: Restore only generators and scalars. Lists of indices belong to the old batch size or rank.
+            is_resplit: Restore only generators and scalars. Lists of indices belong to the old
+                batch size or rank.
         """
         for key, owner in self._objects.items():
             if key in saved.get("attributes", {}):
-                self._write_attributes(key, saved["attributes"][key], saved["generators"].get(key, {}), is_resplit)
+                self._write_attributes(
+                    key, saved["attributes"][key], saved["generators"].get(key, {}), is_resplit
+                )
             live = vars(owner)
             for name, (kind, state) in saved["generators"].get(key, {}).items():
                 if KINDS.get(type(live.get(name))) is BY_NAME[kind]:
@@ -130,34 +171,65 @@ class OrderState:
         for path, (kind, state) in saved["generators"].get(_NO_OWNER, {}).items():
             if KINDS.get(type(self._other_generators.get(path))) is BY_NAME[kind]:
                 BY_NAME[kind].put(self._other_generators[path], state)
-        states = {key: state for key, state in saved.get("state_dicts", {}).items() if not (is_resplit and key in self.samplers)}
-        write_own_states([(owner, states[key]) for key, owner in self._stateful.items() if key in states])
+        states = {
+            key: state
+            for key, state in saved.get("state_dicts", {}).items()
+            if not (is_resplit and key in self.samplers)
+        }
+        write_own_states(
+            [(owner, states[key]) for key, owner in self._stateful.items() if key in states]
+        )
 
-    def _write_attributes(self, key: str, changed: Mapping[str, tuple[bool, bytes]], generators: Container[str], is_resplit: bool) -> None:
-        """Write the changed attributes and reset the others: the sampler may have been iterated since the run was opened."""
+    def _write_attributes(
+        self,
+        key: str,
+        changed: Mapping[str, tuple[bool, bytes]],
+        generators: Container[str],
+        is_resplit: bool,
+    ) -> None:
+        """Write the changed attributes and reset the others: the sampler may have been iterated
+        since the run was opened.
+        """
         live, initial = vars(self._objects[key]), self._initial[id(self._objects[key])]
         for name in dict(self._attributes(key)).keys() - initial.keys() - changed.keys():
             del live[name]
-        unchanged = {name: (True, data) for name, (_, data) in initial.items() if data is not None and name not in generators}
+        unchanged = {
+            name: (True, data)
+            for name, (_, data) in initial.items()
+            if data is not None and name not in generators
+        }
         for name, (in_place, data) in {**unchanged, **changed}.items():
             if name in live and encode(live[name]) == data:
                 continue
             value = decode(data)
             if not is_resplit or type(value) in SCALARS:
-                live[name] = _fill(initial[name][0], value) if in_place and name in initial else value
+                live[name] = (
+                    _fill(initial[name][0], value) if in_place and name in initial else value
+                )
 
     def _has_attributes(self, key: str) -> bool:
-        """Samplers have attributes to save, and so has an iterable dataset that counts its own epochs."""
+        """Samplers have attributes to save, and so has an iterable dataset that counts its own
+        epochs.
+        """
         owner = self._objects[key]
-        return key in self.samplers or (isinstance(owner, IterableDataset) and not hasattr(owner, "set_epoch"))
+        return key in self.samplers or (
+            isinstance(owner, IterableDataset) and not hasattr(owner, "set_epoch")
+        )
 
     def _attributes(self, key: str) -> Iterator[tuple[str, Any]]:
         for name, value in vars(self._objects[key]).items():
-            if (key in self.samplers or name in ("epoch", "_epoch")) and value is not self._dataset and type(value) not in KINDS:
+            if (
+                (key in self.samplers or name in ("epoch", "_epoch"))
+                and value is not self._dataset
+                and type(value) not in KINDS
+            ):
                 yield name, value
 
     def _changed(self, key: str) -> dict[str, tuple[bool, bytes]] | None:
-        """Encode the changed attributes, and note which were changed in place. Returns None if one cannot be encoded."""
+        """Encode the changed attributes, and note which were changed in place.
+
+        Returns None if one cannot be encoded.
+        """
         changed = {}
         initial = self._initial[id(self._objects[key])]
         for name, value in self._attributes(key):
@@ -165,7 +237,9 @@ class OrderState:
             data = encode(value)
             if data is None:
                 if value is not first or first_data is not None:
-                    return None  # restoring a flag without the iterator or file that it describes would break the sampler
+                    # Restoring a flag without the iterator or file that it describes would break
+                    # the sampler.
+                    return None
             elif data != first_data:
                 changed[name] = value is first, data
         return changed
@@ -176,7 +250,9 @@ def _of_data(found: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _fill(live: Any, value: Any) -> Any:
-    """Write into `live` if possible, because a running iterator or the script may hold a reference to it."""
+    """Write into `live` if possible, because a running iterator or the script may hold a reference
+    to it.
+    """
     if isinstance(live, list | deque):
         live.clear()
         live.extend(value)

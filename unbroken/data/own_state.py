@@ -1,7 +1,9 @@
-"""Save and restore a sampler, dataset or collate function through its own `state_dict` and `load_state_dict`.
+"""Save and restore a sampler, dataset or collate function through its own `state_dict` and
+`load_state_dict`.
 
-A resume replays the epoch from its start. Many `load_state_dict` methods also leave a mark for the next `__iter__`, such as "skip 40
-samples", which would then skip them twice. The object's scalar attributes are therefore saved too, and such marks are reset.
+A resume replays the epoch from its start. Many `load_state_dict` methods also leave a mark for the
+next `__iter__`, such as "skip 40 samples", which would then skip them twice. The object's scalar
+attributes are therefore saved too, and such marks are reset.
 """
 
 from __future__ import annotations
@@ -30,23 +32,37 @@ def has_own_state(owner: Any) -> bool:
 
 
 def read_own_state(owner: Any) -> dict[str, Any]:
-    """Return a copy of the object's state. Raises TypeError if it cannot be stored without pickle."""
+    """Return a copy of the object's state.
+
+    Raises TypeError if it cannot be stored without pickle.
+    """
     scalars = {name: value for name, value in vars(owner).items() if type(value) in SCALARS}
-    return {"state": _state_of(owner), "scalars": encode(scalars), "names": encode(list(vars(owner)))}
+    return {
+        "state": _state_of(owner),
+        "scalars": encode(scalars),
+        "names": encode(list(vars(owner))),
+    }
 
 
 def write_own_states(saved: Sequence[tuple[Any, Mapping[str, Any]]]) -> None:
-    """Restore objects from what `read_own_state` returned for each. They may hold one another. Those in the saved state are left alone."""
+    """Restore objects from what `read_own_state` returned for each.
+
+    They may hold one another. Those in the saved state are left alone.
+    """
 
     def differing() -> Iterator[tuple[Any, Mapping[str, Any]]]:
-        return ((owner, state) for owner, state in saved if _state_of(owner) != tuple(state["state"]))
+        return (
+            (owner, state) for owner, state in saved if _state_of(owner) != tuple(state["state"])
+        )
 
     attributes = [dict(vars(owner)) for owner, _ in saved]
     for owner, state in differing():
         _load(owner, *state["state"])
     for (owner, state), before in zip(saved, attributes, strict=True):
         scalars, names = decode(state["scalars"]), decode(state["names"])
-        for name in [name for name, value in vars(owner).items() if value is not before.get(name, _MISSING)]:
+        for name in [
+            name for name, value in vars(owner).items() if value is not before.get(name, _MISSING)
+        ]:
             if name in scalars:
                 vars(owner)[name] = scalars[name]
             elif name not in names:
@@ -58,18 +74,29 @@ def write_own_states(saved: Sequence[tuple[Any, Mapping[str, Any]]]) -> None:
 
 
 def _load(owner: Any, is_plain: bool, data: bytes) -> None:
-    """Call `load_state_dict`, and undo its effect on a wrapped library stream, which must start at its beginning."""
+    """Call `load_state_dict`, and undo its effect on a wrapped library stream, which must start at
+    its beginning.
+    """
     streams = [
-        (one, dict(vars(one))) for one in vars(owner).values() if type(one).__module__.startswith(_STREAM_PACKAGES) and has_state(one)
+        (one, dict(vars(one)))
+        for one in vars(owner).values()
+        if type(one).__module__.startswith(_STREAM_PACKAGES) and has_state(one)
     ]
     pieces = [] if is_plain else msgpack.decode(data, type=list[tuple[Piece, bytes]])
-    owner.load_state_dict(decode(data) if is_plain else rebuild({piece.pointer: (piece, raw) for piece, raw in pieces}, "/state"))
+    owner.load_state_dict(
+        decode(data)
+        if is_plain
+        else rebuild({piece.pointer: (piece, raw) for piece, raw in pieces}, "/state")
+    )
     for stream, attributes in streams:
         stream.__dict__ = attributes
 
 
 def _state_of(owner: Any) -> tuple[bool, bytes]:
-    """Encode `state_dict()`. The flag is False if it holds more than plain data, such as generators or an OrderedDict."""
+    """Encode `state_dict()`.
+
+    The flag is False if it holds more than plain data, such as generators or an OrderedDict.
+    """
     state = owner.state_dict()
     if (data := encode(state)) is not None:
         return True, data

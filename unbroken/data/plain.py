@@ -1,4 +1,6 @@
-"""Iterate over a script's own loader exactly as a `for` loop does, and resume in the middle of an epoch."""
+"""Iterate over a script's own loader exactly as a `for` loop does, and resume in the middle of an
+epoch.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,9 @@ _END = object()
 
 
 class _Ahead(NamedTuple):
-    """A batch that was fetched before the step boundary, with the loader's state before the fetch and the generators after it."""
+    """A batch that was fetched before the step boundary, with the loader's state before the fetch
+    and the generators after it.
+    """
 
     fetched: tuple[Any, str]
     state: dict[str, Any]
@@ -27,7 +31,9 @@ class _Ahead(NamedTuple):
 
 
 class PlainLoader:
-    """A DataLoader, or any iterable that can be iterated once per epoch. It draws the same random numbers as without this wrapper.
+    """A DataLoader, or any iterable that can be iterated once per epoch.
+
+    It draws the same random numbers as without this wrapper.
 
     Args:
         loader: The training loader.
@@ -44,14 +50,20 @@ class PlainLoader:
         self._position = PositionedLoader(loader, seed=None, rank=0)
         self._host = Streams(0, torch.device("cpu"))
 
-        # Workers have generators of their own. Those of an iterable dataset matter only if they outlive an epoch.
+        # Workers have generators of their own. Those of an iterable dataset matter only if they
+        # outlive an epoch.
         has_workers = self._position.can_skip and loader.num_workers > 0
-        is_persistent = isinstance(loader, DataLoader) and loader.persistent_workers and not hasattr(loader, "state_dict")
+        is_persistent = (
+            isinstance(loader, DataLoader)
+            and loader.persistent_workers
+            and not hasattr(loader, "state_dict")
+        )
         self._workers: ResumableWorkers | None = None
         if has_workers or is_persistent:
             self._workers = ResumableWorkers(getattr(loader, "base_dataloader", loader))
 
-        # Resumable workers repeat their draws, and a list its order. What remains inexact is a stream.
+        # Resumable workers repeat their draws, and a list its order. What remains inexact is a
+        # stream.
         is_repeatable = has_workers or isinstance(loader, list | tuple)
         self.inexact = "" if is_repeatable else self._position.inexact
         self._is_stream = bool(self.inexact)
@@ -62,7 +74,9 @@ class PlainLoader:
         self._at_epoch_start: dict[int, bytes] = {}
         """The workers' state from which an iterable dataset is read again."""
         self._latest: Mapping[str, Any] = {}
-        """Of a stream's latest batch: its "digest", and the generators before its fetch ("streams")."""
+        """Of a stream's latest batch: its "digest", and the generators before its fetch
+        ("streams").
+        """
 
         # After a restart
         self._saved: Mapping[str, Any] = {}
@@ -86,10 +100,16 @@ class PlainLoader:
         return {"batch": batch_size, "num_samples": num_samples}
 
     def state(self) -> dict[str, Any]:
-        """Return what `restore` needs. A batch that was only looked at does not count as fetched."""
+        """Return what `restore` needs.
+
+        A batch that was only looked at does not count as fetched.
+        """
         if self._ahead is not None:
             return self._ahead.state
-        state: dict[str, Any] = {"position": self._position.state(), "workers": dict(self._worker_states())}
+        state: dict[str, Any] = {
+            "position": self._position.state(),
+            "workers": dict(self._worker_states()),
+        }
         if self._latest:
             state["latest"] = self._latest
         return state
@@ -116,13 +136,17 @@ class PlainLoader:
         self._is_resplit = is_resplit
         self._position.restore(self._saved, is_resplit=is_resplit)
 
-        # Under another split the workers load other batches, so their generators have nothing to continue.
+        # Under another split the workers load other batches, so their generators have nothing to
+        # continue.
         if self._workers is not None and not is_resplit:
             self._workers.states.latest.update(saved["workers"])
             self._at_epoch_start = dict(saved["workers"])
 
     def iterate(self, epoch: int, done: int, streams: Streams) -> Iterator[tuple[Any, str]]:
-        """Return (batch, digest) for `epoch` after the first `done`. If `done` is not 0, `streams` must be as at the checkpoint."""
+        """Return (batch, digest) for `epoch` after the first `done`.
+
+        If `done` is not 0, `streams` must be as at the checkpoint.
+        """
         if not done:
             self._begin_workers(epoch, 0, is_resumed=False)
             self._position.begin(epoch, streams)
@@ -132,12 +156,14 @@ class PlainLoader:
         num_reloaded = self._num_reloaded(done)
         num_skipped = done - num_reloaded
 
-        # iter() starts the workers and draws their seed, so they and the generators must first be as at the start of the epoch.
+        # iter() starts the workers and draws their seed, so they and the generators must first be
+        # as at the start of the epoch.
         self._begin_workers(epoch, num_skipped, is_resumed=True)
         self._position.enter(epoch, streams, self._saved, num_skipped)
         batches = iter(self._loader)
 
-        # Such a sampler draws its order at the first fetch, and still needs the generators of the epoch's start then.
+        # Such a sampler draws its order at the first fetch, and still needs the generators of the
+        # epoch's start then.
         draws_order_anew = self._is_resplit and self._position.can_skip and not self._is_converted
         if draws_order_anew:
             return self._fetch(islice(batches, num_reloaded, None))
@@ -147,12 +173,16 @@ class PlainLoader:
         else:
             _drop(batches, num_reloaded)
 
-        # The dropped batches may have drawn random numbers, so the checkpoint's generators come last.
+        # The dropped batches may have drawn random numbers, so the checkpoint's generators come
+        # last.
         self._position.catch_up(streams, at_checkpoint, self._saved)
         return self._fetch(batches)
 
     def _num_reloaded(self, done: int) -> int:
-        """Return how many of the finished batches a restart has to load again and drop. It skips the others without loading them."""
+        """Return how many of the finished batches a restart has to load again and drop.
+
+        It skips the others without loading them.
+        """
         if not self._position.can_skip:
             return done
         if self._workers is None:
@@ -161,7 +191,10 @@ class PlainLoader:
         return int(done % self._loader.num_workers)
 
     def look_ahead(self, batches: Iterator[tuple[Any, str]], streams: Streams) -> bool:
-        """Return whether another batch follows. If so, `state` and the generators do not show the fetch until `take` is called."""
+        """Return whether another batch follows.
+
+        If so, `state` and the generators do not show the fetch until `take` is called.
+        """
         state = self.state()
         before = streams.read()
         fetched = next(batches, None)
@@ -198,7 +231,8 @@ class PlainLoader:
         if workers is None:
             return
 
-        # This process begins in a later epoch, when the persistent workers of an uninterrupted run would be running already.
+        # This process begins in a later epoch, when the persistent workers of an uninterrupted run
+        # would be running already.
         if is_first and epoch:
             workers.load(workers.states.latest, are_running=True)
         workers.begin(position, workers.states.latest if is_resumed else None)
@@ -217,9 +251,12 @@ class PlainLoader:
             yield self._to_device(batch), digest
 
     def _read_again(self, batches: Iterator[Any], done: int) -> None:
-        """Read an iterable dataset up to the saved position, and compare the last batch with the one that was trained on."""
+        """Read an iterable dataset up to the saved position, and compare the last batch with the
+        one that was trained on.
+        """
         _drop(batches, done - 1)
-        self._host.write(self._latest["streams"])  # augmentation may share the global generators with the model
+        # Augmentation may share the global generators with the model.
+        self._host.write(self._latest["streams"])
         if self._digest_of(next(batches, None)) != self._latest["digest"]:
             self._mismatch = warn_of_other_samples(self._loader)
         self._position.restore_objects(self._saved)

@@ -1,10 +1,12 @@
 """Resume a user's DataLoader in the middle of an epoch.
 
-The samplers are reset to their state at the start of the epoch and iterated up to the saved position, without loading samples. Only the
-training loop's iterator is tracked. Other iterations over the loader behave as they do in plain PyTorch.
+The samplers are reset to their state at the start of the epoch and iterated up to the saved
+position, without loading samples. Only the training loop's iterator is tracked. Other iterations
+over the loader behave as they do in plain PyTorch.
 
-Frameworks fetch one batch ahead of training, so a restart loads that batch again, with the global generators that it had the first time.
-Runs that were created with seeded fetches keep them: each fetch is seeded from (seed, epoch, batch, rank).
+Frameworks fetch one batch ahead of training, so a restart loads that batch again, with the global
+generators that it had the first time. Runs that were created with seeded fetches keep them: each
+fetch is seeded from (seed, epoch, batch, rank).
 """
 
 from __future__ import annotations
@@ -25,10 +27,13 @@ from unbroken.data.positioned_batches import PositionedBatches
 from unbroken.state.rng import Streams
 
 WORKERS = (
-    "worker processes are seeded again at a restart, so the samples and their order are restored, but random augmentation and masking "
-    "are not (num_workers=0 keeps them)"
+    "worker processes are seeded again at a restart, so the samples and their order are restored, "
+    "but random augmentation and masking are not (num_workers=0 keeps them)"
 )
-STREAM = "the data set is iterable, so a restart reads it again up to the saved position and relies on it to yield the same samples"
+STREAM = (
+    "the data set is iterable, so a restart reads it again up to the saved position and relies on "
+    "it to yield the same samples"
+)
 
 _MOST_PARTS = 64
 
@@ -38,7 +43,8 @@ class PositionedLoader:
 
     Args:
         loader: The training loader.
-        seed: The seed for random numbers drawn during a fetch, or None to draw them from the global generators as usual.
+        seed: The seed for random numbers drawn during a fetch, or None to draw them from the global
+            generators as usual.
         rank: This process's rank.
         previous: The tracker of a loader that this one replaces.
 
@@ -46,7 +52,9 @@ class PositionedLoader:
         inexact: Why a restart may not reproduce the data, or "".
     """
 
-    def __init__(self, loader: Any, seed: int | None, rank: int, previous: PositionedLoader | None = None) -> None:
+    def __init__(
+        self, loader: Any, seed: int | None, rank: int, previous: PositionedLoader | None = None
+    ) -> None:
         self._whole = loader
         self._loader: Any = getattr(loader, "base_dataloader", loader)
         self._order: OrderState = OrderState(loader, previous._order if previous else None)
@@ -68,8 +76,11 @@ class PositionedLoader:
         fetch_seed = None if has_workers else seed
 
         self._name = "sampler" if self._loader.batch_sampler is None else "batch_sampler"
-        self._batches = PositionedBatches(getattr(self._loader, self._name), self._order, fetch_seed, rank)
-        if hasattr(loader, "_fetch_batches"):  # Accelerate's dispatcher reads the batches of all ranks on the first
+        self._batches = PositionedBatches(
+            getattr(self._loader, self._name), self._order, fetch_seed, rank
+        )
+        # Accelerate's dispatcher reads the batches of all ranks on the first.
+        if hasattr(loader, "_fetch_batches"):
             self._batches.dealer = None
         _put(self._loader, self._name, self._batches)
 
@@ -84,7 +95,10 @@ class PositionedLoader:
             self._batches.shows_state = True
 
     def tolerate_errors(self) -> None:
-        """Make a loader without workers deliver a `FailedBatch` instead of an exception. An iterable dataset cannot go on after one."""
+        """Make a loader without workers deliver a `FailedBatch` instead of an exception.
+
+        An iterable dataset cannot go on after one.
+        """
         if self.can_skip and not self._loader.num_workers:
             vars(self._loader).setdefault("_get_iterator", self._tolerant_iterator)
 
@@ -92,7 +106,9 @@ class PositionedLoader:
         return tolerant_iterator(self._loader)
 
     def mismatch(self) -> str:
-        """Return why the data after this restart is known or likely to differ from an uninterrupted run's, or ""."""
+        """Return why the data after this restart is known or likely to differ from an uninterrupted
+        run's, or "".
+        """
         if self._batches is not None and self._batches.mismatch:
             return self._batches.mismatch
         return self._order.unsaved
@@ -106,18 +122,31 @@ class PositionedLoader:
         self._order.leave_generators(is_saved)
 
     def state(self) -> dict[str, Any]:
-        """Return what `enter` needs to resume the current epoch, and `begin` to start the next one."""
-        state = {"at_pass": self._at_pass, "generators": self._read_generators(), "order": self._order.read()}
+        """Return what `enter` needs to resume the current epoch, and `begin` to start the
+        next one.
+        """
+        state = {
+            "at_pass": self._at_pass,
+            "generators": self._read_generators(),
+            "order": self._order.read(),
+        }
         if self._batches is None:
             return state | {"trace": {}, "epoch_order": {}}
-        return state | {"trace": self._batches.saved_trace(), "epoch_order": self._batches.epoch_order}
+        return state | {
+            "trace": self._batches.saved_trace(),
+            "epoch_order": self._batches.epoch_order,
+        }
 
     def unmoved(self, saved: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the state between `restore` and the next epoch's `begin` or `enter`. Other code may have changed the samplers since."""
+        """Return the state between `restore` and the next epoch's `begin` or `enter`.
+
+        Other code may have changed the samplers since.
+        """
         return {**saved, "generators": self._read_generators(), "order": self._order.read()}
 
     def resplit(self, saved: dict[str, Any], epoch: int, done: int) -> int | None:
-        """Convert a saved state in place to this loader's batch split, so that the epoch continues at its first unused sample.
+        """Convert a saved state in place to this loader's batch split, so that the epoch continues
+        at its first unused sample.
 
         Args:
             saved: What `state` returned.
@@ -130,7 +159,8 @@ class PositionedLoader:
         record = saved.get("epoch_order", {})
         is_current = record.get("epoch") == epoch
 
-        # An earlier change of the split may have left used samples, although no batch has been finished since.
+        # An earlier change of the split may have left used samples, although no batch has been
+        # finished since.
         has_used_samples = done > 0 or (is_current and record.get("shift"))
         if not has_used_samples:
             saved["epoch_order"] = {}
@@ -145,15 +175,21 @@ class PositionedLoader:
         return num_skipped
 
     def keep_order(self) -> None:
-        """Call in place of `resplit` if the samplers draw one order for all ranks, as before. Their whole state is then restored."""
+        """Call in place of `resplit` if the samplers draw one order for all ranks, as before.
+
+        Their whole state is then restored.
+        """
         self._keeps_order = True
 
     def restore(self, saved: Mapping[str, Any], *, is_resplit: bool = False) -> None:
-        """Restore the samplers. Call it before user code that starts a new epoch, such as `sampler.set_epoch`.
+        """Restore the samplers.
+
+        Call it before user code that starts a new epoch, such as `sampler.set_epoch`.
 
         Args:
             saved: What `state` returned.
-            is_resplit: The batch split has changed, so the saved epoch cannot be replayed batch by batch.
+            is_resplit: The batch split has changed, so the saved epoch cannot be replayed batch by
+                batch.
         """
         self._is_restored = True
         self._is_resplit = is_resplit
@@ -162,8 +198,13 @@ class PositionedLoader:
         self._write_generators(saved["generators"])
         self._write_order(saved.get("order"))
 
-    def begin(self, number: int, streams: Streams, saved: Mapping[str, Any] | None = None, skip: int = 0) -> None:
-        """Start epoch `number` without its first `skip` batches. `saved` is a state from the end of the previous epoch."""
+    def begin(
+        self, number: int, streams: Streams, saved: Mapping[str, Any] | None = None, skip: int = 0
+    ) -> None:
+        """Start epoch `number` without its first `skip` batches.
+
+        `saved` is a state from the end of the previous epoch.
+        """
         if saved is not None and not self._is_restored:
             self.restore(saved)
         self._at_pass = {"streams": streams.read(), "generators": self._read_generators()}
@@ -175,11 +216,13 @@ class PositionedLoader:
     def enter(self, number: int, streams: Streams, saved: Mapping[str, Any], skip: int = 0) -> None:
         """Resume epoch `number` without its first `skip` batches.
 
-        The global generators must hold their state from the checkpoint. Call `catch_up` when the first batch has arrived.
+        The global generators must hold their state from the checkpoint. Call `catch_up` when the
+        first batch has arrived.
         """
         trace = saved.get("trace") or {}
 
-        # The replay ends by restoring the checkpoint's generators, so read them before they are overwritten.
+        # The replay ends by restoring the checkpoint's generators, so read them before they are
+        # overwritten.
         replay = None
         if self._is_replayed(saved):
             replay = {**saved, "streams": streams.read()}
@@ -189,12 +232,15 @@ class PositionedLoader:
         self._write_order(trace.get("start") or self._at_pass.get("order") or saved.get("order"))
         streams.write(self._at_pass["streams"])
         self._write_generators(self._at_pass["generators"])
-        self._at_pass["generators"] = self._read_generators()  # this loader may have more or fewer than the saved one
+        # This loader may have more or fewer than the saved one.
+        self._at_pass["generators"] = self._read_generators()
 
         if self._batches is not None:
             self._batches.expect(number, skip, replay)
 
-    def catch_up(self, streams: Streams, now: dict[str, Any], saved: Mapping[str, Any] | None) -> None:
+    def catch_up(
+        self, streams: Streams, now: dict[str, Any], saved: Mapping[str, Any] | None
+    ) -> None:
         """Finish `enter`: set the global generators to `now`, their state at the checkpoint."""
         is_replayed = saved is not None and self._is_replayed(saved)
 
@@ -206,15 +252,22 @@ class PositionedLoader:
         if saved is None or self._is_resplit:
             return
 
-        # Likewise for the samplers' own generators. Only those of the loader itself are still at the start of the epoch.
+        # Likewise for the samplers' own generators. Only those of the loader itself are still at
+        # the start of the epoch.
         replayed: set[int] = set()
         if is_replayed:
-            replayed = {id(value) for sampler in self._order.samplers.values() for value in vars(sampler).values()}
+            replayed = {
+                id(value)
+                for sampler in self._order.samplers.values()
+                for value in vars(sampler).values()
+            }
         self._write_generators(saved["generators"], leave=replayed)
 
     @contextmanager
     def entering_late(self, streams: Streams) -> Iterator[None]:
-        """Keep what the script has drawn and set since the restore, while the saved epoch is entered."""
+        """Keep what the script has drawn and set since the restore, while the saved epoch is
+        entered.
+        """
         generators = streams.read()
         numbers = self._order.read_numbers()
         yield
@@ -222,7 +275,10 @@ class PositionedLoader:
         streams.write(generators)
 
     def restore_objects(self, saved: Mapping[str, Any]) -> None:
-        """Restore an iterable dataset that has been read up to the saved position. The script may have changed it on the way."""
+        """Restore an iterable dataset that has been read up to the saved position.
+
+        The script may have changed it on the way.
+        """
         self._write_order(saved.get("order"))
 
     def restore_rng(self) -> None:
@@ -250,14 +306,20 @@ class PositionedLoader:
         return [generator.get_state() for generator in generators_of(self._whole)]
 
     def _write_generators(self, states: list[torch.Tensor], leave: Container[int] = ()) -> None:
-        for generator, state in zip(generators_of(self._whole), states, strict=False):  # frameworks add one for several processes
+        # Frameworks add one for several processes.
+        for generator, state in zip(generators_of(self._whole), states, strict=False):
             if id(generator) not in leave:
                 generator.set_state(state)
 
 
 def warn_of_other_samples(loader: Any) -> str:
-    """Warn that a dataset that was read again has not repeated its samples, and return the reason for the certificate."""
-    reason = f"the dataset ({type(getattr(loader, 'dataset', loader)).__name__}) did not repeat its samples"
+    """Warn that a dataset that was read again has not repeated its samples, and return the reason
+    for the certificate.
+    """
+    reason = (
+        f"the dataset ({type(getattr(loader, 'dataset', loader)).__name__}) did not repeat its "
+        "samples"
+    )
     warnings.warn(
         f"{INEXACT_RESUME}: {reason}, so this epoch may repeat or omit some. "
         "Shuffle with a generator of its own, or give it state_dict() and load_state_dict().",
@@ -274,7 +336,9 @@ def with_live_host(state: Mapping[str, Any], streams: Streams) -> dict[str, Any]
 
 
 def generators_of(loader: Any) -> list[torch.Generator]:
-    """Find the torch generators of a loader and its samplers, except those that are seeded again for each epoch."""
+    """Find the torch generators of a loader and its samplers, except those that are seeded again
+    for each epoch.
+    """
     found: dict[int, torch.Generator] = {}
     todo = [loader]
     for _ in range(_MOST_PARTS):  # wrappers may refer to each other

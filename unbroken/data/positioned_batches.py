@@ -1,4 +1,6 @@
-"""A batch sampler that records how the current epoch was drawn, and draws it again after a restart. `positioned` installs it.
+"""A batch sampler that records how the current epoch was drawn, and draws it again after a restart.
+
+`positioned` installs it.
 
 The record, or *trace*, is stored in checkpoints. Its keys:
 
@@ -9,7 +11,8 @@ The record, or *trace*, is stored in checkpoints. Its keys:
     batch      a fingerprint of the latest batch
     draws      by batch number, the global generators before the sampler used them
     disturbed  by batch number, the samplers after another iteration has changed them
-    assigned   by batch number, the numbers that the script has assigned to the samplers before it, as `set_epoch` does
+    assigned   by batch number, the numbers that the script has assigned to the samplers before it,
+               as `set_epoch` does
     fetch      the latest fetch's number, and the global generators before it
 """
 
@@ -37,7 +40,9 @@ from unbroken.state.packing import fingerprint_of
 from unbroken.state.rng import Streams
 
 MAX_DRAWS = 64
-"""For a sampler that uses the global generators during an epoch, their state is saved for this many of its latest draws (10 KB each)."""
+"""For a sampler that uses the global generators during an epoch, their state is saved for this many
+of its latest draws (10 KB each).
+"""
 
 _MAX_DISTURBANCES = 2
 _MAX_ASSIGNMENTS = 16
@@ -45,7 +50,10 @@ _END = object()
 
 
 class _Expected(NamedTuple):
-    """The training loop's next iteration. `replay` is the saved state, if the epoch is resumed batch by batch."""
+    """The training loop's next iteration.
+
+    `replay` is the saved state, if the epoch is resumed batch by batch.
+    """
 
     epoch: int
     skip: int
@@ -53,7 +61,9 @@ class _Expected(NamedTuple):
 
 
 class _WithState:
-    """An iterator that shows the state of the sampler's own, which torchdata puts into the script's checkpoints."""
+    """An iterator that shows the state of the sampler's own, which torchdata puts into the script's
+    checkpoints.
+    """
 
     def __init__(self, batches: Iterator[Any], inner: Callable[[], Any]) -> None:
         self._batches = batches
@@ -87,13 +97,18 @@ class PositionedBatches(BatchSampler):
         self._order = order
         self.seed = seed
         self.records_fetches = False
-        """Whether to save the global generators before the latest fetch, for a loop that fetches ahead of training."""
+        """Whether to save the global generators before the latest fetch, for a loop that fetches
+        ahead of training.
+        """
         self.shows_state = False
         """Whether iterators pass on the `state_dict` of the sampler's own."""
         self._replayed: Iterator[Any] | None = None
         self._stream = f"fetch/{rank}"
         self._globals = Streams(0, torch.device("cpu"))
-        self._is_custom = any(not type(one).__module__.startswith(("torch.", "accelerate.")) for one in order.samplers.values())
+        self._is_custom = any(
+            not type(one).__module__.startswith(("torch.", "accelerate."))
+            for one in order.samplers.values()
+        )
         self._expected: _Expected | None = None
         self._rng_before_fetch: Any = None
         self._is_disturbed = False
@@ -114,7 +129,8 @@ class PositionedBatches(BatchSampler):
         return len(self._inner)
 
     def __iter__(self) -> Iterator[Any]:
-        # If there is a trace, the training loop has its iterator already. This is another one, such as an evaluation's.
+        # If there is a trace, the training loop has its iterator already. This is another one, such
+        # as an evaluation's.
         self._is_disturbed = bool(self.trace)
         start = {} if self.trace else self._with_globals(self._order.read())
 
@@ -123,10 +139,15 @@ class PositionedBatches(BatchSampler):
         batches = self._iterate(inner, start)
         if not self.shows_state or not hasattr(inner, "state_dict"):
             return batches
-        return _WithState(batches, lambda: self._replayed if start and self._replayed is not None else inner)
+        return _WithState(
+            batches, lambda: self._replayed if start and self._replayed is not None else inner
+        )
 
     def expect(self, epoch: int, skip: int, replay: Mapping[str, Any] | None = None) -> None:
-        """Treat the next iterator that is advanced as the training loop's. It omits its first `skip` batches."""
+        """Treat the next iterator that is advanced as the training loop's.
+
+        It omits its first `skip` batches.
+        """
         self._expected = _Expected(epoch, skip, replay)
         self._replayed = None
         self.trace = {}
@@ -150,7 +171,8 @@ class PositionedBatches(BatchSampler):
         torch.default_generator.set_state(cpu)
 
     def _iterate(self, batches: Iterator[Any], start: dict[str, Any]) -> Iterator[Any]:
-        # This is decided at the first batch, because a DataLoader with workers makes an iterator that it never advances.
+        # This is decided at the first batch, because a DataLoader with workers makes an iterator
+        # that it never advances.
         expected = self._expected
         if expected is None or not start:
             for batch in batches:
@@ -172,10 +194,15 @@ class PositionedBatches(BatchSampler):
     def _draw_epoch(self, batches: Iterator[Any], expected: _Expected) -> Iterator[Any]:
         """Return all batches of the epoch, including those that are skipped."""
         self._after_draw = self._numbers()
-        drawn = self._record(batches, 0) if expected.replay is None else self._replay(expected.replay)
+        drawn = (
+            self._record(batches, 0) if expected.replay is None else self._replay(expected.replay)
+        )
 
-        # After a change of the batch split, the dealer has the rest of this epoch. The sampler still advances, for the next one.
-        is_resplit_epoch = "shift" in self.epoch_order and self.epoch_order["epoch"] == expected.epoch
+        # After a change of the batch split, the dealer has the rest of this epoch. The sampler
+        # still advances, for the next one.
+        is_resplit_epoch = (
+            "shift" in self.epoch_order and self.epoch_order["epoch"] == expected.epoch
+        )
         if self.dealer is not None and is_resplit_epoch:
             if isinstance(self._inner, DealtBatchSampler):
                 dealt = self._inner.deal(partial(self.dealer.batches_of, self.epoch_order))
@@ -188,9 +215,15 @@ class PositionedBatches(BatchSampler):
         return drawn
 
     def _before_fetch(self, epoch: int, number: int) -> None:
-        """Make the random numbers of a fetch repeatable: seed the global generators, or record them."""
+        """Make the random numbers of a fetch repeatable: seed the global generators, or record
+        them.
+        """
         if self.seed is not None:
-            self._rng_before_fetch = random.getstate(), np.random.get_state(), torch.default_generator.get_state()
+            self._rng_before_fetch = (
+                random.getstate(),
+                np.random.get_state(),
+                torch.default_generator.get_state(),
+            )
             seed_streams(stream_seed(self.seed, epoch, number, self._stream))
             return
         if not self.records_fetches:
@@ -207,22 +240,28 @@ class PositionedBatches(BatchSampler):
         """Yield the sampler's batches from number `first` on, and keep the trace up to date."""
         trace = self.trace
         for number in count(first):
-            # This batch may be fetched ahead of training, and a replay then draws it again from here.
+            # This batch may be fetched ahead of training, and a replay then draws it again from
+            # here.
             trace["latest"] = self._order.read_generators()
 
             # Another iteration may have shuffled the very list that this one reads.
             if self._is_disturbed:
-                trace["disturbed"] = _with_latest(trace["disturbed"], number, self._order.read(), _MAX_DISTURBANCES)
+                trace["disturbed"] = _with_latest(
+                    trace["disturbed"], number, self._order.read(), _MAX_DISTURBANCES
+                )
                 self._is_disturbed = False
 
             self._note_assignments(trace, number)
 
-            # Only a custom sampler draws after its first batch. Training uses the same generators in between, so a replay needs them.
+            # Only a custom sampler draws after its first batch. Training uses the same generators
+            # in between, so a replay needs them.
             may_draw = self._is_custom and number > 0
             before = self._globals.read() if may_draw else None
             batch = next(batches, _END)
             self._after_draw = self._numbers()
-            if before is not None and fingerprint_of(before) != fingerprint_of(self._globals.read()):
+            if before is not None and fingerprint_of(before) != fingerprint_of(
+                self._globals.read()
+            ):
                 trace["draws"] = _with_latest(trace["draws"], number, before, MAX_DRAWS)
                 self.has_new_draws = True
 
@@ -234,10 +273,13 @@ class PositionedBatches(BatchSampler):
             yield batch
 
     def _replay(self, saved: Mapping[str, Any]) -> Iterator[Any]:
-        """Draw the batches that had been drawn at the checkpoint, restore the state that followed, and continue."""
+        """Draw the batches that had been drawn at the checkpoint, restore the state that followed,
+        and continue.
+        """
         trace = self.trace = dict(saved["trace"])
 
-        # A sampler draws its order in iter() or at the first batch, and the loader draws a seed between the two.
+        # A sampler draws its order in iter() or at the first batch, and the loader draws a seed
+        # between the two.
         self._write(trace["start"])
         batches = self._replayed = iter(self._inner)
         self._write(trace["first"])
@@ -255,11 +297,13 @@ class PositionedBatches(BatchSampler):
         if trace.get("batch") not in (None, fingerprint_of(latest)):
             self._warn_of_other_order()
 
-        # This runs at the first new draw. If the last batch was fetched ahead, the script has gone on since the checkpoint.
+        # This runs at the first new draw. If the last batch was fetched ahead, the script has gone
+        # on since the checkpoint.
         assigned = self._assigned()
         self._write(saved["order"] | {"streams": saved["streams"]})
         self._order.write_numbers(assigned)
-        self.has_new_draws = self.records_fetches and self.seed is None  # the fetches that follow may draw
+        # The fetches that follow may draw.
+        self.has_new_draws = self.records_fetches and self.seed is None
         self._is_disturbed = True  # it may have been just before the checkpoint
         yield from self._record(batches, trace["count"])
 
@@ -273,16 +317,25 @@ class PositionedBatches(BatchSampler):
             self._order.write(trace["latest"])
 
     def _numbers(self) -> Numbers:
-        """Return the samplers' numbers. Only a custom sampler reads them, or starts another sampler, in the middle of an iteration."""
+        """Return the samplers' numbers.
+
+        Only a custom sampler reads them, or starts another sampler, in the middle of an iteration.
+        """
         return self._order.read_numbers() if self._is_custom else {}
 
     def _assigned(self) -> Numbers:
         """Return the numbers that have changed since the latest draw."""
-        return {path: value for path, value in self._numbers().items() if self._after_draw.get(path) != value}
+        return {
+            path: value
+            for path, value in self._numbers().items()
+            if self._after_draw.get(path) != value
+        }
 
     def _note_assignments(self, trace: dict[str, Any], number: int) -> None:
         if assigned := self._assigned():
-            trace["assigned"] = _with_latest(trace.get("assigned", {}), number, assigned, _MAX_ASSIGNMENTS)
+            trace["assigned"] = _with_latest(
+                trace.get("assigned", {}), number, assigned, _MAX_ASSIGNMENTS
+            )
 
     def _warn_of_other_order(self) -> None:
         names = ", ".join(type(one).__name__ for one in self._order.samplers.values())
@@ -303,5 +356,8 @@ class PositionedBatches(BatchSampler):
 
 
 def _with_latest(entries: Mapping[int, Any], number: int, value: Any, limit: int) -> dict[int, Any]:
-    """Add an entry and keep the last `limit`. The result is a copy, because a saved state may share the old dict."""
+    """Add an entry and keep the last `limit`.
+
+    The result is a copy, because a saved state may share the old dict.
+    """
     return dict([*entries.items(), (number, value)][-limit:])

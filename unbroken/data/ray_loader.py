@@ -1,7 +1,10 @@
-"""Take apart the loader that `ray.train.torch.prepare_data_loader` returns. Ray is never imported here.
+"""Take apart the loader that `ray.train.torch.prepare_data_loader` returns.
 
-It is a DataLoader with copies of the attributes of another one, which it reads one batch ahead. Replacing its sampler would have no
-effect, and a snapshot would count a batch that was not trained on.
+Ray is never imported here.
+
+It is a DataLoader with copies of the attributes of another one, which it reads one batch ahead.
+Replacing its sampler would have no effect, and a snapshot would count a batch that was not trained
+on.
 """
 
 from __future__ import annotations
@@ -11,7 +14,9 @@ from typing import Any
 
 
 def unwrap_ray(loader: Any) -> tuple[Any, Callable[[Any], Any]]:
-    """Return the loader that does the reading, and the function that moves its batches to the device. Other loaders are left alone."""
+    """Return the loader that does the reading, and the function that moves its batches to the
+    device. Other loaders are left alone.
+    """
     if not (type(loader).__module__.startswith("ray.train.") and hasattr(loader, "_dataloader")):
         return loader, lambda batch: batch
 

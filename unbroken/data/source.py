@@ -1,7 +1,8 @@
 """The `Source` protocol, and the loading of units in this process or in DataLoader workers.
 
-An internal DataLoader iterates over a dataset of units. An index names a unit and its samples; an item is the collated unit with the ids
-that were requested from the user's dataset. The ids travel with the samples, so the journal records what was actually trained on.
+An internal DataLoader iterates over a dataset of units. An index names a unit and its samples; an
+item is the collated unit with the ids that were requested from the user's dataset. The ids travel
+with the samples, so the journal records what was actually trained on.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ _TORCH_SALT = 0xD1B54A32D192ED03
 
 @dataclass(frozen=True, slots=True)
 class Unit:
-    """Unit `unit` of step `step`: the ids that came out of the loader, the number of samples, and the collated data.
+    """Unit `unit` of step `step`: the ids that came out of the loader, the number of samples, and
+    the collated data.
 
     A unit of a short last batch may be empty: weight 0, data None.
     """
@@ -48,35 +50,56 @@ class Facts(Protocol):
 
     @property
     def grade(self) -> Grade:
-        """The guarantee after a resume: "exact" at any world size, "equal-world-size", or "order-only" if augmentation is not seeded."""
+        """The guarantee after a resume: "exact" at any world size, "equal-world-size", or
+        "order-only" if augmentation is not seeded.
+        """
 
     def facts(self) -> dict[str, Any]:
-        """Return JSON-serializable metadata, stored at creation and compared on resume (`core.order.ledger.check_same`)."""
+        """Return JSON-serializable metadata, stored at creation and compared on resume
+        (`core.order.ledger.check_same`).
+        """
 
     def recorded(self) -> dict[str, Any]:
-        """Return metadata too large for `facts`. It is stored in each checkpoint under `core.order.ledger.SKIPS`."""
+        """Return metadata too large for `facts`.
+
+        It is stored in each checkpoint under `core.order.ledger.SKIPS`.
+        """
 
     def default_units(self, world_size: int) -> int:
-        """Return the default number of units per step. Raises ValueError if there is no suitable one."""
+        """Return the default number of units per step.
+
+        Raises ValueError if there is no suitable one.
+        """
 
     def num_steps(self) -> int | None:
         """Steps until the data ends; None when endless or unknown."""
 
 
 class Source(Facts, Protocol):
-    """Yields one rank's units, step after step. Not thread-safe. Call `bind` first, once per start."""
+    """Yields one rank's units, step after step.
+
+    Not thread-safe. Call `bind` first, once per start.
+    """
 
     def bind(self, *, units: int, block: range, rank: int, world_size: int) -> None:
         """Fix the number of units and this rank's block of them; an empty block yields nothing."""
 
     def seek(self, step: int) -> None:
-        """Make the next `units()` start at this step (>= 1), and invalidate earlier iterators. Also used to repeat a step."""
+        """Make the next `units()` start at this step (>= 1), and invalidate earlier iterators.
+
+        Also used to repeat a step.
+        """
 
     def units(self) -> Iterator[Unit]:
-        """Yield this rank's units in order until the data ends. Nothing is loaded ahead in the caller's thread."""
+        """Yield this rank's units in order until the data ends.
+
+        Nothing is loaded ahead in the caller's thread.
+        """
 
     def state(self) -> dict[str, Any]:
-        """Return this rank's loader state after the last yielded step, or {} if (seed, step) determines the position."""
+        """Return this rank's loader state after the last yielded step, or {} if (seed, step)
+        determines the position.
+        """
 
     def load_state(self, state: Mapping[str, Any], step: int) -> None:
         """Restore `state`, saved at the boundary of `step`. The next units belong to step + 1."""
@@ -94,7 +117,10 @@ class HasExample(Protocol):
 
 
 class SampleKey(int):
-    """A sample id that carries the seed for loading it. It works as an index wherever an int does."""
+    """A sample id that carries the seed for loading it.
+
+    It works as an index wherever an int does.
+    """
 
     seed: int
 
@@ -125,7 +151,9 @@ class Loaded(NamedTuple):
 
 
 def seed_streams(seed: int) -> None:
-    """Seed Python's, NumPy's legacy and torch's CPU stream of this process from 64 bits, each differently. About 20 microseconds."""
+    """Seed Python's, NumPy's legacy and torch's CPU stream of this process from 64 bits, each
+    differently. About 20 microseconds.
+    """
     word = seed ^ _NUMPY_SALT
     random.seed(seed)
     np.random.seed([word & 0xFFFFFFFF, word >> 32])
@@ -148,7 +176,11 @@ def kept_streams() -> Iterator[None]:
 
 def _drawn(seed: int) -> tuple[int, float, float]:
     """Draw one value from each global generator, then reseed them. About 25 microseconds."""
-    drawn = random.getrandbits(64), np.random.random(), torch.rand((), generator=torch.default_generator, device="cpu").item()
+    drawn = (
+        random.getrandbits(64),
+        np.random.random(),
+        torch.rand((), generator=torch.default_generator, device="cpu").item(),
+    )
     seed_streams(seed)
     return drawn
 
@@ -166,7 +198,8 @@ class Keyed(Dataset[Any]):
         if not isinstance(key, SampleKey):
             raise TypeError(
                 f"keyed() got the plain index {key!r}, which has no position in the run: "
-                "keyed(dataset) must be the DataLoader's own data set, and its sampler an unbroken.Sampler"
+                "keyed(dataset) must be the DataLoader's own data set, and its sampler an "
+                "unbroken.Sampler"
             )
         if get_worker_info() is None:
             with kept_streams():
@@ -177,7 +210,10 @@ class Keyed(Dataset[Any]):
 
 
 def answers_for_many(dataset: Any) -> bool:
-    """Return True if `__getitems__` is safe to use. An inherited or forwarded one may bypass an overridden `__getitem__`."""
+    """Return True if `__getitems__` is safe to use.
+
+    An inherited or forwarded one may bypass an overridden `__getitem__`.
+    """
     for kind in type(dataset).__mro__:
         if "__getitems__" in vars(kind):
             return True
@@ -189,7 +225,8 @@ def answers_for_many(dataset: Any) -> bool:
 class UnitDataset(Dataset[Loaded]):
     """Presents the user's map-style dataset as a dataset of units.
 
-    With `keyed`, random numbers depend only on the sample keys, and `collate` continues from the last sample's RNG state.
+    With `keyed`, random numbers depend only on the sample keys, and `collate` continues from the
+    last sample's RNG state.
     """
 
     def __init__(self, dataset: Any, collate: Callable[[list[Any]], Any], keyed: bool) -> None:
@@ -208,13 +245,17 @@ class UnitDataset(Dataset[Loaded]):
 
     def _load(self, index: UnitIndex) -> Loaded:
         ids = [int(key) for key in index.keys]
-        samples = self._at_once(ids, index.keys[-1].seed) or [self._sample(key, index) for key in index.keys]
+        samples = self._at_once(ids, index.keys[-1].seed) or [
+            self._sample(key, index) for key in index.keys
+        ]
         return Loaded(index.step, index.unit, np.array(ids, dtype=np.int64), self.collate(samples))
 
     def _at_once(self, ids: list[int], last_seed: int) -> list[Any] | None:
-        """Load all samples with one `__getitems__` call, or return None if they must be loaded individually.
+        """Load all samples with one `__getitems__` call, or return None if they must be loaded
+        individually.
 
-        That is necessary if loading draws random numbers, because each sample has its own seed. The check costs 70 us per unit.
+        That is necessary if loading draws random numbers, because each sample has its own seed. The
+        check costs 70 us per unit.
         """
         if self._one_by_one:
             return None
@@ -223,7 +264,8 @@ class UnitDataset(Dataset[Loaded]):
             untouched = _drawn(last_seed)
         try:
             samples = self.dataset.__getitems__(ids)
-        except Exception:  # noqa: BLE001  asked for one by one, the sample that it comes from is named
+        except Exception:  # noqa: BLE001
+            # Asked for one by one, the sample that it comes from is named.
             return None
         is_whole = isinstance(samples, list | tuple) and len(samples) == len(ids)
         self._one_by_one = not is_whole or (self.keyed and _drawn(last_seed) != untouched)
@@ -243,7 +285,9 @@ class UnitDataset(Dataset[Loaded]):
 
 
 class WorkerStart:
-    """A `worker_init_fn` that makes a loader worker die with its training process, and ignore stop signals from anyone else."""
+    """A `worker_init_fn` that makes a loader worker die with its training process, and ignore stop
+    signals from anyone else.
+    """
 
     def __init__(self, first: Callable[[int], None] | None) -> None:
         self.first = first
@@ -251,7 +295,8 @@ class WorkerStart:
         self.from_main_thread = threading.current_thread() is threading.main_thread()
 
     def __call__(self, worker: int) -> None:
-        if self.from_main_thread:  # the death signal would come with the end of the thread that made us
+        # The death signal would come with the end of the thread that made us.
+        if self.from_main_thread:
             die_with_parent()
         heed_only(self.trainer, stop_signals())
         if self.first is not None:
@@ -259,9 +304,12 @@ class WorkerStart:
 
 
 class UnitStream:
-    """Loads units in the order of their indices. The workers persist across epochs, from `open` until `close` or an error.
+    """Loads units in the order of their indices.
 
-    The indices must not refer back to this object: a DataLoader that is collected in a cycle waits 5 s for each worker.
+    The workers persist across epochs, from `open` until `close` or an error.
+
+    The indices must not refer back to this object: a DataLoader that is collected in a cycle waits
+    5 s for each worker.
     """
 
     def __init__(self, dataset: UnitDataset, settings: Mapping[str, Any]) -> None:
@@ -270,19 +318,32 @@ class UnitStream:
         self._iterator: Any = None
 
     def open(self, indices: Iterable[UnitIndex], seed: int) -> Iterator[Unit]:
-        """Restart with these indices, and invalidate the earlier iterator. `seed` seeds the workers outside of samples."""
+        """Restart with these indices, and invalidate the earlier iterator.
+
+        `seed` seeds the workers outside of samples.
+        """
         self.close()
-        settings = self._settings | {"worker_init_fn": WorkerStart(self._settings.get("worker_init_fn"))}
+        settings = self._settings | {
+            "worker_init_fn": WorkerStart(self._settings.get("worker_init_fn"))
+        }
         generator = torch.Generator()
         generator.manual_seed(seed)
         loader: DataLoader[Loaded] = DataLoader(
-            self._dataset, batch_size=None, sampler=indices, collate_fn=_as_it_is, generator=generator, **settings
+            self._dataset,
+            batch_size=None,
+            sampler=indices,
+            collate_fn=_as_it_is,
+            generator=generator,
+            **settings,
         )
         self._iterator = iter(loader)
         return self._units(self._iterator)
 
     def load(self, index: UnitIndex) -> Unit:
-        """Load one unit without disturbing an open iterator. It uses new workers, because the dataset may rely on `worker_init_fn`."""
+        """Load one unit without disturbing an open iterator.
+
+        It uses new workers, because the dataset may rely on `worker_init_fn`.
+        """
         with closing(UnitStream(self._dataset, self._settings)) as stream:
             return next(stream.open([index], 0))
 
@@ -305,7 +366,10 @@ class UnitStream:
 
 
 class IndexedUnits:
-    """Base class for sources with random access. The step determines the position, so there is no state to save."""
+    """Base class for sources with random access.
+
+    The step determines the position, so there is no state to save.
+    """
 
     def __init__(self, dataset: UnitDataset, settings: Mapping[str, Any]) -> None:
         self._stream = UnitStream(dataset, settings)

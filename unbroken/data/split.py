@@ -1,4 +1,6 @@
-"""Convert a position in an epoch when the batch size, the gradient accumulation or the number of processes changes."""
+"""Convert a position in an epoch when the batch size, the gradient accumulation or the number of
+processes changes.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,10 @@ _LABELS = {
     "ranks_per_batch": "processes per batch",
 }
 _KEYS = (*_LABELS, "planned_ranks")
-"""With the last one, the accumulation and the batches are those of a planned rank. See `kept_batch`."""
+"""With the last one, the accumulation and the batches are those of a planned rank.
+
+See `kept_batch`.
+"""
 
 
 def split_of(metadata: Mapping[str, Any]) -> dict[str, int]:
@@ -26,10 +31,13 @@ def split_of(metadata: Mapping[str, Any]) -> dict[str, int]:
 
 @dataclass(frozen=True)
 class SplitChange:
-    """A loader's metadata at the checkpoint and now. An unknown batch size is 0 and an unknown number of batches is -1.
+    """A loader's metadata at the checkpoint and now.
+
+    An unknown batch size is 0 and an unknown number of batches is -1.
 
     Attributes:
-        converted: The number of finished batches under the new split, if the loader can continue at the first unused sample.
+        converted: The number of finished batches under the new split, if the loader can continue at
+            the first unused sample.
     """
 
     before: Mapping[str, Any]
@@ -45,29 +53,41 @@ class SplitChange:
     def keeps_steps(self) -> bool:
         """Whether other ranks compute the same micro-batches in the same steps."""
         has_single = 1 in (self.before.get("world_size"), self.now.get("world_size"))
-        if has_single and self.now.get("loader") == "lightning.Trainer":  # it may shuffle with another sampler there
+        # It may shuffle with another sampler there.
+        if has_single and self.now.get("loader") == "lightning.Trainer":
             return False
-        is_same = all(self.before.get(name) == self.now.get(name) for name in ("batch", "accumulation", "batches"))
+        is_same = all(
+            self.before.get(name) == self.now.get(name)
+            for name in ("batch", "accumulation", "batches")
+        )
         return self.is_dealt and is_same and _data_ranks(self.before) == _data_ranks(self.now)
 
     def batch_warning(self) -> str:
-        """Return what to tell the user if another number of processes has changed the global batch, or ""."""
+        """Return what to tell the user if another number of processes has changed the global batch,
+        or "".
+        """
         before = _step_size(self.before)
         now = _step_size(self.now)
         if before == now or self.before["world_size"] == self.now["world_size"]:
             return ""
-        unless = "" if "accumulation" in self.now else ", unless the script adjusts its gradient accumulation"
+        unless = (
+            ""
+            if "accumulation" in self.now
+            else ", unless the script adjusts its gradient accumulation"
+        )
         return (
-            f"WARNING: on {self.now['world_size']} processes instead of {self.before['world_size']}, the global batch is "
-            f"{now / before:.3g} times as large{unless}. The learning rate is not adapted, so the training changes. "
-            "To avoid that, use a spare node, or keep the product of batch size, accumulation and processes."
+            f"WARNING: on {self.now['world_size']} processes instead of "
+            f"{self.before['world_size']}, the global batch is {now / before:.3g} times as "
+            f"large{unless}. The learning rate is not adapted, so the training changes. To avoid "
+            "that, use a spare node, or keep the product of batch size, accumulation and "
+            "processes."
         )
 
     def batches(self, done: int, accumulation: int | None = None) -> int:
         """Convert a rank's number of finished batches in the current epoch.
 
-        Without `converted`, the result is rounded down to a whole update, so a few samples may be used twice.
-        A finished epoch stays finished.
+        Without `converted`, the result is rounded down to a whole update, so a few samples may be
+        used twice. A finished epoch stays finished.
 
         Args:
             done: The number at the checkpoint.
@@ -90,8 +110,16 @@ class SplitChange:
 
     def __str__(self) -> str:
         before, now = self.before.get, self.now.get
-        changes = ", ".join(f"{label} {before(name, 1)} -> {now(name, 1)}" for name, label in _LABELS.items() if before(name) != now(name))
-        data = "the current epoch may repeat or omit samples" if self.converted is None else "the data continues at the first unused sample"
+        changes = ", ".join(
+            f"{label} {before(name, 1)} -> {now(name, 1)}"
+            for name, label in _LABELS.items()
+            if before(name) != now(name)
+        )
+        data = (
+            "the current epoch may repeat or omit samples"
+            if self.converted is None
+            else "the data continues at the first unused sample"
+        )
         if self.keeps_steps:
             data += ", and each step keeps its samples and their weights"
         return f"{INEXACT_RESUME} with another batch split ({changes}): {data}"
@@ -103,14 +131,20 @@ def with_split(metadata: Mapping[str, Any], other: Mapping[str, Any]) -> dict[st
 
 
 def _data_ranks(metadata: Mapping[str, Any]) -> int:
-    return int(metadata.get("planned_ranks") or metadata["world_size"] // metadata.get("ranks_per_batch", 1))
+    return int(
+        metadata.get("planned_ranks")
+        or metadata["world_size"] // metadata.get("ranks_per_batch", 1)
+    )
 
 
 def _step_size(metadata: Mapping[str, Any]) -> int:
     """Count a step's samples, or its micro-batches if their size is unknown."""
-    return (_global_batch(metadata) or _data_ranks(metadata)) * int(metadata.get("accumulation") or 1)
+    return (_global_batch(metadata) or _data_ranks(metadata)) * int(
+        metadata.get("accumulation") or 1
+    )
 
 
 def _global_batch(metadata: Mapping[str, Any]) -> int:
-    is_global = metadata.get("loader") == "accelerate"  # the other loaders record the batch size per process
+    # The other loaders record the batch size per process.
+    is_global = metadata.get("loader") == "accelerate"
     return int(metadata.get("batch") or 0) * (1 if is_global else _data_ranks(metadata))

@@ -1,4 +1,5 @@
-"""Split a stream into one stripe per unit, each with its own position, so that it resumes at any world size.
+"""Split a stream into one stripe per unit, each with its own position, so that it resumes at any
+world size.
 
 A shared stream would be read once per rank, and a row offset would read most of an epoch again.
 """
@@ -18,7 +19,9 @@ from unbroken.data.source import Grade, Unit, kept_streams, seed_streams
 
 
 class Stripes:
-    """Streaming data that resumes exactly at any world size. Unit u of each step is the next batch of stripe u.
+    """Streaming data that resumes exactly at any world size.
+
+    Unit u of each step is the next batch of stripe u.
 
     For a Hugging Face stream:
 
@@ -27,11 +30,13 @@ class Stripes:
             units=16,
         )
 
-    A rank opens only the stripes of its own units, and each stripe starts its next epoch independently. Random numbers drawn in this
-    process while loading a batch depend only on its position in the stripe. Costs 0.2 ms per unit, plus each stripe's seek at startup.
+    A rank opens only the stripes of its own units, and each stripe starts its next epoch
+    independently. Random numbers drawn in this process while loading a batch depend only on its
+    position in the stripe. Costs 0.2 ms per unit, plus each stripe's seek at startup.
 
     Args:
-        open_stripe: `open_stripe(u, units)` returns an iterable over the batches of stripe u, with `state_dict` and `load_state_dict`.
+        open_stripe: `open_stripe(u, units)` returns an iterable over the batches of stripe u, with
+            `state_dict` and `load_state_dict`.
         units: The number of stripes, which is also the number of units per step.
 
     Raises:
@@ -42,7 +47,8 @@ class Stripes:
         units = as_int(units)
         if isinstance(units, bool) or not isinstance(units, int) or not 1 <= units <= MAX_UNITS:
             raise ValueError(
-                f"units must be an integer from 1 to {MAX_UNITS}, the stripes of the stream and units of a step, not {units!r}"
+                f"units must be an integer from 1 to {MAX_UNITS}, the stripes of the stream and "
+                f"units of a step, not {units!r}"
             )
         self.open_stripe = open_stripe
         self.units = units
@@ -58,7 +64,10 @@ class _Stripe(StatefulLoader):
 
 
 def _own(loader: Any) -> Any:
-    """Copy a loader to give it a private position. Streams derived from one Hugging Face stream share their row counters."""
+    """Copy a loader to give it a private position.
+
+    Streams derived from one Hugging Face stream share their row counters.
+    """
     try:
         return copy.deepcopy(loader)
     except TypeError:  # an open file, which two stripes cannot share
@@ -72,7 +81,10 @@ class StripedSource:
 
     def __init__(self, stripes: Stripes, units: int | None) -> None:
         if units not in (None, stripes.units):
-            raise ValueError(f"units={units}, but the data are cut into {stripes.units} stripes, one per unit: leave units= of the Run out")
+            raise ValueError(
+                f"units={units}, but the data are cut into {stripes.units} stripes, one per unit: "
+                "leave units= of the Run out"
+            )
         self._given = stripes
         self._stripes: dict[int, _Stripe] = {}
 
@@ -97,9 +109,16 @@ class StripedSource:
     def _open(self, unit: int) -> _Stripe:
         units = self._given.units
         loader = _own(self._given.open_stripe(unit, units))
-        missing = [name for name in ("__iter__", "state_dict", "load_state_dict") if not hasattr(loader, name)]
+        missing = [
+            name
+            for name in ("__iter__", "state_dict", "load_state_dict")
+            if not hasattr(loader, name)
+        ]
         if missing:
-            raise TypeError(f"stripe {unit} is a {type(loader).__name__} without {missing[0]}: its position could not be restored")
+            raise TypeError(
+                f"stripe {unit} is a {type(loader).__name__} without {missing[0]}: its position "
+                "could not be restored"
+            )
         stripe = _Stripe(loader, units=units, rank=unit, world_size=units)
         stripe.bind(units=units, block=range(unit, unit + 1), rank=unit, world_size=units)
         return stripe

@@ -1,7 +1,9 @@
-"""Resume the random number generators of DataLoader workers, so that augmentation repeats after a restart.
+"""Resume the random number generators of DataLoader workers, so that augmentation repeats after a
+restart.
 
-Each worker sends its generator state along with each batch (about 10 KB). A restart seeds each new worker with the state that it had after
-the last full round of batches, and loads at most `num_workers - 1` batches a second time.
+Each worker sends its generator state along with each batch (about 10 KB). A restart seeds each new
+worker with the state that it had after the last full round of batches, and loads at most
+`num_workers - 1` batches a second time.
 """
 
 from __future__ import annotations
@@ -40,7 +42,11 @@ class _InWorker:
     @cached_property
     def _sources(self) -> tuple[int, Streams, OrderState]:
         info: Any = get_worker_info()
-        return info.id, Streams(0, torch.device("cpu")), OrderState(SimpleNamespace(dataset=info.dataset, collate_fn=self.user_collate))
+        return (
+            info.id,
+            Streams(0, torch.device("cpu")),
+            OrderState(SimpleNamespace(dataset=info.dataset, collate_fn=self.user_collate)),
+        )
 
     def init(self, worker: int) -> None:
         self.user_init(worker)
@@ -53,7 +59,8 @@ class _InWorker:
             streams.write(state["streams"])
             objects.write(state)
             if "seed" in state:
-                object.__setattr__(get_worker_info(), "seed", state["seed"])  # WorkerInfo forbids assignment
+                # WorkerInfo forbids assignment.
+                object.__setattr__(get_worker_info(), "seed", state["seed"])
             for name, epoch in state.get("epochs", {}).items():
                 setattr(getattr(get_worker_info(), "dataset", None), name, epoch)
 
@@ -61,14 +68,21 @@ class _InWorker:
         batch = samples if isinstance(samples, FailedBatch) else self.user_collate(samples)
         worker, streams, objects = self._sources
         info: Any = get_worker_info()
-        state = objects.read() if isinstance(info.dataset, IterableDataset) else objects.read_generators()
+        state = (
+            objects.read()
+            if isinstance(info.dataset, IterableDataset)
+            else objects.read_generators()
+        )
         state["streams"] = streams.read()
         if self.is_persistent:
             state["seed"] = info.seed
         if self.is_persistent and not isinstance(info.dataset, IterableDataset):
-            # `set_epoch` does not reach a running worker's copy of the dataset, but it would reach a restarted one's.
+            # `set_epoch` does not reach a running worker's copy of the dataset, but it would reach
+            # a restarted one's.
             attributes = getattr(info.dataset, "__dict__", {})
-            state["epochs"] = {name: attributes[name] for name in _EPOCH_NAMES if type(attributes.get(name)) is int}
+            state["epochs"] = {
+                name: attributes[name] for name in _EPOCH_NAMES if type(attributes.get(name)) is int
+            }
         return batch, worker, encode(state)
 
 
@@ -77,8 +91,8 @@ class WorkerStates:
 
     Attributes:
         latest: After the newest batch.
-        rounds: After the last two full rounds, by the number of the epoch's batches up to there. A framework may have fetched one
-            batch more than it has trained on.
+        rounds: After the last two full rounds, by the number of the epoch's batches up to there. A
+            framework may have fetched one batch more than it has trained on.
     """
 
     def __init__(self, latest: Mapping[int, bytes]) -> None:
@@ -99,12 +113,16 @@ class WorkerStates:
 
 
 class _Batches:
-    """Stands in for a DataLoader's iterator. Yields plain batches, and writes the workers' generators to `states`."""
+    """Stands in for a DataLoader's iterator.
+
+    Yields plain batches, and writes the workers' generators to `states`.
+    """
 
     def __init__(self, inner: Any, states: WorkerStates) -> None:
         self._inner = inner
         self.states = states
-        # This keeps `inner` out of garbage cycles, where its queues would close first and torch would wait 5 s for each worker.
+        # This keeps `inner` out of garbage cycles, where its queues would close first and torch
+        # would wait 5 s for each worker.
         weakref.finalize(self, _end_own_workers, inner, os.getpid())
 
     def __getattr__(self, name: str) -> Any:
@@ -128,16 +146,24 @@ class _Batches:
             self.states.latest[worker] = state
 
     def prefetched(self) -> dict[int, bytes]:
-        """Wait for the prefetched batches and return the generators after them. The script can still read these batches."""
+        """Wait for the prefetched batches and return the generators after them.
+
+        The script can still read these batches.
+        """
         inner = self._inner
-        is_plain = getattr(inner, "_in_order", True) and not hasattr(inner, "state_dict")  # torchdata files its batches differently
+        # Torchdata files its batches differently.
+        is_plain = getattr(inner, "_in_order", True) and not hasattr(inner, "state_dict")
         if inner._shutdown or isinstance(inner._dataset, IterableDataset) or not is_plain:
             return {}
         while inner._tasks_outstanding:  # as torch files a batch that arrives out of order
             number, data = inner._get_data()
             inner._tasks_outstanding -= 1
             inner._task_info[number] += (data,)
-        return {worker: data[2] for _, (worker, data) in sorted(inner._task_info.items()) if isinstance(data, list | tuple)}
+        return {
+            worker: data[2]
+            for _, (worker, data) in sorted(inner._task_info.items())
+            if isinstance(data, list | tuple)
+        }
 
     def _reset(self, loader: DataLoader[Any]) -> None:
         """Start another epoch. `DataLoader.__iter__` calls this for persistent workers."""
@@ -152,14 +178,18 @@ def _end_own_workers(iterator: Any, owner: int) -> None:
 
 
 class ResumableWorkers:
-    """Starts the workers of a DataLoader between `attach` and `remove`, whichever code iterates over it.
+    """Starts the workers of a DataLoader between `attach` and `remove`, whichever code iterates
+    over it.
 
-    Persistent workers are always tracked. Others are tracked only in the iteration that follows `begin`.
+    Persistent workers are always tracked. Others are tracked only in the iteration that follows
+    `begin`.
     """
 
     def __init__(self, loader: DataLoader[Any]) -> None:
         self.loader: Any = loader
-        self.states: WorkerStates = loader._iterator.states if isinstance(loader._iterator, _Batches) else WorkerStates({})
+        self.states: WorkerStates = (
+            loader._iterator.states if isinstance(loader._iterator, _Batches) else WorkerStates({})
+        )
         self.before_start: Callable[[], None] = lambda: None
         self._is_expected = self._were_running = False
         self.tolerates_errors = False
@@ -167,8 +197,14 @@ class ResumableWorkers:
 
     @property
     def are_running(self) -> bool:
-        """Whether an uninterrupted run has persistent workers now. If so, its next iteration draws no seed for them."""
-        return bool(self.loader.persistent_workers and (self._were_running or self.loader._iterator is not None))
+        """Whether an uninterrupted run has persistent workers now.
+
+        If so, its next iteration draws no seed for them.
+        """
+        return bool(
+            self.loader.persistent_workers
+            and (self._were_running or self.loader._iterator is not None)
+        )
 
     def attach(self) -> None:
         """Take over the creation of the loader's iterators. Idempotent."""
@@ -180,7 +216,10 @@ class ResumableWorkers:
             del vars(self.loader)["_get_iterator"]
 
     def load(self, states: Mapping[int, bytes], *, are_running: bool) -> None:
-        """Give the next workers these generators. Persistent ones are replaced, and end when nobody holds their iterator."""
+        """Give the next workers these generators.
+
+        Persistent ones are replaced, and end when nobody holds their iterator.
+        """
         self.states = WorkerStates(states)
         if self.loader.persistent_workers:
             self.loader._iterator = None
@@ -189,20 +228,28 @@ class ResumableWorkers:
     def read(self) -> dict[int, bytes]:
         """Return the generators with which persistent workers would begin their next iteration."""
         iterator = self.loader._iterator
-        return self.states.latest | (iterator.prefetched() if isinstance(iterator, _Batches) else {})
+        return self.states.latest | (
+            iterator.prefetched() if isinstance(iterator, _Batches) else {}
+        )
 
     def begin(self, position: int, states: Mapping[int, bytes] | None = None) -> None:
-        """Treat the next iteration as a training epoch that starts at batch `position`. Workers that it starts get `states`."""
+        """Treat the next iteration as a training epoch that starts at batch `position`.
+
+        Workers that it starts get `states`.
+        """
         self.attach()
         self._is_expected = True
         if states is not None:
             self.states.latest = dict(states)
         elif not self.loader.persistent_workers:
             self.states = WorkerStates({})
-        if self.loader.persistent_workers and not isinstance(self.loader._iterator, _Batches | None):
+        if self.loader.persistent_workers and not isinstance(
+            self.loader._iterator, _Batches | None
+        ):
             logger.warning(
-                "The training loader's persistent workers were started before the run and are replaced, so their random augmentation "
-                "differs from that of the script without unbroken."
+                "The training loader's persistent workers were started before the run and are "
+                "replaced, so their random augmentation differs from that of the script without "
+                "unbroken."
             )
             self.loader._iterator = self._start_idle()
             self._were_running = False
@@ -210,7 +257,9 @@ class ResumableWorkers:
         self.states.begin(position)
 
     def drain(self) -> None:
-        """Bring `states.latest` up to date with the batches that persistent workers have prefetched, and drop these."""
+        """Bring `states.latest` up to date with the batches that persistent workers have
+        prefetched, and drop these.
+        """
         if self.loader.persistent_workers and isinstance(self.loader._iterator, _Batches):
             self.loader._iterator.drain()
 
@@ -224,7 +273,8 @@ class ResumableWorkers:
         self._is_expected = False
         if not were_running:
             return self._start()
-        if isinstance(loader.dataset, IterableDataset):  # idle workers would call its `__iter__` once too often
+        # Idle workers would call its `__iter__` once too often.
+        if isinstance(loader.dataset, IterableDataset):
             return self._start(generator=_spare_generator())
         batches = self._start_idle()
         batches._reset(loader)
@@ -238,7 +288,9 @@ class ResumableWorkers:
     def _start(self, **overrides: Any) -> _Batches:
         loader = self.loader
         user_hooks = WorkerStart(loader.worker_init_fn), loader.collate_fn
-        hooks = _InWorker(*user_hooks, dict(self.states.latest), loader.persistent_workers, self.tolerates_errors)
+        hooks = _InWorker(
+            *user_hooks, dict(self.states.latest), loader.persistent_workers, self.tolerates_errors
+        )
         overrides |= {"worker_init_fn": hooks.init, "collate_fn": hooks.collate}
         own = {name: getattr(loader, name) for name in overrides}
         vars(loader).update(overrides)  # DataLoader forbids assignment after construction

@@ -1,4 +1,6 @@
-"""The cause of a failure and its remedy, in the words that the terminal, `status`, `report`, the dashboard and the webhook all show."""
+"""The cause of a failure and its remedy, in the words that the terminal, `status`, `report`, the
+dashboard and the webhook all show.
+"""
 
 from __future__ import annotations
 
@@ -17,35 +19,99 @@ Record = TypeVar("Record")
 REMEDIES: dict[CauseKind, str] = {
     "script": "Fix the error first. The same command would fail in the same way.",
     "data": "Repair or remove that sample, or handle the error in the data set.",
-    "host_memory": "Give the job more host memory, or make it use less: DataLoader workers, prefetching and evaluation results add up.",
+    "host_memory": (
+        "Give the job more host memory, or make it use less: DataLoader workers, prefetching and "
+        "evaluation results add up."
+    ),
     "device_memory": "Use smaller micro-batches or shorter sequences, or activation checkpointing.",
-    "network": "Check the connection that the error names. `unbroken preflight` tests those between the nodes.",
-    "storage": "Check the file system or bucket that the error names: its server, its free space and your quota.",
-    "service": "Check the service that the error names, or download what the job needs from it beforehand.",
-    "timeout": "A rank did not reach the collective in time. If it was only slow, raise the timeout of the process group.",
-    "peer": "This error follows from another rank's. Look for the first one in the output of all nodes.",
-    "device": "Check the device with `unbroken health`. If the error follows the step to other devices, suspect a kernel of the script.",
+    "network": (
+        "Check the connection that the error names. `unbroken preflight` tests those between the "
+        "nodes."
+    ),
+    "storage": (
+        "Check the file system or bucket that the error names: its server, its free space and "
+        "your quota."
+    ),
+    "service": (
+        "Check the service that the error names, or download what the job needs from it beforehand."
+    ),
+    "timeout": (
+        "A rank did not reach the collective in time. If it was only slow, raise the timeout of "
+        "the process group."
+    ),
+    "peer": (
+        "This error follows from another rank's. Look for the first one in the output of all nodes."
+    ),
+    "device": (
+        "Check the device with `unbroken health`. If the error follows the step to other devices, "
+        "suspect a kernel of the script."
+    ),
     "node": "Repair or replace the node. With a spare node, the job continues by itself.",
-    "hang": "Find out why that line does not return. If it is only slow, raise hang_timeout, or wrap an evaluation in run.eval().",
-    "device_hang": "Check that device with `unbroken health`, and look for Xid errors in the node's kernel log.",
-    "slow_rank": "Raise the timeout of the process group and collective_timeout, or divide that work among the ranks.",
-    "mismatch": "Make all ranks call the same collectives, in the same order and with the same sizes.",
+    "hang": (
+        "Find out why that line does not return. If it is only slow, raise hang_timeout, or wrap "
+        "an evaluation in run.eval()."
+    ),
+    "device_hang": (
+        "Check that device with `unbroken health`, and look for Xid errors in the node's kernel "
+        "log."
+    ),
+    "slow_rank": (
+        "Raise the timeout of the process group and collective_timeout, or divide that work among "
+        "the ranks."
+    ),
+    "mismatch": (
+        "Make all ranks call the same collectives, in the same order and with the same sizes."
+    ),
     "refused": "Follow the advice in the error.",
     "unknown": "Read the job's output and the node's kernel log.",
 }
 
 _SPECIFIC_REMEDIES: tuple[tuple[CauseKind, str, str], ...] = (
-    ("host_memory", SHARED_MEMORY, "Enlarge /dev/shm (in Docker, with --shm-size), or use fewer DataLoader workers."),
-    ("host_memory", LOCKED_MEMORY, "Raise the limit on locked memory: `ulimit -l unlimited`, or in Docker --ulimit memlock=-1."),
-    ("node", "support bf16/gpu", "If that node's GPUs have bfloat16, check their driver with `unbroken preflight`. Else turn bf16 off."),
-    ("storage", NO_SPACE, "The disk or your quota is full: free space there, or write somewhere else."),
-    ("storage", "SIGBUS", "A memory-mapped file failed. Check the data's file system, and the free space in /dev/shm."),
-    ("node", "system not yet initialized", "Check that NVIDIA's Fabric Manager runs on that node, in the driver's version."),
-    ("node", "(?i)driver|are available|capable device|no GPUs", "Check that node's driver and visible devices with `unbroken doctor`."),
-)  # fmt: skip
+    (
+        "host_memory",
+        SHARED_MEMORY,
+        "Enlarge /dev/shm (in Docker, with --shm-size), or use fewer DataLoader workers.",
+    ),
+    (
+        "host_memory",
+        LOCKED_MEMORY,
+        "Raise the limit on locked memory: `ulimit -l unlimited`, or in Docker --ulimit "
+        "memlock=-1.",
+    ),
+    (
+        "node",
+        "support bf16/gpu",
+        "If that node's GPUs have bfloat16, check their driver with `unbroken preflight`. Else "
+        "turn bf16 off.",
+    ),
+    (
+        "storage",
+        NO_SPACE,
+        "The disk or your quota is full: free space there, or write somewhere else.",
+    ),
+    (
+        "storage",
+        "SIGBUS",
+        "A memory-mapped file failed. Check the data's file system, and the free space in "
+        "/dev/shm.",
+    ),
+    (
+        "node",
+        "system not yet initialized",
+        "Check that NVIDIA's Fabric Manager runs on that node, in the driver's version.",
+    ),
+    (
+        "node",
+        "(?i)driver|are available|capable device|no GPUs",
+        "Check that node's driver and visible devices with `unbroken doctor`.",
+    ),
+)
 """These replace the remedy of their kind if the error contains the pattern."""
 
-SKIP = "To leave out up to N such steps instead, start the job again with UNBROKEN_SKIP_BAD_STEPS=N (in a script: skip_bad_steps=N)."
+SKIP = (
+    "To leave out up to N such steps instead, start the job again with UNBROKEN_SKIP_BAD_STEPS=N "
+    "(in a script: skip_bad_steps=N)."
+)
 
 
 class Cause(Struct, frozen=True, kw_only=True):
@@ -122,7 +188,10 @@ class Cause(Struct, frozen=True, kw_only=True):
 
 
 class Surrender(Struct, frozen=True, kw_only=True):
-    """Why a launcher has stopped restarting. `reason` is its whole message, and `rule` the part that does not repeat the cause."""
+    """Why a launcher has stopped restarting.
+
+    `reason` is its whole message, and `rule` the part that does not repeat the cause.
+    """
 
     reason: str
     rule: str = ""
@@ -130,17 +199,24 @@ class Surrender(Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, reason: str, failure: Failure | None, own_node: str) -> Surrender:
-        """Record the end of a launch. `failure` is its last one, which counts only if the reason quotes it."""
+        """Record the end of a launch.
+
+        `failure` is its last one, which counts only if the reason quotes it.
+        """
         if failure is None or failure.what not in reason:
             return cls(reason=reason, rule=reason)
         before, _, after = reason.partition(failure.what)
-        rule = after.strip(";: ") or before.strip(";: ").rpartition("): ")[2]  # on several nodes, the reason begins with the node
+        # On several nodes, the reason begins with the node.
+        rule = after.strip(";: ") or before.strip(";: ").rpartition("): ")[2]
         return cls(reason=reason, rule=rule, cause=Cause.of(failure, own_node))
 
     @property
     def text(self) -> str:
         """The rule, then the cause."""
-        return f"The launcher gave up: {self.rule.rstrip('.')}. {self.cause.text if self.cause else ''}".strip()
+        return (
+            f"The launcher gave up: {self.rule.rstrip('.')}. "
+            f"{self.cause.text if self.cause else ''}"
+        ).strip()
 
     @property
     def remedy(self) -> str:
@@ -149,7 +225,10 @@ class Surrender(Struct, frozen=True, kw_only=True):
 
 
 def parse(facts: Any, kind: type[Record]) -> Record | None:
-    """Read a `Cause` or `Surrender` from an event. Returns None if it is missing, or in a form that this release does not know."""
+    """Read a `Cause` or `Surrender` from an event.
+
+    Returns None if it is missing, or in a form that this release does not know.
+    """
     try:
         return msgspec.convert(facts, kind)
     except msgspec.ValidationError:

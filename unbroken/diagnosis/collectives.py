@@ -1,13 +1,12 @@
 """Read this process's latest collectives from PyTorch's flight recorder, which is on by default.
 
-| | Gloo | NCCL |
-|---|---|---|
-| Recorder | One for the process | Another one. From torch 2.15, it is found by the backend's name. |
-| The call returns | When the collective has ended, unless it is asynchronous | At once, so only the recorder knows its line |
-| The end shows as | `retired` | The state "completed", then `retired` |
-| The start shows as | Nothing | The state "started", with TORCH_NCCL_ENABLE_TIMING=1. Nothing from torch 2.15. |
-| A coalesced call | One entry | An entry per part, which may never end, and then one for the whole |
-| Sends and receives | Not recorded | Recorded, and numbered separately |
+| | Gloo | NCCL | |---|---|---| | Recorder | One for the process | Another one. From torch 2.15, it
+is found by the backend's name. | | The call returns | When the collective has ended, unless it is
+asynchronous | At once, so only the recorder knows its line | | The end shows as | `retired` | The
+state "completed", then `retired` | | The start shows as | Nothing | The state "started", with
+TORCH_NCCL_ENABLE_TIMING=1. Nothing from torch 2.15. | | A coalesced call | One entry | An entry per
+part, which may never end, and then one for the whole | | Sends and receives | Not recorded |
+Recorded, and numbered separately |
 """
 
 from __future__ import annotations
@@ -45,7 +44,8 @@ class Call(Struct, frozen=True, omit_defaults=True):
     """One rank's part in a collective.
 
     Attributes:
-        group: The name by which all ranks know the process group. "" if there is none, or for a send or receive.
+        group: The name by which all ranks know the process group. "" if there is none, or for a
+            send or receive.
         number: The position among the group's collectives.
         size: Such as "1,024 Float", or "" where ranks may differ.
         line: The script's line, if the recorder was asked for it.
@@ -61,7 +61,10 @@ class Call(Struct, frozen=True, omit_defaults=True):
 
 
 class Recording(Struct, frozen=True):
-    """`calls` has each group's oldest unfinished call and the one before it, or else its last. `count` grows with every call."""
+    """`calls` has each group's oldest unfinished call and the one before it, or else its last.
+
+    `count` grows with every call.
+    """
 
     calls: tuple[Call, ...] = ()
     count: int = 0
@@ -90,7 +93,10 @@ class _Dump(Struct):
 
 
 def read_recorders() -> Recording:
-    """Return what the recorders of this process hold. A full one takes some tens of milliseconds, with the GIL."""
+    """Return what the recorders of this process hold.
+
+    A full one takes some tens of milliseconds, with the GIL.
+    """
     c10d = sys.modules.get("torch._C._distributed_c10d")
     calls: list[Call] = []
     count = 0
@@ -113,7 +119,10 @@ def read_recorders() -> Recording:
 
 
 def parse(dumped: bytes, lines: Mapping[int, str] | None = None) -> Recording:
-    """Summarize a recorder's JSON. `lines` is keyed by record id. An unknown format gives an empty recording."""
+    """Summarize a recorder's JSON.
+
+    `lines` is keyed by record id. An unknown format gives an empty recording.
+    """
     try:
         entries = msgspec.json.decode(dumped, type=_Dump).entries
     except msgspec.MsgspecError:
@@ -122,13 +131,21 @@ def parse(dumped: bytes, lines: Mapping[int, str] | None = None) -> Recording:
 
 
 def parse_dump_file(dumped: bytes) -> Recording:
-    """Summarize the file that NCCL's watchdog writes before an abort. It is a pickle, and is parsed as data."""
+    """Summarize the file that NCCL's watchdog writes before an abort.
+
+    It is a pickle, and is parsed as data.
+    """
     try:
         described = describe_pickle(dumped, "the flight recorder").get("entries") or ()
-        fields = [{name: entry.get(name) for name in _Entry.__struct_fields__} for entry in described]
-        known = [{name: value for name, value in one.items() if value is not None} for one in fields]
+        fields = [
+            {name: entry.get(name) for name in _Entry.__struct_fields__} for entry in described
+        ]
+        known = [
+            {name: value for name, value in one.items() if value is not None} for one in fields
+        ]
         return _summary(msgspec.convert(known, list[_Entry]), _lines_of(described))
-    except (Damaged, msgspec.MsgspecError, AttributeError, TypeError):  # the process was killed while it wrote
+    except (Damaged, msgspec.MsgspecError, AttributeError, TypeError):
+        # The process was killed while it wrote.
         return Recording()
 
 
@@ -150,20 +167,32 @@ def _summary(entries: list[_Entry], lines: Mapping[int, str]) -> Recording:
 
 
 def unfinished_lines(dump: Callable[[bool, bool, bool], bytes]) -> dict[int, str]:
-    """Return the script's line of each unfinished call, by record id. Only the pickled dump has stacks, and it is parsed as data."""
-    return _lines_of(describe_pickle(dump(True, True, True), "the flight recorder").get("entries") or ())
+    """Return the script's line of each unfinished call, by record id.
+
+    Only the pickled dump has stacks, and it is parsed as data.
+    """
+    return _lines_of(
+        describe_pickle(dump(True, True, True), "the flight recorder").get("entries") or ()
+    )
 
 
 def _lines_of(entries: Iterable[Any]) -> dict[int, str]:
     lines = {}
     for entry in entries:
         frames: Iterable[Any] = entry.get("frames") or ()
-        lines[entry.get("record_id")] = script_line([Frame(one.get("filename"), one.get("line"), one.get("name")) for one in frames])
+        lines[entry.get("record_id")] = script_line(
+            [Frame(one.get("filename"), one.get("line"), one.get("name")) for one in frames]
+        )
     return lines
 
 
 def _around_first_pending(entries: list[_Entry]) -> list[_Entry]:
-    whole = list({entry.p2p_seq_id if entry.is_p2p else entry.collective_seq_id: entry for entry in entries}.values())
+    whole = list(
+        {
+            entry.p2p_seq_id if entry.is_p2p else entry.collective_seq_id: entry
+            for entry in entries
+        }.values()
+    )
     for index, entry in enumerate(whole):
         if entry.is_pending:
             return whole[max(0, index - 1) : index + 1]

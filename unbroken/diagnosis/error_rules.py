@@ -1,4 +1,7 @@
-"""The words in which drivers, collective libraries, file systems and clients report a failure. Each rule reads one exception's text."""
+"""The words in which drivers, collective libraries, file systems and clients report a failure.
+
+Each rule reads one exception's text.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,10 @@ from unbroken.core.failures import CauseKind, Part
 
 
 class Rule(NamedTuple):
-    """A text that contains `pattern`, and also `context`, has this kind. `broken` is the part that it proves broken."""
+    """A text that contains `pattern`, and also `context`, has this kind.
+
+    `broken` is the part that it proves broken.
+    """
 
     kind: CauseKind
     pattern: str
@@ -19,9 +25,15 @@ class Rule(NamedTuple):
     broken: Part = ""
 
 
-SHARED_MEMORY = r"of shared memory|insufficient shared memory|shared memory segment|(write to|allocate).*</torch_|/dev/shm/.*(space|size)"
+SHARED_MEMORY = (
+    r"of shared memory|insufficient shared memory|shared memory segment|(write to|"
+    r"allocate).*</torch_|/dev/shm/.*(space|size)"
+)
 SHARED_MEMORY += r"|No space left.*/dev/shm/"
-NO_SPACE = r"No space left on device|Disk quota exceeded|Not enough disk space|PytorchStreamWriter failed writing"
+NO_SPACE = (
+    r"No space left on device|Disk quota exceeded|Not enough disk space|PytorchStreamWriter "
+    r"failed writing"
+)
 NO_SPACE += r"|unexpected pos \d+ vs \d+"  # torch.save
 LOCKED_MEMORY = r"ibv_(reg_\w*mr\w*|create_[cq][qp]) failed.*Cannot allocate memory"
 
@@ -34,115 +46,261 @@ _FABRIC = r"[NRHX]CCL|nccl[A-Z]|oneCCL|[gG]loo"
 _MEMORY = (
     # Triton's limit is that of a kernel, and the loader's message is about the libraries' order.
     Rule("script", r"out of resource: shared memory|in static TLS block"),
-    Rule("host_memory", rf"^(\w+\.)*_?(Array|Arrow)?MemoryError|DefaultCPUAllocator|std::bad_alloc|OUT_OF_HOST_MEMORY|{SHARED_MEMORY}"),
+    Rule(
+        "host_memory",
+        r"^(\w+\.)*_?(Array|Arrow)?MemoryError|DefaultCPUAllocator|std::bad_alloc|"
+        rf"OUT_OF_HOST_MEMORY|{SHARED_MEMORY}",
+    ),
     Rule("host_memory", rf"{LOCKED_MEMORY}|Failed to CUDA host alloc"),
-    Rule("device_memory", r"OutOfMemoryError|out of memory|_STATUS_ALLOC_FAILED|OUT_OF_DEVICE_MEMORY|hipErrorOutOfMemory|\bEL0004\b"),
+    Rule(
+        "device_memory",
+        r"OutOfMemoryError|out of memory|_STATUS_ALLOC_FAILED|OUT_OF_DEVICE_MEMORY|"
+        r"hipErrorOutOfMemory|\bEL0004\b",
+    ),
     Rule("device_memory", r"Failed to CUDA (c|m)alloc|HSA_STATUS_ERROR_OUT_OF_RESOURCES"),
     Rule("device_memory", r"RESOURCE_EXHAUSTED", context=r"^(?!(google|grpc)\.)"),
 )
 
 _DEVICE = (
-    Rule("device", r"uncorrectable (ECC|NVLink) error|(cuda|hip)Error(ECC|Nvlink)(Unc|NotC)orrectable", broken="device"),
+    Rule(
+        "device",
+        r"uncorrectable (ECC|NVLink) error|(cuda|hip)Error(ECC|Nvlink)(Unc|NotC)orrectable",
+        broken="device",
+    ),
     Rule("device", r"CUDA_ERROR_(ECC|NVLINK)_UNCORRECTABLE|GPU requires reset", broken="device"),
     # NCCL opens every GPU of the node through NVML, so hiding a lost one does not help.
     Rule("device", r"fallen off the bus|GPU is lost|GPU_IS_LOST", broken="node"),
-    Rule("device", r"HBM MULTI BIT ECC ERROR|\bUCE ERROR|(Memory access fault by GPU|HW Exception by GPU).*\bECC\b", broken="device"),
-    Rule("node", r"Driver/library version mismatch|NVML_ERROR_LIB_RM_VERSION_MISMATCH", broken="node"),
-    # These also occur while a node boots, or on every node if the job's image or variables are wrong.
-    Rule("node", r"system not yet initialized|cudaErrorSystemNotReady|unsupported display driver / cuda driver|forward compatibility was"),
-    Rule("node", r"(?i)no (CUDA|HIP|XPU) (GPUs|devices) are available|no (CUDA|ROCm)-capable device|no GPUs found|Found no NVIDIA driver"),
-    Rule("node", r"driver version is insufficient|driver on your system is too old|CUDA driver initialization failed|CUDA unknown error"),
-    Rule("node", r"Unexpected error from (cuda|hip)GetDeviceCount|Failed to initialize the HCCP process"),
-    Rule("node", r"nvml(Init|DeviceGet)\w*\(\d*\) failed|Your setup doesn't support bf16/gpu|Cuda failure (1 )?'invalid argument'"),
+    Rule(
+        "device",
+        r"HBM MULTI BIT ECC ERROR|\bUCE ERROR|(Memory access fault by GPU|HW Exception by "
+        r"GPU).*\bECC\b",
+        broken="device",
+    ),
+    Rule(
+        "node", r"Driver/library version mismatch|NVML_ERROR_LIB_RM_VERSION_MISMATCH", broken="node"
+    ),
+    # These also occur while a node boots, or on every node if the job's image or variables are
+    # wrong.
+    Rule(
+        "node",
+        r"system not yet initialized|cudaErrorSystemNotReady|unsupported display driver / cuda "
+        r"driver|forward compatibility was",
+    ),
+    Rule(
+        "node",
+        r"(?i)no (CUDA|HIP|XPU) (GPUs|devices) are available|no (CUDA|ROCm)-capable device|no "
+        r"GPUs found|Found no NVIDIA driver",
+    ),
+    Rule(
+        "node",
+        r"driver version is insufficient|driver on your system is too old|CUDA driver "
+        r"initialization failed|CUDA unknown error",
+    ),
+    Rule(
+        "node",
+        r"Unexpected error from (cuda|hip)GetDeviceCount|Failed to initialize the HCCP process",
+    ),
+    Rule(
+        "node",
+        r"nvml(Init|DeviceGet)\w*\(\d*\) failed|Your setup doesn't support bf16/gpu|Cuda failure "
+        r"(1 )?'invalid argument'",
+    ),
     Rule("script", KERNEL_ASSERTION.pattern),
-    Rule("script", r"device-side assert triggered|(cuda|hip)ErrorAssert\b|Assertion `.*` failed\.$", context=r"CUDA|HIP|[cC]uda|block: \["),
-    Rule("script", r"invalid (argument|configuration|device (ordinal|function)|resource handle)|no kernel image", context=_RUNTIME),
-    Rule("script", r"too many resources|not (supported|permitted)|unsupported toolchain|during capture|initialization error", _RUNTIME),
-    Rule("script", r"(BLAS|DNN|SOLVER|SPARSE)_STATUS_(INVALID_VALUE|NOT_SUPPORTED|BAD_PARAM|ARCH_MISMATCH)|miopenStatusBadParm"),
-    Rule("script", r"\bEZ1001\b|ERR\d\d00[1237] \w+ (invalid|feature not)|(UR|ZE)_RESULT_ERROR_(INVALID|UNSUPPORTED)"),
+    Rule(
+        "script",
+        r"device-side assert triggered|(cuda|hip)ErrorAssert\b|Assertion `.*` failed\.$",
+        context=r"CUDA|HIP|[cC]uda|block: \[",
+    ),
+    Rule(
+        "script",
+        r"invalid (argument|configuration|device (ordinal|function)|resource handle)|no kernel "
+        r"image",
+        context=_RUNTIME,
+    ),
+    Rule(
+        "script",
+        r"too many resources|not (supported|permitted)|unsupported toolchain|during capture|"
+        r"initialization error",
+        _RUNTIME,
+    ),
+    Rule(
+        "script",
+        r"(BLAS|DNN|SOLVER|SPARSE)_STATUS_(INVALID_VALUE|NOT_SUPPORTED|BAD_PARAM|ARCH_MISMATCH)|"
+        r"miopenStatusBadParm",
+    ),
+    Rule(
+        "script",
+        r"\bEZ1001\b|ERR\d\d00[1237] \w+ (invalid|feature not)|(UR|ZE)_RESULT_ERROR_(INVALID|"
+        r"UNSUPPORTED)",
+    ),
 )
 
 _COLLECTIVES = (
-    Rule("script", r"ncclInvalid(Usage|Argument)|Duplicate GPU detected|no socket interface found|Unable to find address for"),
+    Rule(
+        "script",
+        r"ncclInvalid(Usage|Argument)|Duplicate GPU detected|no socket interface found|Unable to "
+        r"find address for",
+    ),
     Rule("script", r"EADDRINUSE|[aA]ddress already in use"),
     Rule("mismatch", r"op\.preamble\.length <= op\.nbytes"),
-    Rule("timeout", r"Timed out waiting \d+ms for (send|recv)|collective operation timeout|timed out in monitoredBarrier|\bEI0002\b"),
+    Rule(
+        "timeout",
+        r"Timed out waiting \d+ms for (send|recv)|collective operation timeout|timed out in "
+        r"monitoredBarrier|\bEI0002\b",
+    ),
     Rule("timeout", r"DistStoreError: (wait timeout|Socket Timeout)"),
     Rule("peer", rf"^(\w+\.)*(StepLost|ExchangeFailed)\b(?!: {SILENT_CORRUPTION})"),
-    Rule("network", r"NET/(IB|OFI|UCX)\b|ibv_\w+ failed|socket\w*Connect.*(failed|returned)|fi_cq_readerr", context=_FABRIC),
+    Rule(
+        "network",
+        r"NET/(IB|OFI|UCX)\b|ibv_\w+ failed|socket\w*Connect.*(failed|returned)|fi_cq_readerr",
+        context=_FABRIC,
+    ),
     Rule("network", r"HCCL OP RETRY FAILED|(HCCS|UB) LINK ERROR|\bEI0006\b"),
-    Rule("peer", r"gloo/transport/.*(Connection (closed|reset) by peer|Broken pipe)|remote process exited|communicator was aborted"),
-    Rule("peer", r"SUSPECT REMOTE ERROR|FORCE STOP|(Received|Observed).* dump signal", context=r"NPU|ERR\d{5}|[NH]CCL"),
+    Rule(
+        "peer",
+        r"gloo/transport/.*(Connection (closed|reset) by peer|Broken pipe)|remote process exited|"
+        r"communicator was aborted",
+    ),
+    Rule(
+        "peer",
+        r"SUSPECT REMOTE ERROR|FORCE STOP|(Received|Observed).* dump signal",
+        context=r"NPU|ERR\d{5}|[NH]CCL",
+    ),
 )
 
 _AMBIGUOUS = (
-    # A faulty kernel causes these as a faulty device does. That includes Level Zero's DEVICE_LOST, which any reset of the engine gives.
-    Rule("device", r"\b(CUDA|HIP|XPU|NPU|cuDNN|CUDA driver|MIOpen) error|Triton Error \[(CUDA|HIP)\]|Cuda failure|ncclUnhandledCudaError"),
+    # A faulty kernel causes these as a faulty device does. That includes Level Zero's DEVICE_LOST,
+    # which any reset of the engine gives.
+    Rule(
+        "device",
+        r"\b(CUDA|HIP|XPU|NPU|cuDNN|CUDA driver|MIOpen) error|Triton Error \[(CUDA|HIP)\]|Cuda "
+        r"failure|ncclUnhandledCudaError",
+    ),
     Rule("device", r"\b(CUDA|HIP) Error: "),  # Transformer Engine
-    Rule("device", r"\b(ECC|NVLink|Xid)\b|_STATUS_(EXECUTION_FAILED|INTERNAL_ERROR)|CUDA_ERROR_[A-Z]|miopenStatus|DEVICE_LOST"),
-    Rule("device", r"(Memory access fault|HW Exception) by GPU|HSA_STATUS_ERROR|(UR|ZE)_RESULT_ERROR_|Segmentation fault from GPU"),
-    Rule("device", r"NPU function error|ACL stream synchronize failed|SUSPECT MEM ERROR|\bE[EZ]9999\b|process exits for this inner error"),
-    Rule("network", r"^(\w+\.)*Dist(Network|Store)Error|gloo/transport/|connectFullMesh|ncclSystemError|ncclRemoteError"),
-    Rule("unknown", r"ncclInternalError|HCCL (function )?error|oneCCL: .*EXCEPTION|watchdog got stuck"),
+    Rule(
+        "device",
+        r"\b(ECC|NVLink|Xid)\b|_STATUS_(EXECUTION_FAILED|INTERNAL_ERROR)|CUDA_ERROR_[A-Z]|"
+        r"miopenStatus|DEVICE_LOST",
+    ),
+    Rule(
+        "device",
+        r"(Memory access fault|HW Exception) by GPU|HSA_STATUS_ERROR|(UR|ZE)_RESULT_ERROR_|"
+        r"Segmentation fault from GPU",
+    ),
+    Rule(
+        "device",
+        r"NPU function error|ACL stream synchronize failed|SUSPECT MEM ERROR|\bE[EZ]9999\b|"
+        r"process exits for this inner error",
+    ),
+    Rule(
+        "network",
+        r"^(\w+\.)*Dist(Network|Store)Error|gloo/transport/|connectFullMesh|ncclSystemError|"
+        r"ncclRemoteError",
+    ),
+    Rule(
+        "unknown",
+        r"ncclInternalError|HCCL (function )?error|oneCCL: .*EXCEPTION|watchdog got stuck",
+    ),
     Rule("host_memory", r"Cannot allocate memory"),
 )
 
 RULES = (*_MEMORY, *_DEVICE, *_COLLECTIVES, *_AMBIGUOUS)
-"""The first that matches decides. PyTorch appends the same hints to all errors of a device, so no rule reads those."""
+"""The first that matches decides.
+
+PyTorch appends the same hints to all errors of a device, so no rule reads those.
+"""
 
 PLAIN = re.compile(
-    r"(\w+\.)*(Key|Index|Lookup|Value|Type|Name|UnboundLocal|Attribute|Assertion|ZeroDivision|Syntax|Import|ModuleNotFound|NotImplemented"
-    r"|Unicode\w*|JSONDecode|Parser|Validation)Error\b(?!: ProcessGroupNCCL is only supported with GPUs)"
-    r"(?!: Your setup doesn't support bf16/gpu)|(\w+\.)*ArrowInvalid\b"
+    r"(\w+\.)*(Key|Index|Lookup|Value|Type|Name|UnboundLocal|Attribute|Assertion|ZeroDivision|"
+    r"Syntax|Import|ModuleNotFound|NotImplemented|Unicode\w*|JSONDecode|Parser|"
+    r"Validation)Error\b(?!: ProcessGroupNCCL is only supported with GPUs)(?!: Your setup doesn't "
+    r"support bf16/gpu)|(\w+\.)*ArrowInvalid\b"
 )
 """Types whose text is about the program's own values, whatever it quotes."""
 
 FILE_ERRNOS = frozenset(
-    {errno.ESTALE, errno.EIO, errno.ENOTCONN, errno.EDQUOT, errno.ENOSPC, errno.EROFS, errno.ESHUTDOWN, errno.EREMOTEIO, errno.ENOLCK}
+    {
+        errno.ESTALE,
+        errno.EIO,
+        errno.ENOTCONN,
+        errno.EDQUOT,
+        errno.ENOSPC,
+        errno.EROFS,
+        errno.ESHUTDOWN,
+        errno.EREMOTEIO,
+        errno.ENOLCK,
+    }
 )
-"""NFS gives ESTALE, EIO and ENOLCK, Lustre ESHUTDOWN to an evicted client, and FUSE ENOTCONN after its daemon has died."""
+"""NFS gives ESTALE, EIO and ENOLCK, Lustre ESHUTDOWN to an evicted client, and FUSE ENOTCONN after
+its daemon has died.
+"""
 
 CONNECTION_ERRNOS = frozenset(
-    {errno.ETIMEDOUT, errno.ECONNABORTED, errno.ECONNREFUSED, errno.ECONNRESET, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETUNREACH}
+    {
+        errno.ETIMEDOUT,
+        errno.ECONNABORTED,
+        errno.ECONNREFUSED,
+        errno.ECONNRESET,
+        errno.EHOSTDOWN,
+        errno.EHOSTUNREACH,
+        errno.ENETUNREACH,
+    }
 )
 """These come from a mount as well as from a socket."""
 
 FILE_FAULT = re.compile(
-    r"Stale (NFS )?file handle|Input/output error|Transport endpoint is not connected|Read-only file system|Remote I/O error"
-    rf"|after transport endpoint shutdown|disk I/O error|{NO_SPACE}"
+    r"Stale (NFS )?file handle|Input/output error|Transport endpoint is not connected|Read-only "
+    rf"file system|Remote I/O error|after transport endpoint shutdown|disk I/O error|{NO_SPACE}"
 )
-"""The same errors, as native libraries such as safetensors, Arrow, HDF5 and `torch.save` pass them on."""
+"""The same errors, as native libraries such as safetensors, Arrow, HDF5 and `torch.save` pass them
+on.
+"""
 
 _STATUS = (
-    r"\b{0} (Client|Server) Error\b|(Client|Server) error '{0} |HTTP Error {0}\b|An error occurred \({0}\)|ClientResponseError: {0}\b"
-    r"|(?i:status(?: code)?|HTTP|Error code|response code)[:= ]+{0}\b|HTTP status \w+ error \({0} |too many {0} error responses"
-    r"|^google\.[\w.]+: {0} |^gcsfs\.[\w.]+: .*, {0}$|\b{0} (Forbidden:|Too Many Requests)"
+    r"\b{0} (Client|Server) Error\b|(Client|Server) error '{0} |HTTP Error {0}\b|An error "
+    r"occurred \({0}\)|ClientResponseError: {0}\b|(?i:status(?: code)?|HTTP|Error code|response "
+    r"code)[:= ]+{0}\b|HTTP status \w+ error \({0} |too many {0} error responses|^google\.[\w.]+: "
+    r"{0} |^gcsfs\.[\w.]+: .*, {0}$|\b{0} (Forbidden:|Too Many Requests)"
 )
 
 REFUSAL = re.compile(
     _STATUS.format(r"4(?!08|29)\d\d")
-    + r"|\b(NoSuch(Key|Bucket)|AccessDenied|ACCESS_DENIED|NO_SUCH_\w+|InvalidAccessKeyId|ExpiredToken|NoCredentialsError|BlobNotFound)\b"
-    r"|(Repository|Revision|RemoteEntry|Dataset)NotFoundError|GatedRepoError|AuthenticationError|CERTIFICATE_VERIFY_FAILED"
-    r"|OfflineModeIsEnabled|[oO]ffline mode is enabled|outgoing traffic has been disabled"
+    + (
+        r"|\b(NoSuch(Key|Bucket)|AccessDenied|ACCESS_DENIED|NO_SUCH_\w+|InvalidAccessKeyId|"
+        r"ExpiredToken|NoCredentialsError|BlobNotFound)\b|(Repository|Revision|RemoteEntry|"
+        r"Dataset)NotFoundError|GatedRepoError|AuthenticationError|CERTIFICATE_VERIFY_FAILED|"
+        r"OfflineModeIsEnabled|[oO]ffline mode is enabled|outgoing traffic has been disabled"
+    )
 )
-"""The request itself is wrong, so waiting does not help. Clients wrap these in the same errors as an outage."""
+"""The request itself is wrong, so waiting does not help.
+
+Clients wrap these in the same errors as an outage.
+"""
 
 OUTAGE = re.compile(
     _STATUS.format(r"(408|429|5\d\d)")
-    + r"|^(\w+\.)*(\w*Connect(ion)?(Refused|Reset|Aborted|Closed)?Error|gaierror|\w*(Connect|Read|Write|Pool)Timeout\w*|MaxRetryError)\b"
-    r"|^(\w+\.)*(ClientConnector\w*Error|Server(Disconnected|Timeout)Error|ClientPayloadError|ChunkedEncodingError|IncompleteRead)\b"
-    r"|^(\w+\.)*(RemoteDisconnected|RemoteProtocolError|NameResolutionError|LocalEntryNotFoundError|Service(Request|Response)Error)\b"
-    r"|^(http(x|core)\d?\.(Read|Write)Error|urllib3\.exceptions\.ProtocolError|(\w+\.)*(FSTimeoutError|ResponseStreamingError))\b"
-    r"|^wandb\.[\w.]*(CommError|ServiceStart\w+): .*(timed out|[tT]imeout|[nN]etwork|deadline exceeded)"
-    r"|<urlopen error (timed out|\[Errno (-\d|1\d\d)\])|Max retries exceeded with url|We couldn't connect to|CAS service error"
-    r"|An error occurred \((SlowDown|InternalError|ServiceUnavailable|RequestTimeout|Throttling\w*)\)|Please reduce your request rate"
-    r"|AWS Error (SLOW_DOWN|INTERNAL_FAILURE|SERVICE_UNAVAILABLE|NETWORK_CONNECTION|REQUEST_TIMEOUT|THROTTLING)"
-    r"|ErrorCode:(ServerBusy|InternalError|OperationTimedOut)|google::cloud::Status\((UNAVAILABLE|DEADLINE_EXCEEDED)"
-    r"|Generic \w+ error: .*(error sending request|timed out|body error)"
+    + (
+        r"|^(\w+\.)*(\w*Connect(ion)?(Refused|Reset|Aborted|Closed)?Error|gaierror|\w*(Connect|"
+        r"Read|Write|Pool)Timeout\w*|MaxRetryError)\b|^(\w+\.)*(ClientConnector\w*Error|"
+        r"Server(Disconnected|Timeout)Error|ClientPayloadError|ChunkedEncodingError|"
+        r"IncompleteRead)\b|^(\w+\.)*(RemoteDisconnected|RemoteProtocolError|NameResolutionError|"
+        r"LocalEntryNotFoundError|Service(Request|Response)Error)\b|^(http(x|core)\d?\.(Read|"
+        r"Write)Error|urllib3\.exceptions\.ProtocolError|(\w+\.)*(FSTimeoutError|"
+        r"ResponseStreamingError))\b|^wandb\.[\w.]*(CommError|ServiceStart\w+): .*(timed out|"
+        r"[tT]imeout|[nN]etwork|deadline exceeded)|<urlopen error (timed out|\[Errno (-\d|"
+        r"1\d\d)\])|Max retries exceeded with url|We couldn't connect to|CAS service error|An "
+        r"error occurred \((SlowDown|InternalError|ServiceUnavailable|RequestTimeout|"
+        r"Throttling\w*)\)|Please reduce your request rate|AWS Error (SLOW_DOWN|INTERNAL_FAILURE|"
+        r"SERVICE_UNAVAILABLE|NETWORK_CONNECTION|REQUEST_TIMEOUT|THROTTLING)|"
+        r"ErrorCode:(ServerBusy|InternalError|OperationTimedOut)|"
+        r"google::cloud::Status\((UNAVAILABLE|DEADLINE_EXCEEDED)|Generic \w+ error: .*(error "
+        r"sending request|timed out|body error)"
+    )
 )
 """A server cannot be reached, is overloaded or has failed."""
 
 BUCKET = re.compile(
-    r"^(\w*botocore|boto3|s3fs|gcsfs|adlfs|obstore|azure|google\.(api_core|cloud|resumable_media))\.|AWS Error|google::cloud::Status"
-    r"|Generic (S3|GCS|MicrosoftAzure) error|when calling the \w+ operation|Please reduce your request rate"
+    r"^(\w*botocore|boto3|s3fs|gcsfs|adlfs|obstore|azure|google\.(api_core|cloud|"
+    r"resumable_media))\.|AWS Error|google::cloud::Status|Generic (S3|GCS|MicrosoftAzure) error|"
+    r"when calling the \w+ operation|Please reduce your request rate"
 )

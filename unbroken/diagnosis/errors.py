@@ -1,7 +1,8 @@
 """Tell from a worker's error what has failed.
 
-An outage is waited for and a broken device is evicted, so a plain bug must never read as either. The rules in `error_rules.py` therefore
-skip what an error quotes, and the errors that a program raises about its own values.
+An outage is waited for and a broken device is evicted, so a plain bug must never read as either.
+The rules in `error_rules.py` therefore skip what an error quotes, and the errors that a program
+raises about its own values.
 """
 
 from __future__ import annotations
@@ -18,21 +19,33 @@ from unbroken.diagnosis.tracebacks import Link, parse_chain, parse_traceback
 MAX_TEXT_CHARS = 8000
 """How much of one exception the rules read. A message may contain a whole sample."""
 
-_LOADER_FILES = ("/torch/utils/data/", "/unbroken/data/", "-packages/datasets/", "-packages/torchdata/")
+_LOADER_FILES = (
+    "/torch/utils/data/",
+    "/unbroken/data/",
+    "-packages/datasets/",
+    "-packages/torchdata/",
+)
 _SOCKET_FILES = ("/socket.py", "/ssl.py", "/http/client.py", "/asyncio/", "/urllib3/", "/httpcore")
 _QUOTED = re.compile(
     r"""(?<!\w)(?<!failure )(?<!failure \d )(?<!failure \d\d )(?<!failure \d\d\d )"""
     r"""(?<!t error )(?<!r error )"""
     r"""b?('(\\.|[^'\\\n])*'|"(\\.|[^"\\\n])*")(?!\w)"""
 )
-"""A quoted value. NCCL quotes CUDA's error after "Cuda failure [N]", and httpx the status after "Client error" or "Server error"."""
+"""A quoted value.
+
+NCCL quotes CUDA's error after "Cuda failure [N]", and httpx the status after "Client error" or
+"Server error".
+"""
 
 _ERRNO = re.compile(r"[\w.]+: \[Errno (\d+)\] [^:\n]*(: \S)?")
 _GENERIC = re.compile(r"(RuntimeError|Exception|SystemExit)\b")
 
 
 class Reading(NamedTuple):
-    """What an error says. `line` is the line of it that tells, and `broken` the part that it proves broken."""
+    """What an error says.
+
+    `line` is the line of it that tells, and `broken` the part that it proves broken.
+    """
 
     kind: CauseKind
     broken: Part = ""
@@ -40,7 +53,9 @@ class Reading(NamedTuple):
 
 
 def read_error(message: str, stack: Stack = (), trace: str = "") -> Reading:
-    """Classify an exception by its type and message, by where it was raised, and by the causes in its printed `trace`."""
+    """Classify an exception by its type and message, by where it was raised, and by the causes in
+    its printed `trace`.
+    """
     chain = parse_chain(message, stack, trace)
     causes = _causes(chain)
     is_refused = any(rules.REFUSAL.search(_own_words(link)) for link in causes)
@@ -55,8 +70,14 @@ def read_error(message: str, stack: Stack = (), trace: str = "") -> Reading:
 
 
 def with_assertion(reading: Reading, output: str) -> Reading:
-    """Blame the script for an ambiguous error of the device if a kernel has printed a failed assertion. All later calls fail then."""
-    if reading.kind in ("device", "unknown") and not reading.broken and (found := rules.KERNEL_ASSERTION.search(output)):
+    """Blame the script for an ambiguous error of the device if a kernel has printed a failed
+    assertion. All later calls fail then.
+    """
+    if (
+        reading.kind in ("device", "unknown")
+        and not reading.broken
+        and (found := rules.KERNEL_ASSERTION.search(output))
+    ):
         return Reading("script", line=found[0])
     return reading
 
@@ -69,7 +90,9 @@ def kind_of(message: str, stack: Stack = ()) -> CauseKind:
 def kind_of_exception(error: BaseException) -> CauseKind:
     """Classify a live exception as the launcher will, with its causes."""
     trace = "".join(traceback.format_exception(error))
-    return read_error("".join(traceback.format_exception_only(error)), parse_traceback(trace), trace).kind
+    return read_error(
+        "".join(traceback.format_exception_only(error)), parse_traceback(trace), trace
+    ).kind
 
 
 def is_consequence(error: BaseException) -> bool:
@@ -78,7 +101,9 @@ def is_consequence(error: BaseException) -> bool:
 
 
 def original_error(message: str) -> str:
-    """Return the error of a DataLoader's worker or a spawned rank, which PyTorch wraps in another one, or else the message."""
+    """Return the error of a DataLoader's worker or a spawned rank, which PyTorch wraps in another
+    one, or else the message.
+    """
     return parse_chain(message)[0].text
 
 
@@ -86,13 +111,18 @@ def read_text(text: str) -> Reading | None:
     """Apply the rules for memory, devices and collectives to one error."""
     words = _own_words(Link(text))
     for rule in rules.RULES:
-        if (found := re.search(rule.pattern, words, re.MULTILINE)) and re.search(rule.context, words):
+        if (found := re.search(rule.pattern, words, re.MULTILINE)) and re.search(
+            rule.context, words
+        ):
             return Reading(rule.kind, rule.broken, _line_at(found, text))
     return None
 
 
 def _causes(chain: list[Link]) -> list[Link]:
-    """Return the error and those that have led to it. A bug in an `except` block has nothing to do with the error that it handles."""
+    """Return the error and those that have led to it.
+
+    A bug in an `except` block has nothing to do with the error that it handles.
+    """
     causes = chain[:1]
     for link in chain[1:]:
         outer = causes[-1].text
@@ -106,7 +136,8 @@ def _causes(chain: list[Link]) -> list[Link]:
 
 def _read_outage(link: Link) -> Reading | None:
     words = _own_words(link)
-    # The first is the connection to a DataLoader's worker that has died. The second is FFmpeg, which reports a damaged video as EIO.
+    # The first is the connection to a DataLoader's worker that has died. The second is FFmpeg,
+    # which reports a damaged video as EIO.
     if is_in(link.stack[:1], "/multiprocessing/") or words.startswith("av."):
         return None
     if found := _ERRNO.match(words):
@@ -114,10 +145,17 @@ def _read_outage(link: Link) -> Reading | None:
         if number in rules.FILE_ERRNOS:
             return Reading("storage", line=_line_at(found, link.text))
         if number in rules.CONNECTION_ERRNOS:
-            is_socket = is_in(link.stack[:1], *_SOCKET_FILES) or not words.startswith("TimeoutError")
-            return Reading("service" if is_socket and not has_path else "storage", line=_line_at(found, link.text))
+            is_socket = is_in(link.stack[:1], *_SOCKET_FILES) or not words.startswith(
+                "TimeoutError"
+            )
+            return Reading(
+                "service" if is_socket and not has_path else "storage",
+                line=_line_at(found, link.text),
+            )
     if found := rules.OUTAGE.search(words):
-        return Reading("storage" if rules.BUCKET.search(words) else "service", line=_line_at(found, link.text))
+        return Reading(
+            "storage" if rules.BUCKET.search(words) else "service", line=_line_at(found, link.text)
+        )
     if found := rules.FILE_FAULT.search(words):
         return Reading("storage", line=_line_at(found, link.text))
     if words.startswith("TimeoutError") and is_in(link.stack[:1], "/socket.py", "/ssl.py"):

@@ -1,4 +1,6 @@
-"""What one rank is doing while training stands still: whether it waits for other ranks, works alone, or is stuck."""
+"""What one rank is doing while training stands still: whether it waits for other ranks, works
+alone, or is stuck.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +13,30 @@ from typing import Literal
 from msgspec import Struct
 
 from unbroken.diagnosis.collectives import Call, Recording, read_recorders
-from unbroken.diagnosis.stacks import BACKWARD, Frame, Stack, current_stack, is_in, place_of, script_line, without_standard
+from unbroken.diagnosis.stacks import (
+    BACKWARD,
+    Frame,
+    Stack,
+    current_stack,
+    is_in,
+    place_of,
+    script_line,
+    without_standard,
+)
 
 State = Literal["stuck", "waiting", "working", "frozen", "debugged"]
 Task = Literal["", "compiling", "saving", "evaluating"]
 
 STEP_COLLECTIVE = "the step's collective"
 
-_DEBUGGERS = ("/pdb.py", "/bdb.py", "/pydevd.py", "/_pydevd_bundle/", "/IPython/core/debugger.py", "/IPython/terminal/embed.py")
+_DEBUGGERS = (
+    "/pdb.py",
+    "/bdb.py",
+    "/pydevd.py",
+    "/_pydevd_bundle/",
+    "/IPython/core/debugger.py",
+    "/IPython/terminal/embed.py",
+)
 _COMPILERS = (
     "/torch/_dynamo/convert_frame.py",
     "/torch/_inductor/compile_fx.py",
@@ -34,8 +52,15 @@ _COMPILERS = (
 _WRITERS = ("/torch/serialization.py", "/torch/distributed/checkpoint/", "/safetensors/")
 _EVALUATES = re.compile(r"_*(run_|do_)?(eval|validat)(?!.*train)")
 _SAVES = re.compile(r"_*(run_|do_)?save(?!.*train|_for_backward)|save_pretrained")
-_COLLECTIVE_FILES = ("torch/distributed/distributed_c10d.py", "torch/distributed/_functional_collectives.py")
-_TRANSFER_FILES = ("torch/distributed/pipelining/", "unbroken/training/step/exchange.py", "unbroken/training/step/comm_thread.py")
+_COLLECTIVE_FILES = (
+    "torch/distributed/distributed_c10d.py",
+    "torch/distributed/_functional_collectives.py",
+)
+_TRANSFER_FILES = (
+    "torch/distributed/pipelining/",
+    "unbroken/training/step/exchange.py",
+    "unbroken/training/step/comm_thread.py",
+)
 _DEVICE_READ = re.compile(r"\.(item|cpu|tolist|numpy|synchronize)\(")
 
 
@@ -63,7 +88,8 @@ class Evidence(Struct, frozen=True, omit_defaults=True):
         waits_in: What it waits in, such as "backward" or "barrier".
         task: The long task that its stack shows.
         is_on_device: It is stuck because its own accelerator does not answer.
-        is_on_storage: It is stuck because a file server does not answer it, or a worker of its DataLoader.
+        is_on_storage: It is stuck because a file server does not answer it, or a worker of its
+            DataLoader.
     """
 
     state: State
@@ -82,36 +108,54 @@ def take_sample(thread_id: int, *, has_accelerator: bool, has_queued_work: bool 
     return Sample(stack, read_recorders(), reads_device, time.thread_time(), has_queued_work)
 
 
-def examine(before: Sample, now: Sample, *, is_busy: bool = False, is_in_step_collective: bool = False) -> Evidence:
+def examine(
+    before: Sample, now: Sample, *, is_busy: bool = False, is_in_step_collective: bool = False
+) -> Evidence:
     """Judge a rank from two samples.
 
     Args:
         is_busy: It has used the CPU or moved data between them.
-        is_in_step_collective: Its heartbeat says that it has entered the collective that ends a step.
+        is_in_step_collective: Its heartbeat says that it has entered the collective that ends a
+            step.
     """
     stack, calls = now.stack, now.recording.calls
     if is_in(stack, *_DEBUGGERS):
         return Evidence("debugged", script_line(stack))
     reads_device = now.reads_device or _stays_behind_device(before, now)
-    waits_in = STEP_COLLECTIVE if is_in_step_collective else _waits_in(now, reads_device=reads_device)
+    waits_in = (
+        STEP_COLLECTIVE if is_in_step_collective else _waits_in(now, reads_device=reads_device)
+    )
     # Waiting for a peer or a device often spins, so there the use of the CPU proves nothing.
     may_spin = bool(waits_in) or reads_device
     if _has_moved(before, now) or (is_busy and not may_spin):
         return Evidence("working", script_line(stack), task=_task(stack))
     if waits_in:
         return Evidence("waiting", script_line(stack), waits_in, _task(stack), calls)
-    return Evidence("stuck", place_of(stack), task=_task(stack), calls=calls, is_on_device=reads_device)
+    return Evidence(
+        "stuck", place_of(stack), task=_task(stack), calls=calls, is_on_device=reads_device
+    )
 
 
 def _stays_behind_device(before: Sample, now: Sample) -> bool:
-    """Return True if the host has stayed at one line while its device had work. Any use of a tensor's value waits, such as `if loss:`."""
-    if _is_in_update(now.stack):  # SOAP and GaLore spend minutes at one line in some steps, to factorise matrices
+    """Return True if the host has stayed at one line while its device had work.
+
+    Any use of a tensor's value waits, such as `if loss:`.
+    """
+    # SOAP and GaLore spend minutes at one line in some steps, to factorise matrices.
+    if _is_in_update(now.stack):
         return False
-    return before.has_queued_work and now.has_queued_work and bool(now.stack) and before.stack == now.stack
+    return (
+        before.has_queued_work
+        and now.has_queued_work
+        and bool(now.stack)
+        and before.stack == now.stack
+    )
 
 
 def _is_in_update(stack: Stack) -> bool:
-    """Return True inside `optimizer.step()`, but not inside its closure, which runs the forward and backward pass."""
+    """Return True inside `optimizer.step()`, but not inside its closure, which runs the forward and
+    backward pass.
+    """
     inner = takewhile(lambda frame: "closure" not in frame.function, stack)
     return is_in(inner, "/torch/optim/optimizer.py")
 
@@ -121,7 +165,8 @@ def _has_moved(before: Sample, now: Sample) -> bool:
         return False
     if before.recording.count and now.recording.count > before.recording.count:
         return True
-    return _functions(before.stack) != _functions(now.stack)  # not their lines, which also change in a loop that polls
+    # Not their lines, which also change in a loop that polls.
+    return _functions(before.stack) != _functions(now.stack)
 
 
 def _functions(stack: Stack) -> list[tuple[str, str]]:
@@ -152,7 +197,11 @@ def _waits_in(sample: Sample, *, reads_device: bool) -> str:
 def _task(stack: Stack) -> Task:
     if is_in(stack, *_COMPILERS):
         return "compiling"
-    functions = [frame.function for frame in without_standard(stack) if not frame.module.startswith(("torch/", "unbroken/"))]
+    functions = [
+        frame.function
+        for frame in without_standard(stack)
+        if not frame.module.startswith(("torch/", "unbroken/"))
+    ]
     if is_in(stack, *_WRITERS) or any(map(_SAVES.match, functions)):
         return "saving"
     return "evaluating" if any(map(_EVALUATES.match, functions)) else ""
@@ -160,5 +209,7 @@ def _task(stack: Stack) -> Task:
 
 def _may_read_device(frame: Frame) -> bool:
     if frame.module.startswith(("torch/", "unbroken/")):
-        return not frame.module.startswith(("torch/utils/data/", "torch/serialization.py", "unbroken/data/"))
+        return not frame.module.startswith(
+            ("torch/utils/data/", "torch/serialization.py", "unbroken/data/")
+        )
     return bool(_DEVICE_READ.search(linecache.getline(frame.file, frame.line)))

@@ -1,7 +1,9 @@
-"""Delay the abort with which Gloo answers a collective of the wrong size, so that the watchdog can compare the ranks' calls.
+"""Delay the abort with which Gloo answers a collective of the wrong size, so that the watchdog can
+compare the ranks' calls.
 
-Gloo throws in a thread of its own, and C++ then terminates the process. That hits the rank which *receives* too many bytes, often a
-correct one, and leaves neither a Python stack nor the flight recorder. While that thread waits here, all ranks hang in the collective.
+Gloo throws in a thread of its own, and C++ then terminates the process. That hits the rank which
+*receives* too many bytes, often a correct one, and leaves neither a Python stack nor the flight
+recorder. While that thread waits here, all ranks hang in the collective.
 """
 
 from __future__ import annotations
@@ -51,7 +53,8 @@ def _set_terminate(handler: Any) -> Any:
 
 def _terminate() -> None:
     current_type = _runtime("__cxa_current_exception_type")
-    current_type.restype = ctypes.POINTER(ctypes.c_char_p)  # a type_info, whose second word points to the name
+    # A type_info, whose second word points to the name.
+    current_type.restype = ctypes.POINTER(ctypes.c_char_p)
     thrown = current_type()
     if thrown and thrown[1] == _GLOO_ERROR:
         time.sleep(HOLD_S)

@@ -1,4 +1,7 @@
-"""Say who holds up a job and who waits, from the evidence of its ranks. A rank is named only if the evidence singles it out (I20)."""
+"""Say who holds up a job and who waits, from the evidence of its ranks.
+
+A rank is named only if the evidence singles it out (I20).
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,8 @@ class Diagnosis(Struct, frozen=True, kw_only=True):
 
     Attributes:
         ranks: The ranks that cause it. Empty if the evidence singles out none.
-        opening, place, rest: The parts of `text`. A frozen rank and a loader's worker give their place only later.
+        opening, place, rest: The parts of `text`. A frozen rank and a loader's worker give their
+            place only later.
     """
 
     kind: Kind
@@ -39,7 +43,10 @@ class Diagnosis(Struct, frozen=True, kw_only=True):
 
 
 class Late(Struct, frozen=True, kw_only=True):
-    """What the agent publishes about a standstill that has lasted for `seconds`. `rank` is the first that causes it, or -1."""
+    """What the agent publishes about a standstill that has lasted for `seconds`.
+
+    `rank` is the first that causes it, or -1.
+    """
 
     kind: Kind = "unknown"
     rank: int = -1
@@ -51,7 +58,13 @@ class Late(Struct, frozen=True, kw_only=True):
     def of(cls, diagnosis: Diagnosis, seconds: float) -> Late:
         """Shorten a diagnosis to what fits into a message."""
         rank = diagnosis.ranks[0] if diagnosis.ranks else -1
-        return cls(kind=diagnosis.kind, rank=rank, text=diagnosis.text, line=diagnosis.place, seconds=round(seconds, 1))
+        return cls(
+            kind=diagnosis.kind,
+            rank=rank,
+            text=diagnosis.text,
+            line=diagnosis.place,
+            seconds=round(seconds, 1),
+        )
 
 
 def diagnose(ranks: Ranks, world_size: int) -> Diagnosis:
@@ -59,32 +72,72 @@ def diagnose(ranks: Ranks, world_size: int) -> Diagnosis:
     states = _grouped(ranks, lambda rank: ranks[rank].state)
     waiting = {rank: ranks[rank] for rank in states.get("waiting", ())}
     if frozen := states.get("frozen"):
-        return _blame("frozen", frozen, subject(frozen, "is", "are") + " frozen by a signal", ranks[frozen[0]].place, waiting)
+        return _blame(
+            "frozen",
+            frozen,
+            subject(frozen, "is", "are") + " frozen by a signal",
+            ranks[frozen[0]].place,
+            waiting,
+        )
     if debugged := states.get("debugged"):
-        return _blame("working", debugged, subject(debugged, "is", "are") + " in a debugger", ranks[debugged[0]].place, waiting)
+        return _blame(
+            "working",
+            debugged,
+            subject(debugged, "is", "are") + " in a debugger",
+            ranks[debugged[0]].place,
+            waiting,
+        )
     if working := states.get("working"):
         first = ranks[working[0]]
-        return _blame("working", working, f"{subject(working, 'is', 'are')} {first.task or 'busy'}", first.place, waiting)
+        return _blame(
+            "working",
+            working,
+            f"{subject(working, 'is', 'are')} {first.task or 'busy'}",
+            first.place,
+            waiting,
+        )
     if stuck := states.get("stuck"):
         return _about_stuck({rank: ranks[rank] for rank in stuck}, waiting, world_size)
     if len(ranks) < world_size:
         absent = name_ranks(set(range(world_size)) - ranks.keys())
-        return Diagnosis(kind="unknown", opening=f"The cause is unknown: nothing is known about {absent}. {_describe(ranks)}")
+        return Diagnosis(
+            kind="unknown",
+            opening=f"The cause is unknown: nothing is known about {absent}. {_describe(ranks)}",
+        )
     return _different_calls(ranks) or _deadlock(ranks) or _late_device(ranks) or _unknown(ranks)
 
 
 def _about_stuck(stuck: Ranks, waiting: Ranks, world_size: int) -> Diagnosis:
     if blocked := sorted(rank for rank, evidence in stuck.items() if evidence.is_on_storage):
-        return _blame("storage", blocked, f"{subject(blocked, 'waits', 'wait')} for a file server", stuck[blocked[0]].place, waiting)
-    if len(_grouped(stuck, lambda rank: stuck[rank].place)) > 1:  # some of them may wait for the others in a way that we do not know
+        return _blame(
+            "storage",
+            blocked,
+            f"{subject(blocked, 'waits', 'wait')} for a file server",
+            stuck[blocked[0]].place,
+            waiting,
+        )
+    # Some of them may wait for the others in a way that we do not know.
+    if len(_grouped(stuck, lambda rank: stuck[rank].place)) > 1:
         return _unknown({**stuck, **waiting})
     ranks = sorted(stuck)
     first = stuck[ranks[0]]
     if len(ranks) == world_size > 1:
-        return Diagnosis(kind="stuck", opening=f"All {world_size:,} ranks are {first.task or 'stuck'}", place=first.place)
+        return Diagnosis(
+            kind="stuck",
+            opening=f"All {world_size:,} ranks are {first.task or 'stuck'}",
+            place=first.place,
+        )
     if first.is_on_device and waiting and len(ranks) == 1:
-        return _blame("device", ranks, f"Rank {ranks[0]} is stuck on its device", first.place, waiting)
-    return _blame("stuck", ranks, f"{subject(ranks, 'is', 'are')} {first.task or 'stuck'}", first.place, waiting)
+        return _blame(
+            "device", ranks, f"Rank {ranks[0]} is stuck on its device", first.place, waiting
+        )
+    return _blame(
+        "stuck",
+        ranks,
+        f"{subject(ranks, 'is', 'are')} {first.task or 'stuck'}",
+        first.place,
+        waiting,
+    )
 
 
 def _blame(kind: Kind, ranks: Sequence[int], opening: str, place: str, waiting: Ranks) -> Diagnosis:
@@ -92,19 +145,26 @@ def _blame(kind: Kind, ranks: Sequence[int], opening: str, place: str, waiting: 
     if waiting:
         where = list(_grouped(waiting, lambda rank: waiting[rank].waits_in))
         whom = "it" if len(ranks) == 1 else "them"
-        rest += f" {subject(waiting, 'waits', 'wait')} for {whom} in {where[0]}{' and elsewhere' if where[1:] else ''}."
+        rest += (
+            f" {subject(waiting, 'waits', 'wait')} for {whom} in "
+            f"{where[0]}{' and elsewhere' if where[1:] else ''}."
+        )
     return Diagnosis(kind=kind, ranks=tuple(ranks), opening=opening, place=place, rest=rest)
 
 
 def _different_calls(ranks: Ranks) -> Diagnosis | None:
     """Find the first collective in which ranks have called different things."""
     for _, calls in sorted(_collectives(ranks).items()):
-        sides = list(_grouped(calls, lambda rank: (calls[rank].name, calls[rank].size)).values())  # noqa: B023  called at once
+        # Called at once.
+        sides = list(_grouped(calls, lambda rank: (calls[rank].name, calls[rank].size)).values())  # noqa: B023
         if len(sides) == 1:
             continue
         usual, odd = sides[0], sides[-1]
         call, usual_call = calls[odd[0]], calls[usual[0]]
-        others = f"{name_ranks(usual)} called {_name(usual_call)}{_at(_line(usual_call, ranks[usual[0]]))}"
+        others = (
+            f"{name_ranks(usual)} called "
+            f"{_name(usual_call)}{_at(_line(usual_call, ranks[usual[0]]))}"
+        )
         return Diagnosis(
             kind="mismatch",
             ranks=tuple(odd) if len(usual) > len(calls) / 2 else (),
@@ -130,7 +190,10 @@ def _deadlock(ranks: Ranks) -> Diagnosis | None:
         ranks=tuple(odd) if len(usual) > len(odd) else (),
         opening=f"{subject(odd, 'is', 'are')} in {_awaited(first)}",
         place=_awaited_line(first),
-        rest=f", which {name_ranks(usual)} did not call. {others}, which {name_ranks(odd)} did not call.",
+        rest=(
+            f", which {name_ranks(usual)} did not call. {others}, which {name_ranks(odd)} did not "
+            "call."
+        ),
     )
 
 
@@ -138,19 +201,33 @@ def _waits_for(one: Evidence, other: Evidence) -> bool:
     if one.waits_in == STEP_COLLECTIVE and other.waits_in != STEP_COLLECTIVE:
         return True
     reached = {call.group: call.number for call in other.calls if call.group}
-    return any(call.is_pending and reached.get(call.group, call.number) < call.number for call in one.calls)
+    return any(
+        call.is_pending and reached.get(call.group, call.number) < call.number for call in one.calls
+    )
 
 
 def _late_device(ranks: Ranks) -> Diagnosis | None:
-    """Find the only rank whose host has queued a collective that its device has not reached. The other devices have started it."""
-    pending = {rank: [call for call in evidence.calls if call.is_pending] for rank, evidence in ranks.items()}
+    """Find the only rank whose host has queued a collective that its device has not reached.
+
+    The other devices have started it.
+    """
+    pending = {
+        rank: [call for call in evidence.calls if call.is_pending]
+        for rank, evidence in ranks.items()
+    }
     idle = [rank for rank, calls in pending.items() if not any(call.has_started for call in calls)]
     if len(idle) != 1 or len(ranks) == 1 or not pending[idle[0]]:
         return None
     (rank,) = idle
     call = pending[rank][0]
     waiting = {other: evidence for other, evidence in ranks.items() if other != rank}
-    return _blame("device", idle, f"The device of rank {rank} has not reached {_name(call)}", _line(call, ranks[rank]), waiting)
+    return _blame(
+        "device",
+        idle,
+        f"The device of rank {rank} has not reached {_name(call)}",
+        _line(call, ranks[rank]),
+        waiting,
+    )
 
 
 def _unknown(ranks: Ranks) -> Diagnosis:
@@ -159,11 +236,17 @@ def _unknown(ranks: Ranks) -> Diagnosis:
 
 def _describe(ranks: Ranks) -> str:
     """List the places of the ranks, the rarest first."""
-    groups = sorted(_grouped(ranks, lambda rank: (ranks[rank].place, ranks[rank].waits_in)).values(), key=len)
+    groups = sorted(
+        _grouped(ranks, lambda rank: (ranks[rank].place, ranks[rank].waits_in)).values(), key=len
+    )
     clauses = []
     for group in groups[:MAX_GROUPS_NAMED]:
         first = ranks[group[0]]
-        verb = f"{subject(group, 'waits', 'wait')} in {_awaited(first)}" if first.waits_in else f"{subject(group, 'is', 'are')} stuck"
+        verb = (
+            f"{subject(group, 'waits', 'wait')} in {_awaited(first)}"
+            if first.waits_in
+            else f"{subject(group, 'is', 'are')} stuck"
+        )
         clauses.append(verb + _at(_awaited_line(first) if first.waits_in else first.place))
     if groups[MAX_GROUPS_NAMED:]:
         clauses.append(f"The others are in {len(groups) - MAX_GROUPS_NAMED:,} more places")

@@ -1,7 +1,8 @@
 """Tell from its last output why a process has ended without an error file.
 
-Native code prints its error and aborts, as NCCL's watchdog and ROCm's runtime do. Only the last report of a fatal error counts, and only
-if little follows it: the output also holds warnings, errors that were handled, and whatever the script prints.
+Native code prints its error and aborts, as NCCL's watchdog and ROCm's runtime do. Only the last
+report of a fatal error counts, and only if little follows it: the output also holds warnings,
+errors that were handled, and whatever the script prints.
 """
 
 from __future__ import annotations
@@ -15,18 +16,25 @@ MAX_LINES = 25
 """A report begins within this many lines of the end, not counting stack frames and empty lines."""
 
 _PREFIX = re.compile(r"^\[rank\d+\]: ?|\x1b\[[\d;?]*[A-Za-z]")
-_FRAME = re.compile(r"frame #\d+:|\s+File \"|    |\s*$|Exception raised from |(Current t|T)hread 0x|Extension modules:")
+_FRAME = re.compile(
+    r"frame #\d+:|\s+File \"|    |\s*$|Exception raised from |(Current t|T)hread 0x|Extension "
+    r"modules:"
+)
 _WARNING = re.compile(r"\[[WI]\d* |.*(Warning: |\bWARNING\b|NCCL INFO)")
 _REPORT = re.compile(
-    rf"{re.escape(HEADER)}|terminate called |\[[EF]\d* [^\]]*\]|^[EF]\d{{4}} [^\]]*\]|(Memory access fault|HW Exception) by GPU"
-    r"|Device-side assertion `"
-    r"|HSA_STATUS_ERROR|Segmentation fault from GPU|^(CUDA|HIP) error|^Failed: (Cuda|NCCL) error|ERROR: Unexpected bus error|\|CCL_ERROR\|"
+    rf"{re.escape(HEADER)}|terminate called |\[[EF]\d* [^\]]*\]|^[EF]\d{{4}} [^\]]*\]|(Memory "
+    r"access fault|HW Exception) by GPU|Device-side assertion `|HSA_STATUS_ERROR|Segmentation "
+    r"fault from GPU|^(CUDA|HIP) error|^Failed: (Cuda|NCCL) error|ERROR: Unexpected bus error|"
+    r"\|CCL_ERROR\|"
 )
 _PREAMBLE = re.compile(r"^(\[[EF]\d* [^\]]*\] |\s*what\(\):\s+)?(\[(PG|Rank) [^\]]*\] )*")
 
 
 def read_output(output: str) -> Reading | None:
-    """Return what the last fatal error in the output says, or None if there is none. Its kind is "unknown" if no rule knows it."""
+    """Return what the last fatal error in the output says, or None if there is none.
+
+    Its kind is "unknown" if no rule knows it.
+    """
     reading = _read_last_report(output)
     return None if reading is None else with_assertion(reading, output)
 
@@ -40,9 +48,14 @@ def _read_last_report(output: str) -> Reading | None:
         return None
     if lines[starts[-1]].startswith(HEADER):
         return _read_traceback(lines, starts[-1])
-    # The watchdog logs the cause and then further lines about its own end, so an earlier report may be the one that tells.
-    readings = [_read_report(lines[start:]) for start in reversed(starts) if HEADER not in lines[start]]
-    return next((one for one in readings if one.kind != "unknown"), readings[0] if readings else None)
+    # The watchdog logs the cause and then further lines about its own end, so an earlier report may
+    # be the one that tells.
+    readings = [
+        _read_report(lines[start:]) for start in reversed(starts) if HEADER not in lines[start]
+    ]
+    return next(
+        (one for one in readings if one.kind != "unknown"), readings[0] if readings else None
+    )
 
 
 def _read_traceback(lines: list[str], start: int) -> Reading:

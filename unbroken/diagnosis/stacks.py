@@ -1,4 +1,7 @@
-"""Read Python stacks: which line is the script's, and what the libraries below it are doing. A stack lists its innermost frame first."""
+"""Read Python stacks: which line is the script's, and what the libraries below it are doing.
+
+A stack lists its innermost frame first.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,10 @@ class Frame(NamedTuple):
 
     @property
     def module(self) -> str:
-        """The path within the library, such as "torch/optim/adam.py". "" for the script and the standard library."""
+        """The path within the library, such as "torch/optim/adam.py".
+
+        "" for the script and the standard library.
+        """
         if self.file.startswith(_OWN_FOLDER):
             return "unbroken/" + self.file.removeprefix(_OWN_FOLDER)
         installed = _INSTALLED.match(self.file)
@@ -49,16 +55,29 @@ class Frame(NamedTuple):
 
     def __str__(self) -> str:
         name = (self.module or os.path.basename(self.file))[-MAX_NAME_CHARS:]
-        return f"{name}:{self.line}" if self.function == "<module>" else f"{name}:{self.line} ({self.function[:MAX_NAME_CHARS]})"
+        return (
+            f"{name}:{self.line}"
+            if self.function == "<module>"
+            else f"{name}:{self.line} ({self.function[:MAX_NAME_CHARS]})"
+        )
 
 
 Stack = tuple[Frame, ...]
 
 
 def script_line(stack: Sequence[Frame]) -> str:
-    """Name the script's innermost line. If the whole program is installed, name the innermost line outside PyTorch."""
-    candidates = [frame for frame in stack if frame.is_script or frame.module.startswith("unbroken/cli/demo/")]
-    candidates += [frame for frame in stack if frame.module and not frame.module.startswith(("torch/", "unbroken/"))]
+    """Name the script's innermost line.
+
+    If the whole program is installed, name the innermost line outside PyTorch.
+    """
+    candidates = [
+        frame for frame in stack if frame.is_script or frame.module.startswith("unbroken/cli/demo/")
+    ]
+    candidates += [
+        frame
+        for frame in stack
+        if frame.module and not frame.module.startswith(("torch/", "unbroken/"))
+    ]
     return str(candidates[0]) if candidates else ""
 
 
@@ -81,7 +100,10 @@ def is_in(stack: Iterable[Frame], *paths: str) -> bool:
 
 
 def training_stack(main: Stack, others: Iterable[Stack]) -> Stack:
-    """Return the main thread's stack, continued in autograd's thread if that runs Python code. Accelerators have such a thread."""
+    """Return the main thread's stack, continued in autograd's thread if that runs Python code.
+
+    Accelerators have such a thread.
+    """
     if not main or main[0].function != BACKWARD:
         return main
     native = (stack for stack in others if stack and not is_in(stack[-1:], "/threading.py"))
@@ -90,7 +112,11 @@ def training_stack(main: Stack, others: Iterable[Stack]) -> Stack:
 
 def current_stack(thread_id: int) -> Stack:
     """Return the `training_stack` of another thread of this process."""
-    stacks = {ident: _walk(frame) for ident, frame in sys._current_frames().items() if ident != threading.get_ident()}
+    stacks = {
+        ident: _walk(frame)
+        for ident, frame in sys._current_frames().items()
+        if ident != threading.get_ident()
+    }
     return training_stack(stacks.pop(thread_id, ()), stacks.values())
 
 
@@ -100,7 +126,9 @@ def own_stack() -> Stack:
 
 
 def parse_dump(text: str) -> Stack:
-    """Return the `training_stack` from the output of `faulthandler`, which writes the main thread last."""
+    """Return the `training_stack` from the output of `faulthandler`, which writes the main thread
+    last.
+    """
     threads: list[list[Frame]] = [[]]
     for line in text.splitlines():
         if "most recent call first" in line:
@@ -111,7 +139,10 @@ def parse_dump(text: str) -> Stack:
 
 
 def loader_work(stack: Stack) -> Stack:
-    """Return the frames in which a DataLoader's worker makes a batch, or nothing if it is idle. Its outer frames are its parent's."""
+    """Return the frames in which a DataLoader's worker makes a batch, or nothing if it is idle.
+
+    Its outer frames are its parent's.
+    """
     functions = [frame.function for frame in stack]
     inner = stack[: functions.index(LOADER_WORKER)] if LOADER_WORKER in functions else ()
     return inner if without_standard(inner) else ()

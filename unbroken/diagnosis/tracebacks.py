@@ -11,9 +11,13 @@ from unbroken.diagnosis.stacks import Frame, Stack
 HEADER = "Traceback (most recent call last):"
 
 _FRAME = re.compile(r'File "(.*)", line (\d+), in (.*)')
-_JOINT = re.compile(r"\n+(The above exception was the direct cause|During handling of the above exception).*:\n+")
+_JOINT = re.compile(
+    r"\n+(The above exception was the direct cause|During handling of the above exception).*:\n+"
+)
 _WRAPPED = re.compile(rf"(Original |terminated with the following error:\n)(?={re.escape(HEADER)})")
-"""A DataLoader and `torch.multiprocessing.spawn` put the traceback of their child process into the message."""
+"""A DataLoader and `torch.multiprocessing.spawn` put the traceback of their child process into the
+message.
+"""
 
 
 class Link(NamedTuple):
@@ -25,13 +29,19 @@ class Link(NamedTuple):
 
 
 def parse_traceback(text: str) -> Stack:
-    """Return the stack of the last exception in a printed traceback. That of a DataLoader's worker continues it."""
+    """Return the stack of the last exception in a printed traceback.
+
+    That of a DataLoader's worker continues it.
+    """
     frames = _FRAME.findall(text.rpartition(f"\n{HEADER}")[2])
     return tuple(Frame(file, int(line), function) for file, line, function in reversed(frames))
 
 
 def parse_chain(message: str, stack: Stack = (), trace: str = "") -> list[Link]:
-    """Return an exception and those before it in its printed `trace`, outermost first. A child process's error replaces its wrapper."""
+    """Return an exception and those before it in its printed `trace`, outermost first.
+
+    A child process's error replaces its wrapper.
+    """
     if wrapped := _WRAPPED.search(message):
         links = parse_links(message[wrapped.end() :])
         if links[0].text:
@@ -44,6 +54,10 @@ def parse_links(trace: str) -> list[Link]:
     parts = _JOINT.split(trace)
     links = []
     for part, joint in itertools.zip_longest(parts[::2], parts[1::2], fillvalue=""):
-        lines = itertools.dropwhile(lambda line: line.startswith((" ", HEADER)) or not line, part.split("\n"))
-        links.append(Link("\n".join(lines).strip(), parse_traceback(part), joint.startswith("The above")))
+        lines = itertools.dropwhile(
+            lambda line: line.startswith((" ", HEADER)) or not line, part.split("\n")
+        )
+        links.append(
+            Link("\n".join(lines).strip(), parse_traceback(part), joint.startswith("The above"))
+        )
     return links[::-1]

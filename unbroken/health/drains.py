@@ -1,4 +1,6 @@
-"""Requests to move a job off a node, and the roster of its launchers. Both are files, so they outlive the job and need no open port.
+"""Requests to move a job off a node, and the roster of its launchers.
+
+Both are files, so they outlive the job and need no open port.
 
 `base` is the run folder, or `health_dir` if the job has no run in a folder.
 """
@@ -29,7 +31,8 @@ class Drain(Struct, frozen=True):
     """A request that stands until it is undone.
 
     Attributes:
-        launcher: The launcher that received a preemption notice. The request does not apply to a later one of the same name.
+        launcher: The launcher that received a preemption notice. The request does not apply to a
+            later one of the same name.
         scheduler: The scheduler in which the node was cordoned too, if any.
     """
 
@@ -42,7 +45,11 @@ class Drain(Struct, frozen=True):
 
 
 class Launcher(Struct, frozen=True):
-    """A roster entry. `index` is None while the node has no ranks. `min_nodes` is None if the job has a fixed size and takes no spare."""
+    """A roster entry.
+
+    `index` is None while the node has no ranks. `min_nodes` is None if the job has a fixed size and
+    takes no spare.
+    """
 
     node: str
     index: int | None
@@ -62,7 +69,10 @@ def launcher_path(base: Path, node: str) -> Path:
 
 
 def write(base: Path, record: Drain | Launcher) -> None:
-    """Store a request or a roster entry. Raises OSError if that fails, or if `base` no longer exists."""
+    """Store a request or a roster entry.
+
+    Raises OSError if that fails, or if `base` no longer exists.
+    """
     path = (drain_path if isinstance(record, Drain) else launcher_path)(base, record.node)
     for directory in (path.parent.parent, path.parent):
         directory.mkdir(exist_ok=True)
@@ -75,12 +85,17 @@ def read_drains(base: Path) -> dict[str, Drain]:
 
 
 def read_roster(base: Path, now_s: float, without: Collection[str] = ()) -> list[Launcher]:
-    """Return the live launchers: the training nodes by index, then the others. The entries of the nodes `without` are not read.
+    """Return the live launchers: the training nodes by index, then the others.
 
-    An entry whose index a newer one has taken is out of date. Its node has been drained, or else lost.
+    The entries of the nodes `without` are not read.
+
+    An entry whose index a newer one has taken is out of date. Its node has been drained, or else
+    lost.
     """
     skipped = {_file_name(node) for node in without}
-    live = [one for one in _read_all(base / ROSTER, Launcher, skipped) if now_s - one.time_s < EXPIRY_S]
+    live = [
+        one for one in _read_all(base / ROSTER, Launcher, skipped) if now_s - one.time_s < EXPIRY_S
+    ]
     holders = {one.index: one for one in sorted(live, key=lambda one: one.time_s)}
     for one in [one for one in live if one.index is not None and holders[one.index] is not one]:
         live.remove(one)
@@ -98,9 +113,15 @@ def obstacle(node: Launcher, roster: Collection[Launcher], drained: Collection[s
     """Return why the job cannot give up a training node now, with the fix, or "" if it can."""
     size = sum(one.index is not None for one in roster)
     if node.min_nodes is None:
-        return "The job has a fixed size and takes no spare. Restart it on other nodes, or with --nnodes MIN:MAX and a spare."
+        return (
+            "The job has a fixed size and takes no spare. Restart it on other nodes, or with "
+            "--nnodes MIN:MAX and a spare."
+        )
     if size <= node.min_nodes and not spares(roster, drained):
-        return f"The job has no spare and is at its minimum size of {node.min_nodes}. Run the job's command on another node, to take over."
+        return (
+            f"The job has no spare and is at its minimum size of {node.min_nodes}. Run the job's "
+            "command on another node, to take over."
+        )
     return ""
 
 
@@ -111,5 +132,9 @@ def _file_name(node: str) -> str:
 def _read_all(directory: Path, kind: type[T], skipped: Collection[str] = ()) -> Iterator[T]:
     with contextlib.suppress(OSError):
         for name in os.listdir(directory):
-            if name.endswith(".json") and name not in skipped and (record := read_json(directory / name, kind)):
+            if (
+                name.endswith(".json")
+                and name not in skipped
+                and (record := read_json(directory / name, kind))
+            ):
                 yield record

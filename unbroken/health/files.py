@@ -1,4 +1,7 @@
-"""The small JSON files through which monitors share results. They are advisory, so an unreadable file counts as absent."""
+"""The small JSON files through which monitors share results.
+
+They are advisory, so an unreadable file counts as absent.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,9 @@ def node_directory(root: Path, node: str) -> Path:
 
 
 def read_json(path: Path, kind: type[T], since_s: float = -math.inf) -> T | None:
-    """Return a file's record, or None if the file is missing, invalid or was last written before `since_s`."""
+    """Return a file's record, or None if the file is missing, invalid or was last written before
+    `since_s`.
+    """
     try:
         with open(path, "rb", buffering=0) as file:
             found = os.fstat(file.fileno())
@@ -41,7 +46,10 @@ def read_json(path: Path, kind: type[T], since_s: float = -math.inf) -> T | None
 
 
 def read_new_json(path: Path, kind: type[T]) -> T | None:
-    """Like `read_json`, for a file that another node may just have created. NFS remembers a missing name until its directory is opened."""
+    """Like `read_json`, for a file that another node may just have created.
+
+    NFS remembers a missing name until its directory is opened.
+    """
     for directory in (path.parent, path.parent.parent):
         with contextlib.suppress(OSError):
             os.close(os.open(directory, os.O_RDONLY | os.O_DIRECTORY))

@@ -1,4 +1,6 @@
-"""The catalogue of indicators: what is measured on each kind of device, in which unit and from which source."""
+"""The catalogue of indicators: what is measured on each kind of device, in which unit and from
+which source.
+"""
 
 from __future__ import annotations
 
@@ -40,31 +42,53 @@ ACCELERATOR = {
     "throttle_hw_thermal": Indicator("flag", NVIDIA, "thermal slowdown by the hardware"),
     "throttle_power_brake": Indicator("flag", NVIDIA, "external power brake"),
     "throttle_hw_slowdown": Indicator("flag", NVIDIA, "hardware slowdown"),
-    "ecc_corrected": Indicator("count", f"{NVIDIA}, amd-smi", "corrected ECC errors since the driver loaded"),
-    "ecc_uncorrected": Indicator("count", f"{NVIDIA}, amd-smi", "uncorrected ECC errors since the driver loaded"),
-    "ecc_uncorrected_lifetime": Indicator("count", NVIDIA, "uncorrected ECC errors over the device's life"),
+    "ecc_corrected": Indicator(
+        "count", f"{NVIDIA}, amd-smi", "corrected ECC errors since the driver loaded"
+    ),
+    "ecc_uncorrected": Indicator(
+        "count", f"{NVIDIA}, amd-smi", "uncorrected ECC errors since the driver loaded"
+    ),
+    "ecc_uncorrected_lifetime": Indicator(
+        "count", NVIDIA, "uncorrected ECC errors over the device's life"
+    ),
     "remapped_rows_correctable": Indicator("count", NVIDIA, "rows remapped after corrected errors"),
-    "remapped_rows_uncorrectable": Indicator("count", NVIDIA, "rows remapped after uncorrected errors"),
+    "remapped_rows_uncorrectable": Indicator(
+        "count", NVIDIA, "rows remapped after uncorrected errors"
+    ),
     "remap_pending": Indicator("flag", NVIDIA, "row remapping is pending"),
     "remap_failed": Indicator("flag", NVIDIA, "row remapping failed"),
     "retired_pages": Indicator("count", NVIDIA, "retired memory pages"),
     "retirement_pending": Indicator("flag", NVIDIA, "page retirement is pending"),
-    "temp_margin_c": Indicator("C", "NVML, nvidia-smi", "margin to the maximum operating temperature"),
+    "temp_margin_c": Indicator(
+        "C", "NVML, nvidia-smi", "margin to the maximum operating temperature"
+    ),
     "reset_required": Indicator("flag", NVIDIA, "the driver requests a reset or reboot"),
     "nvlinks_up": Indicator("links", "NVML, nvidia-smi", "active NVLinks"),
-    "sram_threshold_exceeded": Indicator("flag", NVIDIA, "uncorrectable SRAM errors exceed the vendor's limit"),
+    "sram_threshold_exceeded": Indicator(
+        "flag", NVIDIA, "uncorrectable SRAM errors exceed the vendor's limit"
+    ),
     "nvlink_crc_errors": Indicator("count", "NVML, DCGM", "NVLink CRC errors"),
     "nvlink_replays": Indicator("count", "NVML, DCGM", "NVLink retransmissions"),
     "nvlink_recoveries": Indicator("count", "NVML, DCGM", "NVLink recoveries"),
     "junction_temp_c": Indicator("C", "rocm-smi", "hot-spot temperature"),
     "alarm_level": Indicator("level", "npu-smi", "alarm level (1 Warning, 2 Alarm, 3 Critical)"),
-    "repair_pending": Indicator("flag", "NVML, nvidia-smi", "the repair of a memory channel or TPC is pending"),
-    "memory_unrepairable": Indicator("flag", NVIDIA, "the memory has a fault that cannot be repaired"),
-    "banks_without_spare_rows": Indicator("count", "NVML, nvidia-smi", "memory banks with no spare row left"),
+    "repair_pending": Indicator(
+        "flag", "NVML, nvidia-smi", "the repair of a memory channel or TPC is pending"
+    ),
+    "memory_unrepairable": Indicator(
+        "flag", NVIDIA, "the memory has a fault that cannot be repaired"
+    ),
+    "banks_without_spare_rows": Indicator(
+        "count", "NVML, nvidia-smi", "memory banks with no spare row left"
+    ),
     "inforom_corrupted": Indicator("flag", "nvidia-smi", "the infoROM is corrupted"),
-    "fabric_pending": Indicator("flag", NVIDIA, "the GPU has not joined the NVLink fabric, so CUDA fails with error 802"),
+    "fabric_pending": Indicator(
+        "flag", NVIDIA, "the GPU has not joined the NVLink fabric, so CUDA fails with error 802"
+    ),
     "fabric_failed": Indicator("flag", NVIDIA, "the NVLink fabric has failed for this GPU"),
-    "fabric_degraded": Indicator("flag", NVIDIA, "the NVLink fabric is degraded, recovering or misconfigured"),
+    "fabric_degraded": Indicator(
+        "flag", NVIDIA, "the NVLink fabric is degraded, recovering or misconfigured"
+    ),
 }
 PORT = {
     "link_up": Indicator("flag", "sysfs, ibstat", "the link is up"),
@@ -87,7 +111,9 @@ HOST = {
     "mem_available_pct": Indicator("%", "psutil", "available host memory"),
     "disk_free_pct": Indicator("%", "psutil", "free space in the working directory"),
     "cpu_pressure_pct": Indicator("%", "/proc/pressure", "time stalled on CPU in the last minute"),
-    "memory_pressure_pct": Indicator("%", "/proc/pressure", "time stalled on memory in the last minute"),
+    "memory_pressure_pct": Indicator(
+        "%", "/proc/pressure", "time stalled on memory in the last minute"
+    ),
     "io_pressure_pct": Indicator("%", "/proc/pressure", "time stalled on I/O in the last minute"),
     "edac_corrected": Indicator("count", "sysfs", "corrected host memory errors"),
     "edac_uncorrected": Indicator("count", "sysfs", "uncorrected host memory errors"),
@@ -104,8 +130,12 @@ DISK = {
     "pending_sectors": Indicator("count", "smartctl", "unreadable sectors awaiting reallocation"),
 }
 RANK = {
-    "compute_s": Indicator("s", "unbroken run", "a rank's time per step in forward, backward and update"),
-    "collective_s": Indicator("s", "unbroken run", "a rank's time per step in the gradient exchange"),
+    "compute_s": Indicator(
+        "s", "unbroken run", "a rank's time per step in forward, backward and update"
+    ),
+    "collective_s": Indicator(
+        "s", "unbroken run", "a rank's time per step in the gradient exchange"
+    ),
     "loader_s": Indicator("s", "unbroken run", "a rank's time per step waiting for data"),
 }
 LINK = {
@@ -134,8 +164,17 @@ THROTTLE_BITS = {
 }
 """Positions of the flags in NVIDIA's mask of clock event reasons."""
 FABRIC_HEALTH_BITS = (0, 2, 4, 6)
-"""Positions of degraded bandwidth, route recovery, unhealthy route and timeout recovery in NVIDIA's fabric health mask."""
+"""Positions of degraded bandwidth, route recovery, unhealthy route and timeout recovery in NVIDIA's
+fabric health mask.
+"""
 
 FAULTS = {name for name, indicator in (ACCELERATOR | DISK).items() if indicator.unit == "flag"}
-FAULTS |= {"ecc_uncorrected", "alarm_level", "critical_warning", "media_errors", "pending_sectors", "banks_without_spare_rows"}
+FAULTS |= {
+    "ecc_uncorrected",
+    "alarm_level",
+    "critical_warning",
+    "media_errors",
+    "pending_sectors",
+    "banks_without_spare_rows",
+}
 """The indicators that are 0 on a good device."""

@@ -23,7 +23,13 @@ class Monitor:
         model_path: A trained model to apply besides the rules.
     """
 
-    def __init__(self, clock: Clock, predictor: Predictor, recorder: Recorder | None = None, model_path: Path | None = None) -> None:
+    def __init__(
+        self,
+        clock: Clock,
+        predictor: Predictor,
+        recorder: Recorder | None = None,
+        model_path: Path | None = None,
+    ) -> None:
         self._clock = clock
         self._predictor = predictor
         self._recorder = recorder
@@ -53,6 +59,17 @@ class Monitor:
             except ValueError as error:
                 sample.unavailable["model"] = str(error)
             if risk is not None and risk >= self._estimator.model.threshold:
-                reason = f"the model estimates a {risk:.0%} risk of failure within {self._estimator.model.horizon_s / 60:g} minutes"
-                findings.append(Finding("host", "suspect", "model", reason, "Take a checkpoint and move the job to another node."))
+                reason = (
+                    f"the model estimates a {risk:.0%} risk of failure within "
+                    f"{self._estimator.model.horizon_s / 60:g} minutes"
+                )
+                findings.append(
+                    Finding(
+                        "host",
+                        "suspect",
+                        "model",
+                        reason,
+                        "Take a checkpoint and move the job to another node.",
+                    )
+                )
         return findings, risk

@@ -1,4 +1,7 @@
-"""Decide which RDMA ports must be up, and which are each other's peers. `ibstat` and sysfs give the same facts."""
+"""Decide which RDMA ports must be up, and which are each other's peers.
+
+`ibstat` and sysfs give the same facts.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +13,20 @@ from typing import NamedTuple
 from unbroken.health.records import Device
 
 MIN_ROCE_RAILS = 8
-"""A node without InfiniBand trains over its Ethernet ports if it has this many of one model. Smaller sets often have unused ports."""
+"""A node without InfiniBand trains over its Ethernet ports if it has this many of one model.
+
+Smaller sets often have unused ports.
+"""
 MIN_INFINIBAND_RAILS = 4
 """A node with this many equal InfiniBand adapters trains over all of them."""
 MAX_PORTS_PER_ADAPTER = 4
 
 
 class Port(NamedTuple):
-    """A port and its place in the network. `adapter` is the system image GUID, and `subnet` the LID of the subnet manager."""
+    """A port and its place in the network.
+
+    `adapter` is the system image GUID, and `subnet` the LID of the subnet manager.
+    """
 
     device: Device
     is_ethernet: bool
@@ -36,13 +45,17 @@ def classify(ports: Sequence[Port]) -> list[Device]:
         is_rail = not has_infiniband and models[port.device.name] >= MIN_ROCE_RAILS
         is_in_use = not port.is_disabled or port.device.id in disabled_rails
         port.device.put("link_required", is_rail if port.is_ethernet else is_in_use)
-        # One chip serves compute, storage (two ports) and NVSwitch management (four ports), each at its own rate.
+        # One chip serves compute, storage (two ports) and NVSwitch management (four ports), each at
+        # its own rate.
         port.device.peer_group = f"{port.subnet} {functions[port.adapter] if port.adapter else 1}"
     return [port.device for port in ports]
 
 
 def _disabled_rails(ports: Sequence[Port]) -> set[str]:
-    """Return the ports of the adapters that have none enabled, or fewer than most equal adapters. An unused second port is not one."""
+    """Return the ports of the adapters that have none enabled, or fewer than most equal adapters.
+
+    An unused second port is not one.
+    """
     functions = Counter(port.adapter for port in ports)
     adapters: dict[str, list[Port]] = {}
     for port in ports:
@@ -64,10 +77,18 @@ def _disabled_rails(ports: Sequence[Port]) -> set[str]:
 
 
 def is_used_by_nccl(port: str, setting: str) -> bool:
-    """Return True if the value of NCCL_IB_HCA selects the port ADAPTER:NUMBER. "^" excludes, and "=" asks for whole names."""
+    """Return True if the value of NCCL_IB_HCA selects the port ADAPTER:NUMBER.
+
+    "^" excludes, and "=" asks for whole names.
+    """
     adapter, _, number = port.partition(":")
     names = setting.removeprefix("^")
     is_exact = names.startswith("=")
-    entries = [entry.strip().split(":") for entry in names.removeprefix("=").split(",") if entry.strip()]
-    is_listed = any((adapter == name if is_exact else adapter.startswith(name)) and rest[:1] in ([], [number]) for name, *rest in entries)
+    entries = [
+        entry.strip().split(":") for entry in names.removeprefix("=").split(",") if entry.strip()
+    ]
+    is_listed = any(
+        (adapter == name if is_exact else adapter.startswith(name)) and rest[:1] in ([], [number])
+        for name, *rest in entries
+    )
     return not entries or is_listed != setting.startswith("^")

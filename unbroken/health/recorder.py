@@ -1,4 +1,6 @@
-"""Record telemetry as CSV files of bounded total size, in the layout that `unbroken health train` reads."""
+"""Record telemetry as CSV files of bounded total size, in the layout that `unbroken health train`
+reads.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +24,19 @@ def telemetry_rows(sample: Sample) -> list[dict[str, float | str]]:
     events: dict[str, float | str] = {
         "device": "events",
         "xid_events": sum(event.count for event in sample.events if event.xid or event.sxid),
-        "suspect_events": sum(event.count for event in sample.events if event.severity == "suspect"),
+        "suspect_events": sum(
+            event.count for event in sample.events if event.severity == "suspect"
+        ),
     }
-    rows: list[dict[str, float | str]] = [{"device": device.id, **device.values} for device in sample.devices]
+    rows: list[dict[str, float | str]] = [
+        {"device": device.id, **device.values} for device in sample.devices
+    ]
     return [*rows, events]
 
 
 class Recorder:
-    """Appends samples to `directory/NODE/telemetry-N.csv` and deletes the oldest files to stay within `max_bytes`.
+    """Appends samples to `directory/NODE/telemetry-N.csv` and deletes the oldest files to stay
+    within `max_bytes`.
 
     Raises:
         OSError: The directory cannot be created.
@@ -48,7 +55,10 @@ class Recorder:
         shared = {"time": time, "node": self._node, "failed": int(failed)}
         data = _encode([{**shared, **row} for row in telemetry_rows(sample)])
         try:
-            if self._segment is None or self._segment.stat().st_size + len(data) > self._max_bytes // NUM_SEGMENTS:
+            if (
+                self._segment is None
+                or self._segment.stat().st_size + len(data) > self._max_bytes // NUM_SEGMENTS
+            ):
                 data = f"{','.join(COLUMNS)}\n".encode() + data
                 self._segment = self._rotate(max(len(data), self._max_bytes // NUM_SEGMENTS))
             with self._segment.open("ab") as file:
@@ -58,7 +68,9 @@ class Recorder:
             logger.warning("Cannot record telemetry in %s: %s", self._directory, error)
 
     def preserve(self, time: str, *, failed: bool) -> None:
-        """Copy the newest rows to a file that rotation spares. These files together take at most half of `max_bytes` more.
+        """Copy the newest rows to a file that rotation spares.
+
+        These files together take at most half of `max_bytes` more.
 
         Args:
             time: When the job failed.
@@ -78,7 +90,9 @@ class Recorder:
             if len(rows) > limit:
                 rows = rows[-limit:].partition(b"\n")[2]
                 break
-        label = _encode([{"time": time, "node": self._node, "device": "job", "failed": int(failed)}])
+        label = _encode(
+            [{"time": time, "node": self._node, "device": "job", "failed": int(failed)}]
+        )
         kind = "failure" if failed else "error"
         earlier = self._files(kind)
         for path in earlier[NUM_PRESERVED[kind] - 1 :]:
@@ -89,7 +103,10 @@ class Recorder:
         return sorted(self._directory.glob(f"{kind}-{'[0-9]' * 8}.csv"), reverse=True)
 
     def _next_file(self, kind: str, newest_first: list[Path]) -> Path:
-        return self._directory / f"{kind}-{int(newest_first[0].stem[-8:]) + 1 if newest_first else 0:08d}.csv"
+        return (
+            self._directory
+            / f"{kind}-{int(newest_first[0].stem[-8:]) + 1 if newest_first else 0:08d}.csv"
+        )
 
     def _rotate(self, needed_bytes: int) -> Path:
         segments = self._files("telemetry")

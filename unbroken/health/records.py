@@ -19,12 +19,17 @@ MIB = 1 << 20
 MAX_MESSAGE_CHARS = 300
 
 _FLAGS = {"yes": 1, "active": 1, "true": 1, "no": 0, "not active": 0, "false": 0}
-_NUMBER_WITH_UNIT = re.compile(r"\(?([-+]?\d+(?:\.\d+)?(?:e[-+]?\d+)?)\s*(?:c|w|%|x|mhz|mib|bank\(s\)|gb/sec.*)?\)?")
+_NUMBER_WITH_UNIT = re.compile(
+    r"\(?([-+]?\d+(?:\.\d+)?(?:e[-+]?\d+)?)\s*(?:c|w|%|x|mhz|mib|bank\(s\)|gb/sec.*)?\)?"
+)
 _PCI_ADDRESS = re.compile(r"(?:\b([0-9a-f]{4,8}):)?\b([0-9a-f]{2}:[0-9a-f]{2})(\.\d)?")
 
 
 def to_number(raw: object) -> float | None:
-    """Convert a reading such as "67.03 W", "16x" or "Not Active". Return None if it holds no finite number."""
+    """Convert a reading such as "67.03 W", "16x" or "Not Active".
+
+    Return None if it holds no finite number.
+    """
     if isinstance(raw, int) and abs(raw) < 2**53:  # most live readings
         return int(raw)
     text = unicodedata.normalize("NFKC", str(raw)).strip().lower()
@@ -35,13 +40,18 @@ def to_number(raw: object) -> float | None:
 
 
 def pci_address(text: str) -> str | None:
-    """Find a PCI address and return it in the form 0000:9b:00.0. Every tool spells it differently."""
+    """Find a PCI address and return it in the form 0000:9b:00.0.
+
+    Every tool spells it differently.
+    """
     match = _PCI_ADDRESS.search(text.lower())
     return f"{int(match[1] or '0', 16):04x}:{match[2]}{match[3] or '.0'}" if match else None
 
 
 class Device(msgspec.Struct):
-    """The readings of one device. `missing` holds the reason for each reading that the source declined to give.
+    """The readings of one device.
+
+    `missing` holds the reason for each reading that the source declined to give.
 
     Devices of one model are compared with each other if their `peer_group` is equal too.
     """
@@ -63,12 +73,18 @@ class Device(msgspec.Struct):
         return self.uuid or self.pci or self.id
 
     def put(self, indicator: str, raw: object, scale: float = 1) -> None:
-        """Store a reading, or why it is missing. The first valid reading wins, so offer the preferred field first."""
+        """Store a reading, or why it is missing.
+
+        The first valid reading wins, so offer the preferred field first.
+        """
         if raw is None or indicator in self.values:
             return
         value = to_number(raw)
-        if value is None or (indicator == "mem_temp_c" and value == 0):  # GPUs without a memory sensor report 0
-            self.missing.setdefault(indicator, f"{self.source} reports {str(raw)[:MAX_MESSAGE_CHARS]!r}")
+        # GPUs without a memory sensor report 0.
+        if value is None or (indicator == "mem_temp_c" and value == 0):
+            self.missing.setdefault(
+                indicator, f"{self.source} reports {str(raw)[:MAX_MESSAGE_CHARS]!r}"
+            )
         else:
             self.values[indicator] = round(value * scale, 6)
 
@@ -83,7 +99,10 @@ class Device(msgspec.Struct):
             self.put(indicator, bool(mask & bit))
 
     def put_fabric_health(self, mask: int) -> None:
-        """Store whether NVIDIA's health mask of the NVLink fabric shows a problem. In each of its fields, 0 is "not supported"."""
+        """Store whether NVIDIA's health mask of the NVLink fabric shows a problem.
+
+        In each of its fields, 0 is "not supported".
+        """
         if mask:
             has_problem = any(mask >> shift & 0x3 == 1 for shift in FABRIC_HEALTH_BITS)
             is_misconfigured = mask >> 8 & 0xF > 1
@@ -91,10 +110,13 @@ class Device(msgspec.Struct):
 
 
 class Event(msgspec.Struct):
-    """A reported error. `count` log lines were folded into it; `time` is the last one's stamp as the source wrote it.
+    """A reported error.
 
-    `corrected` is the number of corrected errors that the lines report. They are harmless unless there are many.
-    `is_ecc` is set for an ECC error that may have changed the contents of a device's memory.
+    `count` log lines were folded into it; `time` is the last one's stamp as the source wrote it.
+
+    `corrected` is the number of corrected errors that the lines report. They are harmless unless
+    there are many. `is_ecc` is set for an ECC error that may have changed the contents of a
+    device's memory.
     """
 
     kind: str
@@ -122,7 +144,9 @@ def fold(events: Iterable[Event]) -> list[Event]:
     for event in events:
         if first := folded.get(event.key):
             count, corrected = first.count + event.count, first.corrected + event.corrected
-            folded[event.key] = msgspec.structs.replace(first, count=count, corrected=corrected, time=event.time)
+            folded[event.key] = msgspec.structs.replace(
+                first, count=count, corrected=corrected, time=event.time
+            )
         else:
             folded[event.key] = event
     return list(folded.values())
@@ -134,9 +158,12 @@ def device_lost(device: str, summary: str) -> Event:
 
 
 class Sample(msgspec.Struct):
-    """The state of a node at one time. `unavailable` maps each source that could not be read to the reason.
+    """The state of a node at one time.
 
-    `covers` names the parts of the node that were examined although they give no readings, such as "kernel log".
+    `unavailable` maps each source that could not be read to the reason.
+
+    `covers` names the parts of the node that were examined although they give no readings, such as
+    "kernel log".
     """
 
     devices: list[Device] = []
@@ -148,19 +175,26 @@ class Sample(msgspec.Struct):
 def merge(samples: Iterable[Sample], *, prefer_later: bool = False) -> Sample:
     """Join several sources' views of one node, without changing them.
 
-    Where two give the same reading, the earlier one wins unless `prefer_later` is set. A fault counts whichever reports it.
+    Where two give the same reading, the earlier one wins unless `prefer_later` is set. A fault
+    counts whichever reports it.
     """
     merged = Sample()
     known: dict[str, list[Device]] = {}
     for sample in samples:
         added = []
         for device in sample.devices:
-            candidates = (other for identity in _identities(device) for other in known.get(identity, ()))
+            candidates = (
+                other for identity in _identities(device) for other in known.get(identity, ())
+            )
             same = next((other for other in candidates if _may_be_same(device, other)), None)
             if same is None:
                 added.append(msgspec.structs.replace(device))
                 continue
-            same.values = _join(device.values, same.values) if prefer_later else _join(same.values, device.values)
+            same.values = (
+                _join(device.values, same.values)
+                if prefer_later
+                else _join(same.values, device.values)
+            )
             same.uuid, same.pci = same.uuid or device.uuid, same.pci or device.pci
         for device in added:
             for identity in _identities(device):
@@ -170,7 +204,10 @@ def merge(samples: Iterable[Sample], *, prefer_later: bool = False) -> Sample:
         merged.unavailable |= sample.unavailable
         merged.covers |= sample.covers
     ids = {device.pci: device.id for device in merged.devices}
-    merged.events = fold(msgspec.structs.replace(event, device=ids.get(event.device, event.device)) for event in merged.events)
+    merged.events = fold(
+        msgspec.structs.replace(event, device=ids.get(event.device, event.device))
+        for event in merged.events
+    )
     return merged
 
 
@@ -179,7 +216,9 @@ def _identities(device: Device) -> list[str]:
 
 
 def _may_be_same(one: Device, other: Device) -> bool:
-    return one.kind == other.kind and all(a == b or None in (a, b) for a, b in ((one.uuid, other.uuid), (one.pci, other.pci)))
+    return one.kind == other.kind and all(
+        a == b or None in (a, b) for a, b in ((one.uuid, other.uuid), (one.pci, other.pci))
+    )
 
 
 def _join(preferred: dict[str, float], other: dict[str, float]) -> dict[str, float]:

@@ -3,10 +3,15 @@
 BMC = "Read the BMC's event log (ipmitool sel elist) to find the part."
 CABLE = "Check the cable, transceiver and switch port."
 COOLING = "Check fans, airflow and coolant."
-DEBUG = "Restart the job if it stopped. Suspect the GPU only if different jobs fail on this one alone."
+DEBUG = (
+    "Restart the job if it stopped. Suspect the GPU only if different jobs fail on this one alone."
+)
 DIAGNOSE = "If it recurs, drain the node and run the vendor's diagnostics."
 DIMM = "Drain the node and replace the DIMM."
-FABRIC = "Check that Fabric Manager runs, and read its log. If it does, reset all GPUs and NVSwitches or reboot."
+FABRIC = (
+    "Check that Fabric Manager runs, and read its log. If it does, reset all GPUs and NVSwitches "
+    "or reboot."
+)
 LOST = "Drain and reboot the node. If it recurs, reseat or replace the device."
 REBOOT = "Drain and reboot the node."
 REPLACE = "Drain the node and replace the device."

@@ -1,6 +1,7 @@
 """Triage of NVIDIA Xid and SXid codes, based on the immediate actions in NVIDIA's Xid catalogue.
 
-Most Xids in a real cluster come from crashing jobs. They are reported as events and leave the node healthy.
+Most Xids in a real cluster come from crashing jobs. They are reported as events and leave the node
+healthy.
 """
 
 from __future__ import annotations
@@ -55,9 +56,29 @@ APPLICATION = {
     43: "application stopped after a fault",
     45: "cleanup after the application ended",
 }
-NO_REPAIR = {8, 11, 25, 32, 44, 60, 75, 76, 77, 80, 88, 89, 93, 121, 137, 139, 141, 152, 153, 162, 174}.union(
-    range(37, 42), range(66, 73), range(82, 87), range(96, 108), range(126, 136)
-)
+NO_REPAIR = {
+    8,
+    11,
+    25,
+    32,
+    44,
+    60,
+    75,
+    76,
+    77,
+    80,
+    88,
+    89,
+    93,
+    121,
+    137,
+    139,
+    141,
+    152,
+    153,
+    162,
+    174,
+}.union(range(37, 42), range(66, 73), range(82, 87), range(96, 108), range(126, 136))
 """Further codes that the catalogue answers with a restart of the application, or with nothing."""
 NVLINK5 = range(144, 151)
 RECOVERY_ACTION = 154
@@ -67,11 +88,16 @@ SUSPECT_SXIDS = {
     12028: "an access error stalls NVLink traffic",
     19084: "an NVLink's heartbeat timed out",
 }
-"""The driver logs these as non-fatal, but Fabric Manager's manual says that they stall or slow the fabric."""
+"""The driver logs these as non-fatal, but Fabric Manager's manual says that they stall or slow the
+fabric.
+"""
 
 
 def xid_event(device: str, code: int, detail: str = "") -> Event:
-    """Classify an Xid. `detail` is the rest of the log line, which decides the severity of some codes."""
+    """Classify an Xid.
+
+    `detail` is the rest of the log line, which decides the severity of some codes.
+    """
     severity, meaning, remedy = _triage(code, detail)
     origin = code
     # The line of the first Xid may be gone from the log, or may have been left out of an excerpt.
@@ -82,28 +108,57 @@ def xid_event(device: str, code: int, detail: str = "") -> Event:
             meaning = f"follows Xid {earlier[1]}, {cause[1]}"
             remedy = cause[2]
             origin = int(earlier[1])
-    return Event("xid", device, severity, f"Xid {code}: {meaning}", remedy, xid=code, is_ecc=origin in UNCORRECTED_ECC or UNSET)
+    return Event(
+        "xid",
+        device,
+        severity,
+        f"Xid {code}: {meaning}",
+        remedy,
+        xid=code,
+        is_ecc=origin in UNCORRECTED_ECC or UNSET,
+    )
 
 
 def sxid_event(device: str, code: int, detail: str) -> Event:
     """Classify an NVSwitch error by the severity that the driver logged, and by its code."""
     remedy = "Drain the node, then reset all GPUs and NVSwitches or reboot."
     if _is_fatal(detail):
-        return Event("sxid", device, "failing", f"SXid {code}: fatal NVSwitch error", remedy, sxid=code)
+        return Event(
+            "sxid", device, "failing", f"SXid {code}: fatal NVSwitch error", remedy, sxid=code
+        )
     if code in SUSPECT_SXIDS:
-        return Event("sxid", device, "suspect", f"SXid {code}: {SUSPECT_SXIDS[code]}", COOLING if code == 10004 else remedy, sxid=code)
-    return Event("sxid", device, "healthy", f"SXid {code}: non-fatal NVSwitch error", DIAGNOSE, sxid=code)
+        return Event(
+            "sxid",
+            device,
+            "suspect",
+            f"SXid {code}: {SUSPECT_SXIDS[code]}",
+            COOLING if code == 10004 else remedy,
+            sxid=code,
+        )
+    return Event(
+        "sxid", device, "healthy", f"SXid {code}: non-fatal NVSwitch error", DIAGNOSE, sxid=code
+    )
 
 
 def _triage(code: int, detail: str) -> tuple[Verdict, str, str]:
     if code in FAILING:
-        return "failing", FAILING[code], "Drain and reboot the node. Check the GPU's seating and power." if code in (54, 79) else RESET
+        return (
+            "failing",
+            FAILING[code],
+            "Drain and reboot the node. Check the GPU's seating and power."
+            if code in (54, 79)
+            else RESET,
+        )
     if code in SUSPECT:
         return "suspect", SUSPECT[code], RESET_LATER
     if code in APPLICATION or code in NO_REPAIR:
         return "healthy", APPLICATION.get(code, "application or driver error"), DEBUG
     if code in NVLINK5:
-        return ("failing", "fatal NVLink error", RESET) if _is_fatal(detail) else ("suspect", "NVLink error", DIAGNOSE)
+        return (
+            ("failing", "fatal NVLink error", RESET)
+            if _is_fatal(detail)
+            else ("suspect", "NVLink error", DIAGNOSE)
+        )
     if code == RECOVERY_ACTION:
         if "to 0x0 " in detail:
             return "healthy", "the driver no longer requests recovery", "No action is needed."

@@ -1,1 +1,4 @@
-"""Integrations with other training libraries. Import each by name: `unbroken` itself imports none of them."""
+"""Integrations with other training libraries.
+
+Import each by name: `unbroken` itself imports none of them.
+"""

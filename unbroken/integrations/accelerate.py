@@ -1,11 +1,14 @@
-"""Fault tolerance for Hugging Face Accelerate loops. `prepare`, `accumulate` and `backward` are used as usual.
+"""Fault tolerance for Hugging Face Accelerate loops.
+
+`prepare`, `accumulate` and `backward` are used as usual.
 
     run = follow("runs/gpt", accelerator, model=model, optimizer=optimizer,
                  scheduler=scheduler, loader=loader)
     for epoch in run.epochs(3):
         for batch in run.batches():
             with accelerator.accumulate(model):
-                ...                                   # backward, optimizer.step(), scheduler.step(), zero_grad()
+                ...                                   # backward, optimizer.step(),
+                                                      # scheduler.step(), zero_grad()
             run.step(loss)
 
 See docs/frameworks.md#accelerate for guarantees and limits.
@@ -44,27 +47,39 @@ __all__ = ["AcceleratedRun", "follow"]
 
 _UNSUPPORTED = {"MEGATRON_LM", "XLA"}
 
-_USED = ("sync_gradients", "_models", "_optimizers", "_schedulers", "_dataloaders", "_custom_objects")
+_USED = (
+    "sync_gradients",
+    "_models",
+    "_optimizers",
+    "_schedulers",
+    "_dataloaders",
+    "_custom_objects",
+)
 """The attributes of an Accelerator that another version may lack."""
 
 _END = object()
 
 
 def follow(directory: str | os.PathLike[str], accelerator: Any, **given: Any) -> AcceleratedRun:
-    """Open a run for an Accelerate loop, and restore its newest state. Call on all ranks, after `accelerator.prepare`.
+    """Open a run for an Accelerate loop, and restore its newest state.
+
+    Call on all ranks, after `accelerator.prepare`.
 
     Args:
-        directory: The run folder, which is created if necessary, or a URL such as "s3://bucket/run".
+        directory: The run folder, which is created if necessary, or a URL such as
+            "s3://bucket/run".
         accelerator: The `Accelerator`.
-        **given: The prepared `model`, `optimizer` and `loader`. Optionally `scheduler`, `extras`, `rank_extras`, and the options of
-            `unbroken.Run` except `total_steps`, `units` and `reduce`. See `AcceleratedRun`.
+        **given: The prepared `model`, `optimizer` and `loader`. Optionally `scheduler`, `extras`,
+            `rank_extras`, and the options of `unbroken.Run` except `total_steps`, `units` and
+            `reduce`. See `AcceleratedRun`.
 
     Returns:
         The run, whose `epochs` and `batches` replace the loop's iterators.
 
     Raises:
         NoCheckpoint: A checkpoint is required, and none is usable.
-        Refused: The accelerator uses Megatron-LM or XLA, the folder is in use, or its state does not fit the objects.
+        Refused: The accelerator uses Megatron-LM or XLA, the folder is in use, or its state does
+            not fit the objects.
     """
     return AcceleratedRun(directory, accelerator, **given)
 
@@ -100,7 +115,8 @@ class AcceleratedRun(Controls):
         loader: The prepared training loader.
         extras: Other state by name.
         rank_extras: Like `extras`, for state that differs between ranks.
-        **options: As for `unbroken.Run`, including `lose_at_most` and `resume`, but not `total_steps`, `units` or `reduce`.
+        **options: As for `unbroken.Run`, including `lose_at_most` and `resume`, but not
+            `total_steps`, `units` or `reduce`.
     """
 
     def __init__(
@@ -118,7 +134,10 @@ class AcceleratedRun(Controls):
     ) -> None:
         kind = accelerator.distributed_type.value
         if kind in _UNSUPPORTED:
-            raise Refused(f"distributed_type {kind} is not supported: use DDP, FSDP or DeepSpeed, or see docs/frameworks.md")
+            raise Refused(
+                f"distributed_type {kind} is not supported: use DDP, FSDP or DeepSpeed, or see "
+                "docs/frameworks.md"
+            )
         models = keyed_parts(model, "model")
         if kind != "FSDP":
             models = {key: accelerator.unwrap_model(one) for key, one in models.items()}
@@ -133,7 +152,8 @@ class AcceleratedRun(Controls):
             dataset=getattr(loader, "dataset", None),
             settings=_settings(accelerator, loader),
             batches_per_step=accelerator.gradient_accumulation_steps * accelerator.num_processes,
-            has_start_hooks=False,  # `epochs` decides, when the script's code before the loop has run
+            # `epochs` decides, when the script's code before the loop has run.
+            has_start_hooks=False,
         )
         if extras is not None:
             setup.extras["own"] = extras
@@ -149,18 +169,25 @@ class AcceleratedRun(Controls):
 
     @property
     def batch_index(self) -> int:
-        """The index of the current batch in its epoch. Use it instead of `enumerate`, which starts at 0 again after a restart."""
+        """The index of the current batch in its epoch.
+
+        Use it instead of `enumerate`, which starts at 0 again after a restart.
+        """
         return self._adapter.batch_index
 
     def epochs(self, num: int) -> Iterator[int]:
         """Yield the unfinished epochs of `range(num)`, then close the run.
 
-        The code at the end of an epoch, such as an evaluation, belongs to its last step. It runs again if it was interrupted.
+        The code at the end of an epoch, such as an evaluation, belongs to its last step. It runs
+        again if it was interrupted.
         """
         return self._adapter.iterate_epochs(num)
 
     def batches(self) -> Iterator[Any]:
-        """Yield the unfinished batches of this epoch. A snapshot may be taken when the batch after an update is requested."""
+        """Yield the unfinished batches of this epoch.
+
+        A snapshot may be taken when the batch after an update is requested.
+        """
         return self._adapter.iterate_batches()
 
     def step(self, loss: torch.Tensor | float | None = None) -> bool:
@@ -179,7 +206,10 @@ class AcceleratedRun(Controls):
         return self._adapter.step(loss)
 
     def close(self) -> None:
-        """Commit the last update, wait until it is durable, and release the run. The end of `epochs` calls it. Idempotent."""
+        """Commit the last update, wait until it is durable, and release the run.
+
+        The end of `epochs` calls it. Idempotent.
+        """
         self._adapter.close()
 
 
@@ -190,7 +220,13 @@ class _AcceleratedLoop(Adapter):
     untested = UNTESTED
     may_train_unprotected = False
 
-    def __init__(self, accelerator: Any, directory: str | os.PathLike[str], setup: TrainingSetup, options: Options) -> None:
+    def __init__(
+        self,
+        accelerator: Any,
+        directory: str | os.PathLike[str],
+        setup: TrainingSetup,
+        options: Options,
+    ) -> None:
         super().__init__(accelerator, directory, **options)
         require_attributes(accelerator, _USED, self.package, self.lowest, self.untested)
         self._setup = setup
@@ -201,7 +237,8 @@ class _AcceleratedLoop(Adapter):
         self.open()
         self.resume_order.restore_loader()
 
-        # Another batch split may round the position down to 0. The code at the start of that epoch has run nevertheless.
+        # Another batch split may round the position down to 0. The code at the start of that epoch
+        # has run nevertheless.
         self._resumes_mid_epoch = self._progress.batches > 0
         if (change := self.own_loop.split_change) is not None:
             self._progress.batches = change.batches(self._progress.batches)
@@ -212,13 +249,20 @@ class _AcceleratedLoop(Adapter):
         """The finished batches of the epoch, also those whose gradients are still accumulating."""
         self._iterates_epochs = False
         self._is_at_end = False
-        """Whether the epoch's last update is applied, and its boundary waits for the code at the end of the epoch."""
+        """Whether the epoch's last update is applied, and its boundary waits for the code at the
+        end of the epoch.
+        """
 
     def describe(self) -> TrainingSetup:
-        return dataclasses.replace(self._setup, resplit=self._resplit, discovery=lambda: Roots(loop=self._script_loop))
+        return dataclasses.replace(
+            self._setup, resplit=self._resplit, discovery=lambda: Roots(loop=self._script_loop)
+        )
 
     def holds(self) -> Mapping[str, Any]:
-        """Return all that was prepared or registered for checkpointing. `accelerator.save_state` would save the same."""
+        """Return all that was prepared or registered for checkpointing.
+
+        `accelerator.save_state` would save the same.
+        """
         accelerator = self.trainer
         prepared = {
             "models": accelerator._models,
@@ -226,7 +270,11 @@ class _AcceleratedLoop(Adapter):
             "registered": accelerator._custom_objects,
             "schedulers": [getattr(one, "scheduler", one) for one in accelerator._schedulers],
         }
-        return {f"accelerator {kind}[{number}]": one for kind, found in prepared.items() for number, one in enumerate(found)}
+        return {
+            f"accelerator {kind}[{number}]": one
+            for kind, found in prepared.items()
+            for number, one in enumerate(found)
+        }
 
     def iterate_epochs(self, num: int) -> Iterator[int]:
         self._iterates_epochs = True
@@ -271,7 +319,9 @@ class _AcceleratedLoop(Adapter):
         accelerator = self.trainer
         self._done += 1
         self.end_batch(None if loss is None else loss / accelerator.gradient_accumulation_steps)
-        is_update = accelerator.sync_gradients if self._engine is None else has_updated(self._engine)
+        is_update = (
+            accelerator.sync_gradients if self._engine is None else has_updated(self._engine)
+        )
         if is_update:
             self._end_update()
         return bool(is_update)
@@ -284,7 +334,10 @@ class _AcceleratedLoop(Adapter):
         super().close()
 
     def _before_first_epoch(self) -> None:
-        """Prepare for the script's code at the start of the epoch. Only a snapshot from between two epochs does not include it."""
+        """Prepare for the script's code at the start of the epoch.
+
+        Only a snapshot from between two epochs does not include it.
+        """
         if self._resumes_mid_epoch or not self.own_loop.completed:
             self.resume_order.remember()
         else:
@@ -295,7 +348,8 @@ class _AcceleratedLoop(Adapter):
         is_mid_epoch = self._resumes_mid_epoch and not self.loop_phase.has_started
         self._done = self._progress.batches if is_mid_epoch else 0
         if is_mid_epoch and self._engine is not None:
-            # `sync_gradients` follows this count, and the engine's update may have been between two of them.
+            # `sync_gradients` follows this count, and the engine's update may have been between two
+            # of them.
             self.trainer.step = self._done
         self.resume_order.position_loader(self.epoch, self._done, is_mid_epoch=is_mid_epoch)
         self.enter_loop()
@@ -320,7 +374,10 @@ class _AcceleratedLoop(Adapter):
         """Use up the batches of one update, without yielding them."""
         accelerator = self.trainer
         dropped = [first]
-        while len(dropped) < accelerator.gradient_accumulation_steps and not accelerator.gradient_state.end_of_dataloader:
+        while (
+            len(dropped) < accelerator.gradient_accumulation_steps
+            and not accelerator.gradient_state.end_of_dataloader
+        ):
             dropped.append(next(batches))
             self.after_fetch()
         self._done += len(dropped)
@@ -348,7 +405,9 @@ class _AcceleratedLoop(Adapter):
                 self.resume_order.evaluation.track(f"prepared {number}", prepared)
 
     def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
-        return self.resume_order.loader.resplit(saved["place"], self._progress.epoch, self._progress.batches)
+        return self.resume_order.loader.resplit(
+            saved["place"], self._progress.epoch, self._progress.batches
+        )
 
 
 def _settings(accelerator: Any, loader: Any) -> dict[str, Any]:

@@ -1,10 +1,14 @@
-"""The base class that connects a training stack's own loop to a run. docs/adapters.md explains how to write an adapter.
+"""The base class that connects a training stack's own loop to a run.
+
+docs/adapters.md explains how to write an adapter.
 
 A subclass describes the trainer, and reports the loop's events in this order, on all ranks:
 
     open()                           # restores the newest snapshot, or creates the run
-    ...                              # the stack's start-up hooks, which also ran before that snapshot
-    rewind()                         # undoes what they have changed; start_epoch() calls it if nothing has
+    ...                              # the stack's start-up hooks, which also ran before that
+                                     # snapshot
+    rewind()                         # undoes what they have changed; start_epoch() calls it if
+                                     # nothing has
     for each epoch:
         start_epoch(epoch, done)     # positions the loader
         for each step:
@@ -13,12 +17,13 @@ A subclass describes the trainer, and reports the loop's events in this order, o
             begin_batch(batch)       # for each micro-batch
             end_batch(loss)
             end_step()               # after the optimizer step
-            before_evaluation()      # optional; a restart from there calls resume_step() before start_epoch()
+            before_evaluation()      # optional; a restart from there calls resume_step() before
+                                     # start_epoch()
     boundary(last=True)
     close()
 
-An exact resume depends on the order in which the state, the random number generators and the loader are restored. That order is here
-and in `resume_order`, and in no subclass.
+An exact resume depends on the order in which the state, the random number generators and the loader
+are restored. That order is here and in `resume_order`, and in no subclass.
 """
 
 from __future__ import annotations
@@ -59,13 +64,16 @@ A = TypeVar("A", bound="Adapter")
 
 
 class Origin(NamedTuple):
-    """One of the stack's own checkpoints that a new run starts from. The journal and the certificate name it.
+    """One of the stack's own checkpoints that a new run starts from.
+
+    The journal and the certificate name it.
 
     Attributes:
         source: Its name, such as "checkpoint-500".
         format: The name of its format.
         step: Its step, as the stack counts.
-        is_loaded: Whether the stack has loaded it already. Otherwise it does so between `open` and `start_epoch`.
+        is_loaded: Whether the stack has loaded it already. Otherwise it does so between `open` and
+            `start_epoch`.
     """
 
     source: str
@@ -81,14 +89,17 @@ class TrainingSetup:
     Attributes:
         model: A module or a pipeline stage, or a list or dict of them.
         optimizer: An optimizer, or a list or dict of them.
-        settings: The JSON values that decide which samples each step gets. A restart with other values is refused.
+        settings: The JSON values that decide which samples each step gets. A restart with other
+            values is refused.
         batches_per_step: The number of micro-batches in one step, over all ranks.
         scheduler: A scheduler, or a list or dict of them.
         scaler: A GradScaler.
         wrapper: The DDP wrapper or the DeepSpeed engine around `model`, or a list of them.
-        extras: Other state that is equal on all ranks, by name: objects with `state_dict`, generators or plain values.
+        extras: Other state that is equal on all ranks, by name: objects with `state_dict`,
+            generators or plain values.
         rank_extras: Like `extras`, for state that differs between ranks.
-        loader: The training DataLoader, for `start_epoch` to position. With it, the workers of all other loaders are resumed too.
+        loader: The training DataLoader, for `start_epoch` to position. With it, the workers of all
+            other loaders are resumed too.
         restores_position: Whether the stack or the adapter positions `loader` itself.
         dataset: The training data. A sample of it tells this job from another one.
         data_name: A name that selects the data, for the same purpose.
@@ -96,19 +107,24 @@ class TrainingSetup:
         max_steps: The step at which the training ends at the latest. It is only reported.
         origin: The stack's own checkpoint, if it starts from one.
         seed: The stack's seed.
-        has_start_hooks: Whether code that may change the state runs between `open` and `rewind`. If so, a restart keeps a copy of
-            the small tensors until then.
+        has_start_hooks: Whether code that may change the state runs between `open` and `rewind`. If
+            so, a restart keeps a copy of the small tensors until then.
         on_open: Called at the end of `open`.
         on_rewind: Called by `rewind`, to restore what needs the objects that start-up hooks create.
-        resplit: Converts a saved rank state in place to another batch split. Returns the epoch's finished batches, or None to round.
+        resplit: Converts a saved rank state in place to another batch split. Returns the epoch's
+            finished batches, or None to round.
         inexact: Why the data cannot be reproduced exactly, if the adapter positions it itself.
-        mismatch: Returns why a restart has not reproduced that data, or "". It is called after the first step.
+        mismatch: Returns why a restart has not reproduced that data, or "". It is called after the
+            first step.
         continues_imports: Whether the adapter also takes over the data position of `start_from`.
-        refuses_other_job: Whether other weights or data stop a launch. Otherwise they cause a warning.
-        discovery: Returns what the search for further state adds to `Adapter.holds`, and what it leaves out.
+        refuses_other_job: Whether other weights or data stop a launch. Otherwise they cause a
+            warning.
+        discovery: Returns what the search for further state adds to `Adapter.holds`, and what it
+            leaves out.
         engines: The libraries that keep shards of their own, by the key of their optimizer.
         stages: The pipeline, if `model` has the modules of its stages instead of the stages.
-        kept_batch: How the adapter keeps each step's samples on another number of ranks. Without it, such a change causes a warning.
+        kept_batch: How the adapter keeps each step's samples on another number of ranks. Without
+            it, such a change causes a warning.
     """
 
     model: Any
@@ -170,9 +186,12 @@ def _if_open(event: Callable[Concatenate[A, P], None]) -> Callable[Concatenate[A
 
 
 class Adapter:
-    """Connects one training of a stack to a run. As a context manager, it calls `install` first and closes the run at the end.
+    """Connects one training of a stack to a run.
 
-    A subclass implements `describe`, and usually `install`, `rank_state` and `load_rank_state`. It calls the other methods.
+    As a context manager, it calls `install` first and closes the run at the end.
+
+    A subclass implements `describe`, and usually `install`, `rank_state` and `load_rank_state`. It
+    calls the other methods.
 
     Args:
         trainer: The stack's object that trains.
@@ -183,7 +202,8 @@ class Adapter:
         package: The stack's name on PyPI. Its version is checked when the adapter is created.
         lowest: The lowest supported version. An older one is refused.
         untested: The first version that is not tested. It causes a warning.
-        may_train_unprotected: Whether `open` may return False. A script that calls the run itself cannot do without it.
+        may_train_unprotected: Whether `open` may return False. A script that calls the run itself
+            cannot do without it.
         original: What `wrap` has replaced, by name.
         run_options: The options. They may be changed until `open`.
         exit_stack: What is undone when the run is closed.
@@ -216,27 +236,39 @@ class Adapter:
         self._dropped: list[Any] = []
         self._pending: dict[str, Any] | None = None
 
-    # -- what a subclass implements ---------------------------------------------------------------------------------------------
+    # -- what a subclass implements ----------------------------------------------------------------
 
     def describe(self) -> TrainingSetup:
         """Return the trainer's objects and settings. `open` calls it."""
         raise NotImplementedError
 
     def install(self) -> None:
-        """Connect the stack's hooks to the events, usually with `wrap`. Entering the context calls it."""
+        """Connect the stack's hooks to the events, usually with `wrap`.
+
+        Entering the context calls it.
+        """
 
     def rank_state(self) -> dict[str, Any]:
-        """Return the rest of this rank's state, such as counters, as tensors and plain values. Each step may call it."""
+        """Return the rest of this rank's state, such as counters, as tensors and plain values.
+
+        Each step may call it.
+        """
         return {}
 
     def load_rank_state(self, saved: Mapping[str, Any]) -> None:
-        """Restore what `rank_state` returned. It is called by `open`, and again if start-up hooks are undone."""
+        """Restore what `rank_state` returned.
+
+        It is called by `open`, and again if start-up hooks are undone.
+        """
 
     def holds(self) -> Mapping[str, Any]:
-        """Return the objects that may hold further state, by names that are the same at each start. What changes in them is saved."""
+        """Return the objects that may hold further state, by names that are the same at each start.
+
+        What changes in them is saved.
+        """
         return {"trainer": self.trainer}
 
-    # -- the run ----------------------------------------------------------------------------------------------------------------
+    # -- the run -----------------------------------------------------------------------------------
 
     @property
     def is_open(self) -> bool:
@@ -245,12 +277,18 @@ class Adapter:
 
     @property
     def is_resumed(self) -> bool:
-        """Whether `open` has restored a snapshot. The stack must then not load a checkpoint of its own."""
+        """Whether `open` has restored a snapshot.
+
+        The stack must then not load a checkpoint of its own.
+        """
         return self.is_open and self.own_loop.is_resumed
 
     @property
     def skips_step(self) -> bool:
-        """Whether the coming step is left out. If so, pass its batches to `drop` instead of computing, and then call `end_step`."""
+        """Whether the coming step is left out.
+
+        If so, pass its batches to `drop` instead of computing, and then call `end_step`.
+        """
         return self.is_open and self.own_loop.skips_step
 
     def wrap(self, owner: Any, /, **replacements: Any) -> None:
@@ -268,7 +306,8 @@ class Adapter:
         """Restore the newest snapshot into the objects of `describe`, or create the run from them.
 
         Returns:
-            False if a bug has prevented an attached job's run from being created. `wrap` is undone, and the job trains without a run.
+            False if a bug has prevented an attached job's run from being created. `wrap` is undone,
+            and the job trains without a run.
 
         Raises:
             NoCheckpoint: A checkpoint is required, and none is usable.
@@ -290,7 +329,9 @@ class Adapter:
             self.own_loop.close()
 
     def leave(self, error: BaseException) -> None:
-        """Undo `wrap`, and report that an error ends this rank, so that the others do not wait for it."""
+        """Undo `wrap`, and report that an error ends this rank, so that the others do not wait for
+        it.
+        """
         self._release()
         if self.is_open:
             self.own_loop.leave(error)
@@ -309,22 +350,31 @@ class Adapter:
             raise
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         if error is None:
             self.close()
         elif isinstance(error, Exception):
             self.leave(error)
         else:
-            # A stop request has closed the run already. After any other exit, the process's exit handler does.
+            # A stop request has closed the run already. After any other exit, the process's exit
+            # handler does.
             self._release()
 
-    # -- the events of the loop -------------------------------------------------------------------------------------------------
+    # -- the events of the loop --------------------------------------------------------------------
 
     @_if_open
     def rewind(self) -> None:
-        """Return to the restored state, after the hooks that had also run before the snapshot. Only the first call has an effect.
+        """Return to the restored state, after the hooks that had also run before the snapshot.
 
-        Those hooks must run again, because they may create things that no snapshot holds. A new run ignores this call.
+        Only the first call has an effect.
+
+        Those hooks must run again, because they may create things that no snapshot holds. A new run
+        ignores this call.
         """
         order = self.resume_order
         if self.loop_phase is LoopPhase.RESTORED:
@@ -347,13 +397,19 @@ class Adapter:
 
     @_if_open
     def expect_rewind(self) -> None:
-        """Make `rewind` return to the present state. Call it after an import whose position the adapter takes over."""
+        """Make `rewind` return to the present state.
+
+        Call it after an import whose position the adapter takes over.
+        """
         self.loop_phase = LoopPhase.RESTORED
         self.resume_order.keep_generators()
 
     @_if_open
     def enter_loop(self) -> None:
-        """Start the training, as the first `start_epoch` does, without positioning the loader. Only the first call has an effect."""
+        """Start the training, as the first `start_epoch` does, without positioning the loader.
+
+        Only the first call has an effect.
+        """
         if not self.loop_phase.has_started:
             self.rewind()
             self.loop_phase = LoopPhase.BETWEEN_STEPS
@@ -361,7 +417,9 @@ class Adapter:
 
     @_if_open
     def start_epoch(self, epoch: int = 0, done: int = 0) -> None:
-        """Position the loader, after the epoch's start hooks. A stack without epochs calls it once, before its first step.
+        """Position the loader, after the epoch's start hooks.
+
+        A stack without epochs calls it once, before its first step.
 
         The first call starts the training. A new run takes its first snapshot there.
 
@@ -374,9 +432,11 @@ class Adapter:
         self.enter_loop()
 
     def batches(self, epoch: int, done: int = 0) -> Iterator[Any]:
-        """Yield the rest of an epoch from the loader of `describe`, in place of `start_epoch`, `before_fetch` and `after_fetch`.
+        """Yield the rest of an epoch from the loader of `describe`, in place of `start_epoch`,
+        `before_fetch` and `after_fetch`.
 
-        The last step of an epoch ends in the next call, so its snapshot includes the hooks at the end and at the start of an epoch.
+        The last step of an epoch ends in the next call, so its snapshot includes the hooks at the
+        end and at the start of an epoch.
         """
         self.boundary()
         self.start_epoch(epoch, done)
@@ -394,7 +454,10 @@ class Adapter:
 
     @_if_open
     def before_fetch(self) -> None:
-        """Call before each fetch. The first one of a step ends the previous step, with its logging and evaluation."""
+        """Call before each fetch.
+
+        The first one of a step ends the previous step, with its logging and evaluation.
+        """
         if self.loop_phase is LoopPhase.IN_STEP:
             return
         self.enter_loop()
@@ -404,31 +467,45 @@ class Adapter:
 
     @_if_open
     def cancel_step(self) -> None:
-        """Call if the fetch after `before_fetch` has found the end of the data. A step that has had a batch goes on."""
+        """Call if the fetch after `before_fetch` has found the end of the data.
+
+        A step that has had a batch goes on.
+        """
         if self.loop_phase is LoopPhase.IN_STEP and self.own_loop.no_data():
             self.loop_phase = LoopPhase.BETWEEN_STEPS
 
     @_if_open
     def restart_step(self) -> None:
-        """Like `before_fetch`, but begin a step even if the previous one has not ended, as after a stream's last, empty fetch."""
+        """Like `before_fetch`, but begin a step even if the previous one has not ended, as after a
+        stream's last, empty fetch.
+        """
         if self.loop_phase is LoopPhase.IN_STEP:
             self.loop_phase = LoopPhase.BETWEEN_STEPS
         self.before_fetch()
 
     @_if_open
     def after_fetch(self) -> None:
-        """Call after each fetch from the loader of `describe`. The first one after a restart completes the resume."""
+        """Call after each fetch from the loader of `describe`.
+
+        The first one after a restart completes the resume.
+        """
         self.resume_order.after_fetch()
 
     @_if_open
     def begin_batch(self, batch: Any, samples: int | None = None) -> None:
-        """Call before the forward pass of a micro-batch. `samples` defaults to the length of its first tensor."""
+        """Call before the forward pass of a micro-batch.
+
+        `samples` defaults to the length of its first tensor.
+        """
         loaded(batch)  # raises the loader's error, which is none of ours
         self.own_loop.safeguard.call(lambda: self._record_batch(batch, samples))
 
     @_if_open
     def end_batch(self, loss: Any = None) -> None:
-        """Call after the backward pass. The journal adds each rank's values of `loss` in a step, and averages over the ranks."""
+        """Call after the backward pass.
+
+        The journal adds each rank's values of `loss` in a step, and averages over the ranks.
+        """
         self.own_loop.safeguard.call(lambda: self.own_loop.unit(self._digest, self._samples, loss))
 
     @_if_open
@@ -438,7 +515,9 @@ class Adapter:
 
     @_if_open
     def end_step(self, *, skipped: bool = False) -> None:
-        """Call after the optimizer step. `skipped` means that a GradScaler has skipped it after an overflow.
+        """Call after the optimizer step.
+
+        `skipped` means that a GradScaler has skipped it after an overflow.
 
         Raises:
             StepLost: Another rank has failed, or the replicas differ.
@@ -452,9 +531,11 @@ class Adapter:
 
     @_if_open
     def before_evaluation(self, /, **pending: Any) -> None:
-        """Call after `end_step` if an evaluation or a save is due, so that a failure in it does not repeat the step.
+        """Call after `end_step` if an evaluation or a save is due, so that a failure in it does not
+        repeat the step.
 
-        Only the first call after a step counts. An adapter that calls this must also call `resume_step`.
+        Only the first call after a step counts. An adapter that calls this must also call
+        `resume_step`.
 
         Args:
             **pending: Tensors and plain values that `resume_step` returns.
@@ -472,8 +553,8 @@ class Adapter:
         """Call after the start-up hooks, and before the first `start_epoch`.
 
         Returns:
-            The arguments of `before_evaluation` if the run resumes there, and otherwise None. The adapter must then do what followed
-            that call, up to the end of the step.
+            The arguments of `before_evaluation` if the run resumes there, and otherwise None. The
+            adapter must then do what followed that call, up to the end of the step.
         """
         if not self.is_resumed or self.loop_phase.has_started or not self.own_loop.resumes_early:
             return None
@@ -484,13 +565,18 @@ class Adapter:
 
     @_if_open
     def boundary(self, *, last: bool = False) -> None:
-        """End the previous step where no fetch follows. With `last`, wait until its snapshot is durable."""
+        """End the previous step where no fetch follows.
+
+        With `last`, wait until its snapshot is durable.
+        """
         self.cancel_step()
         self.own_loop.boundary(last=last)
 
     @_if_open
     def log(self, metrics: Mapping[str, Any]) -> None:
-        """Record numbers or scalar tensors for the step in progress, or else for the one that has just ended."""
+        """Record numbers or scalar tensors for the step in progress, or else for the one that has
+        just ended.
+        """
         if self.loop_phase is LoopPhase.IN_STEP:
             self.own_loop.log_anytime(metrics)
         else:
@@ -498,23 +584,29 @@ class Adapter:
 
     @_if_open
     def save(self, *, milestone: bool = False) -> None:
-        """Take a snapshot at the end of the step that has just ended, even if none is due. A milestone is never pruned."""
+        """Take a snapshot at the end of the step that has just ended, even if none is due.
+
+        A milestone is never pruned.
+        """
         self.own_loop.save(milestone=milestone)
 
     @_if_open
     def pause(self, by: str) -> None:
-        """Call before the last boundary if the loop ends although the training is unfinished, as at a time limit. `by` names the cause."""
+        """Call before the last boundary if the loop ends although the training is unfinished, as at
+        a time limit. `by` names the cause.
+        """
         self.own_loop.pause(by)
 
     def continues_pause(self) -> bool:
         """Call on all ranks if the restored state says that the loop has stopped.
 
         Returns:
-            True if that was a `pause` in an earlier launch. The adapter must then clear the stop. An automatic restart stays paused.
+            True if that was a `pause` in an earlier launch. The adapter must then clear the stop.
+            An automatic restart stays paused.
         """
         return self.is_resumed and self.own_loop.continues_pause()
 
-    # -- opening ----------------------------------------------------------------------------------------------------------------
+    # -- opening -----------------------------------------------------------------------------------
 
     def _open(self) -> None:
         setup = self._described = self.describe()
@@ -531,7 +623,8 @@ class Adapter:
             raise
         self.loop_phase = LoopPhase.READY
         order.connect(self.own_loop)
-        if setup.loader is not None:  # unless the training loader is known, it could be taken for one of the others
+        # Unless the training loader is known, it could be taken for one of the others.
+        if setup.loader is not None:
             order.evaluation.find(setup.loader)
         if self.is_resumed:
             self._resume(setup)
@@ -566,7 +659,10 @@ class Adapter:
     def _roots(self) -> Roots:
         given = self._described.discovery()
         in_loader = self.resume_order.loader.member_ids() if self.resume_order.has_loader else set()
-        return given._replace(objects={**self.holds(), **given.objects}, ignored_ids={id(self), *in_loader, *given.ignored_ids})
+        return given._replace(
+            objects={**self.holds(), **given.objects},
+            ignored_ids={id(self), *in_loader, *given.ignored_ids},
+        )
 
     def _whole_rank_state(self) -> dict[str, Any]:
         own = self.rank_state()
@@ -626,4 +722,10 @@ def _by_key(value: Any, what: str) -> dict[str, Any]:
 def _recorded(origin: Origin | None) -> dict[str, Any]:
     if origin is None:
         return {}
-    return {"source": origin.source, "format": origin.format, "step": origin.step, "root": "", "taken": ["by the Trainer itself"]}
+    return {
+        "source": origin.source,
+        "format": origin.format,
+        "step": origin.step,
+        "root": "",
+        "taken": ["by the Trainer itself"],
+    }

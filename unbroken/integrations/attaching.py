@@ -1,6 +1,9 @@
-"""Put an adapter around a trainer's training method, for `unbroken run --attach`. The import hooks call the `patch_` functions.
+"""Put an adapter around a trainer's training method, for `unbroken run --attach`.
 
-Each process that imports a trainer also imports this file, so the adapters are imported only when a training starts.
+The import hooks call the `patch_` functions.
+
+Each process that imports a trainer also imports this file, so the adapters are imported only when a
+training starts.
 """
 
 from __future__ import annotations
@@ -25,7 +28,9 @@ _LIGHTNING_SEARCHES = {"LearningRateFinder", "BatchSizeFinder"}
 
 
 def patch_transformers(module: ModuleType) -> None:
-    """Wrap `Trainer.train`, which the subclasses of TRL, LLaMA-Factory, ms-swift and others call."""
+    """Wrap `Trainer.train`, which the subclasses of TRL, LLaMA-Factory, ms-swift and
+    others call.
+    """
     train = module.Trainer.train
 
     @functools.wraps(train)
@@ -39,7 +44,9 @@ def patch_transformers(module: ModuleType) -> None:
             return train(trainer, **given)
         own = _own_directory(trainer.callback_handler.callbacks)
         with training(trainer_name(trainer), rank, own_directory=own) as directory:
-            return train(trainer, **given) if own else train_with_callback(trainer, directory, given)
+            return (
+                train(trainer, **given) if own else train_with_callback(trainer, directory, given)
+            )
 
     def train_with_callback(trainer: Any, directory: str, given: dict[str, Any]) -> Any:
         from unbroken.integrations.fast_start.weight_sync import skipping_weight_sync
@@ -69,7 +76,11 @@ def patch_pretrained(module: ModuleType) -> None:
 
     @functools.wraps(load)
     def from_pretrained(*args: Any, **kwargs: Any) -> Any:
-        if attachment_in_force() is None or not uses_zero3() or untested_for_shortcuts(*SHORTCUTS_BELOW):
+        if (
+            attachment_in_force() is None
+            or not uses_zero3()
+            or untested_for_shortcuts(*SHORTCUTS_BELOW)
+        ):
             return load(*args, **kwargs)
         from unbroken.integrations.fast_start.zero3_pretrained import skipping_empty_transfers
 
@@ -80,16 +91,24 @@ def patch_pretrained(module: ModuleType) -> None:
 
 
 def patch_lightning(module: ModuleType) -> None:
-    """Wrap the part of `Trainer.fit` that runs after Lightning has started the other ranks, which need the attachment too."""
+    """Wrap the part of `Trainer.fit` that runs after Lightning has started the other ranks, which
+    need the attachment too.
+    """
     fit = module.Trainer._fit_impl
 
     @functools.wraps(fit)
     def _fit_impl(trainer: Any, *args: Any, **kwargs: Any) -> Any:
         if attachment_in_force() is None:
             return fit(trainer, *args, **kwargs)
-        rank = int(environment("RANK") or environment("LOCAL_RANK") or trainer.global_rank)  # Lightning sets its own later
-        if trainer.fast_dev_run or any(_classes(callback) & _LIGHTNING_SEARCHES for callback in trainer.callbacks):
-            skip_training("a fit with fast_dev_run or with a search for the learning rate or the batch size", rank)
+        # Lightning sets its own later.
+        rank = int(environment("RANK") or environment("LOCAL_RANK") or trainer.global_rank)
+        if trainer.fast_dev_run or any(
+            _classes(callback) & _LIGHTNING_SEARCHES for callback in trainer.callbacks
+        ):
+            skip_training(
+                "a fit with fast_dev_run or with a search for the learning rate or the batch size",
+                rank,
+            )
             return fit(trainer, *args, **kwargs)
         own = _own_directory(trainer.callbacks)
         with training("Lightning's Trainer", rank, own_directory=own) as directory:
@@ -98,7 +117,9 @@ def patch_lightning(module: ModuleType) -> None:
             from unbroken.integrations.lightning import UnbrokenCallback
 
             callback = UnbrokenCallback(directory)
-            trainer.callbacks = trainer._callback_connector._reorder_callbacks([*trainer.callbacks, callback])
+            trainer.callbacks = trainer._callback_connector._reorder_callbacks(
+                [*trainer.callbacks, callback]
+            )
             try:
                 return fit(trainer, *args, **kwargs)
             finally:
@@ -145,11 +166,17 @@ def patch_megatron(module: ModuleType) -> None:
         if attachment_in_force() is None:
             return pretrain(*args, **kwargs)
         if kwargs.get("inprocess_call_wrapper") is not None:
-            skip_training("Megatron-LM with --inprocess-restart, which restarts the job itself", process_rank())
+            skip_training(
+                "Megatron-LM with --inprocess-restart, which restarts the job itself",
+                process_rank(),
+            )
             return pretrain(*args, **kwargs)
         from unbroken.integrations.megatron.loop import MegatronLoop
 
-        with training("Megatron-LM", process_rank()) as directory, MegatronLoop(module, directory) as loop:
+        with (
+            training("Megatron-LM", process_rank()) as directory,
+            MegatronLoop(module, directory) as loop,
+        ):
             return loop.pretrain(pretrain, args, kwargs)
 
     Patch(module, pretrain=attached_pretrain)
@@ -157,7 +184,10 @@ def patch_megatron(module: ModuleType) -> None:
 
 
 def _adopt_num_nodes(strategy: Any) -> None:
-    """Follow a job that has shrunk or grown. Lightning would refuse a `num_nodes` that is not the launcher's."""
+    """Follow a job that has shrunk or grown.
+
+    Lightning would refuse a `num_nodes` that is not the launcher's.
+    """
     num_nodes = int(environment("GROUP_WORLD_SIZE") or 0)
     per_node = getattr(strategy, "num_processes", 0)
     if num_nodes and str(num_nodes * per_node) == environment("WORLD_SIZE"):
@@ -174,7 +204,14 @@ def _managers_directory(manager: Any) -> str:
 
 def _own_directory(callbacks: Iterable[Any]) -> str:
     """Return the run folder of the script's own callback, or ""."""
-    return next((os.fspath(callback._directory) for callback in callbacks if "UnbrokenCallback" in _classes(callback)), "")
+    return next(
+        (
+            os.fspath(callback._directory)
+            for callback in callbacks
+            if "UnbrokenCallback" in _classes(callback)
+        ),
+        "",
+    )
 
 
 def _classes(value: Any) -> set[str]:

@@ -1,7 +1,8 @@
 """Write a trainer's best checkpoint again if it was lost with the disk of a node.
 
-This waits for the end of the training, when the live model is free and no better checkpoint can follow. The trainer's own code then
-writes the run's copy of the weights, so the files have its format under any kind of sharding.
+This waits for the end of the training, when the live model is free and no better checkpoint can
+follow. The trainer's own code then writes the run's copy of the weights, so the files have its
+format under any kind of sharding.
 """
 
 from __future__ import annotations
@@ -15,7 +16,10 @@ from unbroken.training.own_loops.own_loop import OwnLoop
 
 
 def restore_for_trainer(trainer: Any, loop: OwnLoop) -> bool:
-    """Call on all ranks of a Hugging Face Trainer. Returns True if this has also done the work of `load_best_model_at_end`."""
+    """Call on all ranks of a Hugging Face Trainer.
+
+    Returns True if this has also done the work of `load_best_model_at_end`.
+    """
     args = trainer.args
     state = trainer.state
     if args.metric_for_best_model is None or loop.safeguard.is_off:
@@ -47,14 +51,21 @@ def restore_for_trainer(trainer: Any, loop: OwnLoop) -> bool:
 
 
 def restore_for_lightning(trainer: Any, loop: OwnLoop, averages: Any) -> None:
-    """Call on all ranks of Lightning's Trainer. `averages` holds the models that callbacks may save in place of the trained one."""
+    """Call on all ranks of Lightning's Trainer.
+
+    `averages` holds the models that callbacks may save in place of the trained one.
+    """
     if loop.safeguard.is_off:
         return
     best = loop.best_weights()
     for callback in trainer.checkpoint_callbacks:
         if not getattr(callback, "monitor", None):
             continue
-        is_lost = trainer.is_global_zero and callback.best_model_path and not callback._fs.exists(callback.best_model_path)
+        is_lost = (
+            trainer.is_global_zero
+            and callback.best_model_path
+            and not callback._fs.exists(callback.best_model_path)
+        )
         path = best.first_named(callback.best_model_path if is_lost else "")
         if not path:
             continue
@@ -72,12 +83,20 @@ def restore_for_lightning(trainer: Any, loop: OwnLoop, averages: Any) -> None:
 
 
 def _can_restore(loop: OwnLoop, step: int | None, path: str, *, reports: bool) -> bool:
-    """The last step is needed too: its weights are read again afterwards, so that no copy of them takes memory."""
+    """The last step is needed too: its weights are read again afterwards, so that no copy of them
+    takes memory.
+    """
     is_stored = {step, loop.completed} <= set(loop.best_weights().stored_steps())
     if reports and is_stored:
-        logger.info(f"The best checkpoint {path} is missing. Its weights are written again from the run's step {step}.")
+        logger.info(
+            f"The best checkpoint {path} is missing. Its weights are written again from the run's "
+            f"step {step}."
+        )
     elif reports:
-        logger.warning(f"WARNING: the best checkpoint {path} is missing, and the run has not kept its step. Copy it from the earlier node.")
+        logger.warning(
+            f"WARNING: the best checkpoint {path} is missing, and the run has not kept its step. "
+            "Copy it from the earlier node."
+        )
     return is_stored
 
 
@@ -91,13 +110,21 @@ def _move_unless_present(source: str, target: str) -> None:
 
 
 def _weights_only(checkpoint: dict[str, Any], progress: dict[str, Any]) -> dict[str, Any]:
-    """Remove what belongs to the last step. Lightning's own `weights_only` would skip the callbacks that put in averaged weights."""
-    kept = {key: value for key, value in checkpoint.items() if key not in ("optimizer_states", "lr_schedulers", "callbacks", "loops")}
+    """Remove what belongs to the last step.
+
+    Lightning's own `weights_only` would skip the callbacks that put in averaged weights.
+    """
+    kept = {
+        key: value
+        for key, value in checkpoint.items()
+        if key not in ("optimizer_states", "lr_schedulers", "callbacks", "loops")
+    }
     loops = progress["loops"]
     automatic = loops["automatic_optimization.optim_progress"]["optimizer"]["step"]
     manual = loops["manual_optimization.optim_step_progress"]
     kept["global_step"] = automatic["total"]["completed"] + manual["total"]["completed"]
     kept["epoch"] = progress["epoch"]["total"]["started"] - 1
-    if not loops["batch_progress"]["current"]["ready"]:  # an epoch's last step is stored once the next epoch has started
+    # An epoch's last step is stored once the next epoch has started.
+    if not loops["batch_progress"]["current"]["ready"]:
         kept["epoch"] -= 1
     return kept

@@ -36,14 +36,25 @@ _NO_PLAN = StepSplit(0, 0, 0)
 
 
 class ExistingRun:
-    """What a callback's folder holds. Call the methods on all ranks. Only rank 0 reads, and all get its answer.
+    """What a callback's folder holds.
+
+    Call the methods on all ranks. Only rank 0 reads, and all get its answer.
 
     A damaged or unreadable folder counts as empty here. Opening the run reports what is wrong.
     """
 
-    def __init__(self, directory: str | os.PathLike[str], options: Mapping[str, Any], device: torch.device | None = None) -> None:
-        others = {name: value for name, value in options.items() if name not in ("lose_at_most", "resume")}
-        self._config = configure(options.get("lose_at_most"), options.get("resume"), cast(Options, others))
+    def __init__(
+        self,
+        directory: str | os.PathLike[str],
+        options: Mapping[str, Any],
+        device: torch.device | None = None,
+    ) -> None:
+        others = {
+            name: value for name, value in options.items() if name not in ("lose_at_most", "resume")
+        }
+        self._config = configure(
+            options.get("lose_at_most"), options.get("resume"), cast(Options, others)
+        )
         trial = self._config.trial
         self._directory = absolute(directory) if trial is None else trial.directory
         self._device = device
@@ -54,16 +65,20 @@ class ExistingRun:
         return self._config.start_from
 
     def go_back_to(self, find_named: Callable[[], NamedCheckpoint | None]) -> None:
-        """Continue on a new branch if this launch newly names one of the framework's older checkpoints.
+        """Continue on a new branch if this launch newly names one of the framework's older
+        checkpoints.
 
-        The branch is empty, so the framework then loads that checkpoint, as it does for any new run. Call this first, also if nothing is
-        named. It needs no collective, because the other ranks learn the branch from rank 0.
+        The branch is empty, so the framework then loads that checkpoint, as it does for any new
+        run. Call this first, also if nothing is named. It needs no collective, because the other
+        ranks learn the branch from rank 0.
         """
         is_first_rank = not dist.is_initialized() or dist.get_rank() == 0
         if not is_first_rank or not may_go_back(self._directory, self._config):
             return
         named = find_named()
-        heads = self._without_unused_branch(read_heads(self._directory, self._config.copy_to), named)
+        heads = self._without_unused_branch(
+            read_heads(self._directory, self._config.copy_to), named
+        )
         if named is None or (repository := next(self._repositories(), None)) is None:
             return
         is_new = _is_newly_named(named, heads, repository)
@@ -72,10 +87,16 @@ class ExistingRun:
             branch = Head(run=free_name(self._directory, updated, named.step))
             switch_to(self._directory, self._config, updated, branch, named.path)
         elif updated != heads:
-            write_heads(self._directory, updated, self._config.copy_to if updated.branches else None)
+            write_heads(
+                self._directory, updated, self._config.copy_to if updated.branches else None
+            )
 
-    def _without_unused_branch(self, heads: Heads | None, named: NamedCheckpoint | None) -> Heads | None:
-        """Forget a branch whose launch ended before it had a run, unless this launch asks for it again. It would start from scratch."""
+    def _without_unused_branch(
+        self, heads: Heads | None, named: NamedCheckpoint | None
+    ) -> Heads | None:
+        """Forget a branch whose launch ended before it had a run, unless this launch asks for it
+        again. It would start from scratch.
+        """
         if heads is None or not heads.branches:
             return heads
         last = heads.branches[-1]
@@ -88,7 +109,9 @@ class ExistingRun:
         return heads
 
     def takes_precedence(self, checkpoint: Any) -> bool:
-        """Return True if the run can resume, so that the framework must not read its own `checkpoint`, which a kill may have torn."""
+        """Return True if the run can resume, so that the framework must not read its own
+        `checkpoint`, which a kill may have torn.
+        """
 
         def decide() -> bool:
             # Memory comes first: an agent exits only after it has committed its snapshot.
@@ -110,7 +133,9 @@ class ExistingRun:
         """Return the split whose steps the run keeps, or None. `given` is the script's."""
         if self._config.batch_scaling != "keep" or self._config.resume == "never":
             return None
-        plan = StepSplit(*self._numbers_of_rank_0(lambda: structs.astuple(self._read_plan(given) or _NO_PLAN), 3))
+        plan = StepSplit(
+            *self._numbers_of_rank_0(lambda: structs.astuple(self._read_plan(given) or _NO_PLAN), 3)
+        )
         return None if plan == _NO_PLAN else plan
 
     def _on_rank_0(self, read: Callable[[], int]) -> int:
@@ -124,18 +149,31 @@ class ExistingRun:
         return shared.tolist()
 
     def _current_branch(self) -> tuple[list[str], RunConfig]:
-        """Return the folders that may hold the branch on which the run continues, and its options."""
+        """Return the folders that may hold the branch on which the run continues, and
+        its options.
+        """
         earlier = earlier_folder(self._directory, attempt(), opened_so_far() or ())
-        directory, config = on_branch(self._directory, self._config, current_head(self._directory, self._config))
+        directory, config = on_branch(
+            self._directory, self._config, current_head(self._directory, self._config)
+        )
         return [folder for folder in (directory, earlier) if folder], config
 
     def _has_snapshot(self) -> bool:
         folders, config = self._current_branch()
         replies = (ask_agent((folder, config.lineage, 0)) for folder in folders)
-        return any(reply is not None and reply.facts.get("last_ready") is not None for reply in replies)
+        return any(
+            reply is not None and reply.facts.get("last_ready") is not None for reply in replies
+        )
 
     def _find_checkpoints(self) -> Repository | None:
-        return next((repository for repository in self._repositories() if repository.visible(lossy=self._config.allow_lossy)), None)
+        return next(
+            (
+                repository
+                for repository in self._repositories()
+                if repository.visible(lossy=self._config.allow_lossy)
+            ),
+            None,
+        )
 
     def _repositories(self) -> Iterator[Repository]:
         folders, config = self._current_branch()
@@ -172,14 +210,19 @@ class ExistingRun:
         prefixes = tuple(f"{pointer}/" for pointer in pointers)
         try:
             newest = repository.visible(lossy=True)[-1]
-            pieces = read_commit(repository, newest, lambda stored: f"{stored.piece.pointer}/".startswith(prefixes))
+            pieces = read_commit(
+                repository, newest, lambda stored: f"{stored.piece.pointer}/".startswith(prefixes)
+            )
         except (UnbrokenError, OSError):
             return None
         return next((rebuild(pieces, pointer) for pointer in pointers if pointer in pieces), None)
 
 
 def _is_ahead(named: NamedCheckpoint, repository: Repository) -> bool:
-    """Return True if the run has not reached this checkpoint. It then resumes exactly, and from an earlier step."""
+    """Return True if the run has not reached this checkpoint.
+
+    It then resumes exactly, and from an earlier step.
+    """
     first = repository.facts.options.get("started_from", {}).get("step") or 0
     newest = max((commit.step for commit in repository.visible(lossy=True)), default=0)
     return named.counts_updates and bool(named.step > first + newest)
@@ -197,11 +240,15 @@ def _is_newly_named(named: NamedCheckpoint, heads: Heads | None, repository: Rep
 
 def start_record(directory: str) -> None:
     """Note in an open run that what its launches name is recorded from now on. Call on rank 0."""
-    with contextlib.suppress(UnbrokenError, OSError):  # the run is then taken for one of an earlier release
+    # The run is then taken for one of an earlier release.
+    with contextlib.suppress(UnbrokenError, OSError):
         if read_heads(directory) is None and holds_run(directory):
             write_heads(directory, Heads())
 
 
 def must_resume(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options for a run that has replaced the framework's checkpoint. A fresh start would silently lose both."""
+    """Return the options for a run that has replaced the framework's checkpoint.
+
+    A fresh start would silently lose both.
+    """
     return {**options, "resume": "must"}

@@ -1,8 +1,10 @@
-"""`unbroken.follow`: fault tolerance for a plain PyTorch loop, with the same bits as the unmodified script.
+"""`unbroken.follow`: fault tolerance for a plain PyTorch loop, with the same bits as the unmodified
+script.
 
-A snapshot is taken when the loop asks for the batch after an optimizer step. For the last step of an epoch that is after the code at the
-end of the epoch, so a per-epoch scheduler takes effect exactly once. When an epoch is resumed in the middle, the code at its start runs
-again, and its changes to the training state are undone.
+A snapshot is taken when the loop asks for the batch after an optimizer step. For the last step of
+an epoch that is after the code at the end of the epoch, so a per-epoch scheduler takes effect
+exactly once. When an epoch is resumed in the middle, the code at its start runs again, and its
+changes to the training state are undone.
 """
 
 from __future__ import annotations
@@ -45,7 +47,9 @@ from unbroken.training.recovery.attempts import attempt
 MAX_ITERATIONS = 2000
 """No script is expected to accumulate the gradients of so many iterations."""
 
-NO_UPDATE = "Pass the optimizer that the loop steps, or call run.step(loss, updated=True) after each update"
+NO_UPDATE = (
+    "Pass the optimizer that the loop steps, or call run.step(loss, updated=True) after each update"
+)
 
 
 def follow(
@@ -62,19 +66,27 @@ def follow(
     resume: str | None = None,
     **options: Unpack[Options],
 ) -> FollowedRun:
-    """Open a run for your own training loop, and restore its newest state. Call on all ranks, right before the loop.
+    """Open a run for your own training loop, and restore its newest state.
+
+    Call on all ranks, right before the loop.
 
     Args:
-        directory: The run folder, which is created if necessary, or a URL such as "s3://bucket/run".
-        model: A module, or a list or dict of modules. It may be sharded. Pass the DDP or FSDP wrapper if there is one. For a pipeline,
-            pass this rank's `PipelineStage`, or a list of them. With DeepSpeed, pass the engine.
-        optimizer: An optimizer, or a list or dict of them. A DeepSpeed engine brings its own, and its scheduler.
+        directory: The run folder, which is created if necessary, or a URL such as
+            "s3://bucket/run".
+        model: A module, or a list or dict of modules. It may be sharded. Pass the DDP or FSDP
+            wrapper if there is one. For a pipeline, pass this rank's `PipelineStage`, or a list of
+            them. With DeepSpeed, pass the engine.
+        optimizer: An optimizer, or a list or dict of them. A DeepSpeed engine brings its own, and
+            its scheduler.
         loader: The training DataLoader, for `epochs` and `batches`. Omit it for `steps`.
         scheduler: A scheduler, or a list or dict of them. Your loop keeps stepping it.
         scaler: A GradScaler.
-        extras: Other state by name: objects with `state_dict`, generators, or plain values. The dict is updated in place.
-        rank_extras: Like `extras`, for state that differs between ranks, such as a generator seeded by rank or a running loss.
-        lose_at_most: The interval between checkpoints, such as "30s" or "100 steps". Default: 60 s, or longer on slow storage.
+        extras: Other state by name: objects with `state_dict`, generators, or plain values. The
+            dict is updated in place.
+        rank_extras: Like `extras`, for state that differs between ranks, such as a generator seeded
+            by rank or a running loss.
+        lose_at_most: The interval between checkpoints, such as "30s" or "100 steps". Default: 60 s,
+            or longer on slow storage.
         resume: "auto", "must" or "never".
         **options: See `Options`. `total_steps`, `units` and `reduce` do not apply.
 
@@ -95,7 +107,9 @@ def follow(
         extras={} if extras is None else {"own": extras},
         rank_extras={} if rank_extras is None else rank_extras,
     )
-    run = FollowedRun(directory, parts, loader, {"lose_at_most": lose_at_most, "resume": resume, **options})
+    run = FollowedRun(
+        directory, parts, loader, {"lose_at_most": lose_at_most, "resume": resume, **options}
+    )
     if stages is not None and run.completed:
         for stage in keyed_parts(model, "model").values():
             undo_shape_inference(stage, run._loop.streams)
@@ -104,7 +118,9 @@ def follow(
 
 @dataclass
 class _Position:
-    """Finished epochs, finished iterations of the current one, and whether the script has left the loop with `break`."""
+    """Finished epochs, finished iterations of the current one, and whether the script has left the
+    loop with `break`.
+    """
 
     epoch: int = 0
     done: int = 0
@@ -122,12 +138,19 @@ class _Position:
 
 
 class _ScriptAdapter(Adapter):
-    """The adapter whose stack is the script. `FollowedRun` turns the script's iteration into its events."""
+    """The adapter whose stack is the script.
+
+    `FollowedRun` turns the script's iteration into its events.
+    """
 
     may_train_unprotected = False
 
     def __init__(
-        self, directory: str | os.PathLike[str], setup: TrainingSetup, rank_state: Callable[[], dict[str, Any]], options: dict[str, Any]
+        self,
+        directory: str | os.PathLike[str],
+        setup: TrainingSetup,
+        rank_state: Callable[[], dict[str, Any]],
+        options: dict[str, Any],
     ) -> None:
         super().__init__(None, directory, **options)
         self._setup = setup
@@ -141,9 +164,14 @@ class _ScriptAdapter(Adapter):
 
 
 class FollowedRun(Controls):
-    """The run that `unbroken.follow` returns. All ranks must run the same number of iterations, except inside DDP's `join()`."""
+    """The run that `unbroken.follow` returns.
 
-    def __init__(self, directory: str | os.PathLike[str], parts: Parts, loader: Any, options: dict[str, Any]) -> None:
+    All ranks must run the same number of iterations, except inside DDP's `join()`.
+    """
+
+    def __init__(
+        self, directory: str | os.PathLike[str], parts: Parts, loader: Any, options: dict[str, Any]
+    ) -> None:
         self._position = _Position()
         parts.extras["loop"] = self._position
         self._training_loader = loader
@@ -178,7 +206,8 @@ class FollowedRun(Controls):
         self._loop = self._adapter.own_loop
         parts = self._loop.parts
         self._evaluation = self._adapter.resume_order.evaluation
-        self._resumes_mid_epoch = self._position.done > 0  # before another batch split can round it down to 0
+        # Before another batch split can round it down to 0.
+        self._resumes_mid_epoch = self._position.done > 0
         self._overflows = Overflows(parts.scaler)
         self._evaluation.find(loader)
         if self._loop.may_skip and self._loader is not None:
@@ -188,7 +217,9 @@ class FollowedRun(Controls):
             self._resume(parts)
         self._watch_updates(parts)
 
-    def _open(self, directory: str | os.PathLike[str], parts: Parts, options: dict[str, Any]) -> Adapter:
+    def _open(
+        self, directory: str | os.PathLike[str], parts: Parts, options: dict[str, Any]
+    ) -> Adapter:
         world_size = dist.get_world_size() if dist.is_initialized() else 1
         setup = TrainingSetup(
             model=parts.models,
@@ -204,7 +235,9 @@ class FollowedRun(Controls):
             has_start_hooks=False,  # `_begin_epoch` decides
             resplit=self._resplit,
             refuses_other_job=False,
-            discovery=lambda: Roots(loop=self._script_loop, ignored_ids=ids_below(self._training_loader)),
+            discovery=lambda: Roots(
+                loop=self._script_loop, ignored_ids=ids_below(self._training_loader)
+            ),
         )
         if self._loader is not None:
             setup.settings = {**setup.settings, **self._loader.metadata()}
@@ -223,23 +256,30 @@ class FollowedRun(Controls):
         has_peers = dist.is_initialized() and dist.get_world_size() > 1
         has_reducer = self._loop.is_sharded or parts.engines or ddp_wrappers(parts.models)
         if has_peers and self._is_first_rank and not has_reducer:
-            logger.warning("WARNING: model= has no DistributedDataParallel wrapper. If the script uses one, pass it, or resumes may differ")
+            logger.warning(
+                "WARNING: model= has no DistributedDataParallel wrapper. If the script uses one, "
+                "pass it, or resumes may differ"
+            )
 
     def _resume(self, parts: Parts) -> None:
         loop = self._loop
         self._epoch_streams = loop.rank_state.get("epoch_rng", {})
         if self._loader is not None:
-            self._loader.restore(loop.rank_state["loader"], is_resplit=loop.split_change is not None)
+            self._loader.restore(
+                loop.rank_state["loader"], is_resplit=loop.split_change is not None
+            )
             if loop.split_change is not None:
                 self._position.done = loop.split_change.batches(self._position.done)
         if loop.completed:
             for optimizer in parts.optimizers.values():
-                vars(optimizer)["_opt_called"] = True  # or a scheduler that is stepped first after a restart would warn about the order
+                # Or a scheduler that is stepped first after a restart would warn about the order.
+                vars(optimizer)["_opt_called"] = True
 
     def _watch_updates(self, parts: Parts) -> None:
         loop = self._loop
         self._updates.watch(parts.optimizers.values(), loop.on_any_shard)
-        if loop.version == 1 and loop.completed:  # such a run counts only `optimizer.step()` as an update
+        # Such a run counts only `optimizer.step()` as an update.
+        if loop.version == 1 and loop.completed:
             self._updates.interval = None
         else:
             self._updates.interval = loop.rank_state.get("update_interval", 1)
@@ -251,11 +291,17 @@ class FollowedRun(Controls):
 
     @property
     def batch_index(self) -> int:
-        """The index of the current batch in its epoch. Use it instead of `enumerate`, which starts at 0 again after a restart."""
+        """The index of the current batch in its epoch.
+
+        Use it instead of `enumerate`, which starts at 0 again after a restart.
+        """
         return self._position.done - 1
 
     def epochs(self, num: int) -> Iterator[int]:
-        """Yield the unfinished epochs of `range(num)`, then close the run. A larger `num` extends a finished run."""
+        """Yield the unfinished epochs of `range(num)`, then close the run.
+
+        A larger `num` extends a finished run.
+        """
         position = self._position
         self._num_epochs = num
         if not self._enter():
@@ -272,15 +318,24 @@ class FollowedRun(Controls):
         self._finish()
 
     def batches(self) -> Iterator[Any]:
-        """Yield the unfinished batches of the current epoch. Without `epochs`, the run is one epoch long."""
+        """Yield the unfinished batches of the current epoch.
+
+        Without `epochs`, the run is one epoch long.
+        """
         if self._loader is None:
-            raise TypeError("run.batches() needs a loader: pass loader= to unbroken.follow(), or use run.steps(n)")
+            raise TypeError(
+                "run.batches() needs a loader: pass loader= to unbroken.follow(), or use "
+                "run.steps(n)"
+            )
         if self._num_epochs is None:
             for _ in self.epochs(1):
                 yield from self.batches()
             return
         if self._is_exhausted:
-            raise RuntimeError("run.batches() was called twice in one epoch: write the outer loop as `for epoch in run.epochs(n)`")
+            raise RuntimeError(
+                "run.batches() was called twice in one epoch: write the outer loop as `for epoch "
+                "in run.epochs(n)`"
+            )
         self._adapter.rewind()
         position = self._position
         length = self._loader.length
@@ -290,11 +345,14 @@ class FollowedRun(Controls):
             current_batch.epoch = position.epoch
             current_batch.index = position.done
 
-            # A step begins before its fetch, which may draw random numbers. After the last batch, the boundary waits for the next epoch.
+            # A step begins before its fetch, which may draw random numbers. After the last batch,
+            # the boundary waits for the next epoch.
             if position.done != length and not self._is_accumulating:
                 if length is None and not self._has_next(self._loader, batches):
                     break
-                has_too_few_left = length is not None and length - position.done < position.done - stepped_at
+                has_too_few_left = (
+                    length is not None and length - position.done < position.done - stepped_at
+                )
                 if has_too_few_left and self._is_last_epoch:
                     self._loop.save()  # no other update can follow, so this is the run's last step
                 stepped_at = position.done
@@ -321,9 +379,15 @@ class FollowedRun(Controls):
             self._loop.save_now()  # the end came unannounced, after the last step's boundary
 
     def steps(self, num: int) -> Iterator[int]:
-        """Yield the unfinished iterations of `range(num)`, then close the run. For loops that fetch their own batches."""
+        """Yield the unfinished iterations of `range(num)`, then close the run.
+
+        For loops that fetch their own batches.
+        """
         if self._loader is not None:
-            raise TypeError("run.steps() does not track a loader: use run.epochs(n) and run.batches(), and `break` to stop early")
+            raise TypeError(
+                "run.steps() does not track a loader: use run.epochs(n) and run.batches(), and "
+                "`break` to stop early"
+            )
         if not self._enter():
             num = 0
         while (index := self._position.done) < num:
@@ -342,17 +406,24 @@ class FollowedRun(Controls):
             self._finish_iteration()
         self._finish()
 
-    def step(self, loss: torch.Tensor | float | None = None, *, updated: bool | None = None) -> bool:
-        """Record an iteration. Call it after `optimizer.step()`; with gradient accumulation, after each batch or after each update.
+    def step(
+        self, loss: torch.Tensor | float | None = None, *, updated: bool | None = None
+    ) -> bool:
+        """Record an iteration.
+
+        Call it after `optimizer.step()`; with gradient accumulation, after each batch or after each
+        update.
 
         Args:
-            loss: The loss to journal. A restart compares it when the step is recomputed. In a pipeline, pass None on
-                ranks without the last stage.
-            updated: Whether this iteration has updated the weights. By default, `optimizer.step()` tells, or else a sample of the
-                weights, which costs a wait for the device. Pass it if a CUDA graph or your own code applies the update.
+            loss: The loss to journal. A restart compares it when the step is recomputed. In a
+                pipeline, pass None on ranks without the last stage.
+            updated: Whether this iteration has updated the weights. By default, `optimizer.step()`
+                tells, or else a sample of the weights, which costs a wait for the device. Pass it
+                if a CUDA graph or your own code applies the update.
 
         Returns:
-            True if the weights were updated. False while gradients accumulate, or if the GradScaler skipped the step.
+            True if the weights were updated. False while gradients accumulate, or if the GradScaler
+            skipped the step.
 
         Raises:
             StepLost: Another rank has failed.
@@ -380,9 +451,12 @@ class FollowedRun(Controls):
         return True
 
     def close(self) -> None:
-        """Wait until the last snapshot is durable, and release the run. The end of `epochs` or `steps` calls it. Idempotent.
+        """Wait until the last snapshot is durable, and release the run.
 
-        Without `lose_at_most`, a write that takes more than 10 s is awaited only when the process exits.
+        The end of `epochs` or `steps` calls it. Idempotent.
+
+        Without `lose_at_most`, a write that takes more than 10 s is awaited only when the process
+        exits.
         """
         self._updates.close()
         self._loop.close()  # its last snapshot needs the loaders
@@ -391,27 +465,37 @@ class FollowedRun(Controls):
             self._loader.close()
 
     def _enter(self) -> bool:
-        """Start the loop. Returns False if the script had left it for good, and the launcher restarted it because of a later failure."""
+        """Start the loop.
+
+        Returns False if the script had left it for good, and the launcher restarted it because of a
+        later failure.
+        """
         self._script_loop = calling_code()
         self._evaluation.find(self._training_loader)
         if (trial := trial_in_force()) is not None and self._is_first_rank:
-            self._carried = CarriedVariables(sys._getframe(1), self._saved_dicts, trial.carried_file)
+            self._carried = CarriedVariables(
+                sys._getframe(1), self._saved_dicts, trial.carried_file
+            )
         if self._adapter.loop_phase.has_started:  # the script has left an earlier loop
             self._loop.enter()
-        self._adapter.enter_loop()  # it undoes the draws since `follow`, which came before the checkpoint too
+        # It undoes the draws since `follow`, which came before the checkpoint too.
+        self._adapter.enter_loop()
         if not attempt():  # a new launch continues the run
             self._position.has_left = False
         return not self._position.has_left
 
     def _begin_epoch(self) -> None:
-        """End the previous epoch's last step, and prepare for the script's code at the start of this one."""
+        """End the previous epoch's last step, and prepare for the script's code at the start of
+        this one.
+        """
         self._loop.boundary()
         self._loop.save_if_requested()
         self._is_exhausted = False
         is_repeated = self._position.done > 0 or self._resumes_mid_epoch
         self._resumes_mid_epoch = False
         if is_repeated:
-            # The snapshot includes that code. It must draw what it drew before, and its changes are undone afterwards.
+            # The snapshot includes that code. It must draw what it drew before, and its changes are
+            # undone afterwards.
             self._adapter.resume_order.keep_generators()
             self._adapter.resume_order.remember()
             if self._epoch_streams:
@@ -419,7 +503,8 @@ class FollowedRun(Controls):
         self._epoch_streams = self._loop.streams.read()
 
     def _end_epoch(self) -> None:
-        self._updates.end_iteration()  # after `break`, what the end of the epoch does to the weights is no update
+        # After `break`, what the end of the epoch does to the weights is no update.
+        self._updates.end_iteration()
         self._finish_iteration()
         self._adapter.rewind()
         if self._loader is not None:
@@ -428,12 +513,18 @@ class FollowedRun(Controls):
 
     @property
     def _is_last_epoch(self) -> bool:
-        """Inside `Join`, other ranks may still have batches, so the end of this rank's says nothing."""
+        """Inside `Join`, other ranks may still have batches, so the end of this rank's says
+        nothing.
+        """
         return self._position.epoch + 1 == self._num_epochs and not self._loop.joins.is_inside
 
     def _has_next(self, loader: PlainLoader, batches: Iterator[Any]) -> bool:
-        """Look for the end of a stream, so that an epoch's last step is saved after the code at its end. Older runs save it before."""
-        return self._loop.version == 1 or self._loop.has_data(lambda: loader.look_ahead(batches, self._loop.streams))
+        """Look for the end of a stream, so that an epoch's last step is saved after the code at its
+        end. Older runs save it before.
+        """
+        return self._loop.version == 1 or self._loop.has_data(
+            lambda: loader.look_ahead(batches, self._loop.streams)
+        )
 
     def _begin_iteration(self) -> None:
         """End the previous step and begin the next, unless gradients are accumulating."""
@@ -468,7 +559,9 @@ class FollowedRun(Controls):
         self._iterations += 1
         self._was_denied = False
         if self._iterations % MAX_ITERATIONS == 0:
-            self._loop.report_unprotected(f"no update of the weights was seen in {self._iterations} iterations", NO_UPDATE)
+            self._loop.report_unprotected(
+                f"no update of the weights was seen in {self._iterations} iterations", NO_UPDATE
+            )
         self._updates.begin_iteration(is_declared=self._is_declared)
         self._loop.computing()
 
@@ -480,9 +573,14 @@ class FollowedRun(Controls):
         self._add_batch_digest()  # before the next fetch, which may reuse the batch's memory
 
     def _digest_now(self, batch: Any) -> str:
-        """Hash a batch that has just been fetched, or return "" if that can wait until the accelerator is busy with it."""
-        is_compared = self._loader is not None and bool(self._loader.inexact)  # a restart compares a stream's batch as it was fetched
-        can_wait = self._loop.version > 1 and self._loop.streams.device.type != "cpu" and not is_compared
+        """Hash a batch that has just been fetched, or return "" if that can wait until the
+        accelerator is busy with it.
+        """
+        # A restart compares a stream's batch as it was fetched.
+        is_compared = self._loader is not None and bool(self._loader.inexact)
+        can_wait = (
+            self._loop.version > 1 and self._loop.streams.device.type != "cpu" and not is_compared
+        )
         if can_wait:
             return ""
         return self._loop.safeguard.call(lambda: content_digest(batch)) or ""
@@ -501,7 +599,10 @@ class FollowedRun(Controls):
         self.close()
 
     def _left(self, frame: FrameType | None) -> None:
-        """Save after `break`, before the rest of the script can change the state. After an exception nothing is saved."""
+        """Save after `break`, before the rest of the script can change the state.
+
+        After an exception nothing is saved.
+        """
         if not is_break(frame):
             self._loop.interrupt()
             return
@@ -514,7 +615,10 @@ class FollowedRun(Controls):
         self._loop.save_now()
 
     def _rank_state(self) -> dict[str, Any]:
-        state = {"epoch_rng": self._epoch_streams, "loader": self._loader.state() if self._loader else {}}
+        state = {
+            "epoch_rng": self._epoch_streams,
+            "loader": self._loader.state() if self._loader else {},
+        }
         return state | self._updates.state()
 
     def _resplit(self, saved: dict[str, Any], _: SplitChange) -> int | None:

@@ -14,7 +14,9 @@ _FRAMEWORKS = ("lightning.", "pytorch_lightning.", "transformers.", "unbroken.")
 
 
 class CallbackOptions:
-    """The constructor of the callbacks for the Hugging Face Trainer and for Lightning, which document its arguments."""
+    """The constructor of the callbacks for the Hugging Face Trainer and for Lightning, which
+    document its arguments.
+    """
 
     def __init__(
         self,
@@ -37,7 +39,10 @@ class CallbackOptions:
 
 
 def has_user_hooks(owners: Iterable[Any], names: Sequence[str]) -> bool:
-    """Return whether user code implements any of the named methods. If not, a restart needs no copy of the state to undo them."""
+    """Return whether user code implements any of the named methods.
+
+    If not, a restart needs no copy of the state to undo them.
+    """
     hooks = (getattr(owner, name) for owner in owners for name in names)
     return any(not str(getattr(hook, "__module__", "")).startswith(_FRAMEWORKS) for hook in hooks)
 

@@ -1,7 +1,9 @@
-"""Tell whether a launch names one of a trainer's older checkpoints, or merely its newest, as a script that resumes by itself does.
+"""Tell whether a launch names one of a trainer's older checkpoints, or merely its newest, as a
+script that resumes by itself does.
 
-A checkpoint is older if a complete one beside it has a higher step and was written later. Scripts find their newest checkpoint by either
-of the two, and these differ once a job has gone back and writes over its earlier checkpoints.
+A checkpoint is older if a complete one beside it has a higher step and was written later. Scripts
+find their newest checkpoint by either of the two, and these differ once a job has gone back and
+writes over its earlier checkpoints.
 """
 
 from __future__ import annotations
@@ -35,7 +37,9 @@ class _Saved(NamedTuple):
 
 
 def of_trainer(checkpoint: Any, output_dir: str) -> NamedCheckpoint | None:
-    """Describe a Hugging Face Trainer's `resume_from_checkpoint`, or the `start_from` of its callback."""
+    """Describe a Hugging Face Trainer's `resume_from_checkpoint`, or the `start_from` of its
+    callback.
+    """
     if isinstance(checkpoint, StartFrom):
         numbered = Path(checkpoint.source, f"checkpoint-{checkpoint.step}")
         checkpoint = numbered if numbered.is_dir() else checkpoint.source
@@ -52,7 +56,11 @@ def of_lightning(checkpoint: Any, trainer: Any) -> NamedCheckpoint | None:
     path = Path(checkpoint)
     folders = [getattr(callback, "dirpath", None) for callback in trainer.checkpoint_callbacks]
     named = _compare(path, _matching("*.ckpt", path.parent, *folders), _read_lightning)
-    return None if named is None else named._replace(counts_updates=trainer.lightning_module.automatic_optimization)
+    return (
+        None
+        if named is None
+        else named._replace(counts_updates=trainer.lightning_module.automatic_optimization)
+    )
 
 
 def lightning_step(path: str) -> int | None:
@@ -70,7 +78,9 @@ def of_torchtitan(manager: Any, step: int) -> NamedCheckpoint | None:
 
 
 def of_megatron(args: Any) -> NamedCheckpoint | None:
-    """Describe Megatron's `--ckpt-step`, or an iteration that a person has written into the tracker file of `--load`."""
+    """Describe Megatron's `--ckpt-step`, or an iteration that a person has written into the tracker
+    file of `--load`.
+    """
     if not args.load or getattr(args, "finetune", False):
         return None
     read = partial(_read_numbered, "iter_", ("metadata.json", ".metadata", "mp_rank_*"))
@@ -81,7 +91,9 @@ def of_megatron(args: Any) -> NamedCheckpoint | None:
     try:
         step = int(tracker.read_text())
         # Megatron writes the tracker last, so a kill can leave it behind a complete checkpoint too.
-        others = [other for other in others if other.stat().st_mtime_ns < tracker.stat().st_mtime_ns]
+        others = [
+            other for other in others if other.stat().st_mtime_ns < tracker.stat().st_mtime_ns
+        ]
     except (OSError, ValueError):
         return None
     named = _compare(Path(args.load, f"iter_{step:07d}"), others, read)
@@ -92,12 +104,16 @@ def _matching(pattern: str, *folders: str | Path | None) -> list[Path]:
     return [path for folder in folders if folder for path in Path(folder).glob(pattern)]
 
 
-def _compare(path: Path, others: Iterable[Path], read: Callable[[Path], _Saved]) -> NamedCheckpoint | None:
+def _compare(
+    path: Path, others: Iterable[Path], read: Callable[[Path], _Saved]
+) -> NamedCheckpoint | None:
     named = _if_complete(read, path)
     if named is None:
         return None
     complete = filter(None, (_if_complete(read, other) for other in others))
-    is_older = any(other.step > named.step and other.written_ns >= named.written_ns for other in complete)
+    is_older = any(
+        other.step > named.step and other.written_ns >= named.written_ns for other in complete
+    )
     return NamedCheckpoint(str(path), named.step, is_older)
 
 
@@ -121,5 +137,7 @@ def _read_lightning(path: Path) -> _Saved:
 
 
 def _read_numbered(prefix: str, last_files: tuple[str, ...], folder: Path) -> _Saved:
-    written_ns = max(path.stat().st_mtime_ns for pattern in last_files for path in folder.glob(pattern))
+    written_ns = max(
+        path.stat().st_mtime_ns for pattern in last_files for path in folder.glob(pattern)
+    )
     return _Saved(int(folder.name.removeprefix(prefix)), written_ns)

@@ -1,6 +1,8 @@
-"""Let an attached job train without unbroken if a bug of ours prevents its run from being created (I23).
+"""Let an attached job train without unbroken if a bug of ours prevents its run from being created
+(I23).
 
-Nothing has been restored then, so the job is as it would have been without us. An error in a restore still ends the job.
+Nothing has been restored then, so the job is as it would have been without us. An error in a
+restore still ends the job.
 """
 
 from __future__ import annotations
@@ -25,7 +27,10 @@ from unbroken.worker.attach.trainings import has_run, has_trained
 
 
 def try_to_open(directory: str | os.PathLike[str], open_run: Callable[[], None]) -> bool:
-    """Call `open_run` on all ranks. Returns False on all of them if the training must go on without a run."""
+    """Call `open_run` on all ranks.
+
+    Returns False on all of them if the training must go on without a run.
+    """
     is_open = _open_unless_faulty(directory, open_run)
     is_first_rank = not dist.is_initialized() or dist.get_rank() == 0
     if is_open and is_first_rank and trial_in_force() is None:

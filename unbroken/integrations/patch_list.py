@@ -38,7 +38,9 @@ def patched_libraries() -> list[str]:
 def try_patches() -> list[ModulePatch]:
     """Import each of those libraries, apply its patches and undo them."""
     libraries = patched_libraries()
-    return [_try(module) for module in import_hooks.PATCHES if module.partition(".")[0] in libraries]
+    return [
+        _try(module) for module in import_hooks.PATCHES if module.partition(".")[0] in libraries
+    ]
 
 
 def _try(module: str) -> ModulePatch:

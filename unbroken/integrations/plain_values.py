@@ -16,7 +16,10 @@ def copied(value: Any) -> Any:
 
 
 def filled(live: Any, saved: Any, device: torch.device) -> Any:
-    """Move the tensors in `saved` to the device. Live dicts are filled in place, because some are defaultdicts."""
+    """Move the tensors in `saved` to the device.
+
+    Live dicts are filled in place, because some are defaultdicts.
+    """
     if torch.is_tensor(saved):
         return saved.to(device)
     if isinstance(saved, list):

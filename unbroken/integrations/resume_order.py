@@ -1,4 +1,7 @@
-"""The order in which an adapter restores the loaders and the random number generators. An exact resume depends on it."""
+"""The order in which an adapter restores the loaders and the random number generators.
+
+An exact resume depends on it.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +19,14 @@ from unbroken.training.rewind import Rewind
 
 
 class ResumeOrder:
-    """`Adapter` calls this from its events. A subclass needs it only if its stack creates or reads the loader at unusual moments.
+    """`Adapter` calls this from its events.
+
+    A subclass needs it only if its stack creates or reads the loader at unusual moments.
 
     Attributes:
         evaluation: The other loaders, whose workers are resumed too.
-        is_replaying: Whether the loader is repeating the start of an epoch. The generators are its own until `after_fetch`.
+        is_replaying: Whether the loader is repeating the start of an epoch. The generators are its
+            own until `after_fetch`.
     """
 
     def __init__(self, seed: Callable[[], int]) -> None:
@@ -32,7 +38,9 @@ class ResumeOrder:
         self._restored_rng: dict[str, Any] = {}
         self._remembered: Rewind | None = None
         self._is_unplaced = False
-        """Whether training has gone on after `Adapter.resume_step`, and the loader is not positioned yet."""
+        """Whether training has gone on after `Adapter.resume_step`, and the loader is not
+        positioned yet.
+        """
         self._moved_position: Mapping[str, Any] | None = None
 
     def connect(self, loop: OwnLoop) -> None:
@@ -47,7 +55,7 @@ class ResumeOrder:
         if self._loader is not None:
             self._loader.remove()
 
-    # -- repeated code ----------------------------------------------------------------------------------------------------------
+    # -- repeated code -----------------------------------------------------------------------------
 
     @property
     def has_remembered(self) -> bool:
@@ -55,7 +63,9 @@ class ResumeOrder:
         return self._remembered is not None
 
     def remember(self) -> None:
-        """Copy the small state, so that `Adapter.rewind` undoes what code that runs a second time does to it."""
+        """Copy the small state, so that `Adapter.rewind` undoes what code that runs a second time
+        does to it.
+        """
         self._remembered = self._loop.hold()
 
     def undo(self) -> bool:
@@ -74,7 +84,7 @@ class ResumeOrder:
         """Undo all draws since `keep_generators`."""
         self._loop.streams.write(self._restored_rng)
 
-    # -- the training loader ----------------------------------------------------------------------------------------------------
+    # -- the training loader -----------------------------------------------------------------------
 
     @property
     def has_loader(self) -> bool:
@@ -85,10 +95,15 @@ class ResumeOrder:
         """Return the loaders' part of the rank's state."""
         if self._loader is None:
             return self.evaluation.state()
-        return {"place": self.saved_position() if self._is_unplaced else self._loader.state()} | self.evaluation.state()
+        return {
+            "place": self.saved_position() if self._is_unplaced else self._loader.state()
+        } | self.evaluation.state()
 
     def postpone(self) -> None:
-        """Let training go on before the loader is positioned. Snapshots keep its saved position until then."""
+        """Let training go on before the loader is positioned.
+
+        Snapshots keep its saved position until then.
+        """
         self._is_unplaced = True
 
     def after_fetch(self) -> None:
@@ -103,7 +118,9 @@ class ResumeOrder:
     @property
     def loader(self) -> FrameworkLoader:
         """The tracked training loader."""
-        assert self._loader is not None, "describe() must return a loader, and open() must have succeeded"
+        assert self._loader is not None, (
+            "describe() must return a loader, and open() must have succeeded"
+        )
         return self._loader
 
     def track_loader(self, loader: Any) -> None:
@@ -112,7 +129,9 @@ class ResumeOrder:
         if previous is not None:
             previous.remove()
         rank = dist.get_rank() if dist.is_initialized() else 0
-        self._loader = FrameworkLoader(loader, self._seed(), rank, previous, digest_of=content_digest)
+        self._loader = FrameworkLoader(
+            loader, self._seed(), rank, previous, digest_of=content_digest
+        )
         self._tolerate_errors()
 
     def _tolerate_errors(self) -> None:
@@ -126,13 +145,20 @@ class ResumeOrder:
         saved: Mapping[str, Any] = self._moved_position or self._loop.rank_state["place"]
         return self.loader.unmoved(saved) if self._is_unplaced else saved
 
-    def resplit(self, saved: dict[str, Any], change: SplitChange, epoch: int, done: int) -> int | None:
-        """Implement `TrainingSetup.resplit` for the tracked loader, after `done` batches of `epoch`."""
+    def resplit(
+        self, saved: dict[str, Any], change: SplitChange, epoch: int, done: int
+    ) -> int | None:
+        """Implement `TrainingSetup.resplit` for the tracked loader, after `done` batches of
+        `epoch`.
+        """
         if change.keeps_steps:
             self.loader.keep_order()
             return min(done, int(change.now["batches"]))
         converted = self.loader.resplit(saved["place"], epoch, done)
-        is_inside_step = converted not in (None, change.now["batches"]) and converted % change.now["accumulation"]
+        is_inside_step = (
+            converted not in (None, change.now["batches"])
+            and converted % change.now["accumulation"]
+        )
         if is_inside_step and "planned_ranks" in change.now:  # only whole steps are dealt
             return None
         return converted
@@ -140,7 +166,9 @@ class ResumeOrder:
     def restore_loader(self) -> None:
         """Restore the state of the samplers and the dataset."""
         if self._loader is not None and self._loop.is_resumed:
-            self._loader.restore(self._loop.rank_state["place"], is_resplit=self._loop.split_change is not None)
+            self._loader.restore(
+                self._loop.rank_state["place"], is_resplit=self._loop.split_change is not None
+            )
 
     def position_loader(self, epoch: int, done: int, *, is_mid_epoch: bool) -> None:
         """Make the loader's next iteration that of `epoch`, without its first `done` batches."""
@@ -154,7 +182,8 @@ class ResumeOrder:
             self._loader.begin(epoch, streams, skip=done)
             return
 
-        # The epoch's order is drawn again, which moves the generators. `after_fetch` sets them back to the snapshot's.
+        # The epoch's order is drawn again, which moves the generators. `after_fetch` sets them back
+        # to the snapshot's.
         self.is_replaying = True
         if saved is None:  # the position is from one of the stack's own checkpoints
             self._restored_rng = streams.read()
@@ -166,7 +195,8 @@ class ResumeOrder:
     def _end_resumed_step(self, *, is_mid_epoch: bool) -> None:
         """Make the loader's replay lead to the state after the repeated evaluation."""
         # Once the replay has begun, the state is whole again only after the next fetch.
-        if is_mid_epoch and self._loop.split_change is not None:  # the saved position is that of the earlier split
+        # The saved position is that of the earlier split.
+        if is_mid_epoch and self._loop.split_change is not None:
             self._loop.pass_boundary()
         elif is_mid_epoch:
             self._loop.boundary()

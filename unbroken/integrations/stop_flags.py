@@ -1,7 +1,8 @@
 """Tell a pause from early stopping, although a trainer has one flag for both (I25).
 
-Early stopping follows from the metrics, and finishes the training. Any other stop is a pause, which the next launch continues. In doubt it
-is a pause: that mistake trains on when a person asks for it, while the other one passes half a training for a result.
+Early stopping follows from the metrics, and finishes the training. Any other stop is a pause, which
+the next launch continues. In doubt it is a pause: that mistake trains on when a person asks for it,
+while the other one passes half a training for a result.
 """
 
 from __future__ import annotations
@@ -13,13 +14,19 @@ from typing import Any
 
 from unbroken.core.patches import Patch
 
-_HOOKS_WITH_METRICS = frozenset(("on_evaluate", "on_log", "on_validation_end", "on_validation_epoch_end"))
+_HOOKS_WITH_METRICS = frozenset(
+    ("on_evaluate", "on_log", "on_validation_end", "on_validation_epoch_end")
+)
 _METRICS = frozenset(("log_history", "best_metric", "callback_metrics", "logged_metrics"))
-_CLOCKS_AND_FILES = frozenset(("time", "monotonic", "perf_counter", "now", "exists", "isfile", "is_file", "is_set"))
+_CLOCKS_AND_FILES = frozenset(
+    ("time", "monotonic", "perf_counter", "now", "exists", "isfile", "is_file", "is_set")
+)
 
 
 def watch_stop_flag(kind: type, name: str, on_pause: Callable[[Any, str], None]) -> Patch:
-    """Call `on_pause` with the instance and the requester's name whenever the flag is set for a pause."""
+    """Call `on_pause` with the instance and the requester's name whenever the flag is set for a
+    pause.
+    """
     flag: dict[str, Any] = {name: _StopFlag(name, on_pause)}
     return Patch(kind, may_add=True, **flag)
 
@@ -49,7 +56,9 @@ def _requester(frame: FrameType) -> str:
 
 
 def _is_early_stopping(frame: FrameType) -> bool:
-    """Judge by the names in the function that sets the flag, and in the methods of the same object that have called it."""
+    """Judge by the names in the function that sets the flag, and in the methods of the same object
+    that have called it.
+    """
     callback = frame.f_locals.get("self")
     names = {frame.f_code.co_name, *frame.f_code.co_names}
     caller = frame.f_back

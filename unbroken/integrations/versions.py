@@ -11,8 +11,15 @@ from unbroken.core.floors import FLOORS, installed, numbers, require_floor
 
 Version = tuple[int, ...]
 
-SHORTCUTS_BELOW: dict[str, Version] = {"torch": (2, 14), "transformers": (5, 25), "deepspeed": (0, 21)}
-"""The first versions on which the skipped transfers of weights are not tested. They rely on private code, so each minor version counts."""
+SHORTCUTS_BELOW: dict[str, Version] = {
+    "torch": (2, 14),
+    "transformers": (5, 25),
+    "deepspeed": (0, 21),
+}
+"""The first versions on which the skipped transfers of weights are not tested.
+
+They rely on private code, so each minor version counts.
+"""
 
 _warned: set[tuple[str, str]] = set()
 
@@ -34,7 +41,10 @@ def require(package: str, below: Version, extra: str) -> str:
 
 
 def check_version(package: str, lowest: Version, below: Version) -> None:
-    """Like `require`, for a package that is imported already. A checkout without metadata passes, and a warning is given once."""
+    """Like `require`, for a package that is imported already.
+
+    A checkout without metadata passes, and a warning is given once.
+    """
     version = installed(package)
     if version is None:
         return
@@ -42,27 +52,43 @@ def check_version(package: str, lowest: Version, below: Version) -> None:
     if package in FLOORS:
         require_floor(package, version)
     if numbers(version) < lowest:
-        raise Refused(f"{package} {version} is installed, but its adapter supports {supported}. Upgrade it, or run without --attach")
+        raise Refused(
+            f"{package} {version} is installed, but its adapter supports {supported}. Upgrade it, "
+            "or run without --attach"
+        )
     is_untested = bool(below) and numbers(version) >= below
     if is_untested and (package, version) not in _warned:
         _warn_of_untested(package, version, supported)
 
 
 def untested_for_shortcuts(*packages: str) -> list[str]:
-    """Return those of the packages that are too new for a patch that only saves time. Such a patch stays off, because it could do harm."""
+    """Return those of the packages that are too new for a patch that only saves time.
+
+    Such a patch stays off, because it could do harm.
+    """
     versions = {package: installed(package) for package in packages}
-    return [f"{package} {version}" for package, version in versions.items() if version and numbers(version) >= SHORTCUTS_BELOW[package]]
+    return [
+        f"{package} {version}"
+        for package, version in versions.items()
+        if version and numbers(version) >= SHORTCUTS_BELOW[package]
+    ]
 
 
-def require_hooks(owner: str, missing: Sequence[str], package: str, below: Version, lowest: Version = ()) -> None:
-    """Raise Refused if `owner`, a part of the framework, lacks something that the integration relies on."""
+def require_hooks(
+    owner: str, missing: Sequence[str], package: str, below: Version, lowest: Version = ()
+) -> None:
+    """Raise Refused if `owner`, a part of the framework, lacks something that the integration
+    relies on.
+    """
     if not missing:
         return
     remedy = f": unbroken supports {_range(package, lowest, below)}" if package else ""
     raise Refused(f"{owner} has no {', '.join(missing)}{remedy}")
 
 
-def require_attributes(owner: Any, names: Iterable[str], package: str, lowest: Version, below: Version) -> None:
+def require_attributes(
+    owner: Any, names: Iterable[str], package: str, lowest: Version, below: Version
+) -> None:
     """Raise Refused if an object of the framework lacks one of these attributes."""
     missing = [name for name in names if not hasattr(owner, name)]
     require_hooks(f"this {type(owner).__name__}", missing, package, below, lowest)
@@ -71,9 +97,15 @@ def require_attributes(owner: Any, names: Iterable[str], package: str, lowest: V
 def _warn_of_untested(package: str, version: str, tested: str) -> None:
     _warned.add((package, version))
     advice = "Run `unbroken check` on your script to see whether it resumes exactly."
-    warnings.warn(f"{package} {version} is newer than the versions that unbroken is tested with ({tested}). {advice}", stacklevel=3)
+    warnings.warn(
+        f"{package} {version} is newer than the versions that unbroken is tested with ({tested}). "
+        f"{advice}",
+        stacklevel=3,
+    )
 
 
 def _range(package: str, lowest: Version, below: Version) -> str:
     limits = {">=": lowest or FLOORS.get(package), "<": below}
-    return package + ",".join(sign + ".".join(map(str, limit)) for sign, limit in limits.items() if limit)
+    return package + ",".join(
+        sign + ".".join(map(str, limit)) for sign, limit in limits.items() if limit
+    )

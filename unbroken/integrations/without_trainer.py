@@ -17,24 +17,30 @@ from unbroken.worker.attach.trainings import has_trained
 from unbroken.worker.link import Ask, tell
 
 NOT_ATTACHED = """\
-WARNING: this loop has no trainer to attach to. It gets restarts, health checks and failure reports, but no snapshots: a restart begins \
-at the script's first line, and is stopped if it does not load the checkpoints that the script has saved."""
+WARNING: this loop has no trainer to attach to. It gets restarts, health checks and failure \
+reports, but no snapshots: a restart begins at the script's first line, and is stopped if it \
+does not load the checkpoints that the script has saved."""
 
 COMMANDS = """\
-The first of these commands tests in a few steps whether --loops resumes it exactly, and the second protects it:
+The first of these commands tests in a few steps whether --loops resumes it exactly, and the \
+second protects it:
     unbroken check {arguments}
     unbroken run {arguments}"""
 
 NO_COMMAND = """\
---loops cannot protect it, because it needs a `for` or `while` statement outside a generator that reaches backward() and the step() of a \
-torch optimizer by name. Make the script resume from its own checkpoints, or use unbroken.follow. See docs/attach.md"""
+--loops cannot protect it, because it needs a `for` or `while` statement outside a generator \
+that reaches backward() and the step() of a torch optimizer by name. Make the script resume from \
+its own checkpoints, or use unbroken.follow. See docs/attach.md"""
 
 KERAS = """\
-WARNING: unbroken cannot attach to Keras. The job gets restarts, health checks and failure reports, but no snapshots: a restart begins at \
-the script's first line. Add keras.callbacks.BackupAndRestore, so that it resumes by itself."""
+WARNING: unbroken cannot attach to Keras. The job gets restarts, health checks and failure \
+reports, but no snapshots: a restart begins at the script's first line. Add \
+keras.callbacks.BackupAndRestore, so that it resumes by itself."""
 
 MAX_PROBES = 100
-"""A job that may still begin a protected training can make so many backward passes first, for example to find its batch size."""
+"""A job that may still begin a protected training can make so many backward passes first, for
+example to find its batch size.
+"""
 
 _PROTECTORS = (
     "transformers.trainer",
@@ -49,7 +55,10 @@ _noticing = OptionalPart("the check for a loop without a trainer")
 
 
 def patch_autograd(module: ModuleType) -> None:
-    """Look at the first backward pass, because the optimizer may be none of torch's. The patch then removes itself."""
+    """Look at the first backward pass, because the optimizer may be none of torch's.
+
+    The patch then removes itself.
+    """
     backward = module.backward
     num_probes = 0
 
@@ -72,7 +81,10 @@ def patch_autograd(module: ModuleType) -> None:
 
 
 def patch_optimizer(module: ModuleType) -> None:
-    """Look at the first optimizer step, through the empty method that torch calls after each. A global step hook could not be removed."""
+    """Look at the first optimizer step, through the empty method that torch calls after each.
+
+    A global step hook could not be removed.
+    """
 
     def after_first_step(optimizer: Any) -> None:
         patch.undo()
@@ -125,7 +137,8 @@ def _warn_if_unprotected(warning: str = "") -> None:
 
 
 def _remedy(attachment: Attachment) -> str:
-    from unbroken.integrations.loops.advice import packages_to_name  # this module is loaded in the middle of torch's import
+    # This module is loaded in the middle of torch's import.
+    from unbroken.integrations.loops.advice import packages_to_name
 
     packages = packages_to_name(sys._getframe())
     if packages is None:
@@ -138,7 +151,10 @@ def _remedy(attachment: Attachment) -> str:
 
 
 def skip_training(what: str, rank: int) -> None:
-    """Warn that a trainer's call is not attached. Its steps are then not taken for those of a loop without a trainer."""
+    """Warn that a trainer's call is not attached.
+
+    Its steps are then not taken for those of a loop without a trainer.
+    """
     global _is_settled
     _is_settled = True
     if rank == 0:

@@ -1,4 +1,6 @@
-"""Metric sinks. Each receives every committed step of the surviving lineage from the journal, once and in order.
+"""Metric sinks.
+
+Each receives every committed step of the surviving lineage from the journal, once and in order.
 
 To write your own, implement the three methods of `Sink` and pass the object as `log_to=`.
 """

@@ -1,4 +1,7 @@
-"""Parse `log_to=`. Targets are validated at start-up, and their libraries are imported on first use."""
+"""Parse `log_to=`.
+
+Targets are validated at start-up, and their libraries are imported on first use.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +17,21 @@ from unbroken.loggers.sink import Sink
 
 LogTo = str | Sink | Sequence[str | Sink] | None
 
-PACKAGES = {"tensorboard": "tensorboard", "wandb": "wandb", "mlflow": "mlflow", "swanlab": "swanlab"}
+PACKAGES = {
+    "tensorboard": "tensorboard",
+    "wandb": "wandb",
+    "mlflow": "mlflow",
+    "swanlab": "swanlab",
+}
 """The package that each kind of sink needs."""
 
 JSON_LINES = "jsonl"
 
 _METHODS = ("open", "write", "close")
-_USE = '"jsonl", "jsonl:FILE", "tensorboard:DIR", "wandb:PROJECT", "mlflow:URI", "swanlab:PROJECT", a list of them, or an object with '
+_USE = (
+    '"jsonl", "jsonl:FILE", "tensorboard:DIR", "wandb:PROJECT", "mlflow:URI", "swanlab:PROJECT", '
+    "a list of them, or an object with "
+)
 _USE += "the methods open, write and close"
 
 
@@ -33,7 +44,13 @@ class Target:
     own: Any = None
 
     def __str__(self) -> str:
-        return type(self.own).__name__ if self.own is not None else f"{self.kind}:{self.place}" if self.place else self.kind
+        return (
+            type(self.own).__name__
+            if self.own is not None
+            else f"{self.kind}:{self.place}"
+            if self.place
+            else self.kind
+        )
 
 
 def targets(log_to: LogTo) -> tuple[Target, ...]:
@@ -52,7 +69,9 @@ def targets(log_to: LogTo) -> tuple[Target, ...]:
 
 def _target(one: Any) -> Target:
     if not isinstance(one, str):
-        if isinstance(one, type) or not all(callable(getattr(one, name, None)) for name in _METHODS):
+        if isinstance(one, type) or not all(
+            callable(getattr(one, name, None)) for name in _METHODS
+        ):
             raise TypeError(f"log_to= got {one!r:.100}: give {_USE}")
         return Target("own", own=one)
     kind, colon, place = one.partition(":")
@@ -63,7 +82,9 @@ def _target(one: Any) -> Target:
         raise ValueError(f"log_to={one!r}: give {_USE}")
     if find_spec(PACKAGES[kind]) is None:
         raise MissingExtra(PACKAGES[kind], kind)
-    is_path = kind == "tensorboard" or (kind == "mlflow" and ":" not in place and place != "databricks")
+    is_path = kind == "tensorboard" or (
+        kind == "mlflow" and ":" not in place and place != "databricks"
+    )
     return Target(kind, os.path.abspath(place) if is_path else place)
 
 

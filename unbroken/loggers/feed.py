@@ -1,6 +1,9 @@
-"""Feed one sink from the journals in a background thread. Training never waits for it, and its errors become warnings.
+"""Feed one sink from the journals in a background thread.
 
-Each sink reports the last step that it holds, so after a crash it receives exactly the steps that it lacks.
+Training never waits for it, and its errors become warnings.
+
+Each sink reports the last step that it holds, so after a crash it receives exactly the steps that
+it lacks.
 """
 
 from __future__ import annotations
@@ -22,7 +25,10 @@ from unbroken.store.repository import naming
 from unbroken.store.tiers.choose import absolute, tier_at
 
 _BATCH_ROWS = 1000
-"""Rows to read and write at a time, about 300 KiB. A failing sink has received at most one partial batch."""
+"""Rows to read and write at a time, about 300 KiB.
+
+A failing sink has received at most one partial batch.
+"""
 
 
 def catch_up(sink: Sink, rows: Rows, held: int) -> int:
@@ -48,7 +54,10 @@ def complete(target: Target, directory: str, lineage: str = MAIN_LINEAGE) -> tup
         rows = Rows(tier_at(directory), lineage)
     alive = holder(directory, lineage) if target.kind not in (JSON_LINES, "tensorboard") else None
     if alive is not None:
-        raise Refused(f"{directory}: process {alive.pid} is still training this run, and writes to its sinks: wait until it has ended")
+        raise Refused(
+            f"{directory}: process {alive.pid} is still training this run, and writes to its "
+            "sinks: wait until it has ended"
+        )
     sink = make(target)
     try:
         held = sink.open(RunInfo(rows.run_id, absolute(directory), rows.committed(), lineage))
@@ -62,9 +71,12 @@ def complete(target: Target, directory: str, lineage: str = MAIN_LINEAGE) -> tup
 
 
 class Feed:
-    """Feeds one sink in a background thread. Call all methods from the training thread; only `join` blocks.
+    """Feeds one sink in a background thread.
 
-    `start` is the run and the step that it resumes from. `failure` explains why the sink lags, and is "" otherwise.
+    Call all methods from the training thread; only `join` blocks.
+
+    `start` is the run and the step that it resumes from. `failure` explains why the sink lags, and
+    is "" otherwise.
     """
 
     def __init__(self, target: Target, start: RunInfo) -> None:
@@ -100,7 +112,10 @@ class Feed:
         self.wake()
 
     def join(self, timeout_s: float) -> str:
-        """Wait for `finish`, and describe what the sink still lacks, or return "". A later start completes it."""
+        """Wait for `finish`, and describe what the sink still lacks, or return "".
+
+        A later start completes it.
+        """
         assert self._thread is not None, "finish first"
         self._thread.join(timeout_s)
         if self._thread.is_alive():
@@ -117,10 +132,12 @@ class Feed:
                 if ending:
                     self._close()
                 self.failure = ""
-            except Exception as error:  # noqa: BLE001  a sink's error is reported and must not stop training
+            except Exception as error:  # noqa: BLE001
+                # A sink's error is reported and must not stop training.
                 self.failure = describe(error)
                 self._rows = None
-                with contextlib.suppress(Exception):  # safe: the error before it is the one that matters
+                # Safe: the error before it is the one that matters.
+                with contextlib.suppress(Exception):
                     self._close()
             if ending:
                 return

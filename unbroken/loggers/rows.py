@@ -1,7 +1,9 @@
-"""Read metric rows from the journals: one per committed step of the surviving lineage, in step order.
+"""Read metric rows from the journals: one per committed step of the surviving lineage, in step
+order.
 
-The journal serves as the queue between a run and its sinks. It is durable before a step is committed, so any later process can read a row
-again. Reading costs about 8 us per step, and journals whose steps a sink already has are skipped.
+The journal serves as the queue between a run and its sinks. It is durable before a step is
+committed, so any later process can read a row again. Reading costs about 8 us per step, and
+journals whose steps a sink already has are skipped.
 """
 
 from __future__ import annotations
@@ -25,9 +27,11 @@ from unbroken.store.repository import Repository
 
 
 class Row(Struct, frozen=True, kw_only=True):
-    """The metrics of one step: `loss` (NaN if unreported), `samples`, and the values given to `run.log`.
+    """The metrics of one step: `loss` (NaN if unreported), `samples`, and the values given to
+    `run.log`.
 
-    `samples` is always last in `values`, so a sink that stores values one by one can tell when a step is complete.
+    `samples` is always last in `values`, so a sink that stores values one by one can tell when a
+    step is complete.
     """
 
     step: int
@@ -35,13 +39,18 @@ class Row(Struct, frozen=True, kw_only=True):
 
 
 class Rows:
-    """Reads metrics from a live or finished run. Not thread-safe, so each sink's thread has its own."""
+    """Reads metrics from a live or finished run.
+
+    Not thread-safe, so each sink's thread has its own.
+    """
 
     def __init__(self, tier: Tier, lineage: str = MAIN_LINEAGE) -> None:
         self._tier = tier
         self._repository = Repository.open(tier, lineage)
         if "units" not in self._repository.facts.options:
-            raise Refused("holds checkpoints of a Store, which has no steps to show: give the folder of a run")
+            raise Refused(
+                "holds checkpoints of a Store, which has no steps to show: give the folder of a run"
+            )
         self._reader: _Reader | None = None
 
     @property
@@ -51,17 +60,26 @@ class Rows:
 
     @property
     def base(self) -> int:
-        """The step at which this lineage branched from its parent, which owns the earlier rows. 0 for the main lineage."""
+        """The step at which this lineage branched from its parent, which owns the earlier rows.
+
+        0 for the main lineage.
+        """
         generations = self._repository.log.state.generations
         return generations[0].base_step if generations else 0
 
     def committed(self) -> int:
-        """Return the newest committed step, or 0. Reads only the log entries since the last call."""
+        """Return the newest committed step, or 0.
+
+        Reads only the log entries since the last call.
+        """
         self._repository.refresh()
         return max((commit.point.last_boundary for commit in self._repository.visible()), default=0)
 
     def after(self, step: int, upto: int) -> Iterator[Row]:
-        """Yield the rows of the committed steps `step + 1` to `upto`. Raises Damaged if the journal lacks one."""
+        """Yield the rows of the committed steps `step + 1` to `upto`.
+
+        Raises Damaged if the journal lacks one.
+        """
         state = self._repository.log.state
         reached = reach(state)
         for generation in state.generations:
@@ -105,7 +123,10 @@ class Rows:
 
 
 class _Reader:
-    """Reads rows from one generation's journal. Rows after `end` are not committed yet, and are kept for the next call."""
+    """Reads rows from one generation's journal.
+
+    Rows after `end` are not committed yet, and are kept for the next call.
+    """
 
     def __init__(self, tier: Tier, lineage: str, generation: Generation) -> None:
         self.generation = generation
@@ -117,13 +138,23 @@ class _Reader:
         self._metrics: dict[int, dict[str, Value]] = {}
 
     def rows(self, end: int) -> Iterator[Row]:
-        """Yield the rows up to step `end`. A step's metrics precede both its snapshot's root and the record two steps later."""
+        """Yield the rows up to step `end`.
+
+        A step's metrics precede both its snapshot's root and the record two steps later.
+        """
         for line in self._tail.read():
             record = line.record
             if isinstance(record, StepRecord):
                 yield from self._upto(min(end, record.step - 2))
-                self._steps[record.step] = {"loss": self._loss(record), "samples": record.num_samples}
-            elif isinstance(record, EventRecord) and record.name == METRICS.name and record.step > self.given:
+                self._steps[record.step] = {
+                    "loss": self._loss(record),
+                    "samples": record.num_samples,
+                }
+            elif (
+                isinstance(record, EventRecord)
+                and record.name == METRICS.name
+                and record.step > self.given
+            ):
                 self._metrics.setdefault(record.step, {}).update(metrics.decode(record.facts))
             elif isinstance(record, RootRecord):
                 if record.early is True:
@@ -139,7 +170,10 @@ class _Reader:
             record = line.record
             if isinstance(record, StepRecord) and record.step >= base + 2:
                 break
-            if isinstance(record, EventRecord) and (record.name, record.step) == (METRICS.name, base):
+            if isinstance(record, EventRecord) and (record.name, record.step) == (
+                METRICS.name,
+                base,
+            ):
                 found |= metrics.decode(record.facts)
         return found
 
@@ -154,4 +188,6 @@ class _Reader:
         try:
             return float(struct.unpack(">d", bytes.fromhex(record.loss))[0])
         except (ValueError, struct.error):
-            raise Damaged(self._path, f"step {record.step}: {record.loss!r} are not the bits of a loss") from None
+            raise Damaged(
+                self._path, f"step {record.step}: {record.loss!r} are not the bits of a loss"
+            ) from None

@@ -20,7 +20,8 @@ class RunInfo:
     Attributes:
         run_id: 32 hex digits, the same across restarts.
         directory: The absolute path of the run folder, or the URL of a run in a bucket.
-        step: The newest valid step. Later steps in the sink were lost with a checkpoint and will be recomputed.
+        step: The newest valid step. Later steps in the sink were lost with a checkpoint and will be
+            recomputed.
         lineage: The branch. Trackers show each branch as a separate run, from its branch point on.
     """
 
@@ -32,7 +33,11 @@ class RunInfo:
     @property
     def tracker_id(self) -> str:
         """The id of the run or branch in a tracker, as 32 hex digits."""
-        return self.run_id if self.lineage == MAIN_LINEAGE else text_digest(f"{self.run_id}/{self.lineage}")[:32]
+        return (
+            self.run_id
+            if self.lineage == MAIN_LINEAGE
+            else text_digest(f"{self.run_id}/{self.lineage}")[:32]
+        )
 
     @property
     def title(self) -> str:
@@ -55,14 +60,21 @@ class RunInfo:
 class Sink(Protocol):
     """A destination for metrics, called from its own thread on rank 0.
 
-    If a call raises, the user is warned once, and the sink is closed and then reopened at the next commit.
+    If a call raises, the user is warned once, and the sink is closed and then reopened at the next
+    commit.
     """
 
     def open(self, run: RunInfo) -> int:
-        """Prepare to write, and return the last complete step held, or 0. If possible, drop partial rows and steps after `run.step`."""
+        """Prepare to write, and return the last complete step held, or 0.
+
+        If possible, drop partial rows and steps after `run.step`.
+        """
 
     def write(self, rows: Sequence[Row]) -> None:
-        """Write consecutive steps that follow the one `open` returned. Rows lost in a crash are sent again."""
+        """Write consecutive steps that follow the one `open` returned.
+
+        Rows lost in a crash are sent again.
+        """
 
     def close(self) -> None:
         """Flush and release resources. Also called after a failed `open` or `write`."""

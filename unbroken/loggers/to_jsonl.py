@@ -1,7 +1,8 @@
-"""JSON lines: one object per step, `{"step":12,"loss":0.25,...,"samples":64}`, in a file that grows by whole lines.
+"""JSON lines: one object per step, `{"step":12,"loss":0.25,...,"samples":64}`, in a file that grows
+by whole lines.
 
-NaN and infinities stand as `NaN`, `Infinity` and `-Infinity`, as Python's json writes and reads them. A reader that comes while lines are
-written may find the last one without its end.
+NaN and infinities stand as `NaN`, `Infinity` and `-Infinity`, as Python's json writes and reads
+them. A reader that comes while lines are written may find the last one without its end.
 """
 
 from __future__ import annotations
@@ -24,9 +25,12 @@ _MAX_OWNER_CHARS = 1 << 10
 
 
 class JsonLines:
-    """Writes to a file, or to the default one in the run folder for "". Its last complete line gives the last step held.
+    """Writes to a file, or to the default one in the run folder for "".
 
-    A file elsewhere may belong to another run, so `FILE.run` beside it records the owner. Other owners' files are never truncated.
+    Its last complete line gives the last step held.
+
+    A file elsewhere may belong to another run, so `FILE.run` beside it records the owner. Other
+    owners' files are never truncated.
     """
 
     def __init__(self, path: str) -> None:
@@ -39,13 +43,18 @@ class JsonLines:
             os.makedirs(os.path.dirname(path), exist_ok=True)
         self._fd = _opened(path, follow=bool(self._path))
         if not try_lock(self._fd, required=False):
-            raise Refused(f"{path}: another process writes it: end that one first, or log to another file")
+            raise Refused(
+                f"{path}: another process writes it: end that one first, or log to another file"
+            )
         if self._path:
             self._claim(path, run.tracker_id)
         return self._cut(path, run.step)
 
     def write(self, rows: Sequence[Row]) -> None:
-        data = b"".join(json.dumps({"step": row.step, **row.values}, separators=(",", ":")).encode() + b"\n" for row in rows)
+        data = b"".join(
+            json.dumps({"step": row.step, **row.values}, separators=(",", ":")).encode() + b"\n"
+            for row in rows
+        )
         while data:
             data = data[os.write(self._fd, data) :]
         os.fsync(self._fd)
@@ -57,7 +66,10 @@ class JsonLines:
             self._fd = -1
 
     def _claim(self, path: str, owner: str) -> None:
-        """Claim an empty file for this run. Raises Refused if the file has content that is not known to be this run's."""
+        """Claim an empty file for this run.
+
+        Raises Refused if the file has content that is not known to be this run's.
+        """
         mark = f"{path}.run"
         try:
             with open(mark, encoding="utf-8", errors="replace") as file:
@@ -67,12 +79,16 @@ class JsonLines:
         if is_ours:
             return
         if os.fstat(self._fd).st_size:
-            raise Refused(f"{path}: holds lines from another run or branch: log to another file, or move it away")
+            raise Refused(
+                f"{path}: holds lines from another run or branch: log to another file, or move it "
+                "away"
+            )
         with open(mark, "w", encoding="utf-8") as file:
             file.write(owner)
             file.flush()
             os.fsync(file.fileno())
-        sync_directory(os.path.dirname(path))  # before the first row: a file without its mark counts as somebody else's
+        # Before the first row: a file without its mark counts as somebody else's.
+        sync_directory(os.path.dirname(path))
 
     def _cut(self, path: str, newest: int) -> int:
         """Truncate a torn last line and steps after `newest`. Returns the last remaining step."""
@@ -104,8 +120,18 @@ class JsonLines:
 
 
 def _opened(path: str, *, follow: bool) -> int:
-    """Open or create the file. Symbolic links are followed only in a path that the user gave, never inside the run folder."""
-    flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NONBLOCK | (0 if follow else os.O_NOFOLLOW)
+    """Open or create the file.
+
+    Symbolic links are followed only in a path that the user gave, never inside the run folder.
+    """
+    flags = (
+        os.O_RDWR
+        | os.O_CREAT
+        | os.O_APPEND
+        | os.O_CLOEXEC
+        | os.O_NONBLOCK
+        | (0 if follow else os.O_NOFOLLOW)
+    )
     try:
         fd = os.open(path, flags, 0o666)
     except OSError as error:
@@ -119,7 +145,10 @@ def _opened(path: str, *, follow: bool) -> int:
 
 
 def _not_a_file(path: str) -> Refused:
-    return Refused(f"{path}: not a regular file. Metrics are never written to a link, folder or device: move it away")
+    return Refused(
+        f"{path}: not a regular file. Metrics are never written to a link, folder or device: move "
+        "it away"
+    )
 
 
 def _step_of(line: bytes, path: str) -> int:
@@ -134,4 +163,6 @@ def _step_of(line: bytes, path: str) -> int:
 
 
 def _foreign(path: str, reason: str) -> Damaged:
-    return Damaged(path, f"{reason}: move the file away, and all rows are written again from the journals")
+    return Damaged(
+        path, f"{reason}: move the file away, and all rows are written again from the journals"
+    )

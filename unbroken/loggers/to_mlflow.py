@@ -1,7 +1,7 @@
 """Log numeric metrics to one MLflow run, which a restart finds by a tag.
 
-A kill may leave a step partly written. Only its missing metrics are written again. A file store cannot hold both `a` and `a/b`, so there
-`/` in a name becomes `.`.
+A kill may leave a step partly written. Only its missing metrics are written again. A file store
+cannot hold both `a` and `a/b`, so there `/` in a name becomes `.`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,9 @@ _MAX_BATCH = 1000
 
 
 class MLflow:
-    """A tracking server or folder by its URI; the experiment is MLFLOW_EXPERIMENT_NAME's, or "Default"."""
+    """A tracking server or folder by its URI; the experiment is MLFLOW_EXPERIMENT_NAME's, or
+    "Default".
+    """
 
     def __init__(self, uri: str, clock: Clock | None = None) -> None:
         self._uri = uri
@@ -40,8 +42,16 @@ class MLflow:
         now_ms = int(unix_time(self._clock) * 1000)
         waiting: list[Metric] = []
         for row in rows:
-            numbers = {self._key(name): float(value) for name, value in row.values.items() if not isinstance(value, str)}
-            waiting += [Metric(k, v, now_ms, row.step) for k, v in numbers.items() if (k, row.step) not in self._there]
+            numbers = {
+                self._key(name): float(value)
+                for name, value in row.values.items()
+                if not isinstance(value, str)
+            }
+            waiting += [
+                Metric(k, v, now_ms, row.step)
+                for k, v in numbers.items()
+                if (k, row.step) not in self._there
+            ]
         for start in range(0, len(waiting), _MAX_BATCH):
             self._client.log_batch(self._run_id, metrics=waiting[start : start + _MAX_BATCH])
 
@@ -52,26 +62,49 @@ class MLflow:
             self._client.set_terminated(run_id)
 
     def _key(self, name: str) -> str:
-        """Spell out the characters that MLflow refuses: `pass@1` becomes `pass_at_1`, `f1%` becomes `f1_25_`."""
-        name = re.sub(r"[^\w./ -]", lambda match: "_at_" if match[0] == "@" else f"_{ord(match[0]):x}_", name)
+        """Spell out the characters that MLflow refuses: `pass@1` becomes `pass_at_1`, `f1%` becomes
+        `f1_25_`.
+        """
+        name = re.sub(
+            r"[^\w./ -]", lambda match: "_at_" if match[0] == "@" else f"_{ord(match[0]):x}_", name
+        )
         return name.replace("/", ".") if self._is_folder else name
 
     def _find(self, run: RunInfo) -> str:
         """Return the id of this run in MLflow, creating it if necessary."""
         name = environment("MLFLOW_EXPERIMENT_NAME", "Default")
         experiment = self._client.get_experiment_by_name(name)
-        experiment_id = experiment.experiment_id if experiment is not None else self._client.create_experiment(name)
-        found = self._client.search_runs([experiment_id], filter_string=f"tags.`{_TAG}` = '{run.tracker_id}'", max_results=1)
+        experiment_id = (
+            experiment.experiment_id
+            if experiment is not None
+            else self._client.create_experiment(name)
+        )
+        found = self._client.search_runs(
+            [experiment_id], filter_string=f"tags.`{_TAG}` = '{run.tracker_id}'", max_results=1
+        )
         if not found:
-            made = self._client.create_run(experiment_id, tags={_TAG: run.tracker_id}, run_name=run.title)
+            made = self._client.create_run(
+                experiment_id, tags={_TAG: run.tracker_id}, run_name=run.title
+            )
             return str(made.info.run_id)
         self._client.update_run(found[0].info.run_id, status="RUNNING")
         return str(found[0].info.run_id)
 
     def _look(self, run_id: str) -> int:
-        """Return the newest complete step. Only metrics that reach beyond it need their history fetched."""
-        latest = {metric.key: int(metric.step) for metric in self._client.get_run(run_id).data.to_proto().metrics}
+        """Return the newest complete step.
+
+        Only metrics that reach beyond it need their history fetched.
+        """
+        latest = {
+            metric.key: int(metric.step)
+            for metric in self._client.get_run(run_id).data.to_proto().metrics
+        }
         held = latest.get(_LAST, 0)
         ahead = [key for key, step in latest.items() if step > held]
-        self._there = {(key, metric.step) for key in ahead for metric in self._client.get_metric_history(run_id, key) if metric.step > held}
+        self._there = {
+            (key, metric.step)
+            for key in ahead
+            for metric in self._client.get_metric_history(run_id, key)
+            if metric.step > held
+        }
         return held

@@ -1,7 +1,9 @@
-"""Log to one SwanLab run across restarts. Offline, each start adds a directory that `swanlab sync` merges.
+"""Log to one SwanLab run across restarts.
 
-A kill loses SwanLab's buffer, so the last step is read from its files or its server, and a partly written step is completed. Files go to
-the run directory unless SWANLAB_LOG_DIR is set.
+Offline, each start adds a directory that `swanlab sync` merges.
+
+A kill loses SwanLab's buffer, so the last step is read from its files or its server, and a partly
+written step is completed. Files go to the run directory unless SWANLAB_LOG_DIR is set.
 """
 
 from __future__ import annotations
@@ -33,7 +35,11 @@ class SwanLab:
     def open(self, run: RunInfo) -> int:
         folder = environment("SWANLAB_LOG_DIR") or os.path.join(run.folder, "swanlog")
         settings = swanlab.Settings(terminal=swanlab.Settings.Terminal(proxy_type="none"))
-        held = self._look(os.path.join(folder, f"run-*-{run.tracker_id}", "*.swanlab")) if settings.mode != "online" else 0
+        held = (
+            self._look(os.path.join(folder, f"run-*-{run.tracker_id}", "*.swanlab"))
+            if settings.mode != "online"
+            else 0
+        )
         self._run = swanlab.init(
             project=self._project,
             id=run.tracker_id,
@@ -46,7 +52,11 @@ class SwanLab:
 
     def write(self, rows: Sequence[Row]) -> None:
         for row in rows:
-            numbers = {k: v for k, v in row.values.items() if not isinstance(v, str) and (k, row.step) not in self._there}
+            numbers = {
+                k: v
+                for k, v in row.values.items()
+                if not isinstance(v, str) and (k, row.step) not in self._there
+            }
             self._run.log(numbers, step=row.step)
 
     def close(self) -> None:
@@ -56,7 +66,9 @@ class SwanLab:
             run.finish()
 
     def _look(self, pattern: str) -> int:
-        """Return the newest complete step in the run's files, and record the partial values of later steps."""
+        """Return the newest complete step in the run's files, and record the partial values of
+        later steps.
+        """
         found: set[tuple[str, int]] = set()
         held = 0
         for path in sorted(glob.glob(pattern)):

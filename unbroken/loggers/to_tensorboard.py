@@ -1,6 +1,9 @@
-"""Write TensorBoard event files with one event per step. Scalars become float32, and text values are omitted.
+"""Write TensorBoard event files with one event per step.
 
-Each start writes a new file, named after its first step and its run or branch. A rollback truncates only that run's own files.
+Scalars become float32, and text values are omitted.
+
+Each start writes a new file, named after its first step and its run or branch. A rollback truncates
+only that run's own files.
 """
 
 from __future__ import annotations
@@ -24,7 +27,8 @@ from unbroken.loggers.rows import Row
 from unbroken.loggers.sink import RunInfo
 
 _NAME = "events.out.tfevents.{owner}.{step:012d}.unbroken"
-_OURS = re.compile(r"events\.out\.tfevents\.(?:([0-9a-f]{16})\.)?(\d{12,18})\.unbroken")  # names without an owner: of older versions
+# Names without an owner: of older versions.
+_OURS = re.compile(r"events\.out\.tfevents\.(?:([0-9a-f]{16})\.)?(\d{12,18})\.unbroken")
 
 
 class TensorBoard:
@@ -42,13 +46,23 @@ class TensorBoard:
         os.makedirs(self._folder, exist_ok=True)
         self._lock = os.open(self._folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         if not try_lock(self._lock, required=False):
-            raise Refused(f"{self._folder}: another process writes event files here: end that one first, or choose another folder")
+            raise Refused(
+                f"{self._folder}: another process writes event files here: end that one first, or "
+                "choose another folder"
+            )
         self._owner = text_digest(run.tracker_id)[:16]
         with os.scandir(self._folder) as entries:
-            named = [(entry.path, _OURS.fullmatch(entry.name)) for entry in entries if entry.is_file(follow_symlinks=False)]
+            named = [
+                (entry.path, _OURS.fullmatch(entry.name))
+                for entry in entries
+                if entry.is_file(follow_symlinks=False)
+            ]
         owners = {path: match[1] for path, match in named if match}
         if set(owners.values()) - {None, self._owner}:
-            raise Refused(f"{self._folder}: holds steps of another run or branch: choose another folder, or move those files away")
+            raise Refused(
+                f"{self._folder}: holds steps of another run or branch: choose another folder, or "
+                "move those files away"
+            )
         for path in sorted(owners, reverse=True):
             held = _cut(path, run.step)
             if held:
@@ -63,7 +77,11 @@ class TensorBoard:
             self._put(Event(wall_time=unix_time(self._clock), file_version="brain.Event:2"))
         now_s = unix_time(self._clock)
         for row in rows:
-            values = [Summary.Value(tag=name, simple_value=value) for name, value in row.values.items() if not isinstance(value, str)]
+            values = [
+                Summary.Value(tag=name, simple_value=value)
+                for name, value in row.values.items()
+                if not isinstance(value, str)
+            ]
             self._put(Event(step=row.step, wall_time=now_s, summary=Summary(value=values)))
         self._file.flush()
         os.fsync(self._file.fileno())
@@ -81,7 +99,10 @@ class TensorBoard:
 
 
 def _cut(path: str, newest: int) -> int:
-    """Truncate a torn last record and steps after `newest`, and return the last remaining step. A file without steps is removed."""
+    """Truncate a torn last record and steps after `newest`, and return the last remaining step.
+
+    A file without steps is removed.
+    """
     end = held = 0
     for data, behind in tf_records(path, masked_crc32c):
         step = int(Event.FromString(data).step)

@@ -1,6 +1,9 @@
-"""Log to one Weights & Biases run across restarts. Offline, each start adds a file that `wandb sync` merges.
+"""Log to one Weights & Biases run across restarts.
 
-A kill loses wandb's buffer, so the last step is read from its files or its server. Files go to the run directory unless WANDB_DIR is set.
+Offline, each start adds a file that `wandb sync` merges.
+
+A kill loses wandb's buffer, so the last step is read from its files or its server. Files go to the
+run directory unless WANDB_DIR is set.
 """
 
 from __future__ import annotations
@@ -45,7 +48,13 @@ class Wandb:
             settings=wandb.Settings(console="off"),
         )
         if self._run.settings._offline:
-            return _held(os.path.join(os.path.dirname(self._run.settings.sync_dir), f"offline-run-*-{run.tracker_id}", "run-*.wandb"))
+            return _held(
+                os.path.join(
+                    os.path.dirname(self._run.settings.sync_dir),
+                    f"offline-run-*-{run.tracker_id}",
+                    "run-*.wandb",
+                )
+            )
         return max(0, int(self._run.starting_step) - 1)
 
     def write(self, rows: Sequence[Row]) -> None:

@@ -1,1 +1,4 @@
-"""Time accounting, the cost model and the simulator. This package returns advice and never acts on a run."""
+"""Time accounting, the cost model and the simulator.
+
+This package returns advice and never acts on a run.
+"""

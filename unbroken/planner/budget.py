@@ -9,7 +9,10 @@ from unbroken.planner.quantities import Money
 
 
 class Cost(Struct, frozen=True, kw_only=True):
-    """Amounts in `currency`. The forecast assumes that the remaining steps cost as much as the earlier ones, losses included."""
+    """Amounts in `currency`.
+
+    The forecast assumes that the remaining steps cost as much as the earlier ones, losses included.
+    """
 
     currency: str
     spent: float
@@ -20,20 +23,33 @@ class Cost(Struct, frozen=True, kw_only=True):
     warning: str | None
 
 
-def cost_of(ledger: Ledger, price: Money, budget: Money | None = None, total_steps: int | None = None) -> Cost:
-    """Price a run at `price` per device-hour. `total_steps` overrides the length that the run recorded.
+def cost_of(
+    ledger: Ledger, price: Money, budget: Money | None = None, total_steps: int | None = None
+) -> Cost:
+    """Price a run at `price` per device-hour.
+
+    `total_steps` overrides the length that the run recorded.
 
     Raises:
         ValueError: If the price and the budget name different currencies.
     """
     currency = price.currency or (budget.currency if budget else "")
     if budget and budget.currency not in ("", currency):
-        raise ValueError(f"--price is in {currency} and --budget in {budget.currency}: write the same currency in both")
+        raise ValueError(
+            f"--price is in {currency} and --budget in {budget.currency}: write the same currency "
+            "in both"
+        )
     spent = price.amount * sum(ledger.device_hours.values())
     per_step = spent / ledger.steps if ledger.steps else 0.0
     total_steps = total_steps or ledger.total_steps
-    forecast = spent + per_step * max(0, total_steps - ledger.step) if total_steps and ledger.steps else None
-    last_step = ledger.step + int((budget.amount - spent) // per_step) if budget and per_step else None
+    forecast = (
+        spent + per_step * max(0, total_steps - ledger.step)
+        if total_steps and ledger.steps
+        else None
+    )
+    last_step = (
+        ledger.step + int((budget.amount - spent) // per_step) if budget and per_step else None
+    )
     warning = None
     if budget and spent > budget.amount:
         warning = f"The budget is already exceeded by {Money(spent - budget.amount, currency)}."

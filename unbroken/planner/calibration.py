@@ -14,8 +14,9 @@ def calibrate(repository: Repository, gpus: int | None = None) -> dict[str, floa
 
     Args:
         repository: The run.
-        gpus: The size to plan for. At another size than the run's, only the state size and the step time carry over, because the
-            restart times and failure rate of a small job say little about a large one.
+        gpus: The size to plan for. At another size than the run's, only the state size and the step
+            time carry over, because the restart times and failure rate of a small job say little
+            about a large one.
 
     Raises:
         NoCheckpoint: If no training is recorded.
@@ -32,11 +33,23 @@ def calibrate(repository: Repository, gpus: int | None = None) -> dict[str, floa
     if ledger.snapshots:
         measured["stall_s"] = ledger.lost_s["snapshot"] / ledger.snapshots
     if failures := ledger.failures:
-        # The journal does not always say whether a node was lost, so all failures count as crashes with the mean measured recovery.
-        measured |= {"failure_rate": 0, "crashes_per_day": len(failures) * DAY_S / (ledger.wall_s - ledger.lost_s["queueing"])}
-        for name, causes in {"detect_s": ["detection"], "restart_s": ["restart", "startup"], "restore_s": ["restore"]}.items():
-            measured[name] = fmean(sum(failure.lost_s.get(cause, 0.0) for cause in causes) for failure in failures)
-        measured["rescue_share"] = fmean(failure.rescue is not None and failure.rescue.is_used for failure in failures)
+        # The journal does not always say whether a node was lost, so all failures count as crashes
+        # with the mean measured recovery.
+        measured |= {
+            "failure_rate": 0,
+            "crashes_per_day": len(failures) * DAY_S / (ledger.wall_s - ledger.lost_s["queueing"]),
+        }
+        for name, causes in {
+            "detect_s": ["detection"],
+            "restart_s": ["restart", "startup"],
+            "restore_s": ["restore"],
+        }.items():
+            measured[name] = fmean(
+                sum(failure.lost_s.get(cause, 0.0) for cause in causes) for failure in failures
+            )
+        measured["rescue_share"] = fmean(
+            failure.rescue is not None and failure.rescue.is_used for failure in failures
+        )
         measured["rescue_s"] = 0.0  # it is part of the measured restart
         launches = 1 + sum("startup" in incident.lost_s for incident in ledger.incidents)
         measured["requeue_s"] = max(measured["restart_s"], ledger.lost_s["startup"] / launches)

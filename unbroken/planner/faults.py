@@ -18,11 +18,16 @@ MAX_FAULTS = 500_000
 """Faults in one trace or one replication."""
 
 _WARM_UP_REPAIRS = 50
-"""Synthetic faults begin this many mean repair times before the job, so that relapses come at their usual rate."""
+"""Synthetic faults begin this many mean repair times before the job, so that relapses come at their
+usual rate.
+"""
 
 
 class Fault(NamedTuple):
-    """`num_nodes` nodes are down from `start_s` to `end_s`. `node` is the name, if the source has one."""
+    """`num_nodes` nodes are down from `start_s` to `end_s`.
+
+    `node` is the name, if the source has one.
+    """
 
     start_s: float
     end_s: float
@@ -31,9 +36,12 @@ class Fault(NamedTuple):
 
 
 class Trace(Struct, frozen=True, kw_only=True):
-    """Recorded faults of a cluster of `nodes` nodes, from time 0 to `span_s`. Rates are stated per `days` of observation.
+    """Recorded faults of a cluster of `nodes` nodes, from time 0 to `span_s`.
 
-    `planned` holds the maintenance that is not among the faults, and `warnings` what the user should check.
+    Rates are stated per `days` of observation.
+
+    `planned` holds the maintenance that is not among the faults, and `warnings` what the user
+    should check.
     """
 
     faults: list[Fault]
@@ -52,7 +60,10 @@ class SparePool(Struct, frozen=True):
 
 
 class TraceSummary(Struct, frozen=True, kw_only=True):
-    """Statistics of a trace. Both pools are sized on its first half and scored on its second half."""
+    """Statistics of a trace.
+
+    Both pools are sized on its first half and scored on its second half.
+    """
 
     faults: int
     nodes: int
@@ -70,7 +81,12 @@ def without_overlaps(faults: Sequence[Fault]) -> list[Fault]:
     """Merge the faults that begin on a node that is already down."""
     merged: list[Fault] = []
     for fault in sorted(faults, key=lambda fault: (fault.node, fault.start_s)):
-        if fault.node and merged and merged[-1].node == fault.node and fault.start_s < merged[-1].end_s:
+        if (
+            fault.node
+            and merged
+            and merged[-1].node == fault.node
+            and fault.start_s < merged[-1].end_s
+        ):
             merged[-1] = merged[-1]._replace(end_s=max(merged[-1].end_s, fault.end_s))
         else:
             merged.append(fault)
@@ -78,9 +94,16 @@ def without_overlaps(faults: Sequence[Fault]) -> list[Fault]:
 
 
 def down_shares(faults: Sequence[Fault], start_s: float, end_s: float) -> NDArray[np.float64]:
-    """Return an array whose element k is the share of the period in which exactly k nodes are down. Faults must not overlap."""
+    """Return an array whose element k is the share of the period in which exactly k nodes are down.
+
+    Faults must not overlap.
+    """
     counts = [fault.num_nodes for fault in faults]
-    times = np.clip([start_s, *(fault.start_s for fault in faults), *(fault.end_s for fault in faults), end_s], start_s, end_s)
+    times = np.clip(
+        [start_s, *(fault.start_s for fault in faults), *(fault.end_s for fault in faults), end_s],
+        start_s,
+        end_s,
+    )
     order = np.argsort(times, kind="stable")
     down = np.cumsum(np.array([0, *counts, *(-count for count in counts), 0])[order])
     return np.bincount(down[:-1], np.diff(times[order])) / (end_s - start_s)
@@ -92,9 +115,14 @@ def pool_size(shares: NDArray[np.float64], coverage: float) -> int:
 
 
 def summarize(trace: Trace, coverage: float = 0.99) -> TraceSummary:
-    """Compute the failure rate and the nodes down, and test two rules for the spare pool on data that they have not seen."""
+    """Compute the failure rate and the nodes down, and test two rules for the spare pool on data
+    that they have not seen.
+    """
     faults, half_s = without_overlaps(trace.faults), trace.span_s / 2
-    whole, first, second = (down_shares(faults, *period) for period in ((0, trace.span_s), (0, half_s), (half_s, trace.span_s)))
+    whole, first, second = (
+        down_shares(faults, *period)
+        for period in ((0, trace.span_s), (0, half_s), (half_s, trace.span_s))
+    )
     fitted = pool_size(first, coverage)
     binomial = binomial_spares(trace.nodes, float(first @ np.arange(len(first))), coverage)
     count = sum(fault.num_nodes for fault in trace.faults if fault.start_s >= 0)
@@ -108,12 +136,16 @@ def summarize(trace: Trace, coverage: float = 0.99) -> TraceSummary:
         fitted_pool=SparePool(fitted, float(second[: fitted + 1].sum())),
         binomial_pool=SparePool(binomial, float(second[: binomial + 1].sum())),
         planned_outages=len(trace.planned),
-        planned_node_hours=sum(min(one.end_s, trace.span_s) - one.start_s for one in trace.planned) / HOUR_S,
+        planned_node_hours=sum(min(one.end_s, trace.span_s) - one.start_s for one in trace.planned)
+        / HOUR_S,
     )
 
 
 def resample(trace: Trace, nodes: int, rng: np.random.Generator) -> list[Fault]:
-    """Fit a trace to a job of `nodes` nodes. A smaller job gets a random subset of nodes; a larger one adds copies rotated in time."""
+    """Fit a trace to a job of `nodes` nodes.
+
+    A smaller job gets a random subset of nodes; a larger one adds copies rotated in time.
+    """
     copies, recorded = nodes / trace.nodes, without_overlaps(trace.faults)
     require_few(math.ceil(copies) * len(recorded))
     faults: list[Fault] = []
@@ -125,47 +157,73 @@ def resample(trace: Trace, nodes: int, rng: np.random.Generator) -> list[Fault]:
             continue
         shift_s = rng.uniform(0, trace.span_s)
         for by_s in (shift_s, shift_s - trace.span_s):
-            faults += [Fault(max(0, fault.start_s) + by_s, min(fault.end_s, trace.span_s) + by_s) for fault in kept]
+            faults += [
+                Fault(max(0, fault.start_s) + by_s, min(fault.end_s, trace.span_s) + by_s)
+                for fault in kept
+            ]
     return faults
 
 
 def synthesize(scenario: Scenario, span_s: float, rng: np.random.Generator) -> list[Fault]:
-    """Draw node faults with bursts, switch losses, lognormal repairs and relapses. All nodes are good at time 0."""
+    """Draw node faults with bursts, switch losses, lognormal repairs and relapses.
+
+    All nodes are good at time 0.
+    """
     warm_up_s = _WARM_UP_REPAIRS * (scenario.repair_s + scenario.relapse * DAY_S)
     require_few(scenario.node_faults_per_s * (warm_up_s + span_s))
-    starts = arrivals(scenario.node_faults_per_s * (1 - scenario.relapse), warm_up_s + span_s, rng) - warm_up_s
+    starts = (
+        arrivals(scenario.node_faults_per_s * (1 - scenario.relapse), warm_up_s + span_s, rng)
+        - warm_up_s
+    )
     faults: list[Fault] = []
     while size := len(starts):
         is_switch = rng.random(size) < scenario.switch_share
         is_burst = rng.random(size) < scenario.burst_share
-        counts = np.select([is_switch, is_burst], [scenario.switch_nodes, scenario.burst_nodes], 1).clip(max=scenario.nodes)
-        repairs = scenario.repair_s * rng.lognormal(-(scenario.repair_sigma**2) / 2, scenario.repair_sigma, size)
+        counts = np.select(
+            [is_switch, is_burst], [scenario.switch_nodes, scenario.burst_nodes], 1
+        ).clip(max=scenario.nodes)
+        repairs = scenario.repair_s * rng.lognormal(
+            -(scenario.repair_sigma**2) / 2, scenario.repair_sigma, size
+        )
         ends = starts + np.where(is_switch, scenario.switch_repair_s, repairs)
         inside = (starts >= 0) & (starts < span_s)
-        faults += map(Fault, starts[inside].tolist(), ends[inside].tolist(), counts[inside].tolist())
+        faults += map(
+            Fault, starts[inside].tolist(), ends[inside].tolist(), counts[inside].tolist()
+        )
         starts = (ends + rng.uniform(0, DAY_S, size))[rng.random(size) < scenario.relapse]
     return faults
 
 
 def spares_for(scenario: Scenario, trace: Trace | None = None) -> int:
-    """Return the scenario's spare pool. If none is given, size it on the trace or on a long stretch of synthetic faults."""
+    """Return the scenario's spare pool.
+
+    If none is given, size it on the trace or on a long stretch of synthetic faults.
+    """
     if scenario.spares >= 0:
         return scenario.spares
     if trace is not None:
         rng = np.random.default_rng(0)
-        return pool_size(down_shares(resample(trace, scenario.nodes, rng), 0, trace.span_s), scenario.spare_coverage)
+        return pool_size(
+            down_shares(resample(trace, scenario.nodes, rng), 0, trace.span_s),
+            scenario.spare_coverage,
+        )
     return pool_size(job_down_shares(scenario), scenario.spare_coverage)
 
 
 def job_down_shares(scenario: Scenario) -> NDArray[np.float64]:
-    """Return the `down_shares` of a job that starts on good nodes, from a long stretch of synthetic faults that is cut into such jobs."""
+    """Return the `down_shares` of a job that starts on good nodes, from a long stretch of synthetic
+    faults that is cut into such jobs.
+    """
     has_repairs = scenario.repair_s > 0 or scenario.switch_share * scenario.switch_repair_s > 0
     if not scenario.node_faults_per_s or not has_repairs:
         return np.ones(1)
-    enough_faults = np.clip(30 * scenario.node_faults_per_s * scenario.wall_s, 20_000, 100_000)  # for 30 jobs, if that is not too slow
+    # For 30 jobs, if that is not too slow.
+    enough_faults = np.clip(30 * scenario.node_faults_per_s * scenario.wall_s, 20_000, 100_000)
     span_s = float(enough_faults) / scenario.node_faults_per_s
     faults = [
-        fault._replace(end_s=min(fault.end_s, (fault.start_s // scenario.wall_s + 1) * scenario.wall_s))
+        fault._replace(
+            end_s=min(fault.end_s, (fault.start_s // scenario.wall_s + 1) * scenario.wall_s)
+        )
         for fault in synthesize(scenario, span_s, np.random.default_rng(0))
     ]
     return down_shares([fault for fault in faults if fault.end_s >= fault.start_s], 0, span_s)
@@ -181,5 +239,6 @@ def require_few(faults: float) -> None:
     """Raise ValueError if a replication would have more than `MAX_FAULTS` faults."""
     if faults > MAX_FAULTS:
         raise ValueError(
-            f"this needs {faults:,.0f} faults, and the limit is {MAX_FAULTS:,}: lower --days, --gpus, a failure rate or repair_s"
+            f"this needs {faults:,.0f} faults, and the limit is {MAX_FAULTS:,}: lower --days, "
+            "--gpus, a failure rate or repair_s"
         )

@@ -7,13 +7,17 @@ import math
 HOUR_S = 3600.0
 DAY_S = 86400.0
 
-ETTR_FORMULA = "ETTR = rate * interval * exp(-rate * recovery) / (exp(rate * (interval + stall)) - 1)"
+ETTR_FORMULA = (
+    "ETTR = rate * interval * exp(-rate * recovery) / (exp(rate * (interval + stall)) - 1)"
+)
 
 
 def expected_ettr(rate_per_s: float, interval_s: float, stall_s: float, recovery_s: float) -> float:
-    """Return the effective training time ratio of a job that rolls back to its last snapshot after each failure.
+    """Return the effective training time ratio of a job that rolls back to its last snapshot after
+    each failure.
 
-    This is the renewal form. It allows for failures during recovery, so it also holds when losses are large.
+    This is the renewal form. It allows for failures during recovery, so it also holds when losses
+    are large.
 
     Args:
         rate_per_s: Failures of the whole job per second.
@@ -24,11 +28,19 @@ def expected_ettr(rate_per_s: float, interval_s: float, stall_s: float, recovery
     cycle_s = interval_s + stall_s
     if rate_per_s * cycle_s == 0:
         return interval_s / cycle_s
-    return rate_per_s * interval_s * math.exp(-rate_per_s * (recovery_s + cycle_s)) / -math.expm1(-rate_per_s * cycle_s)
+    return (
+        rate_per_s
+        * interval_s
+        * math.exp(-rate_per_s * (recovery_s + cycle_s))
+        / -math.expm1(-rate_per_s * cycle_s)
+    )
 
 
 def best_interval_s(rate_per_s: float, stall_s: float) -> float:
-    """Return the interval, at most a day, that maximises `expected_ettr`. It does not depend on the recovery time."""
+    """Return the interval, at most a day, that maximises `expected_ettr`.
+
+    It does not depend on the recovery time.
+    """
     low, high = 0.0, DAY_S
     for _ in range(60):  # bisect on the sign of the derivative
         middle = (low + high) / 2
@@ -38,7 +50,9 @@ def best_interval_s(rate_per_s: float, stall_s: float) -> float:
 
 
 def binomial_spares(nodes: int, mean_down: float, coverage: float) -> int:
-    """Return the smallest pool that is enough for a share `coverage` of the time, if nodes are down independently."""
+    """Return the smallest pool that is enough for a share `coverage` of the time, if nodes are down
+    independently.
+    """
     down = mean_down / nodes
     if not 0 < down < 1:
         return nodes if down else 0

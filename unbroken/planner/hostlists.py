@@ -12,7 +12,9 @@ _HOW = "write one name, or a list such as gpu-[001-016,020]"
 
 
 def expand_hosts(text: str) -> list[str]:
-    """Return the names in a text such as "gpu-[01-04,07],rack[1-2]-n{1..8}". A plain name gives itself.
+    """Return the names in a text such as "gpu-[01-04,07],rack[1-2]-n{1..8}".
+
+    A plain name gives itself.
 
     Raises:
         ValueError: The list is malformed, or has more than `MAX_HOSTS` names.

@@ -1,4 +1,6 @@
-"""Rank waiting jobs by value and deadline, and give the safest nodes to the jobs that lose most in an outage."""
+"""Rank waiting jobs by value and deadline, and give the safest nodes to the jobs that lose most in
+an outage.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,11 @@ class Job(Struct, frozen=True):
 
 
 class Placement(Struct, frozen=True, kw_only=True):
-    """Advice for one job. `start_s` counts from now and is None if the job cannot run. Only jobs that start now get `nodes`."""
+    """Advice for one job.
+
+    `start_s` counts from now and is None if the job cannot run. Only jobs that start now get
+    `nodes`.
+    """
 
     rank: int
     job: str
@@ -52,9 +58,18 @@ class Placement(Struct, frozen=True, kw_only=True):
 
 
 def read_jobs(path: str, now_s: float) -> list[Job]:
-    """Read a table of job, nodes, value, hours and an optional deadline. `now_s` is Unix time. Raises ValueError for a bad value."""
+    """Read a table of job, nodes, value, hours and an optional deadline.
+
+    `now_s` is Unix time. Raises ValueError for a bad value.
+    """
     columns = {"job": ("jobid", "id"), "nodes": (), "value": (), "hours": (), "deadline": ()}
-    rows = read_rows(path, read_text(path), columns, required=("job", "nodes", "value", "hours"), max_rows=MAX_JOBS)
+    rows = read_rows(
+        path,
+        read_text(path),
+        columns,
+        required=("job", "nodes", "value", "hours"),
+        max_rows=MAX_JOBS,
+    )
     to_date = date_parser(row.cells.get("deadline", "") for row in rows)
 
     def time_left_s(text: str) -> float:
@@ -77,9 +92,18 @@ def read_jobs(path: str, now_s: float) -> list[Job]:
 
 
 def read_risks(path: str) -> dict[str, float]:
-    """Read a table of node and risk, the probability of a failure within a day. Raises ValueError for a bad value."""
+    """Read a table of node and risk, the probability of a failure within a day.
+
+    Raises ValueError for a bad value.
+    """
     risks: dict[str, float] = {}
-    for row in read_rows(path, read_text(path), {"node": ("nodename", "host"), "risk": ()}, required=("node", "risk"), max_rows=MAX_NODES):
+    for row in read_rows(
+        path,
+        read_text(path),
+        {"node": ("nodename", "host"), "risk": ()},
+        required=("node", "risk"),
+        max_rows=MAX_NODES,
+    ):
         name, risk = _unique(row, "node", risks), row.number("risk")
         if not re.fullmatch(r"[\w.-]+", name):
             raise row.error("node", "give one host name per row")
@@ -91,27 +115,35 @@ def read_risks(path: str) -> dict[str, float]:
 
 def _unique(row: Row, column: str, seen: Mapping[str, object]) -> str:
     name = row.get(column, str)
-    if re.fullmatch(r"(\d{1,3}([,.\s]\d{3})+|\d+)([.,]00?)?", name) and column == "job":  # a spreadsheet took the id for a quantity
+    # A spreadsheet took the id for a quantity.
+    if re.fullmatch(r"(\d{1,3}([,.\s]\d{3})+|\d+)([.,]00?)?", name) and column == "job":
         name = re.sub(r"[.,]00?$|\D", "", name)
     if name in seen or not name.isprintable():
         raise row.error(column, "give each row its own name, without control characters")
     return name
 
 
-def place_jobs(jobs: Sequence[Job], risks: Mapping[str, float], capacity: int | None = None) -> list[Placement]:
+def place_jobs(
+    jobs: Sequence[Job], risks: Mapping[str, float], capacity: int | None = None
+) -> list[Placement]:
     """Order the jobs and assign nodes.
 
-    Jobs are ordered by value per node-hour. One that would miss its deadline moves to the front if that raises the total value
-    finished on time. This is a greedy heuristic without backfill.
+    Jobs are ordered by value per node-hour. One that would miss its deadline moves to the front if
+    that raises the total value finished on time. This is a greedy heuristic without backfill.
 
     Args:
         jobs: The waiting jobs.
         risks: The free nodes, each with its probability of failing within a day. May be empty.
         capacity: The number of free nodes if `risks` is empty. Default: enough for the largest job.
     """
-    safest = sorted((node for node in risks if risks[node] <= MAX_RISK), key=lambda node: (risks[node], node))
+    safest = sorted(
+        (node for node in risks if risks[node] <= MAX_RISK), key=lambda node: (risks[node], node)
+    )
     capacity = len(safest) if risks else capacity or max(job.nodes for job in jobs)
-    order = sorted((job for job in jobs if job.nodes <= capacity), key=lambda job: (_is_late(job, 0), -job.density, job.name))
+    order = sorted(
+        (job for job in jobs if job.nodes <= capacity),
+        key=lambda job: (_is_late(job, 0), -job.density, job.name),
+    )
     starts, promoted = _start_times(order, capacity), set()
     for job in sorted(order, key=lambda job: -job.deadline_s):
         if _is_late(job, starts[job]):
@@ -120,7 +152,9 @@ def place_jobs(jobs: Sequence[Job], risks: Mapping[str, float], capacity: int | 
                 starts = trial
                 promoted.add(job)
     assigned: dict[Job, list[str]] = {}
-    for job in sorted((job for job in starts if starts[job] == 0), key=lambda job: -job.value / job.hours):
+    for job in sorted(
+        (job for job in starts if starts[job] == 0), key=lambda job: -job.value / job.hours
+    ):
         assigned[job] = safest[: job.nodes]
         safest = safest[job.nodes :]
 
@@ -131,11 +165,19 @@ def place_jobs(jobs: Sequence[Job], risks: Mapping[str, float], capacity: int | 
         if job not in starts:
             reasons.append(f"needs {job.nodes} nodes, but only {capacity} are usable")
         elif _is_late(job, starts[job]):
-            reasons.append(f"misses its deadline by {duration(starts[job] + job.hours * HOUR_S - job.deadline_s)}")
+            reasons.append(
+                "misses its deadline by "
+                f"{duration(starts[job] + job.hours * HOUR_S - job.deadline_s)}"
+            )
         elif job.deadline_s < math.inf:
-            reasons.append("moved up to meet its deadline" if job in promoted else "meets its deadline")
+            reasons.append(
+                "moved up to meet its deadline" if job in promoted else "meets its deadline"
+            )
         if nodes:
-            reasons.append(f"{1 - math.prod(1 - risks[node] for node in nodes):.1%} risk of a node failure within a day")
+            reasons.append(
+                f"{1 - math.prod(1 - risks[node] for node in nodes):.1%} risk of a node failure "
+                "within a day"
+            )
         key = "JobId" if re.fullmatch(r"[0-9]+([_+][0-9]+)?", job.name) else "JobName"
         words = ["scontrol", "update", f"{key}={job.name}", f"Nice={(rank - 1) * _NICE_PER_RANK}"]
         if nodes:
@@ -144,7 +186,14 @@ def place_jobs(jobs: Sequence[Job], risks: Mapping[str, float], capacity: int | 
             words.append(f"ExcNodeList={unsafe}")
         command = shlex.join(words)
         placements.append(
-            Placement(rank=rank, job=job.name, start_s=starts.get(job), nodes=nodes, reason="; ".join(reasons), command=command)
+            Placement(
+                rank=rank,
+                job=job.name,
+                start_s=starts.get(job),
+                nodes=nodes,
+                reason="; ".join(reasons),
+                command=command,
+            )
         )
     return placements
 

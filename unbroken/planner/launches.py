@@ -1,6 +1,7 @@
 """The time ledger of a script that only uses the launcher.
 
-Such a script has no journal, so the launcher records when its workers ran. With `--log-dir`, each launch keeps one file there.
+Such a script has no journal, so the launcher records when its workers ran. With `--log-dir`, each
+launch keeps one file there.
 """
 
 from __future__ import annotations
@@ -33,15 +34,18 @@ SAVE_INTERVAL_S = 30.0
 
 MAX_FILE_BYTES = 32 << 20
 UPPER_BOUND = (
-    "The script records no steps, so the ETTR is an upper bound: its set-up, checkpoints and repeated steps count as productive. "
-    "Add unbroken.follow to measure them."
+    "The script records no steps, so the ETTR is an upper bound: its set-up, checkpoints and "
+    "repeated steps count as productive. Add unbroken.follow to measure them."
 )
 
 UnixTime = Annotated[float, Meta(ge=0, le=1e11)]
 
 
 class Round(Struct):
-    """One start of the workers. `recovery` describes the failure before it, with the fields of the journal's event."""
+    """One start of the workers.
+
+    `recovery` describes the failure before it, with the fields of the journal's event.
+    """
 
     started_s: UnixTime
     ended_s: UnixTime
@@ -132,13 +136,22 @@ def read_launches(log_dir: str) -> list[Launch]:
             with path.open("rb") as file:
                 launches.append(msgspec.json.decode(file.read(MAX_FILE_BYTES), type=Launch))
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            raise Damaged(str(path), f"not a launch record ({error}); move it away to report on the other launches") from None
-    return sorted((launch for launch in launches if launch.rounds), key=lambda launch: launch.launched_s)
+            raise Damaged(
+                str(path),
+                f"not a launch record ({error}); move it away to report on the other launches",
+            ) from None
+    return sorted(
+        (launch for launch in launches if launch.rounds), key=lambda launch: launch.launched_s
+    )
 
 
 def ledger_of(launches: Iterable[Launch]) -> Ledger:
     """Account for consecutive launches. All time in which workers ran counts as productive."""
-    return account([attempt for launch in launches for attempt in _attempts(launch)], [UPPER_BOUND], per_step=False)
+    return account(
+        [attempt for launch in launches for attempt in _attempts(launch)],
+        [UPPER_BOUND],
+        per_step=False,
+    )
 
 
 def launch_status(launch: Launch, now_s: float) -> Status:
@@ -147,22 +160,38 @@ def launch_status(launch: Launch, now_s: float) -> Status:
     state: State
     if launch.exit_code is None:
         is_live = now_s - last.ended_s < 3 * SAVE_INTERVAL_S
-        state, detail = ("running", f"start {len(launch.rounds)}") if is_live else ("dead", "its launcher no longer reports")
+        state, detail = (
+            ("running", f"start {len(launch.rounds)}")
+            if is_live
+            else ("dead", "its launcher no longer reports")
+        )
     elif launch.signal or launch.exit_code == 0:
         state = "stopped"
         detail = f"stopped by {launch.signal}" if launch.signal else "the script ended"
     else:
         state, detail = "dead", f"its launcher ended with exit code {launch.exit_code}"
     finished = launch.exit_code == 0 and not launch.signal
-    status = Status(state=state, detail=detail, step=0, ranks=last.ranks, nodes=last.nodes, gave_up=launch.gave_up, finished=finished)
+    status = Status(
+        state=state,
+        detail=detail,
+        step=0,
+        ranks=last.ranks,
+        nodes=last.nodes,
+        gave_up=launch.gave_up,
+        finished=finished,
+    )
     board = current(launch.board, now_s)
     return with_board(status, board if launch.exit_code is None else Board(excluded=board.excluded))
 
 
 def _attempts(launch: Launch) -> Iterator[Attempt]:
     for number, one in enumerate(launch.rounds):
-        generation = Generation(number=number, parent=None, base_step=0, nonce="", world_size=one.ranks)
-        attempt = Attempt(generation, one.started_s, steps=array("q", [0]), ends_s=array("d", [one.ended_s]))
+        generation = Generation(
+            number=number, parent=None, base_step=0, nonce="", world_size=one.ranks
+        )
+        attempt = Attempt(
+            generation, one.started_s, steps=array("q", [0]), ends_s=array("d", [one.ended_s])
+        )
         is_last = one is launch.rounds[-1]
         events: dict[str, dict[str, Any] | None] = {
             START.name: {"attempt": number, "nodes": one.nodes, "launched_s": launch.launched_s},
@@ -171,5 +200,9 @@ def _attempts(launch: Launch) -> Iterator[Attempt]:
             GAVE_UP.name: msgspec.to_builtins(launch.gave_up) if is_last else None,
             CLOSED.name: {} if is_last and launch.exit_code == 0 else None,
         }
-        attempt.events = {name: EventRecord(name=name, step=0, facts=facts) for name, facts in events.items() if facts is not None}
+        attempt.events = {
+            name: EventRecord(name=name, step=0, facts=facts)
+            for name, facts in events.items()
+            if facts is not None
+        }
         yield attempt

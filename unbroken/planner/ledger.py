@@ -16,7 +16,17 @@ from numpy.typing import ArrayLike, NDArray
 
 from unbroken.core.corruption import Corruption, collect
 from unbroken.core.errors import NoCheckpoint
-from unbroken.core.events import CLOSED, CORRUPTION, GAVE_UP, HANG, RECOVERY, ROLLBACK, START, STEERED, STOPPED
+from unbroken.core.events import (
+    CLOSED,
+    CORRUPTION,
+    GAVE_UP,
+    HANG,
+    RECOVERY,
+    ROLLBACK,
+    START,
+    STEERED,
+    STOPPED,
+)
 from unbroken.core.failures import OUTAGES
 from unbroken.core.rank_ranges import name_ranks
 from unbroken.core.rescues import RescueOutcome, outcome_of
@@ -58,11 +68,14 @@ Kind = Literal["failure", "hang", "rollback", "stop"]
 
 
 class Incident(Struct, frozen=True, kw_only=True):
-    """One interruption, after `step`. `outage_s` is the time without training; `lost_s` also has the recomputed work.
+    """One interruption, after `step`.
 
-    `node` names the node of the rank that failed, if the job had several. `rescue` tells whether `step` was saved after the failure.
-    An incident `is_final` if the run has not resumed since. `ranks` is the world size that it interrupted, and
-    `stop_cause` Slurm's reason for a stop. `evicted` names the device or node that the job has left because of it.
+    `outage_s` is the time without training; `lost_s` also has the recomputed work.
+
+    `node` names the node of the rank that failed, if the job had several. `rescue` tells whether
+    `step` was saved after the failure. An incident `is_final` if the run has not resumed since.
+    `ranks` is the world size that it interrupted, and `stop_cause` Slurm's reason for a stop.
+    `evicted` names the device or node that the job has left because of it.
     """
 
     time: str
@@ -89,20 +102,33 @@ class Incident(Struct, frozen=True, kw_only=True):
     def text(self) -> str:
         """The cause, with the node and the rescue."""
         remarks = [str(self.rescue or ""), self.evicted and f"{self.evicted} was left out"]
-        return "; ".join([self._located.removesuffix("."), *filter(None, remarks)]) if any(remarks) else self._located
+        return (
+            "; ".join([self._located.removesuffix("."), *filter(None, remarks)])
+            if any(remarks)
+            else self._located
+        )
 
     @property
     def _located(self) -> str:
-        if self.cause is not None and (self.cause.line or self.cause.kind not in ("unknown", "node")):
+        if self.cause is not None and (
+            self.cause.line or self.cause.kind not in ("unknown", "node")
+        ):
             return self.cause.text
         if words := stop_in_words(self.stop_cause):
             return f"{words} ({self.detail})"
         if self.detail == _NO_CAUSE:
-            return "all processes ended at once and recorded no cause, as when the job or its first node is killed"
+            return (
+                "all processes ended at once and recorded no cause, as when the job or its first "
+                "node is killed"
+            )
         if not self.node:
             return self.detail
         rank = re.match(r"rank \d+", self.detail)
-        return f"{rank[0]} on {self.node}{self.detail[rank.end() :]}" if rank else f"{self.detail} ({self.node})"
+        return (
+            f"{rank[0]} on {self.node}{self.detail[rank.end() :]}"
+            if rank
+            else f"{self.detail} ({self.node})"
+        )
 
 
 class Ledger(Struct, frozen=True, kw_only=True):
@@ -112,7 +138,8 @@ class Ledger(Struct, frozen=True, kw_only=True):
         device_hours: By cause, including "productive". One rank is one device; queueing uses none.
         steps: Surviving steps that were computed in this period. `step` is the last one.
         timeline: Seconds by cause in equal parts of the wall time.
-        corruptions: The silent data corruptions that were detected. `notes` describes the latest ones.
+        corruptions: The silent data corruptions that were detected. `notes` describes the latest
+            ones.
         spikes: The spikes and divergences, likewise.
         gave_up: Why the last launcher has stopped restarting.
         finished: The script has reached its end. None if its writer does not record that.
@@ -147,12 +174,20 @@ class Ledger(Struct, frozen=True, kw_only=True):
         """Describe the failures and the lost time in one line."""
         count = len(self.failures)
         cost_s = sum(sum(incident.lost_s.values()) for incident in self.failures)
-        failures = f"{count} failure{'s' * (count != 1)} cost {duration(cost_s)}" if count else "no failures"
-        return f"Effective training time (ETTR) {self.ettr:.1%}: {duration(self.productive_s)} of {duration(self.wall_s)}; {failures}"
+        failures = (
+            f"{count} failure{'s' * (count != 1)} cost {duration(cost_s)}"
+            if count
+            else "no failures"
+        )
+        return (
+            f"Effective training time (ETTR) {self.ettr:.1%}: {duration(self.productive_s)} of "
+            f"{duration(self.wall_s)}; {failures}"
+        )
 
 
 def read_ledger(repository: Repository, since_s: float = 0.0) -> Ledger:
-    """Account for the time of one lineage, from Unix time `since_s` on, or from the start of a launch that was running then.
+    """Account for the time of one lineage, from Unix time `since_s` on, or from the start of a
+    launch that was running then.
 
     Raises:
         NoCheckpoint: If no training is recorded in that period.
@@ -168,23 +203,37 @@ def read_ledger(repository: Repository, since_s: float = 0.0) -> Ledger:
 
 
 def ledger_from(repository: Repository, reader: AttemptReader) -> Ledger:
-    """Account for what a reader has read so far. Raises NoCheckpoint if that includes no training."""
+    """Account for what a reader has read so far.
+
+    Raises NoCheckpoint if that includes no training.
+    """
     attempts, notes = reader.attempts(), reader.notes()
     if not attempts:
         raise NoCheckpoint(" ".join(["No training is recorded here yet.", *notes]))
     return account(attempts, notes, per_step=has_steps(repository))
 
 
-def account(attempts: Sequence[Attempt], notes: Sequence[str] = (), *, per_step: bool = True) -> Ledger:
-    """Build the ledger of consecutive generations. Without `per_step`, their steps are checkpoints at any distance."""
+def account(
+    attempts: Sequence[Attempt], notes: Sequence[str] = (), *, per_step: bool = True
+) -> Ledger:
+    """Build the ledger of consecutive generations.
+
+    Without `per_step`, their steps are checkpoints at any distance.
+    """
     first, last = attempts[0], attempts[-1]
-    start_s = first.moment(START, "launched_s") or first.moment(START, "process") or first.begin_s + first.offset_s
+    start_s = (
+        first.moment(START, "launched_s")
+        or first.moment(START, "process")
+        or first.begin_s + first.offset_s
+    )
     book, incidents = _Book(start_s, max(map(_end_s, attempts)), per_step), []
     later_bases = [attempt.generation.base_step for attempt in attempts[:0:-1]]
     surviving = list(itertools.accumulate(later_bases, min, initial=sys.maxsize))[::-1]
     book.start(first, "startup")
     book.train(first, surviving[0], "startup")
-    for (before, attempt), survives_to in zip(itertools.pairwise(attempts), surviving[1:], strict=True):
+    for (before, attempt), survives_to in zip(
+        itertools.pairwise(attempts), surviving[1:], strict=True
+    ):
         incidents.append(_book_incident(book, before, attempt, survives_to, start_s))
     gave_up = _surrender_of(last)
     if gave_up is not None and gave_up.cause is not None:
@@ -224,7 +273,9 @@ def account(attempts: Sequence[Attempt], notes: Sequence[str] = (), *, per_step:
     )
 
 
-def _book_incident(book: _Book, before: Attempt, attempt: Attempt, survives_to: int, start_s: float) -> Incident:
+def _book_incident(
+    book: _Book, before: Attempt, attempt: Attempt, survives_to: int, start_s: float
+) -> Incident:
     """Book an interruption and the generation that follows it."""
     kind, detail = _classify(before, attempt)
     has_failed = kind in ("failure", "hang")
@@ -251,7 +302,9 @@ def _book_incident(book: _Book, before: Attempt, attempt: Attempt, survives_to: 
         evicted=_recovery_fact(attempt, "evicted"),
         is_corruption=kind == "rollback" and _ended_in_corruption(before),
         ranks=before.generation.world_size,
-        stop_cause=str(before.events[STOPPED.name].facts.get("cause", "")) if STOPPED.name in before.events else "",
+        stop_cause=str(before.events[STOPPED.name].facts.get("cause", ""))
+        if STOPPED.name in before.events
+        else "",
     )
 
 
@@ -269,32 +322,40 @@ class _Book:
         self._ranks = 0
         self._step_s = 0.0
         self._earlier_step_s = 0.0  # in a checkpoint-only folder
-        self._discarded: list[tuple[int, float]] = []  # steps that do not survive, until an incident is charged with them
+        # Steps that do not survive, until an incident is charged with them.
+        self._discarded: list[tuple[int, float]] = []
 
     def start(self, attempt: Attempt, cause: str) -> None:
         """Book the time until a generation is ready for its first step."""
         self._ranks = attempt.generation.world_size
         self._until(attempt.moment(START, "rendezvous"), cause)
-        is_restore = attempt.generation.parent is not None and self._per_step  # a checkpoint-only folder does not record its loads
+        # A checkpoint-only folder does not record its loads.
+        is_restore = attempt.generation.parent is not None and self._per_step
         self._until(self._training_from_s(attempt), "restore" if is_restore else cause)
 
     def _training_from_s(self, attempt: Attempt) -> float:
         """Return when a generation began its first step.
 
-        In a checkpoint-only folder it opens with its first save. The steps before that are assumed to have taken the usual time.
+        In a checkpoint-only folder it opens with its first save. The steps before that are assumed
+        to have taken the usual time.
         """
         if self._per_step or not attempt.steps:
             return _ready_s(attempt)
         step_s = _checkpointed_step_s(attempt) or self._earlier_step_s
         first_saved_s = attempt.ends_s[0] + attempt.offset_s
-        return min(_ready_s(attempt), first_saved_s - (attempt.steps[0] - attempt.generation.base_step) * step_s)
+        return min(
+            _ready_s(attempt),
+            first_saved_s - (attempt.steps[0] - attempt.generation.base_step) * step_s,
+        )
 
     def train(self, attempt: Attempt, survives_to: int, warm_up_cause: str) -> float:
         """Book a generation's steps and its shutdown. Returns its warm-up time."""
         steps = np.asarray(attempt.steps)
         if not self._per_step:
             self._earlier_step_s = _checkpointed_step_s(attempt) or self._earlier_step_s
-        times_s = np.maximum.accumulate(np.append(self.now_s, np.asarray(attempt.ends_s) + attempt.offset_s))
+        times_s = np.maximum.accumulate(
+            np.append(self.now_s, np.asarray(attempt.ends_s) + attempt.offset_s)
+        )
         whole = np.diff(times_s)
         stalls = np.minimum(_by_step(attempt.stalls_s, steps), whole)
         evaluations = np.minimum(_by_step(attempt.evaluations_s, steps), whole - stalls)
@@ -302,7 +363,11 @@ class _Book:
         work = whole - stalls - evaluations
         extra = np.zeros_like(work)
         if self._per_step and len(work):
-            usual = _local_median(work) if len(work) > 2 else np.full_like(work, self._step_s or work.min())
+            usual = (
+                _local_median(work)
+                if len(work) > 2
+                else np.full_like(work, self._step_s or work.min())
+            )
             extra = np.where(work > SLOW_FACTOR * usual, work - usual, 0)
             self._step_s = float(usual[-1])
         is_first, is_discarded = np.arange(len(steps)) == 0, steps > survives_to
@@ -324,25 +389,48 @@ class _Book:
         self._until(self.now_s + attempt.stalls_s.get(attempt.last_step + 1, 0.0), "snapshot")
         self._until(self.now_s + (attempt.number(CLOSED, "evaluation_s") or 0.0), "evaluation")
         self._until(attempt.moment(CLOSED, "end"), "snapshot")
-        self._discarded += zip(steps[is_discarded].tolist(), parts["recomputed"][is_discarded].tolist(), strict=True)
+        self._discarded += zip(
+            steps[is_discarded].tolist(), parts["recomputed"][is_discarded].tolist(), strict=True
+        )
         return float(parts[warm_up_cause].sum())
 
-    def _note_survived(self, attempt: Attempt, times_s: NDArray[np.float64], delays_s: NDArray[np.float64]) -> None:
-        """List the losses of ranks that the others trained through. Each is charged with the delays until the next."""
+    def _note_survived(
+        self, attempt: Attempt, times_s: NDArray[np.float64], delays_s: NDArray[np.float64]
+    ) -> None:
+        """List the losses of ranks that the others trained through.
+
+        Each is charged with the delays until the next.
+        """
         absent: set[int] = set()
         for step, events in sorted(attempt.regroups.items()):
             index, before = min(bisect.bisect_left(attempt.steps, step), len(delays_s)), absent
-            lists = [ranks if isinstance(ranks := event.facts.get("absent"), list) else [] for event in events]
+            lists = [
+                ranks if isinstance(ranks := event.facts.get("absent"), list) else []
+                for event in events
+            ]
             absent = {rank for rank in lists[-1] if isinstance(rank, int)}
-            lost = sorted({rank for ranks in lists for rank in ranks if isinstance(rank, int)} - before)
+            lost = sorted(
+                {rank for ranks in lists for rank in ranks if isinstance(rank, int)} - before
+            )
             if lost:
                 at_s = float(times_s[index])
                 detail = f"rank {', '.join(map(str, lost))}: lost while the others kept training"
-                where = {"time": to_utc(at_s), "at_s": at_s - float(self._edges_s[0]), "step": step - 1, "resumed_step": step - 1}
+                where = {
+                    "time": to_utc(at_s),
+                    "at_s": at_s - float(self._edges_s[0]),
+                    "step": step - 1,
+                    "resumed_step": step - 1,
+                }
                 where["ranks"] = self._ranks
-                self.survived.append(Incident(kind="failure", detail=detail, outage_s=0.0, lost_s={}, **where))  # type: ignore[arg-type]
-            if self.survived and (outage_s := self.survived[-1].outage_s + float(delays_s[index : index + 1].sum())):
-                self.survived[-1] = structs.replace(self.survived[-1], outage_s=outage_s, lost_s={"restart": outage_s})
+                self.survived.append(
+                    Incident(kind="failure", detail=detail, outage_s=0.0, lost_s={}, **where)  # type: ignore[arg-type]
+                )
+            if self.survived and (
+                outage_s := self.survived[-1].outage_s + float(delays_s[index : index + 1].sum())
+            ):
+                self.survived[-1] = structs.replace(
+                    self.survived[-1], outage_s=outage_s, lost_s={"restart": outage_s}
+                )
 
     def discard_after(self, step: int) -> float:
         """Return the time of the steps that resuming from `step` throws away."""
@@ -352,16 +440,24 @@ class _Book:
         return seconds
 
     def interrupt(self, before: Attempt, after: Attempt, kind: Kind) -> str:
-        """Book the time until the next generation's processes are started. Returns the cause for the rest of its start."""
+        """Book the time until the next generation's processes are started.
+
+        Returns the cause for the rest of its start.
+        """
         process_s = after.moment(START, "process") or self._training_from_s(after)
         launched_s = after.moment(START, "launched_s")
         detected_s = before.moment(HANG, "alarm") or after.moment(RECOVERY, "detect")
         if detected_s is not None and detected_s > process_s:  # measured with another host's clock
             detected_s = None
-        if kind != "stop":  # the moment of the failure is not recorded; up to one step was in progress
+        # The moment of the failure is not recorded; up to one step was in progress.
+        if kind != "stop":
             self._until(min(self.now_s + self._step_s, detected_s or process_s), "recomputed")
             self._until(detected_s, "detection")
-        if kind == "failure" and (cause := _cause_of(before, after)) is not None and cause.kind in OUTAGES:
+        if (
+            kind == "failure"
+            and (cause := _cause_of(before, after)) is not None
+            and cause.kind in OUTAGES
+        ):
             self._until(process_s, "outage")
         if kind == "rollback" or RECOVERY.name in after.events or after.number(START, "attempt"):
             return "restart"
@@ -373,21 +469,31 @@ class _Book:
             self._add(cause, [self.now_s, moment_s], [moment_s - self.now_s])
             self.now_s = moment_s
 
-    def _add(self, cause: str, times_s: Sequence[float] | NDArray[np.float64], seconds: ArrayLike) -> None:
+    def _add(
+        self, cause: str, times_s: Sequence[float] | NDArray[np.float64], seconds: ArrayLike
+    ) -> None:
         """Book `seconds[i]` of the period from `times_s[i]` to `times_s[i + 1]`."""
         running = np.append(0.0, np.cumsum(seconds))
         self.totals[cause] += float(running[-1])
-        self.device_hours[cause] += 0.0 if cause == "queueing" else float(running[-1]) * self._ranks / HOUR_S
+        self.device_hours[cause] += (
+            0.0 if cause == "queueing" else float(running[-1]) * self._ranks / HOUR_S
+        )
         self.timeline[cause] += np.diff(np.interp(self._edges_s, times_s, running))
 
 
 def _classify(before: Attempt, after: Attempt) -> tuple[Kind, str]:
     if hang := before.events.get(HANG.name):
-        return "hang", str(hang.facts.get("text") or f"rank {hang.facts.get('rank')} made no progress")
+        return "hang", str(
+            hang.facts.get("text") or f"rank {hang.facts.get('rank')} made no progress"
+        )
     if rollback := before.events.get(ROLLBACK.name):
         return "rollback", str(rollback.facts.get("reason", ""))
     if stopped := before.events.get(STOPPED.name):
-        cause = stopped.facts.get("restart") or stopped.facts.get("paused_by") or stopped.facts.get("signal", "")
+        cause = (
+            stopped.facts.get("restart")
+            or stopped.facts.get("paused_by")
+            or stopped.facts.get("signal", "")
+        )
         return "failure" if "failure" in stopped.facts else "stop", str(cause)
     if (gave_up := _surrender_of(before)) and gave_up.cause:
         return "failure", gave_up.cause.text
@@ -398,12 +504,14 @@ def _classify(before: Attempt, after: Attempt) -> tuple[Kind, str]:
         for name, label in (("signals", ""), ("exit_codes", "exit code ")):
             if isinstance(by_rank := recovery.facts.get(name), dict) and rank in by_rank:
                 return "failure", f"rank {rank}: {label}{by_rank[rank]}"
-        if cause := _cause_of(before, after):  # the rank that caused a timeout has no exit code of its own
+        # The rank that caused a timeout has no exit code of its own.
+        if cause := _cause_of(before, after):
             return "failure", cause.text
         return "failure", "nodes joined or left"
     if CLOSED.name in before.events and not after.number(START, "attempt"):
         return "stop", "the script ended"
-    if before.number(START, "attempt") is None and before.last_step == after.generation.base_step:  # its writer records no ends
+    # Its writer records no ends.
+    if before.number(START, "attempt") is None and before.last_step == after.generation.base_step:
         return "stop", "cause not recorded; no recorded step was lost"
     return "failure", _NO_CAUSE
 
@@ -455,13 +563,26 @@ def _spike_notes(spikes: Sequence[SpikeRecord]) -> list[str]:
 
 
 def _skip_notes(attempts: Sequence[Attempt], surviving: Sequence[int]) -> list[str]:
-    steps = {step for attempt, last in zip(attempts, surviving, strict=True) for step in attempt.skipped if step <= last}
-    return [f"Skipped steps: {name_ranks(steps)}. `unbroken certify` gives the reasons."] if steps else []
+    steps = {
+        step
+        for attempt, last in zip(attempts, surviving, strict=True)
+        for step in attempt.skipped
+        if step <= last
+    }
+    return (
+        [f"Skipped steps: {name_ranks(steps)}. `unbroken certify` gives the reasons."]
+        if steps
+        else []
+    )
 
 
 def _steering_notes(attempts: Sequence[Attempt]) -> list[str]:
-    decisions = [attempt.events[STEERED.name] for attempt in attempts if STEERED.name in attempt.events]
-    return [f"steered at step {event.step}: {event.facts.get('reason')}" for event in decisions[-1:]]
+    decisions = [
+        attempt.events[STEERED.name] for attempt in attempts if STEERED.name in attempt.events
+    ]
+    return [
+        f"steered at step {event.step}: {event.facts.get('reason')}" for event in decisions[-1:]
+    ]
 
 
 def _ready_s(attempt: Attempt) -> float:
@@ -469,13 +590,17 @@ def _ready_s(attempt: Attempt) -> float:
 
 
 def _checkpointed_step_s(attempt: Attempt) -> float:
-    """Return the mean time of a step between a generation's first and last checkpoint, or 0 if it has only one."""
+    """Return the mean time of a step between a generation's first and last checkpoint, or 0 if it
+    has only one.
+    """
     num_steps = attempt.last_step - attempt.steps[0] if attempt.steps else 0
     return (attempt.ends_s[-1] - attempt.ends_s[0]) / num_steps if num_steps > 0 else 0.0
 
 
 def _end_s(attempt: Attempt) -> float:
-    return attempt.moment(CLOSED, "end") or (attempt.ends_s[-1] + attempt.offset_s if attempt.steps else _ready_s(attempt))
+    return attempt.moment(CLOSED, "end") or (
+        attempt.ends_s[-1] + attempt.offset_s if attempt.steps else _ready_s(attempt)
+    )
 
 
 def _by_step(seconds: Mapping[int, float], steps: NDArray[np.int64]) -> NDArray[np.float64]:

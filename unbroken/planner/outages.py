@@ -1,4 +1,6 @@
-"""Read a table with one row per outage, such as `sacctmgr --parsable2 show event` writes, and tell faults from planned maintenance."""
+"""Read a table with one row per outage, such as `sacctmgr --parsable2 show event` writes, and tell
+faults from planned maintenance.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,17 @@ from unbroken.planner.tables import Row, read_rows
 
 MIN_MASS_DRAIN = 8
 
-_REASONS = ("reason", "cause", "comment", "note", "notes", "description", "type", "kind", "category")
+_REASONS = (
+    "reason",
+    "cause",
+    "comment",
+    "note",
+    "notes",
+    "description",
+    "type",
+    "kind",
+    "category",
+)
 _COLUMNS = {
     "node": ("nodename", "nodeid", "host"),
     "start": ("timestart", "starttime"),
@@ -27,30 +39,43 @@ _COLUMNS = {
 _DOWN_STATE = re.compile(r"down|dr(ai)?n|fail|not?_respond|\*", re.IGNORECASE)
 _PLANNED_STATE = re.compile(r"maint|reboot|[$@^]", re.IGNORECASE)
 _PLANNED_REASON = re.compile(
-    r"\b(maint|planned|scheduled|preventive|routine|upgrad|updat|patch|reserv|decommission|re-?imag|reinstall|reprovision|rolling)"
-    r"|reboot (asap|requested|issued)|power(ed|ing) down|维护|升级",
+    r"\b(maint|planned|scheduled|preventive|routine|upgrad|updat|patch|reserv|decommission|"
+    r"re-?imag|reinstall|reprovision|rolling)|reboot (asap|requested|issued)|power(ed|ing) down|"
+    r"维护|升级",
     re.IGNORECASE,
 )
 _FAULT_REASON = re.compile(
-    r"\b((un|not |non-?)(planned|scheduled)|unexpected|emergency|urgent|s?xid|ecc|fail|fault|error|bad|broken|crash|dead|fell|fallen|rma\b"
-    r"|replac|repair|time[d ]*out|hung)|故障",
+    r"\b((un|not |non-?)(planned|scheduled)|unexpected|emergency|urgent|s?xid|ecc|fail|fault|"
+    r"error|bad|broken|crash|dead|fell|fallen|rma\b|replac|repair|time[d ]*out|hung)|故障",
     re.IGNORECASE,
 )
 
 
 def read_outages(path: str, text: str, max_rows: int) -> Trace:
-    """Return the faults. Planned maintenance is left out, but counts for the size of the cluster and the length of the trace.
+    """Return the faults.
+
+    Planned maintenance is left out, but counts for the size of the cluster and the length of the
+    trace.
 
     Raises:
         ValueError: The table is invalid. The message names the line and the field.
     """
     if re.search(r"NodeName +Time ?Start", text[:4096]):
-        raise ValueError(f"{path}: sacctmgr shortens the names in this table; save the output of `sacctmgr --parsable2 show event` instead")
+        raise ValueError(
+            f"{path}: sacctmgr shortens the names in this table; save the output of `sacctmgr "
+            "--parsable2 show event` instead"
+        )
     rows = read_rows(path, text, _COLUMNS, required=("node", "start", "end"), max_rows=max_rows)
-    if any("state" in row.cells for row in rows):  # Slurm also lists cluster events and power saving
-        rows = [row for row in rows if "node" in row.cells and (_is_down(row) or _is_maintenance(row))]
+    # Slurm also lists cluster events and power saving.
+    if any("state" in row.cells for row in rows):
+        rows = [
+            row for row in rows if "node" in row.cells and (_is_down(row) or _is_maintenance(row))
+        ]
         if not rows:
-            raise ValueError(f"{path}: no row has the state DOWN, DRAIN or FAIL; remove the state column to count every row")
+            raise ValueError(
+                f"{path}: no row has the state DOWN, DRAIN or FAIL; remove the state column to "
+                "count every row"
+            )
     to_time = date_parser(row.cells.get(column, "") for row in rows for column in ("start", "end"))
     with contextlib.suppress(ValueError):
         rows[0].get("start", to_seconds)
@@ -91,12 +116,19 @@ def _outages(row: Row, to_time: Callable[[str], float], zero_s: float) -> list[F
     start_s = row.get("start", to_time)
     end_s = row.get("end", to_time) if "end" in row.cells else math.inf
     if end_s < start_s:
-        raise row.error("end", "it is before the start; correct it, or leave it empty if the node is still down")
-    return [Fault(start_s - zero_s, end_s - zero_s, node=node.lower()) for node in row.get("node", expand_hosts)]
+        raise row.error(
+            "end", "it is before the start; correct it, or leave it empty if the node is still down"
+        )
+    return [
+        Fault(start_s - zero_s, end_s - zero_s, node=node.lower())
+        for node in row.get("node", expand_hosts)
+    ]
 
 
 def _is_down(row: Row) -> bool:
-    return bool(_DOWN_STATE.search(re.sub(r"(?i)power\w{0,3}_down", "", row.cells.get("state", "down"))))
+    return bool(
+        _DOWN_STATE.search(re.sub(r"(?i)power\w{0,3}_down", "", row.cells.get("state", "down")))
+    )
 
 
 def _is_maintenance(row: Row) -> bool:
@@ -122,7 +154,11 @@ def _outside(silences: Sequence[Fault], planned: Sequence[Fault]) -> list[Fault]
     windows = defaultdict(list)
     for window in planned:
         windows[window.node].append(window)
-    return [one for one in silences if not any(w.start_s <= one.start_s and one.end_s <= w.end_s for w in windows[one.node])]
+    return [
+        one
+        for one in silences
+        if not any(w.start_s <= one.start_s and one.end_s <= w.end_s for w in windows[one.node])
+    ]
 
 
 def _joined(outages: Sequence[Fault]) -> list[Fault]:
@@ -138,7 +174,8 @@ def _joined(outages: Sequence[Fault]) -> list[Fault]:
 
 def _mass_drains(drains: Counter[tuple[str, str]]) -> list[str]:
     return [
-        f"{count:,} nodes were drained at {start} for {reason[:80]!r}, and count as faults. Add 'planned' to the reason if it was."
+        f"{count:,} nodes were drained at {start} for {reason[:80]!r}, and count as faults. Add "
+        "'planned' to the reason if it was."
         for (start, reason), count in drains.most_common(3)
         if count >= MIN_MASS_DRAIN
     ]

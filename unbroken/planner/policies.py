@@ -1,4 +1,7 @@
-"""What each recovery policy pays for a snapshot and for a failure. The cost model and the simulator share these figures."""
+"""What each recovery policy pays for a snapshot and for a failure.
+
+The cost model and the simulator share these figures.
+"""
 
 from __future__ import annotations
 
@@ -11,21 +14,32 @@ from unbroken.planner.scenario import Scenario
 
 POLICIES = {
     "full": "blocking full checkpoints; every failure restarts the job through the scheduler",
-    "incremental": "memory snapshots, incremental checkpoints in the background; a lost node requeues the job",
-    "barrier": "as incremental, but all ranks wait in the job until a spare or the repaired node joins",
+    "incremental": (
+        "memory snapshots, incremental checkpoints in the background; a lost node requeues the job"
+    ),
+    "barrier": (
+        "as incremental, but all ranks wait in the job until a spare or the repaired node joins"
+    ),
     "async": "the other replicas continue while the failed one heals",
     "shadow": "as async, and one redundant replica takes over",
 }
 
 NEED_REPLICAS = frozenset({"async", "shadow"})
 _REPLICATED_INTERVAL_S = 600.0
-"""Live replicas cover ordinary failures, so their snapshots only guard against the loss of the whole job."""
+"""Live replicas cover ordinary failures, so their snapshots only guard against the loss of the
+whole job.
+"""
 _MAX_INTERVAL_S, _MIN_INTERVAL_STALLS = HOUR_S, 10
-"""Small jobs fail so rarely that the optimum is many hours. But they are also preempted, cancelled and run out of time."""
+"""Small jobs fail so rarely that the optimum is many hours.
+
+But they are also preempted, cancelled and run out of time.
+"""
 
 
 class Policy(Struct, frozen=True, kw_only=True):
-    """A policy's times in one scenario. `restart_s` applies if no node is lost, `replace_s` otherwise.
+    """A policy's times in one scenario.
+
+    `restart_s` applies if no node is lost, `replace_s` otherwise.
 
     Attributes:
         interval_s, stall_s: The training time between checkpoints, and the wait for each.
@@ -59,19 +73,32 @@ def policy_for(name: str, scenario: Scenario) -> Policy:
     if name not in POLICIES:
         raise ValueError(f"--policy {name!r}: choose one of {', '.join(POLICIES)}")
     if name in NEED_REPLICAS and scenario.replicas < 2:
-        raise ValueError(f"--policy {name} needs at least 2 data-parallel replicas, and this job has 1: pass --set replicas=2")
+        raise ValueError(
+            f"--policy {name} needs at least 2 data-parallel replicas, and this job has 1: pass "
+            "--set replicas=2"
+        )
     blocks = name == "full"
     stall_s = scenario.write_s if blocks else scenario.stall_s
-    best_s = _REPLICATED_INTERVAL_S if name in NEED_REPLICAS else best_interval_s(scenario.failures_per_s, stall_s)
+    best_s = (
+        _REPLICATED_INTERVAL_S
+        if name in NEED_REPLICAS
+        else best_interval_s(scenario.failures_per_s, stall_s)
+    )
     best_s = min(best_s, max(_MAX_INTERVAL_S, _MIN_INTERVAL_STALLS * stall_s))
     if scenario.interval_s:
         steps = math.floor(scenario.interval_s / scenario.step_s + 1e-9)
     else:
-        steps = max(round(best_s / scenario.step_s), 0 if blocks else math.ceil(scenario.write_s / scenario.step_s))
+        steps = max(
+            round(best_s / scenario.step_s),
+            0 if blocks else math.ceil(scenario.write_s / scenario.step_s),
+        )
     interval_s = max(1, steps) * scenario.step_s
-    stall_s = max(stall_s, scenario.write_s - interval_s)  # a snapshot waits for the slot that storage is still reading
+    # A snapshot waits for the slot that storage is still reading.
+    stall_s = max(stall_s, scenario.write_s - interval_s)
     restarts_from_memory = not blocks and name not in NEED_REPLICAS
-    snapshot_s = min(interval_s, _automatic_interval_s(scenario)) if restarts_from_memory else interval_s
+    snapshot_s = (
+        min(interval_s, _automatic_interval_s(scenario)) if restarts_from_memory else interval_s
+    )
     return Policy(
         name=name,
         interval_s=interval_s,
@@ -88,7 +115,8 @@ def policy_for(name: str, scenario: Scenario) -> Policy:
 def _automatic_interval_s(scenario: Scenario) -> float:
     if scenario.interval_s or not scenario.snapshot_share:
         return math.inf
-    # The next snapshot waits for the budget, and for the copy of this one, which takes about as long as a restore.
+    # The next snapshot waits for the budget, and for the copy of this one, which takes about as
+    # long as a restore.
     gap_s = max(_memory_stall_s(scenario) / scenario.snapshot_share, scenario.restore_s)
     return max(1, math.ceil(gap_s / scenario.step_s)) * scenario.step_s
 
@@ -98,7 +126,8 @@ def _memory_stall_s(scenario: Scenario) -> float:
 
 
 def lost_share(scenario: Scenario, policy: Policy) -> float:
-    """Return the share of the step in progress that the loss of one replica discards, if the others continue.
+    """Return the share of the step in progress that the loss of one replica discards, if the others
+    continue.
 
     Unsharded survivors keep their gradients, and a shadow has those of one primary.
     """
@@ -109,7 +138,8 @@ def lost_share(scenario: Scenario, policy: Policy) -> float:
 
 
 def alarm_costs_s(scenario: Scenario) -> tuple[float, float]:
-    """Return the training time lost by leaving a node after an alarm, and by its unexpected failure.
+    """Return the training time lost by leaving a node after an alarm, and by its unexpected
+    failure.
 
     An alarm is worth acting on if the probability of a failure exceeds their ratio.
     """

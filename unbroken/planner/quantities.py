@@ -21,7 +21,9 @@ class Money(Struct, frozen=True):
 
     def __str__(self) -> str:
         number = f"{self.amount:,.0f}" if self.amount >= 1000 else f"{self.amount:.2f}"
-        return f"{number} {self.currency}" if self.currency.isalpha() else f"{self.currency}{number}"
+        return (
+            f"{number} {self.currency}" if self.currency.isalpha() else f"{self.currency}{number}"
+        )
 
 
 def to_number(text: str, *, decimal_comma: bool = False) -> float:
@@ -38,19 +40,27 @@ def to_number(text: str, *, decimal_comma: bool = False) -> float:
     scale = _SUFFIXES.get(digits[-1:], 1.0)
     digits = digits[:-1] if scale != 1 else digits
     if decimal_comma and re.fullmatch(r"[1-9]\d{0,2}[.,]\d{3}", digits):
-        raise ValueError(f"the separator is ambiguous; write {re.sub('[.,]', '', digits)} or {digits}0")
+        raise ValueError(
+            f"the separator is ambiguous; write {re.sub('[.,]', '', digits)} or {digits}0"
+        )
     if re.fullmatch(r"[1-9]\d{0,2}(,\d{3})+(\.\d+)?", digits):
         digits = digits.replace(",", "")
     elif re.fullmatch(r"[1-9]\d{0,2}((\.\d{3})+,\d+|(\.\d{3}){2,})", digits):
         digits = digits.replace(".", "")
     digits = digits.replace(",", ".")
-    if not re.fullmatch(r"(\d+\.?\d*|\.\d+)(e[+-]?\d{1,2})?", digits) or float(digits) * scale > MAX_NUMBER:
+    if (
+        not re.fullmatch(r"(\d+\.?\d*|\.\d+)(e[+-]?\d{1,2})?", digits)
+        or float(digits) * scale > MAX_NUMBER
+    ):
         raise ValueError(f"give a number from 0 to {MAX_NUMBER:g}, such as 2.5, 1024 or 70B")
     return float(digits) * scale
 
 
 def to_money(text: str, *, decimal_comma: bool = False) -> Money:
-    """Parse an amount such as "2.50", "$1.2M" or "2,50 EUR". Raises ValueError as `to_number` does."""
+    """Parse an amount such as "2.50", "$1.2M" or "2,50 EUR".
+
+    Raises ValueError as `to_number` does.
+    """
     currency = re.search(rf"^(?:{_CURRENCY})|(?:{_CURRENCY})$", text.strip())
     name = currency[0] if currency else ""
     return Money(to_number(text.replace(name, "", 1), decimal_comma=decimal_comma), name.upper())

@@ -22,7 +22,9 @@ MIN_SAVING_S = 1.0
 
 
 def restart_stages(attempt: Attempt, warm_up_s: float) -> dict[str, float]:
-    """Return the seconds in each of `STAGES`, or nothing if no launcher has restarted this generation."""
+    """Return the seconds in each of `STAGES`, or nothing if no launcher has restarted this
+    generation.
+    """
     respawn_s = attempt.moment(RECOVERY, "respawn")
     found = [attempt.moment(RECOVERY, "detect") or respawn_s, respawn_s]
     found += [attempt.moment(START, name) for name in ("process", "rendezvous", "align")]
@@ -35,7 +37,9 @@ def restart_stages(attempt: Attempt, warm_up_s: float) -> dict[str, float]:
     return dict(zip(STAGES, [*seconds, warm_up_s], strict=True))
 
 
-def restart_notes(restarts: Sequence[Mapping[str, float]], attempts: Sequence[Attempt]) -> list[str]:
+def restart_notes(
+    restarts: Sequence[Mapping[str, float]], attempts: Sequence[Attempt]
+) -> list[str]:
     """Describe the mean of the `restart_stages`."""
     restarts = [stages for stages in restarts if stages]
     if not restarts:
@@ -43,8 +47,15 @@ def restart_notes(restarts: Sequence[Mapping[str, float]], attempts: Sequence[At
     means = {name: mean(stages[name] for stages in restarts) for name in STAGES}
     parts = ", ".join(f"{duration(seconds)} {STAGES[name]}" for name, seconds in means.items())
     notes = [f"{'The restart' if len(restarts) == 1 else 'The average restart'} took {parts}."]
-    had_standbys = any(attempt.events[START.name].facts.get("was_standby") for attempt in attempts if START.name in attempt.events)
+    had_standbys = any(
+        attempt.events[START.name].facts.get("was_standby")
+        for attempt in attempts
+        if START.name in attempt.events
+    )
     if not had_standbys and means["set_up"] >= MIN_SAVING_S:
         saving = duration(means["set_up"] * len(restarts))
-        notes.append(f"`unbroken run --standby hot` runs the set-up in advance, and would have saved up to {saving}.")
+        notes.append(
+            "`unbroken run --standby hot` runs the set-up in advance, and would have saved up to "
+            f"{saving}."
+        )
     return notes

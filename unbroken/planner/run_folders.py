@@ -39,20 +39,28 @@ def find_runs(directory: str) -> dict[str, str]:
         if is_run:
             found[name] = f"{directory.rstrip('/')}/{name}"
         elif name.count("/") < MAX_DEPTH - 1:
-            waiting += (_below(name, folder) for folder in folders if not folder.startswith(".") and folder != "lost+found")
+            waiting += (
+                _below(name, folder)
+                for folder in folders
+                if not folder.startswith(".") and folder != "lost+found"
+            )
     return dict(sorted(found.items()))
 
 
 def _is_run(tier: Tier, name: str, folders: list[str]) -> bool:
     """A run that has lost its run.json counts too, so that it is reported as damaged."""
-    if paths.RUNS in folders and "log" in _folders(tier, _below(name, f"{paths.RUNS}/{paths.MAIN}")):
+    if paths.RUNS in folders and "log" in _folders(
+        tier, _below(name, f"{paths.RUNS}/{paths.MAIN}")
+    ):
         return True
     if name and paths.BOARD in folders:  # a job can wait before it has created its run
         return True
     if is_object(root := name_of(tier)):
         return False
     # Other tools also write a run.json, so below the top it does not count alone.
-    return (not name or paths.RUNS in folders) and os.path.isfile(os.path.join(root, name, paths.RUN))
+    return (not name or paths.RUNS in folders) and os.path.isfile(
+        os.path.join(root, name, paths.RUN)
+    )
 
 
 def _folders(tier: Tier, name: str) -> list[str]:

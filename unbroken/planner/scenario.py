@@ -1,4 +1,6 @@
-"""The inputs of the cost model and the simulator, with their limits and the source of each value."""
+"""The inputs of the cost model and the simulator, with their limits and the source of
+each value.
+"""
 
 from __future__ import annotations
 
@@ -17,21 +19,30 @@ Source = Literal["given", "measured", "published", "assumed"]
 
 MAX_GPUS = 1 << 20
 PRESETS = {"good": 1.3, "meta-rsc2": 2.34, "llama3": 3.79, "meta-rsc1": 6.5}
-"""Published interruptions per 1,000 node-days: ByteRobust's dense job, Meta's two research clusters, and Llama 3 405B."""
+"""Published interruptions per 1,000 node-days: ByteRobust's dense job, Meta's two research
+clusters, and Llama 3 405B.
+"""
 
 _PUBLISHED_GPUS = (2048, 4096, 8192, 16384)
 _PUBLISHED_S = {"restart_s": (46, 51, 54, 65), "requeue_s": (454, 545, 635, 768)}
 _SHARD_BYTES = 4e9
 _RESCUED_FROM_REPLICAS = 0.9
-"""Assumes that a tenth of a step is spent in the update. Shards without a replica die with their node."""
+"""Assumes that a tenth of a step is spent in the update.
+
+Shards without a replica die with their node.
+"""
 _PCIE_BYTES_PER_S = 55.6e9
 _NIC_BYTES_PER_S = 50e9
 _NODE_STORAGE_BYTES_PER_S = 2e9
 _LLAMA3_STORAGE_BYTES_PER_S, _LLAMA3_GPUS = 2e12, 16384
 
 
-def _input(default: float, low: float, high: float, meaning: str, source: Source = "assumed") -> Any:
-    return field(default=default, metadata={"low": low, "high": high, "meaning": meaning, "source": source})
+def _input(
+    default: float, low: float, high: float, meaning: str, source: Source = "assumed"
+) -> Any:
+    return field(
+        default=default, metadata={"low": low, "high": high, "meaning": meaning, "source": source}
+    )
 
 
 class Input(Struct, frozen=True):
@@ -45,57 +56,141 @@ class Input(Struct, frozen=True):
 
 @dataclass(frozen=True, kw_only=True)
 class Scenario:
-    """A job on a cluster. Use `build_scenario`, which checks the values and fills in those that depend on the job's size."""
+    """A job on a cluster.
+
+    Use `build_scenario`, which checks the values and fills in those that depend on the job's size.
+    """
 
     gpus: int = _input(8, 1, MAX_GPUS, "GPUs of the job")
     gpus_per_node: int = _input(8, 1, 1024, "GPUs in a node")
     days: float = _input(30.0, 1e-4, 3650, "wall time of the job")
     params: float = _input(70e9, 1, 1e15, "model parameters")
     state_bytes: float = _input(0.0, 1, 1e17, "weights and optimizer state; 14 bytes per parameter")
-    replicas: int = _input(1, 1, MAX_GPUS, "data-parallel replicas; as many as leave at most 4 GB of state on a GPU")
+    replicas: int = _input(
+        1, 1, MAX_GPUS, "data-parallel replicas; as many as leave at most 4 GB of state on a GPU"
+    )
     step_s: float = _input(5.0, 1e-6, DAY_S, "duration of a step")
 
-    failure_rate: float = _input(6.5, 0, 1e6, "node faults per 1,000 node-days, relapses included (see --preset)", "published")
+    failure_rate: float = _input(
+        6.5,
+        0,
+        1e6,
+        "node faults per 1,000 node-days, relapses included (see --preset)",
+        "published",
+    )
     crashes_per_day: float = _input(0.0, 0, 1e6, "failures of the job that lose no node")
-    burst_share: float = _input(0.04, 0, 1, "share of node faults that hit several nodes", "published")
+    burst_share: float = _input(
+        0.04, 0, 1, "share of node faults that hit several nodes", "published"
+    )
     burst_nodes: int = _input(3, 2, 4096, "nodes lost in a burst")
     switch_share: float = _input(0.01, 0, 1, "share of node faults that are the loss of a switch")
     switch_nodes: int = _input(32, 1, 4096, "nodes behind a switch", "published")
     switch_repair_s: float = _input(HOUR_S, 0, 1e8, "time to repair a switch")
-    relapse: float = _input(0.22, 0, 0.9, "share of repaired nodes that fail again within a day (InfiniteHBD trace)", "published")
-    repair_s: float = _input(133 * HOUR_S, 0, 1e8, "mean time to repair or replace a node (InfiniteHBD trace)", "published")
-    repair_sigma: float = _input(1.94, 0, 3, "lognormal spread of repairs, from that trace's median of 20 h", "published")
-    spares: int = _input(-1, -1, MAX_GPUS, "replacement nodes; -1 is the cheapest pool in plan, and spare_coverage in simulate")
-    spare_coverage: float = _input(0.99, 0, 1, "share of the time for which the pool must be large enough")
+    relapse: float = _input(
+        0.22,
+        0,
+        0.9,
+        "share of repaired nodes that fail again within a day (InfiniteHBD trace)",
+        "published",
+    )
+    repair_s: float = _input(
+        133 * HOUR_S,
+        0,
+        1e8,
+        "mean time to repair or replace a node (InfiniteHBD trace)",
+        "published",
+    )
+    repair_sigma: float = _input(
+        1.94, 0, 3, "lognormal spread of repairs, from that trace's median of 20 h", "published"
+    )
+    spares: int = _input(
+        -1,
+        -1,
+        MAX_GPUS,
+        "replacement nodes; -1 is the cheapest pool in plan, and spare_coverage in simulate",
+    )
+    spare_coverage: float = _input(
+        0.99, 0, 1, "share of the time for which the pool must be large enough"
+    )
 
-    detect_s: float = _input(10.0, 0, DAY_S, "time to detect a failure; 10 to 30 s in well-run fleets", "published")
-    restart_s: float = _input(0.0, 0, DAY_S, "restart on warm nodes (ByteRobust, 2,048 to 16,384 GPUs; extrapolated outside)")
+    detect_s: float = _input(
+        10.0, 0, DAY_S, "time to detect a failure; 10 to 30 s in well-run fleets", "published"
+    )
+    restart_s: float = _input(
+        0.0,
+        0,
+        DAY_S,
+        "restart on warm nodes (ByteRobust, 2,048 to 16,384 GPUs; extrapolated outside)",
+    )
     requeue_s: float = _input(0.0, 0, DAY_S, "restart through the scheduler (ByteRobust, likewise)")
     regroup_s: float = _input(24.0, 0, DAY_S, "rebuilding the communicators of running processes")
-    takeover_s: float = _input(0.0, 0, DAY_S, "promoting a shadow replica; regroup_s, because the communicators are rebuilt")
-    join_s: float = _input(0.0, 0, DAY_S, "pause when a replacement joins running replicas; regroup_s")
-    recovery_sigma: float = _input(1.0, 0, 3, "lognormal spread of recovery times around their mean")
-    operator_s: float = _input(HOUR_S, 0, 1e7, "time until a job is resubmitted after the launcher has given up")
+    takeover_s: float = _input(
+        0.0,
+        0,
+        DAY_S,
+        "promoting a shadow replica; regroup_s, because the communicators are rebuilt",
+    )
+    join_s: float = _input(
+        0.0, 0, DAY_S, "pause when a replacement joins running replicas; regroup_s"
+    )
+    recovery_sigma: float = _input(
+        1.0, 0, 3, "lognormal spread of recovery times around their mean"
+    )
+    operator_s: float = _input(
+        HOUR_S, 0, 1e7, "time until a job is resubmitted after the launcher has given up"
+    )
 
     interval_s: float = _input(0.0, 0, DAY_S, "training time between snapshots; 0 chooses the best")
-    unsaved_s: float = _input(0.0, 0, DAY_S, "training time since the last snapshot, if the simulation begins in a running job")
+    unsaved_s: float = _input(
+        0.0,
+        0,
+        DAY_S,
+        "training time since the last snapshot, if the simulation begins in a running job",
+    )
     stall_s: float = _input(0.0, 0, 1e7, "wait for a memory snapshot; a GPU's state at 55.6 GB/s")
     restore_s: float = _input(0.0, 0, 1e7, "restore from a peer's memory; a GPU's state at 50 GB/s")
-    trailing_stall_s: float = _input(0.015, 0, 1e4, "stall of a memory snapshot that is copied behind the next step")
-    snapshot_share: float = _input(0.01, 0, 1, "share of the training time for automatic memory snapshots, unless interval_s is set")
-    rescue_share: float = _input(0.0, 0, 1, "share of failures whose last finished step is rescued; 0.9 with replicas, else 0")
-    rescue_s: float = _input(0.0, 0, 1e7, "duration of a rescue; twice stall_s, for hashing and copying")
+    trailing_stall_s: float = _input(
+        0.015, 0, 1e4, "stall of a memory snapshot that is copied behind the next step"
+    )
+    snapshot_share: float = _input(
+        0.01,
+        0,
+        1,
+        "share of the training time for automatic memory snapshots, unless interval_s is set",
+    )
+    rescue_share: float = _input(
+        0.0,
+        0,
+        1,
+        "share of failures whose last finished step is rescued; 0.9 with replicas, else 0",
+    )
+    rescue_s: float = _input(
+        0.0, 0, 1e7, "duration of a rescue; twice stall_s, for hashing and copying"
+    )
     storage_bytes_per_s: float = _input(
-        100e9, 1e3, 1e15, "shared storage; from 100 GB/s to Llama 3's 2 TB/s by size, at most 2 GB/s per node"
+        100e9,
+        1e3,
+        1e15,
+        "shared storage; from 100 GB/s to Llama 3's 2 TB/s by size, at most 2 GB/s per node",
     )
     write_s: float = _input(0.0, 0, 1e14, "writing a checkpoint at that bandwidth")
     read_s: float = _input(0.0, 0, 1e14, "reading a checkpoint once at that bandwidth")
-    delta_ratio: float = _input(0.78, 0, 1, "size of a lossless incremental checkpoint relative to a full one")
+    delta_ratio: float = _input(
+        0.78, 0, 1, "size of a lossless incremental checkpoint relative to a full one"
+    )
     storage_price: float = _input(0.023, 0, 1e9, "price of a GB-month, in the currency of --price")
 
     recall: float = _input(0.0, 0, 1, "share of node faults that a predictor announces in time")
-    precision: float = _input(0.854, 0.01, 1, "share of the predictor's alarms that are right (ByteDance)", "published")
-    migration_s: float = _input(20.0, 0, DAY_S, "pause to move off a node after an alarm (TrainMover, 1,024 GPUs)", "published")
+    precision: float = _input(
+        0.854, 0.01, 1, "share of the predictor's alarms that are right (ByteDance)", "published"
+    )
+    migration_s: float = _input(
+        20.0,
+        0,
+        DAY_S,
+        "pause to move off a node after an alarm (TrainMover, 1,024 GPUs)",
+        "published",
+    )
 
     sources: Mapping[str, Source] = field(default_factory=dict)
 
@@ -122,7 +217,12 @@ class Scenario:
     def inputs(self) -> list[Input]:
         """List every input with its value and source."""
         return [
-            Input(name, getattr(self, name), self.sources.get(name, spec.metadata["source"]), spec.metadata["meaning"])
+            Input(
+                name,
+                getattr(self, name),
+                self.sources.get(name, spec.metadata["source"]),
+                spec.metadata["meaning"],
+            )
             for name, spec in _FIELDS.items()
         ]
 
@@ -130,7 +230,11 @@ class Scenario:
 _FIELDS = {spec.name: spec for spec in fields(Scenario) if spec.metadata}
 
 
-def build_scenario(given: Mapping[str, float], measured: Mapping[str, float] | None = None, preset: str = "meta-rsc1") -> Scenario:
+def build_scenario(
+    given: Mapping[str, float],
+    measured: Mapping[str, float] | None = None,
+    preset: str = "meta-rsc1",
+) -> Scenario:
     """Build a scenario from given values, then measured ones, then the preset and the defaults.
 
     Raises:
@@ -146,8 +250,12 @@ def build_scenario(given: Mapping[str, float], measured: Mapping[str, float] | N
         raise ValueError(f"replicas={job.replicas}: give at most the number of GPUs ({job.gpus})")
 
     state_bytes = values.setdefault("state_bytes", 14 * job.params)
-    replica_nodes = 2 ** max(0, math.ceil(math.log2(state_bytes / _SHARD_BYTES / job.gpus_per_node)))
-    gpu_bytes = state_bytes * values.setdefault("replicas", max(1, job.nodes // replica_nodes)) / job.gpus
+    replica_nodes = 2 ** max(
+        0, math.ceil(math.log2(state_bytes / _SHARD_BYTES / job.gpus_per_node))
+    )
+    gpu_bytes = (
+        state_bytes * values.setdefault("replicas", max(1, job.nodes // replica_nodes)) / job.gpus
+    )
     values.setdefault("stall_s", gpu_bytes / _PCIE_BYTES_PER_S)
     values.setdefault("rescue_s", 2 * values["stall_s"])
     values.setdefault("rescue_share", _RESCUED_FROM_REPLICAS if values["replicas"] > 1 else 0.0)
@@ -159,31 +267,46 @@ def build_scenario(given: Mapping[str, float], measured: Mapping[str, float] | N
     values.setdefault("join_s", job.regroup_s)
     for name, published_s in _PUBLISHED_S.items():
         values.setdefault(name, _at_size(job.gpus, published_s))
-        sources.setdefault(name, "published" if _PUBLISHED_GPUS[0] <= job.gpus <= _PUBLISHED_GPUS[-1] else "assumed")
+        sources.setdefault(
+            name,
+            "published" if _PUBLISHED_GPUS[0] <= job.gpus <= _PUBLISHED_GPUS[-1] else "assumed",
+        )
     return replace(job, **values, sources=sources)
 
 
 def _storage_bytes_per_s(job: Scenario) -> float:
-    """Large clusters have faster storage. Without that, the baseline would be worse than what Llama 3 achieved."""
+    """Large clusters have faster storage.
+
+    Without that, the baseline would be worse than what Llama 3 achieved.
+    """
     in_proportion = _LLAMA3_STORAGE_BYTES_PER_S * min(1.0, job.gpus / _LLAMA3_GPUS)
     return min(max(job.storage_bytes_per_s, in_proportion), job.nodes * _NODE_STORAGE_BYTES_PER_S)
 
 
 def _at_size(gpus: int, published_s: tuple[int, ...]) -> float:
-    """Interpolate by doublings. Smaller jobs get the first value; larger ones continue the mean growth per doubling."""
+    """Interpolate by doublings.
+
+    Smaller jobs get the first value; larger ones continue the mean growth per doubling.
+    """
     growth_s = (published_s[-1] - published_s[0]) / (len(published_s) - 1)
     beyond = max(0.0, math.log2(gpus / _PUBLISHED_GPUS[-1]))
-    return float(np.interp(math.log2(gpus), np.log2(_PUBLISHED_GPUS), published_s)) + beyond * growth_s
+    return (
+        float(np.interp(math.log2(gpus), np.log2(_PUBLISHED_GPUS), published_s)) + beyond * growth_s
+    )
 
 
 def _checked(name: str, value: float) -> Any:
     if name not in _FIELDS:
-        hint = "".join(f"did you mean {close}? " for close in difflib.get_close_matches(name[:64], _FIELDS, 1))
+        hint = "".join(
+            f"did you mean {close}? " for close in difflib.get_close_matches(name[:64], _FIELDS, 1)
+        )
         raise ValueError(f"unknown input {name!r}: {hint}--explain lists all inputs")
     spec = _FIELDS[name]
     low = spec.metadata["low"]
     high = spec.metadata["high"]
     is_whole = isinstance(spec.default, int)
     if not low <= value <= high or (is_whole and value != int(value)):
-        raise ValueError(f"{name}={value:.10g}: give a {'whole ' * is_whole}number from {low:g} to {high:,.10g}")
+        raise ValueError(
+            f"{name}={value:.10g}: give a {'whole ' * is_whole}number from {low:g} to {high:,.10g}"
+        )
     return int(value) if is_whole else float(value)

@@ -1,7 +1,8 @@
 """A discrete-event simulation of one job under faults.
 
-Faults are drawn or replayed first, so that all policies meet the same ones for a seed. The job then jumps from event to event and
-accounts for the steps between them arithmetically: the cost depends on the number of faults, not on GPUs or steps.
+Faults are drawn or replayed first, so that all policies meet the same ones for a seed. The job then
+jumps from event to event and accounts for the steps between them arithmetically: the cost depends
+on the number of faults, not on GPUs or steps.
 """
 
 from __future__ import annotations
@@ -16,7 +17,15 @@ from msgspec import Struct
 from unbroken.core import progress
 from unbroken.core.failures import Failure
 from unbroken.core.restart_policy import DEFAULT_OPTIONS, decide
-from unbroken.planner.faults import Fault, Trace, arrivals, require_few, resample, spares_for, synthesize
+from unbroken.planner.faults import (
+    Fault,
+    Trace,
+    arrivals,
+    require_few,
+    resample,
+    spares_for,
+    synthesize,
+)
 from unbroken.planner.formulas import DAY_S, memory_loss_probability
 from unbroken.planner.policies import Policy, lost_share, policy_for
 from unbroken.planner.scenario import Scenario
@@ -27,7 +36,10 @@ MAX_EVENTS = 5_000_000
 
 
 class Simulation(Struct, frozen=True, kw_only=True):
-    """Means over the replications. `ci95` is a bootstrap interval of the mean ETTR; it does not cover errors in the inputs."""
+    """Means over the replications.
+
+    `ci95` is a bootstrap interval of the mean ETTR; it does not cover errors in the inputs.
+    """
 
     simulated: bool = True
     policy: str
@@ -43,7 +55,14 @@ class Simulation(Struct, frozen=True, kw_only=True):
     failures: float
 
 
-def simulate(scenario: Scenario, policy: str, *, seed: int = 0, replications: int = 20, trace: Trace | None = None) -> Simulation:
+def simulate(
+    scenario: Scenario,
+    policy: str,
+    *,
+    seed: int = 0,
+    replications: int = 20,
+    trace: Trace | None = None,
+) -> Simulation:
     """Simulate a job.
 
     Args:
@@ -54,27 +73,46 @@ def simulate(scenario: Scenario, policy: str, *, seed: int = 0, replications: in
         trace: Recorded faults to replay instead of synthetic ones.
 
     Raises:
-        ValueError: If the policy does not fit the job, the job outlasts the trace, or a size is past its limit.
+        ValueError: If the policy does not fit the job, the job outlasts the trace, or a size is
+            past its limit.
     """
-    expected = (scenario.failures_per_s + scenario.node_faults_per_s * scenario.recall / scenario.precision) * scenario.wall_s
+    expected = (
+        scenario.failures_per_s + scenario.node_faults_per_s * scenario.recall / scenario.precision
+    ) * scenario.wall_s
     require_few(expected)
     most = min(MAX_REPLICATIONS, int(MAX_EVENTS / max(1.0, expected)))
     if not 1 <= replications <= most:
-        raise ValueError(f"--replications {replications}: give 1 to {most} for a job with about {expected:,.0f} failures")
+        raise ValueError(
+            f"--replications {replications}: give 1 to {most} for a job with about "
+            f"{expected:,.0f} failures"
+        )
     if trace is not None and scenario.wall_s > trace.span_s + 1:
         raise ValueError(
-            f"--days {scenario.days:g}: the trace covers {trace.span_s / DAY_S:.2f} days; leave --days out to replay all of it"
+            f"--days {scenario.days:g}: the trace covers {trace.span_s / DAY_S:.2f} days; leave "
+            "--days out to replay all of it"
         )
     chosen = policy_for(policy, scenario)
     spares = spares_for(scenario, trace)
     jobs = []
-    for replication in progress.track(f"Simulating {policy} on {scenario.gpus:,} GPUs", range(replications), replications):
+    for replication in progress.track(
+        f"Simulating {policy} on {scenario.gpus:,} GPUs", range(replications), replications
+    ):
         rng = np.random.default_rng([seed, replication])
-        faults = synthesize(scenario, scenario.wall_s, rng) if trace is None else resample(trace, scenario.nodes, rng)
-        faults += [Fault(at_s, at_s, 0) for at_s in arrivals(scenario.crashes_per_day / DAY_S, scenario.wall_s, rng).tolist()]
+        faults = (
+            synthesize(scenario, scenario.wall_s, rng)
+            if trace is None
+            else resample(trace, scenario.nodes, rng)
+        )
+        faults += [
+            Fault(at_s, at_s, 0)
+            for at_s in arrivals(scenario.crashes_per_day / DAY_S, scenario.wall_s, rng).tolist()
+        ]
         jobs.append(Job(scenario, chosen, spares, rng).run(faults))
     ratios = np.array([job.productive_s / scenario.wall_s for job in jobs])
-    low, high = np.quantile(np.random.default_rng(seed).choice(ratios, (2000, replications)).mean(axis=1), (0.025, 0.975))
+    low, high = np.quantile(
+        np.random.default_rng(seed).choice(ratios, (2000, replications)).mean(axis=1),
+        (0.025, 0.975),
+    )
     causes = sorted({cause for job in jobs for cause in job.lost_s})
     return Simulation(
         policy=policy,
@@ -94,8 +132,11 @@ def simulate(scenario: Scenario, policy: str, *, seed: int = 0, replications: in
 class Job:
     """One replication. After `run`, `productive_s` and `lost_s` add up to the wall time."""
 
-    def __init__(self, scenario: Scenario, policy: Policy, spares: int, rng: np.random.Generator) -> None:
-        self.productive_s = -scenario.unsaved_s  # earlier work is no gain, but a failure can lose it
+    def __init__(
+        self, scenario: Scenario, policy: Policy, spares: int, rng: np.random.Generator
+    ) -> None:
+        # Earlier work is no gain, but a failure can lose it.
+        self.productive_s = -scenario.unsaved_s
         self.lost_s: dict[str, float] = defaultdict(float)
         self.failures = 0
         self._scenario = scenario
@@ -110,7 +151,10 @@ class Job:
         self._history: list[Failure] = []
 
     def run(self, faults: Sequence[Fault]) -> Job:
-        """Run the job to the end of its wall time. Faults that begin at the same instant are one failure."""
+        """Run the job to the end of its wall time.
+
+        Faults that begin at the same instant are one failure.
+        """
         scenario = self._scenario
         failed: Counter[float] = Counter()
         repaired: Counter[float] = Counter()
@@ -119,7 +163,9 @@ class Job:
             repaired[fault.end_s] += fault.num_nodes
         false_per_s = scenario.node_faults_per_s * scenario.recall * (1 / scenario.precision - 1)
         false_alarms = set(arrivals(false_per_s, scenario.wall_s, self._rng).tolist())
-        for at_s in sorted(at_s for at_s in {*failed, *repaired, *false_alarms} if at_s <= scenario.wall_s):
+        for at_s in sorted(
+            at_s for at_s in {*failed, *repaired, *false_alarms} if at_s <= scenario.wall_s
+        ):
             self._advance(at_s)
             self._free_nodes += repaired[at_s] - failed[at_s]
             if at_s in false_alarms:
@@ -165,7 +211,10 @@ class Job:
         return min(scenario.replicas, without_nodes + len(self._healing))
 
     def _book(self, *, roll_back: bool) -> None:
-        """Split the running time into training and stalls. With `roll_back`, the part after the last snapshot is lost."""
+        """Split the running time into training and stalls.
+
+        With `roll_back`, the part after the last snapshot is lost.
+        """
         cycle_s = self._policy.snapshot_s * (1 + self._policy.overhead)
         unsaved_s = self._running_s % cycle_s if roll_back else 0.0
         cycles = (self._running_s - unsaved_s) / cycle_s
@@ -185,29 +234,45 @@ class Job:
         luck = self._rng.lognormal(-(scenario.recovery_sigma**2) / 2, scenario.recovery_sigma)
         restart_s = luck * (policy.replace_s if nodes else policy.restart_s)
         lost_nodes = max(nodes, -self._free_nodes) if nodes else 0
-        in_memory = self._rng.random() >= memory_loss_probability(scenario.nodes, lost_nodes, max(2, scenario.replicas))
+        in_memory = self._rng.random() >= memory_loss_probability(
+            scenario.nodes, lost_nodes, max(2, scenario.replicas)
+        )
         hit = max(1, math.ceil(nodes * scenario.replicas / scenario.nodes))
         absent = self._absent_replicas() + (hit if self._free_nodes >= 0 else 0)
         if policy.continues and in_memory and absent < scenario.replicas:
             in_flight_s = self._running_s % scenario.step_s
             self._book(roll_back=False)
             self._discard(in_flight_s * lost_share(scenario, policy))
-            pause_s = scenario.takeover_s if policy.name == "shadow" and absent == 1 else scenario.regroup_s
+            pause_s = (
+                scenario.takeover_s
+                if policy.name == "shadow" and absent == 1
+                else scenario.regroup_s
+            )
             self._pause(detection=luck * scenario.detect_s, restart=luck * pause_s)
-            self._healing += [self._now_s + luck * scenario.detect_s + restart_s + policy.restore_s] * hit
+            self._healing += [
+                self._now_s + luck * scenario.detect_s + restart_s + policy.restore_s
+            ] * hit
             return
-        step = int((self.productive_s + self._running_s) / scenario.step_s) if self._running_s else None
+        step = (
+            int((self.productive_s + self._running_s) / scenario.step_s)
+            if self._running_s
+            else None
+        )
         can_rescue = in_memory and policy.rescue_share > 0 and self._running_s >= scenario.step_s
         is_rescued = can_rescue and self._rng.random() < policy.rescue_share
-        in_flight_s = self._running_s % (scenario.step_s * (1 + policy.overhead)) / (1 + policy.overhead)
+        in_flight_s = (
+            self._running_s % (scenario.step_s * (1 + policy.overhead)) / (1 + policy.overhead)
+        )
         self._book(roll_back=not is_rescued)
         if is_rescued:
             self._discard(in_flight_s)
         self._healing.clear()
         if not in_memory and policy.name != "full":
-            if policy.snapshot_s < policy.interval_s:  # the snapshots since the last checkpoint are gone
+            # The snapshots since the last checkpoint are gone.
+            if policy.snapshot_s < policy.interval_s:
                 self._discard(self._rng.random() * (policy.interval_s - policy.snapshot_s))
-            if self._rng.random() * policy.interval_s < scenario.write_s:  # the last snapshot had not reached storage
+            # The last snapshot had not reached storage.
+            if self._rng.random() * policy.interval_s < scenario.write_s:
                 self._discard(policy.interval_s)
             self._durable_s = self.productive_s
         self._pause(
@@ -226,13 +291,18 @@ class Job:
         """Ask the launcher's own restart policy. It sees the failures since the last snapshot."""
         if self._free_nodes < 0 or self._outage.get("queueing"):
             return False
-        self._history.append(Failure(at_s=self._now_s, codes=((0, -9),), rank=0, error="SIGKILL", step=step))
+        self._history.append(
+            Failure(at_s=self._now_s, codes=((0, -9),), rank=0, error="SIGKILL", step=step)
+        )
         if decide(self._now_s, self._history, DEFAULT_OPTIONS).decision != "stop":
             return False
         self._history.clear()
         return True
 
     def _pause(self, **phases: float) -> None:
-        """Begin an outage. A failure during an outage starts the recovery again, but never shortens it."""
+        """Begin an outage.
+
+        A failure during an outage starts the recovery again, but never shortens it.
+        """
         if sum(phases.values()) > sum(self._outage.values()):
             self._outage = phases

@@ -10,8 +10,11 @@ from unbroken.planner.policies import Policy
 from unbroken.planner.scenario import Scenario
 
 
-def choose_spares(scenario: Scenario, policy: Policy, shares: NDArray[np.float64], ettr: float) -> int:
-    """Return the pool with which the fewest GPUs are idle, unless the scenario gives its size or coverage.
+def choose_spares(
+    scenario: Scenario, policy: Policy, shares: NDArray[np.float64], ettr: float
+) -> int:
+    """Return the pool with which the fewest GPUs are idle, unless the scenario gives its size or
+    coverage.
 
     Args:
         scenario: The job.
@@ -23,15 +26,24 @@ def choose_spares(scenario: Scenario, policy: Policy, shares: NDArray[np.float64
         return scenario.spares
     if scenario.sources.get("spare_coverage") == "given":
         return pool_size(shares, scenario.spare_coverage)
-    idle_gpus = scenario.gpus * ettr * waiting_shares(scenario, policy, shares) + np.arange(len(shares)) * scenario.gpus_per_node
+    idle_gpus = (
+        scenario.gpus * ettr * waiting_shares(scenario, policy, shares)
+        + np.arange(len(shares)) * scenario.gpus_per_node
+    )
     return int(np.argmin(idle_gpus))
 
 
-def waiting_shares(scenario: Scenario, policy: Policy, shares: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return, for each pool from 0 to the most nodes ever down, the share of the job's capacity that waits for a repair."""
+def waiting_shares(
+    scenario: Scenario, policy: Policy, shares: NDArray[np.float64]
+) -> NDArray[np.float64]:
+    """Return, for each pool from 0 to the most nodes ever down, the share of the job's capacity
+    that waits for a repair.
+    """
     short = np.arange(len(shares))
     if policy.continues:
-        stopped = np.minimum(1.0, np.ceil(short * scenario.replicas / scenario.nodes) / scenario.replicas)
+        stopped = np.minimum(
+            1.0, np.ceil(short * scenario.replicas / scenario.nodes) / scenario.replicas
+        )
     else:
         stopped = np.minimum(1.0, short)
     return np.correlate(shares, stopped, "full")[len(shares) - 1 :].clip(0, 1)

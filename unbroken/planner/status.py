@@ -1,4 +1,7 @@
-"""The present state of a run, read from its folder alone. Only the ends of one journal are read, however long it is."""
+"""The present state of a run, read from its folder alone.
+
+Only the ends of one journal are read, however long it is.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,15 @@ from unbroken.core.unprotected import Unprotected
 from unbroken.diagnosis.causes import Surrender, parse
 from unbroken.diagnosis.hangs import Late
 from unbroken.planner.board import current, read_board
-from unbroken.planner.timeline import RECENT_STEPS, Attempt, entries_of, has_steps, journal_end_s, outline_of, to_unix
+from unbroken.planner.timeline import (
+    RECENT_STEPS,
+    Attempt,
+    entries_of,
+    has_steps,
+    journal_end_s,
+    outline_of,
+    to_unix,
+)
 from unbroken.store.logs.ending import is_finished, last_events, planned_steps
 from unbroken.store.logs.lease import LeaseRecord
 from unbroken.store.logs.log import newest_generation
@@ -52,7 +63,8 @@ class Status(Struct, frozen=True, kw_only=True):
         stop_cause: Why Slurm has stopped the job, as a `slurm_stop.StopCause`, or "".
         waiting: What a job that is "recovering" waits for.
         excluded: The moves that have left a device or node out of the job.
-        shortages: What was given back to a job that is short of memory or disk space, and what protection remains.
+        shortages: What was given back to a job that is short of memory or disk space, and what
+            protection remains.
     """
 
     state: State
@@ -109,7 +121,11 @@ class _Progress(Struct):
 
 
 def read_status(
-    repository: Repository, lease: LeaseRecord | None, now_s: float, total_steps: int | None = None, attempt: Attempt | None = None
+    repository: Repository,
+    lease: LeaseRecord | None,
+    now_s: float,
+    total_steps: int | None = None,
+    attempt: Attempt | None = None,
 ) -> Status:
     """Combine the commit log, the newest journal and the writer's lease.
 
@@ -122,18 +138,29 @@ def read_status(
     """
     board = read_board(repository.tier, now_s)
     status = _read_run(repository, lease, now_s, total_steps, attempt)
-    # A full disk still lets the lease be overwritten. The agent outlives a launcher that has given up.
-    if board.waiting is None and status.gave_up is None and lease is not None and _is_live(lease, now_s):
+    # A full disk still lets the lease be overwritten. The agent outlives a launcher that has given
+    # up.
+    if (
+        board.waiting is None
+        and status.gave_up is None
+        and lease is not None
+        and _is_live(lease, now_s)
+    ):
         board = msgspec.structs.replace(board, waiting=_posted(lease.status, now_s).waiting)
     return with_board(status, board)
 
 
 def status_from_agent(facts: dict[str, Any], now_s: float) -> Status | None:
-    """Return the status of a job that waits while its folder is gone, from the facts of its agent. None if it does not wait."""
+    """Return the status of a job that waits while its folder is gone, from the facts of its agent.
+
+    None if it does not wait.
+    """
     board = _posted(facts, now_s)
     if board.waiting is None:
         return None
-    return with_board(Status(state="recovering", detail="", step=facts.get("last_applied") or 0), board)
+    return with_board(
+        Status(state="recovering", detail="", step=facts.get("last_applied") or 0), board
+    )
 
 
 def _posted(facts: dict[str, Any], now_s: float) -> Board:
@@ -154,15 +181,31 @@ def with_board(status: Status, board: Board) -> Status:
     if board.waiting is None:
         return status
     return msgspec.structs.replace(
-        status, state="recovering", detail=str(board.waiting), waiting=board.waiting, gave_up=None, finished=False, eta_s=None
+        status,
+        state="recovering",
+        detail=str(board.waiting),
+        waiting=board.waiting,
+        gave_up=None,
+        finished=False,
+        eta_s=None,
     )
 
 
-def _read_run(repository: Repository, lease: LeaseRecord | None, now_s: float, total_steps: int | None, attempt: Attempt | None) -> Status:
+def _read_run(
+    repository: Repository,
+    lease: LeaseRecord | None,
+    now_s: float,
+    total_steps: int | None,
+    attempt: Attempt | None,
+) -> Status:
     generation = newest_generation(repository.log.state)
     is_live = lease is not None and _is_live(lease, now_s)
     if generation is None:
-        return Status(state="running" if is_live else "stopped", detail="nothing has been recorded yet", step=0)
+        return Status(
+            state="running" if is_live else "stopped",
+            detail="nothing has been recorded yet",
+            step=0,
+        )
     if attempt is None:
         attempt = outline_of(repository, generation)
     events = (
@@ -189,9 +232,14 @@ def _read_run(repository: Repository, lease: LeaseRecord | None, now_s: float, t
         state = "stopped"
         detail = "all steps are done" if step == total_steps else "the script ended"
     elif not is_live:
-        records_end = attempt.number(START, "attempt") is not None  # older versions and `Store` do not
+        # Older versions and `Store` do not.
+        records_end = attempt.number(START, "attempt") is not None
         is_orderly = lease is None and not records_end and step == durable
-        state, detail = ("stopped", "no process is writing") if is_orderly else ("dead", "its processes ended without closing the run")
+        state, detail = (
+            ("stopped", "no process is writing")
+            if is_orderly
+            else ("dead", "its processes ended without closing the run")
+        )
     elif progress.workers is not None and progress.workers < generation.world_size:
         state = "recovering"
         detail = f"{progress.workers} of {generation.world_size} ranks are connected"
@@ -201,12 +249,17 @@ def _read_run(repository: Repository, lease: LeaseRecord | None, now_s: float, t
         state, detail = "running", f"generation {generation.number}"
 
     rate = _steps_per_s(attempt)
-    if rate is None and state == "running" and lease is not None and lease.renewed:  # no step has reached the journal file yet
+    # No step has reached the journal file yet.
+    if rate is None and state == "running" and lease is not None and lease.renewed:
         opening = next(entries_of(repository, generation.number), None)
         seconds = to_unix(lease.renewed) - to_unix(opening.time) if opening else 0.0
         rate = (step - generation.base_step) / seconds if seconds > 0 else None
     copied = attempt.events.get(COPIED.name)
-    memory = max(progress.last_ready, durable or 0) if is_live and progress.last_ready is not None else None
+    memory = (
+        max(progress.last_ready, durable or 0)
+        if is_live and progress.last_ready is not None
+        else None
+    )
     newest = {"memory": memory, "disk": durable, "copy": copied.step if copied else None}
     return Status(
         state=state,
@@ -214,14 +267,20 @@ def _read_run(repository: Repository, lease: LeaseRecord | None, now_s: float, t
         step=step,
         total_steps=total_steps,
         steps_per_s=rate,
-        eta_s=max(0, total_steps - step) / rate if rate and total_steps and state in ("running", "recovering") else None,
+        eta_s=max(0, total_steps - step) / rate
+        if rate and total_steps and state in ("running", "recovering")
+        else None,
         generation=generation.number,
         ranks=generation.world_size,
         nodes=progress.nodes or int(attempt.number(START, "nodes") or 1),
         hosts=progress.hosts or ([lease.host] if lease else []),
         node_names=progress.node_names or progress.hosts,
         tiers={
-            tier: TierStatus(step=saved, at_risk_steps=step - saved, at_risk_s=(step - saved) / rate if rate else None)
+            tier: TierStatus(
+                step=saved,
+                at_risk_steps=step - saved,
+                at_risk_s=(step - saved) / rate if rate else None,
+            )
             for tier, saved in newest.items()
             if saved is not None
         },
@@ -233,7 +292,9 @@ def _read_run(repository: Repository, lease: LeaseRecord | None, now_s: float, t
         shortages=progress.shortages,
         finished=state == "stopped" and has_finished,
         job=_job(events.get(START.name)),
-        stop_cause=str(events[STOPPED.name].facts.get("cause", "")) if state == "stopped" and STOPPED.name in events else "",
+        stop_cause=str(events[STOPPED.name].facts.get("cause", ""))
+        if state == "stopped" and STOPPED.name in events
+        else "",
     )
 
 
@@ -254,7 +315,9 @@ def _job(start: EventRecord | None) -> str:
 
 
 def _stepped_s(repository: Repository, generation: Generation, attempt: Attempt) -> float | None:
-    """Return the Unix time of the last step in the journal of this generation, or else of its parent."""
+    """Return the Unix time of the last step in the journal of this generation, or else of its
+    parent.
+    """
     if attempt.steps and attempt.offset_s:
         return attempt.ends_s[-1] + attempt.offset_s
     number = generation.number if attempt.steps else generation.parent
@@ -262,7 +325,10 @@ def _stepped_s(repository: Repository, generation: Generation, attempt: Attempt)
 
 
 def _unprotected(attempt: Attempt, progress: _Progress, durable: int | None) -> Unprotected | None:
-    """Return why snapshots are being rejected. The lease also knows it if the journal cannot be written, or after a restart."""
+    """Return why snapshots are being rejected.
+
+    The lease also knows it if the journal cannot be written, or after a restart.
+    """
     event = attempt.events.get(UNPROTECTED.name)
     problem = progress.unprotected or (Unprotected.parse(event.facts) if event else None)
     if problem is None or durable is None:
@@ -286,4 +352,6 @@ def _progress(lease: LeaseRecord | None, generation: int) -> _Progress:
 
 def _steps_per_s(attempt: Attempt) -> float | None:
     ends_s = attempt.ends_s[-RECENT_STEPS:]
-    return (len(ends_s) - 1) / (ends_s[-1] - ends_s[0]) if ends_s and ends_s[-1] > ends_s[0] else None
+    return (
+        (len(ends_s) - 1) / (ends_s[-1] - ends_s[0]) if ends_s and ends_s[-1] > ends_s[0] else None
+    )

@@ -13,7 +13,9 @@ from unbroken.planner.simulator import simulate
 from unbroken.planner.tuning import HYSTERESIS, Observed, published_rate
 
 RECENT_FAILURES = 5
-"""The failure rate is measured over this many failures, so it follows a change after a few of them."""
+"""The failure rate is measured over this many failures, so it follows a change after a few
+of them.
+"""
 
 MIN_GAIN = 0.05
 """The interval changes only if the simulator expects this share of the lost time to go away."""
@@ -74,7 +76,8 @@ class Decision(Struct, frozen=True, kw_only=True):
         snapshot: Take a snapshot now.
         distrusted: Roll back to before this step, or 0.
         forecast_loss: The share of time that the simulator expects to be lost.
-        previous_forecast, outcome_loss: The previous decision's forecast, and the share that was lost since.
+        previous_forecast, outcome_loss: The previous decision's forecast, and the share that was
+            lost since.
         risky, corrupt: The nodes that have been acted on.
     """
 
@@ -93,27 +96,48 @@ class Decision(Struct, frozen=True, kw_only=True):
 
 
 def decide(now: Situation, previous: Decision | None) -> Decision:
-    """Choose the interval, the verification budget and any precaution. Each risk causes at most one snapshot and one rollback."""
+    """Choose the interval, the verification budget and any precaution.
+
+    Each risk causes at most one snapshot and one rollback.
+    """
     rate, source = _failure_rate(now)
-    current_s = min((previous.interval_s if previous else None) or now.max_interval_s, now.max_interval_s)
+    current_s = min(
+        (previous.interval_s if previous else None) or now.max_interval_s, now.max_interval_s
+    )
     interval_s, loss = _best_interval(now, rate, current_s)
-    verb = "keep" if interval_s == current_s else "shorten" if interval_s < current_s else "lengthen"
-    reasons = [f"{verb} the interval: {duration(interval_s)} for one failure per {duration(1 / rate)} ({source})"]
+    verb = (
+        "keep" if interval_s == current_s else "shorten" if interval_s < current_s else "lengthen"
+    )
+    reasons = [
+        f"{verb} the interval: {duration(interval_s)} for one failure per {duration(1 / rate)} "
+        f"({source})"
+    ]
 
     risky = [risk.node for risk in now.risks if risk.daily >= LIKELY]
-    corrupt = {risk.node: risk.corrupt_since_s for risk in now.risks if risk.corrupt_since_s is not None}
+    corrupt = {
+        risk.node: risk.corrupt_since_s for risk in now.risks if risk.corrupt_since_s is not None
+    }
     newly_risky = [node for node in risky if previous is None or node not in previous.risky]
-    newly_corrupt = [node for node, since_s in corrupt.items() if since_s > now.started_s and not (previous and node in previous.corrupt)]
+    newly_corrupt = [
+        node
+        for node, since_s in corrupt.items()
+        if since_s > now.started_s and not (previous and node in previous.corrupt)
+    ]
     distrusted = 0
     if newly_corrupt:
         suspect_s = now.now_s - min(corrupt[node] for node in newly_corrupt) + UNNOTICED_S
         distrusted = max(1, now.step - int(suspect_s / now.seen.step_s))
-        reasons.append(f"distrust the steps from {distrusted} on: uncorrected memory errors on {_named(newly_corrupt)}")
+        reasons.append(
+            f"distrust the steps from {distrusted} on: uncorrected memory errors on "
+            f"{_named(newly_corrupt)}"
+        )
     elif newly_risky:
         reasons.append(f"snapshot now: a failure is likely on {_named(newly_risky)}")
     budget_factor = min(BUDGET_FACTOR, 1 / now.budget) if risky and now.budget else 1.0
     if budget_factor > 1:
-        reasons.append(f"verify {now.budget * budget_factor:.2%} of the units while {_named(risky)} is at risk")
+        reasons.append(
+            f"verify {now.budget * budget_factor:.2%} of the units while {_named(risky)} is at risk"
+        )
     return Decision(
         time_s=now.now_s,
         step=now.step,
@@ -134,15 +158,28 @@ def _failure_rate(now: Situation) -> tuple[float, str]:
     since_s, *failures_s = (now.started_s, *now.failures_s)[-RECENT_FAILURES - 1 :]
     measured = len(failures_s) / max(1.0, now.now_s - since_s)
     predicted = published_rate(now.seen.nodes) + sum(risk.daily for risk in now.risks) / DAY_S
-    return (measured, "measured") if measured > predicted else (predicted, "health risks" if now.risks else "a published rate")
+    return (
+        (measured, "measured")
+        if measured > predicted
+        else (predicted, "health risks" if now.risks else "a published rate")
+    )
 
 
 def _best_interval(now: Situation, rate: float, current_s: float) -> tuple[float, float]:
-    """Simulate the current interval and some around the analytic optimum. Returns the one to use, and its loss."""
+    """Simulate the current interval and some around the analytic optimum.
+
+    Returns the one to use, and its loss.
+    """
     seen = now.seen
     best_s, shortest_s = best_interval_s(rate, seen.stall_s), max(seen.step_s, seen.write_s)
-    candidates = {min(max(best_s * factor, shortest_s), now.max_interval_s) for factor in (1 / HYSTERESIS, 1, HYSTERESIS)}
-    losses = {interval_s: _simulated_loss(now, rate, interval_s) for interval_s in (current_s, *sorted(candidates))}
+    candidates = {
+        min(max(best_s * factor, shortest_s), now.max_interval_s)
+        for factor in (1 / HYSTERESIS, 1, HYSTERESIS)
+    }
+    losses = {
+        interval_s: _simulated_loss(now, rate, interval_s)
+        for interval_s in (current_s, *sorted(candidates))
+    }
     chosen_s = min(losses, key=losses.__getitem__)
     unavoidable = _simulated_loss(now, rate, seen.step_s, stalls=False)
     if losses[current_s] - losses[chosen_s] <= MIN_GAIN * (losses[current_s] - unavoidable):
@@ -150,11 +187,27 @@ def _best_interval(now: Situation, rate: float, current_s: float) -> tuple[float
     return chosen_s, losses[chosen_s]
 
 
-def _simulated_loss(now: Situation, rate: float, interval_s: float, *, stalls: bool = True) -> float:
+def _simulated_loss(
+    now: Situation, rate: float, interval_s: float, *, stalls: bool = True
+) -> float:
     seen = now.seen
-    crashes = {"failure_rate": 0, "crashes_per_day": rate * DAY_S, "days": min(3650, _SIMULATED_FAILURES / rate / DAY_S)}
-    recovery = {"restart_s": min(now.recovery_s, DAY_S), "detect_s": 0, "restore_s": 0, "requeue_s": 0, "operator_s": 0}
-    snapshots = {"interval_s": min(interval_s, DAY_S), "stall_s": seen.stall_s * stalls, "write_s": seen.write_s * stalls}
+    crashes = {
+        "failure_rate": 0,
+        "crashes_per_day": rate * DAY_S,
+        "days": min(3650, _SIMULATED_FAILURES / rate / DAY_S),
+    }
+    recovery = {
+        "restart_s": min(now.recovery_s, DAY_S),
+        "detect_s": 0,
+        "restore_s": 0,
+        "requeue_s": 0,
+        "operator_s": 0,
+    }
+    snapshots = {
+        "interval_s": min(interval_s, DAY_S),
+        "stall_s": seen.stall_s * stalls,
+        "write_s": seen.write_s * stalls,
+    }
     scenario = build_scenario(crashes | recovery | snapshots | {"step_s": max(seen.step_s, 1e-6)})
     return 1 - simulate(scenario, "barrier", replications=2).ettr
 
@@ -165,4 +218,6 @@ def _lost_since(previous: Decision, now: Situation) -> float:
 
 
 def _named(nodes: Sequence[str]) -> str:
-    return ", ".join(nodes[:_MAX_NODES_NAMED]) + (f" and {len(nodes) - _MAX_NODES_NAMED} more" if len(nodes) > _MAX_NODES_NAMED else "")
+    return ", ".join(nodes[:_MAX_NODES_NAMED]) + (
+        f" and {len(nodes) - _MAX_NODES_NAMED} more" if len(nodes) > _MAX_NODES_NAMED else ""
+    )

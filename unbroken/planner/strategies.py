@@ -21,26 +21,37 @@ from unbroken.planner.spares import choose_spares, waiting_shares
 FORMULAS = (
     "rate = nodes * failure_rate * (1 - recall) + crashes",
     ETTR_FORMULA,
-    "interval = the maximum of ETTR, near sqrt(2 * stall / rate), in whole steps, up to an hour; at least a background write",
-    "incremental and barrier: interval = rescue_share * step_s + (1 - rescue_share) * the time between memory snapshots, in ETTR",
-    "async and shadow: interval = step_s and join_s added, times (1 - idle replicas / replicas) * interval / (interval + stall)",
-    "predictor: ETTR is multiplied by exp(-migration_s * node faults per second * recall / precision)",
-    "waiting = the share of the job that stands still while repairs outnumber the spares; it lowers ETTR in proportion",
+    "interval = the maximum of ETTR, near sqrt(2 * stall / rate), in whole steps, up to an hour; "
+    "at least a background write",
+    "incremental and barrier: interval = rescue_share * step_s + (1 - rescue_share) * the time "
+    "between memory snapshots, in ETTR",
+    "async and shadow: interval = step_s and join_s added, times (1 - idle replicas / replicas) * "
+    "interval / (interval + stall)",
+    "predictor: ETTR is multiplied by exp(-migration_s * node faults per second * recall / "
+    "precision)",
+    "waiting = the share of the job that stands still while repairs outnumber the spares; it "
+    "lowers ETTR in proportion",
     "spares = the pool with the lowest cost, from simulated faults with bursts and relapses",
-    "cost = price * hours * (gpus * (1 - ETTR) + GPUs of the spares) + storage_price * stored GB * months",
+    "cost = price * hours * (gpus * (1 - ETTR) + GPUs of the spares) + storage_price * stored GB "
+    "* months",
 )
 _MAX_JOIN_S = 30 * 24 * HOUR_S
 _CHAIN = 10
 """Checkpoints from one full checkpoint to the next."""
 
 _SNAPSHOTS_PER_WRITE, _MAX_LOSS_S = 10, HOUR_S
-"""With memory snapshots, `lose_at_most` is this many of the recommended intervals, up to this limit."""
+"""With memory snapshots, `lose_at_most` is this many of the recommended intervals, up to this
+limit.
+"""
 
 
 class Strategy(Struct, frozen=True, kw_only=True):
-    """The forecast for one policy. `cost` is the sum of the three costs after it, over the whole job.
+    """The forecast for one policy.
 
-    `waiting` is the share of the time that is lost to repairs for which no spare is left. `ettr` allows for it.
+    `cost` is the sum of the three costs after it, over the whole job.
+
+    `waiting` is the share of the time that is lost to repairs for which no spare is left. `ettr`
+    allows for it.
     """
 
     name: str
@@ -68,7 +79,9 @@ class MemorySnapshots(Struct, frozen=True, kw_only=True):
 
 
 class WithRun(Struct, frozen=True, kw_only=True):
-    """A policy that needs `unbroken.Run`, and what it would save compared with the recommended one."""
+    """A policy that needs `unbroken.Run`, and what it would save compared with the
+    recommended one.
+    """
 
     policy: str
     spares: int
@@ -108,9 +121,15 @@ def make_plan(scenario: Scenario, price: Money) -> Plan:
     asked, scenario = scenario, replace(scenario, gpus_per_node=_ranks_per_node(scenario))
     shares = job_down_shares(scenario)
     names = [name for name in POLICIES if name not in NEED_REPLICAS or scenario.replicas > 1]
-    strategies = {name: _forecast(scenario, policy_for(name, scenario), shares, price.amount) for name in names}
-    best = min(strategies["barrier"], strategies["incremental"], key=lambda one: one.cost)  # the others are the baseline, or need Run
-    without_spares = _forecast(replace(scenario, spares=0), policy_for(best.name, scenario), shares, price.amount)
+    strategies = {
+        name: _forecast(scenario, policy_for(name, scenario), shares, price.amount)
+        for name in names
+    }
+    # The others are the baseline, or need Run.
+    best = min(strategies["barrier"], strategies["incremental"], key=lambda one: one.cost)
+    without_spares = _forecast(
+        replace(scenario, spares=0), policy_for(best.name, scenario), shares, price.amount
+    )
     return Plan(
         gpus=scenario.gpus,
         nodes=scenario.nodes,
@@ -124,37 +143,51 @@ def make_plan(scenario: Scenario, price: Money) -> Plan:
         memory_snapshots=_memory_snapshots(scenario, best),
         attach_command=_command(scenario, best, best.interval_s, "--attach runs/NAME -- COMMAND"),
         cost_without_spares=without_spares.cost,
-        with_run=_with_run(scenario, best, [one for one in strategies.values() if one.name in NEED_REPLICAS]),
+        with_run=_with_run(
+            scenario, best, [one for one in strategies.values() if one.name in NEED_REPLICAS]
+        ),
         warnings=plan_warnings(asked, scenario, price, best.memory_bytes_per_node),
     )
 
 
 def _ranks_per_node(scenario: Scenario) -> int:
     """Every node starts the same number of ranks, so that number must divide the job's."""
-    return max(ranks for ranks in range(1, scenario.gpus_per_node + 1) if scenario.gpus % ranks == 0)
+    return max(
+        ranks for ranks in range(1, scenario.gpus_per_node + 1) if scenario.gpus % ranks == 0
+    )
 
 
-def _with_run(scenario: Scenario, recommended: Strategy, candidates: list[Strategy]) -> WithRun | None:
+def _with_run(
+    scenario: Scenario, recommended: Strategy, candidates: list[Strategy]
+) -> WithRun | None:
     best = min(candidates, key=lambda one: one.cost, default=None)
     if best is None or best.cost >= recommended.cost:
         return None
     command = _command(scenario, best, best.interval_s)
-    return WithRun(policy=best.name, spares=best.spares, saving=recommended.cost - best.cost, command=command)
+    return WithRun(
+        policy=best.name, spares=best.spares, saving=recommended.cost - best.cost, command=command
+    )
 
 
 def _memory_snapshots(scenario: Scenario, strategy: Strategy) -> MemorySnapshots | None:
     """Snapshot at the best interval for the stall alone, and write rarely."""
     if scenario.interval_s:
         return None
-    steps = max(1, round(best_interval_s(scenario.failures_per_s, scenario.stall_s) / scenario.step_s))
+    steps = max(
+        1, round(best_interval_s(scenario.failures_per_s, scenario.stall_s) / scenario.step_s)
+    )
     lose_at_most_s = min(_MAX_LOSS_S, _SNAPSHOTS_PER_WRITE * strategy.interval_s)
     if lose_at_most_s < 2 * max(steps * scenario.step_s, scenario.write_s):
         return None
-    command = f"UNBROKEN_SNAPSHOT_EVERY='{steps} steps' {_command(scenario, strategy, lose_at_most_s)}"
+    command = (
+        f"UNBROKEN_SNAPSHOT_EVERY='{steps} steps' {_command(scenario, strategy, lose_at_most_s)}"
+    )
     return MemorySnapshots(snapshot_every=steps, lose_at_most_s=lose_at_most_s, command=command)
 
 
-def _forecast(scenario: Scenario, policy: Policy, shares: NDArray[np.float64], price: float) -> Strategy:
+def _forecast(
+    scenario: Scenario, policy: Policy, shares: NDArray[np.float64], price: float
+) -> Strategy:
     rate = scenario.failures_per_s
     node_share = scenario.node_faults_per_s * (1 - scenario.recall) / rate if rate else 0.0
     replace_s = policy.replace_s + (policy.restore_s if scenario.nodes > 1 else scenario.read_s)
@@ -165,21 +198,30 @@ def _forecast(scenario: Scenario, policy: Policy, shares: NDArray[np.float64], p
         pause_s = shadow_ready * scenario.takeover_s + (1 - shadow_ready) * scenario.regroup_s
         idle = min(scenario.replicas, max(has_shadow, rate * max(0.0, repair_s - pause_s)))
         recovery_s, at_risk_s = scenario.detect_s + pause_s, scenario.step_s
-        ettr = expected_ettr(rate, at_risk_s, 0, recovery_s + scenario.join_s) * (1 - idle / scenario.replicas)
+        ettr = expected_ettr(rate, at_risk_s, 0, recovery_s + scenario.join_s) * (
+            1 - idle / scenario.replicas
+        )
         ettr *= policy.interval_s / (policy.interval_s + policy.stall_s)
     else:
         recovery_s = scenario.detect_s + policy.rescue_share * scenario.rescue_s + repair_s
-        at_risk_s = policy.rescue_share * scenario.step_s + (1 - policy.rescue_share) * policy.snapshot_s
+        at_risk_s = (
+            policy.rescue_share * scenario.step_s + (1 - policy.rescue_share) * policy.snapshot_s
+        )
         ettr = expected_ettr(rate, at_risk_s, policy.overhead * at_risk_s, recovery_s)
-    ettr *= math.exp(-scenario.migration_s * scenario.node_faults_per_s * scenario.recall / scenario.precision)
+    ettr *= math.exp(
+        -scenario.migration_s * scenario.node_faults_per_s * scenario.recall / scenario.precision
+    )
     spares = choose_spares(scenario, policy, shares, ettr)
     waiting = float(waiting_shares(scenario, policy, shares)[min(spares, len(shares) - 1)])
     ettr *= 1 - waiting
 
     is_full = policy.name == "full"
-    stored = KEEP_NEWEST if is_full else 1 + scenario.delta_ratio * (KEEP_NEWEST - 1 + _CHAIN / 2)  # a delta keeps its bases
+    # A delta keeps its bases.
+    stored = KEEP_NEWEST if is_full else 1 + scenario.delta_ratio * (KEEP_NEWEST - 1 + _CHAIN / 2)
     peer_copies = 2 if scenario.replicas == 1 and scenario.nodes > 1 else 1
-    memory_bytes = NUM_SLOTS * peer_copies * scenario.state_bytes * scenario.replicas / scenario.nodes
+    memory_bytes = (
+        NUM_SLOTS * peer_copies * scenario.state_bytes * scenario.replicas / scenario.nodes
+    )
     gpu_cost = scenario.days * 24 * price
     lost_time_cost = gpu_cost * scenario.gpus * (1 - ettr)
     spares_cost = gpu_cost * spares * scenario.gpus_per_node
@@ -202,17 +244,30 @@ def _forecast(scenario: Scenario, policy: Policy, shares: NDArray[np.float64], p
     )
 
 
-def _command(scenario: Scenario, strategy: Strategy, interval_s: float, program: str = "train.py") -> str:
+def _command(
+    scenario: Scenario, strategy: Strategy, interval_s: float, program: str = "train.py"
+) -> str:
     def seconds(value: float) -> str:
         return f"{math.ceil(value)}s" if value >= 5 else f"{math.ceil(value * 1000)}ms"
 
-    words = [f"UNBROKEN_LOSE_AT_MOST={seconds(interval_s)}", f"UNBROKEN_FULL_EVERY={seconds(_CHAIN * interval_s)}"]
+    words = [
+        f"UNBROKEN_LOSE_AT_MOST={seconds(interval_s)}",
+        f"UNBROKEN_FULL_EVERY={seconds(_CHAIN * interval_s)}",
+    ]
     words.append(f"unbroken run --nproc-per-node {scenario.gpus_per_node}")
     if scenario.nodes > 1:
-        size = scenario.nodes if strategy.name == "incremental" else f"{scenario.nodes}:{scenario.nodes}"  # further launchers are spares
+        # Further launchers are spares.
+        size = (
+            scenario.nodes
+            if strategy.name == "incremental"
+            else f"{scenario.nodes}:{scenario.nodes}"
+        )
         words.append(f"--nnodes {size} --rdzv-backend c10d --rdzv-endpoint $MASTER_ADDR:29400")
     if strategy.name in NEED_REPLICAS:
         words.append(f"--policy {strategy.name}")
         if scenario.nodes > 1:  # by default, the survivors give up on a lost node after 10 minutes
-            words.append(f"--rdzv-conf join_timeout={math.ceil(min(max(scenario.wall_s, HOUR_S), _MAX_JOIN_S))}")
+            words.append(
+                "--rdzv-conf "
+                f"join_timeout={math.ceil(min(max(scenario.wall_s, HOUR_S), _MAX_JOIN_S))}"
+            )
     return " ".join([*words, program])

@@ -1,4 +1,6 @@
-"""Tables and sentences about a ledger, its cost and a sweep, for the terminal and for HTML pages."""
+"""Tables and sentences about a ledger, its cost and a sweep, for the terminal and for
+HTML pages.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,9 @@ def cause_rows(ledger: Ledger, cost: Cost | None) -> Rows:
     for cause, seconds in sorted(ledger.lost_s.items(), key=lambda item: -item[1]):
         money = [str(Money(cost.lost[cause], cost.currency))] if cost else []
         if seconds:
-            rows.append([cause, duration(seconds), f"{seconds / ledger.wall_s:.1%}", *money, CAUSES[cause]])
+            rows.append(
+                [cause, duration(seconds), f"{seconds / ledger.wall_s:.1%}", *money, CAUSES[cause]]
+            )
     return rows
 
 
@@ -29,7 +33,15 @@ def incident_rows(ledger: Ledger) -> Rows:
     for one in ledger.incidents:
         times = map(duration, (one.outage_s, sum(one.lost_s.values())))
         resumed = "no" if one.is_final else str(one.resumed_step)
-        rows.append([one.time[:19].replace("T", " "), str(one.step), resumed, *times, f"{one.kind}, {one.text}"])
+        rows.append(
+            [
+                one.time[:19].replace("T", " "),
+                str(one.step),
+                resumed,
+                *times,
+                f"{one.kind}, {one.text}",
+            ]
+        )
     return rows
 
 
@@ -46,7 +58,12 @@ def cost_lines(cost: Cost) -> list[str]:
     return [*lines, f"Warning: {cost.warning}"] if cost.warning else lines
 
 
-def sweep_rows(name: str, values: Sequence[str], results: Mapping[str, Sequence[Simulation]]) -> Rows:
+def sweep_rows(
+    name: str, values: Sequence[str], results: Mapping[str, Sequence[Simulation]]
+) -> Rows:
     """Tabulate the ETTR of each policy at each value of the input `name`."""
-    body = [[value, *(f"{series[index].ettr:.1%}" for series in results.values())] for index, value in enumerate(values)]
+    body = [
+        [value, *(f"{series[index].ettr:.1%}" for series in results.values())]
+        for index, value in enumerate(values)
+    ]
     return [[name, *results], *body]

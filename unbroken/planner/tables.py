@@ -1,4 +1,6 @@
-"""Read tables as people and spreadsheets save them: any common encoding and delimiter, title rows, local dates and numbers."""
+"""Read tables as people and spreadsheets save them: any common encoding and delimiter, title rows,
+local dates and numbers.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,9 @@ class Row:
 
     def error(self, column: str, fix: str) -> ValueError:
         """Return an error that names the file, the line, the field and the fix."""
-        return ValueError(f"{self.path}, line {self.line}: {column}={self.cells.get(column, '')[:80]!r}: {fix}")
+        return ValueError(
+            f"{self.path}, line {self.line}: {column}={self.cells.get(column, '')[:80]!r}: {fix}"
+        )
 
     def get(self, column: str, parse: Callable[[str], T]) -> T:
         """Parse a cell. Raises ValueError if it is empty or `parse` refuses it."""
@@ -44,11 +48,16 @@ class Row:
 
     def number(self, column: str) -> float:
         """Parse a cell as a number of zero or more. A currency is ignored."""
-        return self.get(column, lambda text: to_money(text, decimal_comma=self.decimal_comma).amount)
+        return self.get(
+            column, lambda text: to_money(text, decimal_comma=self.decimal_comma).amount
+        )
 
 
 def read_text(path: str) -> str:
-    """Read a text file in UTF-8, UTF-16 or Windows-1252, with any line ends. Raises ValueError if that is not possible."""
+    """Read a text file in UTF-8, UTF-16 or Windows-1252, with any line ends.
+
+    Raises ValueError if that is not possible.
+    """
     try:
         raw = read_file(path, MAX_FILE_BYTES)
     except ValueError as error:
@@ -63,14 +72,23 @@ def read_text(path: str) -> str:
 
 
 def read_rows(
-    path: str, text: str, columns: Mapping[str, Sequence[str]], *, required: Sequence[str], max_rows: int, first_line: int = 1
+    path: str,
+    text: str,
+    columns: Mapping[str, Sequence[str]],
+    *,
+    required: Sequence[str],
+    max_rows: int,
+    first_line: int = 1,
 ) -> list[Row]:
-    """Find the header and return the rows below it. Empty rows, comments and repeated headers are skipped.
+    """Find the header and return the rows below it.
+
+    Empty rows, comments and repeated headers are skipped.
 
     Args:
         path: The file's name, for errors.
         text: Its contents.
-        columns: Each column's name and its other accepted names. Case, spaces and punctuation in the header are ignored.
+        columns: Each column's name and its other accepted names. Case, spaces and punctuation in
+            the header are ignored.
         required: The columns that the header must have.
         max_rows: More rows are refused.
         first_line: The line number of the first line of `text`.
@@ -85,33 +103,59 @@ def read_rows(
         skipped, delimiter, titles = _find_header(path, lines, names, required)
         header = [names.get(_key(title)) for title in titles]
         if twice := next((name for name in columns if header.count(name) > 1), None):
-            raise ValueError(f"{path}, line {first_line + skipped}: two columns give {twice!r}; remove or rename one")
-        is_slurm = delimiter == "|" and "TimeStart" in titles  # sacctmgr does not quote its free text
-        reader = csv.reader(lines, delimiter=delimiter, skipinitialspace=True, strict=True, quotechar=None if is_slurm else '"')
+            raise ValueError(
+                f"{path}, line {first_line + skipped}: two columns give {twice!r}; remove or "
+                "rename one"
+            )
+        # Sacctmgr does not quote its free text.
+        is_slurm = delimiter == "|" and "TimeStart" in titles
+        reader = csv.reader(
+            lines,
+            delimiter=delimiter,
+            skipinitialspace=True,
+            strict=True,
+            quotechar=None if is_slurm else '"',
+        )
         for raw in reader:
             line, cells = first_line + skipped + reader.line_num, [cell.strip() for cell in raw]
             if not any(cells) or cells[0].startswith("#") or raw == titles:
                 continue
             if any(cells[len(header) :]) and not is_slurm:
-                raise ValueError(f"{path}, line {line}: more fields than the header has; quote values that contain {delimiter!r}")
+                raise ValueError(
+                    f"{path}, line {line}: more fields than the header has; quote values that "
+                    f"contain {delimiter!r}"
+                )
             if len(rows) == max_rows:
-                raise ValueError(f"{path}, line {line}: the limit is {max_rows:,} rows; split the file")
-            known = {name: cell for name, cell in zip(header, cells, strict=False) if name and cell.lower() not in _EMPTY}
+                raise ValueError(
+                    f"{path}, line {line}: the limit is {max_rows:,} rows; split the file"
+                )
+            known = {
+                name: cell
+                for name, cell in zip(header, cells, strict=False)
+                if name and cell.lower() not in _EMPTY
+            }
             rows.append(Row(path, line, known, decimal_comma=delimiter in ";\t"))
     except csv.Error as error:
-        raise ValueError(f"{path}, after line {line}: {error}; look for an unclosed quote") from None
+        raise ValueError(
+            f"{path}, after line {line}: {error}; look for an unclosed quote"
+        ) from None
     if not rows:
         raise ValueError(f"{path}: there are no rows below the header")
     return rows
 
 
-def _find_header(path: str, lines: io.StringIO, names: Mapping[str, str], required: Sequence[str]) -> tuple[int, str, list[str]]:
+def _find_header(
+    path: str, lines: io.StringIO, names: Mapping[str, str], required: Sequence[str]
+) -> tuple[int, str, list[str]]:
     for skipped, line in zip(range(_MAX_TITLE_LINES), lines, strict=False):
         for delimiter in delimiters(line):
             titles = next(csv.reader([line], delimiter=delimiter, skipinitialspace=True), [])
             if {names.get(_key(title)) for title in titles}.issuperset(required):
                 return skipped, delimiter, titles
-    raise ValueError(f"{path}: found no header with the columns {', '.join(required)}, separated by commas, semicolons, tabs or |")
+    raise ValueError(
+        f"{path}: found no header with the columns {', '.join(required)}, separated by commas, "
+        "semicolons, tabs or |"
+    )
 
 
 def _key(title: str) -> str:

@@ -1,7 +1,7 @@
 """Read when things happened in a run, from its commit log and journals.
 
-Journal times are monotonic, and each generation may run on another host. The log entry that opens a generation has the UTC time of
-its first journal line, which puts all generations on one axis.
+Journal times are monotonic, and each generation may run on another host. The log entry that opens a
+generation has the UTC time of its first journal line, which puts all generations on one axis.
 """
 
 from __future__ import annotations
@@ -34,7 +34,15 @@ from unbroken.core.events import (
     START,
     EventType,
 )
-from unbroken.core.records import BeginRecord, CommitEntry, EventRecord, Generation, LogEntry, Record, StepRecord
+from unbroken.core.records import (
+    BeginRecord,
+    CommitEntry,
+    EventRecord,
+    Generation,
+    LogEntry,
+    Record,
+    StepRecord,
+)
 from unbroken.store import paths
 from unbroken.store.logs.journal import JournalTail, read_outline
 from unbroken.store.repository import Repository
@@ -42,7 +50,10 @@ from unbroken.store.sealed import read_bounded, unseal
 
 RECENT_STEPS = 100
 _SAME_CLOCK_S = 5.0
-"""Generations of one boot share an offset if theirs differ by less. That removes the jitter of the log write."""
+"""Generations of one boot share an offset if theirs differ by less.
+
+That removes the jitter of the log write.
+"""
 
 
 @dataclass
@@ -52,7 +63,8 @@ class Attempt:
     Attributes:
         steps: The completed steps, and `ends_s` when each one ended.
         stalls_s: Snapshot stalls, by the step that they delayed. `evaluations_s` likewise.
-        regroups: The changes of the process group that training continued through, by the step that they delayed.
+        regroups: The changes of the process group that training continued through, by the step that
+            they delayed.
         events: The last event of each name, but the first `recovery`.
         corruption_events: All events about silent data corruption.
         spike_events: Those about spikes.
@@ -123,16 +135,26 @@ def to_unix(utc: str) -> float:
 
 def to_utc(unix_s: float) -> str:
     """Convert Unix time to RFC 3339."""
-    return datetime.fromtimestamp(unix_s, timezone.utc).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return (
+        datetime.fromtimestamp(unix_s, timezone.utc)
+        .isoformat(timespec="milliseconds")
+        .replace("+00:00", "Z")
+    )
 
 
 def has_steps(repository: Repository) -> bool:
-    """Return False for a folder written by `Store` or DCP, which record checkpoints but not steps."""
+    """Return False for a folder written by `Store` or DCP, which record checkpoints but
+    not steps.
+    """
     return "units" in repository.facts.options
 
 
-def entries_of(repository: Repository, generation: int, first: int | None = None) -> Iterator[LogEntry]:
-    """Yield a generation's readable log entries, from number `first` or from the one that opened it, which is found by bisection."""
+def entries_of(
+    repository: Repository, generation: int, first: int | None = None
+) -> Iterator[LogEntry]:
+    """Yield a generation's readable log entries, from number `first` or from the one that opened
+    it, which is found by bisection.
+    """
 
     def entries_from(first: int) -> Iterator[tuple[int, LogEntry]]:
         for number in range(first, repository.log.head + 1):
@@ -142,7 +164,11 @@ def entries_of(repository: Repository, generation: int, first: int | None = None
                 yield max((one.number for one in entry.lineage), default=-1), entry
 
     if first is None:
-        first = bisect.bisect_left(range(repository.log.head + 1), generation, key=lambda n: next(entries_from(n), (generation,))[0])
+        first = bisect.bisect_left(
+            range(repository.log.head + 1),
+            generation,
+            key=lambda n: next(entries_from(n), (generation,))[0],
+        )
     for newest, entry in entries_from(first):
         if newest != generation:
             return
@@ -150,9 +176,14 @@ def entries_of(repository: Repository, generation: int, first: int | None = None
 
 
 def outline_of(repository: Repository, generation: Generation) -> Attempt:
-    """Return a generation with only its last steps and the last event of each name. This is fast at any length."""
+    """Return a generation with only its last steps and the last event of each name.
+
+    This is fast at any length.
+    """
     attempt = Attempt(generation)
-    for record in read_outline(repository.tier, repository.lineage, generation.number, RECENT_STEPS):
+    for record in read_outline(
+        repository.tier, repository.lineage, generation.number, RECENT_STEPS
+    ):
         attempt.add(record)
     if attempt.begin_s and (opening := next(entries_of(repository, generation.number), None)):
         attempt.offset_s = to_unix(opening.time) - attempt.begin_s
@@ -165,12 +196,17 @@ def journal_end_s(repository: Repository, generation: int) -> float | None:
     begin = next((record for record in records if isinstance(record, BeginRecord)), None)
     last = next((record for record in records if isinstance(record, StepRecord)), None)
     opening = next(entries_of(repository, generation), None)
-    return to_unix(opening.time) + last.time_s - begin.time_s if opening and begin and last else None
+    return (
+        to_unix(opening.time) + last.time_s - begin.time_s if opening and begin and last else None
+    )
 
 
 @dataclass
 class _Journal:
-    """The position in one generation's records. `commits` has Unix times by step, and stands in while the journal has no steps."""
+    """The position in one generation's records.
+
+    `commits` has Unix times by step, and stands in while the journal has no steps.
+    """
 
     attempt: Attempt
     tail: JournalTail
@@ -188,7 +224,12 @@ class AttemptReader:
         observe: Called with the generation's number and each record.
     """
 
-    def __init__(self, repository: Repository, since_s: float = 0.0, observe: Callable[[int, Record], None] | None = None) -> None:
+    def __init__(
+        self,
+        repository: Repository,
+        since_s: float = 0.0,
+        observe: Callable[[int, Record], None] | None = None,
+    ) -> None:
         self._repository = repository
         self._since_s = since_s
         self._observe = observe
@@ -204,27 +245,39 @@ class AttemptReader:
             if generation.number not in self._finished:
                 journal = self._journals.get(generation.number)
                 has_news |= self._follow(journal) if journal else self._open(generation)
-        self._finished.update(one.number for one in generations[:-2])  # a journal's last lines can be written after the next one's first
+        # A journal's last lines can be written after the next one's first.
+        self._finished.update(one.number for one in generations[:-2])
         return has_news
 
     def journals(self) -> dict[int, Attempt]:
-        """Return what each generation's own journal holds so far. The next `read` changes these objects."""
+        """Return what each generation's own journal holds so far.
+
+        The next `read` changes these objects.
+        """
         return {number: journal.attempt for number, journal in self._journals.items()}
 
     def attempts(self) -> list[Attempt]:
-        """Return the generations that trained, with those that continued without a restart joined to their predecessor."""
+        """Return the generations that trained, with those that continued without a restart joined
+        to their predecessor.
+        """
         attempts: list[Attempt] = []
         newest, is_copy = max(self._journals, default=None), False
         for number, journal in sorted(self._journals.items()):
             attempt = journal.attempt
             if not attempt.steps:
-                ends_s = array("d", (unix_s - attempt.offset_s for unix_s in journal.commits.values()))
+                ends_s = array(
+                    "d", (unix_s - attempt.offset_s for unix_s in journal.commits.values())
+                )
                 attempt = replace(attempt, steps=array("q", journal.commits), ends_s=ends_s)
             if CONTINUED.name in attempt.events and attempts:
                 attempts[-1] = attempts[-1] if is_copy else _copy(attempts[-1])
                 is_copy = True
                 _extend(attempts[-1], attempt)
-            elif attempt.steps or START.name in attempt.events or (number == newest and RECOVERY.name in attempt.events):
+            elif (
+                attempt.steps
+                or START.name in attempt.events
+                or (number == newest and RECOVERY.name in attempt.events)
+            ):
                 attempts.append(attempt)  # branching and maintenance also open generations
                 is_copy = False
         return attempts
@@ -236,8 +289,8 @@ class AttemptReader:
     def notes(self) -> list[str]:
         """Describe everything that could not be read."""
         no_steps = (
-            "This folder records checkpoints but not steps. Time between checkpoints counts as productive. "
-            "After an interruption, lost work and loading count as part of the outage."
+            "This folder records checkpoints but not steps. Time between checkpoints counts as "
+            "productive. After an interruption, lost work and loading count as part of the outage."
         )
         return [*([] if has_steps(self._repository) else [no_steps]), *self._notes.values()]
 
@@ -245,7 +298,9 @@ class AttemptReader:
         repository, number = self._repository, generation.number
         opening = next(entries_of(repository, number), None)
         if opening is None:
-            self._notes[number] = f"Generation {number} is left out because its log entry cannot be read."
+            self._notes[number] = (
+                f"Generation {number} is left out because its log entry cannot be read."
+            )
         if opening is None or to_unix(opening.time) < self._since_s:
             return False
         tail = JournalTail(repository.tier, repository.lineage, number, generation.nonce)
@@ -274,9 +329,13 @@ class AttemptReader:
             attempt.offset_s = offset_s
         if attempt.steps:
             return has_news
-        for entry in entries_of(self._repository, number, max(journal.last_entry, journal.opening.n) + 1):
+        for entry in entries_of(
+            self._repository, number, max(journal.last_entry, journal.opening.n) + 1
+        ):
             journal.last_entry = entry.n
-            if isinstance(entry.entry, CommitEntry) and entry.entry.step > next(reversed(journal.commits), attempt.last_step):
+            if isinstance(entry.entry, CommitEntry) and entry.entry.step > next(
+                reversed(journal.commits), attempt.last_step
+            ):
                 journal.commits[entry.entry.step] = to_unix(entry.time)
                 has_news = True
         return has_news
@@ -287,16 +346,23 @@ def _copy(attempt: Attempt) -> Attempt:
 
 
 def _extend(attempt: Attempt, continuation: Attempt) -> None:
-    """Join a generation that began because the agent or a rank was replaced. Training did not stop, and its journal repeats some steps."""
+    """Join a generation that began because the agent or a rank was replaced.
+
+    Training did not stop, and its journal repeats some steps.
+    """
     first = bisect.bisect_right(continuation.steps, attempt.last_step)
     attempt.steps += continuation.steps[first:]
     attempt.skipped += continuation.skipped
-    attempt.ends_s.extend(end_s + continuation.offset_s - attempt.offset_s for end_s in continuation.ends_s[first:])
+    attempt.ends_s.extend(
+        end_s + continuation.offset_s - attempt.offset_s for end_s in continuation.ends_s[first:]
+    )
     attempt.regroups |= continuation.regroups
     attempt.stalls_s |= continuation.stalls_s
     attempt.evaluations_s |= continuation.evaluations_s
     shift_s = continuation.offset_s - attempt.offset_s  # rank 0 may have moved to another host
     for name, event in continuation.events.items():
-        attempt.events[name] = structs.replace(event, at={key: at_s + shift_s for key, at_s in event.at.items()})
+        attempt.events[name] = structs.replace(
+            event, at={key: at_s + shift_s for key, at_s in event.at.items()}
+        )
     attempt.corruption_events += continuation.corruption_events
     attempt.rescue_events += continuation.rescue_events

@@ -1,4 +1,6 @@
-"""Read fault traces: CSV, Slurm node events, InfiniteHBD, and the spot traces of Bamboo and SkyPilot."""
+"""Read fault traces: CSV, Slurm node events, InfiniteHBD, and the spot traces of Bamboo and
+SkyPilot.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,9 @@ MAX_ROWS = 200_000
 _INFINITEHBD_NODES = 400
 """The published size of that cluster. Its trace names only the nodes that failed."""
 
-_SPOT_ROW = re.compile(r"""^[ "]*\d+[ "]*([,;\t|])[ "]*(add|remove)\b""", re.IGNORECASE | re.MULTILINE)
+_SPOT_ROW = re.compile(
+    r"""^[ "]*\d+[ "]*([,;\t|])[ "]*(add|remove)\b""", re.IGNORECASE | re.MULTILINE
+)
 
 
 class _NodeEvent(Struct):
@@ -43,7 +47,8 @@ def read_trace(path: str, nodes: int | None = None) -> Trace:
 
     Args:
         path: The file.
-        nodes: Size of the recorded cluster, including nodes that never failed. Default: the nodes that the file shows.
+        nodes: Size of the recorded cluster, including nodes that never failed. Default: the nodes
+            that the file shows.
 
     Raises:
         ValueError: If the file is not a valid trace. The message names the line and the field.
@@ -51,11 +56,17 @@ def read_trace(path: str, nodes: int | None = None) -> Trace:
     text = read_text(path)
     try:
         if text.lstrip().startswith("["):
-            trace = _infinitehbd(path, msgspec.json.decode(text, type=list[_NodeEvent], strict=False))
+            trace = _infinitehbd(
+                path, msgspec.json.decode(text, type=list[_NodeEvent], strict=False)
+            )
         elif text.lstrip().startswith("{"):
             samples = msgspec.json.decode(text, type=_Availability, strict=False)
             gap_s = samples.metadata.gap_seconds
-            trace = _from_capacity(path, [(i * gap_s, held) for i, held in enumerate(samples.data)], len(samples.data) * gap_s)
+            trace = _from_capacity(
+                path,
+                [(i * gap_s, held) for i, held in enumerate(samples.data)],
+                len(samples.data) * gap_s,
+            )
         elif spot := _SPOT_ROW.search(text, endpos=4096):
             trace = _bamboo(path, text, spot)
         else:
@@ -66,24 +77,41 @@ def read_trace(path: str, nodes: int | None = None) -> Trace:
         raise ValueError(f"{path}: a trace must cover at least one node and one minute")
     named = len({fault.node for fault in trace.faults})
     if nodes is not None and nodes < named:
-        raise ValueError(f"--trace-nodes {nodes}: {path} has faults on {named} nodes; give the size of the whole cluster")
+        raise ValueError(
+            f"--trace-nodes {nodes}: {path} has faults on {named} nodes; give the size of the "
+            "whole cluster"
+        )
     return msgspec.structs.replace(trace, nodes=nodes or trace.nodes)
 
 
 def _infinitehbd(path: str, events: Sequence[_NodeEvent]) -> Trace:
     began: dict[str, deque[float]] = defaultdict(deque)
     faults = []
-    for index, event in sorted(enumerate(events), key=lambda item: (item[1].event_time, item[1].event_type == "fault_end")):
+    for index, event in sorted(
+        enumerate(events), key=lambda item: (item[1].event_time, item[1].event_type == "fault_end")
+    ):
         if event.event_type == "fault_start":
             began[event.node_id].append(event.event_time * DAY_S)
         elif began[event.node_id]:
-            faults.append(Fault(began[event.node_id].popleft(), event.event_time * DAY_S, node=event.node_id))
+            faults.append(
+                Fault(began[event.node_id].popleft(), event.event_time * DAY_S, node=event.node_id)
+            )
         else:
-            raise ValueError(f"{path}, event {index}: node {event.node_id[:80]!r} has a fault_end but no fault_start; add or delete one")
-    faults += [Fault(start_s, math.inf, node=node) for node, starts in began.items() for start_s in starts]
+            raise ValueError(
+                f"{path}, event {index}: node {event.node_id[:80]!r} has a fault_end but no "
+                "fault_start; add or delete one"
+            )
+    faults += [
+        Fault(start_s, math.inf, node=node) for node, starts in began.items() for start_s in starts
+    ]
     last_day = max((event.event_time for event in events), default=0.0)
     whole_days = math.floor(last_day) or last_day  # as the publisher counts them
-    return Trace(faults=faults, nodes=max(_INFINITEHBD_NODES, len(began)), span_s=last_day * DAY_S, days=whole_days)
+    return Trace(
+        faults=faults,
+        nodes=max(_INFINITEHBD_NODES, len(began)),
+        span_s=last_day * DAY_S,
+        days=whole_days,
+    )
 
 
 def _bamboo(path: str, text: str, first_row: re.Match[str]) -> Trace:
@@ -91,7 +119,14 @@ def _bamboo(path: str, text: str, first_row: re.Match[str]) -> Trace:
     columns = ("milliseconds", "action", "node")
     table = f"{first_row[1].join(columns)}\n{text[first_row.start() :]}"
     skipped = text.count("\n", 0, first_row.start())
-    rows = read_rows(path, table, dict.fromkeys(columns, ()), required=columns, max_rows=MAX_ROWS, first_line=skipped)
+    rows = read_rows(
+        path,
+        table,
+        dict.fromkeys(columns, ()),
+        required=columns,
+        max_rows=MAX_ROWS,
+        first_line=skipped,
+    )
     held: set[str] = set()
     capacity = [(0.0, 0)]
     for row in sorted(rows, key=lambda row: row.number("milliseconds")):
@@ -104,7 +139,10 @@ def _bamboo(path: str, text: str, first_row: re.Match[str]) -> Trace:
 
 
 def _from_capacity(path: str, capacity: Sequence[tuple[float, int]], span_s: float) -> Trace:
-    """Turn (time, nodes held) into faults of a cluster of the peak size. Nodes missing at first went down before time 0."""
+    """Turn (time, nodes held) into faults of a cluster of the peak size.
+
+    Nodes missing at first went down before time 0.
+    """
     nodes = max((held for _, held in capacity), default=0)
     down_since: list[float] = []
     faults = []

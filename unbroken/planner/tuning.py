@@ -11,21 +11,32 @@ from unbroken.planner.scenario import PRESETS
 
 MAX_INTERVAL_S = 600.0
 HYSTERESIS = 1.5
-"""The interval changes only by at least this factor. The optimum is flat: being off by 1.5 adds 8 % to the loss."""
+"""The interval changes only by at least this factor.
+
+The optimum is flat: being off by 1.5 adds 8 % to the loss.
+"""
 
 MAX_WRITING_SHARE, MIN_WRITING_SHARE = 0.25, 0.1
-"""The bounds on the share of the time in which slow storage is busy with checkpoints at the default interval."""
+"""The bounds on the share of the time in which slow storage is busy with checkpoints at the default
+interval.
+"""
 
 
 class AutoInterval(Interval):
-    """The value of `lose_at_most="auto"`. Its length applies only until the first stalls have been measured."""
+    """The value of `lose_at_most="auto"`.
+
+    Its length applies only until the first stalls have been measured.
+    """
 
     def __str__(self) -> str:
         return "checkpoints at a self-tuned interval"
 
 
 class Observed(Struct, frozen=True, kw_only=True):
-    """What a run has measured. `write_s` is the background write of a checkpoint; `trained_s` covers all generations."""
+    """What a run has measured.
+
+    `write_s` is the background write of a checkpoint; `trained_s` covers all generations.
+    """
 
     stall_s: float
     write_s: float
@@ -36,7 +47,10 @@ class Observed(Struct, frozen=True, kw_only=True):
 
 
 class Retuned(Struct, frozen=True, kw_only=True):
-    """A new interval. `forecast_loss` is the share of time expected to go to stalls and recomputed steps."""
+    """A new interval.
+
+    `forecast_loss` is the share of time expected to go to stalls and recomputed steps.
+    """
 
     interval_s: float
     previous_s: float
@@ -59,18 +73,25 @@ def forecast_loss(interval_s: float, seen: Observed) -> float:
 
 
 def paced_interval_s(default_s: float, seen: Observed) -> float:
-    """Return the interval for a run without `lose_at_most`. It is `default_s` unless the storage is slow.
+    """Return the interval for a run without `lose_at_most`.
 
-    Writing takes a quarter of the time if failures are frequent, and down to a tenth if they are rare.
+    It is `default_s` unless the storage is slow.
+
+    Writing takes a quarter of the time if failures are frequent, and down to a tenth if they are
+    rare.
     """
-    relaxed_s = min(best_interval_s(_rate(seen), seen.stall_s), seen.write_s / MIN_WRITING_SHARE, MAX_INTERVAL_S)
+    relaxed_s = min(
+        best_interval_s(_rate(seen), seen.stall_s), seen.write_s / MIN_WRITING_SHARE, MAX_INTERVAL_S
+    )
     return max(default_s, seen.write_s / MAX_WRITING_SHARE, relaxed_s)
 
 
 def retune(current_s: float, seen: Observed) -> Retuned | None:
     """Return a better snapshot interval, or None to keep the current one."""
     published, rate = published_rate(seen.nodes), _rate(seen)
-    interval_s = max(min(best_interval_s(rate, seen.stall_s), MAX_INTERVAL_S), seen.step_s, 2 * seen.write_s)
+    interval_s = max(
+        min(best_interval_s(rate, seen.stall_s), MAX_INTERVAL_S), seen.step_s, 2 * seen.write_s
+    )
     if 1 / HYSTERESIS < interval_s / current_s < HYSTERESIS:
         return None
     source = "measured" if rate > published else "a published rate"
@@ -78,5 +99,8 @@ def retune(current_s: float, seen: Observed) -> Retuned | None:
         interval_s=interval_s,
         previous_s=current_s,
         forecast_loss=forecast_loss(interval_s, seen),
-        reason=f"stall {duration(seen.stall_s)}, write {duration(seen.write_s)}, one failure per {duration(1 / rate)} ({source})",
+        reason=(
+            f"stall {duration(seen.stall_s)}, write {duration(seen.write_s)}, one failure per "
+            f"{duration(1 / rate)} ({source})"
+        ),
     )

@@ -1,4 +1,7 @@
-"""Create slots in memory or, if that is short, on disk. The files start sparse, and all ranks allocate their pages in parallel."""
+"""Create slots in memory or, if that is short, on disk.
+
+The files start sparse, and all ranks allocate their pages in parallel.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +16,24 @@ from unbroken.core.os import NETWORK_FILE_SYSTEMS, available_memory_bytes, memor
 from unbroken.snapshot.slots import HEADROOM, RESERVE_BYTES, Slot
 
 LOCAL_DISK_SHARE = 0.5
-"""Slots take at most this much of a local disk's free space, because the system may need that disk too."""
+"""Slots take at most this much of a local disk's free space, because the system may need that disk
+too.
+"""
 
 
 def create_slot(
-    rank: int, size_bytes: int, *, promised_bytes: int, directory: str, on_disk: bool, frozen_id: int, promised_disk_bytes: int = 0
+    rank: int,
+    size_bytes: int,
+    *,
+    promised_bytes: int,
+    directory: str,
+    on_disk: bool,
+    frozen_id: int,
+    promised_disk_bytes: int = 0,
 ) -> Slot:
-    """Create an empty slot. It has no name, so it disappears with the last process that has it open.
+    """Create an empty slot.
+
+    It has no name, so it disappears with the last process that has it open.
 
     Args:
         rank: The rank that will write it.
@@ -46,8 +60,9 @@ def create_slot(
         fd = memory_file(f"unbroken-{rank}", size_bytes, fill=False)
     else:
         raise UnbrokenError(
-            f"rank {rank} needs a snapshot slot of {size_bytes} bytes, but {available} bytes of memory are available and the run "
-            "folder has no disk space for it. Free some memory, or move the run to a larger disk"
+            f"rank {rank} needs a snapshot slot of {size_bytes} bytes, but {available} bytes of "
+            "memory are available and the run folder has no disk space for it. Free some memory, "
+            "or move the run to a larger disk"
         )
     slot = Slot(fd, size_bytes)
     slot.label(frozen_id=frozen_id, is_on_disk=on_disk)
@@ -55,12 +70,19 @@ def create_slot(
 
 
 def slot_directory(directory: str, size_bytes: int) -> str:
-    """Return `directory`, unless it is remote or short of space, and a local temporary directory has room for this much."""
-    is_short = os.path.isdir(directory) and size_bytes > LOCAL_DISK_SHARE * shutil.disk_usage(directory).free
+    """Return `directory`, unless it is remote or short of space, and a local temporary directory
+    has room for this much.
+    """
+    is_short = (
+        os.path.isdir(directory)
+        and size_bytes > LOCAL_DISK_SHARE * shutil.disk_usage(directory).free
+    )
     if not is_short and not _file_system(directory).startswith(NETWORK_FILE_SYSTEMS):
         return directory
     for local in (tempfile.gettempdir(), "/var/tmp"):
-        is_usable = os.access(local, os.W_OK) and not _file_system(local).startswith(NETWORK_FILE_SYSTEMS)
+        is_usable = os.access(local, os.W_OK) and not _file_system(local).startswith(
+            NETWORK_FILE_SYSTEMS
+        )
         if is_usable and size_bytes <= LOCAL_DISK_SHARE * _disk_space(local):
             return local
     return directory
@@ -73,6 +95,12 @@ def _disk_space(directory: str) -> int:
 
 def _file_system(directory: str) -> str:
     path = os.path.realpath(directory)
-    kinds: dict[str, str] = {mount.mountpoint: mount.fstype for mount in psutil.disk_partitions(all=True)}
-    nearest = max((point for point in kinds if f"{path}/".startswith(f"{point.rstrip('/')}/")), key=len, default="")
+    kinds: dict[str, str] = {
+        mount.mountpoint: mount.fstype for mount in psutil.disk_partitions(all=True)
+    }
+    nearest = max(
+        (point for point in kinds if f"{path}/".startswith(f"{point.rstrip('/')}/")),
+        key=len,
+        default="",
+    )
     return kinds.get(nearest, "")

@@ -1,4 +1,7 @@
-"""Verified range reads of one node's part of a memory snapshot. `snapshot.transfer` offers the same interface over the network."""
+"""Verified range reads of one node's part of a memory snapshot.
+
+`snapshot.transfer` offers the same interface over the network.
+"""
 
 from __future__ import annotations
 
@@ -42,18 +45,26 @@ class Entry(NamedTuple):
 
     def staged(self, data: memoryview) -> Staged:
         """Return the piece with these bytes, unverified."""
-        return Staged(self.rank, self.piece, data.toreadonly(), self.checksum, self.fingerprint, None)
+        return Staged(
+            self.rank, self.piece, data.toreadonly(), self.checksum, self.fingerprint, None
+        )
 
 
 class Source(Protocol):
-    """One node's part of a snapshot. The methods raise Damaged if it is corrupt, gone or unreachable."""
+    """One node's part of a snapshot.
+
+    The methods raise Damaged if it is corrupt, gone or unreachable.
+    """
 
     ranks: tuple[int, ...]
     layout_id: str
     """Equal for sources with the same layout, or "" if it is not known."""
 
     def layout(self, like: Layout | None = None) -> Layout:
-        """Return the logical pieces. Their names are not transferred if they are those of `like`."""
+        """Return the logical pieces.
+
+        Their names are not transferred if they are those of `like`.
+        """
 
     def entries(self, rank: int | None = None) -> list[Entry]:
         """List one rank's own pieces, or by default all pieces."""
@@ -70,7 +81,12 @@ class MemorySource:
 
     layout_id = ""
 
-    def __init__(self, ranks: tuple[int, ...], staged: Iterable[Staged], is_intact: Callable[[], bool] = lambda: True) -> None:
+    def __init__(
+        self,
+        ranks: tuple[int, ...],
+        staged: Iterable[Staged],
+        is_intact: Callable[[], bool] = lambda: True,
+    ) -> None:
         self.ranks = ranks
         self.staged = {Key.of(one.piece, one.rank): one for one in staged}
         self.is_intact = is_intact
@@ -81,7 +97,10 @@ class MemorySource:
         """Wrap a node's slots. Raises Diverged if the replicas in them differ."""
         if found := snapshot.diverged():
             raise Diverged(snapshot.step, found)
-        staged = [*snapshot.shared(), *(one for rank in snapshot.ranks for one in snapshot.own(rank))]
+        staged = [
+            *snapshot.shared(),
+            *(one for rank in snapshot.ranks for one in snapshot.own(rank)),
+        ]
         return cls(snapshot.ranks, staged, lambda: snapshot.is_intact)
 
     def layout(self, like: Layout | None = None) -> Layout:
@@ -89,10 +108,18 @@ class MemorySource:
 
     def entries(self, rank: int | None = None) -> list[Entry]:
         found = (one for key, one in self.staged.items() if rank in (None, key.rank))
-        return [Entry(one.rank, one.piece, len(one.data), one.checksum, one.fingerprint) for one in found]
+        return [
+            Entry(one.rank, one.piece, len(one.data), one.checksum, one.fingerprint)
+            for one in found
+        ]
 
-    def read(self, key: Key, start: int = 0, end: int = sys.maxsize, verified: set[Key] | None = None) -> memoryview:
-        """Return a view of a box, which may span several shards. `verified` remembers the pieces that were checked for this reader."""
+    def read(
+        self, key: Key, start: int = 0, end: int = sys.maxsize, verified: set[Key] | None = None
+    ) -> memoryview:
+        """Return a view of a box, which may span several shards.
+
+        `verified` remembers the pieces that were checked for this reader.
+        """
         verified = self._verified if verified is None else verified
         if key in self.staged:
             if key not in verified:
@@ -101,9 +128,14 @@ class MemorySource:
             return self.staged[key].data[start:end]
         try:
             tiling = self._shards.tilings[key.pointer]
-            return tiling.assemble([key.box], lambda box, first, last: self.read(Key(key.pointer, box), first, last, verified))[start:end]
+            return tiling.assemble(
+                [key.box],
+                lambda box, first, last: self.read(Key(key.pointer, box), first, last, verified),
+            )[start:end]
         except (KeyError, IndexError, ValueError):
-            raise Damaged(name_of(self.ranks), f"does not hold {key.pointer[:200]} at {list(key.box.offsets)}") from None
+            raise Damaged(
+                name_of(self.ranks), f"does not hold {key.pointer[:200]} at {list(key.box.offsets)}"
+            ) from None
 
     def read_all(self, entries: Sequence[Entry]) -> Iterator[memoryview]:
         return (self.read(entry.key) for entry in entries)
@@ -118,18 +150,29 @@ class MemorySource:
 
 
 class Diverged(Damaged):
-    """Replicas of a piece differ. `ranks` names, by pointer, the ranks that disagree with the first replica."""
+    """Replicas of a piece differ.
+
+    `ranks` names, by pointer, the ranks that disagree with the first replica.
+    """
 
     def __init__(self, step: int, ranks: dict[str, list[int]]) -> None:
-        found = first_few([f"{pointer} (ranks {', '.join(map(str, odd))})" for pointer, odd in ranks.items()])
+        found = first_few(
+            [f"{pointer} (ranks {', '.join(map(str, odd))})" for pointer, odd in ranks.items()]
+        )
         super().__init__("memory slots", f"replicas have diverged at step {step}: {found}")
 
 
 def name_of(ranks: Sequence[int]) -> str:
     """Name a node's part of a snapshot in an error."""
-    return f"memory snapshot of rank {ranks[0]}" if len(ranks) == 1 else f"memory snapshot of ranks {ranks[0]}-{ranks[-1]}"
+    return (
+        f"memory snapshot of rank {ranks[0]}"
+        if len(ranks) == 1
+        else f"memory snapshot of ranks {ranks[0]}-{ranks[-1]}"
+    )
 
 
 def first_few(found: Sequence[str], limit: int = 8) -> str:
     """Join the first findings, and count the rest."""
-    return "; ".join(found[:limit]) + (f" and {len(found) - limit} more" if len(found) > limit else "")
+    return "; ".join(found[:limit]) + (
+        f" and {len(found) - limit} more" if len(found) > limit else ""
+    )

@@ -1,7 +1,8 @@
 """Read one node's memory snapshot from its slots.
 
-Each rank lists all its pieces with their fingerprints, but stores only some. The bytes of the others are in the slot of a replica or in a
-slot of frozen tensors. They are looked up by name and fingerprint, so a rank can only get back the bytes that it had.
+Each rank lists all its pieces with their fingerprints, but stores only some. The bytes of the
+others are in the slot of a replica or in a slot of frozen tensors. They are looked up by name and
+fingerprint, so a rank can only get back the bytes that it had.
 """
 
 from __future__ import annotations
@@ -38,15 +39,25 @@ class Staged(NamedTuple):
     slot: Slot | None
 
     def verify(self, found: bytes = b"") -> None:
-        """Raise Damaged if the bytes have changed since capture. `found` is their checksum, if the caller has computed it."""
+        """Raise Damaged if the bytes have changed since capture.
+
+        `found` is their checksum, if the caller has computed it.
+        """
         if (found or checksum(self.data)) != self.checksum:
-            if self.slot and self.slot.frozen_id:  # later snapshots would depend on it too, so make its rank stage the tensors again
+            # Later snapshots would depend on it too, so make its rank stage the tensors again.
+            if self.slot and self.slot.frozen_id:
                 self.slot.free()
-            raise Damaged(f"memory slot of rank {self.rank}", f"{self.piece.pointer} does not match its checksum")
+            raise Damaged(
+                f"memory slot of rank {self.rank}",
+                f"{self.piece.pointer} does not match its checksum",
+            )
 
 
 class Verifier:
-    """Verifies a piece block by block, while other threads scan and hash the same blocks. They may come in any order."""
+    """Verifies a piece block by block, while other threads scan and hash the same blocks.
+
+    They may come in any order.
+    """
 
     def __init__(self, staged: Staged) -> None:
         self._staged = staged
@@ -70,7 +81,8 @@ class NodeSnapshot:
     """The snapshot of one step on one node. Only the indexes are read.
 
     Args:
-        slots: The slots of all ranks of the node and the frozen slots that they depend on, in any order.
+        slots: The slots of all ranks of the node and the frozen slots that they depend on, in any
+            order.
 
     Raises:
         Damaged: A slot is incomplete or corrupt, or the slots hold different steps.
@@ -88,12 +100,18 @@ class NodeSnapshot:
             for placed, hashes in listed:
                 if placed.is_stored:
                     view = data[placed.offset : placed.offset + placed.size_bytes]
-                    self._stored[placed.piece, hashes.fingerprint][index.rank] = Staged(index.rank, placed.piece, view, *hashes, slot)
+                    self._stored[placed.piece, hashes.fingerprint][index.rank] = Staged(
+                        index.rank, placed.piece, view, *hashes, slot
+                    )
             if not slot.frozen_id:
-                self._listed[index.rank] = [(placed.piece, hashes.fingerprint) for placed, hashes in listed]
+                self._listed[index.rank] = [
+                    (placed.piece, hashes.fingerprint) for placed, hashes in listed
+                ]
                 if any(placed.piece.scope == "logical" for placed in index.pieces):
                     self._stages[index.stage].add(index.rank)
-                steps.add((index.step, index.generation, index.world_size, index.milestone, index.early))
+                steps.add(
+                    (index.step, index.generation, index.world_size, index.milestone, index.early)
+                )
         if len(steps) != 1:
             raise Damaged("memory slots", f"hold {len(steps)} different snapshots instead of one")
         self.step, self.generation, self.world_size, self.milestone, self.early = steps.pop()
@@ -113,14 +131,22 @@ class NodeSnapshot:
 
     def own(self, rank: int) -> list[Staged]:
         """Return the pieces that belong to this rank alone, such as its random state."""
-        return [self._find(rank, piece, fingerprint) for piece, fingerprint in self._listed[rank] if piece.scope == "rank"]
+        return [
+            self._find(rank, piece, fingerprint)
+            for piece, fingerprint in self._listed[rank]
+            if piece.scope == "rank"
+        ]
 
     def shared(self) -> list[Staged]:
         """Return each logical piece and each distinct shard once. Check `diverged` first."""
-        return [self._find(min(holders), *holders[min(holders)]) for holders in self._holders().values()]
+        return [
+            self._find(min(holders), *holders[min(holders)]) for holders in self._holders().values()
+        ]
 
     def diverged(self) -> dict[str, list[int]]:
-        """Return the logical pieces whose replicas differ, each with the ranks that disagree with the lowest one."""
+        """Return the logical pieces whose replicas differ, each with the ranks that disagree with
+        the lowest one.
+        """
         found: dict[str, set[int]] = defaultdict(set)
         for holders in self._holders().values():
             piece = holders[min(holders)][0]
@@ -142,11 +168,16 @@ class NodeSnapshot:
         for rank in self.ranks:
             for piece, fingerprint in self._listed[rank]:
                 if piece.scope == "logical":
-                    found[piece.pointer, piece.offsets and (piece.offsets, piece.shape)][rank] = piece, fingerprint
+                    found[piece.pointer, piece.offsets and (piece.offsets, piece.shape)][rank] = (
+                        piece,
+                        fingerprint,
+                    )
         return found
 
     def _find(self, rank: int, piece: Piece, fingerprint: bytes) -> Staged:
         copies = self._stored.get((piece, fingerprint))
         if not copies:
-            raise Damaged(f"memory slot of rank {rank}", f"no slot holds its value of {piece.pointer}")
+            raise Damaged(
+                f"memory slot of rank {rank}", f"no slot holds its value of {piece.pointer}"
+            )
         return copies.get(rank) or copies[min(copies)]

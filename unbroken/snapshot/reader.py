@@ -1,4 +1,6 @@
-"""Read any box of a snapshot from the nearest source that verifies: local memory, a peer's memory, then the checkpoint in storage."""
+"""Read any box of a snapshot from the nearest source that verifies: local memory, a peer's memory,
+then the checkpoint in storage.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,8 @@ class SnapshotReader:
 
     Args:
         sources: The parts of the step that are in memory, nearest first.
-        stored: Its checkpoint, if it has one. Without it, all `sources` must answer and hold the whole state together.
+        stored: Its checkpoint, if it has one. Without it, all `sources` must answer and hold the
+            whole state together.
 
     Attributes:
         pieces: The logical pieces by pointer, with sharded tensors described as a whole.
@@ -40,7 +43,8 @@ class SnapshotReader:
         self._stored = stored
         self.bytes_from: Counter[str] = Counter()
         layouts: dict[int, Layout] = {}
-        by_id: dict[str, Layout] = {}  # replicas have the same layout, so one of them is asked for it
+        # Replicas have the same layout, so one of them is asked for it.
+        by_id: dict[str, Layout] = {}
         for number, source in enumerate(sources):
             with self._or_storage():
                 layouts[number] = by_id.get(source.layout_id) or source.layout(layouts.get(0))
@@ -61,7 +65,10 @@ class SnapshotReader:
 
     @property
     def verified_root(self) -> str:
-        """The state root if only the checkpoint is read, whose digests cover every byte. Otherwise it is empty."""
+        """The state root if only the checkpoint is read, whose digests cover every byte.
+
+        Otherwise it is empty.
+        """
         if self._sources or self._stored is None:
             return ""
         return state_root((found.piece, found.digest) for found in self._stored.pieces.values())
@@ -75,32 +82,52 @@ class SnapshotReader:
             yield piece if box is None else shard_piece(piece, box), data
         if self._stored is not None:
             shards = {pointer: box for pointer, box in left.items() if box is not None}
-            for found, data in self._stored.read([pointer for pointer in left if pointer not in shards]):
+            for found, data in self._stored.read(
+                [pointer for pointer in left if pointer not in shards]
+            ):
                 yield found.piece, self._counted("storage", data)
             for found, data in self._stored.read_boxes(shards):
-                yield shard_piece(found.piece, shards[found.piece.pointer]), self._counted("storage", data)
+                yield (
+                    shard_piece(found.piece, shards[found.piece.pointer]),
+                    self._counted("storage", data),
+                )
 
-    def read_rank(self, rank: int, wanted: Callable[[Piece], bool] = lambda piece: True) -> list[tuple[Piece, Buffer]]:
+    def read_rank(
+        self, rank: int, wanted: Callable[[Piece], bool] = lambda piece: True
+    ) -> list[tuple[Piece, Buffer]]:
         """Return pieces that belong to one of the saving ranks alone."""
 
         def read(source: Source) -> list[tuple[Piece, Buffer]]:
-            return list(self._read_all(source, [entry for entry in source.entries(rank) if wanted(entry.piece)]))
+            return list(
+                self._read_all(
+                    source, [entry for entry in source.entries(rank) if wanted(entry.piece)]
+                )
+            )
 
         with self._or_storage():
             return _first(read, (source for source in self._sources if rank in source.ranks))
         assert self._stored is not None
-        return [(found.piece, self._counted("storage", data)) for found, data in self._stored.read_rank(rank, wanted)]
+        return [
+            (found.piece, self._counted("storage", data))
+            for found, data in self._stored.read_rank(rank, wanted)
+        ]
 
     def _is_in_memory(self, pointer: str) -> bool:
-        return pointer in self._shards.tilings and self._shards.piece(pointer) == self.pieces[pointer]
+        return (
+            pointer in self._shards.tilings and self._shards.piece(pointer) == self.pieces[pointer]
+        )
 
     def _from_memory(self, boxes: Mapping[str, Box | None]) -> Iterator[tuple[str, Buffer]]:
-        """Yield the boxes that verify. Those that a peer holds whole come in batches, because there are thousands of small ones."""
+        """Yield the boxes that verify.
+
+        Those that a peer holds whole come in batches, because there are thousands of small ones.
+        """
         left = dict(boxes)
         for source, keys in self._held_by_peers(boxes).items():
             with contextlib.suppress(Damaged):  # the rest is read below, from any holder
                 entries = [entry for entry in source.entries() if entry.key in keys]
-                # A batch is one buffer. Frozen weights must not share theirs, because the caller may drop them as they arrive.
+                # A batch is one buffer. Frozen weights must not share theirs, because the caller
+                # may drop them as they arrive.
                 entries.sort(key=lambda entry: (entry.piece.kind, entry.size_bytes))
                 for piece, data in self._read_all(source, entries):
                     del left[piece.pointer]
@@ -115,7 +142,9 @@ class SnapshotReader:
         for pointer, box in boxes.items():
             tiling = self._shards.tilings[pointer]
             want = box or tiling.whole
-            if want in tiling.holders and not isinstance(nearest := self._sources[tiling.holders[want][0]], MemorySource):
+            if want in tiling.holders and not isinstance(
+                nearest := self._sources[tiling.holders[want][0]], MemorySource
+            ):
                 found[nearest].add(Key(pointer, want))
         return found
 
@@ -156,4 +185,6 @@ def _first(read: Callable[[Source], T], sources: Iterable[Source]) -> T:
             return read(source)
         except Damaged as error:
             errors.append(error)
-    raise errors[0] if errors else Damaged("memory slots", "no node holds this part of the snapshot")
+    raise (
+        errors[0] if errors else Damaged("memory slots", "no node holds this part of the snapshot")
+    )

@@ -1,7 +1,10 @@
-"""HTTP between agents, for bulk data. Requests and replies are signed with the job's secret, which never travels.
+"""HTTP between agents, for bulk data.
 
-A signature covers the length and the XXH3 checksum of the body. It rejects strangers, impostors and corruption at memory bandwidth. It
-does not hide the data, and XXH3 does not resist an attacker who can rewrite packets. Both need TLS: see `tls_context`.
+Requests and replies are signed with the job's secret, which never travels.
+
+A signature covers the length and the XXH3 checksum of the body. It rejects strangers, impostors and
+corruption at memory bandwidth. It does not hide the data, and XXH3 does not resist an attacker who
+can rewrite packets. Both need TLS: see `tls_context`.
 """
 
 from __future__ import annotations
@@ -34,12 +37,16 @@ BLOCK_BYTES = 4 << 20
 MAX_REQUEST_BYTES = 16 << 20
 
 MAX_STRANGERS = 128
-"""Connections that have not sent a signed request yet. One more closes the oldest, so idle ones cannot keep peers out."""
+"""Connections that have not sent a signed request yet.
+
+One more closes the oldest, so idle ones cannot keep peers out.
+"""
 
 Answer = Callable[[bytes], tuple[Sequence[bytes | memoryview], Callable[[], None] | None]]
 """Maps a request to the parts of its reply, and a check that raises if they have changed since.
 
-Without a check, the reply is *bulk*: it has no checksum, because the client knows one, and it yields the CPU and the network to others.
+Without a check, the reply is *bulk*: it has no checksum, because the client knows one, and it
+yields the CPU and the network to others.
 """
 
 _LOWER_EFFORT, _BULK_PRIORITY = 0x20, 2  # DSCP CS1, and TC_PRIO_BULK
@@ -50,9 +57,11 @@ class RemoteError(Exception):
 
 
 def tls_context(*, is_server: bool) -> ssl.SSLContext | None:
-    """Return a context for mutual TLS if UNBROKEN_PEER_TLS names a folder with ca.crt, tls.crt and tls.key.
+    """Return a context for mutual TLS if UNBROKEN_PEER_TLS names a folder with ca.crt, tls.crt and
+    tls.key.
 
-    Host names are not checked, because peers are known by address and prove their job with the secret.
+    Host names are not checked, because peers are known by address and prove their job with the
+    secret.
 
     Raises:
         Refused: The files cannot be loaded.
@@ -65,9 +74,14 @@ def tls_context(*, is_server: bool) -> ssl.SSLContext | None:
     context.verify_mode = ssl.CERT_REQUIRED
     try:
         context.load_verify_locations(os.path.join(folder, "ca.crt"))
-        context.load_cert_chain(os.path.join(folder, "tls.crt"), os.path.join(folder, "tls.key"), password="")
+        context.load_cert_chain(
+            os.path.join(folder, "tls.crt"), os.path.join(folder, "tls.key"), password=""
+        )
     except OSError as error:
-        raise Refused(f"{TLS_VARIABLE}={folder}: {error}. The folder needs ca.crt, tls.crt and an unencrypted tls.key, as PEM") from None
+        raise Refused(
+            f"{TLS_VARIABLE}={folder}: {error}. The folder needs ca.crt, tls.crt and an "
+            "unencrypted tls.key, as PEM"
+        ) from None
     return context
 
 
@@ -83,7 +97,8 @@ class HttpServer:
     """Answers signed POST requests on a free port, with a thread for each connection.
 
     Args:
-        host: This node's address. The port is on loopback if that is a loopback address, and otherwise on all interfaces.
+        host: This node's address. The port is on loopback if that is a loopback address, and
+            otherwise on all interfaces.
         secret: The job's secret.
         new_answer: Called once for each connection.
 
@@ -123,8 +138,12 @@ class HttpServer:
                 try:
                     connection = self._listener.accept()[0]
                     if self._tls is not None:
-                        connection = self._tls.wrap_socket(connection, server_side=True, do_handshake_on_connect=False)
-                    threading.Thread(target=self._serve, args=(connection,), name="snapshot-reader", daemon=True).start()
+                        connection = self._tls.wrap_socket(
+                            connection, server_side=True, do_handshake_on_connect=False
+                        )
+                    threading.Thread(
+                        target=self._serve, args=(connection,), name="snapshot-reader", daemon=True
+                    ).start()
                 except (OSError, RuntimeError):  # closed, or out of descriptors or threads
                     time.sleep(0.01)
 
@@ -137,7 +156,8 @@ class HttpServer:
         try:
             with contextlib.suppress(OSError, ValueError):
                 if not self._is_closed:
-                    _Handler(connection, ("", 0), self)  # type: ignore[arg-type]  # the base class only stores its server
+                    # The base class only stores its server.
+                    _Handler(connection, ("", 0), self)  # type: ignore[arg-type]
         finally:
             self.trust(connection)
             with self._lock:
@@ -146,7 +166,10 @@ class HttpServer:
 
 
 def _interrupt(connection: socket.socket) -> None:
-    """Wake the thread that waits on a socket. `SSLSocket.shutdown` would also switch off its encryption."""
+    """Wake the thread that waits on a socket.
+
+    `SSLSocket.shutdown` would also switch off its encryption.
+    """
     with contextlib.suppress(OSError):
         socket.socket.shutdown(connection, socket.SHUT_RDWR)
 
@@ -160,7 +183,9 @@ class _Handler(BaseHTTPRequestHandler):
     _answer: Answer | None = None
 
     def do_POST(self) -> None:
-        signature, length, checksum = (self.headers.get(name, "") for name in ("X-Signature", "Content-Length", "X-Checksum"))
+        signature, length, checksum = (
+            self.headers.get(name, "") for name in ("X-Signature", "Content-Length", "X-Checksum")
+        )
         if not _is_signed(signature, self.server.secret, "request", length, checksum):
             self.send_error(HTTPStatus.FORBIDDEN)
         elif not 0 <= int(length) <= MAX_REQUEST_BYTES:
@@ -177,18 +202,28 @@ class _Handler(BaseHTTPRequestHandler):
                     _step_back(self.connection)
                 else:
                     checksum = _checksum_of(parts)
-                    check()  # after the checksum, which then lets the client notice any later change
+                    # After the checksum, which then lets the client notice any later change.
+                    check()
             except Exception as error:  # noqa: BLE001  no request may end the server
                 parts = [describe(error).encode(errors="replace")]
                 status, checksum = HTTPStatus.UNPROCESSABLE_ENTITY, _checksum_of(parts)
             self._reply(signature, status, parts, checksum)
 
-    def _reply(self, request_signature: str, status: int, parts: Sequence[bytes | memoryview], checksum: str) -> None:
+    def _reply(
+        self,
+        request_signature: str,
+        status: int,
+        parts: Sequence[bytes | memoryview],
+        checksum: str,
+    ) -> None:
         length = str(sum(map(len, parts)))
         self.send_response_only(status)
         self.send_header("Content-Length", length)
         self.send_header("X-Checksum", checksum)
-        self.send_header("X-Signature", _sign(self.server.secret, request_signature, int(status), length, checksum))
+        self.send_header(
+            "X-Signature",
+            _sign(self.server.secret, request_signature, int(status), length, checksum),
+        )
         self.end_headers()
         for part in parts:
             for start in range(0, len(part), BLOCK_BYTES):
@@ -199,13 +234,16 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 def _step_back(connection: socket.socket) -> None:
-    """Lower the priority of this thread and of its connection's packets, for as long as they last."""
+    """Lower the priority of this thread and of its connection's packets, for as long as
+    they last.
+    """
     yield_to_others()
     with contextlib.suppress(OSError):
         connection.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, _LOWER_EFFORT)
         if connection.family == socket.AF_INET6:
             connection.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_TCLASS, _LOWER_EFFORT)
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, _BULK_PRIORITY)  # last, because IP_TOS resets it
+        # Last, because IP_TOS resets it.
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, _BULK_PRIORITY)
 
 
 def _checksum_of(parts: Sequence[bytes | memoryview]) -> str:
@@ -216,16 +254,29 @@ def _checksum_of(parts: Sequence[bytes | memoryview]) -> str:
 
 
 class HttpClient:
-    """One connection to an `HttpServer`, opened on demand. A server that is silent for `node_timeout_s` counts as lost.
+    """One connection to an `HttpServer`, opened on demand.
+
+    A server that is silent for `node_timeout_s` counts as lost.
 
     `pace` is called with the size of each block that has arrived, and may sleep or raise.
     """
 
-    def __init__(self, host: str, port: int, secret: bytes, tls: ssl.SSLContext | None, pace: Callable[[int], None]) -> None:
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        secret: bytes,
+        tls: ssl.SSLContext | None,
+        pace: Callable[[int], None],
+    ) -> None:
         self._secret = secret
         self._pace = pace
         timeout_s = node_timeout_s()
-        self._http = HTTPSConnection(host, port, timeout=timeout_s, context=tls) if tls else HTTPConnection(host, port, timeout=timeout_s)
+        self._http = (
+            HTTPSConnection(host, port, timeout=timeout_s, context=tls)
+            if tls
+            else HTTPConnection(host, port, timeout=timeout_s)
+        )
 
     def post(self, request: bytes, into: memoryview | None = None) -> memoryview:
         """Return the verified reply. A bulk reply must fill `into`, and the caller verifies it.
@@ -235,7 +286,11 @@ class HttpClient:
             OSError: The server cannot be reached, refuses the request or does not know the secret.
         """
         length, checksum = str(len(request)), xxh3_128_hexdigest(request)
-        headers = {"Content-Length": length, "X-Checksum": checksum, "X-Signature": _sign(self._secret, "request", length, checksum)}
+        headers = {
+            "Content-Length": length,
+            "X-Checksum": checksum,
+            "X-Signature": _sign(self._secret, "request", length, checksum),
+        }
         try:
             try:
                 response = self._send(request, headers)
@@ -258,16 +313,23 @@ class HttpClient:
         self._http.request("POST", "/", request, headers)
         return self._http.getresponse()
 
-    def _receive(self, response: HTTPResponse, request_signature: str, into: memoryview | None) -> memoryview:
-        signature, length, checksum = (response.getheader(name, "") for name in ("X-Signature", "Content-Length", "X-Checksum"))
-        if not _is_signed(signature, self._secret, request_signature, response.status, length, checksum):
+    def _receive(
+        self, response: HTTPResponse, request_signature: str, into: memoryview | None
+    ) -> memoryview:
+        signature, length, checksum = (
+            response.getheader(name, "") for name in ("X-Signature", "Content-Length", "X-Checksum")
+        )
+        if not _is_signed(
+            signature, self._secret, request_signature, response.status, length, checksum
+        ):
             raise ConnectionError(f"HTTP status {response.status} without a valid signature")
         if into is not None and response.status == HTTPStatus.OK:
             if int(length) != len(into):
                 raise RemoteError(f"sent {length} bytes in place of {len(into)}")
             self._fill(into, response, lambda block: None)
             return into
-        body, found = np.empty(int(length), np.uint8).data, xxh3_128()  # NumPy asks for huge pages and does not clear them
+        # NumPy asks for huge pages and does not clear them.
+        body, found = np.empty(int(length), np.uint8).data, xxh3_128()
         self._fill(body, response, found.update)
         if found.hexdigest() != checksum:
             raise RemoteError("changed during the transfer")
@@ -275,7 +337,9 @@ class HttpClient:
             raise RemoteError(str(body, errors="replace"))
         return body
 
-    def _fill(self, body: memoryview, response: HTTPResponse, arrived: Callable[[memoryview], None]) -> None:
+    def _fill(
+        self, body: memoryview, response: HTTPResponse, arrived: Callable[[memoryview], None]
+    ) -> None:
         for start in range(0, len(body), BLOCK_BYTES):
             block = body[start : start + BLOCK_BYTES]
             if response.readinto(block) < len(block):

@@ -1,4 +1,7 @@
-"""The snapshot slots of this node's ranks, and the consistent cuts they contain. Slots outlive the workers that filled them."""
+"""The snapshot slots of this node's ranks, and the consistent cuts they contain.
+
+Slots outlive the workers that filled them.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +60,10 @@ class _Entry:
 
 
 class SlotTable:
-    """All slots this agent made. A slot's number is unique for the life of the table; a rank's slots are those it was given last."""
+    """All slots this agent made.
+
+    A slot's number is unique for the life of the table; a rank's slots are those it was given last.
+    """
 
     def __init__(self) -> None:
         self._entries: dict[int, _Entry] = {}
@@ -81,7 +87,9 @@ class SlotTable:
         return self.give(rank, NeedSlots(size_bytes=size_bytes, num=num))
 
     def give(self, rank: int, request: NeedSlots) -> list[Slot]:
-        """Return a rank's slots, reusing those that fit. The others remain until `sweep` finds that no cut needs them.
+        """Return a rank's slots, reusing those that fit.
+
+        The others remain until `sweep` finds that no cut needs them.
 
         Raises:
             UnbrokenError: There is not enough memory or disk space.
@@ -92,18 +100,31 @@ class SlotTable:
         if request.frozen and not num:
             return [self._frozen[self._newest_frozen[rank]]] if rank in self._newest_frozen else []
         if not (0 < num <= MAX_SLOTS_PER_RANK and size_bytes >= HEADER_BYTES):
-            raise ValueError(f"{num} slots of {size_bytes} bytes: ask for 1 to {MAX_SLOTS_PER_RANK} of at least {HEADER_BYTES}")
+            raise ValueError(
+                f"{num} slots of {size_bytes} bytes: ask for 1 to {MAX_SLOTS_PER_RANK} of at "
+                f"least {HEADER_BYTES}"
+            )
         if request.frozen:
             slot = self._create(rank, request, on_disk=request.on_disk > 0)
             self._frozen[slot.frozen_id] = slot
             self._newest_frozen[rank] = slot.frozen_id
             return [slot]
-        had = sorted(self._given.get(rank, []), key=lambda number: not self._entries[number].slot.is_ready)
+        had = sorted(
+            self._given.get(rank, []), key=lambda number: not self._entries[number].slot.is_ready
+        )
         if request.on_disk >= num:  # the job needs the memory
             had = [number for number in had if self._entries[number].slot.is_on_disk]
-        given = [number for number in had if size_bytes <= self._entries[number].slot.size_bytes <= (request.most_bytes or math.inf)][:num]
+        given = [
+            number
+            for number in had
+            if size_bytes
+            <= self._entries[number].slot.size_bytes
+            <= (request.most_bytes or math.inf)
+        ][:num]
         while len(given) < num:
-            self._entries[self._next] = _Entry(rank, self._create(rank, request, on_disk=len(given) >= num - request.on_disk))
+            self._entries[self._next] = _Entry(
+                rank, self._create(rank, request, on_disk=len(given) >= num - request.on_disk)
+            )
             given.append(self._next)
             self._next += 1
         self._given[rank] = given
@@ -121,14 +142,20 @@ class SlotTable:
         return [entry.slot for entry in self._entries.values() if entry.rank == rank]
 
     def lend(self, rank: int, request: NeedSlots) -> Slot:
-        """Claim a slot for a rescue of this rank's state, or create one that lasts until `end_loans`.
+        """Claim a slot for a rescue of this rank's state, or create one that lasts until
+        `end_loans`.
 
-        The rank's newest snapshot is spared, because the rescue may fail. Raises UnbrokenError if there is not enough memory.
+        The rank's newest snapshot is spared, because the rescue may fail. Raises UnbrokenError if
+        there is not enough memory.
         """
         slots = self.slots_of(rank)
         newest = max((slot.point for slot in slots if slot.is_ready), default=None)
         for slot in slots:
-            if slot.size_bytes >= request.size_bytes and not (slot.is_ready and slot.point == newest) and slot.claim():
+            if (
+                slot.size_bytes >= request.size_bytes
+                and not (slot.is_ready and slot.point == newest)
+                and slot.claim()
+            ):
                 return slot
         slot = self._create(rank, request, on_disk=False)
         self._entries[self._next] = _Entry(rank, slot)
@@ -141,30 +168,49 @@ class SlotTable:
         self._lent.clear()
 
     def find(self, sources: Sequence[SlotSource]) -> list[Slot]:
-        """Return the named slots, followed by the frozen slots that they depend on. Raises UnbrokenError if one no longer exists."""
+        """Return the named slots, followed by the frozen slots that they depend on.
+
+        Raises UnbrokenError if one no longer exists.
+        """
         named = self._named(sources)
-        return named + [self._frozen[slot.depends_on] for slot in named if slot.depends_on in self._frozen]
+        return named + [
+            self._frozen[slot.depends_on] for slot in named if slot.depends_on in self._frozen
+        ]
 
     def _named(self, sources: Sequence[SlotSource]) -> list[Slot]:
         found = []
         for source in sources:
             entry = self._entries.get(source.slot)
             if entry is None or entry.rank != source.rank:
-                raise UnbrokenError(f"slot {source.slot} of rank {source.rank} does not exist: ask for a new plan")
+                raise UnbrokenError(
+                    f"slot {source.slot} of rank {source.rank} does not exist: ask for a new plan"
+                )
             found.append(entry.slot)
         return found
 
     def cuts(self) -> list[MemoryCut]:
-        """Sets of READY slots of all ranks of one world, generation and step (I5); newest step first."""
+        """Sets of READY slots of all ranks of one world, generation and step (I5); newest step
+        first.
+        """
         return [cut for cut in self.partial_cuts() if len(cut.slots) == cut.world_size]
 
     def partial_cuts(self) -> list[MemoryCut]:
-        """Return every snapshot of which this node has a READY slot, newest first, with the slots that it has."""
+        """Return every snapshot of which this node has a READY slot, newest first, with the slots
+        that it has.
+        """
         groups: defaultdict[SnapshotId, dict[int, int]] = defaultdict(dict)
         for number, entry in self._entries.items():
             generation, step, rank, world_size = entry.slot.stamp
             if entry.slot.is_ready and rank == entry.rank < world_size:
-                groups[SnapshotId(step, generation, entry.slot.milestone, world_size, entry.slot.point.at_boundary)][rank] = number
+                groups[
+                    SnapshotId(
+                        step,
+                        generation,
+                        entry.slot.milestone,
+                        world_size,
+                        entry.slot.point.at_boundary,
+                    )
+                ][rank] = number
         return [
             snapshot.cut(tuple(SlotSource(rank=rank, slot=ranks[rank]) for rank in sorted(ranks)))
             for snapshot, ranks in sorted(groups.items(), reverse=True)
@@ -172,8 +218,14 @@ class SlotTable:
 
     def missing(self, generation: int, step: int, world_size: int) -> list[int]:
         """Ranks without a READY slot of this step's boundary."""
-        stamps = {entry.slot.stamp for entry in self._entries.values() if entry.slot.is_ready and entry.slot.point.at_boundary}
-        return [rank for rank in range(world_size) if (generation, step, rank, world_size) not in stamps]
+        stamps = {
+            entry.slot.stamp
+            for entry in self._entries.values()
+            if entry.slot.is_ready and entry.slot.point.at_boundary
+        }
+        return [
+            rank for rank in range(world_size) if (generation, step, rank, world_size) not in stamps
+        ]
 
     def hold(self, cut: MemoryCut) -> bool:
         """Pin a cut's slots. Returns False if a rank has already begun to overwrite one."""
@@ -212,7 +264,10 @@ class SlotTable:
         keep |= {source.slot for cut in needed for source in cut.slots}
         for number in [number for number in self._entries if number not in keep]:
             self._entries.pop(number).slot.close()
-        used = {*self._newest_frozen.values(), *(entry.slot.depends_on for entry in self._entries.values() if entry.slot.is_ready)}
+        used = {
+            *self._newest_frozen.values(),
+            *(entry.slot.depends_on for entry in self._entries.values() if entry.slot.is_ready),
+        }
         for frozen_id in self._frozen.keys() - used:
             self._frozen.pop(frozen_id).close()
 
@@ -236,8 +291,12 @@ class SlotTable:
         return create_slot(
             rank,
             request.size_bytes + request.spare_bytes,
-            promised_bytes=sum(slot.unallocated_bytes for slot in self._all() if not slot.is_on_disk),
-            promised_disk_bytes=sum(slot.unallocated_bytes for slot in self._all() if slot.is_on_disk),
+            promised_bytes=sum(
+                slot.unallocated_bytes for slot in self._all() if not slot.is_on_disk
+            ),
+            promised_disk_bytes=sum(
+                slot.unallocated_bytes for slot in self._all() if slot.is_on_disk
+            ),
             directory=request.directory,
             on_disk=on_disk,
             frozen_id=next(self._ids) if request.frozen else 0,

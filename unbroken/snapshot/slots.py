@@ -1,11 +1,13 @@
 """A slot: one rank's part of a snapshot, in a mapped file that outlives the rank.
 
-    0      header: magic, format, state, hold, milestone, generation, step, rank, world size, lengths, index digest, frozen slot ids, early
+    0      header: magic, format, state, hold, milestone, generation, step, rank, world size,
+           lengths, index digest, frozen slot ids, early
     4096   index: JSON of a `SlotIndex`, followed by the `Hashes` of each piece
     ...    data, starting at a multiple of 4096
 
-The worker writes `state` and the agent writes `hold`. They use no lock, because either can be killed at any time. Each sets its own word
-before it reads the other's, so at least one of them backs off. The state is WRITING before the first byte changes and READY after the last.
+The worker writes `state` and the agent writes `hold`. They use no lock, because either can be
+killed at any time. Each sets its own word before it reads the other's, so at least one of them
+backs off. The state is WRITING before the first byte changes and READY after the last.
 """
 
 from __future__ import annotations
@@ -40,7 +42,9 @@ RESERVE_BYTES = 64 << 20
 """Memory that must remain free after a slot is allocated."""
 
 HEADROOM = 0.2
-"""The fraction of the available memory that is left for what cannot be predicted, such as activations and loader workers."""
+"""The fraction of the available memory that is left for what cannot be predicted, such as
+activations and loader workers.
+"""
 
 _FILL_BYTES = 32 << 20
 _LONG_HASH_BYTES = 1 << 20
@@ -64,17 +68,24 @@ _STEP_DIGITS_BYTES = 64
 
 
 class Hashes(NamedTuple):
-    """`checksum` verifies the stored bytes. `fingerprint` compares replicas. They are equal except for tensors on an accelerator."""
+    """`checksum` verifies the stored bytes.
+
+    `fingerprint` compares replicas. They are equal except for tensors on an accelerator.
+    """
 
     checksum: bytes
     fingerprint: bytes
 
 
 def checksum(data: Buffer) -> bytes:
-    """Return the XXH3-128 of `data`. It runs at memory bandwidth, and slots need no protection against forgery."""
+    """Return the XXH3-128 of `data`.
+
+    It runs at memory bandwidth, and slots need no protection against forgery.
+    """
     if memoryview(data).nbytes < _LONG_HASH_BYTES:
         return xxh3_128_digest(data)
-    # Before xxhash 4, only `update` releases the GIL. A background thread would otherwise stop training for a second per 13 GB.
+    # Before xxhash 4, only `update` releases the GIL. A background thread would otherwise stop
+    # training for a second per 13 GB.
     hasher = xxh3_128()
     hasher.update(data)
     return hasher.digest()
@@ -94,16 +105,24 @@ def _data_offset(index_bytes: int, num_pieces: int) -> int:
 
 def slot_bytes(index: SlotIndex) -> int:
     """Size in bytes of a slot that holds a snapshot like this one, at any later step."""
-    return _data_offset(len(msgspec.json.encode(index)) + _STEP_DIGITS_BYTES, len(index.pieces)) + _align(_data_bytes(index))
+    return _data_offset(
+        len(msgspec.json.encode(index)) + _STEP_DIGITS_BYTES, len(index.pieces)
+    ) + _align(_data_bytes(index))
 
 
 class Slot:
-    """One mapped memory file of `size_bytes`. Owns `fd`. One writer, the trainer; the agent reads, holds and frees."""
+    """One mapped memory file of `size_bytes`.
+
+    Owns `fd`. One writer, the trainer; the agent reads, holds and frees.
+    """
 
     def __init__(self, fd: int, size_bytes: int) -> None:
         actual = os.fstat(fd).st_size
         if not HEADER_BYTES <= size_bytes <= actual:
-            raise Damaged(f"slot of descriptor {fd}", f"{actual} bytes long, expected at least {max(size_bytes, HEADER_BYTES)}")
+            raise Damaged(
+                f"slot of descriptor {fd}",
+                f"{actual} bytes long, expected at least {max(size_bytes, HEADER_BYTES)}",
+            )
         self.fd = fd
         self.size_bytes = size_bytes
         self._map = mmap.mmap(fd, size_bytes)
@@ -112,7 +131,10 @@ class Slot:
 
     @property
     def state(self) -> State:
-        """What the header says; "draining" is READY and held by the agent. Damaged if it says nothing sensible."""
+        """What the header says; "draining" is READY and held by the agent.
+
+        Damaged if it says nothing sensible.
+        """
         state = self._words[_STATE_WORD]
         if state == _FREE:
             return "free"
@@ -149,7 +171,10 @@ class Slot:
 
     @property
     def stamp(self) -> tuple[int, int, int, int]:
-        """The snapshot's (generation, step, rank, world size), unverified. `index` verifies them."""
+        """The snapshot's (generation, step, rank, world size), unverified.
+
+        `index` verifies them.
+        """
         generation, step, rank, world_size = self._facts()[:4]
         return generation, step, rank, world_size
 
@@ -170,7 +195,10 @@ class Slot:
 
     @property
     def agent_cpu_ms(self) -> int:
-        """The CPU time that the agent has spent on memory snapshots, as of its last `report_cpu`. It wraps at 2**32."""
+        """The CPU time that the agent has spent on memory snapshots, as of its last `report_cpu`.
+
+        It wraps at 2**32.
+        """
         return self._words[_AGENT_CPU_WORD]
 
     @property
@@ -189,15 +217,26 @@ class Slot:
         return max(0, self.size_bytes - os.fstat(self.fd).st_blocks * 512)
 
     def allocate(self) -> None:
-        """Allocate the file's pages, so that writing cannot crash the process. Raises UnbrokenError or OSError if space runs out."""
+        """Allocate the file's pages, so that writing cannot crash the process.
+
+        Raises UnbrokenError or OSError if space runs out.
+        """
         if self.unallocated_bytes:
             for offset in range(0, self.size_bytes, _FILL_BYTES):
-                if not self.is_on_disk and available_memory_bytes() < self.unallocated_bytes + RESERVE_BYTES:
-                    raise UnbrokenError(f"another process took the memory for a snapshot slot of {self.size_bytes} bytes")
+                if (
+                    not self.is_on_disk
+                    and available_memory_bytes() < self.unallocated_bytes + RESERVE_BYTES
+                ):
+                    raise UnbrokenError(
+                        "another process took the memory for a snapshot slot of "
+                        f"{self.size_bytes} bytes"
+                    )
                 fill_memory(self.fd, offset, min(_FILL_BYTES, self.size_bytes - offset))
 
     def populate(self) -> None:
-        """Map all pages at once, which is several times faster than taking a fault on the first write to each."""
+        """Map all pages at once, which is several times faster than taking a fault on the first
+        write to each.
+        """
         if not self.is_on_disk:
             with contextlib.suppress(OSError):  # needs Linux 5.14
                 self._map.madvise(_MADV_POPULATE_READ)
@@ -214,18 +253,23 @@ class Slot:
     def begin(self, index: SlotIndex, depends_on: int = 0) -> memoryview:
         """Mark the slot WRITING, write header and index, and return the writable data area.
 
-        The slot must come from `pick` or never have been READY (I4). The hold word may briefly be set by an agent that then sees WRITING
-        and backs off. Takes about 1 ms per 1,000 pieces. Raises ValueError if the slot is too small.
+        The slot must come from `pick` or never have been READY (I4). The hold word may briefly be
+        set by an agent that then sees WRITING and backs off. Takes about 1 ms per 1,000 pieces.
+        Raises ValueError if the slot is too small.
         """
         assert not self.is_ready, "begin on a READY slot: let pick() choose the slot"
         encoded = msgspec.json.encode(index)
         data_offset, data_bytes = _data_offset(len(encoded), len(index.pieces)), _data_bytes(index)
         if data_offset + data_bytes > self.size_bytes:
             raise ValueError(
-                f"slot of {self.size_bytes} bytes is too small for {data_offset + data_bytes}: ask for slots of slot_bytes(index)"
+                f"slot of {self.size_bytes} bytes is too small for {data_offset + data_bytes}: "
+                "ask for slots of slot_bytes(index)"
             )
         if len(index.pieces) > MAX_PIECES:
-            raise ValueError(f"{len(index.pieces)} pieces in one snapshot, at most {MAX_PIECES} are allowed: join small values")
+            raise ValueError(
+                f"{len(index.pieces)} pieces in one snapshot, at most {MAX_PIECES} are allowed: "
+                "join small values"
+            )
         self._words[_STATE_WORD] = _WRITING
         self._view[: len(MAGIC)] = MAGIC
         self._words[len(MAGIC) // 4] = FORMAT
@@ -248,18 +292,28 @@ class Slot:
         return self._view[data_offset : data_offset + data_bytes]
 
     def finish(self, hashes: Sequence[Hashes] | None = None) -> None:
-        """Store the hashes of the pieces and mark the slot READY. By default, they are computed from the data area."""
+        """Store the hashes of the pieces and mark the slot READY.
+
+        By default, they are computed from the data area.
+        """
         assert self._words[_STATE_WORD] == _WRITING, "finish without begin"
         start = HEADER_BYTES + self._facts()[4]
         if hashes is None:
             pieces = msgspec.json.decode(self._view[HEADER_BYTES:start], type=SlotIndex).pieces
             data = self.data()
-            hashes = [Hashes(found, found) for found in (checksum(data[p.offset : p.offset + p.size_bytes]) for p in pieces)]
-        self._view[start : start + len(hashes) * _HASHES.size] = b"".join(itertools.starmap(_HASHES.pack, hashes))
+            hashes = [
+                Hashes(found, found)
+                for found in (checksum(data[p.offset : p.offset + p.size_bytes]) for p in pieces)
+            ]
+        self._view[start : start + len(hashes) * _HASHES.size] = b"".join(
+            itertools.starmap(_HASHES.pack, hashes)
+        )
         self._words[_STATE_WORD] = _READY
 
     def claim(self) -> bool:
-        """Give up the contents in order to write new ones; False if the agent holds them, which are then untouched."""
+        """Give up the contents in order to write new ones; False if the agent holds them, which are
+        then untouched.
+        """
         before = self._words[_STATE_WORD]
         self._words[_STATE_WORD] = _WRITING
         if self.held:
@@ -268,7 +322,9 @@ class Slot:
         return True
 
     def hold(self, generation: int, step: int) -> bool:
-        """Agent: keep these contents from being overwritten; False if they are not there (any more)."""
+        """Agent: keep these contents from being overwritten; False if they are not there (any
+        more).
+        """
         self._words[_HOLD_WORD] = 1
         if self.is_ready and self.stamp[:2] == (generation, step):
             return True
@@ -284,7 +340,9 @@ class Slot:
         self._words[_STATE_WORD] = _FREE
 
     def index(self) -> SlotIndex:
-        """Return the index of a READY slot, verified against its digest, the header and the slot's bounds. Raises Damaged otherwise."""
+        """Return the index of a READY slot, verified against its digest, the header and the slot's
+        bounds. Raises Damaged otherwise.
+        """
         name = "slot"
         if bytes(self._view[: len(MAGIC)]) != MAGIC or self._words[len(MAGIC) // 4] != FORMAT:
             raise Damaged(name, "header has not the magic and format of a slot")
@@ -295,7 +353,10 @@ class Slot:
         if index_bytes > min(MAX_JSON_BYTES, self.size_bytes - HEADER_BYTES):
             raise Damaged(name, f"index of {index_bytes} bytes does not fit into {self.size_bytes}")
         if data_offset + data_bytes > self.size_bytes:
-            raise Damaged(name, f"data of {data_bytes} bytes at {data_offset} does not fit into {self.size_bytes}")
+            raise Damaged(
+                name,
+                f"data of {data_bytes} bytes at {data_offset} does not fit into {self.size_bytes}",
+            )
         encoded = bytes(self._view[HEADER_BYTES : HEADER_BYTES + index_bytes])
         if blake3(encoded).digest() != digest:
             raise Damaged(name, "index does not match its digest")
@@ -303,7 +364,10 @@ class Slot:
             index = msgspec.json.decode(encoded, type=SlotIndex)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise Damaged(name, f"its index cannot be decoded: {error}") from error
-        if (index.generation, index.step, index.rank, index.world_size, index.early) != (*self.stamp, self.point.early):
+        if (index.generation, index.step, index.rank, index.world_size, index.early) != (
+            *self.stamp,
+            self.point.early,
+        ):
             raise Damaged(name, "index and header name different snapshots")
         if len(index.pieces) > MAX_PIECES or _data_bytes(index) != data_bytes:
             raise Damaged(name, f"{len(index.pieces)} pieces do not fit {data_bytes} bytes of data")
@@ -314,32 +378,47 @@ class Slot:
     def hashes(self, index: SlotIndex) -> list[Hashes]:
         """Return the hashes of the pieces of `index`, which must come from `index()`."""
         start = HEADER_BYTES + self._facts()[4]
-        return [Hashes(*pair) for pair in _HASHES.iter_unpack(self._view[start : start + len(index.pieces) * _HASHES.size])]
+        return [
+            Hashes(*pair)
+            for pair in _HASHES.iter_unpack(
+                self._view[start : start + len(index.pieces) * _HASHES.size]
+            )
+        ]
 
     def data(self) -> memoryview:
         """The data area, read-only, without a copy. Call `index` first: it checks the bounds."""
         data_offset, data_bytes = self._facts()[5:7]
         if data_offset + data_bytes > self.size_bytes:
-            raise Damaged("slot", f"data of {data_bytes} bytes at {data_offset} does not fit into {self.size_bytes}")
+            raise Damaged(
+                "slot",
+                f"data of {data_bytes} bytes at {data_offset} does not fit into {self.size_bytes}",
+            )
         return self._view[data_offset : data_offset + data_bytes].toreadonly()
 
     def close(self) -> None:
-        """Close the descriptor and the mapping; the memory itself stays mapped until the last view handed out is gone."""
+        """Close the descriptor and the mapping; the memory itself stays mapped until the last view
+        handed out is gone.
+        """
         if self.fd < 0:
             return
         os.close(self.fd)
         self.fd = -1
         self._words.release()
         self._view.release()
-        with contextlib.suppress(BufferError):  # somebody still looks at the data: the mapping goes away with that view
+        # Somebody still looks at the data: the mapping goes away with that view.
+        with contextlib.suppress(BufferError):
             self._map.close()
 
     def _facts(self) -> tuple[int, int, int, int, int, int, int, bytes]:
         return _FACTS.unpack_from(self._view, _FACTS_OFFSET)
 
 
-def pick(slots: Sequence[Slot], is_awaited: Callable[[Slot], bool] = lambda slot: False) -> Slot | None:
-    """Claim the slot to write next and discard its contents. Returns None if every slot is pinned, awaited or the last READY one (I4).
+def pick(
+    slots: Sequence[Slot], is_awaited: Callable[[Slot], bool] = lambda slot: False
+) -> Slot | None:
+    """Claim the slot to write next and discard its contents.
+
+    Returns None if every slot is pinned, awaited or the last READY one (I4).
 
     Empty slots are used first. The oldest READY slot is used only if another READY one remains.
     """
@@ -349,6 +428,11 @@ def pick(slots: Sequence[Slot], is_awaited: Callable[[Slot], bool] = lambda slot
 def writable(slots: Sequence[Slot], is_awaited: Callable[[Slot], bool]) -> list[Slot]:
     """Return the slots that `pick` would try, in its order."""
     waiting = [slot for slot in slots if not slot.is_ready and not slot.held]
-    ready = sorted((slot for slot in slots if slot.is_ready), key=lambda slot: (slot.point, slot.stamp[0], slot.milestone))
-    overwritable = [slot for slot in ready if not slot.held and not is_awaited(slot)] if len(ready) > 1 else []
+    ready = sorted(
+        (slot for slot in slots if slot.is_ready),
+        key=lambda slot: (slot.point, slot.stamp[0], slot.milestone),
+    )
+    overwritable = (
+        [slot for slot in ready if not slot.held and not is_awaited(slot)] if len(ready) > 1 else []
+    )
     return [*waiting, *overwritable]

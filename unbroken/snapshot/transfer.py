@@ -1,7 +1,8 @@
 """Read snapshots from the memory of other nodes' agents, over `snapshot.signed_http`.
 
-The server sends a piece straight from the slot. For a restore it checks the piece first. A peer copy is made after every step, so it is
-hashed only on arrival. The training process group is not used, because it is broken exactly when recovery needs it.
+The server sends a piece straight from the slot. For a restore it checks the piece first. A peer
+copy is made after every step, so it is hashed only on arrival. The training process group is not
+used, because it is broken exactly when recovery needs it.
 """
 
 from __future__ import annotations
@@ -31,18 +32,28 @@ from unbroken.snapshot.slot_table import SnapshotId
 from unbroken.store.pipeline import side_by_side
 
 MAX_READ_BYTES = 72 << 20
-"""The limit for a request with several boxes, which the server may have to assemble in its memory."""
+"""The limit for a request with several boxes, which the server may have to assemble in
+its memory.
+"""
 
 BATCH_BYTES = 16 << 20
-"""`read_all` joins pieces into requests of about this size, which makes the cost of a request negligible."""
+"""`read_all` joins pieces into requests of about this size, which makes the cost of a request
+negligible.
+"""
 
 NUM_STREAMS = 4
-"""The connections of `read_all`. One is limited by a core at each end, and the ends take turns to hash."""
+"""The connections of `read_all`.
+
+One is limited by a core at each end, and the ends take turns to hash.
+"""
 
 _MAX_BATCH_PIECES = 1000  # keeps a request within its size limit
 
 _OUTAGE = (errno.EHOSTUNREACH, errno.ENETUNREACH)
-"""A link that is down gives these at once. The last address is tried again for as long as a silent node would be waited for."""
+"""A link that is down gives these at once.
+
+The last address is tried again for as long as a silent node would be waited for.
+"""
 
 _clock = SystemClock()
 
@@ -73,19 +84,30 @@ _Request = tuple[SnapshotId, int, _Question]
 
 
 class SnapshotServer(HttpServer):
-    """Serves this node's snapshots, read-only. `find` returns the part of a snapshot that starts with a rank."""
+    """Serves this node's snapshots, read-only.
 
-    def __init__(self, host: str, secret: bytes, find: Callable[[SnapshotId, int], MemorySource]) -> None:
+    `find` returns the part of a snapshot that starts with a rank.
+    """
+
+    def __init__(
+        self, host: str, secret: bytes, find: Callable[[SnapshotId, int], MemorySource]
+    ) -> None:
         self._find = find
         super().__init__(host, secret, lambda: partial(self._answer, defaultdict(set)))
 
-    def _answer(self, verified: dict[object, set[Key]], request: bytes) -> tuple[Sequence[bytes | memoryview], Callable[[], None] | None]:
+    def _answer(
+        self, verified: dict[object, set[Key]], request: bytes
+    ) -> tuple[Sequence[bytes | memoryview], Callable[[], None] | None]:
         """`verified` holds the pieces that were checked for this connection."""
         snapshot, rank, question = msgspec.msgpack.decode(request, type=_Request)
         source = self._find(snapshot, rank)
         if isinstance(question, _GetLayout):
             layout = source.layout()
-            layout = layout._replace(names=()) if layout.names_digest == question.names_digest else layout
+            layout = (
+                layout._replace(names=())
+                if layout.names_digest == question.names_digest
+                else layout
+            )
             return [msgspec.msgpack.encode(layout)], lambda: None
         if isinstance(question, _GetEntries):
             return [msgspec.msgpack.encode(source.entries(question.rank))], lambda: None
@@ -106,10 +128,18 @@ def _require_intact(source: MemorySource) -> None:
 
 
 class PeerSource:
-    """A `Source` in another agent's memory. It connects on demand. An address that has failed is not tried again."""
+    """A `Source` in another agent's memory.
+
+    It connects on demand. An address that has failed is not tried again.
+    """
 
     def __init__(
-        self, secret: bytes, snapshot: SnapshotId, part: SnapshotPart, tls: ssl.SSLContext | None, pace: Callable[[int], None]
+        self,
+        secret: bytes,
+        snapshot: SnapshotId,
+        part: SnapshotPart,
+        tls: ssl.SSLContext | None,
+        pace: Callable[[int], None],
     ) -> None:
         self.ranks = part.ranks
         self.layout_id = part.layout_id
@@ -121,9 +151,13 @@ class PeerSource:
         self._cause = "it has no address"
 
     def layout(self, like: Layout | None = None) -> Layout:
-        found = msgspec.msgpack.decode(self._ask(_GetLayout(like.names_digest if like else "")), type=Layout)
+        found = msgspec.msgpack.decode(
+            self._ask(_GetLayout(like.names_digest if like else "")), type=Layout
+        )
         self.close()  # every peer is asked for its layout, but few for data
-        return found._replace(names=like.names) if like and found.boxes and not found.names else found
+        return (
+            found._replace(names=like.names) if like and found.boxes and not found.names else found
+        )
 
     def entries(self, rank: int | None = None) -> list[Entry]:
         return msgspec.msgpack.decode(self._ask(_GetEntries(rank)), type=list[Entry])
@@ -132,7 +166,9 @@ class PeerSource:
         return self._ask(_Read([key], start, end))
 
     def read_many(self, keys: Sequence[Key]) -> Buffer:
-        """Return the bytes of several boxes, one after another, with one request of at most MAX_READ_BYTES."""
+        """Return the bytes of several boxes, one after another, with one request of at most
+        MAX_READ_BYTES.
+        """
         return self._ask(_Read(keys))
 
     def read_all(self, entries: Sequence[Entry]) -> Iterator[memoryview]:
@@ -142,9 +178,14 @@ class PeerSource:
         return self._in_streams(_batches(entries), read)
 
     def pull(self, entries: Sequence[Entry], target: memoryview) -> Iterator[memoryview]:
-        """Like `read_all`, but into `target` and with low priority. Each piece is hashed once, on arrival."""
+        """Like `read_all`, but into `target` and with low priority.
+
+        Each piece is hashed once, on arrival.
+        """
         batches = list(_batches(entries))
-        ends = itertools.accumulate((sum(entry.size_bytes for entry in batch) for batch in batches), initial=0)
+        ends = itertools.accumulate(
+            (sum(entry.size_bytes for entry in batch) for batch in batches), initial=0
+        )
         places = [target[start:end] for start, end in itertools.pairwise(ends)]
 
         def pull(stream: PeerSource, task: tuple[Sequence[Entry], memoryview]) -> list[memoryview]:
@@ -161,7 +202,9 @@ class PeerSource:
         for client in self._clients:
             client.close()
 
-    def _in_streams(self, tasks: Iterable[T], act: Callable[[PeerSource, T], list[memoryview]]) -> Iterator[memoryview]:
+    def _in_streams(
+        self, tasks: Iterable[T], act: Callable[[PeerSource, T], list[memoryview]]
+    ) -> Iterator[memoryview]:
         """Share the tasks among new connections, and yield their results in order."""
         idle: queue.SimpleQueue[PeerSource] = queue.SimpleQueue()
 
@@ -176,7 +219,9 @@ class PeerSource:
             for _ in range(NUM_STREAMS):
                 idle.put(stack.enter_context(contextlib.closing(self._another())))
             # After an error, the threads must end before their connections close.
-            for views in stack.enter_context(contextlib.closing(side_by_side(tasks, run, NUM_STREAMS))):
+            for views in stack.enter_context(
+                contextlib.closing(side_by_side(tasks, run, NUM_STREAMS))
+            ):
                 yield from views
 
     def _ask(self, question: _Question, into: memoryview | None = None) -> memoryview:
@@ -184,16 +229,25 @@ class PeerSource:
         deadline_s = _clock.monotonic() + node_timeout_s()
         while self._clients:
             try:
-                return self._clients[0].post(msgspec.msgpack.encode((self._snapshot, self.ranks[0], question)), into)
+                return self._clients[0].post(
+                    msgspec.msgpack.encode((self._snapshot, self.ranks[0], question)), into
+                )
             except RemoteError as error:
                 raise Damaged(name, str(error)) from None
             except OSError as error:
                 self._cause = str(error)
-                if error.errno in _OUTAGE and len(self._clients) == 1 and _clock.monotonic() < deadline_s:
+                if (
+                    error.errno in _OUTAGE
+                    and len(self._clients) == 1
+                    and _clock.monotonic() < deadline_s
+                ):
                     _clock.sleep(0.2)
                 else:
                     del self._clients[0]
-        remedy = "If that node is up, allow TCP between the nodes in the firewall, and give them the same TLS settings"
+        remedy = (
+            "If that node is up, allow TCP between the nodes in the firewall, and give them the "
+            "same TLS settings"
+        )
         raise Unreadable(name, f"its agent cannot be reached ({self._cause}). {remedy}")
 
 
@@ -218,9 +272,18 @@ def _batches(entries: Sequence[Entry]) -> Iterator[list[Entry]]:
 
 @contextlib.contextmanager
 def peer_sources(
-    secret: bytes, snapshot: SnapshotId, parts: Sequence[SnapshotPart], pace: Callable[[int], None] = lambda size_bytes: None
+    secret: bytes,
+    snapshot: SnapshotId,
+    parts: Sequence[SnapshotPart],
+    pace: Callable[[int], None] = lambda size_bytes: None,
 ) -> Iterator[list[PeerSource]]:
-    """Yield a source for each part, and close their connections afterwards. `pace` is called for each block that arrives."""
+    """Yield a source for each part, and close their connections afterwards.
+
+    `pace` is called for each block that arrives.
+    """
     tls = tls_context(is_server=False)
     with contextlib.ExitStack() as stack:
-        yield [stack.enter_context(contextlib.closing(PeerSource(secret, snapshot, part, tls, pace))) for part in parts]
+        yield [
+            stack.enter_context(contextlib.closing(PeerSource(secret, snapshot, part, tls, pace)))
+            for part in parts
+        ]

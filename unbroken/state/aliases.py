@@ -1,6 +1,7 @@
 """Check that tensors which are stored as aliases of others really have their values.
 
-`flatten` finds ties by address. If a kind of tensor ever gives a misleading one, its values would be in no checkpoint.
+`flatten` finds ties by address. If a kind of tensor ever gives a misleading one, its values would
+be in no checkpoint.
 """
 
 from __future__ import annotations
@@ -28,8 +29,9 @@ class AliasCheck:
             assert item.tied is not None and isinstance(item.data, bytes)
             if not _same_bits(*item.tied):
                 raise TypeError(
-                    f"{item.piece.pointer}: cannot store a {type(item.tied[0]).__qualname__} that has the address of {item.data.decode()} "
-                    "but other values; give its class __tensor_flatten__(), or use a plain tensor"
+                    f"{item.piece.pointer}: cannot store a {type(item.tied[0]).__qualname__} that "
+                    f"has the address of {item.data.decode()} but other values; give its class "
+                    "__tensor_flatten__(), or use a plain tensor"
                 )
         self._checked = layout
 

@@ -1,4 +1,7 @@
-"""Check that a checkpoint fits the live objects before any of them is changed. One error lists every difference."""
+"""Check that a checkpoint fits the live objects before any of them is changed.
+
+One error lists every difference.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +24,8 @@ _FIXED_SHARDS = (RANK_WEIGHTS, unportable.POINTER)
 class Fit:
     """Collects differences. Live objects are given by key, a single one under "".
 
-    `unedited` holds the pointers of objects that the script builds as it did when the run was created. Their layout may differ from the
-    checkpoint's, because training has changed it.
+    `unedited` holds the pointers of objects that the script builds as it did when the run was
+    created. Their layout may differ from the checkpoint's, because training has changed it.
     """
 
     def __init__(self, pieces: Pieces, unedited: Set[str] = frozenset()) -> None:
@@ -33,10 +36,20 @@ class Fit:
         self._wrong: list[str] = []
 
     def tensors(self, items: Iterable[Item], lazy: Set[str] = frozenset()) -> None:
-        """Compare the names, shapes and dtypes of parameters and buffers, except those that are re-created (`lazy`)."""
+        """Compare the names, shapes and dtypes of parameters and buffers, except those that are
+        re-created (`lazy`).
+        """
         kinds = ("parameter", "frozen", "buffer", "nan_buffer")
-        live = {i.piece.pointer: i.piece for i in items if i.piece.kind in kinds and i.piece.pointer not in lazy}
-        stored = {p: piece for p, (piece, _) in self._pieces.items() if piece.kind in kinds and p not in lazy}
+        live = {
+            i.piece.pointer: i.piece
+            for i in items
+            if i.piece.kind in kinds and i.piece.pointer not in lazy
+        }
+        stored = {
+            p: piece
+            for p, (piece, _) in self._pieces.items()
+            if piece.kind in kinds and p not in lazy
+        }
         self._missing += sorted(live.keys() - stored.keys())
         self._unexpected += sorted(stored.keys() - live.keys())
         self._wrong += [
@@ -46,9 +59,14 @@ class Fit:
         ]
 
     def fillable(self, place: str, live: Any) -> None:
-        """Check for live tensors that are not writable, or are tied although the checkpoint has two values."""
+        """Check for live tensors that are not writable, or are tied although the checkpoint has two
+        values.
+        """
         if not (self._missing or self._unexpected or self._wrong):
-            self._wrong += [f"{place[1:]}.{text}" for text in differences(self._pieces, live, pointer=place).mismatched]
+            self._wrong += [
+                f"{place[1:]}.{text}"
+                for text in differences(self._pieces, live, pointer=place).mismatched
+            ]
 
     def optimizers(self, live: Mapping[str, list[dict[str, Any]]], *, may_add_groups: bool) -> None:
         """Compare the parameter groups' members, by name, and their options."""
@@ -56,10 +74,14 @@ class Fit:
         stored = rebuild(self._pieces, place) if place in self._pieces else {}
         table = stored if isinstance(stored, dict) else {"": stored}
         for key in self._common(place, table, live):
-            self._missing += [p for p in (f"/optimizer/state{_tail(key)}",) if p not in self._pieces]
+            self._missing += [
+                p for p in (f"/optimizer/state{_tail(key)}",) if p not in self._pieces
+            ]
             if place + _tail(key) not in self._unedited:
                 first = table[key][: len(live[key])]
-                has_grown = may_add_groups and [g["params"] for g in first] == [g["params"] for g in live[key]]
+                has_grown = may_add_groups and [g["params"] for g in first] == [
+                    g["params"] for g in live[key]
+                ]
                 self._groups(place + _tail(key), first if has_grown else table[key], live[key])
 
     def objects(self, place: str, live: Mapping[str, Any]) -> None:
@@ -69,10 +91,19 @@ class Fit:
         table = ({"": stored} if place in self._pieces else {}) if alone else stored
         for key in self._common(place, table, live):
             before, now = table[key], live[key].state_dict()
-            if place + _tail(key) not in self._unedited and isinstance(before, dict) and isinstance(now, dict):
-                self._missing += [f"{place}{_tail(key)}/{name}" for name in now if name not in before]
-                if type(live[key]).__module__.startswith("torch."):  # a third-party object's state may grow during training
-                    self._unexpected += [f"{place}{_tail(key)}/{name}" for name in before if name not in now]
+            if (
+                place + _tail(key) not in self._unedited
+                and isinstance(before, dict)
+                and isinstance(now, dict)
+            ):
+                self._missing += [
+                    f"{place}{_tail(key)}/{name}" for name in now if name not in before
+                ]
+                # A third-party object's state may grow during training.
+                if type(live[key]).__module__.startswith("torch."):
+                    self._unexpected += [
+                        f"{place}{_tail(key)}/{name}" for name in before if name not in now
+                    ]
 
     def names(self, place: str, live: Mapping[str, Any]) -> None:
         """Compare only which objects have state, not its contents."""
@@ -82,12 +113,22 @@ class Fit:
     def values(self, place: str, live: Any) -> None:
         """Compare arbitrary nested state. {} means none."""
         if bool(live) == (place in self._pieces):
-            found = differences(self._pieces, live, pointer=place, resizable=self._unedited) if live else None
-            for mine, theirs in ((self._missing, "missing"), (self._unexpected, "unexpected"), (self._wrong, "mismatched")):
+            found = (
+                differences(self._pieces, live, pointer=place, resizable=self._unedited)
+                if live
+                else None
+            )
+            for mine, theirs in (
+                (self._missing, "missing"),
+                (self._unexpected, "unexpected"),
+                (self._wrong, "mismatched"),
+            ):
                 mine += [f"{place[1:]}.{text}" for text in getattr(found, theirs, ())]
         elif live or place not in self._unedited:
             there = live if live else rebuild(self._pieces, place)
-            (self._missing if live else self._unexpected).extend(f"{place[1:]}.{name}" for name in there)
+            (self._missing if live else self._unexpected).extend(
+                f"{place[1:]}.{name}" for name in there
+            )
 
     def differs(self, text: str) -> None:
         """Record a difference, unless `text` is empty."""
@@ -102,9 +143,13 @@ class Fit:
         lines += [f"not in the live state: {p}" for p in self._unexpected]
         lines += self._wrong
         if any(top in line for line in lines for top in _FIXED_SHARDS):
-            lines.append("Such shards are saved per rank and cannot be divided again. Resume on the mesh that saved them")
+            lines.append(
+                "Such shards are saved per rank and cannot be divided again. Resume on the mesh "
+                "that saved them"
+            )
         raise LayoutMismatch(
-            "the checkpoint does not fit the live objects, which are untouched:\n  " + "\n  ".join(lines),
+            "the checkpoint does not fit the live objects, which are untouched:\n  "
+            + "\n  ".join(lines),
             tuple(self._missing),
             tuple(self._unexpected),
             tuple(self._wrong),
@@ -123,8 +168,12 @@ class Fit:
         for i, (a, b) in enumerate(zip(stored, live, strict=True)):
             for what, before, now in (("parameters", a["params"], b["params"]), ("options", a, b)):
                 gone, new = sorted(set(before) - set(now)), sorted(set(now) - set(before))
-                if new or (gone and what == "parameters"):  # an optimizer may add options as it runs
-                    self._wrong.append(f"{place}/{i}: stored group has {what} {gone or 'none'} more, live group has {new or 'none'} more")
+                # An optimizer may add options as it runs.
+                if new or (gone and what == "parameters"):
+                    self._wrong.append(
+                        f"{place}/{i}: stored group has {what} {gone or 'none'} more, live group "
+                        f"has {new or 'none'} more"
+                    )
 
 
 def _tail(key: str) -> str:
@@ -140,4 +189,6 @@ def _fits(stored: Piece, live: Piece) -> bool:
 
 
 def _form(piece: Piece) -> str:
-    return f"{piece.dtype}{list(piece.shape if piece.global_shape is UNSET else piece.global_shape)}"
+    return (
+        f"{piece.dtype}{list(piece.shape if piece.global_shape is UNSET else piece.global_shape)}"
+    )

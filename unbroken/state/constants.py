@@ -1,6 +1,8 @@
-"""Find the large tensors of a rank's own state that stay the same for many steps, such as a loaded shard of the data.
+"""Find the large tensors of a rank's own state that stay the same for many steps, such as a loaded
+shard of the data.
 
-They are labelled `CONSTANT`, and so staged once, like frozen weights. The label is only a hint: each snapshot still fingerprints them.
+They are labelled `CONSTANT`, and so staged once, like frozen weights. The label is only a hint:
+each snapshot still fingerprints them.
 """
 
 from __future__ import annotations
@@ -28,7 +30,10 @@ class ConstantTensors:
         self._first_steps: dict[Piece, int] = {}
 
     def label(self, items: Iterable[Item], step: int) -> None:
-        """Relabel the items that an earlier step had too. The sample is part of the label, so the next shard is another piece."""
+        """Relabel the items that an earlier step had too.
+
+        The sample is part of the label, so the next shard is another piece.
+        """
         first_steps = {}
         for item in items:
             piece = _as_constant(item)
@@ -43,10 +48,13 @@ class ConstantTensors:
 def label_token_shards(items: Iterable[Item]) -> None:
     """Relabel the large integer tensors on the host, among items that replicas may share.
 
-    Replicas must describe a piece alike, but they do not look at the same steps. So the tensor alone decides here.
+    Replicas must describe a piece alike, but they do not look at the same steps. So the tensor
+    alone decides here.
     """
     for item in items:
-        is_tokens = isinstance(item.data, torch.Tensor) and item.data.is_cpu and "int" in item.piece.dtype
+        is_tokens = (
+            isinstance(item.data, torch.Tensor) and item.data.is_cpu and "int" in item.piece.dtype
+        )
         if is_tokens and item.piece.offsets is UNSET:
             item.piece = _as_constant(item) or item.piece
 

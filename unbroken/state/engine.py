@@ -1,7 +1,8 @@
 """The interface of a library that keeps shards of its own, as DeepSpeed and Megatron-LM do.
 
-An engine replaces the views through which `TrainingState` reads and fills the optimizer and, if it divides the model too, the weights. It
-gathers nothing. Its `state_dict` is saved under /extras, and loaded after the weights and the optimizer.
+An engine replaces the views through which `TrainingState` reads and fills the optimizer and, if it
+divides the model too, the weights. It gathers nothing. Its `state_dict` is saved under /extras, and
+loaded after the weights and the optimizer.
 """
 
 from __future__ import annotations
@@ -24,10 +25,13 @@ MASTER = "master"
 
 
 class Engine(ABC):
-    """A view of a live engine. The defaults are those of an engine that shards only over data-parallel ranks.
+    """A view of a live engine.
+
+    The defaults are those of an engine that shards only over data-parallel ranks.
 
     Attributes:
-        divides_model: The ranks hold different parts of the model, and the engine says which of them are replicas.
+        divides_model: The ranks hold different parts of the model, and the engine says which of
+            them are replicas.
         ranks_per_batch: How many ranks compute each batch together.
     """
 
@@ -36,19 +40,29 @@ class Engine(ABC):
 
     @abstractmethod
     def state_dict(self) -> dict[str, Any]:
-        """Return the small state that is equal on all ranks, such as counters and the loss scale."""
+        """Return the small state that is equal on all ranks, such as counters and the
+        loss scale.
+        """
 
     @abstractmethod
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        """Restore what `state_dict` returned, and refresh whatever the engine derives from the restored tensors."""
+        """Restore what `state_dict` returned, and refresh whatever the engine derives from the
+        restored tensors.
+        """
 
     @abstractmethod
-    def optimizer_state(self, key: str, parameters: Mapping[str, torch.Tensor]) -> OptimizerState | None:
-        """Return the view of its masters and moments, or None if its torch optimizer updates the parameters themselves."""
+    def optimizer_state(
+        self, key: str, parameters: Mapping[str, torch.Tensor]
+    ) -> OptimizerState | None:
+        """Return the view of its masters and moments, or None if its torch optimizer updates the
+        parameters themselves.
+        """
 
     @abstractmethod
     def ranges(self) -> Iterator[tuple[torch.Tensor, Box, int]]:
-        """Yield each of that view's `owners` that is flattened, with this rank's range and the number of elements of the whole."""
+        """Yield each of that view's `owners` that is flattened, with this rank's range and the
+        number of elements of the whole.
+        """
 
     @property
     def has_whole_weights(self) -> bool:
@@ -60,19 +74,28 @@ class Engine(ABC):
         return None
 
     def masters(self, optimizer: Optimizer, group: int) -> list[torch.Tensor]:
-        """Return the tensors for which a parameter group will create moments, if the group does not list them."""
+        """Return the tensors for which a parameter group will create moments, if the group does not
+        list them.
+        """
         return []
 
     def unflattened_shape(self, parameter: torch.Tensor) -> tuple[int, ...] | None:
-        """Return a parameter's shape if it is read from the modules, and its value or its optimizer state is stored flattened."""
+        """Return a parameter's shape if it is read from the modules, and its value or its optimizer
+        state is stored flattened.
+        """
         return None
 
     def gradient_norm(self) -> torch.Tensor | float | None:
-        """Return the norm that the last step has computed before clipping, if any. Must not wait for the device."""
+        """Return the norm that the last step has computed before clipping, if any.
+
+        Must not wait for the device.
+        """
         return None
 
     def replica_name(self) -> str:
-        """Return a name that is equal on the ranks that hold the same large state, or "" if no other rank does."""
+        """Return a name that is equal on the ranks that hold the same large state, or "" if no
+        other rank does.
+        """
         return ""
 
     def wants(self, pointer: str) -> bool:

@@ -1,6 +1,7 @@
 """Describe the environment of a run: software versions, kernel settings, host and devices.
 
-None of this is restored. Versions, settings and variables are compared at a resume, because they can change the bits of a result (I13).
+None of this is restored. Versions, settings and variables are compared at a resume, because they
+can change the bits of a result (I13).
 """
 
 from __future__ import annotations
@@ -23,7 +24,14 @@ from unbroken.core import os as host
 from unbroken.core.ports import environment
 
 _PACKAGES = ("torch", "numpy", "blake3", "msgspec", "unbroken")
-_FP32_OPERATORS = ("cuda.matmul", "cudnn.conv", "cudnn.rnn", "mkldnn.matmul", "mkldnn.conv", "mkldnn.rnn")
+_FP32_OPERATORS = (
+    "cuda.matmul",
+    "cudnn.conv",
+    "cudnn.rnn",
+    "mkldnn.matmul",
+    "mkldnn.conv",
+    "mkldnn.rnn",
+)
 _VARIABLES = (
     "MKL_CBWR",
     "ATEN_CPU_CAPABILITY",
@@ -44,8 +52,14 @@ _VARIABLES = (
 
 
 def versions(device: torch.device) -> dict[str, str]:
-    """Return the versions of the interpreter, packages and kernel libraries, and the model of the accelerator."""
-    found = {"python": platform.python_version(), "implementation": sys.implementation.name, "libc": "-".join(platform.libc_ver())}
+    """Return the versions of the interpreter, packages and kernel libraries, and the model of the
+    accelerator.
+    """
+    found = {
+        "python": platform.python_version(),
+        "implementation": sys.implementation.name,
+        "libc": "-".join(platform.libc_ver()),
+    }
     for package in (*_PACKAGES, torch.get_device_module(device).__name__.partition(".")[0]):
         found[package] = _version(package)
     for line in torch.__config__.show().splitlines():
@@ -89,33 +103,57 @@ def kernel_settings(device: torch.device) -> dict[str, Any]:
 
 
 def nondeterminism(device: torch.device, models: Iterable[torch.nn.Module] = ()) -> tuple[str, ...]:
-    """Return a message for each setting that lets an accelerator compute different bits from the same inputs."""
+    """Return a message for each setting that lets an accelerator compute different bits from the
+    same inputs.
+    """
     if device.type == "cpu":
         return ()
     remedies = []
-    if not torch.are_deterministic_algorithms_enabled() or torch.is_deterministic_algorithms_warn_only_enabled():
+    if (
+        not torch.are_deterministic_algorithms_enabled()
+        or torch.is_deterministic_algorithms_warn_only_enabled()
+    ):
         # NCCL reads the flag when a communicator is created, to turn off NVLink SHARP.
-        when = " before init_process_group" if device.type == "cuda" and dist.is_initialized() else ""
+        when = (
+            " before init_process_group" if device.type == "cuda" and dist.is_initialized() else ""
+        )
         remedies.append(f"call torch.use_deterministic_algorithms(True){when}")
     if device.type == "cuda" and torch.backends.cudnn.benchmark:
         remedies.append("set torch.backends.cudnn.benchmark = False")
     for model in models:
         remedies += filter(None, map(_attention_remedy, model.modules()))
-    return tuple(f"Kernels on {device.type} may be nondeterministic. For bit-identical resumes, {one}." for one in dict.fromkeys(remedies))
+    return tuple(
+        f"Kernels on {device.type} may be nondeterministic. For bit-identical resumes, {one}."
+        for one in dict.fromkeys(remedies)
+    )
 
 
 def _attention_remedy(module: torch.nn.Module) -> str:
-    """Return how to make a module's flash-attn backward pass deterministic, or "". That library ignores torch's flag."""
-    implementation = getattr(vars(module).get("config"), "_attn_implementation", None)  # of a transformers model
-    if isinstance(implementation, str) and "flash" in implementation and environment("FLASH_ATTENTION_DETERMINISTIC") != "1":
+    """Return how to make a module's flash-attn backward pass deterministic, or "".
+
+    That library ignores torch's flag.
+    """
+    # Of a transformers model.
+    implementation = getattr(vars(module).get("config"), "_attn_implementation", None)
+    if (
+        isinstance(implementation, str)
+        and "flash" in implementation
+        and environment("FLASH_ATTENTION_DETERMINISTIC") != "1"
+    ):
         return "set FLASH_ATTENTION_DETERMINISTIC=1"
-    if type(module).__module__.startswith("flash_attn.") and vars(module).get("deterministic") is False:
+    if (
+        type(module).__module__.startswith("flash_attn.")
+        and vars(module).get("deterministic") is False
+    ):
         return f"construct {type(module).__name__} with deterministic=True"
     return ""
 
 
 def variables() -> dict[str, str]:
-    """Environment variables that choose kernels, thread counts or algorithms; "" where unset. No other variable is ever read."""
+    """Environment variables that choose kernels, thread counts or algorithms; "" where unset.
+
+    No other variable is ever read.
+    """
     return {name: environment(name) for name in _VARIABLES}
 
 
@@ -153,7 +191,8 @@ def topology(rank: int, world_size: int, generation: int) -> dict[str, Any]:
     }
 
 
-@functools.cache  # reading the metadata takes 2 ms, and the process keeps the version that it has imported
+# Reading the metadata takes 2 ms, and the process keeps the version that it has imported.
+@functools.cache
 def _version(package: str) -> str:
     try:
         return importlib.metadata.version(package)
@@ -169,10 +208,15 @@ def _accelerator(device: torch.device) -> dict[str, str]:
         found["device"] = module.get_device_name(device)
     if device.type == "cuda":
         found["compute_capability"] = ".".join(map(str, module.get_device_capability(device)))
-        with suppress(RuntimeError):  # an incompatible cuDNN must not stop a model that does not use it
+        # An incompatible cuDNN must not stop a model that does not use it.
+        with suppress(RuntimeError):
             found["cudnn"] = str(torch.backends.cudnn.version())  # type: ignore[no-untyped-call]
         with suppress(OSError):
-            found["driver"] = Path("/sys/module", "amdgpu" if torch.version.hip else "nvidia", "version").read_text().strip()
+            found["driver"] = (
+                Path("/sys/module", "amdgpu" if torch.version.hip else "nvidia", "version")
+                .read_text()
+                .strip()
+            )
     return found
 
 
@@ -185,15 +229,23 @@ def _matmul_precision() -> str:
 
 def _fp32_precision() -> str:
     """List the operators that compute float32 in a lower precision, such as TF32."""
-    if not hasattr(torch.backends, "fp32_precision"):  # before torch 2.9, cuDNN's flag covers what `_matmul_precision` does not
+    # Before torch 2.9, cuDNN's flag covers what `_matmul_precision` does not.
+    if not hasattr(torch.backends, "fp32_precision"):
         return "cudnn.conv=tf32 cudnn.rnn=tf32" if torch.backends.cudnn.allow_tf32 else ""
     values = {name: attrgetter(name)(torch.backends).fp32_precision for name in _FP32_OPERATORS}
-    return " ".join(f"{name}={value}" for name, value in values.items() if value not in ("none", "ieee"))
+    return " ".join(
+        f"{name}={value}" for name, value in values.items() if value not in ("none", "ieee")
+    )
 
 
 def _cuda_settings() -> dict[str, Any]:
-    names = ("allow_fp16_reduced_precision_reduction", "allow_bf16_reduced_precision_reduction", "allow_fp16_accumulation")
-    flags = {name: getattr(torch.backends.cuda.matmul, name, False) for name in names}  # torch 2.6 lacks the last
+    names = (
+        "allow_fp16_reduced_precision_reduction",
+        "allow_bf16_reduced_precision_reduction",
+        "allow_fp16_accumulation",
+    )
+    # torch 2.6 lacks the last.
+    flags = {name: getattr(torch.backends.cuda.matmul, name, False) for name in names}
     return flags | {"cudnn_attention": torch._C._get_cudnn_sdp_enabled()}
 
 

@@ -12,7 +12,10 @@ from unbroken.state.tensors import host_bytes, name_of
 
 
 def first_poison(items: Iterable[Item]) -> str:
-    """Describe the first piece with forbidden non-finite values, or return "". Costs one pass and a few device synchronisations."""
+    """Describe the first piece with forbidden non-finite values, or return "".
+
+    Costs one pass and a few device synchronisations.
+    """
     for item in items:
         if must_be_number(item.piece) and isinstance(item.data, torch.Tensor):
             found = fault_of(item.data)

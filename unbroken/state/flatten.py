@@ -27,12 +27,16 @@ _PICKLE_STARTS = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
 
 @dataclass(slots=True)
 class Item:
-    """A piece and its value: bytes, or the live tensor, which is read only when `write_item` copies it."""
+    """A piece and its value: bytes, or the live tensor, which is read only when `write_item` copies
+    it.
+    """
 
     piece: Piece
     data: torch.Tensor | bytes
     is_partial: bool = False
-    """A logical piece that ranks with the same parameters may lack, such as the state of a ZeRO optimizer."""
+    """A logical piece that ranks with the same parameters may lack, such as the state of a ZeRO
+    optimizer.
+    """
     tied: tuple[torch.Tensor, torch.Tensor] | None = None
     """For an alias: its live tensor, and the one that it refers to."""
     mesh: Any = None
@@ -45,7 +49,10 @@ class Item:
 
 
 def write_item(item: Item, view: memoryview) -> None:
-    """Copy an item's logical bytes into `view`, writable and exactly `item.nbytes` long. Cost: one pass over the bytes."""
+    """Copy an item's logical bytes into `view`, writable and exactly `item.nbytes` long.
+
+    Cost: one pass over the bytes.
+    """
     if isinstance(item.data, bytes):
         view[:] = item.data
     else:
@@ -53,7 +60,10 @@ def write_item(item: Item, view: memoryview) -> None:
 
 
 def view(item: Item) -> memoryview:
-    """Return an item's logical bytes. For a contiguous CPU tensor this is a view, which reflects later writes."""
+    """Return an item's logical bytes.
+
+    For a contiguous CPU tensor this is a view, which reflects later writes.
+    """
     if isinstance(item.data, bytes):
         return memoryview(item.data)
     return tensors.host_bytes(item.data)
@@ -61,11 +71,16 @@ def view(item: Item) -> memoryview:
 
 def has_state(value: Any) -> bool:
     """True for an object (no class) that has both state_dict() and load_state_dict()."""
-    return not isinstance(value, type) and all(callable(getattr(value, name, None)) for name in ("state_dict", "load_state_dict"))
+    return not isinstance(value, type) and all(
+        callable(getattr(value, name, None)) for name in ("state_dict", "load_state_dict")
+    )
 
 
 def _holds_addresses(data: torch.Tensor | bytes) -> bool:
-    """Return True for a pickle of tensors, which names each storage by its address. Transformer Engine's extra state is one."""
+    """Return True for a pickle of tensors, which names each storage by its address.
+
+    Transformer Engine's extra state is one.
+    """
     if isinstance(data, bytes):
         return data.startswith(_PICKLE_STARTS) and b"torch.storage" in data
     if data.dtype is not torch.uint8 or data.dim() != 1 or not data.is_cpu:
@@ -76,13 +91,27 @@ def _holds_addresses(data: torch.Tensor | bytes) -> bool:
 
 def _remedy(value: Any) -> str:
     if isinstance(value, (dict, list, tuple, set, int, float, str, bytes)):
-        base = next(kind for kind in (dict, list, tuple, set, int, float, str, bytes) if isinstance(value, kind))
-        return f"a {type(value).__qualname__}, a subclass of {base.__name__} that would be restored as its base class; convert it first"
-    return f"a value of type {type(value).__qualname__}; leave it out, or give its class state_dict() and load_state_dict()"
+        base = next(
+            kind
+            for kind in (dict, list, tuple, set, int, float, str, bytes)
+            if isinstance(value, kind)
+        )
+        return (
+            f"a {type(value).__qualname__}, a subclass of {base.__name__} that would be restored "
+            "as its base class; convert it first"
+        )
+    return (
+        f"a value of type {type(value).__qualname__}; leave it out, or give its class "
+        "state_dict() and load_state_dict()"
+    )
 
 
 class _Walk:
-    """One traversal of a state. All pieces get the labels of `like` (scope, role, layer, kind, captured). For `shards`, see `flatten`."""
+    """One traversal of a state.
+
+    All pieces get the labels of `like` (scope, role, layer, kind, captured). For `shards`, see
+    `flatten`.
+    """
 
     def __init__(self, like: Piece, shards: bool) -> None:
         self.items: list[Item] = []
@@ -108,9 +137,14 @@ class _Walk:
         global_shape: tuple[int, ...] | UnsetType = UNSET,
     ) -> None:
         if len(pointer) > MAX_POINTER_CHARS or len(self.items) >= MAX_PIECES:
-            raise self.refuse(f"a name of more than {MAX_POINTER_CHARS} characters, or more than {MAX_PIECES} pieces")
+            raise self.refuse(
+                f"a name of more than {MAX_POINTER_CHARS} characters, or more than {MAX_PIECES} "
+                "pieces"
+            )
         # Bytes that lie in `extras` as a plain value come back unchanged, so they stay in the root.
-        is_serialised = self._like.kind == "module_state" or (self._like.kind == "extra" and self._open_objects > 0)
+        is_serialised = self._like.kind == "module_state" or (
+            self._like.kind == "extra" and self._open_objects > 0
+        )
         if is_serialised and _holds_addresses(data):
             kind = OPAQUE
         piece = Piece(
@@ -162,25 +196,40 @@ class _Walk:
 
     def _add_alias(self, view: tensors.View | None, value: torch.Tensor, pointer: str) -> bool:
         """Add an alias and return True if this view has appeared before."""
-        first, tensor = (pointer, value) if view is None else self._views.setdefault(view, (pointer, value))
+        first, tensor = (
+            (pointer, value) if view is None else self._views.setdefault(view, (pointer, value))
+        )
         if first != pointer:
             self.add(pointer, ALIAS, first.encode())
             self.items[-1].tied = value, tensor
         return first != pointer
 
     def _distributed(self, value: torch.Tensor, pointer: str) -> None:
-        """Add this rank's shard of a DTensor with its offsets. A fully replicated one is stored as a plain tensor."""
+        """Add this rank's shard of a DTensor with its offsets.
+
+        A fully replicated one is stored as a plain tensor.
+        """
         reason = sharded.refusal(value)
         if reason is not None:
             raise self.refuse(reason)
         part, box = wrappers.values_of(sharded.local(value)), sharded.box_of(value)
         if wrappers.has_dispatch(type(part)):
-            raise self.refuse(f"a DTensor whose shards are of type {type(part).__qualname__}; pass its to_local() in rank_extras")
+            raise self.refuse(
+                f"a DTensor whose shards are of type {type(part).__qualname__}; pass its "
+                "to_local() in rank_extras"
+            )
         if box is None:
             self._plain(part, pointer)
         # All ranks must agree on which tensors are tied, including ranks whose shard is empty.
         elif not self._add_alias(tensors.view_key(part) or (id(value),), part, pointer):
-            self.add(pointer, tensors.name_of(part.dtype), part, box.shape, offsets=box.offsets, global_shape=tuple(value.shape))
+            self.add(
+                pointer,
+                tensors.name_of(part.dtype),
+                part,
+                box.shape,
+                offsets=box.offsets,
+                global_shape=tuple(value.shape),
+            )
         self.items[-1].mesh = value.device_mesh  # type: ignore[attr-defined]
 
     def _enter(self, value: Any, pointer: str) -> None:
@@ -201,14 +250,22 @@ class _Walk:
         elif kind is deque:
             self._list(value, pointer, DEQUE, [len(value), value.maxlen])
         elif kind in SETS:
-            self.add(pointer, SETS[kind], msgspec.json.encode(sorted(self._tokens(value))), kind="container")
+            self.add(
+                pointer,
+                SETS[kind],
+                msgspec.json.encode(sorted(self._tokens(value))),
+                kind="container",
+            )
         elif kind in generators.KINDS:
             found = generators.KINDS[kind]
             self._dict(found.take(value), pointer, found.name)
         elif has_state(value):
             state = value.state_dict()
             if not isinstance(state, dict):
-                raise self.refuse(f"an object whose state_dict() is a {type(state).__qualname__}; it must be a dict")
+                raise self.refuse(
+                    f"an object whose state_dict() is a {type(state).__qualname__}; it must be a "
+                    "dict"
+                )
             self._open_objects += 1
             self._dict(state, pointer, OBJECT)
             self._open_objects -= 1
@@ -262,11 +319,23 @@ def flatten(
     captured: str = "boundary",
     shards: bool = False,
 ) -> list[Item]:
-    """Return the pieces of `state`, parent first, named under `pointer` and labelled with the keyword arguments.
+    """Return the pieces of `state`, parent first, named under `pointer` and labelled with the
+    keyword arguments.
 
-    Tensors are referenced, not copied, and a piece costs about 2 us. With `shards`, a DTensor gives only this rank's shard. Raises
-    TypeError with the path of the first value that cannot be stored.
+    Tensors are referenced, not copied, and a piece costs about 2 us. With `shards`, a DTensor gives
+    only this rank's shard. Raises TypeError with the path of the first value that cannot be stored.
     """
-    walk = _Walk(Piece(pointer=pointer, dtype="", scope=scope, role=role, layer=layer, kind=kind, captured=captured), shards)
+    walk = _Walk(
+        Piece(
+            pointer=pointer,
+            dtype="",
+            scope=scope,
+            role=role,
+            layer=layer,
+            kind=kind,
+            captured=captured,
+        ),
+        shards,
+    )
     walk.visit(state, pointer)
     return walk.items

@@ -1,8 +1,9 @@
 """Let Transformer Engine load its FP8 scales without unpickling them.
 
-With delayed scaling, a module's extra state is a pickle. From version 2.18, `set_extra_state` refuses it unless the user allows all
-pickles, so a job would train until its first failure and then never restart. Where it refuses, the pickle is parsed as data instead.
-Only plain values, float32 tensors and the library's recipes are built, and nothing that the pickle names is called.
+With delayed scaling, a module's extra state is a pickle. From version 2.18, `set_extra_state`
+refuses it unless the user allows all pickles, so a job would train until its first failure and then
+never restart. Where it refuses, the pickle is parsed as data instead. Only plain values, float32
+tensors and the library's recipes are built, and nothing that the pickle names is called.
 """
 
 from __future__ import annotations
@@ -25,17 +26,25 @@ _UNREADABLE = (Damaged, ValueError, TypeError, LookupError, AttributeError, Runt
 
 
 def allow_loading() -> None:
-    """Patch Transformer Engine, if it is imported and refuses pickles. This covers every caller of `set_extra_state`."""
+    """Patch Transformer Engine, if it is imported and refuses pickles.
+
+    This covers every caller of `set_extra_state`.
+    """
     for name in _LOADING_MODULES:
         module: Any = sys.modules.get(name)
-        refuses_pickles = hasattr(module, "should_load_extra_state_pickle") and hasattr(module, "pickle")
+        refuses_pickles = hasattr(module, "should_load_extra_state_pickle") and hasattr(
+            module, "pickle"
+        )
         if refuses_pickles and not isinstance(module.pickle, _SafePickle):
             module.pickle = _SafePickle(module)
             module.should_load_extra_state_pickle = module.pickle.should_load
 
 
 class _SafePickle:
-    """Replaces the name `pickle` in one module of the library. What the library accepts by itself is loaded as before."""
+    """Replaces the name `pickle` in one module of the library.
+
+    What the library accepts by itself is loaded as before.
+    """
 
     def __init__(self, module: Any) -> None:
         self._pickle = module.pickle
@@ -63,7 +72,9 @@ class _SafePickle:
         return self._pickle.loads(data)
 
     def dumps(self, state: Any) -> Any:
-        """Also try to read the first state back, so that the user hears of a problem before the first failure."""
+        """Also try to read the first state back, so that the user hears of a problem before the
+        first failure.
+        """
         data = self._pickle.dumps(state)
         if not self._has_checked:
             self._has_checked = True
@@ -71,8 +82,9 @@ class _SafePickle:
                 self.should_load(data, "the FP8 state")
             except RuntimeError as refusal:
                 logger.warning(
-                    f"WARNING: a restart will fail, because Transformer Engine's FP8 state can only be unpickled ({refusal.__cause__}). "
-                    f"Set {OPT_IN_VARIABLE}=1 if you trust everyone who can write to the run folder."
+                    "WARNING: a restart will fail, because Transformer Engine's FP8 state can "
+                    f"only be unpickled ({refusal.__cause__}). Set {OPT_IN_VARIABLE}=1 if you "
+                    "trust everyone who can write to the run folder."
                 )
             self._parsed.pop(data, None)
         return data
@@ -114,8 +126,12 @@ def _recipe_class(reference: Global) -> Any:
     return kind
 
 
-def _build_tensor(storage: Made, offset: int, shape: tuple[int, ...], strides: tuple[int, ...]) -> torch.Tensor:
-    """A storage is in torch's legacy format, which ends with the number of elements and their bytes."""
+def _build_tensor(
+    storage: Made, offset: int, shape: tuple[int, ...], strides: tuple[int, ...]
+) -> torch.Tensor:
+    """A storage is in torch's legacy format, which ends with the number of elements and their
+    bytes.
+    """
     (data,) = storage.args
     num_elements = torch.Size(shape).numel()
     start = len(data) - 4 * num_elements
@@ -124,4 +140,6 @@ def _build_tensor(storage: Made, offset: int, shape: tuple[int, ...], strides: t
         raise ValueError("it holds a tensor that is a view, or not float32")
     if not num_elements:
         return torch.empty(shape, dtype=torch.float32, device="cpu")
-    return torch.frombuffer(bytearray(data[start:]), dtype=torch.float32).as_strided(shape, strides, offset)
+    return torch.frombuffer(bytearray(data[start:]), dtype=torch.float32).as_strided(
+        shape, strides, offset
+    )

@@ -1,4 +1,6 @@
-"""Convert user-held generators to plain dicts and back: torch.Generator, NumPy's Generator and RandomState, and random.Random."""
+"""Convert user-held generators to plain dicts and back: torch.Generator, NumPy's Generator and
+RandomState, and random.Random.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,9 @@ _BIT_GENERATORS = ("PCG64", "PCG64DXSM", "MT19937", "Philox", "SFC64")
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """The functions for one type of generator: read its state as a dict, create one from a state, and load a state into one."""
+    """The functions for one type of generator: read its state as a dict, create one from a state,
+    and load a state into one.
+    """
 
     name: str
     take: Callable[[Any], dict[str, Any]]
@@ -69,20 +73,26 @@ def _make_torch(state: dict[str, Any]) -> torch.Generator:
 
 
 KINDS: dict[type, Kind] = {
-    random.Random: Kind("random.Random", _take_random, _make_random, _put_random, lambda generator, state: True),
+    random.Random: Kind(
+        "random.Random", _take_random, _make_random, _put_random, lambda generator, state: True
+    ),
     np.random.Generator: Kind(
         "np.random.Generator",
         lambda generator: dict(generator.bit_generator.state),
         _make_numpy,
         _put_numpy,
-        lambda generator, state: generator.bit_generator.state["bit_generator"] == state.get("bit_generator"),
+        lambda generator, state: (
+            generator.bit_generator.state["bit_generator"] == state.get("bit_generator")
+        ),
     ),
     np.random.RandomState: Kind(
         "np.random.RandomState",
         lambda generator: dict(generator.get_state(legacy=False)),
         _make_legacy,
         lambda generator, state: generator.set_state(state),
-        lambda generator, state: generator.get_state(legacy=False)["bit_generator"] == state.get("bit_generator"),
+        lambda generator, state: (
+            generator.get_state(legacy=False)["bit_generator"] == state.get("bit_generator")
+        ),
     ),
     torch.Generator: Kind(
         "torch.Generator",

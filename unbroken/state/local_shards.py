@@ -1,7 +1,8 @@
 """Determine which part of each tensor a rank holds in a sharded state.
 
-Optimizer state with its parameter's shape is sharded like the parameter, and all other state is replicated. This rule lets stored state be
-placed on any mesh before the optimizer has created its own.
+Optimizer state with its parameter's shape is sharded like the parameter, and all other state is
+replicated. This rule lets stored state be placed on any mesh before the optimizer has created its
+own.
 """
 
 from __future__ import annotations
@@ -18,13 +19,19 @@ from unbroken.state import sharded, tensors
 from unbroken.state.flatten import Item
 
 
-def boxes(stored: Iterable[Piece], items: Iterable[Item], optimized: Mapping[str, torch.Tensor]) -> dict[str, Box]:
+def boxes(
+    stored: Iterable[Piece], items: Iterable[Item], optimized: Mapping[str, torch.Tensor]
+) -> dict[str, Box]:
     """Return this rank's box of each full tensor in `stored` that is sharded here.
 
-    `items` are the live items, and `optimized` maps the pointer of optimizer state to its parameter. Tensors with a mismatched shape are
-    omitted; the compatibility check reports them.
+    `items` are the live items, and `optimized` maps the pointer of optimizer state to its
+    parameter. Tensors with a mismatched shape are omitted; the compatibility check reports them.
     """
-    live = {i.piece.pointer: (i.piece.global_shape, Box(i.piece.offsets, i.piece.shape)) for i in items if i.piece.offsets is not UNSET}
+    live = {
+        i.piece.pointer: (i.piece.global_shape, Box(i.piece.offsets, i.piece.shape))
+        for i in items
+        if i.piece.offsets is not UNSET
+    }
     found = {}
     for piece in stored:
         shape, box = live.get(piece.pointer, (None, None))
@@ -37,7 +44,9 @@ def boxes(stored: Iterable[Piece], items: Iterable[Item], optimized: Mapping[str
 
 
 def placed(parameter: torch.Tensor, value: torch.Tensor, piece: Piece) -> torch.Tensor:
-    """Return restored optimizer state, read as `piece`, in the placement that the optimizer expects for this parameter."""
+    """Return restored optimizer state, read as `piece`, in the placement that the optimizer expects
+    for this parameter.
+    """
     if sharded.box_of(parameter) is not None and piece.scope == "logical":
         is_like = piece.offsets is not UNSET
     else:
@@ -46,13 +55,25 @@ def placed(parameter: torch.Tensor, value: torch.Tensor, piece: Piece) -> torch.
 
 
 def placed_like(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> dict[str, Any]:
-    """Replace the full tensors of an optimizer state dict with this rank's shards, where the parameter is sharded."""
+    """Replace the full tensors of an optimizer state dict with this rank's shards, where the
+    parameter is sharded.
+    """
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
 
     def part(parameter: torch.Tensor, value: Any) -> Any:
-        if not (sharded.is_distributed(parameter) and torch.is_tensor(value) and value.dim() and value.shape == parameter.shape):
+        if not (
+            sharded.is_distributed(parameter)
+            and torch.is_tensor(value)
+            and value.dim()
+            and value.shape == parameter.shape
+        ):
             return value
         own = torch.empty_like(sharded.local(parameter), dtype=value.dtype, requires_grad=False)
         return sharded.alike(parameter, own.copy_(sharded.part_of(value, parameter)))
 
-    return state | {"state": {n: {key: part(parameters[n], value) for key, value in of.items()} for n, of in state["state"].items()}}
+    return state | {
+        "state": {
+            n: {key: part(parameters[n], value) for key, value in of.items()}
+            for n, of in state["state"].items()
+        }
+    }

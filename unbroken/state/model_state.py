@@ -1,10 +1,12 @@
 """Capture and restore models, including tensors that appear or change size during training.
 
-A restarted script builds its model as it was at step 0. A checkpoint therefore lists the tensors whose shape or dtype has changed since
-then, and a restore re-creates those. Any other difference is a `LayoutMismatch`.
+A restarted script builds its model as it was at step 0. A checkpoint therefore lists the tensors
+whose shape or dtype has changed since then, and a restore re-creates those. Any other difference is
+a `LayoutMismatch`.
 
-A non-persistent buffer that appears or is replaced by one of another size is a cache, such as a table of rotary embeddings. Its size
-depends on the data that a rank has seen, so it is saved per rank, with the scalar attributes of its module.
+A non-persistent buffer that appears or is replaced by one of another size is a cache, such as a
+table of rotary embeddings. Its size depends on the data that a rank has seen, so it is saved per
+rank, with the scalar attributes of its module.
 """
 
 from __future__ import annotations
@@ -23,7 +25,18 @@ from torch.nn.parameter import is_lazy
 
 from unbroken.core.codec.finite import PACKED
 from unbroken.core.log import logger
-from unbroken.state import fp8_scales, module_hooks, names, pointers, pruning, sharded, tensors, unportable, wrappers, zero3
+from unbroken.state import (
+    fp8_scales,
+    module_hooks,
+    names,
+    pointers,
+    pruning,
+    sharded,
+    tensors,
+    unportable,
+    wrappers,
+    zero3,
+)
 from unbroken.state.compatibility import RANK_WEIGHTS, Fit
 from unbroken.state.finite import fault_of
 from unbroken.state.rebuild import Builder, Pieces, rebuild
@@ -46,7 +59,10 @@ _OPTIONS = {_DropoutNd: ("p",), _NormBase: ("momentum", "track_running_stats")}
 
 
 class Slot(NamedTuple):
-    """Where a parameter or buffer is registered. `name` is relative to the model with this `key`."""
+    """Where a parameter or buffer is registered.
+
+    `name` is relative to the model with this `key`.
+    """
 
     key: str
     name: str
@@ -75,8 +91,9 @@ class ModelState:
     Attributes:
         extended: False for a run created with capture version 1. See `TrainingState`.
         summed: Names of the integer buffers whose increments are added up over the units of a step.
-        first_ranks_buffers: The first rank's values of the buffers that differ between ranks, by name. They are saved as the model's
-            buffers, and the live values as this rank's own state.
+        first_ranks_buffers: The first rank's values of the buffers that differ between ranks, by
+            name. They are saved as the model's buffers, and the live values as this rank's own
+            state.
     """
 
     @unchanging()
@@ -87,15 +104,31 @@ class ModelState:
         self.extended = True
         self.summed: set[str] = set()
         self.first_ranks_buffers: dict[str, torch.Tensor] = {}
-        # Under FSDP1, state_dict() is a collective that gathers the whole model. Under ZeRO 3, its tensors are empty.
-        flat = {key for key, model in models.items() if sharded.fsdp1_handles({key: model}) or zero3.has_partitions(model)}
+        # Under FSDP1, state_dict() is a collective that gathers the whole model. Under ZeRO 3, its
+        # tensors are empty.
+        flat = {
+            key
+            for key, model in models.items()
+            if sharded.fsdp1_handles({key: model}) or zero3.has_partitions(model)
+        }
         self._with_state_dict = {key: model for key, model in models.items() if key not in flat}
         self._known_modules = set(self.modules())
-        self._lazy = {module: (type(module), _describe(module)) for module in self.lazy_modules().values()}
+        self._lazy = {
+            module: (type(module), _describe(module)) for module in self.lazy_modules().values()
+        }
         buffers = self._registered("buffers")
-        self._transient = {name: slot for name, slot in buffers.items() if slot.attribute in slot.module._non_persistent_buffers_set}
-        self._initial_attributes = {module: _scalar_attributes(module) for module in self.modules().values()}
-        self._initial = {kind: {name: form_of(slot.tensor) for name, slot in self._registered(kind).items()} for kind in KINDS}
+        self._transient = {
+            name: slot
+            for name, slot in buffers.items()
+            if slot.attribute in slot.module._non_persistent_buffers_set
+        }
+        self._initial_attributes = {
+            module: _scalar_attributes(module) for module in self.modules().values()
+        }
+        self._initial = {
+            kind: {name: form_of(slot.tensor) for name, slot in self._registered(kind).items()}
+            for kind in KINDS
+        }
         self._options = [
             (name, module, option, vars(module).get(option))
             for name, module in self.modules().items()
@@ -106,22 +139,36 @@ class ModelState:
         self._has_nan: set[int] = set()
         for name, buffer in self.unique("buffers").items():
             if reason := tensors.unwritable(buffer):
-                raise ValueError(f"buffer {name!r} cannot be put back: {reason}; register a copy of it (tensor.clone())")
+                raise ValueError(
+                    f"buffer {name!r} cannot be put back: {reason}; register a copy of it "
+                    "(tensor.clone())"
+                )
         self._note_nan()
 
     @walked_once
     def modules(self) -> dict[str, nn.Module]:
         """Return all modules by full name."""
-        return {_join(key, name): module for key, model in self.models.items() for name, module in names.modules(model)}
+        return {
+            _join(key, name): module
+            for key, model in self.models.items()
+            for name, module in names.modules(model)
+        }
 
     def lazy_modules(self) -> dict[str, Any]:
         """Return the lazy modules that are not initialized yet."""
         modules: dict[str, Any] = self.modules()
-        return {name: m for name, m in modules.items() if issubclass(type(m), LazyModuleMixin) and m.has_uninitialized_params()}
+        return {
+            name: m
+            for name, m in modules.items()
+            if issubclass(type(m), LazyModuleMixin) and m.has_uninitialized_params()
+        }
 
     @walked_once
     def slots(self, kind: Kind) -> dict[str, Slot]:
-        """Return the initialized tensors that are the same on all ranks. A cache is represented by the buffer that it replaced."""
+        """Return the initialized tensors that are the same on all ranks.
+
+        A cache is represented by the buffer that it replaced.
+        """
         found = {}
         for name, slot in self._registered(kind).items():
             if kind == "buffers" and self.extended and self._is_cache(name, slot):
@@ -140,15 +187,25 @@ class ModelState:
         return dict(found.values())
 
     def structure(self) -> dict[str, str]:
-        """Return the class and options of each module. A lazy module keeps the description that it started with."""
-        if len(self._with_state_dict) < len(self.models):  # under FSDP1, extra_repr() may show the size of this rank's shard
+        """Return the class and options of each module.
+
+        A lazy module keeps the description that it started with.
+        """
+        # Under FSDP1, extra_repr() may show the size of this rank's shard.
+        if len(self._with_state_dict) < len(self.models):
             return {name: sharded.class_name(module) for name, module in self.modules().items()}
-        return {name: self._lazy[module][1] if module in self._lazy else _describe(module) for name, module in self.modules().items()}
+        return {
+            name: self._lazy[module][1] if module in self._lazy else _describe(module)
+            for name, module in self.modules().items()
+        }
 
     def changed_options(self) -> dict[str, Option]:
-        """Return the dropout rates and normalization options that have changed since the script built the model."""
+        """Return the dropout rates and normalization options that have changed since the script
+        built the model.
+        """
         return {
-            _join(name, option): float(value) if isinstance(value, float) else value  # it may be a NumPy float
+            # It may be a NumPy float.
+            _join(name, option): float(value) if isinstance(value, float) else value
             for name, module, option, initial in self._options
             if isinstance(value := vars(module).get(option), Option) and value != initial
         }
@@ -163,24 +220,44 @@ class ModelState:
         """Return the pieces under /model, /caches and /rank_buffers."""
         items = self.tensor_items()
         if self.first_ranks_buffers:
-            own = {name: b for name, b in self.unique("buffers").items() if form_of(b) == form_of(self.first_ranks_buffers.get(name))}
+            own = {
+                name: b
+                for name, b in self.unique("buffers").items()
+                if form_of(b) == form_of(self.first_ranks_buffers.get(name))
+            }
             shared = {id(buffer): self.first_ranks_buffers[name] for name, buffer in own.items()}
-            items = [Item(item.piece, shared[id(item.data)]) if id(item.data) in shared else item for item in items]
+            items = [
+                Item(item.piece, shared[id(item.data)]) if id(item.data) in shared else item
+                for item in items
+            ]
             items += flatten(own, _RANK_BUFFERS, kind="cache", scope="rank")
-        modes = {key: {name: module.training for name, module in names.modules(model)} for key, model in self.models.items()}
+        modes = {
+            key: {name: module.training for name, module in names.modules(model)}
+            for key, model in self.models.items()
+        }
         items += flatten(folded(modes), "/model/modes", kind="mode")
-        items += flatten(sorted(name for name, p in self.unique("parameters").items() if not p.requires_grad), "/model/frozen", kind="mode")
-        for pointer, listed in {**{f"/model/lazy_{kind}": self._changed(kind) for kind in KINDS}, _SUMMED: self.summed}.items():
+        items += flatten(
+            sorted(name for name, p in self.unique("parameters").items() if not p.requires_grad),
+            "/model/frozen",
+            kind="mode",
+        )
+        for pointer, listed in {
+            **{f"/model/lazy_{kind}": self._changed(kind) for kind in KINDS},
+            _SUMMED: self.summed,
+        }.items():
             items += flatten(sorted(listed), pointer, kind="mode") if listed else []
         if per_rank := sorted(self._quantized_shards()):
             items += flatten(per_rank, "/model/per_rank", kind="mode")
-        if extra := {name: module.get_extra_state() for name, module in self._with_extra_state().items()}:
+        if extra := {
+            name: module.get_extra_state() for name, module in self._with_extra_state().items()
+        }:
             items += flatten(extra, "/model/extra_state", kind="module_state")
         if self.extended and (custom := self.custom_state()):
             items += flatten(custom, _CUSTOM, kind="module_state")
         if caches := self._caches():
             saved = {
-                name: {"value": slot.tensor, "attributes": self._changed_attributes(slot.module)} for name, slot in sorted(caches.items())
+                name: {"value": slot.tensor, "attributes": self._changed_attributes(slot.module)}
+                for name, slot in sorted(caches.items())
             }
             items += flatten(saved, _CACHES, kind="cache", scope="rank")
         self._warn_of_new_modules()
@@ -188,14 +265,24 @@ class ModelState:
 
     def tensor_items(self) -> list[Item]:
         """Return the pieces of parameters and buffers."""
-        items = flatten(self._tree("parameters"), "/model/parameters", kind="parameter", shards=True)
+        items = flatten(
+            self._tree("parameters"), "/model/parameters", kind="parameter", shards=True
+        )
         items += flatten(self._tree("buffers"), "/model/buffers", kind="buffer", shards=True)
         if own := self._rank_tree():
             items += flatten(own, RANK_WEIGHTS, kind="parameter", scope="rank")
-        untrained = [sharded.local(p) for p in self.unique("parameters").values() if not p.requires_grad]
-        untrained += [sharded.local(buffer) for buffer in self._quantized_shards(("buffers",)).values()]
+        untrained = [
+            sharded.local(p) for p in self.unique("parameters").values() if not p.requires_grad
+        ]
+        untrained += [
+            sharded.local(buffer) for buffer in self._quantized_shards(("buffers",)).values()
+        ]
         frozen = {id(leaf) for tensor in untrained for leaf in wrappers.leaves(tensor).values()}
-        packed = {id(sharded.local(slot.tensor)) for slot in self.slots("parameters").values() if _is_packed(slot)}
+        packed = {
+            id(sharded.local(slot.tensor))
+            for slot in self.slots("parameters").values()
+            if _is_packed(slot)
+        }
         for item in items:  # these kinds may hold non-finite values; see core.codec.finite
             if id(item.data) in packed:
                 item.piece = structs.replace(item.piece, kind="frozen", captured=PACKED)
@@ -207,11 +294,21 @@ class ModelState:
 
     def custom_state(self) -> dict[str, Any]:
         """Return what each model's own save code adds to its `state_dict()`."""
-        return {key: entries for key, model in self._with_state_dict.items() if (entries := module_hooks.added_entries(model))}
+        return {
+            key: entries
+            for key, model in self._with_state_dict.items()
+            if (entries := module_hooks.added_entries(model))
+        }
 
     def quantized_layers(self) -> list[nn.Module]:
-        """Return the layers of bitsandbytes, if their quantization constants are all that any module's own code adds to the state."""
-        layers = [module for model in self._with_state_dict.values() for module in module_hooks.with_save_code(model)]
+        """Return the layers of bitsandbytes, if their quantization constants are all that any
+        module's own code adds to the state.
+        """
+        layers = [
+            module
+            for model in self._with_state_dict.values()
+            for module in module_hooks.with_save_code(model)
+        ]
         if self._with_extra_state() or not all(map(module_hooks.saves_only_constants, layers)):
             return []
         return layers
@@ -219,7 +316,10 @@ class ModelState:
     def check(self, pieces: Pieces, fit: Fit) -> None:
         """Add the differences between the checkpoint and the models to `fit`. Changes nothing."""
         recreated = {kind: self._to_recreate(pieces, kind) for kind in KINDS}
-        fit.tensors(self.tensor_items(), {pointer for found in recreated.values() for pointer in found.values()})
+        fit.tensors(
+            self.tensor_items(),
+            {pointer for found in recreated.values() for pointer in found.values()},
+        )
         fit.names("/model/extra_state", self._with_extra_state())
         for kind in KINDS:
             fit.fillable(f"/model/{kind}", self._tree(kind, without=recreated[kind]))
@@ -229,11 +329,17 @@ class ModelState:
 
         Args:
             pieces: The checkpoint.
-            transient: Names of the buffers that were non-persistent at the save, or None if that was not recorded.
+            transient: Names of the buffers that were non-persistent at the save, or None if that
+                was not recorded.
             run_hooks: Whether to run the models' own load code.
         """
         self._drop_caches()
-        stored = {kind: [name for name, pointer in self._in_stored_order(pieces, kind) if pointer in pieces] for kind in KINDS}
+        stored = {
+            kind: [
+                name for name, pointer in self._in_stored_order(pieces, kind) if pointer in pieces
+            ]
+            for kind in KINDS
+        }
         pruning.match_pruning(self.modules(), stored["parameters"], stored["buffers"])
         for kind in KINDS:
             self._recreate(pieces, kind, transient)
@@ -253,7 +359,9 @@ class ModelState:
         for name, cache in dict(_optional(pieces, _CACHES)).items():
             path, _, attribute = name.rpartition(".")
             vars(modules[path]).pop(attribute, None)
-            modules[path].register_buffer(attribute, cache["value"].to(self.device), persistent=False)
+            modules[path].register_buffer(
+                attribute, cache["value"].to(self.device), persistent=False
+            )
             vars(modules[path]).update(cache["attributes"])
 
     def _restore_rank_buffers(self, pieces: Pieces) -> None:
@@ -270,11 +378,16 @@ class ModelState:
                 for attribute, tensor in getattr(module, f"_{kind}").items():
                     if tensor is not None:
                         name = _join(prefix, attribute)
-                        found[_join(key, name)] = Slot(key, name, module, attribute, zero3.shard_of(tensor))
+                        found[_join(key, name)] = Slot(
+                            key, name, module, attribute, zero3.shard_of(tensor)
+                        )
         return found
 
     def _tree(self, kind: Kind, without: Mapping[str, Any] | None = None) -> Any:
-        """Return the tensors by model and name. A wrapper subclass is replaced by its inner tensors, which are filled in place."""
+        """Return the tensors by model and name.
+
+        A wrapper subclass is replaced by its inner tensors, which are filled in place.
+        """
         tree: dict[str, dict[str, torch.Tensor]] = {key: {} for key in self.models}
         for name, slot in self.slots(kind).items():
             if name not in (without or ()) and not _is_quantized_shard(slot.tensor):
@@ -284,13 +397,23 @@ class ModelState:
     def _quantized_shards(self, kinds: tuple[Kind, ...] = KINDS) -> dict[str, torch.Tensor]:
         if "torch.distributed.tensor" not in sys.modules:
             return {}
-        return {name: tensor for kind in kinds for name, tensor in self.unique(kind).items() if _is_quantized_shard(tensor)}
+        return {
+            name: tensor
+            for kind in kinds
+            for name, tensor in self.unique(kind).items()
+            if _is_quantized_shard(tensor)
+        }
 
     def _rank_tree(self) -> dict[str, torch.Tensor]:
-        """Return the inner tensors of quantized shards. Their names include the box, so that they fit no other mesh."""
+        """Return the inner tensors of quantized shards.
+
+        Their names include the box, so that they fit no other mesh.
+        """
         found: dict[str, torch.Tensor] = {}
         for name, tensor in self._quantized_shards().items():
-            found |= wrappers.leaves(sharded.local(tensor), f"{name} ({unportable.box_name(tensor)})")
+            found |= wrappers.leaves(
+                sharded.local(tensor), f"{name} ({unportable.box_name(tensor)})"
+            )
         return found
 
     def _is_cache(self, name: str, slot: Slot) -> bool:
@@ -301,31 +424,56 @@ class ModelState:
         return form_of(slot.tensor) != form_of(self._transient[name].tensor)
 
     def _caches(self) -> dict[str, Slot]:
-        return {name: slot for name, slot in self._registered("buffers").items() if self.extended and self._is_cache(name, slot)}
+        return {
+            name: slot
+            for name, slot in self._registered("buffers").items()
+            if self.extended and self._is_cache(name, slot)
+        }
 
     def _changed_attributes(self, module: nn.Module) -> dict[str, Any]:
         if any(map(torch.is_tensor, vars(module).values())):
-            return {}  # they may describe a tensor that is not saved, so the module must rebuild its cache
+            # They may describe a tensor that is not saved, so the module must rebuild its cache.
+            return {}
         initial = self._initial_attributes.get(module, {})
-        return {name: value for name, value in sorted(_scalar_attributes(module).items()) if name not in initial or initial[name] != value}
+        return {
+            name: value
+            for name, value in sorted(_scalar_attributes(module).items())
+            if name not in initial or initial[name] != value
+        }
 
     def _drop_caches(self) -> None:
         for name, slot in self._caches().items():
-            slot.module._buffers[slot.attribute] = self._transient[name].tensor if name in self._transient else None
+            slot.module._buffers[slot.attribute] = (
+                self._transient[name].tensor if name in self._transient else None
+            )
             current = _scalar_attributes(slot.module)
-            vars(slot.module).update({key: value for key, value in self._initial_attributes.get(slot.module, {}).items() if key in current})
+            vars(slot.module).update(
+                {
+                    key: value
+                    for key, value in self._initial_attributes.get(slot.module, {}).items()
+                    if key in current
+                }
+            )
 
     def _changed(self, kind: Kind) -> set[str]:
-        """Return the names of tensors that have appeared, disappeared or changed form since the script built the model."""
+        """Return the names of tensors that have appeared, disappeared or changed form since the
+        script built the model.
+        """
         initial = self._initial[kind]
         if not self.extended:
             buffers = self.unique(kind) if kind == "buffers" else {}
-            return {name for name, buffer in buffers.items() if (form := initial.get(name)) is None or form[0] != buffer.shape}
+            return {
+                name
+                for name, buffer in buffers.items()
+                if (form := initial.get(name)) is None or form[0] != buffer.shape
+            }
         now = {name: form_of(slot.tensor) for name, slot in self.slots(kind).items()}
         return {name for name in now.keys() | initial.keys() if now.get(name) != initial.get(name)}
 
     def _to_recreate(self, pieces: Pieces, kind: Kind) -> dict[str, str]:
-        """Return the pointers, by name, of tensors that changed form in the stored run or in this process."""
+        """Return the pointers, by name, of tensors that changed form in the stored run or in this
+        process.
+        """
         modules, found = self.modules(), {}
         for name in self._changed(kind) | set(_optional(pieces, f"/model/lazy_{kind}")):
             if name.rpartition(".")[0] in modules:
@@ -334,13 +482,18 @@ class ModelState:
         return found
 
     def _in_stored_order(self, pieces: Pieces, kind: Kind) -> list[tuple[str, str]]:
-        """Return the items of `_to_recreate` in the checkpoint's order, after those that it lacks."""
+        """Return the items of `_to_recreate` in the checkpoint's order, after those that
+        it lacks.
+        """
         wanted = self._to_recreate(pieces, kind)
         if not wanted:
             return []
         builder = Builder(pieces)
         tops = [f"/model/{kind}"] if "" in self.models else builder.children(f"/model/{kind}")
-        order = {pointer: i for i, pointer in enumerate(child for top in tops for child in builder.children(top))}
+        order = {
+            pointer: i
+            for i, pointer in enumerate(child for top in tops for child in builder.children(top))
+        }
         return sorted(wanted.items(), key=lambda item: order.get(item[1], -1))
 
     def _recreate(self, pieces: Pieces, kind: Kind, transient: set[str] | None) -> None:
@@ -359,23 +512,36 @@ class ModelState:
                 continue
             first, piece, _ = builder.target(pointer)
             if first not in created:
-                created[first] = self._resized(registry.get(attribute), kind, piece.shape, tensors.DTYPES[piece.dtype])
-            if kind == "buffers" and (attribute not in registry if transient is None else name in transient):
+                created[first] = self._resized(
+                    registry.get(attribute), kind, piece.shape, tensors.DTYPES[piece.dtype]
+                )
+            if kind == "buffers" and (
+                attribute not in registry if transient is None else name in transient
+            ):
                 module._non_persistent_buffers_set.add(attribute)
             vars(module).pop(attribute, None)
             registry[attribute] = created[first]
             if name in listed and self._initial[kind].get(name) == form_of(created[first]):
-                self._initial[kind][name] = None  # this script builds the final form at once; keep listing it
+                # This script builds the final form at once; keep listing it.
+                self._initial[kind][name] = None
 
     def _restore_order(self, pieces: Pieces) -> None:
-        """Give each module's parameters their stored order, which decides how a gradient norm rounds. Pruning registers them anew."""
+        """Give each module's parameters their stored order, which decides how a gradient norm
+        rounds. Pruning registers them anew.
+        """
         builder = Builder(pieces)
         for key, model in self.models.items():
             top = f"/model/parameters/{pointers.token(key)}".rstrip("/")
-            position = {name: i for i, name in enumerate(builder.keys(top))} if top in pieces else {}
+            position = (
+                {name: i for i, name in enumerate(builder.keys(top))} if top in pieces else {}
+            )
             for prefix, module in names.modules(model):
                 registry = module._parameters
-                stored = {name: position[_join(prefix, name)] for name in registry if _join(prefix, name) in position}
+                stored = {
+                    name: position[_join(prefix, name)]
+                    for name in registry
+                    if _join(prefix, name) in position
+                }
                 if (ordered := sorted(stored, key=stored.__getitem__)) != list(stored):
                     registry.update({name: registry.pop(name) for name in ordered})
 
@@ -392,7 +558,10 @@ class ModelState:
         return live
 
     def _remove(self, module: Any, registry: dict[str, Any], attribute: str) -> None:
-        """Remove a tensor that the checkpoint does not have. A lazy module becomes uninitialized again."""
+        """Remove a tensor that the checkpoint does not have.
+
+        A lazy module becomes uninitialized again.
+        """
         if attribute not in registry:  # it was pruned
             return
         tensor = registry[attribute]
@@ -401,11 +570,17 @@ class ModelState:
             return
         tensor.data = tensor.new_empty(0)
         tensor.grad = None
-        tensor.__class__ = nn.UninitializedParameter if isinstance(tensor, nn.Parameter) else nn.UninitializedBuffer
+        tensor.__class__ = (
+            nn.UninitializedParameter
+            if isinstance(tensor, nn.Parameter)
+            else nn.UninitializedBuffer
+        )
         module.__class__ = self._lazy[module][0]
         if not hasattr(module, "_initialize_hook"):
             module._load_hook = module._register_load_state_dict_pre_hook(module._lazy_load_hook)
-            module._initialize_hook = module.register_forward_pre_hook(module._infer_parameters, with_kwargs=True)
+            module._initialize_hook = module.register_forward_pre_hook(
+                module._infer_parameters, with_kwargs=True
+            )
 
     def _fill(self, pieces: Pieces) -> None:
         for kind in KINDS:
@@ -415,27 +590,36 @@ class ModelState:
         self.forget_old_values()
 
     def forget_old_values(self) -> None:
-        """Drop what wrapper subclasses have computed from their values. Call after writing to their inner tensors."""
+        """Drop what wrapper subclasses have computed from their values.
+
+        Call after writing to their inner tensors.
+        """
         for kind in KINDS:
             for tensor in self.unique(kind).values():
                 wrappers.drop_caches(sharded.local(tensor))
 
     def run_load_code(self, pieces: Pieces, *, run_hooks: bool) -> bool:
-        """Call `load_state_dict()` of the models that have stored custom state or, with `run_hooks`, load code. Returns True if any did."""
+        """Call `load_state_dict()` of the models that have stored custom state or, with
+        `run_hooks`, load code. Returns True if any did.
+        """
         has_run = False
         for key, model in self._with_state_dict.items():
             pointer = f"{_CUSTOM}/{pointers.token(key)}"
             if pointer in pieces:
-                module_hooks.run_load_code(model, build_for(pieces, pointer, module_hooks.added_entries(model)))
+                module_hooks.run_load_code(
+                    model, build_for(pieces, pointer, module_hooks.added_entries(model))
+                )
                 has_run = True
             elif run_hooks and module_hooks.has_load_code(model):
                 has_run = True
                 try:
                     module_hooks.run_load_code(model, {})
-                except (RuntimeError, KeyError, TypeError, ValueError) as error:  # load code that only accepts a foreign format
+                except (RuntimeError, KeyError, TypeError, ValueError) as error:
+                    # Load code that only accepts a foreign format.
                     logger.warning(
-                        f"{type(model).__name__}.load_state_dict() rejects the model's own state_dict() ({error!r:.200}). "
-                        "Parameters and buffers were restored directly."
+                        f"{type(model).__name__}.load_state_dict() rejects the model's own "
+                        f"state_dict() ({error!r:.200}). Parameters and buffers were restored "
+                        "directly."
                     )
         return has_run
 
@@ -450,30 +634,45 @@ class ModelState:
 
     def _note_nan(self) -> None:
         """NaN in a buffer as built or as restored is intended, and does not count as divergence."""
-        parts = (part for buffer in self.unique("buffers").values() for part in wrappers.leaves(sharded.local(buffer)).values())
+        parts = (
+            part
+            for buffer in self.unique("buffers").values()
+            for part in wrappers.leaves(sharded.local(buffer)).values()
+        )
         self._has_nan |= {id(part) for part in parts if fault_of(part) == "NaN"}
 
     def _with_extra_state(self) -> dict[str, nn.Module]:
-        return {name: module for name, module in self.modules().items() if type(module).get_extra_state is not nn.Module.get_extra_state}
+        return {
+            name: module
+            for name, module in self.modules().items()
+            if type(module).get_extra_state is not nn.Module.get_extra_state
+        }
 
     def _warn_of_new_modules(self) -> None:
         if new := sorted(self.modules().keys() - self._known_modules):
             self._known_modules.update(new)
             logger.warning(
-                f"Modules {new[:5]} were added during training. Their state is saved, but a restart cannot construct them: "
-                "the restarted script must add them before it opens the run."
+                f"Modules {new[:5]} were added during training. Their state is saved, but a "
+                "restart cannot construct them: the restarted script must add them before it "
+                "opens the run."
             )
 
 
 def _is_packed(slot: Slot) -> bool:
-    """Return True for a 4-bit weight of bitsandbytes with a floating `quant_storage`, whose bits may spell NaN."""
+    """Return True for a 4-bit weight of bitsandbytes with a floating `quant_storage`, whose bits
+    may spell NaN.
+    """
     is_quantized = slot.attribute == "weight" and "quant_storage" in vars(slot.module)
     return is_quantized and slot.tensor.is_floating_point() and not slot.tensor.requires_grad
 
 
 def _is_quantized_shard(tensor: torch.Tensor) -> bool:
-    """Return True for a DTensor whose local part has inner tensors, such as codes and scales, that are no boxes of a whole tensor."""
-    return sharded.is_distributed(tensor) and wrappers.is_wrapper(wrappers.values_of(sharded.local(tensor)))
+    """Return True for a DTensor whose local part has inner tensors, such as codes and scales, that
+    are no boxes of a whole tensor.
+    """
+    return sharded.is_distributed(tensor) and wrappers.is_wrapper(
+        wrappers.values_of(sharded.local(tensor))
+    )
 
 
 def _optional(pieces: Pieces, pointer: str) -> Any:
@@ -485,4 +684,8 @@ def _describe(module: nn.Module) -> str:
 
 
 def _scalar_attributes(module: nn.Module) -> dict[str, Any]:
-    return {name: value for name, value in vars(module).items() if name != "training" and type(value) in (bool, int, float, type(None))}
+    return {
+        name: value
+        for name, value in vars(module).items()
+        if name != "training" and type(value) in (bool, int, float, type(None))
+    }

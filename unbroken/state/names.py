@@ -1,6 +1,8 @@
-"""Names of modules, parameters and buffers without the marks that wrappers leave (`module.`, `_orig_mod.`, `_checkpoint_wrapped_module.`).
+"""Names of modules, parameters and buffers without the marks that wrappers leave (`module.`,
+`_orig_mod.`, `_checkpoint_wrapped_module.`).
 
-A wrapper is known by its class, not by its name: a plain model with a child called `module` keeps it.
+A wrapper is known by its class, not by its name: a plain model with a child called `module` keeps
+it.
 """
 
 from __future__ import annotations
@@ -15,11 +17,17 @@ from unbroken.core.limits import MAX_DEPTH
 from unbroken.state.walks import walked_once
 
 _WRAPPERS = {"_orig_mod": "OptimizedModule", "_checkpoint_wrapped_module": "ActivationWrapper"}
-"""Maps a wrapper's attribute for the inner module to the wrapper's class name. `fully_shard` may subclass that class."""
+"""Maps a wrapper's attribute for the inner module to the wrapper's class name.
+
+`fully_shard` may subclass that class.
+"""
 
 
 def unwrap(module: nn.Module) -> nn.Module:
-    """Strip DDP, DataParallel, torch.compile and checkpoint_wrapper. AveragedModel is kept, because it has its own state."""
+    """Strip DDP, DataParallel, torch.compile and checkpoint_wrapper.
+
+    AveragedModel is kept, because it has its own state.
+    """
     for _ in range(MAX_DEPTH):
         if isinstance(module, DistributedDataParallel | DataParallel):
             module = module.module
@@ -39,7 +47,9 @@ def _inner(module: nn.Module) -> nn.Module | None:
 
 @walked_once
 def modules(model: nn.Module) -> list[tuple[str, nn.Module]]:
-    """(name, module) of every module, shared ones under each of their names, in registration order."""
+    """(name, module) of every module, shared ones under each of their names, in
+    registration order.
+    """
     found: list[tuple[str, nn.Module]] = []
     _add_modules(model, "", found)
     return found
@@ -64,7 +74,9 @@ def parameters(model: nn.Module) -> dict[str, nn.Parameter]:
 
 
 def buffers(model: nn.Module) -> dict[str, torch.Tensor]:
-    """Return every buffer by name, including non-persistent ones, which also affect the next step."""
+    """Return every buffer by name, including non-persistent ones, which also affect the
+    next step.
+    """
     found: dict[str, torch.Tensor] = {}
     for prefix, module in modules(model):
         for name, value in module._buffers.items():
@@ -74,17 +86,25 @@ def buffers(model: nn.Module) -> dict[str, torch.Tensor]:
 
 
 def transient_buffers(models: Mapping[str, nn.Module]) -> list[str]:
-    """Return all names of the non-persistent buffers. With several models, each name starts with the model's key."""
+    """Return all names of the non-persistent buffers.
+
+    With several models, each name starts with the model's key.
+    """
     found = []
     for key, model in models.items():
         for prefix, module in modules(model):
-            found += [".".join(part for part in (key, prefix, name) if part) for name in sorted(module._non_persistent_buffers_set)]
+            found += [
+                ".".join(part for part in (key, prefix, name) if part)
+                for name in sorted(module._non_persistent_buffers_set)
+            ]
     return found
 
 
 @walked_once
 def parameters_once(models: Mapping[str, nn.Module]) -> dict[str, nn.Parameter]:
-    """Return each parameter once by its first name, prefixed with the model's key if there are several models."""
+    """Return each parameter once by its first name, prefixed with the model's key if there are
+    several models.
+    """
     found: dict[int, tuple[str, nn.Parameter]] = {}
     for key, model in models.items():
         for name, value in parameters(model).items():

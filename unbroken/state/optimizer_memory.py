@@ -1,7 +1,8 @@
 """Choose the memory that an optimizer's state is restored into.
 
-A restore must not hold the old state and the new one at once, because a job that fills its device would then fail at every restart.
-Filling the old tensors also keeps their addresses, which a captured CUDA graph relies on.
+A restore must not hold the old state and the new one at once, because a job that fills its device
+would then fail at every restart. Filling the old tensors also keeps their addresses, which a
+captured CUDA graph relies on.
 """
 
 from __future__ import annotations
@@ -23,8 +24,16 @@ def is_bitsandbytes(code: Any) -> bool:
     return str(getattr(code, "__module__", "")).startswith("bitsandbytes.")
 
 
-def refill(optimizer: Optimizer, live: dict[Any, Any], parameters: Mapping[str, torch.Tensor], pieces: Pieces) -> dict[str, torch.Tensor]:
-    """Take the parameters' entries out of `live`, and load the stored values into those of their tensors that fit. The rest are freed.
+def refill(
+    optimizer: Optimizer,
+    live: dict[Any, Any],
+    parameters: Mapping[str, torch.Tensor],
+    pieces: Pieces,
+) -> dict[str, torch.Tensor]:
+    """Take the parameters' entries out of `live`, and load the stored values into those of their
+    tensors that fit.
+
+    The rest are freed.
 
     Args:
         optimizer: The optimizer.
@@ -36,7 +45,11 @@ def refill(optimizer: Optimizer, live: dict[Any, Any], parameters: Mapping[str, 
         The filled tensors by pointer. For a DTensor, its local shard.
     """
     old = {key: live.pop(key) for key in list(live) if torch.is_tensor(key)}
-    taken = {tensors.view_key(sharded.local(p)) for p in parameters.values() if tensors.is_plain(sharded.local(p))}
+    taken = {
+        tensors.view_key(sharded.local(p))
+        for p in parameters.values()
+        if tensors.is_plain(sharded.local(p))
+    }
     builder, filled = Builder(pieces), {}
     for top, parameter in parameters.items():
         values = old.pop(parameter, None) or _paged_buffers(optimizer, parameter, pieces, top)
@@ -48,7 +61,10 @@ def refill(optimizer: Optimizer, live: dict[Any, Any], parameters: Mapping[str, 
             if pointer not in pieces or not _is_reusable(target, sharded.local(parameter)):
                 continue
             piece, data = builder.node(pointer)
-            fits = (piece.dtype, piece.shape) == (tensors.name_of(target.dtype), tuple(target.shape))
+            fits = (piece.dtype, piece.shape) == (
+                tensors.name_of(target.dtype),
+                tuple(target.shape),
+            )
             if fits and tensors.view_key(target) not in taken:
                 tensors.check(piece.dtype, piece.shape, data)
                 tensors.fill(target, piece.dtype, piece.shape, data)
@@ -66,8 +82,12 @@ def _is_reusable(tensor: torch.Tensor | None, parameter: torch.Tensor) -> TypeGu
     return tensor.is_contiguous()
 
 
-def _paged_buffers(optimizer: Any, parameter: torch.Tensor, pieces: Pieces, top: str) -> dict[str, torch.Tensor]:
-    """Let a paged optimizer of bitsandbytes allocate its moments, which it keeps in memory that the driver can move to the host."""
+def _paged_buffers(
+    optimizer: Any, parameter: torch.Tensor, pieces: Pieces, top: str
+) -> dict[str, torch.Tensor]:
+    """Let a paged optimizer of bitsandbytes allocate its moments, which it keeps in memory that the
+    driver can move to the host.
+    """
     if not (vars(optimizer).get("is_paged") and hasattr(optimizer, "get_state_buffer")):
         return {}
     stored = {key: pieces[f"{top}/{key}"][0] for key in _PAGED_KEYS if f"{top}/{key}" in pieces}

@@ -1,4 +1,6 @@
-"""List the pieces of the optimizers' per-parameter state, without flattening it again while only its values change."""
+"""List the pieces of the optimizers' per-parameter state, without flattening it again while only
+its values change.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,9 @@ _SHAPE = attrgetter("shape")
 
 
 class _Source(NamedTuple):
-    """An item without its value, the position of that among the live values, and its range if it is a part of a flat tensor."""
+    """An item without its value, the position of that among the live values, and its range if it is
+    a part of a flat tensor.
+    """
 
     item: Item
     position: int | None = None
@@ -30,7 +34,9 @@ class _Source(NamedTuple):
 
 
 class OptimizerPieces:
-    """Remembers the position of each piece's tensor in `optimizer.state`. The parameter groups must stay the same.
+    """Remembers the position of each piece's tensor in `optimizer.state`.
+
+    The parameter groups must stay the same.
 
     It keeps no tensor, so state that the script replaces or offloads is freed as usual.
 
@@ -40,17 +46,29 @@ class OptimizerPieces:
         extended: See `ModelState`.
     """
 
-    def __init__(self, optimizers: Mapping[str, OptimizerState], arrange: Callable[[list[Item]], list[Item]], *, extended: bool) -> None:
+    def __init__(
+        self,
+        optimizers: Mapping[str, OptimizerState],
+        arrange: Callable[[list[Item]], list[Item]],
+        *,
+        extended: bool,
+    ) -> None:
         self._optimizers = optimizers
         self._arrange = arrange
         self._extended = extended
-        self._is_flat = all(isinstance(view, PartitionedOptimizerState) for view in optimizers.values())
+        self._is_flat = all(
+            isinstance(view, PartitionedOptimizerState) for view in optimizers.values()
+        )
         self._known: tuple[list[Any], list[_Source] | None] = [], None
 
     def items(self) -> list[Item]:
         """Return the arranged result of `optimizer_items`."""
-        per_parameter = self._of_flat_tensors() if self._is_flat else self._arrange(self._of_own_tensors())
-        return per_parameter + self._arrange(_other_items(self._optimizers, extended=self._extended))
+        per_parameter = (
+            self._of_flat_tensors() if self._is_flat else self._arrange(self._of_own_tensors())
+        )
+        return per_parameter + self._arrange(
+            _other_items(self._optimizers, extended=self._extended)
+        )
 
     def _live(self) -> tuple[list[Any], list[Any]]:
         """Return the keys and the entries of all `optimizer.state`."""
@@ -75,22 +93,36 @@ class OptimizerPieces:
         return _filled(template, shards)
 
     def _of_flat_tensors(self) -> list[Item]:
-        """DeepSpeed has few tensors, of which each parameter has a range. The arrangement is remembered too, because it is slow."""
+        """DeepSpeed has few tensors, of which each parameter has a range.
+
+        The arrangement is remembered too, because it is slow.
+        """
         masters, entries = self._live()
-        if set(map(type, entries)) != {dict} or not all(torch.is_tensor(master) and master.dim() == 1 for master in masters):
+        if set(map(type, entries)) != {dict} or not all(
+            torch.is_tensor(master) and master.dim() == 1 for master in masters
+        ):
             return self._arrange(_state_items(self._optimizers))
         entries = [{MASTER: master} | entry for master, entry in zip(masters, entries, strict=True)]
         values = list(chain.from_iterable(map(dict.values, entries)))
         if not all(map(_is_flat_or_count, values)):
             return self._arrange(_state_items(self._optimizers))
 
-        structure = [list(map(type, values)), *_structure_of(masters, entries, list(filter(torch.is_tensor, values)))]
+        structure = [
+            list(map(type, values)),
+            *_structure_of(masters, entries, list(filter(torch.is_tensor, values))),
+        ]
         known, template = self._known
         if template is None or structure != known:
             items = self._arrange(_state_items(self._optimizers))
             self._known = structure, _template_of_ranges(items, entries)
             return items
-        return _filled(template, [value.detach() if torch.is_tensor(value) else flatten(value)[0].data for value in values])
+        return _filled(
+            template,
+            [
+                value.detach() if torch.is_tensor(value) else flatten(value)[0].data
+                for value in values
+            ],
+        )
 
 
 def optimizer_items(optimizers: Mapping[str, OptimizerState], *, extended: bool) -> list[Item]:
@@ -99,15 +131,23 @@ def optimizer_items(optimizers: Mapping[str, OptimizerState], *, extended: bool)
 
 
 def _state_items(optimizers: Mapping[str, OptimizerState]) -> list[Item]:
-    return flatten(folded({k: o.state() for k, o in optimizers.items()}), "/optimizer/state", kind="optimizer_state", shards=True)
+    return flatten(
+        folded({k: o.state() for k, o in optimizers.items()}),
+        "/optimizer/state",
+        kind="optimizer_state",
+        shards=True,
+    )
 
 
 def _other_items(optimizers: Mapping[str, OptimizerState], *, extended: bool) -> list[Item]:
     items = []
     if other := {k: found for k, o in optimizers.items() if (found := o.other(extended=extended))}:
-        by_name = not any("own" in found or "shared" in found for found in other.values())  # only such state can be resharded
+        # Only such state can be resharded.
+        by_name = not any("own" in found or "shared" in found for found in other.values())
         items += flatten(other, "/optimizer/other", kind="optimizer_state", shards=by_name)
-    if own := {key: found for key, optimizer in optimizers.items() if (found := optimizer.rank_state())}:
+    if own := {
+        key: found for key, optimizer in optimizers.items() if (found := optimizer.rank_state())
+    }:
         items += flatten(own, unportable.POINTER, kind="optimizer_state", scope="rank")
     return items
 
@@ -118,8 +158,12 @@ def _is_flat_or_count(value: Any) -> bool:
     return type(value) is int
 
 
-def _structure_of(parameters: list[Any], entries: list[dict[Any, Any]], values: list[torch.Tensor]) -> list[Any]:
-    """The lists are flat, because an object per tensor would bring the next full garbage collection closer."""
+def _structure_of(
+    parameters: list[Any], entries: list[dict[Any, Any]], values: list[torch.Tensor]
+) -> list[Any]:
+    """The lists are flat, because an object per tensor would bring the next full garbage collection
+    closer.
+    """
     return [
         list(map(id, parameters)),
         list(map(len, entries)),
@@ -143,12 +187,17 @@ def _filled(template: list[_Source], values: list[Any]) -> list[Item]:
 
 
 def _template_of(items: list[Item], shards: list[torch.Tensor]) -> list[_Source] | None:
-    """Replace each item's tensor by its position. Returns None if a piece is an alias, a view or a part of a tensor subclass."""
+    """Replace each item's tensor by its position.
+
+    Returns None if a piece is an alias, a view or a part of a tensor subclass.
+    """
     positions = {id(shard): position for position, shard in enumerate(shards)}
     template = []
     for item in items:
         if id(item.data) in positions:
-            template.append(_Source(Item(item.piece, b"", mesh=item.mesh), positions[id(item.data)]))
+            template.append(
+                _Source(Item(item.piece, b"", mesh=item.mesh), positions[id(item.data)])
+            )
         elif item.piece.kind == "container":
             template.append(_Source(item))
         else:
@@ -157,7 +206,9 @@ def _template_of(items: list[Item], shards: list[torch.Tensor]) -> list[_Source]
 
 
 def _range_in(part: torch.Tensor, masters: Mapping[int, range]) -> tuple[int, slice] | None:
-    """Return the master that a view lies in, and its range there, given the elements that each master has of the view's storage."""
+    """Return the master that a view lies in, and its range there, given the elements that each
+    master has of the view's storage.
+    """
     offset = int(part.storage_offset())
     holders = [number for number, elements in masters.items() if offset in elements]
     if len(holders) != 1:
@@ -167,8 +218,12 @@ def _range_in(part: torch.Tensor, masters: Mapping[int, range]) -> tuple[int, sl
 
 
 def _template_of_ranges(items: list[Item], entries: list[dict[Any, Any]]) -> list[_Source] | None:
-    """Like `_template_of`, for the items of `PartitionedOptimizerState.state`. A parameter's master precedes its other state."""
-    masters: dict[int, dict[int, range]] = defaultdict(dict)  # in float32, those of ZeRO 3 share one storage
+    """Like `_template_of`, for the items of `PartitionedOptimizerState.state`.
+
+    A parameter's master precedes its other state.
+    """
+    # In float32, those of ZeRO 3 share one storage.
+    masters: dict[int, dict[int, range]] = defaultdict(dict)
     for number, master in enumerate(entry[MASTER] for entry in entries):
         start = master.storage_offset()
         masters[master.untyped_storage().data_ptr()][number] = range(start, start + master.numel())
@@ -184,11 +239,18 @@ def _template_of_ranges(items: list[Item], entries: list[dict[Any, Any]]) -> lis
         parameter, _, key = item.piece.pointer.rpartition("/")
         if key == MASTER and isinstance(item.data, torch.Tensor):
             found = _range_in(item.data, masters[item.data.untyped_storage().data_ptr()])
-            if found is None or item.piece.global_shape == (0,):  # an empty parameter may seem to begin the next master
+            # An empty parameter may seem to begin the next master.
+            if found is None or item.piece.global_shape == (0,):
                 return None
             ranges[parameter] = found
         if parameter not in ranges or item.piece.dtype == ALIAS:
             return None
         number, part = ranges[parameter]
-        template.append(_Source(Item(item.piece, b"", item.is_partial), positions[number, key], None if key == "step" else part))
+        template.append(
+            _Source(
+                Item(item.piece, b"", item.is_partial),
+                positions[number, key],
+                None if key == "step" else part,
+            )
+        )
     return template

@@ -28,12 +28,17 @@ _STANDARD_KEYS = ("state", "param_groups")
 
 
 def is_zero(optimizer: Optimizer) -> bool:
-    """Return True for a ZeroRedundancyOptimizer. It is treated as one optimizer that has state for some of its parameters."""
+    """Return True for a ZeroRedundancyOptimizer.
+
+    It is treated as one optimizer that has state for some of its parameters.
+    """
     return any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__)
 
 
 def unwrapped(optimizer: Any) -> Any:
-    """Return the optimizer inside the proxies of Accelerate, Fabric and Lightning, which have no state. Other values pass through."""
+    """Return the optimizer inside the proxies of Accelerate, Fabric and Lightning, which have no
+    state. Other values pass through.
+    """
     while _PROXIES.intersection(kind.__name__ for kind in type(optimizer).__mro__):
         optimizer = optimizer.optimizer
     return optimizer
@@ -46,10 +51,18 @@ def members(optimizer: Optimizer) -> dict[str, Optimizer]:
         if is_zero(outer):
             continue
         for name, value in vars(outer).items():
-            children = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else [value]
+            children = (
+                value.values()
+                if isinstance(value, dict)
+                else value
+                if isinstance(value, list | tuple)
+                else [value]
+            )
             for i, child in enumerate(children):
                 if isinstance(child, Optimizer) and all(child is not known for _, known in found):
-                    found.append((f"{path}.{name}".lstrip(".") + ("" if child is value else f".{i}"), child))
+                    found.append(
+                        (f"{path}.{name}".lstrip(".") + ("" if child is value else f".{i}"), child)
+                    )
     return dict(found)
 
 
@@ -66,17 +79,29 @@ class OptimizerState:
         is_partitioned: Each rank has state for only some of the parameters.
     """
 
-    def __init__(self, key: str, optimizer: Optimizer, parameters: Mapping[str, torch.Tensor], *, is_flat: bool = False) -> None:
-        optimizer = next(filter(is_zero, members(optimizer).values()), optimizer)  # a wrapper's state_dict() would need all ranks
+    def __init__(
+        self,
+        key: str,
+        optimizer: Optimizer,
+        parameters: Mapping[str, torch.Tensor],
+        *,
+        is_flat: bool = False,
+    ) -> None:
+        # A wrapper's state_dict() would need all ranks.
+        optimizer = next(filter(is_zero, members(optimizer).values()), optimizer)
         if is_zero(optimizer) and vars(optimizer)["_overlap_with_ddp"]:
-            raise Refused("ZeroRedundancyOptimizer(overlap_with_ddp=True) has no state to restore into before its third step: pass False")
+            raise Refused(
+                "ZeroRedundancyOptimizer(overlap_with_ddp=True) has no state to restore into "
+                "before its third step: pass False"
+            )
         self.is_partitioned = is_flat or is_zero(optimizer)
         self._key = key
         self._optimizer = optimizer
         self._parameters = dict(parameters)
         self._names = {id(p): name for name, p in parameters.items()}
         self._members = members(optimizer)
-        self._private: dict[str, torch.Tensor] = {}  # parameters of wrapped optimizers only, such as float32 master weights
+        # Parameters of wrapped optimizers only, such as float32 master weights.
+        self._private: dict[str, torch.Tensor] = {}
         for path, member in self._members.items():
             for i, group in enumerate(member.param_groups):
                 for j, parameter in enumerate(group["params"]):
@@ -85,68 +110,116 @@ class OptimizerState:
                         self._parameters[name] = self._private[name] = parameter
 
     def order(self, path: str = "") -> list[list[str]]:
-        """Return the parameter names of each group, in the optimizer's order. Raises ValueError for a parameter of no model."""
+        """Return the parameter names of each group, in the optimizer's order.
+
+        Raises ValueError for a parameter of no model.
+        """
         for i, group in enumerate(self._optimizer.param_groups):
-            if any(id(p) not in self._names or self._names[id(p)] in self._private for p in group["params"]):
+            if any(
+                id(p) not in self._names or self._names[id(p)] in self._private
+                for p in group["params"]
+            ):
                 label = f"optimizer {self._key!r}" if self._key else "the optimizer"
-                raise ValueError(f"{label}, group {i}, holds a parameter that is not in model=: pass its module too, as model={{...}}")
-        return [[self._names[id(p)] for p in group["params"]] for group in self._members[path].param_groups]
+                raise ValueError(
+                    f"{label}, group {i}, holds a parameter that is not in model=: pass its "
+                    "module too, as model={...}"
+                )
+        return [
+            [self._names[id(p)] for p in group["params"]]
+            for group in self._members[path].param_groups
+        ]
 
     def groups(self, path: str = "") -> list[dict[str, Any]]:
-        """Return the parameter groups, with sorted names as the first entry so that the bytes do not depend on the order."""
+        """Return the parameter groups, with sorted names as the first entry so that the bytes do
+        not depend on the order.
+        """
         pairs = zip(self._members[path].param_groups, self.order(path), strict=True)
         return [{"params": []} | group | {"params": sorted(names)} for group, names in pairs]
 
     def options(self) -> list[dict[str, Any]]:
-        """Return `groups` with empty `NAME_LISTS`. The cost does not depend on the number of parameters."""
-        return [{"params": []} | group | {name: [] for name in NAME_LISTS if name in group} for group in self._optimizer.param_groups]
+        """Return `groups` with empty `NAME_LISTS`.
+
+        The cost does not depend on the number of parameters.
+        """
+        return [
+            {"params": []} | group | {name: [] for name in NAME_LISTS if name in group}
+            for group in self._optimizer.param_groups
+        ]
 
     def live_groups(self) -> list[dict[str, Any]]:
         """Return the parameter groups themselves, including those of wrapped optimizers."""
         return [group for member in self._members.values() for group in member.param_groups]
 
     def live_states(self) -> list[dict[Any, Any]]:
-        """Return `optimizer.state` itself, and that of each wrapped optimizer. A state that they share appears once."""
+        """Return `optimizer.state` itself, and that of each wrapped optimizer.
+
+        A state that they share appears once.
+        """
         return list({id(state): state for state in map(_state_of, self._members.values())}.values())
 
     def state(self, path: str = "") -> dict[str, Any]:
-        """Return the state of each parameter that has any. A partitioned optimizer lists all parameters, so that the ranks agree."""
+        """Return the state of each parameter that has any.
+
+        A partitioned optimizer lists all parameters, so that the ranks agree.
+        """
         return {} if self._is_per_rank else self._live_state(path)
 
     def rank_state(self) -> dict[str, Any]:
-        """Return the state of all members if it is sharded and cannot be placed on another mesh. `state` is then empty."""
+        """Return the state of all members if it is sharded and cannot be placed on another mesh.
+
+        `state` is then empty.
+        """
         if not self._is_per_rank:
             return {}
         states = {
-            path: {name: unportable.encode(self._parameters[name], values) for name, values in self._live_state(path).items()}
+            path: {
+                name: unportable.encode(self._parameters[name], values)
+                for name, values in self._live_state(path).items()
+            }
             for path, member in self._members.items()
             if not path or _state_of(member) is not _state_of(self._optimizer)
         }
         return {"boxes": self._boxes(), "state": states}
 
     def check(self, pieces: Pieces) -> None:
-        """Raise LayoutMismatch for a difference that would make the comparison of the pieces misleading. Only an engine has any."""
+        """Raise LayoutMismatch for a difference that would make the comparison of the pieces
+        misleading. Only an engine has any.
+        """
 
     def misfit(self, pieces: Pieces) -> str:
         """Return why this rank cannot take state that was saved per rank, or ""."""
         boxes = f"{self._rank_pointer}/boxes"
-        if self._pointer("", "per_rank") not in pieces or (boxes in pieces and rebuild(pieces, boxes) == self._boxes()):
+        if self._pointer("", "per_rank") not in pieces or (
+            boxes in pieces and rebuild(pieces, boxes) == self._boxes()
+        ):
             return ""
-        return f"{self._rank_pointer}: the state of {type(self._optimizer).__name__} is quantized or factored, and of other shards"
+        return (
+            f"{self._rank_pointer}: the state of {type(self._optimizer).__name__} is quantized or "
+            "factored, and of other shards"
+        )
 
     def other(self, *, extended: bool) -> dict[str, Any]:
         """Return the remaining state. Empty parts are left out.
 
-        "shared" has the entries of `optimizer.state` whose key is not a parameter, and "own" what a custom `state_dict()` adds. With
-        `extended`, "wrapped" has the wrapped optimizers that neither of those covers, and "parameters" their private parameters.
+        "shared" has the entries of `optimizer.state` whose key is not a parameter, and "own" what a
+        custom `state_dict()` adds. With `extended`, "wrapped" has the wrapped optimizers that
+        neither of those covers, and "parameters" their private parameters.
         """
         optimizer = self._optimizer
-        is_custom = _overrides(optimizer, "state_dict") or (extended and _has_hooks(optimizer, "state_dict"))
+        is_custom = _overrides(optimizer, "state_dict") or (
+            extended and _has_hooks(optimizer, "state_dict")
+        )
         saved = optimizer.state_dict() if is_custom else {}
-        own = {key: value for key, value in saved.items() if key not in _STANDARD_KEYS and not self._is_keyed_by_id(value)}
+        own = {
+            key: value
+            for key, value in saved.items()
+            if key not in _STANDARD_KEYS and not self._is_keyed_by_id(value)
+        }
         found = {"shared": self._shared(optimizer), "own": own, "per_rank": self._is_per_rank}
         if extended and not _holds_optimizer_state(own):
-            found["wrapped"] = {path: part for path in self._members if path and (part := self._wrapped(path))}
+            found["wrapped"] = {
+                path: part for path in self._members if path and (part := self._wrapped(path))
+            }
             found["parameters"] = self._private
             own |= self._amended(saved)
         return {name: part for name, part in found.items() if part}
@@ -163,16 +236,34 @@ class OptimizerState:
         """Return the pointers of the parameter states that only other ranks have."""
         if not self.is_partitioned:
             return set()
-        held = {id(p) for group in _local(self._optimizer).param_groups for p in group["params"] if p.numel()}
-        return {pointer for pointer, parameter in self.owners().items() if id(parameter) not in held}
+        held = {
+            id(p)
+            for group in _local(self._optimizer).param_groups
+            for p in group["params"]
+            if p.numel()
+        }
+        return {
+            pointer for pointer, parameter in self.owners().items() if id(parameter) not in held
+        }
 
     def restore(self, pieces: Pieces, order: list[list[str]]) -> None:
-        """Load the stored state, adding or removing parameter groups as needed. `order` is what `order()` returned at the save."""
-        groups = {path: rebuild(pieces, at) for path in self._members if (at := self._pointer(path, "groups")) in pieces}
+        """Load the stored state, adding or removing parameter groups as needed.
+
+        `order` is what `order()` returned at the save.
+        """
+        groups = {
+            path: rebuild(pieces, at)
+            for path in self._members
+            if (at := self._pointer(path, "groups")) in pieces
+        }
         for path, saved in groups.items():
             self._restore_members(self._members[path], saved, order)
             _set_options(self._members[path], saved)
-        states = {path: self._read_state(pieces, path) for path in self._members if self._pointer(path, "state") in pieces}
+        states = {
+            path: self._read_state(pieces, path)
+            for path in self._members
+            if self._pointer(path, "state") in pieces
+        }
         if (at := self._pointer("", "parameters")) in pieces:
             for name, value in rebuild(pieces, at).items():
                 self._private[name].detach().copy_(value)
@@ -182,18 +273,31 @@ class OptimizerState:
         own = self._pointer("", "own")
         if own in pieces or _has_load_code(self._optimizer):
             current = self._optimizer.state_dict()
-            self._call_load_state_dict(current | (build_for(pieces, own, current) if own in pieces else {}))
-            self._assign(groups, states)  # load_state_dict casts state to the dtype of its parameter
+            self._call_load_state_dict(
+                current | (build_for(pieces, own, current) if own in pieces else {})
+            )
+            # load_state_dict casts state to the dtype of its parameter.
+            self._assign(groups, states)
 
     def restore_options(self, pieces: Pieces) -> None:
         """Load only the options of the parameter groups."""
         _set_options(self._optimizer, rebuild(pieces, self._pointer("", "groups")))
 
     def strides(self) -> dict[str, tuple[int, ...]]:
-        """Return the strides of non-contiguous state, such as the factors of an SVD. They decide how a matrix product rounds."""
-        if self.is_partitioned or all(_is_contiguous(_state_of(member)) for member in self._members.values()):
-            return {}  # the record must be equal on all ranks, and usually no tensor has to be named
-        return {pointer: tensor.stride() for pointer, tensor in self._tensors().items() if not tensor.is_contiguous()}
+        """Return the strides of non-contiguous state, such as the factors of an SVD.
+
+        They decide how a matrix product rounds.
+        """
+        if self.is_partitioned or all(
+            _is_contiguous(_state_of(member)) for member in self._members.values()
+        ):
+            # The record must be equal on all ranks, and usually no tensor has to be named.
+            return {}
+        return {
+            pointer: tensor.stride()
+            for pointer, tensor in self._tensors().items()
+            if not tensor.is_contiguous()
+        }
 
     def restore_strides(self, strides: Mapping[str, tuple[int, ...]]) -> None:
         """Give restored tensors the memory layout that `strides()` recorded."""
@@ -203,13 +307,20 @@ class OptimizerState:
             stride = strides.get(pointer, tensor.stride())
             if stride == tensor.stride() or len(stride) != tensor.dim() or min(stride) < 1:
                 continue
-            if sum((size - 1) * step for size, step in zip(tensor.shape, stride, strict=True)) < _MAX_SPREAD * tensor.numel():
+            if (
+                sum((size - 1) * step for size, step in zip(tensor.shape, stride, strict=True))
+                < _MAX_SPREAD * tensor.numel()
+            ):
                 tensor.data = tensor.new_empty_strided(tensor.shape, stride).copy_(tensor)
 
     def _live_state(self, path: str) -> dict[str, Any]:
         live = _state_of(self._members[path])
         names = sorted(name for group in self.order(path) for name in group)
-        return {name: values for name in names if (values := live.get(self._parameters[name], {})) or self.is_partitioned}
+        return {
+            name: values
+            for name in names
+            if (values := live.get(self._parameters[name], {})) or self.is_partitioned
+        }
 
     @cached_property
     def _is_per_rank(self) -> bool:
@@ -229,16 +340,31 @@ class OptimizerState:
         return f"{unportable.POINTER}/{pointers.token(self._key)}"
 
     def _boxes(self) -> str:
-        return text_digest(*(f"{name} {unportable.box_name(parameter)}" for name, parameter in sorted(self._parameters.items())))
+        return text_digest(
+            *(
+                f"{name} {unportable.box_name(parameter)}"
+                for name, parameter in sorted(self._parameters.items())
+            )
+        )
 
     def _tensors(self) -> dict[str, torch.Tensor]:
-        items = [item for path in self._members for item in flatten(self.state(path), self._pointer(path, "state"), shards=True)]
-        return {item.piece.pointer: item.data for item in items if isinstance(item.data, torch.Tensor) and not item.piece.offsets}
+        items = [
+            item
+            for path in self._members
+            for item in flatten(self.state(path), self._pointer(path, "state"), shards=True)
+        ]
+        return {
+            item.piece.pointer: item.data
+            for item in items
+            if isinstance(item.data, torch.Tensor) and not item.piece.offsets
+        }
 
     def _pointer(self, path: str, part: str) -> str:
         if not path and part in ("groups", "state"):
             return f"/optimizer/{part}/{self._key}".rstrip("/")
-        return f"/optimizer/other/{pointers.token(self._key)}/" + (f"wrapped/{pointers.token(path)}/{part}" if path else part)
+        return f"/optimizer/other/{pointers.token(self._key)}/" + (
+            f"wrapped/{pointers.token(path)}/{part}" if path else part
+        )
 
     def _wrapped(self, path: str) -> dict[str, Any]:
         """Return what a wrapped optimizer does not share with the outer one."""
@@ -250,22 +376,50 @@ class OptimizerState:
         return found
 
     def _amended(self, saved: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the standard entries of a custom `state_dict()` that hold more than the live `state` and `param_groups` do."""
+        """Return the standard entries of a custom `state_dict()` that hold more than the live
+        `state` and `param_groups` do.
+        """
         found = {}
-        if _num_entries(saved.get("state")) > sum(_num_entries(_state_of(member)) for member in self._members.values()):
+        if _num_entries(saved.get("state")) > sum(
+            _num_entries(_state_of(member)) for member in self._members.values()
+        ):
             found["state"] = saved["state"]
-        options = {option for member in self._members.values() for group in member.param_groups for option in group}
-        if any(isinstance(group, dict) and group.keys() - options for group in saved.get("param_groups", ())):
+        options = {
+            option
+            for member in self._members.values()
+            for group in member.param_groups
+            for option in group
+        }
+        if any(
+            isinstance(group, dict) and group.keys() - options
+            for group in saved.get("param_groups", ())
+        ):
             found["param_groups"] = saved["param_groups"]
         return found
 
     def _is_keyed_by_id(self, value: Any) -> bool:
-        """Some wrappers export their `state` under `id(parameter)`, which means nothing in another process. It is saved by name."""
-        return isinstance(value, dict) and bool(value) and all(type(key) is int and key in self._names for key in value)
+        """Some wrappers export their `state` under `id(parameter)`, which means nothing in another
+        process. It is saved by name.
+        """
+        return (
+            isinstance(value, dict)
+            and bool(value)
+            and all(type(key) is int and key in self._names for key in value)
+        )
 
-    def _restore_members(self, optimizer: Optimizer, saved: list[dict[str, Any]], order: list[list[str]]) -> None:
-        position = {name: i for i, name in enumerate([*self._parameters, *(name for group in order for name in group)])}
-        wanted = [[self._parameters[name] for name in sorted(group["params"], key=position.__getitem__)] for group in saved]
+    def _restore_members(
+        self, optimizer: Optimizer, saved: list[dict[str, Any]], order: list[list[str]]
+    ) -> None:
+        position = {
+            name: i
+            for i, name in enumerate(
+                [*self._parameters, *(name for group in order for name in group)]
+            )
+        }
+        wanted = [
+            [self._parameters[name] for name in sorted(group["params"], key=position.__getitem__)]
+            for group in saved
+        ]
         del optimizer.param_groups[len(saved) :]
         for group, parameters in zip(optimizer.param_groups, wanted, strict=False):
             if set(map(id, group["params"])) != set(map(id, parameters)):
@@ -275,7 +429,12 @@ class OptimizerState:
 
     def _read_state(self, pieces: Pieces, path: str) -> dict[Any, Any]:
         groups, top = self._members[path].param_groups, self._pointer(path, "state")
-        step_on_device = {id(p) for group in groups if group.get("capturable") or group.get("fused") for p in group["params"]}
+        step_on_device = {
+            id(p)
+            for group in groups
+            if group.get("capturable") or group.get("fused")
+            for p in group["params"]
+        }
         found: dict[Any, Any] = {}
         member, names = self._members[path], Builder(pieces).keys(top)
         owners = {f"{top}/{pointers.token(name)}": self._parameters[name] for name in names}
@@ -283,7 +442,8 @@ class OptimizerState:
         builder = Builder(pieces, built=filled)
         for name in names:
             parameter = self._parameters[name]
-            builder.device = sharded.local(parameter).device  # the state must not pile up in host memory
+            # The state must not pile up in host memory.
+            builder.device = sharded.local(parameter).device
             values = builder.build(f"{top}/{pointers.token(name)}")
             for key, value in values.items():
                 pointer = f"{top}/{pointers.token(name)}/{pointers.token(key)}"
@@ -298,33 +458,66 @@ class OptimizerState:
             for name in builder.keys(own):
                 parameter = self._parameters[name]
                 builder.device = sharded.local(parameter).device
-                values = unportable.decode(parameter, builder.build(f"{own}/{pointers.token(name)}"))
+                values = unportable.decode(
+                    parameter, builder.build(f"{own}/{pointers.token(name)}")
+                )
                 if id(parameter) in step_on_device and "step" in values:
                     values["step"] = _beside(sharded.local(parameter), values["step"])
                 found[parameter] = values
         shared = self._pointer(path, "shared")
         if shared in pieces:
-            parameters = {(_PARAMETER, name): parameter for name, parameter in self._parameters.items()}
-            found |= _rekeyed(build_for(pieces, shared, self._shared(self._members[path])), lambda key: parameters.get(key, key))
+            parameters = {
+                (_PARAMETER, name): parameter for name, parameter in self._parameters.items()
+            }
+            found |= _rekeyed(
+                build_for(pieces, shared, self._shared(self._members[path])),
+                lambda key: parameters.get(key, key),
+            )
         return found
 
     def _shared(self, optimizer: Optimizer) -> Any:
-        """Return the entries of `state` that belong to no parameter. Parameters used as keys inside them are replaced by their names."""
-        shared = {key: value for key, value in _state_of(optimizer).items() if not torch.is_tensor(key)}
-        return _rekeyed(shared, lambda key: (_PARAMETER, self._names[id(key)]) if id(key) in self._names else key)
+        """Return the entries of `state` that belong to no parameter.
 
-    def _assign(self, groups: Mapping[str, list[dict[str, Any]]], states: Mapping[str, dict[Any, Any]]) -> None:
+        Parameters used as keys inside them are replaced by their names.
+        """
+        shared = {
+            key: value for key, value in _state_of(optimizer).items() if not torch.is_tensor(key)
+        }
+        return _rekeyed(
+            shared,
+            lambda key: (_PARAMETER, self._names[id(key)]) if id(key) in self._names else key,
+        )
+
+    def _assign(
+        self, groups: Mapping[str, list[dict[str, Any]]], states: Mapping[str, dict[Any, Any]]
+    ) -> None:
         for path, saved in groups.items():
             _set_options(self._members[path], saved)
         for path, state in states.items():
             live = _state_of(self._members[path])
-            for key in [key for key in live if key not in state and (live[key] if torch.is_tensor(key) else True)]:
-                del live[key]  # empty entries and the order stay as load code made them: a custom state dict shows both
-            live.update({key: dict(values) if type(values) is dict else values for key, values in state.items()})
+            for key in [
+                key
+                for key in live
+                if key not in state and (live[key] if torch.is_tensor(key) else True)
+            ]:
+                # Empty entries and the order stay as load code made them: a custom state dict shows
+                # both.
+                del live[key]
+            live.update(
+                {
+                    key: dict(values) if type(values) is dict else values
+                    for key, values in state.items()
+                }
+            )
 
     def _call_load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Run the optimizer's own load code, but keep its containers: torch replaces them, which disconnects a wrapper that shares them."""
-        before = [(member, {key: vars(member).get(key) for key in _STANDARD_KEYS}) for member in self._members.values()]
+        """Run the optimizer's own load code, but keep its containers: torch replaces them, which
+        disconnects a wrapper that shares them.
+        """
+        before = [
+            (member, {key: vars(member).get(key) for key in _STANDARD_KEYS})
+            for member in self._members.values()
+        ]
         self._optimizer.load_state_dict(state_dict)
         self._members = members(self._optimizer)
         if [member for member, _ in before] != list(self._members.values()):
@@ -356,16 +549,25 @@ def _state_of(optimizer: Optimizer) -> dict[Any, Any]:
 
 
 def _rekeyed(value: Any, convert: Callable[[Any], Any]) -> Any:
-    return {convert(key): _rekeyed(item, convert) for key, item in value.items()} if type(value) is dict else value
+    return (
+        {convert(key): _rekeyed(item, convert) for key, item in value.items()}
+        if type(value) is dict
+        else value
+    )
 
 
 def _overrides(optimizer: Optimizer, method: str) -> bool:
-    return not is_zero(optimizer) and getattr(type(optimizer), method) is not getattr(Optimizer, method)
+    return not is_zero(optimizer) and getattr(type(optimizer), method) is not getattr(
+        Optimizer, method
+    )
 
 
 def _has_load_code(optimizer: Optimizer) -> bool:
-    # The method of bitsandbytes only moves the state to the parameters' device, after making a deep copy of all of it.
-    is_custom = _overrides(optimizer, "load_state_dict") and not optimizer_memory.is_bitsandbytes(type(optimizer).load_state_dict)
+    # The method of bitsandbytes only moves the state to the parameters' device, after making a deep
+    # copy of all of it.
+    is_custom = _overrides(optimizer, "load_state_dict") and not optimizer_memory.is_bitsandbytes(
+        type(optimizer).load_state_dict
+    )
     return is_custom or _has_hooks(optimizer, "load_state_dict")
 
 
@@ -375,16 +577,25 @@ def _has_hooks(optimizer: Optimizer, method: str) -> bool:
 
 def _holds_optimizer_state(value: Any) -> bool:
     if isinstance(value, dict):
-        return all(key in value for key in _STANDARD_KEYS) or any(map(_holds_optimizer_state, value.values()))
+        return all(key in value for key in _STANDARD_KEYS) or any(
+            map(_holds_optimizer_state, value.values())
+        )
     return isinstance(value, list | tuple) and any(map(_holds_optimizer_state, value))
 
 
 def _num_entries(state: Any) -> int:
-    return sum(len(values) if isinstance(values, dict) else 1 for values in state.values()) if isinstance(state, dict) else 0
+    return (
+        sum(len(values) if isinstance(values, dict) else 1 for values in state.values())
+        if isinstance(state, dict)
+        else 0
+    )
 
 
 def _beside(parameter: torch.Tensor, value: Any) -> Any:
-    """Move tensors to the parameter's device. Those of its shape also get its strides, which fused optimizers rely on."""
+    """Move tensors to the parameter's device.
+
+    Those of its shape also get its strides, which fused optimizers rely on.
+    """
     if type(value) in (list, tuple):
         return type(value)(_beside(parameter, item) for item in value)
     if type(value) is dict:
@@ -395,7 +606,8 @@ def _beside(parameter: torch.Tensor, value: Any) -> Any:
         return value.to(parameter.device)
     if (value.device, value.stride()) == (parameter.device, parameter.stride()):
         return value
-    # Assigning to `data` frees the contiguous copy at once, although the builder still refers to the tensor.
+    # Assigning to `data` frees the contiguous copy at once, although the builder still refers to
+    # the tensor.
     value.data = torch.empty_like(parameter, dtype=value.dtype, requires_grad=False).copy_(value)
     return value
 
@@ -408,7 +620,11 @@ def _set_options(optimizer: Optimizer, saved: list[dict[str, Any]]) -> None:
 def _set_group(group: dict[str, Any], options: dict[str, Any]) -> None:
     for option, value in options.items():
         live = group.get(option)
-        if torch.is_tensor(live) and torch.is_tensor(value) and (live.shape, live.dtype) == (value.shape, value.dtype):
+        if (
+            torch.is_tensor(live)
+            and torch.is_tensor(value)
+            and (live.shape, live.dtype) == (value.shape, value.dtype)
+        ):
             options[option] = live.copy_(value)
         elif torch.is_tensor(value) and value.dim() and group["params"]:
             options[option] = value.to(group["params"][0].device)

@@ -24,7 +24,10 @@ def fingerprint_of(value: Any) -> bytes | None:
 
 
 def encode(value: Any) -> bytes | None:
-    """Encode plain data as one byte string, or return None. A checkpoint would otherwise store one piece per index."""
+    """Encode plain data as one byte string, or return None.
+
+    A checkpoint would otherwise store one piece per index.
+    """
     try:
         return msgspec.msgpack.encode(_pack(value))
     except (TypeError, ValueError, OverflowError, RecursionError):
@@ -45,14 +48,33 @@ def _pack(value: Any) -> Any:
     if kind in _COLLECTIONS.values():
         items = list(value) if set(map(type, value)) <= SCALARS else [_pack(item) for item in value]
         return [kind.__name__, items, getattr(value, "maxlen", None)]
-    if kind in (dict, Counter) or (kind is defaultdict and value.default_factory in _FACTORIES.values()):
-        flavour = value.default_factory.__name__ if kind is defaultdict else "Counter" if kind is Counter else ""
-        return ["dict", flavour, _pack(list(value)), ["list", [_pack(item) for item in value.values()], None]]
+    if kind in (dict, Counter) or (
+        kind is defaultdict and value.default_factory in _FACTORIES.values()
+    ):
+        flavour = (
+            value.default_factory.__name__
+            if kind is defaultdict
+            else "Counter"
+            if kind is Counter
+            else ""
+        )
+        return [
+            "dict",
+            flavour,
+            _pack(list(value)),
+            ["list", [_pack(item) for item in value.values()], None],
+        ]
     if (kind is np.ndarray or isinstance(value, np.generic)) and value.dtype.kind in "biufUS":
         return ["array", value.dtype.str, value.shape, value.tobytes()]
     if kind is torch.Tensor and value.layout is torch.strided:
         raw = np.frombuffer(tensors.host_bytes(value), np.uint8)
-        return ["tensor", tensors.name_of(value.dtype), list(value.shape), value.device.type, _pack(raw)]
+        return [
+            "tensor",
+            tensors.name_of(value.dtype),
+            list(value.shape),
+            value.device.type,
+            _pack(raw),
+        ]
     raise TypeError(kind)
 
 
@@ -62,7 +84,13 @@ def _unpack(packed: Any) -> Any:
             return int(digits, 16)
         case ["dict", flavour, keys, values]:
             table = dict(zip(_unpack(keys), _unpack(values), strict=True))
-            return Counter(table) if flavour == "Counter" else defaultdict(_FACTORIES[flavour], table) if flavour else table
+            return (
+                Counter(table)
+                if flavour == "Counter"
+                else defaultdict(_FACTORIES[flavour], table)
+                if flavour
+                else table
+            )
         case ["array", dtype, shape, raw]:
             return np.frombuffer(raw, dtype).reshape(shape).copy()[()]
         case ["tensor", dtype, shape, device, raw]:

@@ -1,8 +1,9 @@
 """The stored form of state that differs between ranks on purpose, such as a rank's own experts.
 
-The first rank's value is the logical piece, so exports and new ranks get that one. Every other rank keeps its value under the same
-pointer, as a piece of its own. The recorded piece /per_rank lists the logical pieces that a rank shares with the first one.
-`training.differences.comparison` decides what is stored in this way.
+The first rank's value is the logical piece, so exports and new ranks get that one. Every other rank
+keeps its value under the same pointer, as a piece of its own. The recorded piece /per_rank lists
+the logical pieces that a rank shares with the first one. `training.differences.comparison` decides
+what is stored in this way.
 """
 
 from __future__ import annotations
@@ -22,7 +23,9 @@ from unbroken.state.flatten import Item, flatten
 POINTER = "/per_rank"
 
 Distrust = Literal["", "optimizer", "all"]
-"""What may differ although a wrapper or mesh should keep it equal: nothing, the optimizer's state, or the weights too."""
+"""What may differ although a wrapper or mesh should keep it equal: nothing, the optimizer's state,
+or the weights too.
+"""
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
@@ -30,8 +33,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         shared: An 8-byte hash of the pointer of each logical piece that this rank holds.
-        trained: Names of a few weights or optimizer states that are this rank's own, if there are any.
-        is_partitioned: The ranks divide one optimizer state among them, so after resharding this rank may need any part of it.
+        trained: Names of a few weights or optimizer states that are this rank's own, if there are
+            any.
+        is_partitioned: The ranks divide one optimizer state among them, so after resharding this
+            rank may need any part of it.
     """
 
     shared: bytes
@@ -40,15 +45,27 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     is_partitioned: bool = False
 
 
-def record_items(items: Iterable[Item], trained: tuple[str, ...], distrust: Distrust, *, is_partitioned: bool) -> list[Item]:
+def record_items(
+    items: Iterable[Item], trained: tuple[str, ...], distrust: Distrust, *, is_partitioned: bool
+) -> list[Item]:
     """Return the piece /per_rank for a rank that stores these items."""
     hashes = np.array([_hash(item.piece) for item in items if item.piece.scope == "logical"], "<u8")
-    data = msgspec.msgpack.encode(Record(shared=hashes.tobytes(), trained=trained, distrust=distrust, is_partitioned=is_partitioned))
+    data = msgspec.msgpack.encode(
+        Record(
+            shared=hashes.tobytes(),
+            trained=trained,
+            distrust=distrust,
+            is_partitioned=is_partitioned,
+        )
+    )
     return flatten(data, POINTER, scope="rank", role="recorded", kind="per_rank")
 
 
 def read_record(pieces: Iterable[tuple[Piece, Buffer]]) -> Record | None:
-    """Return the record among a rank's pieces, or None if it has none. Raises Damaged if it is not valid."""
+    """Return the record among a rank's pieces, or None if it has none.
+
+    Raises Damaged if it is not valid.
+    """
     data = next((data for piece, data in pieces if piece.kind == "per_rank"), None)
     try:
         return None if data is None else msgspec.msgpack.decode(data, type=Record)
@@ -57,21 +74,28 @@ def read_record(pieces: Iterable[tuple[Piece, Buffer]]) -> Record | None:
 
 
 def shares_with_first(own: Iterable[tuple[Piece, Buffer]]) -> Callable[[Piece], bool]:
-    """Given a rank's own pieces, return a test for the logical pieces that belong to its state too."""
+    """Given a rank's own pieces, return a test for the logical pieces that belong to its
+    state too.
+    """
     record = read_record(own)
     if record is None:
         return lambda _: True
     hashes = set(np.frombuffer(record.shared, "<u8", len(record.shared) // 8).tolist())
     has_whole_optimizer = record.is_partitioned and not record.trained
-    return lambda piece: _hash(piece) in hashes or (has_whole_optimizer and "/optimizer/" in piece.pointer)
+    return lambda piece: (
+        _hash(piece) in hashes or (has_whole_optimizer and "/optimizer/" in piece.pointer)
+    )
 
 
 def require_same_ranks(record: Record | None, stored_world_size: int, world_size: int) -> None:
-    """Raise LayoutMismatch if another number of ranks would drop or duplicate what the ranks have trained separately."""
+    """Raise LayoutMismatch if another number of ranks would drop or duplicate what the ranks have
+    trained separately.
+    """
     if record is not None and record.trained and stored_world_size != world_size:
         text = (
-            f"each of the checkpoint's {stored_world_size} ranks has trained state of its own ({', '.join(record.trained)}), which cannot "
-            f"be divided among {world_size}. Resume on {stored_world_size} ranks, or give the first rank's to a new run with start_from="
+            f"each of the checkpoint's {stored_world_size} ranks has trained state of its own "
+            f"({', '.join(record.trained)}), which cannot be divided among {world_size}. Resume "
+            f"on {stored_world_size} ranks, or give the first rank's to a new run with start_from="
         )
         raise LayoutMismatch(text, mismatched=(text,))
 

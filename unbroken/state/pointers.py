@@ -1,8 +1,10 @@
-"""Names of pieces: JSON Pointers (RFC 6901) whose tokens keep the type of the key they stand for, and the same names as Python reads.
+"""Names of pieces: JSON Pointers (RFC 6901) whose tokens keep the type of the key they stand for,
+and the same names as Python reads.
 
-A token is the key itself for text ("weight"), its index for a list item ("0"), and a typed spelling for any other key:
-"#int:25", "#float:1.5", "#bool:True", "#none", "#bytes:00ff", "#tuple:[...]"; text that begins with '#' gets one more '#'.
-The mapping is one to one, so {25: ..., "25": ...} keeps two entries.
+A token is the key itself for text ("weight"), its index for a list item ("0"), and a typed spelling
+for any other key: "#int:25", "#float:1.5", "#bool:True", "#none", "#bytes:00ff", "#tuple:[...]";
+text that begins with '#' gets one more '#'. The mapping is one to one, so {25: ..., "25": ...}
+keeps two entries.
 """
 
 from __future__ import annotations
@@ -34,11 +36,16 @@ def _spelled_str(value: str) -> str:
 
 
 def _spelled_tuple(key: tuple[Any, ...], depth: int) -> str:
-    """Each level of nesting doubles the escapes, so the length is checked while the name is built."""
+    """Each level of nesting doubles the escapes, so the length is checked while the name
+    is built.
+    """
     names, length = [], 0
     for item in key:
         if 2**depth > MAX_POINTER_CHARS or length > MAX_POINTER_CHARS:
-            raise TypeError(f"a tuple key whose name exceeds {MAX_POINTER_CHARS} characters; use a shorter or less deeply nested key")
+            raise TypeError(
+                f"a tuple key whose name exceeds {MAX_POINTER_CHARS} characters; use a shorter or "
+                "less deeply nested key"
+            )
         names.append(_name(item, depth + 1))
         length += len(names[-1]) + 1
     return "#tuple:" + msgspec.json.encode(names).decode()
@@ -60,7 +67,10 @@ def _name(key: Any, depth: int = 0) -> str:
         return f"#bytes:{key.hex()}"
     if kind is tuple:
         return _spelled_tuple(key, depth)
-    raise TypeError(f"a key of type {kind.__qualname__}; keys may be str, int, float, bool, None, bytes, or tuples of these")
+    raise TypeError(
+        f"a key of type {kind.__qualname__}; keys may be str, int, float, bool, None, bytes, or "
+        "tuples of these"
+    )
 
 
 def _parsed(kind: str, text: str) -> Any:
@@ -72,7 +82,11 @@ def _parsed(kind: str, text: str) -> Any:
         case "int":
             return int(text, 16 if "x" in text else 10)
         case "float":
-            return struct.unpack(">d", bytes.fromhex(text[len(_NAN) :]))[0] if text.startswith(_NAN) else float(text)
+            return (
+                struct.unpack(">d", bytes.fromhex(text[len(_NAN) :]))[0]
+                if text.startswith(_NAN)
+                else float(text)
+            )
         case "bytes":
             return bytes.fromhex(text)
         case "tuple":
@@ -93,8 +107,12 @@ def _key(name: str) -> Any:
 
 
 def token(key: Any) -> str:
-    """Return the pointer token of a dict key. Raises TypeError, without a path, for an unsupported key type."""
-    if type(key) is str and key.isascii() and not ("#" in key or "~" in key or "/" in key):  # nearly every key
+    """Return the pointer token of a dict key.
+
+    Raises TypeError, without a path, for an unsupported key type.
+    """
+    # Nearly every key.
+    if type(key) is str and key.isascii() and not ("#" in key or "~" in key or "/" in key):
         return key
     return _name(key).replace("~", "~0").replace("/", "~1")
 
@@ -116,7 +134,10 @@ class Index(int):
 
 
 def spell(path: Sequence[Any]) -> str:
-    """Format a path as Python code, such as `sched.fns[0]` or `model["0.weight"]`. The empty path is "state"."""
+    """Format a path as Python code, such as `sched.fns[0]` or `model["0.weight"]`.
+
+    The empty path is "state".
+    """
     parts: list[str] = []
     for step in path:
         if type(step) is str and step.isidentifier():
@@ -132,7 +153,10 @@ def spell(path: Sequence[Any]) -> str:
 
 
 def split(pointer: str) -> list[Any]:
-    """Split a pointer into keys for `spell`. A token of digits becomes an index, and malformed tokens are kept as they are."""
+    """Split a pointer into keys for `spell`.
+
+    A token of digits becomes an index, and malformed tokens are kept as they are.
+    """
     path: list[Any] = []
     for text in pointer.split("/")[1:]:
         try:

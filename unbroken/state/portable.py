@@ -1,13 +1,19 @@
-"""Write a stored state as safetensors with a JSON sidecar, or as one file for `torch.load(weights_only=True)`.
+"""Write a stored state as safetensors with a JSON sidecar, or as one file for
+`torch.load(weights_only=True)`.
 
-    model.safetensors       weights under the names that `load_state_dict` expects; tied ones under each name
-    optimizer.safetensors   "state.<parameter's number>.<name>"; other parts that hold tensors likewise, a file each
-    state.json              everything: plain values as JSON, others typed, a tensor as {"$tensor": name, "file": file}
+    model.safetensors       weights under the names that `load_state_dict` expects; tied ones under
+                            each name
+    optimizer.safetensors   "state.<parameter's number>.<name>"; other parts that hold tensors
+                            likewise, a file each
+    state.json              everything: plain values as JSON, others typed, a tensor as {"$tensor":
+                            name, "file": file}
 
-    {"model": ..., "optimizer": ..., ...}    in the torch file: state dicts as torch's own load_state_dict takes them
+    {"model": ..., "optimizer": ..., ...}    in the torch file: state dicts as torch's own
+                                             load_state_dict takes them
 
-Optimizer parameters are numbered as in torch, and `optimizer_parameters` lists their names. Several models or optimizers get one file each
-("model.<key>.safetensors"). Both formats are built with the whole state in memory.
+Optimizer parameters are numbered as in torch, and `optimizer_parameters` lists their names. Several
+models or optimizers get one file each ("model.<key>.safetensors"). Both formats are built with the
+whole state in memory.
 """
 
 from __future__ import annotations
@@ -33,38 +39,77 @@ from unbroken.state.select import assemble
 
 _SAFE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 NAMES = ("/naming", "/layout")
-"""The pieces that record torch's names and numbering. The second records only the parameters' registration order."""
+"""The pieces that record torch's names and numbering.
+
+The second records only the parameters' registration order.
+"""
 
 _MAX_EXACT = 1 << 53
 _MAX_TORCH_INT_BITS = 255 * 8 - 1
-"""`weights_only=True` rejects a file with a longer integer, so such a value is exported as a hexadecimal string."""
+"""`weights_only=True` rejects a file with a longer integer, so such a value is exported as a
+hexadecimal string.
+"""
 SIDECAR = "state.json"
 
 
 def is_needed(stored: StoredPiece) -> bool:
-    """Return True for the pieces that `state_dicts` uses: the shared state, `NAMES`, and the first rank's /per_rank."""
-    return (stored.rank is None and stored.piece.role == "restored") or stored.piece.pointer.endswith((*NAMES, per_rank.POINTER))
+    """Return True for the pieces that `state_dicts` uses: the shared state, `NAMES`, and the first
+    rank's /per_rank.
+    """
+    return (
+        stored.rank is None and stored.piece.role == "restored"
+    ) or stored.piece.pointer.endswith((*NAMES, per_rank.POINTER))
 
 
-def state_dicts(pieces: Pieces, built: Mapping[str, torch.Tensor] | None = None) -> tuple[dict[str, Any], list[str]]:
-    """Convert stored pieces to state dicts with torch's names and numbering. Also return notes on what had to be assumed."""
+def state_dicts(
+    pieces: Pieces, built: Mapping[str, torch.Tensor] | None = None
+) -> tuple[dict[str, Any], list[str]]:
+    """Convert stored pieces to state dicts with torch's names and numbering.
+
+    Also return notes on what had to be assumed.
+    """
     restored = {pointer: found for pointer, found in pieces.items() if found[0].role == "restored"}
     whole = assemble(restored, built)
     if "/model/parameters/stage0" in pieces and "stages" in whole:
-        return whole | {"model": _pipeline_weights(pieces, whole)}, ["the optimizers of a pipeline are under 'stages', by parameter name"]
+        return whole | {"model": _pipeline_weights(pieces, whole)}, [
+            "the optimizers of a pipeline are under 'stages', by parameter name"
+        ]
     if "/model/parameters" not in pieces or "/optimizer/groups" not in pieces:
         _restore_optimizer_keys(whole)
-        return (whole if isinstance(whole, dict) and all(isinstance(key, str) for key in whole) else {"state": whole}), []
+        return (
+            whole
+            if isinstance(whole, dict) and all(isinstance(key, str) for key in whole)
+            else {"state": whole}
+        ), []
     naming = msgspec.json.decode(bytes(pieces["/naming"][1])) if "/naming" in pieces else {}
-    notes = [] if naming else ["written before names were recorded: buffers that state_dict leaves out are among the weights"]
+    notes = (
+        []
+        if naming
+        else [
+            "written before names were recorded: buffers that state_dict leaves out are among the "
+            "weights"
+        ]
+    )
     model, optimizer = whole.pop("model"), whole.pop("optimizer")
     notes += _left_out(model, optimizer)
     if (record := per_rank.read_record(pieces.values())) and record.trained:
-        notes.append(f"each rank has trained state of its own, such as {record.trained[0]}: this is the first rank's")
+        notes.append(
+            f"each rank has trained state of its own, such as {record.trained[0]}: this is the "
+            "first rank's"
+        )
     several = _is_several(model["parameters"])
-    _unflatten(model["parameters"] if several else {"": model["parameters"]}, optimizer, naming.get("shapes", {}))
+    _unflatten(
+        model["parameters"] if several else {"": model["parameters"]},
+        optimizer,
+        naming.get("shapes", {}),
+    )
     keys = list(optimizer["groups"]) if isinstance(optimizer["groups"], dict) else [""]
-    order = {key: _order(pieces, optimizer["groups"][key] if key else optimizer["groups"], naming, key, notes) for key in keys}
+    order = {
+        key: _order(
+            pieces, optimizer["groups"][key] if key else optimizer["groups"], naming, key, notes
+        )
+        for key in keys
+    }
     optimizers = {key: _optimizer(optimizer, key, order[key]) for key in keys}
     numbered = {key: [name for names in order[key] for name in names] for key in keys}
     weights = _weights(model, set(naming.get("transient_buffers", ())), several)
@@ -81,37 +126,68 @@ def _left_out(model: Mapping[str, Any], optimizer: Mapping[str, Any]) -> list[st
     """Return notes on state that only the ranks of the run itself can load."""
     notes = []
     if names := model.get("per_rank"):
-        notes.append(f"{len(names)} quantized weights are left out, first {names[:3]}: their shards are saved per rank")
+        notes.append(
+            f"{len(names)} quantized weights are left out, first {names[:3]}: their shards are "
+            "saved per rank"
+        )
     if any("per_rank" in other for other in optimizer.get("other", {}).values()):
-        notes.append("the optimizer's state is left out: its shards are quantized or factored, and saved per rank")
+        notes.append(
+            "the optimizer's state is left out: its shards are quantized or factored, and saved "
+            "per rank"
+        )
     return notes
 
 
-def _unflatten(models: Mapping[str, Any], optimizer: Mapping[str, Any], shapes: Mapping[str, list[int]]) -> None:
-    """Give the tensors that DeepSpeed has flattened the shapes of their parameters, in place. Tied ones stay one tensor."""
+def _unflatten(
+    models: Mapping[str, Any], optimizer: Mapping[str, Any], shapes: Mapping[str, list[int]]
+) -> None:
+    """Give the tensors that DeepSpeed has flattened the shapes of their parameters, in place.
+
+    Tied ones stay one tensor.
+    """
     done: dict[int, tuple[torch.Tensor, torch.Tensor]] = {}
 
     def shaped(value: Any, name: str) -> Any:
-        if not (torch.is_tensor(value) and name in shapes and value.shape == (math.prod(shapes[name]),)):
+        if not (
+            torch.is_tensor(value) and name in shapes and value.shape == (math.prod(shapes[name]),)
+        ):
             return value
         return done.setdefault(id(value), (value, value.view(shapes[name])))[1]
 
     if not shapes:
         return
     for key, parameters in models.items():
-        parameters.update({name: shaped(value, f"{key}.{name}" if key else name) for name, value in parameters.items()})
-    states = optimizer["state"].values() if isinstance(optimizer["groups"], dict) else [optimizer["state"]]
+        parameters.update(
+            {
+                name: shaped(value, f"{key}.{name}" if key else name)
+                for name, value in parameters.items()
+            }
+        )
+    states = (
+        optimizer["state"].values()
+        if isinstance(optimizer["groups"], dict)
+        else [optimizer["state"]]
+    )
     for state in states:
         for name, values in state.items():
-            values.update({key: shaped(value, name) for key, value in values.items() if key != "step"})
+            values.update(
+                {key: shaped(value, name) for key, value in values.items() if key != "step"}
+            )
 
 
 def _restore_optimizer_keys(value: Any) -> None:
-    """Undo what DCP does to an optimizer's state dict: it turns parameter numbers into strings and drops an empty "state"."""
+    """Undo what DCP does to an optimizer's state dict: it turns parameter numbers into strings and
+    drops an empty "state".
+    """
     match value:
-        case {"param_groups": [{"params": [first, *_]}, *_]} if isinstance(state := value.get("state", {}), dict):
+        case {"param_groups": [{"params": [first, *_]}, *_]} if isinstance(
+            state := value.get("state", {}), dict
+        ):
             is_numbered = isinstance(first, int)
-            value["state"] = {int(key) if is_numbered and str(key).isdecimal() else key: one for key, one in state.items()}
+            value["state"] = {
+                int(key) if is_numbered and str(key).isdecimal() else key: one
+                for key, one in state.items()
+            }
         case dict() | list():
             children = value.values() if isinstance(value, dict) else value
             for child in children:
@@ -122,14 +198,20 @@ def _is_several(parameters: Mapping[str, Any]) -> bool:
     return any(isinstance(value, dict) for value in parameters.values())
 
 
-def _weights(model: Mapping[str, Any], transient: set[str], several: bool) -> dict[str, dict[str, Any]]:
+def _weights(
+    model: Mapping[str, Any], transient: set[str], several: bool
+) -> dict[str, dict[str, Any]]:
     """Return each model's state_dict: its parameters, persistent buffers and extra state."""
     found: dict[str, dict[str, Any]] = {}
     keys = model["parameters"] if several else [""]
     for key in keys:
         start = f"{key}." if key else ""
-        own, buffers = (model[what][key] if several else model[what] for what in ("parameters", "buffers"))
-        found[key] = dict(own) | {name: value for name, value in buffers.items() if start + name not in transient}
+        own, buffers = (
+            model[what][key] if several else model[what] for what in ("parameters", "buffers")
+        )
+        found[key] = dict(own) | {
+            name: value for name, value in buffers.items() if start + name not in transient
+        }
         found[key] |= model.get("custom_state", {}).get(key, {})
         for name, value in model.get("extra_state", {}).items():
             if not several or name == key or name.startswith(start):
@@ -139,7 +221,9 @@ def _weights(model: Mapping[str, Any], transient: set[str], several: bool) -> di
 
 
 def _pipeline_weights(pieces: Pieces, whole: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the whole model's state dict if the stages kept its names, and else one state dict per stage."""
+    """Return the whole model's state dict if the stages kept its names, and else one state dict per
+    stage.
+    """
     model, transient = dict(whole["model"]), set()
     for label, stage in whole["stages"].items():
         for part in ("custom_state", "extra_state"):
@@ -151,48 +235,84 @@ def _pipeline_weights(pieces: Pieces, whole: Mapping[str, Any]) -> dict[str, Any
     return merged if len(merged) == sum(map(len, stages.values())) else stages
 
 
-def _order(pieces: Pieces, groups: list[dict[str, Any]], naming: Mapping[str, Any], key: str, notes: list[str]) -> list[list[str]]:
-    """Return each group's parameter names in the optimizer's order, or in the model's order if that was not recorded."""
+def _order(
+    pieces: Pieces,
+    groups: list[dict[str, Any]],
+    naming: Mapping[str, Any],
+    key: str,
+    notes: list[str],
+) -> list[list[str]]:
+    """Return each group's parameter names in the optimizer's order, or in the model's order if that
+    was not recorded.
+    """
     stored = [list(group["params"]) for group in groups]
     order: list[list[str]] = naming.get("optimizer_order", {}).get(key, [])
     if [sorted(names) for names in order] == stored:
         return order
-    notes.append(f"optimizer {key}".strip() + ": the order of its parameters is not recorded, that of the model is assumed")
-    registered = {pointers.key(token): i for i, token in enumerate(msgspec.json.decode(bytes(pieces["/layout"][1])))}
+    notes.append(
+        f"optimizer {key}".strip()
+        + ": the order of its parameters is not recorded, that of the model is assumed"
+    )
+    registered = {
+        pointers.key(token): i
+        for i, token in enumerate(msgspec.json.decode(bytes(pieces["/layout"][1])))
+    }
     return [sorted(names, key=lambda name: registered[name]) for names in stored]
 
 
 def _optimizer(stored: Mapping[str, Any], key: str, order: list[list[str]]) -> dict[str, Any]:
-    """Return the state in the layout of `optimizer.state_dict()`, with numbered parameters and ordered groups."""
+    """Return the state in the layout of `optimizer.state_dict()`, with numbered parameters and
+    ordered groups.
+    """
     groups, state = (stored[what][key] if key else stored[what] for what in ("groups", "state"))
     numbers = {name: i for i, name in enumerate(name for names in order for name in names)}
     other = stored.get("other", {}).get(key, {})
-    for wrapped in other.get("wrapped", {}).values():  # a wrapper usually passes its state dict on to the optimizer inside
-        state = state | {name: state.get(name, {}) | values for name, values in wrapped.get("state", {}).items() if name in numbers}
-    out: dict[str, Any] = {"state": {numbers[name]: state[name] for name in sorted(state, key=numbers.__getitem__)}}
-    out["param_groups"] = [group | {"params": [numbers[name] for name in names]} for group, names in zip(groups, order, strict=True)]
+    # A wrapper usually passes its state dict on to the optimizer inside.
+    for wrapped in other.get("wrapped", {}).values():
+        state = state | {
+            name: state.get(name, {}) | values
+            for name, values in wrapped.get("state", {}).items()
+            if name in numbers
+        }
+    out: dict[str, Any] = {
+        "state": {numbers[name]: state[name] for name in sorted(state, key=numbers.__getitem__)}
+    }
+    out["param_groups"] = [
+        group | {"params": [numbers[name] for name in names]}
+        for group, names in zip(groups, order, strict=True)
+    ]
     out["state"] |= other.get("shared", {})
     own: dict[str, Any] = other.get("own", {})
     return out | own
 
 
 def write_torch(parts: Mapping[str, Any], path: str) -> None:
-    """Write one file that `torch.load(path, weights_only=True)` can read. Raises OSError on failure."""
+    """Write one file that `torch.load(path, weights_only=True)` can read.
+
+    Raises OSError on failure.
+    """
     with open(path, "xb") as file:
-        # The one place where torch's own format is written. It pickles, but nothing here is more than a tensor, a dict, a list, a tuple
-        # or a number, text or bytes, so that a reader needs no code from the file; and we never read it.
+        # The one place where torch's own format is written. It pickles, but nothing here is more
+        # than a tensor, a dict, a list, a tuple or a number, text or bytes, so that a reader needs
+        # no code from the file; and we never read it.
         try:
             torch.save(_plain(dict(parts)), file)  # noqa: TID251
         except RuntimeError as error:
-            if isinstance(error.__context__, OSError):  # a full disk, of which torch only says that a position was unexpected
+            # A full disk, of which torch only says that a position was unexpected.
+            if isinstance(error.__context__, OSError):
                 raise error.__context__ from None
             raise
         file.flush()
         os.fsync(file.fileno())
 
 
-def write_safetensors(parts: Mapping[str, Any], folder: str, source: Mapping[str, Any]) -> list[str]:
-    """Write files into the empty `folder` and return their names. `source` is recorded in the sidecar file. Raises OSError on failure."""
+def write_safetensors(
+    parts: Mapping[str, Any], folder: str, source: Mapping[str, Any]
+) -> list[str]:
+    """Write files into the empty `folder` and return their names.
+
+    `source` is recorded in the sidecar file. Raises OSError on failure.
+    """
     files: dict[str, dict[str, torch.Tensor]] = {}
     state = {}
     if _is_module_state(parts):
@@ -205,7 +325,12 @@ def write_safetensors(parts: Mapping[str, Any], folder: str, source: Mapping[str
             state[name] = found.typed(value, [])
             if found.tensors:
                 files[file] = found.tensors
-    raw = msgspec.json.format(msgspec.json.encode({"format": "unbroken.export/1", "source": dict(source), "state": state}), indent=1)
+    raw = msgspec.json.format(
+        msgspec.json.encode(
+            {"format": "unbroken.export/1", "source": dict(source), "state": state}
+        ),
+        indent=1,
+    )
     with open(os.path.join(folder, SIDECAR), "xb") as sidecar:
         sidecar.write(raw)
         sidecar.flush()
@@ -219,9 +344,13 @@ def write_safetensors(parts: Mapping[str, Any], folder: str, source: Mapping[str
 
 
 def _is_module_state(parts: Mapping[str, Any]) -> bool:
-    """Return whether the checkpoint is one module's state dict, as after `store.save(step, model)`."""
+    """Return whether the checkpoint is one module's state dict, as after
+    `store.save(step, model)`.
+    """
     weights = {name: value for name, value in parts.items() if not name.endswith("_extra_state")}
-    return all(map(torch.is_tensor, weights.values())) and any("." in name or name == "weight" for name in weights)
+    return all(map(torch.is_tensor, weights.values())) and any(
+        "." in name or name == "weight" for name in weights
+    )
 
 
 def _save_safetensors(values: dict[str, torch.Tensor], path: str) -> None:
@@ -242,7 +371,12 @@ def _by_file(parts: Mapping[str, Any]) -> Iterator[tuple[str, Any, str]]:
     """Each part with the name of its file; several models or optimizers have a file each."""
     pairs: list[tuple[str, Any]] = []
     for name, value in parts.items():
-        if name in ("model", "optimizer") and isinstance(value, dict) and value and all(_is_part(name, v) for v in value.values()):
+        if (
+            name in ("model", "optimizer")
+            and isinstance(value, dict)
+            and value
+            and all(_is_part(name, v) for v in value.values())
+        ):
             pairs += [(f"{name}.{key}", one) for key, one in value.items()]
         else:
             pairs.append((name, value))
@@ -272,7 +406,9 @@ class _Split:
         if isinstance(value, torch.Tensor):
             return self._tensor(value, path)
         if isinstance(value, np.ndarray) and value.dtype.name in tensors.DTYPES:
-            return self._tensor(torch.from_numpy(value), path) | {"$type": f"np.array:{value.dtype.name}"}
+            return self._tensor(torch.from_numpy(value), path) | {
+                "$type": f"np.array:{value.dtype.name}"
+            }
         if type(value) in generators.KINDS:
             kind = generators.KINDS[type(value)]
             return {"$type": kind.name, "state": self.typed(kind.take(value), path)}
@@ -284,29 +420,43 @@ class _Split:
             items = [self.typed(one, [*path, str(i)]) for i, one in enumerate(value)]
             if type(value) is list:
                 return items
-            return {"$type": f"py:{type(value).__name__}", "items": items} | ({"maxlen": value.maxlen} if isinstance(value, deque) else {})
+            return {"$type": f"py:{type(value).__name__}", "items": items} | (
+                {"maxlen": value.maxlen} if isinstance(value, deque) else {}
+            )
         return _typed_scalar(value)
 
     def _tensor(self, value: torch.Tensor, path: list[str]) -> dict[str, Any]:
         name = ".".join(path).encode(errors="backslashreplace").decode() or "value"
         while name in self.tensors or name == "__metadata__":  # reserved by the format
             name += "_"
-        stored = torch.view_as_real(value) if value.dtype is torch.complex128 else value  # the one dtype that the format has not
+        # The one dtype that the format has not.
+        stored = torch.view_as_real(value) if value.dtype is torch.complex128 else value
         # store tied weights under both names, so that each can be loaded alone
-        self.tensors[name] = stored.clone() if id(value) in self._seen or stored is not value else stored
+        self.tensors[name] = (
+            stored.clone() if id(value) in self._seen or stored is not value else stored
+        )
         self._seen.add(id(value))
         told: dict[str, Any] = {"$tensor": name, "file": self._file}
         return told | ({"dtype": "complex128"} if stored is not value else {})
 
     def _dict(self, value: Mapping[Any, Any], path: list[str]) -> Any:
         pairs = [(key, self.typed(one, [*path, str(key)])) for key, one in value.items()]
-        if type(value) is dict and all(isinstance(_typed_scalar(key), str) and not key.startswith("$") for key in value):
+        if type(value) is dict and all(
+            isinstance(_typed_scalar(key), str) and not key.startswith("$") for key in value
+        ):
             return dict(pairs)
-        return {"$type": f"py:{type(value).__name__}", "items": [[_typed_scalar(key), one] for key, one in pairs]}
+        return {
+            "$type": f"py:{type(value).__name__}",
+            "items": [[_typed_scalar(key), one] for key, one in pairs],
+        }
 
 
 def _typed_scalar(value: Any) -> Any:
-    if value is None or isinstance(value, bool) or (isinstance(value, int) and abs(value) < _MAX_EXACT):
+    if (
+        value is None
+        or isinstance(value, bool)
+        or (isinstance(value, int) and abs(value) < _MAX_EXACT)
+    ):
         return value
     if type(value) is str and not any("\ud800" <= char <= "\udfff" for char in value):
         return value
@@ -333,7 +483,10 @@ def _typed_scalar(value: Any) -> Any:
 
 
 class _EmptyBytes:
-    """Loads as b"". Python writes that value as a call to `bytes`, which `weights_only=True` rejects."""
+    """Loads as b"".
+
+    Python writes that value as a call to `bytes`, which `weights_only=True` rejects.
+    """
 
     def __reduce__(self) -> tuple[Any, ...]:
         return codecs.encode, ("", "latin1")
@@ -350,7 +503,11 @@ def _plain(value: Any) -> Any:
             return torch.from_numpy(value)
         return _plain((value.astype(str) if value.dtype.kind in "mM" else value).tolist())
     if isinstance(value, np.generic):
-        return str(value) if value.dtype.kind in "mM" or isinstance(value.item(), np.generic) else _plain(value.item())
+        return (
+            str(value)
+            if value.dtype.kind in "mM" or isinstance(value.item(), np.generic)
+            else _plain(value.item())
+        )
     if type(value) in generators.KINDS:
         return _plain(generators.KINDS[type(value)].take(value))
     if isinstance(value, dict):
@@ -366,4 +523,8 @@ def _plain(value: Any) -> Any:
         return bytes(value) or _EmptyBytes()
     if isinstance(value, int) and value.bit_length() > _MAX_TORCH_INT_BITS:
         return hex(value)
-    return str(value).removeprefix("torch.") if isinstance(value, torch.dtype | torch.device) else value
+    return (
+        str(value).removeprefix("torch.")
+        if isinstance(value, torch.dtype | torch.device)
+        else value
+    )

@@ -1,4 +1,6 @@
-"""Restore the reparametrization of `torch.nn.utils.prune`, which replaces `weight` by `weight_orig`, `weight_mask` and a forward hook."""
+"""Restore the reparametrization of `torch.nn.utils.prune`, which replaces `weight` by
+`weight_orig`, `weight_mask` and a forward hook.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +11,17 @@ from torch import nn
 from torch.nn.utils import prune
 
 
-def match_pruning(modules: Mapping[str, nn.Module], parameters: Sequence[str], buffers: Iterable[str]) -> None:
-    """Add or remove pruning so that the modules have the stored tensors. Parameters keep their identity, as optimizers require.
+def match_pruning(
+    modules: Mapping[str, nn.Module], parameters: Sequence[str], buffers: Iterable[str]
+) -> None:
+    """Add or remove pruning so that the modules have the stored tensors.
+
+    Parameters keep their identity, as optimizers require.
 
     Args:
         modules: The live modules by name.
-        parameters: Names of stored parameters that the script does not build, in the checkpoint's order.
+        parameters: Names of stored parameters that the script does not build, in the checkpoint's
+            order.
         buffers: Likewise for buffers.
     """
     masked = {name.removesuffix("_mask") for name in buffers if name.endswith("_mask")}
@@ -30,11 +37,17 @@ def match_pruning(modules: Mapping[str, nn.Module], parameters: Sequence[str], b
 
 
 def apply_masks(modules: Iterable[nn.Module]) -> None:
-    """Recompute each pruned tensor from its restored parameter and mask, as the next forward pass would."""
+    """Recompute each pruned tensor from its restored parameter and mask, as the next forward pass
+    would.
+    """
     for module in modules:
         for hook in _hooks(module):
             hook(module, None)
 
 
 def _hooks(module: nn.Module) -> list[Any]:
-    return [hook for hook in module._forward_pre_hooks.values() if isinstance(hook, prune.BasePruningMethod)]
+    return [
+        hook
+        for hook in module._forward_pre_hooks.values()
+        if isinstance(hook, prune.BasePruningMethod)
+    ]

@@ -1,4 +1,7 @@
-"""Rebuild state from pieces. The pieces are untrusted: sizes, children and nesting depth are all checked."""
+"""Rebuild state from pieces.
+
+The pieces are untrusted: sizes, children and nesting depth are all checked.
+"""
 
 from __future__ import annotations
 
@@ -29,23 +32,35 @@ def raw(data: Buffer) -> memoryview:
 
 
 class Builder:
-    """Rebuilds values from a set of pieces. Aliased tensors become one tensor, and invalid pieces raise Damaged.
+    """Rebuilds values from a set of pieces.
+
+    Aliased tensors become one tensor, and invalid pieces raise Damaged.
 
     With `adopt`, tensors take over the pieces' memory, which must not be used elsewhere.
     """
 
-    def __init__(self, pieces: Pieces, *, adopt: bool = False, built: Mapping[str, torch.Tensor] | None = None) -> None:
+    def __init__(
+        self,
+        pieces: Pieces,
+        *,
+        adopt: bool = False,
+        built: Mapping[str, torch.Tensor] | None = None,
+    ) -> None:
         self._pieces = pieces
         self._adopt = adopt
         self.device: torch.device | None = None
         """Where `build` creates tensors, by default the CPU. Scalars stay on the CPU."""
-        self._tensors: dict[str, Any] = dict(built or {})  # the pieces of tensors that are already built need no bytes
+        # The pieces of tensors that are already built need no bytes.
+        self._tensors: dict[str, Any] = dict(built or {})
 
     def node(self, pointer: str) -> tuple[Piece, memoryview]:
         """The piece at `pointer` and its bytes."""
         found = self._pieces.get(pointer)
         if found is None:
-            raise Damaged(pointer or "/", "is missing, though its container lists it" if pointer else "is missing")
+            raise Damaged(
+                pointer or "/",
+                "is missing, though its container lists it" if pointer else "is missing",
+            )
         return found[0], raw(found[1])
 
     def target(self, pointer: str) -> tuple[str, Piece, memoryview]:
@@ -89,7 +104,9 @@ class Builder:
                 num, limit = msgspec.json.decode(data, type=tuple[int, int | None])
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise Damaged(pointer or "/", "is not a valid list length") from error
-        if not 0 <= num < max(len(self._pieces), 1) or (limit is not None and not num <= limit < 1 << 62):
+        if not 0 <= num < max(len(self._pieces), 1) or (
+            limit is not None and not num <= limit < 1 << 62
+        ):
             raise Damaged(pointer or "/", f"claims {num} items, more than there are pieces")
         return num, limit
 
@@ -121,13 +138,22 @@ class Builder:
             self.build(pointer, depth)
 
     def holds_state(self, pointer: str, depth: int = 0) -> bool:
-        """Return True if there is a tensor, array, generator or stateful object at or under `pointer`."""
+        """Return True if there is a tensor, array, generator or stateful object at or under
+        `pointer`.
+        """
         if depth > MAX_DEPTH:
             raise Damaged(pointer, f"is nested more than {MAX_DEPTH} deep")
         dtype = self.node(pointer)[0].dtype
         if dtype in DICT_LIKE or dtype in LIST_LIKE:
-            return dtype == OBJECT or any(self.holds_state(child, depth + 1) for child in self.children(pointer))
-        return dtype == ALIAS or dtype in tensors.DTYPES or dtype in generators.BY_NAME or scalars.is_array(dtype)
+            return dtype == OBJECT or any(
+                self.holds_state(child, depth + 1) for child in self.children(pointer)
+            )
+        return (
+            dtype == ALIAS
+            or dtype in tensors.DTYPES
+            or dtype in generators.BY_NAME
+            or scalars.is_array(dtype)
+        )
 
     def build(self, pointer: str, depth: int = 0) -> Any:
         """Build a new value from the pieces at `pointer`. It owns its memory."""
@@ -139,7 +165,13 @@ class Builder:
         if dtype in LIST_LIKE:
             num, limit = self.length(pointer)
             values = [self.build(f"{pointer}/{i}", depth + 1) for i in range(num)]
-            return deque(values, limit) if dtype == DEQUE else tuple(values) if dtype == "py:tuple" else values
+            return (
+                deque(values, limit)
+                if dtype == DEQUE
+                else tuple(values)
+                if dtype == "py:tuple"
+                else values
+            )
         if dtype in SETS.values():
             return self._set(pointer, dtype)
         if dtype in generators.BY_NAME:
@@ -148,19 +180,38 @@ class Builder:
 
     def is_structured(self, pointer: str) -> bool:
         """Return True if the node holds the fields of a structured value, such as a dataclass."""
-        return self.node(pointer)[0].dtype == DICTS[dict] and structured.CLASS_KEY in self.tokens(pointer)
+        return self.node(pointer)[0].dtype == DICTS[dict] and structured.CLASS_KEY in self.tokens(
+            pointer
+        )
 
     def create(self, pointer: str, fields: dict[Any, Any], into: Any = None) -> Any:
-        """Return the structured value that `fields` describe. An ordinary dict is returned unchanged."""
+        """Return the structured value that `fields` describe.
+
+        An ordinary dict is returned unchanged.
+        """
         try:
             return structured.create(fields, into)
-        except (ValueError, TypeError, LookupError, AttributeError, RuntimeError, ArithmeticError, AssertionError) as error:
-            # Not Damaged: the class may have changed since the save, and a damaged checkpoint would be discarded.
-            text = f"{pointer or '/'}: the stored fields do not fit the class {fields[structured.CLASS_KEY]!r:.200}: {error!r:.200}"
+        except (
+            ValueError,
+            TypeError,
+            LookupError,
+            AttributeError,
+            RuntimeError,
+            ArithmeticError,
+            AssertionError,
+        ) as error:
+            # Not Damaged: the class may have changed since the save, and a damaged checkpoint would
+            # be discarded.
+            text = (
+                f"{pointer or '/'}: the stored fields do not fit the class "
+                f"{fields[structured.CLASS_KEY]!r:.200}: {error!r:.200}"
+            )
             raise LayoutMismatch(text, mismatched=(text,)) from error
 
     def _dict(self, pointer: str, dtype: str, depth: int) -> dict[Any, Any]:
-        out: dict[Any, Any] = {"py:OrderedDict": OrderedDict, "py:Counter": Counter}.get(dtype, dict)()
+        out: dict[Any, Any] = {"py:OrderedDict": OrderedDict, "py:Counter": Counter}.get(
+            dtype, dict
+        )()
         for name, key in zip(self.tokens(pointer), self.keys(pointer), strict=True):
             out[key] = self.build(f"{pointer}/{name}", depth + 1)
         if len(out) != len(self.tokens(pointer)):
@@ -179,8 +230,18 @@ class Builder:
         state = self.entries(pointer, depth)
         try:
             return generators.BY_NAME[self.node(pointer)[0].dtype].make(state)
-        except (ValueError, TypeError, KeyError, AttributeError, RuntimeError, OverflowError, IndexError) as error:
-            raise Damaged(pointer or "/", f"holds no state this generator accepts: {error}") from error
+        except (
+            ValueError,
+            TypeError,
+            KeyError,
+            AttributeError,
+            RuntimeError,
+            OverflowError,
+            IndexError,
+        ) as error:
+            raise Damaged(
+                pointer or "/", f"holds no state this generator accepts: {error}"
+            ) from error
 
     def _leaf(self, pointer: str) -> Any:
         where, piece, data = self.target(pointer)
@@ -188,7 +249,9 @@ class Builder:
             if piece.dtype in tensors.DTYPES:
                 if where not in self._tensors:
                     device = self.device if piece.shape else None
-                    self._tensors[where] = tensors.read(piece.dtype, piece.shape, data, adopt=self._adopt, device=device)
+                    self._tensors[where] = tensors.read(
+                        piece.dtype, piece.shape, data, adopt=self._adopt, device=device
+                    )
                 return self._tensors[where]
             if piece.dtype in tensors.NAMED:
                 return tensors.decode(piece.dtype, data)
@@ -196,12 +259,17 @@ class Builder:
                 return scalars.decode(piece.dtype, piece.shape, data)
         except (ValueError, UnicodeDecodeError) as error:
             raise Damaged(pointer or "/", str(error)) from error
-        raise Damaged(pointer or "/", f"has a type this version does not know: {piece.dtype[:40]!r}")
+        raise Damaged(
+            pointer or "/", f"has a type this version does not know: {piece.dtype[:40]!r}"
+        )
 
 
 def rebuild(pieces: Pieces, pointer: str = "", *, adopt: bool = False) -> Any:
-    """Rebuild a flattened state, or the part at `pointer`, with its tensors on the CPU. Unreachable pieces are ignored.
+    """Rebuild a flattened state, or the part at `pointer`, with its tensors on the CPU.
 
-    With `adopt`, tensors take over the pieces' memory. Raises Damaged if bytes, shapes, lists or aliases are inconsistent.
+    Unreachable pieces are ignored.
+
+    With `adopt`, tensors take over the pieces' memory. Raises Damaged if bytes, shapes, lists or
+    aliases are inconsistent.
     """
     return Builder(pieces, adopt=adopt).build(pointer)

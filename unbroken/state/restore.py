@@ -1,7 +1,10 @@
-"""Load pieces into live objects, in place. Everything is compared first, so a mismatch leaves the target unchanged.
+"""Load pieces into live objects, in place.
 
-Tensors, arrays and generators are filled, objects get load_state_dict(), plain values and containers of plain values become exactly
-what was saved. A dict (or list) that holds tensors or objects is a layout: its keys (or length) must be those of the checkpoint.
+Everything is compared first, so a mismatch leaves the target unchanged.
+
+Tensors, arrays and generators are filled, objects get load_state_dict(), plain values and
+containers of plain values become exactly what was saved. A dict (or list) that holds tensors or
+objects is a layout: its keys (or length) must be those of the checkpoint.
 """
 
 from __future__ import annotations
@@ -18,7 +21,17 @@ from torch.nn.parameter import is_lazy
 
 from unbroken.core.errors import LayoutMismatch
 from unbroken.core.limits import MAX_DEPTH
-from unbroken.state import generators, module_hooks, parameter_order, pointers, scalars, sharded, structured, tensors, wrappers
+from unbroken.state import (
+    generators,
+    module_hooks,
+    parameter_order,
+    pointers,
+    scalars,
+    sharded,
+    structured,
+    tensors,
+    wrappers,
+)
 from unbroken.state.flatten import OBJECT, has_state
 from unbroken.state.rebuild import DICT_LIKE, LIST_LIKE, Builder, Pieces
 
@@ -30,7 +43,8 @@ Path = tuple[Any, ...]
 
 @dataclass(frozen=True, slots=True)
 class LoadReport:
-    """The names that a load skipped: `missing` from the checkpoint, `unexpected` in it, or `mismatched` in shape or dtype.
+    """The names that a load skipped: `missing` from the checkpoint, `unexpected` in it, or
+    `mismatched` in shape or dtype.
 
     All are empty after a strict load. `step` is the checkpoint's step, if known.
     """
@@ -52,14 +66,20 @@ def _peeled(names: list[str]) -> Iterator[list[str]]:
 
 
 def match_names(wanted: Iterable[str], saved: Iterable[str]) -> dict[str, str] | None:
-    """Map each wanted name to a saved name, ignoring the `module.` and `_orig_mod.` prefixes of wrappers.
+    """Map each wanted name to a saved name, ignoring the `module.` and `_orig_mod.` prefixes of
+    wrappers.
 
-    Prefixes common to all names of a side are removed one by one, and finally those inside names, as for a compiled submodule. Returns None
-    if the names still differ.
+    Prefixes common to all names of a side are removed one by one, and finally those inside names,
+    as for a compiled submodule. Returns None if the names still differ.
     """
     ours, theirs = list(wanted), list(saved)
     candidates = [(a, b) for a in _peeled(ours) for b in _peeled(theirs)]
-    candidates.append(([_INNER_WRAPPER.sub("", name) for name in ours], [_INNER_WRAPPER.sub("", name) for name in theirs]))
+    candidates.append(
+        (
+            [_INNER_WRAPPER.sub("", name) for name in ours],
+            [_INNER_WRAPPER.sub("", name) for name in theirs],
+        )
+    )
     for a, b in candidates:
         if set(a) == set(b) and len(set(a)) == len(a) == len(b):
             found = dict(zip(b, theirs, strict=True))
@@ -74,7 +94,11 @@ def _holds_state(value: Any, depth: int = 0) -> bool:
         return any(_holds_state(child, depth + 1) for child in value.values())
     if isinstance(value, list | tuple | deque):
         return any(_holds_state(child, depth + 1) for child in value)
-    return isinstance(value, torch.Tensor | np.ndarray) or type(value) in generators.KINDS or has_state(value)
+    return (
+        isinstance(value, torch.Tensor | np.ndarray)
+        or type(value) in generators.KINDS
+        or has_state(value)
+    )
 
 
 def _padded(values: Iterable[Any], length: int) -> list[Any]:
@@ -82,7 +106,9 @@ def _padded(values: Iterable[Any], length: int) -> list[Any]:
 
 
 def _registered(module: torch.nn.Module, key: str) -> tuple[dict[str, Any], str]:
-    """Return the buffers of the submodule that a state_dict key belongs to, and the last part of the key."""
+    """Return the buffers of the submodule that a state_dict key belongs to, and the last part of
+    the key.
+    """
     *path, name = key.split(".")
     owner: Any = module
     for part in path:
@@ -120,10 +146,14 @@ class _Load:
     pairs: dict[str, dict[Any, str]] = field(default_factory=dict)
     fields: dict[str, dict[Any, Any]] = field(default_factory=dict)
     views: dict[tensors.View, tuple[str, Path]] = field(default_factory=dict)
-    alive: list[Any] = field(default_factory=list)  # a freed tensor's address must not be taken for a tie
+    # A freed tensor's address must not be taken for a tie.
+    alive: list[Any] = field(default_factory=list)
 
     def compare(self, pointer: str, target: Any, path: Path) -> None:
-        """Record every difference between the stored value at `pointer` and `target`. Raises Damaged for unreadable bytes."""
+        """Record every difference between the stored value at `pointer` and `target`.
+
+        Raises Damaged for unreadable bytes.
+        """
         if self._may_resize(pointer) and self._has_other_form(pointer, target):
             self.builder.check(pointer)
             self.resized.add(pointer)
@@ -154,13 +184,19 @@ class _Load:
         if wrappers.is_wrapper(target):
             return False
         if isinstance(target, torch.Tensor):
-            return not sharded.is_distributed(target) and (piece.dtype, piece.shape) != (tensors.name_of(target.dtype), target.shape)
+            return not sharded.is_distributed(target) and (piece.dtype, piece.shape) != (
+                tensors.name_of(target.dtype),
+                target.shape,
+            )
         if isinstance(target, np.ndarray):
             return piece.shape != tuple(target.shape)
         if type(target) in (list, tuple, dict):  # as after `history = torch.stack(history)`
-            return piece.dtype not in (DICT_LIKE if type(target) is dict else LIST_LIKE) and not _holds_state(target)
+            return piece.dtype not in (
+                DICT_LIKE if type(target) is dict else LIST_LIKE
+            ) and not _holds_state(target)
         is_scalar = scalars.is_scalar(piece.dtype) and not scalars.is_array(piece.dtype)
-        return isinstance(target, int | float) and not is_scalar  # as after `best = min(best, loss)`
+        # As after `best = min(best, loss)`.
+        return isinstance(target, int | float) and not is_scalar
 
     def _compare_structured(self, pointer: str, target: Any, path: Path) -> None:
         is_plain = isinstance(target, torch.Tensor) and not wrappers.is_wrapper(target)
@@ -168,19 +204,30 @@ class _Load:
         if fields is None:
             is_sparse = isinstance(target, torch.Tensor) and target.is_sparse
             if not path or (_holds_state(target) and not is_sparse):
-                return self._differ(pointer, path, self.builder.build(f"{pointer}/{structured.CLASS_KEY}"), type(target).__name__)
+                return self._differ(
+                    pointer,
+                    path,
+                    self.builder.build(f"{pointer}/{structured.CLASS_KEY}"),
+                    type(target).__name__,
+                )
             self.fields[pointer] = {}
             return self._replace(pointer)
         self.fields[pointer] = fields
         return self._compare_dict(pointer, fields, path)
 
     def _differ(self, pointer: str, path: Path, stored: str, live: str) -> None:
-        self.mismatched.append(f"{pointers.spell(path)}: {stored} in the checkpoint, {live} in the target")
+        self.mismatched.append(
+            f"{pointers.spell(path)}: {stored} in the checkpoint, {live} in the target"
+        )
         self.skipped.add(pointer)
 
     def _form(self, pointer: str) -> str:
         _, piece, _ = self.builder.target(pointer)
-        return f"{piece.dtype}{list(piece.shape)}" if piece.dtype in tensors.DTYPES or piece.shape else piece.dtype
+        return (
+            f"{piece.dtype}{list(piece.shape)}"
+            if piece.dtype in tensors.DTYPES or piece.shape
+            else piece.dtype
+        )
 
     def _compare_tensor(self, pointer: str, target: torch.Tensor, path: Path) -> None:
         where, piece, _ = self.builder.target(pointer)
@@ -200,14 +247,20 @@ class _Load:
         return None
 
     def _tie_drifted(self, pointer: str, target: torch.Tensor, path: Path) -> bool:
-        """Record a difference and return True if the target is tied to an earlier tensor but the checkpoint has two values for them."""
+        """Record a difference and return True if the target is tied to an earlier tensor but the
+        checkpoint has two values for them.
+        """
         where, _, data = self.builder.target(pointer)
         view = tensors.view_key(target)
-        first, first_path = (where, path) if view is None else self.views.setdefault(view, (where, path))
+        first, first_path = (
+            (where, path) if view is None else self.views.setdefault(view, (where, path))
+        )
         if first == where or _same_bytes(data, self.builder.target(first)[2]):
             return False
         other = pointers.spell(first_path)
-        self._differ(pointer, path, f"values other than those of {other}", f"one tensor with {other}")
+        self._differ(
+            pointer, path, f"values other than those of {other}", f"one tensor with {other}"
+        )
         return True
 
     def _compare_array(self, pointer: str, target: np.ndarray[Any, Any], path: Path) -> None:
@@ -218,7 +271,9 @@ class _Load:
         if not scalars.is_array(piece.dtype) or piece.shape != target.shape:
             return self._differ(pointer, path, self._form(pointer), live)
         saved = self.builder.build(pointer)
-        if saved.dtype != target.dtype and not (self.cast and np.can_cast(saved.dtype, target.dtype, "same_kind")):
+        if saved.dtype != target.dtype and not (
+            self.cast and np.can_cast(saved.dtype, target.dtype, "same_kind")
+        ):
             return self._differ(pointer, path, self._form(pointer), live)
         self.num_loaded += 1
         return None
@@ -228,7 +283,9 @@ class _Load:
         if self.builder.node(pointer)[0].dtype != kind.name:
             return self._differ(pointer, path, self._form(pointer), kind.name)
         if not kind.same(target, self.builder.entries(pointer)):
-            return self._differ(pointer, path, f"a {kind.name} of another kind or device", f"{kind.name} {target!r}")
+            return self._differ(
+                pointer, path, f"a {kind.name} of another kind or device", f"{kind.name} {target!r}"
+            )
         self.builder.check(pointer)
         self.num_loaded += 1
         return None
@@ -236,7 +293,9 @@ class _Load:
     def _compare_plain(self, pointer: str, target: Any, path: Path) -> None:
         dtype = self.builder.node(pointer)[0].dtype
         if target is not None and not isinstance(target, set | frozenset):
-            scalar = (scalars.is_scalar(dtype) and not scalars.is_array(dtype)) or dtype in tensors.NAMED
+            scalar = (
+                scalars.is_scalar(dtype) and not scalars.is_array(dtype)
+            ) or dtype in tensors.NAMED
             if not scalar:
                 return self._differ(pointer, path, self._form(pointer), type(target).__name__)
         return self._replace(pointer)
@@ -255,16 +314,24 @@ class _Load:
             return {pointers.key(name): name for name in saved}
         if found is None:
             found = {name: name for name in wanted if name in set(saved)}
-            self.missing += [pointers.spell((*path, key)) for name, key in wanted.items() if name not in found]
-            self.unexpected += [pointers.spell((*path, pointers.key(name))) for name in saved if name not in found]
+            self.missing += [
+                pointers.spell((*path, key)) for name, key in wanted.items() if name not in found
+            ]
+            self.unexpected += [
+                pointers.spell((*path, pointers.key(name))) for name in saved if name not in found
+            ]
         order = {name: i for i, name in enumerate(saved)}
-        return {wanted[name]: found[name] for name in sorted(found, key=lambda name: order[found[name]])}
+        return {
+            wanted[name]: found[name] for name in sorted(found, key=lambda name: order[found[name]])
+        }
 
     def _compare_dict(self, pointer: str, target: dict[Any, Any], path: Path) -> None:
         if self.builder.node(pointer)[0].dtype not in DICT_LIKE:
             return self._differ(pointer, path, self._form(pointer), type(target).__name__)
         self.builder.keys(pointer)
-        if not target or (path and not _holds_state(target) and not self.builder.holds_state(pointer)):
+        if not target or (
+            path and not _holds_state(target) and not self.builder.holds_state(pointer)
+        ):
             return self._replace(pointer)
         self.pairs[pointer] = self._match(pointer, target, path)
         for key, name in self.pairs[pointer].items():
@@ -291,7 +358,8 @@ class _Load:
         if isinstance(target, torch.nn.Module):
             for key in set(self.builder.keys(pointer)) - state.keys():
                 buffers, name = _registered(target, str(key))
-                if name in buffers and buffers[name] is None:  # a placeholder that training has filled
+                # A placeholder that training has filled.
+                if name in buffers and buffers[name] is None:
                     state[key] = None
             self.pairs[pointer] = self._match(pointer, state, path)
             self.alive.append(state)
@@ -316,7 +384,9 @@ class _Load:
         return None
 
     def _is_resized_buffer(self, pointer: str, module: torch.nn.Module, key: str) -> bool:
-        """Return True for a buffer that may take the stored shape: it is an empty placeholder, or its module has its own load code."""
+        """Return True for a buffer that may take the stored shape: it is an empty placeholder, or
+        its module has its own load code.
+        """
         buffers, name = _registered(module, key)
         piece = self.builder.target(pointer)[1]
         if name not in buffers or piece.dtype not in tensors.DTYPES:
@@ -329,13 +399,21 @@ class _Load:
         return module_hooks.has_load_code(module.get_submodule(key.rpartition(".")[0]))
 
     def _compare_inside(self, pointer: str, value: Any, path: Path) -> None:
-        """Compare only the shapes and dtypes of tensors that both sides have. The object's own load code checks the rest."""
+        """Compare only the shapes and dtypes of tensors that both sides have.
+
+        The object's own load code checks the rest.
+        """
         _, piece, _ = self.builder.target(pointer)
         if isinstance(value, torch.Tensor) and piece.dtype in tensors.DTYPES:
             other, value = tensors.DTYPES[piece.dtype], sharded.local(value)
             castable = other is value.dtype or (self.cast and torch.can_cast(other, value.dtype))
             if (piece.shape != tuple(value.shape) and value.shape != (0,)) or not castable:
-                self._differ(pointer, path, self._form(pointer), f"{tensors.name_of(value.dtype)}{list(value.shape)}")
+                self._differ(
+                    pointer,
+                    path,
+                    self._form(pointer),
+                    f"{tensors.name_of(value.dtype)}{list(value.shape)}",
+                )
         elif isinstance(value, dict) and piece.dtype in DICT_LIKE:
             saved = set(self.builder.tokens(pointer))
             for key, child in value.items():
@@ -343,50 +421,93 @@ class _Load:
                 if name in saved:
                     self._compare_inside(f"{pointer}/{name}", child, (*path, key))
         elif isinstance(value, list | tuple) and piece.dtype in LIST_LIKE:
-            for i, (child, place) in enumerate(zip(value, self.builder.children(pointer), strict=False)):
+            for i, (child, place) in enumerate(
+                zip(value, self.builder.children(pointer), strict=False)
+            ):
                 self._compare_inside(place, child, (*path, pointers.Index(i)))
 
-    def _compare_optimizer(self, pointer: str, optimizer: torch.optim.Optimizer, state: Any, path: Path) -> None:
+    def _compare_optimizer(
+        self, pointer: str, optimizer: torch.optim.Optimizer, state: Any, path: Path
+    ) -> None:
         names = self.order.get(pointer, [])
         live = [group["params"] for group in optimizer.param_groups]
-        saved = self.builder.build(f"{pointer}/param_groups") if "param_groups" in self.builder.tokens(pointer) else None
-        saved = [g for g in saved if isinstance(g, dict) and "params" in g] if isinstance(saved, list) else []
+        saved = (
+            self.builder.build(f"{pointer}/param_groups")
+            if "param_groups" in self.builder.tokens(pointer)
+            else None
+        )
+        saved = (
+            [g for g in saved if isinstance(g, dict) and "params" in g]
+            if isinstance(saved, list)
+            else []
+        )
         where = (*path, "param_groups")
-        if len(names) >= len(live) and all(name in self.parameters for group in names for name in group):
+        if len(names) >= len(live) and all(
+            name in self.parameters for group in names for name in group
+        ):
             self.groups[pointer] = [[self.parameters[name] for name in group] for group in names]
             known = {id(p): name for name, p in self.parameters.items()}
             for i, (stored, now) in enumerate(zip(self.groups[pointer], live, strict=False)):
                 a, b = ({known.get(id(p), "?") for p in group} for group in (stored, now))
                 if a != b:
-                    self._differ(pointer, (*where, pointers.Index(i)), f"parameters {sorted(a - b)[:8]}", f"{sorted(b - a)[:8]}")
+                    self._differ(
+                        pointer,
+                        (*where, pointers.Index(i)),
+                        f"parameters {sorted(a - b)[:8]}",
+                        f"{sorted(b - a)[:8]}",
+                    )
         else:
             self._compare_inside(pointer, state, path)
             sizes = [len(group["params"]) for group in saved]
             if "param_groups" in state and sizes != list(map(len, live)):
-                self._differ(pointer, where, f"groups of {sizes} parameters", f"groups of {list(map(len, live))}")
+                self._differ(
+                    pointer,
+                    where,
+                    f"groups of {sizes} parameters",
+                    f"groups of {list(map(len, live))}",
+                )
         for i, (before, group) in enumerate(zip(saved, optimizer.param_groups, strict=False)):
             gone, new = (
-                sorted(map(str, x.keys() - y.keys() - {"initial_lr", "param_names"})) for x, y in ((before, group), (group, before))
+                sorted(map(str, x.keys() - y.keys() - {"initial_lr", "param_names"}))
+                for x, y in ((before, group), (group, before))
             )
             if gone and new:  # another class of optimizer
                 self._differ(pointer, (*where, pointers.Index(i)), f"options {gone}", f"{new}")
         if pointer in self.groups and self._has_mismatched_parameter(pointer):
-            self._differ(pointer, (*path, "state"), "state for parameters of another shape", "the new shape")
+            self._differ(
+                pointer, (*path, "state"), "state for parameters of another shape", "the new shape"
+            )
 
     def _has_mismatched_parameter(self, pointer: str) -> bool:
-        """The recorded name of a parameter is also the pointer of its value, unless the module was wrapped."""
+        """The recorded name of a parameter is also the pointer of its value, unless the module was
+        wrapped.
+        """
         stored = [name for group in self.order[pointer] for name in group if name in self.skipped]
-        return any(self.builder.target(name)[1].shape != self.parameters[name].shape for name in stored)
+        return any(
+            self.builder.target(name)[1].shape != self.parameters[name].shape for name in stored
+        )
 
     def put(self, pointer: str, target: Any) -> Any:
-        """Load the value at `pointer`. Returns `target` if it was filled in place, and otherwise its replacement."""
+        """Load the value at `pointer`.
+
+        Returns `target` if it was filled in place, and otherwise its replacement.
+        """
         if pointer in self.skipped:
             return target
         if pointer in self.resized:
             built = self.builder.build(pointer)
-            if isinstance(target, int | float) and isinstance(built, torch.Tensor) and not built.dim():
-                return built.to(self.device)  # `total += loss` works on an accelerator wherever the loss is, but not on the CPU
-            if not (isinstance(target, torch.Tensor) and isinstance(built, torch.Tensor)) or target.is_sparse or built.is_sparse:
+            if (
+                isinstance(target, int | float)
+                and isinstance(built, torch.Tensor)
+                and not built.dim()
+            ):
+                # `total += loss` works on an accelerator wherever the loss is, but not on the CPU.
+                return built.to(self.device)
+            if (
+                not (isinstance(target, torch.Tensor) and isinstance(built, torch.Tensor))
+                or target.is_sparse
+                or built.is_sparse
+            ):
                 return built
             target.data = built.to(target.device)
             return target
@@ -396,7 +517,9 @@ class _Load:
             wrappers.drop_caches(target)
             return target
         if pointer in self.fields:
-            return self.builder.create(pointer, self._put_dict(pointer, self.fields[pointer]), target)
+            return self.builder.create(
+                pointer, self._put_dict(pointer, self.fields[pointer]), target
+            )
         if isinstance(target, torch.Tensor):
             _, piece, data = self.builder.target(pointer)
             tensors.fill(_storage_of(target), piece.dtype, piece.shape, data)
@@ -420,10 +543,15 @@ class _Load:
         if pointer in self.whole:
             values: Any = self.builder.build(pointer)
         else:
-            values = [self.put(f"{pointer}/{i}", child) for i, child in enumerate(_padded(target, self.builder.length(pointer)[0]))]
+            values = [
+                self.put(f"{pointer}/{i}", child)
+                for i, child in enumerate(_padded(target, self.builder.length(pointer)[0]))
+            ]
         if isinstance(target, tuple):
             return tuple(values)
-        if not isinstance(values, set | frozenset if isinstance(target, set) else list | tuple | deque):
+        if not isinstance(
+            values, set | frozenset if isinstance(target, set) else list | tuple | deque
+        ):
             return values
         target.clear()
         target.update(values) if isinstance(target, set) else target.extend(values)
@@ -434,9 +562,16 @@ class _Load:
             values = self.builder.entries(pointer)
             target.clear()
         else:
-            values = {key: self.put(f"{pointer}/{name}", target.get(key)) for key, name in self.pairs[pointer].items()}
-            if (len(values) == len(target) or self._may_resize(pointer)) and list(values) != list(target):
-                target.clear()  # same keys in the order of the checkpoint, so that the next save has the same bytes
+            values = {
+                key: self.put(f"{pointer}/{name}", target.get(key))
+                for key, name in self.pairs[pointer].items()
+            }
+            if (len(values) == len(target) or self._may_resize(pointer)) and list(values) != list(
+                target
+            ):
+                # Same keys in the order of the checkpoint, so that the next save has the same
+                # bytes.
+                target.clear()
         for key, value in values.items():
             target[key] = value
         return target
@@ -447,7 +582,11 @@ class _Load:
             for key, name in self.pairs[pointer].items():
                 if f"{pointer}/{name}" not in self.skipped:
                     built = self.builder.build(f"{pointer}/{name}")
-                    state[key] = sharded.alike(state[key], built) if isinstance(state.get(key), torch.Tensor) else built
+                    state[key] = (
+                        sharded.alike(state[key], built)
+                        if isinstance(state.get(key), torch.Tensor)
+                        else built
+                    )
                     if f"{pointer}/{name}" in self.resized:
                         buffers, attribute = _registered(target, key)
                         buffers[attribute] = built.to(next(target.parameters(), built).device)
@@ -455,16 +594,27 @@ class _Load:
         elif isinstance(target, torch.optim.Optimizer):
             self._put_optimizer(pointer, target)
         else:
-            target.load_state_dict(_adopt(self.builder, pointer, self.builder.build(pointer), target.state_dict()))
+            target.load_state_dict(
+                _adopt(self.builder, pointer, self.builder.build(pointer), target.state_dict())
+            )
         return target
 
     def _put_optimizer(self, pointer: str, optimizer: torch.optim.Optimizer) -> None:
-        """Load with the parameters in their stored order, because torch matches by position. Then restore the script's order."""
+        """Load with the parameters in their stored order, because torch matches by position.
+
+        Then restore the script's order.
+        """
         stored = self.groups.get(pointer, [])
-        for i in range(len(optimizer.param_groups), len(stored)):  # added during training, usually on unfreezing
-            parameters = [self.parameters[name].requires_grad_(flag) for name, flag in self.order[pointer][i].items()]
+        # Added during training, usually on unfreezing.
+        for i in range(len(optimizer.param_groups), len(stored)):
+            parameters = [
+                self.parameters[name].requires_grad_(flag)
+                for name, flag in self.order[pointer][i].items()
+            ]
             is_named = "param_names" in optimizer.param_groups[0]
-            optimizer.add_param_group({"params": [("", p) for p in parameters] if is_named else parameters})
+            optimizer.add_param_group(
+                {"params": [("", p) for p in parameters] if is_named else parameters}
+            )
         own = [list(group["params"]) for group in optimizer.param_groups]
         try:
             _reorder(optimizer, stored)
@@ -491,8 +641,9 @@ def _reorder(optimizer: torch.optim.Optimizer, groups: list[list[torch.nn.Parame
 def build_for(pieces: Pieces, pointer: str, current: Any) -> Any:
     """Build the argument for an object's `load_state_dict()`, given its `current` state dict.
 
-    A state dict may hold other objects, such as the scheduler that follows a warm-up. Those are loaded in place and passed back as
-    themselves. Tensors go to the device of the tensors that they replace.
+    A state dict may hold other objects, such as the scheduler that follows a warm-up. Those are
+    loaded in place and passed back as themselves. Tensors go to the device of the tensors that they
+    replace.
     """
     builder = Builder(pieces)
     return _adopt(builder, pointer, builder.build(pointer), current)
@@ -511,7 +662,10 @@ def _adopt(builder: Builder, pointer: str, built: Any, live: Any) -> Any:
         for key in filter(live.__contains__, built):
             built[key] = _adopt(builder, f"{pointer}/{pointers.token(key)}", built[key], live[key])
     elif type(built) in (list, tuple) and isinstance(live, list | tuple):
-        return type(built)(_adopt(builder, f"{pointer}/{i}", built[i], child) for i, child in enumerate(_padded(live, len(built))))
+        return type(built)(
+            _adopt(builder, f"{pointer}/{i}", built[i], child)
+            for i, child in enumerate(_padded(live, len(built)))
+        )
     return built
 
 
@@ -525,13 +679,20 @@ def load_optimizer(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> N
     for number, parameter in zip(saved, live, strict=True):
         for name, value in state.get("state", {}).get(number, {}).items():
             now = optimizer.state.get(parameter, {}).get(name)
-            if isinstance(value, str) and isinstance(now, str):  # torch rebuilds it like any other iterable, which garbles it
+            # torch rebuilds it like any other iterable, which garbles it.
+            if isinstance(value, str) and isinstance(now, str):
                 optimizer.state[parameter][name] = value
-            if isinstance(value, torch.Tensor) and isinstance(now, torch.Tensor) and now.dtype is not value.dtype:
+            if (
+                isinstance(value, torch.Tensor)
+                and isinstance(now, torch.Tensor)
+                and now.dtype is not value.dtype
+            ):
                 optimizer.state[parameter][name] = value.to(now.device)
 
 
-def differences(pieces: Pieces, into: Any, *, pointer: str = "", resizable: Set[str] = frozenset()) -> LoadReport:
+def differences(
+    pieces: Pieces, into: Any, *, pointer: str = "", resizable: Set[str] = frozenset()
+) -> LoadReport:
     """Report what a strict `load_into` would reject, without changing anything."""
     load = _Load(Builder(pieces), cast=False, resizable=resizable)
     load.compare(pointer, into, ())
@@ -549,36 +710,56 @@ def load_into(
     adopt: bool = False,
     device: torch.device | None = None,
 ) -> LoadReport:
-    """Load stored state in place. Needs temporary memory for the largest tensor, or for one object's state.
+    """Load stored state in place.
+
+    Needs temporary memory for the largest tensor, or for one object's state.
 
     Args:
         pieces: The checkpoint.
-        into: A tensor, array, container, generator, configuration object, or an object with `load_state_dict()`.
+        into: A tensor, array, container, generator, configuration object, or an object with
+            `load_state_dict()`.
         strict: If False, load what fits and report the rest.
         pointer: The part of the checkpoint to load.
         cast: Convert dtypes where `torch.can_cast` allows it.
         resizable: Pointers below which the target takes the stored keys, lengths and shapes.
-        adopt: New tensors may take over the memory of the pieces, which the caller must not use again.
+        adopt: New tensors may take over the memory of the pieces, which the caller must not use
+            again.
         device: Where a scalar tensor goes that replaces a number.
 
     Returns:
         What was left out.
 
     Raises:
-        LayoutMismatch: There is a difference or, with `strict=False`, nothing fits. `into` is unchanged.
+        LayoutMismatch: There is a difference or, with `strict=False`, nothing fits. `into` is
+            unchanged.
         Damaged: The pieces cannot be read. `into` is unchanged.
     """
-    fillable = isinstance(into, torch.Tensor | np.ndarray | dict | list | deque | set) or type(into) in generators.KINDS or has_state(into)
+    fillable = (
+        isinstance(into, torch.Tensor | np.ndarray | dict | list | deque | set)
+        or type(into) in generators.KINDS
+        or has_state(into)
+    )
     if not fillable and not structured.is_mutable(into):
-        raise TypeError(f"into= is a {type(into).__name__}, which cannot be filled in place; pass a dict, list, tensor, array or module")
+        raise TypeError(
+            f"into= is a {type(into).__name__}, which cannot be filled in place; pass a dict, "
+            "list, tensor, array or module"
+        )
     order = parameter_order.recorded(pieces)
-    load = _Load(Builder(pieces, adopt=adopt), cast, resizable, order, parameter_order.named_parameters(into) if order else {}, device)
+    load = _Load(
+        Builder(pieces, adopt=adopt),
+        cast,
+        resizable,
+        order,
+        parameter_order.named_parameters(into) if order else {},
+        device,
+    )
     load.compare(pointer, into, ())
     differs = load.missing or load.unexpected or load.mismatched
     if differs and (strict or not load.num_loaded):
         remedy = "strict=False loads what fits" if strict else "nothing fits"
         raise LayoutMismatch(
-            f"the checkpoint does not fit the target, which is untouched ({remedy}):\n  {load.text()}",
+            f"the checkpoint does not fit the target, which is untouched ({remedy}):\n  "
+            f"{load.text()}",
             tuple(load.missing),
             tuple(load.unexpected),
             tuple(load.mismatched),

@@ -1,7 +1,10 @@
-"""Manage the global RNGs. Inside a unit they depend only on (seed, step, unit). Outside, each rank has its own, unaffected state (I7).
+"""Manage the global RNGs.
 
-This covers Python's `random`, NumPy's legacy global state, and torch's default generators for the CPU and the run's device. Other
-generators must be passed in `extras`.
+Inside a unit they depend only on (seed, step, unit). Outside, each rank has its own, unaffected
+state (I7).
+
+This covers Python's `random`, NumPy's legacy global state, and torch's default generators for the
+CPU and the run's device. Other generators must be passed in `extras`.
 """
 
 from __future__ import annotations
@@ -39,12 +42,17 @@ class Streams:
         self._marked = self._raw()
 
     def back(self) -> None:
-        """Restore the rank's RNG state to the last `mark`, so that a retried step draws the same numbers."""
+        """Restore the rank's RNG state to the last `mark`, so that a retried step draws the same
+        numbers.
+        """
         self._own = self._marked
         self.leave()
 
     def enter(self, step: int, unit: int, turn: int = 0) -> None:
-        """Save the rank's RNG state, and seed the generators for this unit. Each pass (`turn`) over the batch gets different seeds."""
+        """Save the rank's RNG state, and seed the generators for this unit.
+
+        Each pass (`turn`) over the batch gets different seeds.
+        """
         if self._own is None:
             self._own = self._raw()
         name = f"/{turn}" if turn else ""
@@ -69,7 +77,9 @@ class Streams:
         finally:
             self._set_raw(*before)
 
-    def _set_raw(self, python: Any, legacy: Any, cpu: torch.Tensor, device: torch.Tensor | None) -> None:
+    def _set_raw(
+        self, python: Any, legacy: Any, cpu: torch.Tensor, device: torch.Tensor | None
+    ) -> None:
         random.setstate(python)
         np.random.set_state(legacy)
         torch.set_rng_state(cpu)
@@ -82,12 +92,24 @@ class Streams:
         return random.getstate(), np.random.get_state(legacy=True), torch.get_rng_state(), device
 
     def read(self) -> dict[str, Any]:
-        """The current state, as plain values: 625 words for python, 624 + 2 for NumPy, byte tensors for torch."""
+        """The current state, as plain values: 625 words for python, 624 + 2 for NumPy, byte tensors
+        for torch.
+        """
         version, words, gauss = random.getstate()
         name, keys, position, has_gauss, cached = np.random.get_state(legacy=True)
         state: dict[str, Any] = {
-            "python": {"version": version, "words": np.array(words, dtype=np.uint32), "gauss": gauss},
-            "numpy": {"name": name, "keys": keys, "position": int(position), "has_gauss": int(has_gauss), "cached": float(cached)},
+            "python": {
+                "version": version,
+                "words": np.array(words, dtype=np.uint32),
+                "gauss": gauss,
+            },
+            "numpy": {
+                "name": name,
+                "keys": keys,
+                "position": int(position),
+                "has_gauss": int(has_gauss),
+                "cached": float(cached),
+            },
             "torch": {"cpu": torch.get_rng_state()},
         }
         module = _device_module(self.device)
@@ -96,10 +118,23 @@ class Streams:
         return state
 
     def write(self, state: dict[str, Any]) -> None:
-        """Restore a result of `read`. The device's generator is unchanged if the state has none for it."""
+        """Restore a result of `read`.
+
+        The device's generator is unchanged if the state has none for it.
+        """
         python, legacy = state["python"], state["numpy"]
-        random.setstate((python["version"], tuple(int(w) for w in python["words"]), python["gauss"]))
-        np.random.set_state((legacy["name"], legacy["keys"], legacy["position"], legacy["has_gauss"], legacy["cached"]))
+        random.setstate(
+            (python["version"], tuple(int(w) for w in python["words"]), python["gauss"])
+        )
+        np.random.set_state(
+            (
+                legacy["name"],
+                legacy["keys"],
+                legacy["position"],
+                legacy["has_gauss"],
+                legacy["cached"],
+            )
+        )
         torch.set_rng_state(state["torch"]["cpu"])
         module = _device_module(self.device)
         if module is not None and self.device.type in state["torch"]:

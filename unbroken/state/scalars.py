@@ -1,7 +1,8 @@
-"""Encode Python scalars and NumPy scalars and arrays as (dtype name, shape, little-endian bytes), without torch.
+"""Encode Python scalars and NumPy scalars and arrays as (dtype name, shape, little-endian bytes),
+without torch.
 
-Subclasses such as Enum or numpy.matrix are rejected, because they would be restored as another type. Errors are ValueError or TypeError
-with only the reason; the caller adds the path.
+Subclasses such as Enum or numpy.matrix are rejected, because they would be restored as another
+type. Errors are ValueError or TypeError with only the reason; the caller adds the path.
 """
 
 from __future__ import annotations
@@ -16,13 +17,21 @@ from typing import Any
 
 import numpy as np
 
-assert sys.byteorder == "little", "stored bytes are little-endian; a big-endian host would have to swap"
+assert sys.byteorder == "little", (
+    "stored bytes are little-endian; a big-endian host would have to swap"
+)
 
 Leaf = tuple[str, tuple[int, ...], bytes]
 
 _ARRAY = "np.array:"
 _SCALAR = "np:"
-_WIDTHS = {"bool": ("",), "int": (8, 16, 32, 64), "uint": (8, 16, 32, 64), "float": (16, 32, 64), "complex": (64, 128)}
+_WIDTHS = {
+    "bool": ("",),
+    "int": (8, 16, 32, 64),
+    "uint": (8, 16, 32, 64),
+    "float": (16, 32, 64),
+    "complex": (64, 128),
+}
 _NAMES = frozenset(f"{kind}{width}" for kind, widths in _WIDTHS.items() for width in widths)
 _SIZED = re.compile(r"<[Mm]8(\[[0-9]{0,9}[A-Za-zμ]{1,2}\])?|<U[1-9][0-9]{0,7}|\|S[1-9][0-9]{0,7}")
 _MAX_CODE_POINT = 0x10FFFF
@@ -82,8 +91,13 @@ def _dtype_name(dtype: np.dtype[Any]) -> str:
     if _SIZED.fullmatch(dtype.str):
         return dtype.str
     if not dtype.isnative:
-        raise TypeError(f"a NumPy array of foreign byte order ({dtype.str}); store array.astype(array.dtype.newbyteorder('='))")
-    raise TypeError(f"a NumPy array of dtype {dtype}; store arrays of numbers, dates or fixed-width text")
+        raise TypeError(
+            f"a NumPy array of foreign byte order ({dtype.str}); store "
+            "array.astype(array.dtype.newbyteorder('='))"
+        )
+    raise TypeError(
+        f"a NumPy array of dtype {dtype}; store arrays of numbers, dates or fixed-width text"
+    )
 
 
 def _dtype(name: str) -> np.dtype[Any]:
@@ -96,9 +110,12 @@ def _dtype(name: str) -> np.dtype[Any]:
 
 
 def encode(value: Any) -> Leaf | None:
-    """A scalar or array as (dtype, shape, bytes); None if it is neither. Arrays of any strides, in logical (C) order, copied.
+    """A scalar or array as (dtype, shape, bytes); None if it is neither.
 
-    TypeError for arrays whose elements have no portable bytes (objects, records, long doubles, foreign byte order).
+    Arrays of any strides, in logical (C) order, copied.
+
+    TypeError for arrays whose elements have no portable bytes (objects, records, long doubles,
+    foreign byte order).
     """
     found = _ENCODE.get(type(value))
     if found is not None:
@@ -118,7 +135,9 @@ def is_scalar(dtype: str) -> bool:
 
 
 def is_array(dtype: str) -> bool:
-    """True for the dtype name of a NumPy array: the one kind of leaf here that can be filled in place."""
+    """True for the dtype name of a NumPy array: the one kind of leaf here that can be filled in
+    place.
+    """
     return dtype.startswith(_ARRAY)
 
 
@@ -141,7 +160,10 @@ def _array(dtype: np.dtype[Any], shape: tuple[int, ...], data: memoryview) -> np
 
 
 def decode(dtype: str, shape: tuple[int, ...], data: memoryview) -> Any:
-    """Decode a result of `encode` into a value that owns its memory. Raises ValueError, before allocating, if the bytes do not fit."""
+    """Decode a result of `encode` into a value that owns its memory.
+
+    Raises ValueError, before allocating, if the bytes do not fit.
+    """
     if dtype.startswith(_ARRAY):
         return _array(_dtype(dtype.removeprefix(_ARRAY)), shape, data)
     if shape:

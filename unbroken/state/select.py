@@ -1,4 +1,6 @@
-"""Select parts of a stored state by name, and reassemble states whose parts were flattened separately."""
+"""Select parts of a stored state by name, and reassemble states whose parts were flattened
+separately.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +18,22 @@ def pointer_of(key: str) -> str:
     return key if key.startswith("/") else f"/{pointers.token(key)}"
 
 
-def select(read: Callable[[Callable[[str], bool]], Pieces], wanted: Mapping[str, str]) -> dict[str, Any]:
-    """Read the `wanted` parts ({key: pointer}) of a state through `read`. Raises KeyError for a missing part."""
+def select(
+    read: Callable[[Callable[[str], bool]], Pieces], wanted: Mapping[str, str]
+) -> dict[str, Any]:
+    """Read the `wanted` parts ({key: pointer}) of a state through `read`.
+
+    Raises KeyError for a missing part.
+    """
     tops = tuple(wanted.values())
-    pieces = dict(read(lambda pointer: any(pointer == top or pointer.startswith(top + "/") for top in tops)))
-    firsts = {bytes(raw(data)).decode("utf-8", "replace") for piece, data in pieces.values() if piece.dtype == ALIAS} - pieces.keys()
+    pieces = dict(
+        read(lambda pointer: any(pointer == top or pointer.startswith(top + "/") for top in tops))
+    )
+    firsts = {
+        bytes(raw(data)).decode("utf-8", "replace")
+        for piece, data in pieces.values()
+        if piece.dtype == ALIAS
+    } - pieces.keys()
     if firsts:
         pieces.update(read(lambda pointer: pointer in firsts))
     builder = Builder(pieces, adopt=True)
@@ -37,7 +50,10 @@ def _part(builder: Builder, pieces: Pieces, top: str, key: str) -> Any:
 
 
 def assemble(pieces: Pieces, built: Mapping[str, Any] | None = None) -> Any:
-    """Rebuild the whole state, taking over the pieces' memory. Separately flattened parts such as "/optimizer" become nested dicts."""
+    """Rebuild the whole state, taking over the pieces' memory.
+
+    Separately flattened parts such as "/optimizer" become nested dicts.
+    """
     builder = Builder(pieces, adopt=True, built=built)
     return builder.build("") if "" in pieces else _nested(builder, pieces, "")
 

@@ -1,8 +1,9 @@
 """Name the state of pipeline stages, so that the pieces of all ranks together form one checkpoint.
 
-Each stage is a model with the key "stage0", "stage1" and so on. Its parameters and buffers keep their usual pointers, such as
-/model/parameters/stage1/head.weight. All other state that may differ between stages moves below /stages/LABEL, where the label lists the
-stages of the rank: /stages/1/optimizer/state, or /stages/0+2/scheduler for an interleaved schedule.
+Each stage is a model with the key "stage0", "stage1" and so on. Its parameters and buffers keep
+their usual pointers, such as /model/parameters/stage1/head.weight. All other state that may differ
+between stages moves below /stages/LABEL, where the label lists the stages of the rank:
+/stages/1/optimizer/state, or /stages/0+2/scheduler for an interleaved schedule.
 """
 
 from __future__ import annotations
@@ -23,7 +24,19 @@ from unbroken.state.rebuild import Pieces
 from unbroken.state.rng import Streams
 
 _TENSORS = ("/model/parameters", "/model/buffers")
-_PER_STAGE = {"model", "optimizer", "scheduler", "scaler", "extras", "held", "naming", "layout", "caches", "rank_buffers", "per_rank"}
+_PER_STAGE = {
+    "model",
+    "optimizer",
+    "scheduler",
+    "scaler",
+    "extras",
+    "held",
+    "naming",
+    "layout",
+    "caches",
+    "rank_buffers",
+    "per_rank",
+}
 
 
 @dataclass(frozen=True)
@@ -49,44 +62,76 @@ class Stages:
 
     def stored_pointer(self, pointer: str) -> str:
         """Return the pointer that a local piece has in the checkpoint."""
-        return self.prefix + pointer if pointer.split("/")[1] in _PER_STAGE and not pointer.startswith(_TENSORS) else pointer
+        return (
+            self.prefix + pointer
+            if pointer.split("/")[1] in _PER_STAGE and not pointer.startswith(_TENSORS)
+            else pointer
+        )
 
     def local_pointer(self, pointer: str) -> str:
         """Invert `stored_pointer`."""
-        return pointer.removeprefix(self.prefix) if pointer.startswith(f"{self.prefix}/") else pointer
+        return (
+            pointer.removeprefix(self.prefix) if pointer.startswith(f"{self.prefix}/") else pointer
+        )
 
     def to_stored(self, items: Iterable[Item]) -> list[Item]:
         """Return local items as the checkpoint names them."""
-        return [Item(*_renamed(item.piece, item.data, self.stored_pointer, range(self.num_stages))) for item in items]
+        return [
+            Item(*_renamed(item.piece, item.data, self.stored_pointer, range(self.num_stages)))
+            for item in items
+        ]
 
     def to_local(self, pieces: Pieces) -> dict[str, tuple[Piece, Buffer]]:
-        """Return the stored pieces as a checkpoint of this rank's stages alone. Raises LayoutMismatch for another pipeline."""
-        has_stages = _TENSORS[0] in pieces and bytes(pieces[_TENSORS[0]][1]) == msgspec.json.encode(_keys(range(self.num_stages)))
+        """Return the stored pieces as a checkpoint of this rank's stages alone.
+
+        Raises LayoutMismatch for another pipeline.
+        """
+        has_stages = _TENSORS[0] in pieces and bytes(pieces[_TENSORS[0]][1]) == msgspec.json.encode(
+            _keys(range(self.num_stages))
+        )
         if not has_stages or f"{self.prefix}/optimizer/groups" not in pieces:
             text = (
-                f"this rank has the stages {list(self.indices)} of {self.num_stages}, but no rank of the checkpoint had. A pipeline must "
-                "keep its stages and their grouping on ranks: restore the original ones, or use a new folder"
+                f"this rank has the stages {list(self.indices)} of {self.num_stages}, but no rank "
+                "of the checkpoint had. A pipeline must keep its stages and their grouping on "
+                "ranks: restore the original ones, or use a new folder"
             )
             raise LayoutMismatch(text, mismatched=(text,))
-        renamed = (_renamed(piece, data, self.local_pointer, self.indices) for piece, data in pieces.values() if self.wants(piece.pointer))
+        renamed = (
+            _renamed(piece, data, self.local_pointer, self.indices)
+            for piece, data in pieces.values()
+            if self.wants(piece.pointer)
+        )
         return {piece.pointer: (piece, data) for piece, data in renamed}
 
 
 def unpack_stages(given: Mapping[str, Any]) -> tuple[dict[str, Any], Stages | None]:
-    """Return the modules of `PipelineStage` objects by key, and their description. Ordinary models are returned unchanged, with None."""
+    """Return the modules of `PipelineStage` objects by key, and their description.
+
+    Ordinary models are returned unchanged, with None.
+    """
     base = getattr(sys.modules.get("torch.distributed.pipelining.stage"), "_PipelineStageBase", ())
     stages: list[Any] = [value for value in given.values() if isinstance(value, base)]
     if not stages:
         return dict(given), None
     if len(stages) < len(given):
-        raise TypeError("model= mixes pipeline stages with other objects: pass only this rank's stages, and other modules in extras=")
+        raise TypeError(
+            "model= mixes pipeline stages with other objects: pass only this rank's stages, and "
+            "other modules in extras="
+        )
     stages.sort(key=lambda stage: stage.stage_index)
-    found = Stages(tuple(stage.stage_index for stage in stages), stages[0].num_stages, stages[0].group_size)
-    return {key: stage.submod for key, stage in zip(_keys(found.indices), stages, strict=True)}, found
+    found = Stages(
+        tuple(stage.stage_index for stage in stages), stages[0].num_stages, stages[0].group_size
+    )
+    return {
+        key: stage.submod for key, stage in zip(_keys(found.indices), stages, strict=True)
+    }, found
 
 
 def undo_shape_inference(stage: Any, streams: Streams) -> None:
-    """Undo the effects of the extra forward pass before a stage's first step. A resumed run has them in its checkpoint already."""
+    """Undo the effects of the extra forward pass before a stage's first step.
+
+    A resumed run has them in its checkpoint already.
+    """
 
     def prepare(*args: Any, **kwargs: Any) -> Any:
         del stage._prepare_forward_infra
@@ -96,7 +141,8 @@ def undo_shape_inference(stage: Any, streams: Streams) -> None:
         streams.write(random_state)
         for name, buffer in stage.submod.named_buffers():
             if name in buffers and buffers[name].shape == buffer.shape:
-                buffer.data.copy_(buffers[name])  # hidden from autograd, which still infers the shapes of the gradients
+                # Hidden from autograd, which still infers the shapes of the gradients.
+                buffer.data.copy_(buffers[name])
         return result
 
     stage._prepare_forward_infra = prepare
@@ -106,7 +152,9 @@ def _keys(indices: Iterable[int]) -> list[str]:
     return [f"stage{index}" for index in indices]
 
 
-def _renamed(piece: Piece, data: Any, rename: Callable[[str], str], listed: Iterable[int]) -> tuple[Piece, Any]:
+def _renamed(
+    piece: Piece, data: Any, rename: Callable[[str], str], listed: Iterable[int]
+) -> tuple[Piece, Any]:
     if piece.pointer in _TENSORS:
         data = msgspec.json.encode(_keys(listed))
     elif piece.dtype == ALIAS:

@@ -1,9 +1,10 @@
 """Store configuration objects and other structured values as dicts, without pickle.
 
-A value becomes a dict of its fields, with the name of its class under `CLASS_KEY`. Loading looks the class up among the modules that are
-already imported and sets the fields directly: it imports nothing and calls no user-defined `__init__` or `__setstate__`. Only a tensor
-subclass is built by its own `__tensor_unflatten__`. If the class is not available, the value stays a dict, which is saved to the same
-bytes again.
+A value becomes a dict of its fields, with the name of its class under `CLASS_KEY`. Loading looks
+the class up among the modules that are already imported and sets the fields directly: it imports
+nothing and calls no user-defined `__init__` or `__setstate__`. Only a tensor subclass is built by
+its own `__tensor_unflatten__`. If the class is not available, the value stays a dict, which is
+saved to the same bytes again.
 """
 
 from __future__ import annotations
@@ -29,12 +30,26 @@ CLASS_KEY = "__unbroken_class__"
 
 Fields = dict[Any, Any]
 
-_FACTORIES = {repr(factory): factory for factory in (None, bool, int, float, str, list, dict, set, tuple)}
-_SPECIAL_METHODS = {"__call__", "__getattr__", "__getstate__", "__setstate__", "__reduce__", "__reduce_ex__", "__iter__", "__fspath__"}
+_FACTORIES = {
+    repr(factory): factory for factory in (None, bool, int, float, str, list, dict, set, tuple)
+}
+_SPECIAL_METHODS = {
+    "__call__",
+    "__getattr__",
+    "__getstate__",
+    "__setstate__",
+    "__reduce__",
+    "__reduce_ex__",
+    "__iter__",
+    "__fspath__",
+}
 
 
 class _Codec(NamedTuple):
-    """`create` builds a value from its class and fields. `fill` updates a mutable value in place."""
+    """`create` builds a value from its class and fields.
+
+    `fill` updates a mutable value in place.
+    """
 
     fields: Callable[[Any], Fields]
     create: Callable[[Any, Fields], Any]
@@ -45,16 +60,22 @@ def describe(value: Any) -> Fields | None:
     """Return the class name and fields of a structured value, or None for any other value.
 
     Raises:
-        TypeError: The value is structured, but could not be rebuilt. The message gives the reason only.
+        TypeError: The value is structured, but could not be rebuilt. The message gives the reason
+            only.
     """
     kind: type = type(value)
     codec = _codec(kind)
     if codec is None or (kind is torch.Tensor and not value.is_sparse):
         return None
-    module = {"__mp_main__": "__main__", "pathlib._local": "pathlib"}.get(kind.__module__, kind.__module__)
+    module = {"__mp_main__": "__main__", "pathlib._local": "pathlib"}.get(
+        kind.__module__, kind.__module__
+    )
     name = f"{module}:{kind.__qualname__}"
     if _find_class(name) is None:
-        raise TypeError(f"a value of type {kind.__qualname__}; define its class at module level, or add state_dict() and load_state_dict()")
+        raise TypeError(
+            f"a value of type {kind.__qualname__}; define its class at module level, or add "
+            "state_dict() and load_state_dict()"
+        )
     return {CLASS_KEY: name, **codec.fields(value)}
 
 
@@ -65,7 +86,11 @@ def create(described: Fields, into: Any = None) -> Any:
     if codec is None:
         return described
     fields = {key: value for key, value in described.items() if key != CLASS_KEY}
-    return codec.fill(into, fields) if codec.fill is not None and type(into) is kind else codec.create(kind, fields)
+    return (
+        codec.fill(into, fields)
+        if codec.fill is not None and type(into) is kind
+        else codec.create(kind, fields)
+    )
 
 
 def is_mutable(value: Any) -> bool:
@@ -76,7 +101,10 @@ def is_mutable(value: Any) -> bool:
 
 
 def as_data(value: Any) -> Any:
-    """Replace a structured value by its content, for exports. Other values are returned unchanged."""
+    """Replace a structured value by its content, for exports.
+
+    Other values are returned unchanged.
+    """
     fields = describe(value)
     if fields is None:
         return value
@@ -108,7 +136,10 @@ def _codec(kind: type) -> _Codec | None:
         (issubclass(kind, PurePath) and is_library, _PATH),
         (issubclass(kind, tuple) and hasattr(kind, "_fields"), _NAMED_TUPLE),
         (package == "omegaconf" and kind.__name__ in ("DictConfig", "ListConfig"), _OMEGACONF),
-        (issubclass(kind, dict) and not issubclass(kind, defaultdict) and not is_library, _DICT_SUBCLASS),
+        (
+            issubclass(kind, dict) and not issubclass(kind, defaultdict) and not is_library,
+            _DICT_SUBCLASS,
+        ),
         (any(base.__module__ == "pydantic.main" for base in kind.__mro__), _ATTRIBUTES),
         (not is_library and _holds_only_attributes(kind), _ATTRIBUTES),
     )
@@ -120,16 +151,25 @@ def _holds_only_attributes(kind: Any) -> bool:
         return False
     if dataclasses.is_dataclass(kind) or issubclass(kind, argparse.Namespace):
         return True
-    return bool(kind.__dictoffset__) and not any(_SPECIAL_METHODS & vars(base).keys() for base in kind.__mro__[:-1])
+    return bool(kind.__dictoffset__) and not any(
+        _SPECIAL_METHODS & vars(base).keys() for base in kind.__mro__[:-1]
+    )
 
 
 def _slots(value: Any) -> dict[str, Any]:
     bases = [base for base in type(value).__mro__ if "__slots__" in vars(base)]
-    return {name: slot for base in bases for name, slot in vars(base).items() if type(slot).__name__ == "member_descriptor"}
+    return {
+        name: slot
+        for base in bases
+        for name, slot in vars(base).items()
+        if type(slot).__name__ == "member_descriptor"
+    }
 
 
 def _attributes(value: Any) -> Fields:
-    return dict(getattr(value, "__dict__", {})) | {name: getattr(value, name) for name in _slots(value) if hasattr(value, name)}
+    return dict(getattr(value, "__dict__", {})) | {
+        name: getattr(value, name) for name in _slots(value) if hasattr(value, name)
+    }
 
 
 def _set_attributes(value: Any, fields: Fields) -> Any:
@@ -167,17 +207,25 @@ def _fill_dict(value: Any, fields: Fields) -> Any:
 
 def _defaultdict_fields(value: defaultdict[Any, Any]) -> Fields:
     if repr(value.default_factory) not in _FACTORIES:
-        raise TypeError("a defaultdict whose factory is not a built-in type; convert it with dict()")
+        raise TypeError(
+            "a defaultdict whose factory is not a built-in type; convert it with dict()"
+        )
     return {"$value": dict(value), "factory": repr(value.default_factory)}
 
 
 def _omegaconf_fields(value: Any) -> Fields:
     container = sys.modules["omegaconf"].OmegaConf.to_container(value, resolve=False)
-    return {"$value": container, "flags": {name: value._get_node_flag(name) for name in ("struct", "readonly")}}
+    return {
+        "$value": container,
+        "flags": {name: value._get_node_flag(name) for name in ("struct", "readonly")},
+    }
 
 
 def _create_omegaconf(kind: Any, fields: Fields) -> Any:
-    return kind(fields["$value"], flags={name: flag for name, flag in fields["flags"].items() if flag is not None})
+    return kind(
+        fields["$value"],
+        flags={name: flag for name, flag in fields["flags"].items() if flag is not None},
+    )
 
 
 def _fill_omegaconf(value: Any, fields: Fields) -> Any:
@@ -188,12 +236,22 @@ def _fill_omegaconf(value: Any, fields: Fields) -> Any:
 
 
 def _sparse_fields(value: torch.Tensor) -> Fields:
-    return {"indices": value._indices(), "values": value._values(), "size": value.shape, "coalesced": value.is_coalesced()}
+    return {
+        "indices": value._indices(),
+        "values": value._values(),
+        "size": value.shape,
+        "coalesced": value.is_coalesced(),
+    }
 
 
 def _create_sparse(_: Any, fields: Fields) -> torch.Tensor:
     return torch.sparse_coo_tensor(
-        fields["indices"], fields["values"], fields["size"], device="cpu", is_coalesced=fields["coalesced"], check_invariants=True
+        fields["indices"],
+        fields["values"],
+        fields["size"],
+        device="cpu",
+        is_coalesced=fields["coalesced"],
+        check_invariants=True,
     )
 
 
@@ -204,25 +262,46 @@ def _create_stream(_: Any, fields: Fields) -> io.BytesIO:
 
 
 def _arguments(*names: str) -> _Codec:
-    return _Codec(lambda value: {name: getattr(value, name) for name in names}, lambda kind, fields: kind(*map(fields.__getitem__, names)))
+    return _Codec(
+        lambda value: {name: getattr(value, name) for name in names},
+        lambda kind, fields: kind(*map(fields.__getitem__, names)),
+    )
 
 
-_ATTRIBUTES = _Codec(_attributes, lambda kind, fields: _set_attributes(object.__new__(kind), fields), _set_attributes)
-_DICT_SUBCLASS = _Codec(_dict_fields, lambda kind, fields: _fill_dict(_dict_base(kind).__new__(kind), fields), _fill_dict)
+_ATTRIBUTES = _Codec(
+    _attributes, lambda kind, fields: _set_attributes(object.__new__(kind), fields), _set_attributes
+)
+_DICT_SUBCLASS = _Codec(
+    _dict_fields,
+    lambda kind, fields: _fill_dict(_dict_base(kind).__new__(kind), fields),
+    _fill_dict,
+)
 _WRAPPER = _Codec(wrappers.fields, wrappers.create)
 _ENUM = _Codec(lambda value: {"$value": value.value}, lambda kind, fields: kind(fields["$value"]))
 _PATH = _Codec(lambda value: {"$value": str(value)}, _ENUM.create)
-_NAMED_TUPLE = _Codec(lambda value: value._asdict(), lambda kind, fields: tuple.__new__(kind, [fields[name] for name in kind._fields]))
+_NAMED_TUPLE = _Codec(
+    lambda value: value._asdict(),
+    lambda kind, fields: tuple.__new__(kind, [fields[name] for name in kind._fields]),
+)
 _OMEGACONF = _Codec(_omegaconf_fields, _create_omegaconf, _fill_omegaconf)
-_DATE = _Codec(lambda value: {"$value": value.isoformat()}, lambda kind, fields: kind.fromisoformat(fields["$value"]))
+_DATE = _Codec(
+    lambda value: {"$value": value.isoformat()},
+    lambda kind, fields: kind.fromisoformat(fields["$value"]),
+)
 _BY_TYPE: dict[type, _Codec] = {
     argparse.Namespace: _ATTRIBUTES,
     SimpleNamespace: _Codec(_attributes, lambda kind, fields: kind(**fields), _set_attributes),
-    defaultdict: _Codec(_defaultdict_fields, lambda kind, fields: kind(_FACTORIES[fields["factory"]], fields["$value"]), _fill_dict),
+    defaultdict: _Codec(
+        _defaultdict_fields,
+        lambda kind, fields: kind(_FACTORIES[fields["factory"]], fields["$value"]),
+        _fill_dict,
+    ),
     datetime.date: _DATE,
     datetime.datetime: _DATE,
     datetime.timedelta: _arguments("days", "seconds", "microseconds"),
-    io.BytesIO: _Codec(lambda value: {"$value": value.getvalue(), "position": value.tell()}, _create_stream),
+    io.BytesIO: _Codec(
+        lambda value: {"$value": value.getvalue(), "position": value.tell()}, _create_stream
+    ),
     range: _arguments("start", "stop", "step"),
     torch.Tensor: _Codec(_sparse_fields, _create_sparse),
 }

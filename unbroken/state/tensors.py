@@ -1,7 +1,9 @@
-"""Encode tensors as little-endian bytes in logical order, and torch's dtypes, devices and sizes by name.
+"""Encode tensors as little-endian bytes in logical order, and torch's dtypes, devices and sizes by
+name.
 
-A tensor keeps its dtype, shape and bits, including NaN payloads, -0.0 and denormals. Strides, device, requires_grad and being a Parameter
-belong to the object that holds it, and are not stored here.
+A tensor keeps its dtype, shape and bits, including NaN payloads, -0.0 and denormals. Strides,
+device, requires_grad and being a Parameter belong to the object that holds it, and are not stored
+here.
 """
 
 from __future__ import annotations
@@ -22,19 +24,21 @@ from unbroken.core.floors import require_torch
 require_torch()  # every entry point that uses torch imports this module
 
 _NAMES = (
-    "bool uint8 int8 int16 int32 int64 uint16 uint32 uint64 float16 bfloat16 float32 float64 complex64 complex128 "
-    "float8_e4m3fn float8_e5m2 float8_e4m3fnuz float8_e5m2fnuz float8_e8m0fnu"
+    "bool uint8 int8 int16 int32 int64 uint16 uint32 uint64 float16 bfloat16 float32 float64 "
+    "complex64 complex128 float8_e4m3fn float8_e5m2 float8_e4m3fnuz float8_e5m2fnuz float8_e8m0fnu"
 )
-DTYPES: dict[str, torch.dtype] = {name: getattr(torch, name) for name in _NAMES.split() if hasattr(torch, name)}
+DTYPES: dict[str, torch.dtype] = {
+    name: getattr(torch, name) for name in _NAMES.split() if hasattr(torch, name)
+}
 _NAME_OF = {dtype: name for name, dtype in DTYPES.items()}
 _PLAIN = (torch.Tensor, torch.nn.Parameter)
 _MAX_DIMS = 64
 _HUGE_PAGE_BYTES = 2 << 20
 _libc = ctypes.CDLL(None)
 _READ_ONLY = 0x100  # PyBUF_READ
-_view_of_memory = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)(
-    ("PyMemoryView_FromMemory", ctypes.pythonapi)
-)
+_view_of_memory = ctypes.PYFUNCTYPE(
+    ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int
+)(("PyMemoryView_FromMemory", ctypes.pythonapi))
 
 View = tuple[Any, ...]
 
@@ -50,8 +54,13 @@ def name_of(dtype: torch.dtype) -> str:
 
 
 def _is_plain_parameter(kind: type) -> bool:
-    """Return True for a Parameter subclass that keeps its values in its own storage, as quantized base weights do."""
-    return issubclass(kind, torch.nn.Parameter) and kind.__torch_dispatch__ is torch.Tensor.__torch_dispatch__
+    """Return True for a Parameter subclass that keeps its values in its own storage, as quantized
+    base weights do.
+    """
+    return (
+        issubclass(kind, torch.nn.Parameter)
+        and kind.__torch_dispatch__ is torch.Tensor.__torch_dispatch__
+    )
 
 
 def refusal(tensor: torch.Tensor) -> str | None:
@@ -61,20 +70,29 @@ def refusal(tensor: torch.Tensor) -> str | None:
         return "an uninitialized tensor of a lazy module; run a forward pass first"
     if is_subclass and not _is_plain_parameter(type(tensor)):
         kind = type(tensor).__qualname__
-        return f"a tensor of type {kind}; only plain torch tensors can be stored here, and subclasses with __tensor_flatten__()"
+        return (
+            f"a tensor of type {kind}; only plain torch tensors can be stored here, and "
+            "subclasses with __tensor_flatten__()"
+        )
     if tensor.is_meta:
         return "a tensor on the meta device, which has no values; move it to a real device first"
     if tensor.is_quantized:
         return "a quantized tensor; store tensor.int_repr() with its scale and zero point"
     if tensor.layout is not torch.strided:
-        return f"a tensor of layout {tensor.layout}; store tensor.to_dense(), or its indices and values"
+        return (
+            f"a tensor of layout {tensor.layout}; store tensor.to_dense(), or its indices and "
+            "values"
+        )
     if tensor.dtype not in _NAME_OF:
         return f"a tensor of dtype {tensor.dtype}, which is not supported"
     return None
 
 
 def view_key(tensor: torch.Tensor) -> View | None:
-    """Return a key that is equal for live tensors that are the same view of the same storage. Returns None for one without memory."""
+    """Return a key that is equal for live tensors that are the same view of the same storage.
+
+    Returns None for one without memory.
+    """
     if tensor.numel() == 0 or tensor.data_ptr() == 0:
         return None
     lazy = (tensor.is_conj(), tensor.is_neg())
@@ -82,7 +100,10 @@ def view_key(tensor: torch.Tensor) -> View | None:
 
 
 def write(tensor: torch.Tensor, view: memoryview) -> None:
-    """Copy the tensor's logical bytes into `view`, which has exactly their size. One pass, no temporary if contiguous on the CPU."""
+    """Copy the tensor's logical bytes into `view`, which has exactly their size.
+
+    One pass, no temporary if contiguous on the CPU.
+    """
     size = tensor.numel() * tensor.element_size()
     assert len(view) == size, f"{size} bytes into a view of {len(view)}"
     if size:
@@ -90,26 +111,39 @@ def write(tensor: torch.Tensor, view: memoryview) -> None:
 
 
 def host_bytes(tensor: torch.Tensor) -> memoryview:
-    """Return a tensor's logical bytes. For a contiguous CPU tensor this is a writable view, valid until the tensor is resized.
+    """Return a tensor's logical bytes.
 
-    `Tensor.numpy()` is avoided because it makes the storage non-resizable for good, which breaks a later `resize_` in the user's code.
+    For a contiguous CPU tensor this is a writable view, valid until the tensor is resized.
+
+    `Tensor.numpy()` is avoided because it makes the storage non-resizable for good, which breaks a
+    later `resize_` in the user's code.
     """
     dense = tensor.detach().cpu().resolve_conj().resolve_neg().contiguous()
     if not dense.numel():
         return memoryview(b"")
     flat = dense.as_strided((dense.numel(),), (1,))  # raises if the storage has been freed
-    if type(flat) is not torch.Tensor or not flat.data_ptr():  # a subclass may have no memory of its own
+    # A subclass may have no memory of its own.
+    if type(flat) is not torch.Tensor or not flat.data_ptr():
         return flat.clone().view(torch.uint8).numpy().data
-    interface = {"version": 3, "typestr": "|u1", "shape": (flat.nbytes,), "data": (flat.data_ptr(), False)}
+    interface = {
+        "version": 3,
+        "typestr": "|u1",
+        "shape": (flat.nbytes,),
+        "data": (flat.data_ptr(), False),
+    }
     return np.asarray(SimpleNamespace(__array_interface__=interface, owner=flat)).data
 
 
 def borrowed_bytes(tensor: torch.Tensor) -> memoryview:
-    """Like `host_bytes`, at half the fixed cost. The view is read-only, and valid only while the tensor is kept."""
+    """Like `host_bytes`, at half the fixed cost.
+
+    The view is read-only, and valid only while the tensor is kept.
+    """
     if not _is_in_logical_order(tensor):
         return host_bytes(tensor)
     size_bytes, start = tensor.nbytes, int(tensor.storage_offset()) * tensor.itemsize
-    if not 0 < size_bytes <= tensor.untyped_storage().nbytes() - start:  # FSDP frees the storage of a live tensor
+    # FSDP frees the storage of a live tensor.
+    if not 0 < size_bytes <= tensor.untyped_storage().nbytes() - start:
         return host_bytes(tensor)
     view: memoryview = _view_of_memory(tensor.data_ptr(), size_bytes, _READ_ONLY)
     return view
@@ -128,11 +162,19 @@ def copied_bytes(tensor: torch.Tensor) -> bytes:
 
 def _is_in_logical_order(tensor: torch.Tensor) -> bool:
     """Return True if a tensor's logical bytes are a stretch of host memory."""
-    return type(tensor) in _PLAIN and tensor.is_cpu and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg())
+    return (
+        type(tensor) in _PLAIN
+        and tensor.is_cpu
+        and tensor.is_contiguous()
+        and not (tensor.is_conj() or tensor.is_neg())
+    )
 
 
 def check(dtype: str, shape: tuple[int, ...], data: memoryview) -> None:
-    """Raise ValueError if the bytes cannot be a tensor of this dtype and shape. Allocates nothing."""
+    """Raise ValueError if the bytes cannot be a tensor of this dtype and shape.
+
+    Allocates nothing.
+    """
     if dtype not in DTYPES:
         raise ValueError(f"has an unknown dtype {dtype[:40]!r}")
     if len(shape) > _MAX_DIMS or math.prod(max(n, 1) for n in shape) > sys.maxsize // 16:
@@ -145,7 +187,10 @@ def check(dtype: str, shape: tuple[int, ...], data: memoryview) -> None:
 
 
 class Placed(np.ndarray[Any, Any]):
-    """Stands for stored bytes that are in `tensor` already. `read` and `fill` use that tensor, and never read the buffer."""
+    """Stands for stored bytes that are in `tensor` already.
+
+    `read` and `fill` use that tensor, and never read the buffer.
+    """
 
     tensor: torch.Tensor
 
@@ -158,23 +203,46 @@ class Placed(np.ndarray[Any, Any]):
 
     @classmethod
     def only(cls, tensor: torch.Tensor) -> memoryview:
-        """Return such a view for a non-empty tensor whose bytes are nowhere else. It takes address space, but no memory."""
-        return cls.of(memoryview(mmap.mmap(-1, tensor.nbytes, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ)), tensor)
+        """Return such a view for a non-empty tensor whose bytes are nowhere else.
+
+        It takes address space, but no memory.
+        """
+        return cls.of(
+            memoryview(mmap.mmap(-1, tensor.nbytes, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ)),
+            tensor,
+        )
 
 
 def empty_host(shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
-    """Return an uninitialized CPU tensor, in huge pages if the kernel offers them. Page faults dominate the first write otherwise."""
+    """Return an uninitialized CPU tensor, in huge pages if the kernel offers them.
+
+    Page faults dominate the first write otherwise.
+    """
     out = torch.empty(shape, dtype=dtype, device="cpu")
     if out.nbytes >= _HUGE_PAGE_BYTES:
         before = out.data_ptr() % mmap.PAGESIZE
-        _libc.madvise(ctypes.c_void_p(out.data_ptr() - before), ctypes.c_size_t(out.nbytes + before), mmap.MADV_HUGEPAGE)
+        _libc.madvise(
+            ctypes.c_void_p(out.data_ptr() - before),
+            ctypes.c_size_t(out.nbytes + before),
+            mmap.MADV_HUGEPAGE,
+        )
     return out
 
 
-def read(dtype: str, shape: tuple[int, ...], data: memoryview, *, adopt: bool = False, device: torch.device | None = None) -> torch.Tensor:
-    """Return a contiguous tensor on `device`, by default the CPU. Raises ValueError, before allocating, if the bytes do not fit.
+def read(
+    dtype: str,
+    shape: tuple[int, ...],
+    data: memoryview,
+    *,
+    adopt: bool = False,
+    device: torch.device | None = None,
+) -> torch.Tensor:
+    """Return a contiguous tensor on `device`, by default the CPU.
 
-    With `adopt`, the tensor takes over `data` if that is an exclusive memory mapping. Its storage is then not resizable.
+    Raises ValueError, before allocating, if the bytes do not fit.
+
+    With `adopt`, the tensor takes over `data` if that is an exclusive memory mapping. Its storage
+    is then not resizable.
     """
     check(dtype, shape, data)
     if isinstance(data.obj, Placed):
@@ -190,7 +258,10 @@ def read(dtype: str, shape: tuple[int, ...], data: memoryview, *, adopt: bool = 
 
 
 def fill(target: torch.Tensor, dtype: str, shape: tuple[int, ...], data: memoryview) -> None:
-    """Put stored values into a tensor of this shape, in place, converting them where its dtype is another. Checked by the caller.
+    """Put stored values into a tensor of this shape, in place, converting them where its dtype is
+    another.
+
+    Checked by the caller.
 
     The bytes are copied once, without a temporary in host memory.
     """
@@ -198,7 +269,12 @@ def fill(target: torch.Tensor, dtype: str, shape: tuple[int, ...], data: memoryv
         if view_key(target) is None or view_key(target) != view_key(data.obj.tensor):
             target.detach().copy_(data.obj.tensor)
         return
-    is_direct = target.is_contiguous() and target.device.type == "cpu" and not target.is_conj() and not target.is_neg()
+    is_direct = (
+        target.is_contiguous()
+        and target.device.type == "cpu"
+        and not target.is_conj()
+        and not target.is_neg()
+    )
     with torch.no_grad():
         if is_direct and type(target) in _PLAIN and target.dtype is DTYPES[dtype] and len(data):
             host_bytes(target)[:] = data
@@ -208,11 +284,16 @@ def fill(target: torch.Tensor, dtype: str, shape: tuple[int, ...], data: memoryv
 
 
 def _borrowed(dtype: str, shape: tuple[int, ...], data: memoryview) -> torch.Tensor:
-    """Return a view of `data` to copy from at once. It goes through the address because torch warns about read-only buffers."""
+    """Return a view of `data` to copy from at once.
+
+    It goes through the address because torch warns about read-only buffers.
+    """
     address = np.frombuffer(data, np.uint8).ctypes.data
     if not len(data) or address % DTYPES[dtype].itemsize:
         return read(dtype, shape, data)
-    return torch.frombuffer((ctypes.c_char * len(data)).from_address(address), dtype=DTYPES[dtype]).view(shape)
+    return torch.frombuffer(
+        (ctypes.c_char * len(data)).from_address(address), dtype=DTYPES[dtype]
+    ).view(shape)
 
 
 def unwritable(tensor: torch.Tensor) -> str | None:
@@ -221,13 +302,17 @@ def unwritable(tensor: torch.Tensor) -> str | None:
         return f"a {tensor.layout} tensor on {tensor.device}, which cannot be filled in place"
     if tensor.is_inference() and not torch.is_inference_mode_enabled():
         return "an inference tensor, which cannot be filled in place"
-    if any(stride == 0 and size > 1 for stride, size in zip(tensor.stride(), tensor.shape, strict=True)):
+    if any(
+        stride == 0 and size > 1 for stride, size in zip(tensor.stride(), tensor.shape, strict=True)
+    ):
         return "an expanded tensor, whose elements share memory"
     return None
 
 
 def encode(value: Any) -> tuple[str, bytes] | None:
-    """A torch.dtype, torch.device or torch.Size as (dtype name, bytes); None if it is none of these."""
+    """A torch.dtype, torch.device or torch.Size as (dtype name, bytes); None if it is none of
+    these.
+    """
     if isinstance(value, torch.dtype):
         return "torch.dtype", name_of(value).encode()
     if isinstance(value, torch.device):

@@ -1,15 +1,23 @@
 """Capture and restore the whole state of a training process as named pieces.
 
-    /model/parameters  /model/buffers  /model/modes  /model/frozen        restored, logical   framework
-    /optimizer/groups  /optimizer/state  /scheduler  /scaler  /extras     restored, logical   framework
-    /held                                                                 restored, logical   framework
-    /data  /counters                                                      restored, logical   scheduling
-    /rng  /loader  /caches  /rank_extras  /rank_held                      restored, per rank  framework, scheduling
-    /model/structure  /environment                                        compared            framework, hardware
-    /hardware  /topology  /layout  /options  /naming                      recorded            hardware, scheduling
+    /model/parameters  /model/buffers  /model/modes  /model/frozen        restored, logical
+        framework
+    /optimizer/groups  /optimizer/state  /scheduler  /scaler  /extras     restored, logical
+        framework
+    /held                                                                 restored, logical
+        framework
+    /data  /counters                                                      restored, logical
+        scheduling
+    /rng  /loader  /caches  /rank_extras  /rank_held                      restored, per rank
+        framework, scheduling
+    /model/structure  /environment                                        compared
+        framework, hardware
+    /hardware  /topology  /layout  /options  /naming                      recorded
+        hardware, scheduling
 
-Optimizer state is keyed by parameter name, so that it survives another order within a group. Where there is one model (optimizer,
-scheduler) its key is left out of the pointers. Pipeline stages add a prefix to some pointers; see `stages`.
+Optimizer state is keyed by parameter name, so that it survives another order within a group. Where
+there is one model (optimizer, scheduler) its key is left out of the pointers. Pipeline stages add a
+prefix to some pointers; see `stages`.
 """
 
 from __future__ import annotations
@@ -52,7 +60,10 @@ HELD, RANK_HELD = "/held", "/rank_held"
 
 
 class Held(Protocol):
-    """State that a trainer holds without having registered it. `training.own_loops.held` implements this."""
+    """State that a trainer holds without having registered it.
+
+    `training.own_loops.held` implements this.
+    """
 
     optimized: dict[str, torch.Tensor]
 
@@ -81,7 +92,10 @@ class Parts:
 
     @property
     def divider(self) -> Engine | None:
-        """The engine that divides the model among the ranks, if there is one. It holds the optimizers itself."""
+        """The engine that divides the model among the ranks, if there is one.
+
+        It holds the optimizers itself.
+        """
         return next((engine for engine in self.engines.values() if engine.divides_model), None)
 
     def schedulers_per(self, interval: str) -> list[Any]:
@@ -90,7 +104,10 @@ class Parts:
 
 
 def keyed_parts(value: Any, what: str) -> dict[str, Any]:
-    """Normalise one object, a list or a dict to a dict. Raises ValueError for a key that cannot be part of a name."""
+    """Normalise one object, a list or a dict to a dict.
+
+    Raises ValueError for a key that cannot be part of a name.
+    """
     if value is None:
         return {}
     if isinstance(value, Mapping):
@@ -105,22 +122,34 @@ def keyed_parts(value: Any, what: str) -> dict[str, Any]:
 
 def _unknown_schedule(parts: Parts) -> list[str]:
     """Return a note if an optimizer seems to have a scheduler that would not be saved."""
-    is_known = bool(parts.schedulers) or any(has_state(extra) and hasattr(extra, "optimizer") for extra in parts.extras.values())
-    if is_known or not any("initial_lr" in group for optimizer in parts.optimizers.values() for group in optimizer.param_groups):
+    is_known = bool(parts.schedulers) or any(
+        has_state(extra) and hasattr(extra, "optimizer") for extra in parts.extras.values()
+    )
+    if is_known or not any(
+        "initial_lr" in group
+        for optimizer in parts.optimizers.values()
+        for group in optimizer.param_groups
+    ):
         return []
-    return ["the optimizer has an initial_lr. If a scheduler set it, pass it as scheduler=, or it starts over at each restart"]
+    return [
+        "the optimizer has an initial_lr. If a scheduler set it, pass it as scheduler=, or it "
+        "starts over at each restart"
+    ]
 
 
 class _Origin(msgspec.Struct):
-    """What the script built when the run was created. Carried unchanged from checkpoint to checkpoint.
+    """What the script built when the run was created.
+
+    Carried unchanged from checkpoint to checkpoint.
 
     Attributes:
-        capture: Version 1 leaves out wrapped optimizers, custom module state and resized parameters, and has no per-rank caches. A run
-            keeps its version, and so its state roots.
+        capture: Version 1 leaves out wrapped optimizers, custom module state and resized
+            parameters, and has no per-rank caches. A run keeps its version, and so its state roots.
         settings: See `state.settings`.
-        layouts: A digest of the layout of each optimizer and extra. If a script still builds the same layout, any difference from the
-            checkpoint was made by training and is restored.
-        is_imported: The weights came from `start_from`, so the models' load code has run before step 1.
+        layouts: A digest of the layout of each optimizer and extra. If a script still builds the
+            same layout, any difference from the checkpoint was made by training and is restored.
+        is_imported: The weights came from `start_from`, so the models' load code has run before
+            step 1.
     """
 
     capture: int = 1
@@ -137,7 +166,8 @@ class _Naming(msgspec.Struct):
     origin: _Origin = msgspec.field(default_factory=_Origin)
     strides: dict[str, tuple[int, ...]] = {}
     module_options: dict[str, Option] | msgspec.UnsetType = msgspec.UNSET
-    shapes: dict[str, tuple[int, ...]] | msgspec.UnsetType = msgspec.UNSET  # of the parameters whose state DeepSpeed flattens
+    # Of the parameters whose state DeepSpeed flattens.
+    shapes: dict[str, tuple[int, ...]] | msgspec.UnsetType = msgspec.UNSET
 
 
 class TrainingState:
@@ -145,17 +175,23 @@ class TrainingState:
 
     Attributes:
         notes: What the user should be told at start-up.
-        is_staged: The ranks hold different pieces, as with pipelines, Megatron, ZeroRedundancyOptimizer or FSDP1. The state is their union.
+        is_staged: The ranks hold different pieces, as with pipelines, Megatron,
+            ZeroRedundancyOptimizer or FSDP1. The state is their union.
         is_sharded: No single rank holds the whole state.
-        vacant: Pointers of the extras that the last restore has left None, because they are objects that only the first rank has.
+        vacant: Pointers of the extras that the last restore has left None, because they are objects
+            that only the first rank has.
     """
 
     def __init__(self, parts: Parts, streams: Streams) -> None:
         self.parts = parts
         self.streams = streams
         if parts.scaler is not None and not isinstance(parts.scaler, torch.amp.GradScaler):
-            raise TypeError(f"scaler= got {parts.scaler!r:.100}: pass a torch.amp.GradScaler, or leave it out")
-        self._flat = FlatShards(parts.models, (found for engine in parts.engines.values() for found in engine.ranges()))
+            raise TypeError(
+                f"scaler= got {parts.scaler!r:.100}: pass a torch.amp.GradScaler, or leave it out"
+            )
+        self._flat = FlatShards(
+            parts.models, (found for engine in parts.engines.values() for found in engine.ranges())
+        )
         self._divider = parts.divider
         of_engine = None if self._divider is None else self._divider.model_state(streams.device)
         self.models = of_engine or ModelState(parts.models, streams.device)
@@ -164,7 +200,9 @@ class TrainingState:
         self.notes = _unknown_schedule(parts)
         for optimizer in self.optimizer_views().values():
             optimizer.groups()  # raises for a parameter that belongs to no model
-        is_partitioned = any(optimizer.is_partitioned for optimizer in self.optimizer_views().values())
+        is_partitioned = any(
+            optimizer.is_partitioned for optimizer in self.optimizer_views().values()
+        )
         self.is_staged = parts.stages is not None or self._divider is not None or is_partitioned
         self.is_sharded = self.is_staged or sharded.is_sharded(parts.models) or bool(self._flat)
         self._elsewhere = self._held_elsewhere()
@@ -174,7 +212,8 @@ class TrainingState:
         self._unreadable: Exception | None = None
         try:
             self._script = _Origin(capture=2, layouts=self._layouts(), settings=self._settings())
-        except Exception as error:  # noqa: BLE001  `collect` raises it, once the ranks have met and can all fail together
+        except Exception as error:  # noqa: BLE001
+            # `collect` raises it, once the ranks have met and can all fail together.
             self._script = _Origin()
             self._unreadable = error
         self._origin = self._script
@@ -191,11 +230,21 @@ class TrainingState:
 
     def parameters(self) -> dict[str, nn.Parameter]:
         """Return each initialized parameter once, by its first name, in registration order."""
-        return {name: p for name, p in names.parameters_once(self.parts.models).items() if not is_lazy(p)}
+        return {
+            name: p
+            for name, p in names.parameters_once(self.parts.models).items()
+            if not is_lazy(p)
+        }
 
     @unchanging()
-    def collect(self, position: Mapping[str, Any], counters: Mapping[str, Any], loader: Mapping[str, Any]) -> list[Item]:
-        """Return all restored pieces. `loader` is this rank's own. Raises TypeError with the path of a value that cannot be stored."""
+    def collect(
+        self, position: Mapping[str, Any], counters: Mapping[str, Any], loader: Mapping[str, Any]
+    ) -> list[Item]:
+        """Return all restored pieces.
+
+        `loader` is this rank's own. Raises TypeError with the path of a value that cannot be
+        stored.
+        """
         if self._unreadable is not None:
             raise self._unreadable
         optimizers = self.optimizer_views()
@@ -206,11 +255,17 @@ class TrainingState:
         self._aliases.require_equal(items)
         return self.arrangement(optimizers)(items)
 
-    def loop_items(self, position: Mapping[str, Any], counters: Mapping[str, Any], loader: Mapping[str, Any]) -> list[Item]:
+    def loop_items(
+        self, position: Mapping[str, Any], counters: Mapping[str, Any], loader: Mapping[str, Any]
+    ) -> list[Item]:
         """Return the pieces that belong to no model or optimizer, before their `arrangement`."""
         parts, items = self.parts, []
         if parts.schedulers:
-            items += flatten(folded({k: s.state_dict() for k, s in parts.schedulers.items()}), "/scheduler", kind="scheduler")
+            items += flatten(
+                folded({k: s.state_dict() for k, s in parts.schedulers.items()}),
+                "/scheduler",
+                kind="scheduler",
+            )
         if parts.scaler is not None:
             items += flatten(parts.scaler.state_dict(), "/scaler", kind="scaler")
         if parts.rank_extras:
@@ -224,14 +279,21 @@ class TrainingState:
         items += flatten(dict(position), "/data", kind="data", layer="scheduling")
         items += flatten(dict(counters), "/counters", kind="counter", layer="scheduling")
         if loader:
-            of_loader = flatten(dict(loader), "/loader", kind="data", scope="rank", layer="scheduling")
+            of_loader = flatten(
+                dict(loader), "/loader", kind="data", scope="rank", layer="scheduling"
+            )
             self._constants.label(of_loader, counters.get("step", 0))
             items += of_loader
         items += flatten(self.streams.read(), "/rng", kind="rng", scope="rank")
         return items
 
-    def arrangement(self, optimizers: Mapping[str, OptimizerState]) -> Callable[[list[Item]], list[Item]]:
-        """Return a function that describes local items as a checkpoint does. That function does not read the models."""
+    def arrangement(
+        self, optimizers: Mapping[str, OptimizerState]
+    ) -> Callable[[list[Item]], list[Item]]:
+        """Return a function that describes local items as a checkpoint does.
+
+        That function does not read the models.
+        """
         if self.is_staged:
             self._elsewhere = self._held_elsewhere()
         elsewhere, owners = self._elsewhere, self._owners() if self._flat else {}
@@ -249,7 +311,10 @@ class TrainingState:
         return arrange
 
     def as_stored(self, items: list[Item]) -> list[Item]:
-        """Give items the pointers that they have in a checkpoint. Only pipeline stages rename any."""
+        """Give items the pointers that they have in a checkpoint.
+
+        Only pipeline stages rename any.
+        """
         if self._divider is not None:
             return self._divider.to_stored(items)
         return items if self.parts.stages is None else self.parts.stages.to_stored(items)
@@ -270,15 +335,23 @@ class TrainingState:
     @unchanging()
     def layout(self) -> dict[str, dict[str, Any]]:
         """Return the stored shape and the placement of each parameter."""
-        if self._divider is not None:  # the names differ between the ranks, and the engine records its own layout
+        # The names differ between the ranks, and the engine records its own layout.
+        if self._divider is not None:
             return {}
         placement = (lambda _: self._flat.placement) if self._flat else sharded.placement
-        return {name: {"shape": list(self._flat.shape(p)), "placement": placement(p)} for name, p in self.parameters().items()}
+        return {
+            name: {"shape": list(self._flat.shape(p)), "placement": placement(p)}
+            for name, p in self.parameters().items()
+        }
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
         """Put all modules in evaluation mode, and restore each one's mode afterwards."""
-        before = [(module, module.training) for model in self.parts.models.values() for module in model.modules()]
+        before = [
+            (module, module.training)
+            for model in self.parts.models.values()
+            for module in model.modules()
+        ]
         try:
             for module, _ in before:
                 module.training = False
@@ -288,36 +361,69 @@ class TrainingState:
                 module.training = was_training
 
     def versions(self) -> list[tuple[int, int]]:
-        """Return a cheap marker that changes when a parameter is written. The values may still be equal."""
+        """Return a cheap marker that changes when a parameter is written.
+
+        The values may still be equal.
+        """
         return [(id(p), p._version) for p in self.parameters().values()]
 
     def structure(self) -> dict[str, str]:
-        """Describe the classes and options of all modules, optimizers and schedulers. This is compared at a resume, not restored."""
+        """Describe the classes and options of all modules, optimizers and schedulers.
+
+        This is compared at a resume, not restored.
+        """
         found: dict[str, str] = {}
-        for what, objects in (("optimizer", self.parts.optimizers), ("scheduler", self.parts.schedulers)):
-            found |= {f"({what} {key}".strip() + ")": type(value).__name__ for key, value in objects.items()}
+        for what, objects in (
+            ("optimizer", self.parts.optimizers),
+            ("scheduler", self.parts.schedulers),
+        ):
+            found |= {
+                f"({what} {key}".strip() + ")": type(value).__name__
+                for key, value in objects.items()
+            }
         return found | self.models.structure()
 
     def split(self, degree: int) -> dict[str, str]:
-        """Describe how tensor parallelism of this degree splits the parameters, which affects the bits of a forward. {} without it."""
-        found = {name: sharded.innermost(p) for name, p in self.parameters().items() if sharded.is_distributed(p)}
+        """Describe how tensor parallelism of this degree splits the parameters, which affects the
+        bits of a forward. {} without it.
+        """
+        found = {
+            name: sharded.innermost(p)
+            for name, p in self.parameters().items()
+            if sharded.is_distributed(p)
+        }
         return {"ranks": str(degree)} | found if degree > 1 else {}
 
     @unchanging()
     def naming(self) -> str:
-        """Return the recorded piece /naming as JSON: non-persistent buffers, the optimizers' order and strides, and the run's origin."""
+        """Return the recorded piece /naming as JSON: non-persistent buffers, the optimizers' order
+        and strides, and the run's origin.
+        """
         optimizers = self.optimizer_views()
         order = {key: optimizer.order() for key, optimizer in optimizers.items()}
-        strides = {pointer: stride for optimizer in optimizers.values() for pointer, stride in optimizer.strides().items()}
+        strides = {
+            pointer: stride
+            for optimizer in optimizers.values()
+            for pointer, stride in optimizer.strides().items()
+        }
         shared = self.models.slots("buffers")
         transient = [name for name in names.transient_buffers(self.parts.models) if name in shared]
         options, shapes = self.models.changed_options(), self._flat_shapes()
         return msgspec.json.encode(
-            _Naming(transient, order, self._origin, strides, options or msgspec.UNSET, shapes or msgspec.UNSET)
+            _Naming(
+                transient,
+                order,
+                self._origin,
+                strides,
+                options or msgspec.UNSET,
+                shapes or msgspec.UNSET,
+            )
         ).decode()
 
     def _flat_shapes(self) -> dict[str, tuple[int, ...]]:
-        """Return the shape of each parameter whose value or optimizer state an engine flattens, under each of its names."""
+        """Return the shape of each parameter whose value or optimizer state an engine flattens,
+        under each of its names.
+        """
         engines = self.parts.engines.values()
         if not engines:  # this runs at every snapshot of every job
             return {}
@@ -343,7 +449,8 @@ class TrainingState:
             own_streams: Whether it holds this rank's random streams.
 
         Raises:
-            LayoutMismatch: The checkpoint does not fit. The error lists every difference, and nothing has been changed.
+            LayoutMismatch: The checkpoint does not fit. The error lists every difference, and
+                nothing has been changed.
         """
         pieces = self._to_local(pieces) if self.is_staged or self._flat else pieces
         parts, naming = self.parts, _read_naming(pieces)
@@ -352,38 +459,75 @@ class TrainingState:
         self.models.extended = origin.capture > 1
         vacant = {} if own_streams else _vacant(pieces, parts.extras, "/extras")
         if vacant:  # this new rank builds other extras than the first one, whose checkpoint it gets
-            origin = msgspec.structs.replace(origin, layouts=origin.layouts | _of_extras(self._script.layouts))
-        unedited = {name for name, layout in self._script.layouts.items() if origin.layouts.get(name) == layout}
+            origin = msgspec.structs.replace(
+                origin, layouts=origin.layouts | _of_extras(self._script.layouts)
+            )
+        unedited = {
+            name
+            for name, layout in self._script.layouts.items()
+            if origin.layouts.get(name) == layout
+        }
         has_own_extras = own_streams and "/rank_extras" in pieces
         unedited |= _resizable_rank_extras(pieces, parts.rank_extras) if has_own_extras else set()
-        self._check(pieces, unedited, has_origin=bool(origin.layouts), has_own_extras=has_own_extras)
-        # A layer that initializes itself from its first batch unless it was loaded must still do so when step 0 is restored.
+        self._check(
+            pieces, unedited, has_origin=bool(origin.layouts), has_own_extras=has_own_extras
+        )
+        # A layer that initializes itself from its first batch unless it was loaded must still do so
+        # when step 0 is restored.
         is_trained = origin.is_imported or bool(rebuild(pieces, "/counters/step"))
-        self.models.restore(pieces, None if naming.transient_buffers is None else set(naming.transient_buffers), run_hooks=is_trained)
+        self.models.restore(
+            pieces,
+            None if naming.transient_buffers is None else set(naming.transient_buffers),
+            run_hooks=is_trained,
+        )
         self.models.restore_options(naming.module_options or {})
         optimizers = self.optimizer_views()
         for key, optimizer in optimizers.items():
             optimizer.restore(pieces, naming.optimizer_order.get(key, []))
             optimizer.restore_strides(naming.strides)
         for key, scheduler in parts.schedulers.items():
-            scheduler.load_state_dict(build_for(pieces, f"/scheduler/{pointers.token(key)}".rstrip("/"), scheduler.state_dict()))
+            scheduler.load_state_dict(
+                build_for(
+                    pieces, f"/scheduler/{pointers.token(key)}".rstrip("/"), scheduler.state_dict()
+                )
+            )
         if parts.scaler is not None:
             parts.scaler.load_state_dict(rebuild(pieces, "/scaler"))
         if has_own_extras:
-            load_into(pieces, parts.rank_extras, pointer="/rank_extras", resizable=unedited, device=self.streams.device)
+            load_into(
+                pieces,
+                parts.rank_extras,
+                pointer="/rank_extras",
+                resizable=unedited,
+                device=self.streams.device,
+            )
         if "/extras" in pieces:
-            load_into(pieces, parts.extras, pointer="/extras", resizable=unedited, device=self.streams.device)
+            load_into(
+                pieces,
+                parts.extras,
+                pointer="/extras",
+                resizable=unedited,
+                device=self.streams.device,
+            )
         if parts.held is not None:
             parts.held.restore(pieces)
         for entries, key in vacant.values():
             entries[key] = None
         self.vacant = tuple(vacant)
-        for optimizer in optimizers.values():  # a scheduler's load code may have set the learning rate
+        # A scheduler's load code may have set the learning rate.
+        for optimizer in optimizers.values():
             optimizer.restore_options(pieces)
         if own_streams:
             self.streams.write(rebuild(pieces, "/rng"))
-        self.notes += settings.overridden(self._script.settings, origin.settings, self._settings()) + self._unsaved()
-        self._origin = origin if origin.layouts else msgspec.structs.replace(self._script, capture=origin.capture)
+        self.notes += (
+            settings.overridden(self._script.settings, origin.settings, self._settings())
+            + self._unsaved()
+        )
+        self._origin = (
+            origin
+            if origin.layouts
+            else msgspec.structs.replace(self._script, capture=origin.capture)
+        )
 
     @unchanging()
     def shares(self, stored: Iterable[Piece]) -> dict[str, Box]:
@@ -391,12 +535,22 @@ class TrainingState:
         if not self.is_sharded:
             return {}
         sharded.reshard(self.parts.models)
-        items = [*self.models.tensor_items(), *flatten(self.parts.extras, "/extras", kind="extra", shards=True)]
+        items = [
+            *self.models.tensor_items(),
+            *flatten(self.parts.extras, "/extras", kind="extra", shards=True),
+        ]
         items += [] if self.parts.held is None else self.parts.held.shard_items()
         stages, owners = self.parts.stages, self._owners()
-        local = [msgspec.structs.replace(p, pointer=stages.local_pointer(p.pointer)) if stages else p for p in stored if self.wants(p)]
+        local = [
+            msgspec.structs.replace(p, pointer=stages.local_pointer(p.pointer)) if stages else p
+            for p in stored
+            if self.wants(p)
+        ]
         boxes = local_shards.boxes(local, items, owners) | self._flat.boxes(local, owners)
-        return {stages.stored_pointer(pointer) if stages else pointer: box for pointer, box in boxes.items()}
+        return {
+            stages.stored_pointer(pointer) if stages else pointer: box
+            for pointer, box in boxes.items()
+        }
 
     @unchanging()
     def _to_local(self, pieces: Pieces) -> Pieces:
@@ -404,54 +558,91 @@ class TrainingState:
         for division in (self.parts.stages, self._divider):
             if division is not None:
                 pieces = division.to_local(pieces)
-        empty = {pointer: (item.piece, view(item)) for pointer in self._elsewhere for item in flatten({}, pointer)}
+        empty = {
+            pointer: (item.piece, view(item))
+            for pointer in self._elsewhere
+            for item in flatten({}, pointer)
+        }
         return self._flat.to_local(pieces, self._owners()) | empty
 
     def _held_elsewhere(self) -> set[str]:
-        return {pointer for optimizer in self.optimizer_views().values() for pointer in optimizer.held_elsewhere()}
+        return {
+            pointer
+            for optimizer in self.optimizer_views().values()
+            for pointer in optimizer.held_elsewhere()
+        }
 
     def optimizer_owners(self) -> dict[str, torch.Tensor]:
         """Return the parameters by the pointer of their optimizer state."""
-        return {pointer: p for optimizer in self.optimizer_views().values() for pointer, p in optimizer.owners().items()}
+        return {
+            pointer: p
+            for optimizer in self.optimizer_views().values()
+            for pointer, p in optimizer.owners().items()
+        }
 
     def _owners(self) -> dict[str, torch.Tensor]:
-        """Return the parameters by the pointer of their optimizer state and, under FSDP1, also by their own."""
+        """Return the parameters by the pointer of their optimizer state and, under FSDP1, also by
+        their own.
+        """
         owners = self.optimizer_owners()
         items = self.models.tensor_items() if self._flat else []
-        return owners | {item.piece.pointer: item.data for item in items if isinstance(item.data, torch.Tensor)}
+        return owners | {
+            item.piece.pointer: item.data for item in items if isinstance(item.data, torch.Tensor)
+        }
 
     @walked_once
     def optimizer_views(self) -> dict[str, OptimizerState]:
         """Return a view of each optimizer. Walks the models."""
         sharded.reshard(self.parts.models)
-        parameters: dict[str, Any] = {**names.parameters_once(self.parts.models), **self.outside_models}
+        parameters: dict[str, Any] = {
+            **names.parameters_once(self.parts.models),
+            **self.outside_models,
+        }
         found: dict[str, OptimizerState] = {}
         for key in {**self.parts.optimizers, **self.parts.engines}:
             engine = self.parts.engines.get(key)
             of_engine = None if engine is None else engine.optimizer_state(key, parameters)
-            found[key] = of_engine or OptimizerState(key, self.parts.optimizers[key], parameters, is_flat=self._flat.placement == "FSDP1")
+            found[key] = of_engine or OptimizerState(
+                key, self.parts.optimizers[key], parameters, is_flat=self._flat.placement == "FSDP1"
+            )
         return found
 
     def _layouts(self) -> dict[str, str]:
         found: dict[str, Any] = {}
         for key, optimizer in self.optimizer_views().items():
-            found[f"/optimizer/groups/{key}".rstrip("/")] = [(g["params"], sorted(map(str, g))) for g in optimizer.groups()]
+            found[f"/optimizer/groups/{key}".rstrip("/")] = [
+                (g["params"], sorted(map(str, g))) for g in optimizer.groups()
+            ]
         for key, scheduler in self.parts.schedulers.items():
-            found[f"/scheduler/{key}".rstrip("/")] = type(scheduler).__name__, sorted(map(str, scheduler.state_dict()))
+            found[f"/scheduler/{key}".rstrip("/")] = (
+                type(scheduler).__name__,
+                sorted(map(str, scheduler.state_dict())),
+            )
         for item in flatten(self.parts.extras, "/extras", shards=True):
             piece = item.piece
             for top in {"/extras", "/".join(piece.pointer.split("/")[:3])}:
-                found.setdefault(top, []).append((piece.pointer, piece.dtype, piece.global_shape or piece.shape))
+                found.setdefault(top, []).append(
+                    (piece.pointer, piece.dtype, piece.global_shape or piece.shape)
+                )
         return {name: text_digest(repr(layout))[:16] for name, layout in found.items()}
 
     def _settings(self) -> settings.Settings:
-        objects: dict[str, Any] = {"scaler": self.parts.scaler} if self.parts.scaler is not None else {}
+        objects: dict[str, Any] = (
+            {"scaler": self.parts.scaler} if self.parts.scaler is not None else {}
+        )
         for key, optimizer in self.parts.optimizers.items():
             label = f"optimizer {key!r}" if key else "optimizer"
-            objects |= {f"{label}, group {i}" if i else label: group for i, group in enumerate(optimizer.param_groups)}
-        objects |= {f"scheduler {key!r}" if key else "scheduler": scheduler for key, scheduler in self.parts.schedulers.items()}
+            objects |= {
+                f"{label}, group {i}" if i else label: group
+                for i, group in enumerate(optimizer.param_groups)
+            }
+        objects |= {
+            f"scheduler {key!r}" if key else "scheduler": scheduler
+            for key, scheduler in self.parts.schedulers.items()
+        }
         for key, extra in self.parts.extras.items():
-            if hasattr(extra, "optimizer") if has_state(extra) else structured.is_mutable(extra):  # a scheduler, or a configuration
+            # A scheduler, or a configuration.
+            if hasattr(extra, "optimizer") if has_state(extra) else structured.is_mutable(extra):
                 objects[f"extras[{key!r}]"] = extra
         return settings.settings_of(objects)
 
@@ -461,39 +652,67 @@ class TrainingState:
             return []
         lost = [type(self.parts.models[key]).__name__ for key in self.models.custom_state()]
         lost += [
-            type(self.parts.optimizers[key]).__name__ for key, o in self.optimizer_views().items() if "wrapped" in o.other(extended=True)
+            type(self.parts.optimizers[key]).__name__
+            for key, o in self.optimizer_views().items()
+            if "wrapped" in o.other(extended=True)
         ]
         return [
-            f"this run was created by an earlier version of unbroken, which does not save all state of {name}, so a restart may change "
-            "the result. To save all of it, continue in a new directory with start_from="
+            "this run was created by an earlier version of unbroken, which does not save all "
+            f"state of {name}, so a restart may change the result. To save all of it, continue in "
+            "a new directory with start_from="
             for name in lost
         ]
 
     def _check_schedulers(self) -> None:
-        known = {id(member) for optimizer in self.parts.optimizers.values() for member in members(optimizer).values()}
+        known = {
+            id(member)
+            for optimizer in self.parts.optimizers.values()
+            for member in members(optimizer).values()
+        }
         for scheduler in self.parts.schedulers.values():
-            if isinstance(scheduler, type) or not all(hasattr(scheduler, name) for name in ("step", "state_dict", "load_state_dict")):
-                raise TypeError(f"scheduler= got {scheduler!r:.100}: pass a torch.optim.lr_scheduler, made from the optimizer")
+            if isinstance(scheduler, type) or not all(
+                hasattr(scheduler, name) for name in ("step", "state_dict", "load_state_dict")
+            ):
+                raise TypeError(
+                    f"scheduler= got {scheduler!r:.100}: pass a torch.optim.lr_scheduler, made "
+                    "from the optimizer"
+                )
             owner = unwrapped(getattr(scheduler, "optimizer", None))
-            if isinstance(owner, torch.optim.Optimizer) and id(owner) not in known and not self.parts.engines:
+            if (
+                isinstance(owner, torch.optim.Optimizer)
+                and id(owner) not in known
+                and not self.parts.engines
+            ):
                 raise ValueError(
-                    f"scheduler {type(scheduler).__name__} belongs to an optimizer that is not in optimizer=: pass that optimizer too"
+                    f"scheduler {type(scheduler).__name__} belongs to an optimizer that is not in "
+                    "optimizer=: pass that optimizer too"
                 )
 
     def _check_optimizers(self) -> None:
         if not self.parts.optimizers and self._divider is None:
-            raise TypeError("optimizer= is empty: pass the torch.optim.Optimizer (or a list or dict of them) that trains the model")
+            raise TypeError(
+                "optimizer= is empty: pass the torch.optim.Optimizer (or a list or dict of them) "
+                "that trains the model"
+            )
         for optimizer in self.parts.optimizers.values():
             if not isinstance(optimizer, torch.optim.Optimizer):
-                raise TypeError(f"optimizer= got {optimizer!r:.100}: pass a torch.optim.Optimizer, made from the model's parameters")
+                raise TypeError(
+                    f"optimizer= got {optimizer!r:.100}: pass a torch.optim.Optimizer, made from "
+                    "the model's parameters"
+                )
 
     @unchanging()
-    def _check(self, pieces: Pieces, unedited: Set[str], *, has_origin: bool, has_own_extras: bool) -> None:
+    def _check(
+        self, pieces: Pieces, unedited: Set[str], *, has_origin: bool, has_own_extras: bool
+    ) -> None:
         parts, fit = self.parts, Fit(pieces, unedited)
         for optimizer in self.optimizer_views().values():
             optimizer.check(pieces)
         self.models.check(pieces, fit)
-        fit.optimizers({key: optimizer.groups() for key, optimizer in self.optimizer_views().items()}, may_add_groups=not has_origin)
+        fit.optimizers(
+            {key: optimizer.groups() for key, optimizer in self.optimizer_views().items()},
+            may_add_groups=not has_origin,
+        )
         fit.objects("/scheduler", parts.schedulers)
         fit.objects("/scaler", {} if parts.scaler is None else {"": parts.scaler})
         fit.values("/extras", parts.extras)
@@ -509,8 +728,12 @@ def group_items(groups: dict[str, list[dict[str, Any]]]) -> list[Item]:
     return flatten(folded(groups), "/optimizer/groups", kind="optimizer_option")
 
 
-def _vacant(pieces: Pieces, entries: dict[Any, Any], top: str) -> dict[str, tuple[dict[Any, Any], Any]]:
-    """Find the entries that are None or absent where the checkpoint has an object, which cannot be built. Returns dicts and keys."""
+def _vacant(
+    pieces: Pieces, entries: dict[Any, Any], top: str
+) -> dict[str, tuple[dict[Any, Any], Any]]:
+    """Find the entries that are None or absent where the checkpoint has an object, which cannot be
+    built. Returns dicts and keys.
+    """
     if top not in pieces or pieces[top][0].dtype != DICTS[dict]:
         return {}
     found = {}
@@ -528,13 +751,20 @@ def _of_extras(layouts: Mapping[str, str]) -> dict[str, str]:
 
 
 def _resizable_rank_extras(pieces: Pieces, live: Mapping[str, Any]) -> set[str]:
-    """Return the pointers below which `rank_extras` take the stored form. Only an entry that the script has added since is a mismatch."""
+    """Return the pointers below which `rank_extras` take the stored form.
+
+    Only an entry that the script has added since is a mismatch.
+    """
     entries = {f"/rank_extras/{pointers.token(key)}" for key in live}
     return {"/rank_extras"} if entries <= pieces.keys() else entries
 
 
 def _read_naming(pieces: Pieces) -> _Naming:
     try:
-        return msgspec.json.decode(bytes(pieces["/naming"][1]), type=_Naming) if "/naming" in pieces else _Naming()
+        return (
+            msgspec.json.decode(bytes(pieces["/naming"][1]), type=_Naming)
+            if "/naming" in pieces
+            else _Naming()
+        )
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise Damaged("/naming", f"is not valid: {error}") from error

@@ -1,6 +1,8 @@
-"""Save sharded optimizer state that has no place in a whole tensor, such as quantized or factored moments.
+"""Save sharded optimizer state that has no place in a whole tensor, such as quantized or factored
+moments.
 
-Each rank keeps its own part under /rank_optimizer, together with the boxes of its parameters. It can be restored only into those boxes.
+Each rank keeps its own part under /rank_optimizer, together with the boxes of its parameters. It
+can be restored only into those boxes.
 """
 
 from __future__ import annotations
@@ -21,12 +23,16 @@ _TORCHAO_MIN_ELEMENTS = 4096
 
 
 def is_portable(parameter: torch.Tensor, value: Any) -> bool:
-    """Return True if this state of a parameter can be placed on any mesh: it is sharded like the parameter, or whole on every rank."""
+    """Return True if this state of a parameter can be placed on any mesh: it is sharded like the
+    parameter, or whole on every rank.
+    """
     if is_plain(parameter) and is_plain(value):
         return True
     if isinstance(value, dict | list | tuple):
         return not any(map(sharded.is_distributed, _tensors(value)))
-    if not torch.is_tensor(value) or not (sharded.is_distributed(value) or sharded.is_distributed(parameter)):
+    if not torch.is_tensor(value) or not (
+        sharded.is_distributed(value) or sharded.is_distributed(parameter)
+    ):
         return True
     if wrappers.is_wrapper(wrappers.waited(sharded.local(value))):
         return False
@@ -36,14 +42,24 @@ def is_portable(parameter: torch.Tensor, value: Any) -> bool:
 
 
 def is_quantized_on_any_rank(optimizer: Any, parameter: Any) -> bool:
-    """Apply the rule of torchao's low-bit optimizers to every shard. If shards are uneven, some ranks see no quantized state."""
+    """Apply the rule of torchao's low-bit optimizers to every shard.
+
+    If shards are uneven, some ranks see no quantized state.
+    """
     if not (hasattr(optimizer, "_subclass_zeros") and sharded.is_distributed(parameter)):
         return False
     shapes = {tuple(parameter.shape)}
     for count, placement in zip(parameter.device_mesh.shape, parameter.placements, strict=True):
         if (dim := getattr(placement, "dim", None)) is not None:
-            shapes = {(*shape[:dim], length, *shape[dim + 1 :]) for shape in shapes for length in _chunk_lengths(shape[dim], count)}
-    return any(size >= _TORCHAO_MIN_ELEMENTS and size % optimizer.block_size == 0 for size in map(math.prod, shapes))
+            shapes = {
+                (*shape[:dim], length, *shape[dim + 1 :])
+                for shape in shapes
+                for length in _chunk_lengths(shape[dim], count)
+            }
+    return any(
+        size >= _TORCHAO_MIN_ELEMENTS and size % optimizer.block_size == 0
+        for size in map(math.prod, shapes)
+    )
 
 
 def _chunk_lengths(length: int, count: int) -> set[int]:
@@ -58,7 +74,10 @@ def box_name(parameter: torch.Tensor) -> str:
 
 
 def encode(parameter: Any, value: Any) -> Any:
-    """Replace each DTensor in a parameter's state by its local part and its placement. Raises TypeError if it cannot be described."""
+    """Replace each DTensor in a parameter's state by its local part and its placement.
+
+    Raises TypeError if it cannot be described.
+    """
     if type(value) is dict:
         return {key: encode(parameter, child) for key, child in value.items()}
     if type(value) in (list, tuple):
@@ -66,9 +85,20 @@ def encode(parameter: Any, value: Any) -> Any:
     if not sharded.is_distributed(value):
         return value
     if not sharded.is_distributed(parameter) or value.device_mesh != parameter.device_mesh:
-        raise TypeError(f"cannot store optimizer state on the mesh {value.device_mesh}, which is not its parameter's")
-    placements = [_describe(own, usual) for own, usual in zip(value.placements, parameter.placements, strict=True)]
-    return {_SHARD: sharded.local(value), "placements": placements, "size": value.shape, "stride": value.stride()}
+        raise TypeError(
+            f"cannot store optimizer state on the mesh {value.device_mesh}, which is not its "
+            "parameter's"
+        )
+    placements = [
+        _describe(own, usual)
+        for own, usual in zip(value.placements, parameter.placements, strict=True)
+    ]
+    return {
+        _SHARD: sharded.local(value),
+        "placements": placements,
+        "size": value.shape,
+        "stride": value.stride(),
+    }
 
 
 def decode(parameter: Any, value: Any) -> Any:
@@ -80,9 +110,14 @@ def decode(parameter: Any, value: Any) -> Any:
     if _SHARD not in value:
         return {key: decode(parameter, child) for key, child in value.items()}
     part, spec = value[_SHARD].to(sharded.local(parameter).device), parameter._spec
-    placements = tuple(_placement(own, usual) for own, usual in zip(value["placements"], parameter.placements, strict=True))
+    placements = tuple(
+        _placement(own, usual)
+        for own, usual in zip(value["placements"], parameter.placements, strict=True)
+    )
     meta = spec.tensor_meta._replace(shape=value["size"], stride=value["stride"], dtype=part.dtype)
-    return type(parameter)(part, type(spec)(spec.mesh, placements, tensor_meta=meta), requires_grad=False)
+    return type(parameter)(
+        part, type(spec)(spec.mesh, placements, tensor_meta=meta), requires_grad=False
+    )
 
 
 def _describe(placement: Any, parameters: Any) -> int | str:
@@ -94,7 +129,9 @@ def _describe(placement: Any, parameters: Any) -> int | str:
         return int(placement.dim)
     if type(placement).__name__ == "Partial":
         return str(placement.reduce_op)
-    raise TypeError(f"cannot store optimizer state of the placement {placement!r}; redistribute it first")
+    raise TypeError(
+        f"cannot store optimizer state of the placement {placement!r}; redistribute it first"
+    )
 
 
 def _placement(described: int | str, parameters: Any) -> Any:

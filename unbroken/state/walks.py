@@ -1,4 +1,6 @@
-"""Walk the modules of a model once per snapshot, although many parts of the state are derived from them."""
+"""Walk the modules of a model once per snapshot, although many parts of the state are derived from
+them.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +13,16 @@ from typing import Any, TypeVar, cast
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-_results: ContextVar[dict[tuple[object, ...], tuple[Any, Any]] | None] = ContextVar("results", default=None)
+_results: ContextVar[dict[tuple[object, ...], tuple[Any, Any]] | None] = ContextVar(
+    "results", default=None
+)
 
 
 @contextmanager
 def unchanging() -> Iterator[None]:
-    """Promise that no module, parameter or optimizer is added, removed or replaced in this block, once FSDP has resharded."""
+    """Promise that no module, parameter or optimizer is added, removed or replaced in this block,
+    once FSDP has resharded.
+    """
     outer = _results.get()
     token = _results.set({} if outer is None else outer)
     try:
@@ -26,7 +32,10 @@ def unchanging() -> Iterator[None]:
 
 
 def walked_once(walk: F) -> F:
-    """Inside `unchanging`, reuse the result for the same argument objects. Callers must not modify it."""
+    """Inside `unchanging`, reuse the result for the same argument objects.
+
+    Callers must not modify it.
+    """
 
     @functools.wraps(walk)
     def wrapper(*args: Any) -> Any:
@@ -35,7 +44,8 @@ def walked_once(walk: F) -> F:
             return walk(*args)
         key = (walk, *map(id, args))
         if key not in results:
-            results[key] = walk(*args), args  # while the arguments live, no other object has their ids
+            # While the arguments live, no other object has their ids.
+            results[key] = walk(*args), args
         return results[key][0]
 
     return cast(F, wrapper)
@@ -45,7 +55,8 @@ def walked_once(walk: F) -> F:
 def without_collections() -> Iterator[None]:
     """Pause the garbage collector.
 
-    A snapshot makes several short-lived objects per piece. They would start a full collection, which takes 0.1 s or more with torch loaded.
+    A snapshot makes several short-lived objects per piece. They would start a full collection,
+    which takes 0.1 s or more with torch loaded.
     """
     was_enabled = gc.isenabled()
     gc.disable()

@@ -1,4 +1,7 @@
-"""The parameters of ZeRO 3, whose values are in `ds_tensor`. The parameter itself is empty, or a temporary gathered copy."""
+"""The parameters of ZeRO 3, whose values are in `ds_tensor`.
+
+The parameter itself is empty, or a temporary gathered copy.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,10 @@ from torch import nn
 from unbroken.core.boxes import Box
 
 _shards: WeakValueDictionary[int, nn.Parameter] = WeakValueDictionary()
-"""By the id of their parameter. Weak, because a shard would keep memory alive that the engine has offloaded."""
+"""By the id of their parameter.
+
+Weak, because a shard would keep memory alive that the engine has offloaded.
+"""
 
 
 def is_partitioned(parameter: torch.Tensor) -> bool:
@@ -31,8 +37,14 @@ def full_shape(parameter: Any) -> torch.Size:
 
 
 def full_form(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a tensor to compare shapes and dtypes with: a meta tensor for a partitioned parameter, and otherwise the tensor itself."""
-    return torch.empty(full_shape(tensor), dtype=tensor.dtype, device="meta") if is_partitioned(tensor) else tensor
+    """Return a tensor to compare shapes and dtypes with: a meta tensor for a partitioned parameter,
+    and otherwise the tensor itself.
+    """
+    return (
+        torch.empty(full_shape(tensor), dtype=tensor.dtype, device="meta")
+        if is_partitioned(tensor)
+        else tensor
+    )
 
 
 def box_of(parameter: Any) -> Box:
@@ -43,7 +55,10 @@ def box_of(parameter: Any) -> Box:
 
 
 def shard_of(parameter: Any) -> torch.Tensor:
-    """Return a view of this rank's elements, as a parameter. Tied parameters get the same object. Other tensors are returned unchanged."""
+    """Return a view of this rank's elements, as a parameter.
+
+    Tied parameters get the same object. Other tensors are returned unchanged.
+    """
     if not is_partitioned(parameter):
         unchanged: torch.Tensor = parameter
         return unchanged

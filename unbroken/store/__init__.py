@@ -1,1 +1,3 @@
-"""Durable storage: packs, manifests, the commit log, journals, leases, garbage collection and verification."""
+"""Durable storage: packs, manifests, the commit log, journals, leases, garbage collection and
+verification.
+"""

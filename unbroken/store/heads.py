@@ -1,8 +1,9 @@
 """Record on which branch a run continues after a person has gone back to an older checkpoint.
 
-Going back moves and deletes nothing. A branch from one of the run's own checkpoints is a lineage. One from a trainer's checkpoint shares
-no state with the run and may have other data or settings, so it is a run of its own in `branches/NAME`. In both cases, the name `main`
-stands for the newest such branch from then on, and `original` for the history that the run began with.
+Going back moves and deletes nothing. A branch from one of the run's own checkpoints is a lineage.
+One from a trainer's checkpoint shares no state with the run and may have other data or settings, so
+it is a run of its own in `branches/NAME`. In both cases, the name `main` stands for the newest such
+branch from then on, and `original` for the history that the run began with.
 """
 
 from __future__ import annotations
@@ -47,7 +48,10 @@ class Head(Struct, frozen=True, kw_only=True):
 
 
 class Heads(Struct, frozen=True, kw_only=True):
-    """The stored record. It includes what the last launch has named, so that repeating its command does not go back again.
+    """The stored record.
+
+    It includes what the last launch has named, so that repeating its command does not go back
+    again.
 
     Attributes:
         branches: The branches that going back has created, oldest first.
@@ -61,25 +65,37 @@ class Heads(Struct, frozen=True, kw_only=True):
 
 
 def read_heads(directory: str, copy_to: str | None = None) -> Heads | None:
-    """Return a run's record, or None if it has none. If the run folder is lost, the record comes from the copy."""
+    """Return a run's record, or None if it has none.
+
+    If the run folder is lost, the record comes from the copy.
+    """
     try:
         stored = TierRegister(tier_at(directory), paths.HEADS).read()
         if not stored.version and copy_to and not holds_run(directory):
             return read_heads(copy_to)
-    except (OSError, Permanent, ForeignFolder):  # opening the run explains what is wrong with the folder
+    except (OSError, Permanent, ForeignFolder):
+        # Opening the run explains what is wrong with the folder.
         return None
     try:
         return msgspec.json.decode(stored.value, type=Heads) if stored.version else None
     except ValueError as error:
-        raise Damaged(f"{directory}/{paths.HEADS}", f"does not say on which branch the run continues ({error})") from error
+        raise Damaged(
+            f"{directory}/{paths.HEADS}",
+            f"does not say on which branch the run continues ({error})",
+        ) from error
 
 
 def write_heads(directory: str, heads: Heads, copy_to: str | None = None) -> None:
-    """Replace the record, also in the copy if one is given. Raises Fenced if another launch does so at the same time."""
+    """Replace the record, also in the copy if one is given.
+
+    Raises Fenced if another launch does so at the same time.
+    """
     for place in filter(None, (copy_to, directory)):
         register = TierRegister(tier_at(place), paths.HEADS)
         if not register.swap(register.read().version, msgspec.json.encode(heads)):
-            raise Fenced(f"{place}: another job is opening this run. Stop it, or use another folder")
+            raise Fenced(
+                f"{place}: another job is opening this run. Stop it, or use another folder"
+            )
 
 
 def holds_run(directory: str) -> bool:
@@ -92,7 +108,10 @@ def holds_run(directory: str) -> bool:
 
 
 def find_head(directory: str, heads: Heads | None, name: str = paths.MAIN) -> Head:
-    """Return the branch that a name stands for. Its run may be yet to be created, or to be fetched from the copy."""
+    """Return the branch that a name stands for.
+
+    Its run may be yet to be created, or to be fetched from the copy.
+    """
     if heads is None or not heads.branches:
         return Head(lineage=name)
     newest_first = [head for head in reversed(heads.branches) if not _is_removed(directory, head)]
@@ -106,7 +125,10 @@ def find_head(directory: str, heads: Heads | None, name: str = paths.MAIN) -> He
 
 
 def locate(directory: str, name: str = paths.MAIN) -> tuple[str, str]:
-    """Return the folder and the lineage that a reader opens for a name. Branches without a run do not count."""
+    """Return the folder and the lineage that a reader opens for a name.
+
+    Branches without a run do not count.
+    """
     heads = read_heads(directory) or Heads()
     created = tuple(head for head in heads.branches if holds_run(head.folder_in(directory)))
     head = find_head(directory, Heads(branches=created), name)
@@ -119,10 +141,16 @@ def free_name(directory: str, heads: Heads, step: int) -> str:
     for head in (Head(), *heads.branches):
         taken.add(head.name)
         taken.update(lineage_names(tier_at(head.folder_in(directory))))
-    names = itertools.chain([f"from-{step}"], (f"from-{step}.{number}" for number in itertools.count(2)))
+    names = itertools.chain(
+        [f"from-{step}"], (f"from-{step}.{number}" for number in itertools.count(2))
+    )
     return next(name for name in names if name not in taken)
 
 
 def _is_removed(directory: str, head: Head) -> bool:
     folder = head.folder_in(directory)
-    return head.lineage != paths.MAIN and holds_run(folder) and head.lineage not in lineage_names(tier_at(folder))
+    return (
+        head.lineage != paths.MAIN
+        and holds_run(folder)
+        and head.lineage not in lineage_names(tier_at(folder))
+    )

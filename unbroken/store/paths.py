@@ -1,20 +1,30 @@
-"""The layout of a run folder. Paths are relative and '/'-separated; a file that matches no pattern exactly is ignored.
+"""The layout of a run folder.
+
+Paths are relative and '/'-separated; a file that matches no pattern exactly is ignored.
 
     run.json
-    writer.json, runs/<lineage>/writer.json                         who writes the main lineage, and another one
+    writer.json, runs/<lineage>/writer.json                         who writes the main lineage, and
+                                                                    another one
     runs/<lineage>/log/<n>.json                                     8 or more digits
     runs/<lineage>/journal/<generation>.jsonl                       8 digits
-    runs/<lineage>/skipped/<step>-<name>                            records of bad steps, and their batches
-    runs/.removed-<lineage>/mark.json                               this lineage is being removed and exists for nobody
+    runs/<lineage>/skipped/<step>-<name>                            records of bad steps, and their
+                                                                    batches
+    runs/.removed-<lineage>/mark.json                               this lineage is being removed
+                                                                    and exists for nobody
     manifests/<step>-<generation>-<nonce>-<node>.json               step in 12 digits
     packs/<first 2 hex of nonce>/<nonce>.pack
-    hangs/<step>-<generation>-<n>.txt                               stacks as text: no reader needs them
-    .heads/<version>                                                the branch that the run continues on, after going back
-    branches/<name>/                                                the run of a branch from a trainer's own checkpoint
-    .launcher/<version>                                             what the job waits for, and the parts that it has left out
+    hangs/<step>-<generation>-<n>.txt                               stacks as text: no reader needs
+                                                                    them
+    .heads/<version>                                                the branch that the run
+                                                                    continues on, after going back
+    branches/<name>/                                                the run of a branch from a
+                                                                    trainer's own checkpoint
+    .launcher/<version>                                             what the job waits for, and the
+                                                                    parts that it has left out
 
-A nonce has 2 hex digits that choose a pack's folder, 14 that identify the writing generation and 16 that are unique. Names are therefore
-never reused, and garbage collection can tell an object's generation from its name.
+A nonce has 2 hex digits that choose a pack's folder, 14 that identify the writing generation and 16
+that are unique. Names are therefore never reused, and garbage collection can tell an object's
+generation from its name.
 """
 
 from __future__ import annotations
@@ -66,7 +76,10 @@ def is_lineage(name: str) -> bool:
 def check_lineage(name: str) -> str:
     """Return the name, or raise ValueError if it cannot be a folder name."""
     if not is_lineage(name):
-        raise ValueError(f"lineage {name!r}: use letters, digits, '.', '_' and '-', at most 64, starting with a letter or digit")
+        raise ValueError(
+            f"lineage {name!r}: use letters, digits, '.', '_' and '-', at most 64, starting with "
+            "a letter or digit"
+        )
     return name
 
 
@@ -101,18 +114,26 @@ def journal(lineage: str, generation: int) -> str:
 
 
 def removal_mark(lineage: str) -> str:
-    """Return the path that marks a lineage as being removed. The leading dot cannot clash with a lineage name."""
+    """Return the path that marks a lineage as being removed.
+
+    The leading dot cannot clash with a lineage name.
+    """
     return f"{RUNS}/{_REMOVED}{check_lineage(lineage)}/mark.json"
 
 
 def removed_lineage(folder: str) -> str | None:
-    """Return the lineage that a marker folder in `runs` marks for removal, or None for any other folder."""
+    """Return the lineage that a marker folder in `runs` marks for removal, or None for any other
+    folder.
+    """
     name = folder.removeprefix(_REMOVED)
     return name if name != folder and is_lineage(name) else None
 
 
 def number(path: str) -> int | None:
-    """Return the number of a log entry or journal, or None for an unknown file. Only the canonical spelling of a number counts."""
+    """Return the number of a log entry or journal, or None for an unknown file.
+
+    Only the canonical spelling of a number counts.
+    """
     name = path.rsplit("/", 1)[-1]
     match = _NUMBER.fullmatch(name)
     if match is None or f"{int(match[1]):08d}.{match[2]}" != name:
@@ -131,7 +152,10 @@ def origin(nonce: str) -> str:
 
 
 def spread(nonce: str, node: int) -> str:
-    """Return the nonce under which a node writes its packs. Nodes take turns over the 256 folders, and node 0 has the generation's own."""
+    """Return the nonce under which a node writes its packs.
+
+    Nodes take turns over the 256 folders, and node 0 has the generation's own.
+    """
     digits = nonce_hex(nonce)
     return f"{(int(digits[:2], 16) + node) % 256:02x}{digits[2:]}"
 
@@ -154,7 +178,11 @@ def manifest(step: int, generation: int, nonce: str, node: int) -> str:
 def manifest_name(path: str) -> ManifestName | None:
     """Parse a manifest's file name. Returns None for an unknown file."""
     match = _MANIFEST.fullmatch(path)
-    return None if match is None else ManifestName(int(match[1]), int(match[2]), match[3][_ORIGIN], int(match[4]))
+    return (
+        None
+        if match is None
+        else ManifestName(int(match[1]), int(match[2]), match[3][_ORIGIN], int(match[4]))
+    )
 
 
 def manifest_node(path: str) -> int:
@@ -191,12 +219,16 @@ def is_stacks(path: str) -> bool:
 def is_ours(path: str) -> bool:
     """True for the name of a manifest, a pack, a log entry or a journal."""
     return (
-        manifest_name(path) is not None or pack_origin(path) is not None or bool(_IN_LINEAGE.fullmatch(path) and number(path) is not None)
+        manifest_name(path) is not None
+        or pack_origin(path) is not None
+        or bool(_IN_LINEAGE.fullmatch(path) and number(path) is not None)
     )
 
 
 def is_inside(path: str) -> bool:
-    """True for a relative path of plain names: no '..', no empty part, no backslash, no control character."""
+    """True for a relative path of plain names: no '..', no empty part, no backslash, no control
+    character.
+    """
     parts = path.split("/")
     plain = all(part not in ("", ".", "..") for part in parts)
     return plain and len(path) <= MAX_POINTER_CHARS and "\\" not in path and path.isprintable()

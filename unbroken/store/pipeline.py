@@ -32,22 +32,32 @@ def cpu_threads() -> int:
 
 
 def rank_threads() -> int:
-    """Return the number of threads for work that all ranks of a node do at once. Training on accelerators leaves most cores idle."""
+    """Return the number of threads for work that all ranks of a node do at once.
+
+    Training on accelerators leaves most cores idle.
+    """
     num_ranks = environment("LOCAL_WORLD_SIZE")
-    cores = len(os.sched_getaffinity(0)) // (int(num_ranks) if num_ranks.isdecimal() and int(num_ranks) else 1)
+    cores = len(os.sched_getaffinity(0)) // (
+        int(num_ranks) if num_ranks.isdecimal() and int(num_ranks) else 1
+    )
     return max(1, min(MAX_CPU_THREADS, cores))
 
 
 class Workers:
-    """Up to `num` threads with the caller's priority. Leaving the `with` block waits for the jobs that were not cancelled.
+    """Up to `num` threads with the caller's priority.
 
-    ThreadPoolExecutor takes no jobs once the main thread has ended, but a `Store` finishes its last save after that.
+    Leaving the `with` block waits for the jobs that were not cancelled.
+
+    ThreadPoolExecutor takes no jobs once the main thread has ended, but a `Store` finishes its last
+    save after that.
     """
 
     def __init__(self, num: int, name: str) -> None:
         self._num = num
         self._name = name
-        self._jobs: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = queue.SimpleQueue()
+        self._jobs: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = (
+            queue.SimpleQueue()
+        )
         self._threads: list[threading.Thread] = []
 
     def __enter__(self) -> Workers:
@@ -57,7 +67,8 @@ class Workers:
         for _thread in self._threads:
             self._jobs.put(None)
         for thread in self._threads:
-            if thread is not threading.current_thread():  # the garbage collector may close a generator in any thread
+            # The garbage collector may close a generator in any thread.
+            if thread is not threading.current_thread():
                 thread.join(ONE_S)
 
     def submit(self, job: Callable[[], T]) -> Future[T]:
@@ -77,9 +88,12 @@ class Workers:
 
 
 def side_by_side(items: Iterable[A], act: Callable[[A], T], num: int) -> Generator[T, None, None]:
-    """Yield `act(item)` in order, using `num` threads and running at most `num` ahead. With 1, run lazily in the caller.
+    """Yield `act(item)` in order, using `num` threads and running at most `num` ahead.
 
-    An error is raised at its item's position. On error or early exit, running items are awaited and the rest dropped.
+    With 1, run lazily in the caller.
+
+    An error is raised at its item's position. On error or early exit, running items are awaited and
+    the rest dropped.
     """
     if num <= 1:
         yield from map(act, items)
@@ -98,8 +112,13 @@ def side_by_side(items: Iterable[A], act: Callable[[A], T], num: int) -> Generat
                 future.cancel()
 
 
-def on_own_cores(items: Iterable[A], act: Callable[[A], T], size_bytes: Callable[[A], int]) -> list[T]:
-    """Return `act(item)` for all items, in any order. The large ones go to `rank_threads` threads, and only the caller iterates."""
+def on_own_cores(
+    items: Iterable[A], act: Callable[[A], T], size_bytes: Callable[[A], int]
+) -> list[T]:
+    """Return `act(item)` for all items, in any order.
+
+    The large ones go to `rank_threads` threads, and only the caller iterates.
+    """
     small: list[T] = []
 
     def large() -> Iterator[A]:
@@ -116,5 +135,6 @@ def _run(job: Callable[[], T], future: Future[T]) -> None:
     if future.set_running_or_notify_cancel():
         try:
             future.set_result(job())
-        except BaseException as error:  # noqa: BLE001  it is raised in the thread that asks for the result
+        except BaseException as error:  # noqa: BLE001
+            # It is raised in the thread that asks for the result.
             future.set_exception(error)

@@ -1,7 +1,7 @@
 """One lineage of a run, with one writer and any number of readers. The log is the source of truth.
 
-The write order is packs, manifest, journal, log entry (I1), and only the entry makes a checkpoint visible. A Repository is thread-safe.
-Call `refresh` to see entries added by other processes.
+The write order is packs, manifest, journal, log entry (I1), and only the entry makes a checkpoint
+visible. A Repository is thread-safe. Call `refresh` to see entries added by other processes.
 """
 
 from __future__ import annotations
@@ -37,7 +37,15 @@ from unbroken.store.commits.lineages import OtherLineages, require_lineage
 from unbroken.store.commits.logged import LoggedValues
 from unbroken.store.commits.retention import Values
 from unbroken.store.commits.writing import ShareWriter
-from unbroken.store.logs.fence import Base, Share, check_base, check_basis, check_borrowed, check_collector, check_writer
+from unbroken.store.logs.fence import (
+    Base,
+    Share,
+    check_base,
+    check_basis,
+    check_borrowed,
+    check_collector,
+    check_writer,
+)
 from unbroken.store.logs.holds import Hold, Holds
 from unbroken.store.logs.journal import durable_head
 from unbroken.store.logs.log import Key, Log, key_of, newest_generation, newest_number, visible
@@ -53,15 +61,22 @@ from unbroken.store.tiers.traits import sizes_in, traits_of
 
 __all__ = ["Part", "Repository", "VerifyReport"]
 
-_RESTORE_FACTS = "restore this one file from a copy of the run; it never changes after the run is created"
+_RESTORE_FACTS = (
+    "restore this one file from a copy of the run; it never changes after the run is created"
+)
 
 _MOST_BEFORE_FORMAT_7 = {"clip": 2, "interleave": 0, "units": 64}
 
 LIST_EVERY = 100
-"""A generation's first collection lists the folder for leftovers. So does every hundredth, for what a frozen writer added later."""
+"""A generation's first collection lists the folder for leftovers.
+
+So does every hundredth, for what a frozen writer added later.
+"""
 
 _MANY = 8
-"""With at least this many manifests from other processes, a commit checks their objects through a listing."""
+"""With at least this many manifests from other processes, a commit checks their objects through a
+listing.
+"""
 
 
 @contextmanager
@@ -70,7 +85,8 @@ def naming(root: str, lacking: str = "") -> Iterator[None]:
     try:
         yield
     except Damaged as error:
-        if error.path != paths.RUN:  # an object's own name is enough: it stands in what `verify` and `repair` print
+        # An object's own name is enough: it stands in what `verify` and `repair` print.
+        if error.path != paths.RUN:
             raise
         remedy = f": {_RESTORE_FACTS}" if error.needs_remedy else ""
         raise type(error)(f"{root}/{error.path}", error.reason + remedy) from error
@@ -109,30 +125,45 @@ class Repository:
 
     @staticmethod
     def exists(tier: Tier) -> bool:
-        """Return True if the tier holds a run, and False if it is empty. Raises ForeignFolder, or Damaged if run.json is missing."""
-        with suppress(FileNotFoundError, Permanent):  # a listing walks the whole folder: only where there is no run has one to be made
+        """Return True if the tier holds a run, and False if it is empty.
+
+        Raises ForeignFolder, or Damaged if run.json is missing.
+        """
+        # A listing walks the whole folder: only where there is no run has one to be made.
+        with suppress(FileNotFoundError, Permanent):
             tier.size(paths.RUN)
             return True
         found = [path for path in tier.list("") if not path.startswith(".")]
         if paths.RUN in found:
             return True
         if any(map(paths.is_ours, found)):
-            raise Damaged(paths.RUN, "missing, though the folder contains checkpoints: restore it from a copy", needs_remedy=False)
+            raise Damaged(
+                paths.RUN,
+                "missing, though the folder contains checkpoints: restore it from a copy",
+                needs_remedy=False,
+            )
         others = [path for path in found if path != paths.WRITER and not path.endswith(".log")]
         if others and (native := [path for path in others if path.endswith(".distcp")]):
             raise ForeignFolder(
-                f"holds checkpoints of torch's own writer, such as {native[0]!r}, but no run. To continue that job, load its newest "
-                "checkpoint once with torch's reader, and save to an empty folder"
+                f"holds checkpoints of torch's own writer, such as {native[0]!r}, but no run. To "
+                "continue that job, load its newest checkpoint once with torch's reader, and save "
+                "to an empty folder"
             )
         if others:
             raise ForeignFolder(
-                f"holds {len(others)} files such as {others[0]!r} but no run: choose a run's folder, or for a new run an empty one"
+                f"holds {len(others)} files such as {others[0]!r} but no run: choose a run's "
+                "folder, or for a new run an empty one"
             )
         return False
 
     @classmethod
-    def create(cls, tier: Tier, facts: RunFacts, lineage: str = "main", nonces: Nonces | None = None) -> Repository:
-        """Create a run in an empty location. Raises ForeignFolder, or Fenced if a run already exists there."""
+    def create(
+        cls, tier: Tier, facts: RunFacts, lineage: str = "main", nonces: Nonces | None = None
+    ) -> Repository:
+        """Create a run in an empty location.
+
+        Raises ForeignFolder, or Fenced if a run already exists there.
+        """
         try:
             if not cls.exists(tier):
                 tier.create(paths.RUN, [seal("run", facts, _format_of(facts))])
@@ -143,7 +174,10 @@ class Repository:
 
     @classmethod
     def open(cls, tier: Tier, lineage: str = "main", nonces: Nonces | None = None) -> Repository:
-        """Read a run's metadata and one lineage's log. Raises NoCheckpoint if there is no run, ForeignFolder, NewerFormat or Damaged."""
+        """Read a run's metadata and one lineage's log.
+
+        Raises NoCheckpoint if there is no run, ForeignFolder, NewerFormat or Damaged.
+        """
         try:
             facts, _ = read_sealed(tier, paths.RUN, "run", RunFacts)
         except FileNotFoundError:
@@ -160,22 +194,35 @@ class Repository:
             self._basis = newest_number(self.log.state)
 
     def is_there(self) -> bool:
-        """Return False if the folder was replaced or reverted to an earlier copy since its log was read."""
+        """Return False if the folder was replaced or reverted to an earlier copy since its log was
+        read.
+        """
         with self._lock:
             return self.log.is_there()
 
     def visible(self, *, lossy: bool = False) -> tuple[CommitEntry, ...]:
-        """Return the usable checkpoints in step order. Quantised ones are included only with `lossy`."""
+        """Return the usable checkpoints in step order.
+
+        Quantised ones are included only with `lossy`.
+        """
         return visible(self.log.state, lossy=lossy)
 
     def manifests(self, commit: CommitEntry) -> list[Manifest]:
         """The commit's manifests, verified. Raises Damaged naming the file."""
         manifests = load_manifests(self.tier, commit)
-        self._remember(commit, {ref.path: manifest for ref, manifest in zip(commit.manifests, manifests, strict=True)})
+        self._remember(
+            commit,
+            {ref.path: manifest for ref, manifest in zip(commit.manifests, manifests, strict=True)},
+        )
         return manifests
 
-    def read_pieces(self, manifest: Manifest, wanted: Iterable[StoredPiece]) -> Iterator[tuple[StoredPiece, Buffer]]:
-        """Pieces with their verified bytes, in the order of their chunks, each chunk read once. Memory: three chunks, two pieces."""
+    def read_pieces(
+        self, manifest: Manifest, wanted: Iterable[StoredPiece]
+    ) -> Iterator[tuple[StoredPiece, Buffer]]:
+        """Pieces with their verified bytes, in the order of their chunks, each chunk read once.
+
+        Memory: three chunks, two pieces.
+        """
         return read_pieces(self.tier, manifest, wanted)
 
     def write(
@@ -195,11 +242,14 @@ class Repository:
         fine: bool = False,
         pace: Callable[[], None] | None = None,
     ) -> tuple[Manifest, ManifestRef]:
-        """Durably write one node's new chunks and its manifest, without making them visible. A failed write removes its files.
+        """Durably write one node's new chunks and its manifest, without making them visible.
 
-        Chunks of visible commits are reused. With `encoding`, new chunks are compressed or stored as deltas from the previous checkpoint,
-        whose bytes come from `remembered` where possible. `partial` means that `logical` is only this node's part of the state. `fine`
-        selects small chunks and derives no pieces. For `pace`, see `Hold.pace`.
+        A failed write removes its files.
+
+        Chunks of visible commits are reused. With `encoding`, new chunks are compressed or stored
+        as deltas from the previous checkpoint, whose bytes come from `remembered` where possible.
+        `partial` means that `logical` is only this node's part of the state. `fine` selects small
+        chunks and derives no pieces. For `pace`, see `Hold.pace`.
 
         Raises:
             StoreError: Writing failed. The OS error is its cause.
@@ -209,18 +259,41 @@ class Repository:
         with self._lock:
             is_first = whose != self._last
             self._last = whose
-            later = is_first and self._opened is None and traits_of(self.tier).listed_sizes  # the committer checks the packs
-            index = self._catalog.index(self.log.state, self._condemned_elsewhere, node, is_looked_at_later=later)
+            # The committer checks the packs.
+            later = is_first and self._opened is None and traits_of(self.tier).listed_sizes
+            index = self._catalog.index(
+                self.log.state, self._condemned_elsewhere, node, is_looked_at_later=later
+            )
             hold = Hold(step, generation, borrowed=set(index.commits), pace=pace)
-            base = next((c for c in reversed(self.visible()) if c.step < step), None) if encoding is not None else None
+            base = (
+                next((c for c in reversed(self.visible()) if c.step < step), None)
+                if encoding is not None
+                else None
+            )
             hold.borrowed |= {key_of(base)} if base is not None else set()
             self.holds.begin(hold)
-        # A repeated share uses no base, because the committer may have found the base's packs missing.
-        encoder = None if encoding is None else self._encoder(encoding, base if is_first or not partial else None, remembered, node)
+        # A repeated share uses no base, because the committer may have found the base's packs
+        # missing.
+        encoder = (
+            None
+            if encoding is None
+            else self._encoder(
+                encoding, base if is_first or not partial else None, remembered, node
+            )
+        )
         origin = self._origin(generation, nonce)
         try:
             written = self._writing.write(
-                whose, logical, per_rank, index=index, hold=hold, origin=origin, look=look, encoder=encoder, partial=partial, fine=fine
+                whose,
+                logical,
+                per_rank,
+                index=index,
+                hold=hold,
+                origin=origin,
+                look=look,
+                encoder=encoder,
+                partial=partial,
+                fine=fine,
             )
         finally:
             if partial and self._opened is None:
@@ -229,29 +302,40 @@ class Repository:
             self._catalog.wrote(written[1].path, written[0])
         return written
 
-    def write_index(self, whose: Share, index: CheckpointIndex, parts: Sequence[Part]) -> ManifestRef:
+    def write_index(
+        self, whose: Share, index: CheckpointIndex, parts: Sequence[Part]
+    ) -> ManifestRef:
         """Durably write the last manifest of a checkpoint, which holds its index and `parts`."""
         hold = Hold(whose.step, whose.generation)
         origin = self._origin(whose.generation, whose.nonce)
         with self._lock:
             self.holds.begin(hold)
-        return self._writing.write(whose, parts, {}, index=None, hold=hold, origin=origin, partial=True, summary=index)[1]
+        return self._writing.write(
+            whose, parts, {}, index=None, hold=hold, origin=origin, partial=True, summary=index
+        )[1]
 
     def abandon(self, manifest: ManifestRef, packs: Iterable[str]) -> None:
-        """Collect an uncommitted manifest of another process after the next commit, with those of its packs that nothing needs."""
+        """Collect an uncommitted manifest of another process after the next commit, with those of
+        its packs that nothing needs.
+        """
         with self._lock:
             if self.holds.of(manifest.path) is None:
                 self.holds.abandon([manifest.path, *packs])
 
-    def derive(self, base: Manifest, changed: Sequence[Part], generation: Generation) -> tuple[Manifest, ManifestRef]:
-        """Write another lineage's manifest `base` as an uncommitted share, storing only the `changed` pieces.
+    def derive(
+        self, base: Manifest, changed: Sequence[Part], generation: Generation
+    ) -> tuple[Manifest, ManifestRef]:
+        """Write another lineage's manifest `base` as an uncommitted share, storing only the
+        `changed` pieces.
 
         The caller must protect the referenced chunks from deletion.
         """
         hold = Hold(base.step, generation.number)
         with self._lock:
             self.holds.begin(hold)
-        return self._writing.derive(base, changed, generation, hold, self._origin(generation.number, generation.nonce))
+        return self._writing.derive(
+            base, changed, generation, hold, self._origin(generation.number, generation.nonce)
+        )
 
     def commit(
         self,
@@ -264,21 +348,45 @@ class Repository:
         writer: Writer,
         clock: Clock,
     ) -> CommitEntry:
-        """Publish manifests that this process holds, such as those of a new branch. Raises Damaged unless they form a consistent cut."""
+        """Publish manifests that this process holds, such as those of a new branch.
+
+        Raises Damaged unless they form a consistent cut.
+        """
         root = check_cut([manifest for manifest, _ in manifests])
         first = manifests[0][0]
-        entry = commit_entry(manifests, root, milestone=milestone, journal_head=journal_head, journal_lines=journal_lines, time=clock.utc())
+        entry = commit_entry(
+            manifests,
+            root,
+            milestone=milestone,
+            journal_head=journal_head,
+            journal_lines=journal_lines,
+            time=clock.utc(),
+        )
         if early:
             entry = replace(entry, early=True)
         whose = Share(first.step, first.generation, first.nonce, first.node, first.world_size)
-        commit = self.publish(entry, whose, {ref: pack_ends([manifest]) for manifest, ref in manifests}, writer=writer, clock=clock)
+        commit = self.publish(
+            entry,
+            whose,
+            {ref: pack_ends([manifest]) for manifest, ref in manifests},
+            writer=writer,
+            clock=clock,
+        )
         self._remember(commit, {ref.path: manifest for manifest, ref in manifests})
         return commit
 
     def publish(
-        self, entry: CommitEntry, whose: Share, packs: Mapping[ManifestRef, Mapping[str, int]], *, writer: Writer, clock: Clock
+        self,
+        entry: CommitEntry,
+        whose: Share,
+        packs: Mapping[ManifestRef, Mapping[str, int]],
+        *,
+        writer: Writer,
+        clock: Clock,
     ) -> CommitEntry:
-        """Durably append a commit to the log. If its step and generation are committed already, return that commit.
+        """Durably append a commit to the log.
+
+        If its step and generation are committed already, return that commit.
 
         `packs` gives the packs of each manifest with their minimum sizes.
 
@@ -299,7 +407,11 @@ class Repository:
             paths_ = [ref.path for ref in packs]
             there = _listed(self.tier, self.log.state, self.holds, paths_)
             elsewhere = set() if all(map(self.holds.of, paths_)) else self._condemned_elsewhere()
-            borrowed = {key for ref, ends in packs.items() for key in self._borrowed(whose, ref, ends, elsewhere, there)}
+            borrowed = {
+                key
+                for ref, ends in packs.items()
+                for key in self._borrowed(whose, ref, ends, elsewhere, there)
+            }
             try:
                 self.log.propose(make, writer=writer, clock=clock)
             except _AlreadyCommitted as e:
@@ -309,12 +421,21 @@ class Repository:
         return entry
 
     def open_generation(
-        self, *, base_step: int, base_root: str, source: str, nonce: str, world_size: int, writer: Writer, clock: Clock
+        self,
+        *,
+        base_step: int,
+        base_root: str,
+        source: str,
+        nonce: str,
+        world_size: int,
+        writer: Writer,
+        clock: Clock,
     ) -> Generation:
-        """Open the next generation on a base ("fresh", "memory", "disk" or "branch"), and fence all older writers.
+        """Open the next generation on a base ("fresh", "memory", "disk" or "branch"), and fence all
+        older writers.
 
-        The entry records the durable end of the previous journal, so sync that first. Raises Transient if the base is no longer usable;
-        read `visible` and choose again.
+        The entry records the durable end of the previous journal, so sync that first. Raises
+        Transient if the base is no longer usable; read `visible` and choose again.
         """
         with self._lock:
             lowest = _first_unused_generation(self.tier, self.lineage)
@@ -333,17 +454,36 @@ class Repository:
                     nonce=nonce,
                     world_size=world_size,
                 )
-                head = "" if newest is None else durable_head(self.tier, self.lineage, newest.number, newest.nonce)
-                return GenerationEntry(generation=generation, base_root=base_root, source=source, parent_head=head)
+                head = (
+                    ""
+                    if newest is None
+                    else durable_head(self.tier, self.lineage, newest.number, newest.nonce)
+                )
+                return GenerationEntry(
+                    generation=generation, base_root=base_root, source=source, parent_head=head
+                )
 
             entry = self.log.propose(make, writer=writer, clock=clock).entry
             assert isinstance(entry, GenerationEntry)
             self._opened = self._basis = entry.generation.number
             return entry.generation
 
-    def condemn(self, step: int, generation: int, objects: Iterable[str], reason: str, *, writer: Writer, clock: Clock) -> None:
-        """Withdraw a damaged commit and name its bad objects, whose chunks are never referenced again. Raises Fenced."""
-        entry = CondemnEntry(step=step, generation=generation, objects=tuple(sorted(set(objects))), reason=reason)
+    def condemn(
+        self,
+        step: int,
+        generation: int,
+        objects: Iterable[str],
+        reason: str,
+        *,
+        writer: Writer,
+        clock: Clock,
+    ) -> None:
+        """Withdraw a damaged commit and name its bad objects, whose chunks are never referenced
+        again. Raises Fenced.
+        """
+        entry = CondemnEntry(
+            step=step, generation=generation, objects=tuple(sorted(set(objects))), reason=reason
+        )
 
         def check(state: LogState) -> None:
             check_basis(state, self._basis, f"step {step} is not condemned")
@@ -352,12 +492,17 @@ class Repository:
             self.log.append(entry, writer=writer, clock=clock, check=check)
 
     def collect(
-        self, keep: Keep, *, writer: Writer, clock: Clock, later: Callable[[Callable[[], list[str]]], None] | None = None
+        self,
+        keep: Keep,
+        *,
+        writer: Writer,
+        clock: Clock,
+        later: Callable[[Callable[[], list[str]]], None] | None = None,
     ) -> list[str]:
         """Apply retention, delete leftovers and return the deleted paths.
 
-        Expired checkpoints are withdrawn on return. If given, `later` receives the function that deletes their files. Raises as
-        `withdraw` does.
+        Expired checkpoints are withdrawn on return. If given, `later` receives the function that
+        deletes their files. Raises as `withdraw` does.
         """
         plan = self.withdraw(keep, writer=writer, clock=clock)
         if later is None:
@@ -366,10 +511,12 @@ class Repository:
         return []
 
     def withdraw(self, keep: Keep, *, writer: Writer, clock: Clock) -> Callable[[], Removal]:
-        """Withdraw the checkpoints that no rule keeps, and return a function that chooses the files to delete.
+        """Withdraw the checkpoints that no rule keeps, and return a function that chooses the files
+        to delete.
 
-        Call neither while another process writes a share for this one to commit. Raises Fenced unless this object opened the newest
-        generation. `keep.best` reads new journal lines, at about 8 us per step.
+        Call neither while another process writes a share for this one to commit. Raises Fenced
+        unless this object opened the newest generation. `keep.best` reads new journal lines, at
+        about 8 us per step.
         """
         if keep.newest < 1:
             raise ValueError(f"Keep(newest={keep.newest}): at least one checkpoint must be kept")
@@ -378,12 +525,16 @@ class Repository:
             check_collector(self.log.state, self._opened)
             assert self._opened is not None
             in_grace = {key_of(c) for c in self.log.state.condemned} - self._out_of_grace
-            collector = Collector(self.tier, self.log, self._catalog, self._others, self.holds, opened=self._opened)
+            collector = Collector(
+                self.tier, self.log, self._catalog, self._others, self.holds, opened=self._opened
+            )
             collector.withdraw(keep, values, in_grace, writer=writer, clock=clock)
         return lambda: self._plan_removal(collector)
 
     def verify(self, *others: str) -> VerifyReport:
-        """Recompute every digest and root of what is not condemned, of other lineages too, from the stored bytes: reads it all once."""
+        """Recompute every digest and root of what is not condemned, of other lineages too, from the
+        stored bytes: reads it all once.
+        """
         return verify(self.tier, self.lineage, *others)
 
     def _plan_removal(self, collector: Collector) -> Removal:
@@ -400,13 +551,17 @@ class Repository:
             self.holds.deleted(objects)
 
     def _hand_over(self) -> None:
-        """Release the holds on what was written here, because another process commits or abandons it."""
+        """Release the holds on what was written here, because another process commits or abandons
+        it.
+        """
         with self._lock:
             self.holds.let_go()
             self._catalog.forget_others({key_of(c) for c in self.log.state.commits})
 
     def _values(self, keep: Keep) -> Values:
-        """Read metric values outside the lock: the first read can take seconds and must not block a restart."""
+        """Read metric values outside the lock: the first read can take seconds and must not block a
+        restart.
+        """
         if keep.best is None:
             return {}
         if self._logged is None or self._logged.metric != keep.best.metric:
@@ -415,11 +570,17 @@ class Repository:
             state = self.log.state
         return self._logged.of(state, state.commits)
 
-    def _encoder(self, encoding: Encoding, base: CommitEntry | None, remembered: Remembered | None, node: int) -> Encoder:
+    def _encoder(
+        self, encoding: Encoding, base: CommitEntry | None, remembered: Remembered | None, node: int
+    ) -> Encoder:
         if base is not None:
             with suppress(Damaged):  # store it in full; a reader of the base gets the error
-                manifests = [load_manifest(self.tier, ref, base) for ref in manifests_of(base, node)]
-                if (condemned_objects(self.log.state) | self._condemned_elsewhere()).isdisjoint(pack_ends(manifests)):
+                manifests = [
+                    load_manifest(self.tier, ref, base) for ref in manifests_of(base, node)
+                ]
+                if (condemned_objects(self.log.state) | self._condemned_elsewhere()).isdisjoint(
+                    pack_ends(manifests)
+                ):
                     return Encoder(encoding, self.tier, key_of(base), manifests, remembered)
         return Encoder(encoding, self.tier, (-1, -1), [])
 
@@ -432,13 +593,25 @@ class Repository:
             self._catalog.put(key_of(commit), manifests)
 
     def _origin(self, generation: int, nonce: str) -> Origin:
-        """Return the origin of new objects. It is the writer's generation, even for a snapshot taken in an older one."""
+        """Return the origin of new objects.
+
+        It is the writer's generation, even for a snapshot taken in an older one.
+        """
         with self._lock:
             mine = next((g for g in self.log.state.generations if g.number == self._opened), None)
-        return Origin(generation, paths.nonce_hex(nonce)) if mine is None else Origin(mine.number, paths.nonce_hex(mine.nonce))
+        return (
+            Origin(generation, paths.nonce_hex(nonce))
+            if mine is None
+            else Origin(mine.number, paths.nonce_hex(mine.nonce))
+        )
 
     def _borrowed(
-        self, whose: Share, ref: ManifestRef, packs: Mapping[str, int], elsewhere: set[str], there: Mapping[str, int]
+        self,
+        whose: Share,
+        ref: ManifestRef,
+        packs: Mapping[str, int],
+        elsewhere: set[str],
+        there: Mapping[str, int],
     ) -> set[Key]:
         """The commits that must still be visible when this manifest's commit is written."""
         hold = self.holds.of(ref.path)
@@ -446,25 +619,36 @@ class Repository:
             return hold.borrowed
         if ref.path in self.holds.doomed:
             raise Transient(f"{ref.path}: given up when a later step was committed: write it again")
-        return self._catalog.borrowed(whose, {ref.path: ref.size_bytes, **packs}, self.log.state, elsewhere, there)
+        return self._catalog.borrowed(
+            whose, {ref.path: ref.size_bytes, **packs}, self.log.state, elsewhere, there
+        )
 
 
 def _format_of(facts: RunFacts) -> int:
-    """Keep older versions out of a run that they would continue with other bits, or whose step records they would misread."""
-    is_new = any(isinstance(value := facts.options.get(key), int) and value > most for key, most in _MOST_BEFORE_FORMAT_7.items())
+    """Keep older versions out of a run that they would continue with other bits, or whose step
+    records they would misread.
+    """
+    is_new = any(
+        isinstance(value := facts.options.get(key), int) and value > most
+        for key, most in _MOST_BEFORE_FORMAT_7.items()
+    )
     return INDEXED_FORMAT if is_new else PLAIN_FORMAT
 
 
 def _first_unused_generation(tier: Tier, lineage: str) -> int:
-    """Return a number above all logged generations and all journals, because the newest generation's entry may have been lost."""
+    """Return a number above all logged generations and all journals, because the newest
+    generation's entry may have been lost.
+    """
     numbers = [paths.number(path) for path in tier.list(paths.journal_folder(lineage))]
     return 1 + max((n for n in numbers if n is not None), default=-1)
 
 
 def _listed(tier: Tier, state: LogState, holds: Holds, manifests: Sequence[str]) -> dict[str, int]:
-    """Return the sizes of the newest generation's objects from two listings, instead of two requests per remote manifest.
+    """Return the sizes of the newest generation's objects from two listings, instead of two
+    requests per remote manifest.
 
-    A stale listing is safe here, because only the newest generation deletes its own objects, and only abandoned ones.
+    A stale listing is safe here, because only the newest generation deletes its own objects, and
+    only abandoned ones.
     """
     newest = newest_generation(state)
     if newest is None or sum(holds.of(path) is None for path in manifests) < _MANY:

@@ -1,9 +1,10 @@
-"""Sealed files: one JSON object whose body is covered by a checksum, so that a changed byte anywhere is found before use.
+"""Sealed files: one JSON object whose body is covered by a checksum, so that a changed byte
+anywhere is found before use.
 
     {"magic":"unbroken/<kind>","format":1,"min_reader":1,"checksum":"<64 hex>","body":{...}}
 
-The envelope is the same in every format, and unknown fields are ignored. From format 5, the body may be compressed (`squeezed`), which
-shrinks a large manifest to a seventh, mostly digests.
+The envelope is the same in every format, and unknown fields are ignored. From format 5, the body
+may be compressed (`squeezed`), which shrinks a large manifest to a seventh, mostly digests.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ FORMAT = 8
 """The newest format that this version reads."""
 
 EARLY_FORMAT = 8
-"""A commit from before its step's evaluation. An older version would resume from it without that evaluation."""
+"""A commit from before its step's evaluation.
+
+An older version would resume from it without that evaluation.
+"""
 
 INDEXED_FORMAT = 7
 """Format of checkpoints with one manifest per node and an index."""
@@ -49,7 +53,10 @@ PLAIN_FORMAT = 1
 """Format of everything else, readable by every version."""
 
 SQUEEZED_ABOVE = 1 << 20
-"""Manifests above this size are compressed. Smaller ones stay readable by people and older versions."""
+"""Manifests above this size are compressed.
+
+Smaller ones stay readable by people and older versions.
+"""
 
 MAX_RATIO = 256
 """Largest accepted compression ratio, so that a small file cannot force a large allocation."""
@@ -57,7 +64,9 @@ MAX_RATIO = 256
 BROKEN_INPUT = (msgspec.MsgspecError, ValueError, RecursionError)
 """The exceptions that decoding malformed JSON can raise."""
 
-_REFUSALS = frozenset({errno.EIO, errno.EREMOTEIO, errno.ENODATA, errno.EUCLEAN, errno.EACCES, errno.EPERM})
+_REFUSALS = frozenset(
+    {errno.EIO, errno.EREMOTEIO, errno.ENODATA, errno.EUCLEAN, errno.EACCES, errno.EPERM}
+)
 """Read errors caused by the device, file system or permissions. They do not imply damaged data."""
 
 T = TypeVar("T", bound=Struct)
@@ -71,17 +80,33 @@ class _Envelope(Struct, frozen=True, kw_only=True):
     body: Raw
 
 
-def seal(kind: str, body: Struct, number: int = PLAIN_FORMAT, squeezed_above: int = MAX_JSON_BYTES) -> bytes:
-    """Encode `body` as a sealed file of format `number`. It is compressed if larger than `squeezed_above` bytes."""
+def seal(
+    kind: str, body: Struct, number: int = PLAIN_FORMAT, squeezed_above: int = MAX_JSON_BYTES
+) -> bytes:
+    """Encode `body` as a sealed file of format `number`.
+
+    It is compressed if larger than `squeezed_above` bytes.
+    """
     raw = msgspec.json.encode(body)
     magic = f"unbroken/{kind}"
     if len(raw) > squeezed_above and len(small := squeeze(raw)) * MAX_RATIO >= len(raw):
         raw, number = b'"%s"' % base64.b64encode(small), max(number, SQUEEZED_FORMAT)
-    return _encoded(_Envelope(magic=magic, format=number, min_reader=number, checksum=_checksum(magic, number, number, raw), body=Raw(raw)))
+    return _encoded(
+        _Envelope(
+            magic=magic,
+            format=number,
+            min_reader=number,
+            checksum=_checksum(magic, number, number, raw),
+            body=Raw(raw),
+        )
+    )
 
 
 def unseal(kind: str, raw: bytes, type: type[T], path: str) -> T:
-    """Verify a sealed file and decode its body. `path` is used in errors. Raises Damaged or NewerFormat."""
+    """Verify a sealed file and decode its body.
+
+    `path` is used in errors. Raises Damaged or NewerFormat.
+    """
     if len(raw) > MAX_JSON_BYTES:
         raise Damaged(path, f"larger than {MAX_JSON_BYTES} bytes")
     try:
@@ -110,12 +135,17 @@ def squeeze(raw: bytes) -> bytes:
 
 
 def unsqueezed(data: bytes, most_bytes: int) -> bytes:
-    """Decompress a table. Raise ValueError for an invalid frame, or one larger than `most_bytes` or MAX_RATIO allows."""
+    """Decompress a table.
+
+    Raise ValueError for an invalid frame, or one larger than `most_bytes` or MAX_RATIO allows.
+    """
     try:
         size = zstandard.frame_content_size(data)
         if not 0 <= size <= min(most_bytes, MAX_RATIO * len(data)):
             raise ValueError(f"a frame of {len(data)} bytes that claims {size}")
-        raw = zstandard.ZstdDecompressor().decompress(data, max_output_size=size, allow_extra_data=False)
+        raw = zstandard.ZstdDecompressor().decompress(
+            data, max_output_size=size, allow_extra_data=False
+        )
     except zstandard.ZstdError as error:
         raise ValueError(str(error)) from error
     if len(raw) != size:
@@ -124,19 +154,31 @@ def unsqueezed(data: bytes, most_bytes: int) -> bytes:
 
 
 def check_format(number: int, min_reader: int, path: str) -> None:
-    """Raise NewerFormat for a file that needs a newer version. Both numbers must say so, so one corrupt digit cannot cause this."""
+    """Raise NewerFormat for a file that needs a newer version.
+
+    Both numbers must say so, so one corrupt digit cannot cause this.
+    """
     if number > FORMAT and min_reader > FORMAT:
-        raise NewerFormat(f"{path}: written by a newer version (format {number}, this reads <= {FORMAT}): upgrade unbroken")
+        raise NewerFormat(
+            f"{path}: written by a newer version (format {number}, this reads <= {FORMAT}): "
+            "upgrade unbroken"
+        )
 
 
 def read_sealed(tier: Tier, path: str, kind: str, type: type[T]) -> tuple[T, bytes]:
-    """The body of a stored file, and the file's bytes. Raises FileNotFoundError, Damaged (unreadable counts) or NewerFormat."""
+    """The body of a stored file, and the file's bytes.
+
+    Raises FileNotFoundError, Damaged (unreadable counts) or NewerFormat.
+    """
     raw = read_bounded(tier, path)
     return unseal(kind, raw, type, path), raw
 
 
 def read_bounded(tier: Tier, path: str) -> bytes:
-    """All bytes of a small file. Raises FileNotFoundError, and Damaged when it is too large or cannot be read."""
+    """All bytes of a small file.
+
+    Raises FileNotFoundError, and Damaged when it is too large or cannot be read.
+    """
     try:
         raw = tier.read(path, 0, MAX_JSON_BYTES + 1)
     except Permanent as e:
@@ -162,4 +204,6 @@ def _encoded(envelope: _Envelope) -> bytes:
 
 
 def _has_more_fields(raw: bytes) -> bool:
-    return bool(msgspec.json.decode(raw, type=dict[str, Raw]).keys() - set(_Envelope.__struct_fields__))
+    return bool(
+        msgspec.json.decode(raw, type=dict[str, Raw]).keys() - set(_Envelope.__struct_fields__)
+    )

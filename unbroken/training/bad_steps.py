@@ -1,8 +1,11 @@
-"""Remember, across restarts, which steps have failed and which are left out. `core.bad_steps` has the rules.
+"""Remember, across restarts, which steps have failed and which are left out.
 
-The records are small files in the run folder, which docs/format.md describes. Rank 0 reads them at each start and tells the other ranks.
-A decision is never revoked, so every later restart and replay leaves out the same steps. Where the launcher can move a rank, a
-step is skipped only after it has seen the failure follow the data (I22).
+`core.bad_steps` has the rules.
+
+The records are small files in the run folder, which docs/format.md describes. Rank 0 reads them at
+each start and tells the other ranks. A decision is never revoked, so every later restart and replay
+leaves out the same steps. Where the launcher can move a rank, a step is skipped only after it has
+seen the failure follow the data (I22).
 """
 
 from __future__ import annotations
@@ -45,7 +48,9 @@ MAX_KEPT_BYTES = 256 << 20
 
 
 class _Known(Struct):
-    """The decisions, and the last step after which the state must be scanned to find out which update makes it non-finite."""
+    """The decisions, and the last step after which the state must be scanned to find out which
+    update makes it non-finite.
+    """
 
     skips: list[Skip] = []
     check_until: int = 0
@@ -55,7 +60,8 @@ class BadSteps:
     """One rank's view of the run's bad steps.
 
     Attributes:
-        computing: The step that an exception would be blamed on, or 0 between steps. The loop driver sets it.
+        computing: The step that an exception would be blamed on, or 0 between steps. The loop
+            driver sets it.
     """
 
     def __init__(self, directory: str, config: RunConfig) -> None:
@@ -63,7 +69,9 @@ class BadSteps:
         self._directory = directory
         self._limit = config.skip_bad_steps
         self._is_replay = config.replay is not None
-        self._folder = paths.skipped_folder(config.lineage if config.replay is None else config.replay.source)
+        self._folder = paths.skipped_folder(
+            config.lineage if config.replay is None else config.replay.source
+        )
         self._generation = self._rank = 0
 
     @cached_property
@@ -91,11 +99,16 @@ class BadSteps:
         return bool(self._limit or self.skips)
 
     def enter(self, exchange: Exchange, generation: int, step: int) -> None:
-        """Learn the decisions, and skip a step after `step` that has now failed twice. Call on all ranks."""
+        """Learn the decisions, and skip a step after `step` that has now failed twice.
+
+        Call on all ranks.
+        """
         self._generation = generation
         self._rank = exchange.rank
         self.computing = 0
-        self._known = exchange.share(on_rank_0(exchange, lambda: self._decide(step)), _Known | None)[0]
+        self._known = exchange.share(
+            on_rank_0(exchange, lambda: self._decide(step)), _Known | None
+        )[0]
 
     def reason(self, step: int) -> str:
         """Return why this step is left out, or ""."""
@@ -107,40 +120,64 @@ class BadSteps:
         return refusal(self.skips, step, self._limit)
 
     def failed(self, error: BaseException) -> None:
-        """Record the exception with which this rank exits, if the step in progress may be its cause."""
+        """Record the exception with which this rank exits, if the step in progress may be its
+        cause.
+        """
         step = self.computing
         self.computing = 0
-        if not (step and self._limit) or not isinstance(error, Exception) or isinstance(error, UnbrokenError):
+        if (
+            not (step and self._limit)
+            or not isinstance(error, Exception)
+            or isinstance(error, UnbrokenError)
+        ):
             return
         message = original_error(f"{type(error).__name__}: {error}")
         kind = kind_of_exception(error)
-        if kind == "device" and (sticky := sticky_error()) is not None:  # cuBLAS has its own words for a kernel's failed assertion
+        # cuBLAS has its own words for a kernel's failed assertion.
+        if kind == "device" and (sticky := sticky_error()) is not None:
             kind = kind_of_exception(sticky)
         if kind in SKIPPABLE and not re.search(SHARED_MEMORY, message):
             self.suspect(step, message)
 
     def suspect(self, step: int, message: str) -> None:
-        """Record that this rank is about to exit with an error that the data of this step may have caused."""
+        """Record that this rank is about to exit with an error that the data of this step may have
+        caused.
+        """
         if not self.refusal(step):
             tell(Skippable(step))
-        record = StepError(step=step, generation=self._generation, rank=self._rank, error=message.partition("\n")[0][:MAX_REASON_CHARS])
+        record = StepError(
+            step=step,
+            generation=self._generation,
+            rank=self._rank,
+            error=message.partition("\n")[0][:MAX_REASON_CHARS],
+        )
         # Ranks with the same error share a name, so a bug on all ranks leaves one file.
         name = f"error-{self._generation}-{text_digest(fingerprint(record.error))[:8]}.json"
         with contextlib.suppress(StoreError):  # the script's error matters more
             self._create(step, name, msgspec.json.encode(record))
 
     def may_be_hardware(self, step: int) -> bool:
-        """Return True if the launcher has yet to rule out a device or node as the cause of this step's failure."""
+        """Return True if the launcher has yet to rule out a device or node as the cause of this
+        step's failure.
+        """
         launch = tell(Ask())
-        if launch is None:  # a worker in another container never reaches its launcher, whereas a silent one may still move the rank
+        # A worker in another container never reaches its launcher, whereas a silent one may still
+        # move the rank.
+        if launch is None:
             return os.path.exists(environment(LAUNCH_FILE))
         return launch.moves_ranks and launch.bad_step != step
 
     def skip(self, skip: Skip) -> None:
         """Store a decision, for the next start. Call on one rank."""
         self._create(skip.first, "skip.json", msgspec.json.encode(skip))
-        steps = f"step {skip.first}" if skip.first == skip.last else f"steps {skip.first} to {skip.last}"
-        logger.warning(f"Skipping {steps}: {skip.reason.rstrip('.')}. See {self._directory}/{self._folder}.")
+        steps = (
+            f"step {skip.first}"
+            if skip.first == skip.last
+            else f"steps {skip.first} to {skip.last}"
+        )
+        logger.warning(
+            f"Skipping {steps}: {skip.reason.rstrip('.')}. See {self._directory}/{self._folder}."
+        )
 
     def check(self, step: int) -> None:
         """Have the next start scan the state after each step up to this one."""
@@ -162,8 +199,16 @@ class BadSteps:
         known = self._read()
         if not self._limit or self._is_replay:
             return known
-        errors = [self._record(path, StepError) for step, name, path in self._files() if name.startswith("error-") and step > after]
-        doubted = {step for step in {error.step for error in errors} if not refusal(known.skips, step, self._limit)}
+        errors = [
+            self._record(path, StepError)
+            for step, name, path in self._files()
+            if name.startswith("error-") and step > after
+        ]
+        doubted = {
+            step
+            for step in {error.step for error in errors}
+            if not refusal(known.skips, step, self._limit)
+        }
         doubted = set(filter(self.may_be_hardware, doubted))
         skip = repeated([error for error in errors if error.step not in doubted], known.skips)
         if skip is None:
@@ -177,18 +222,24 @@ class BadSteps:
     def _read(self) -> _Known:
         files = self._files()
         skips = [self._record(path, Skip) for _, name, path in files if name == "skip.json"]
-        return _Known(skips, max((step for step, name, _ in files if name == "check.json"), default=0))
+        return _Known(
+            skips, max((step for step, name, _ in files if name == "check.json"), default=0)
+        )
 
     def _files(self) -> list[tuple[int, str, str]]:
         """Return the step, name and path of each record."""
-        parts = ((path.rpartition("/")[2].partition("-"), path) for path in self._tier.list(self._folder))
+        parts = (
+            (path.rpartition("/")[2].partition("-"), path) for path in self._tier.list(self._folder)
+        )
         return [(int(step), name, path) for (step, _, name), path in parts if step.isdecimal()]
 
     def _record(self, path: str, kind: type[Any]) -> Any:
         try:
             return msgspec.json.decode(self._tier.read(path), type=kind)
         except msgspec.MsgspecError as error:
-            raise Damaged(path, f"is not a record of a bad step ({error}); delete it to try that step again") from error
+            raise Damaged(
+                path, f"is not a record of a bad step ({error}); delete it to try that step again"
+            ) from error
 
     def _create(self, step: int, name: str, data: bytes) -> None:
         with contextlib.suppress(FileExistsError):
@@ -196,9 +247,15 @@ class BadSteps:
 
 
 def _arrays(batches: Sequence[Any]) -> dict[str, Any]:
-    """Return the tensors, numbers and texts of the batches by their place. A batch that could not be loaded gives its sample indices."""
-    plain = [{"indices": batch.indices} if isinstance(batch, FailedBatch) else batch for batch in batches]
-    plain = [dict(batch) if hasattr(batch, "keys") else batch for batch in plain]  # such as a tokenizer's BatchEncoding
+    """Return the tensors, numbers and texts of the batches by their place.
+
+    A batch that could not be loaded gives its sample indices.
+    """
+    plain = [
+        {"indices": batch.indices} if isinstance(batch, FailedBatch) else batch for batch in batches
+    ]
+    # Such as a tokenizer's BatchEncoding.
+    plain = [dict(batch) if hasattr(batch, "keys") else batch for batch in plain]
     found, room = {}, MAX_KEPT_BYTES
     for path, leaf in tree_flatten_with_path(plain, is_leaf=_is_flat_list)[0]:
         with contextlib.suppress(TypeError, ValueError, RuntimeError):
@@ -210,11 +267,15 @@ def _arrays(batches: Sequence[Any]) -> dict[str, Any]:
 
 
 def _is_flat_list(value: Any) -> bool:
-    return isinstance(value, list | tuple) and all(isinstance(item, int | float | str) for item in value)
+    return isinstance(value, list | tuple) and all(
+        isinstance(item, int | float | str) for item in value
+    )
 
 
 def _to_array(value: Any) -> Any:
     if not torch.is_tensor(value):
         return np.asarray(value)
     tensor = sharded.local(value.detach()).cpu()
-    return (tensor.float() if tensor.is_floating_point() and tensor.element_size() < 4 else tensor).numpy()
+    return (
+        tensor.float() if tensor.is_floating_point() and tensor.element_size() < 4 else tensor
+    ).numpy()

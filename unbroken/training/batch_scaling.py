@@ -14,27 +14,56 @@ from unbroken.data.loader import OrderedSource, Source
 from unbroken.training.external_source import ExternalSource
 
 
-def scaling_options(rule: Literal["keep", "linear", "sqrt", "per_rank"], source: Source, units: int, world_size: int) -> dict[str, Any]:
-    """Return what a new run stores about its rule. Raises ValueError if the data cannot follow it."""
+def scaling_options(
+    rule: Literal["keep", "linear", "sqrt", "per_rank"], source: Source, units: int, world_size: int
+) -> dict[str, Any]:
+    """Return what a new run stores about its rule.
+
+    Raises ValueError if the data cannot follow it.
+    """
     if rule == "per_rank" and not isinstance(source, ExternalSource):
-        raise ValueError('batch_scaling="per_rank" is for loops outside unbroken.Run: use "linear" or "sqrt", or leave it out')
+        raise ValueError(
+            'batch_scaling="per_rank" is for loops outside unbroken.Run: use "linear" or "sqrt", '
+            "or leave it out"
+        )
     if rule == "keep" or rule == "per_rank":  # noqa: PLR1714  narrows the type
         return {}
     if not isinstance(source, OrderedSource):
-        raise ValueError(f"batch_scaling={rule!r} needs unbroken.Run with unbroken.Batches or unbroken.Sampler: use those, or leave it out")
+        raise ValueError(
+            f"batch_scaling={rule!r} needs unbroken.Run with unbroken.Batches or "
+            "unbroken.Sampler: use those, or leave it out"
+        )
     global_batch = source.facts()["global_batch"]
     if global_batch % units:
-        raise ValueError(f"batch_scaling={rule!r} needs units of equal size: make global_batch={global_batch} a multiple of units={units}")
-    scaling = BatchScaling(rule=rule, world_size=world_size, units=units, unit_size=global_batch // units)
+        raise ValueError(
+            f"batch_scaling={rule!r} needs units of equal size: make global_batch={global_batch} "
+            f"a multiple of units={units}"
+        )
+    scaling = BatchScaling(
+        rule=rule, world_size=world_size, units=units, unit_size=global_batch // units
+    )
     return {"batch_scaling": msgspec.to_builtins(scaling)}
 
 
-def scale_learning_rates(optimizers: Iterable[torch.optim.Optimizer], factor: float) -> list[RemovableHandle]:
-    """Multiply the learning rates during each `step()` only, so that schedulers and checkpoints see the unscaled ones."""
-    unscaled: list[list[tuple[dict[str, Any], Any]]] = []  # a stack, because one step() may call another
+def scale_learning_rates(
+    optimizers: Iterable[torch.optim.Optimizer], factor: float
+) -> list[RemovableHandle]:
+    """Multiply the learning rates during each `step()` only, so that schedulers and checkpoints see
+    the unscaled ones.
+    """
+    # A stack, because one step() may call another.
+    unscaled: list[list[tuple[dict[str, Any], Any]]] = []
 
     def before(optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        unscaled.append([] if unscaled else [(group, group["lr"]) for group in optimizer.param_groups if group.get("lr") is not None])
+        unscaled.append(
+            []
+            if unscaled
+            else [
+                (group, group["lr"])
+                for group in optimizer.param_groups
+                if group.get("lr") is not None
+            ]
+        )
         for group, lr in unscaled[-1]:
             group["lr"] = lr * factor
 
@@ -44,4 +73,8 @@ def scale_learning_rates(optimizers: Iterable[torch.optim.Optimizer], factor: fl
 
     if factor == 1:
         return []
-    return [hook for one in optimizers for hook in (one.register_step_pre_hook(before), one.register_step_post_hook(after))]
+    return [
+        hook
+        for one in optimizers
+        for hook in (one.register_step_pre_hook(before), one.register_step_post_hook(after))
+    ]

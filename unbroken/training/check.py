@@ -1,9 +1,11 @@
 """`unbroken check`: find out in a few steps whether a script resumes to the same bits.
 
-The script trains in a scratch folder, which is copied half-way. New processes resume from the copy. If they end elsewhere, a second resume
-from the same copy tells lost state, which gives the same wrong result twice, from nondeterminism, which does not.
+The script trains in a scratch folder, which is copied half-way. New processes resume from the copy.
+If they end elsewhere, a second resume from the same copy tells lost state, which gives the same
+wrong result twice, from nondeterminism, which does not.
 
-A script that saves through `Store` or DCP chooses its own steps, so the check resumes from one of those and compares the next.
+A script that saves through `Store` or DCP chooses its own steps, so the check resumes from one of
+those and compares the next.
 """
 
 from __future__ import annotations
@@ -34,7 +36,12 @@ MAX_NAMED = 8
 OUTPUT_TAIL_CHARS = 3000
 POLL_S = 0.1
 
-_NO_TRACKERS = {"WANDB_MODE": "disabled", "SWANLAB_MODE": "disabled", "COMET_MODE": "DISABLED", "DISABLE_MLFLOW_INTEGRATION": "TRUE"}
+_NO_TRACKERS = {
+    "WANDB_MODE": "disabled",
+    "SWANLAB_MODE": "disabled",
+    "COMET_MODE": "DISABLED",
+    "DISABLE_MLFLOW_INTEGRATION": "TRUE",
+}
 _CAUSES_FIRST = ("/rng", "/extras", "/held", "/scheduler", "/model/buffers", "/model")
 """Weights and optimizer state differ whatever the cause is, so other variables say more."""
 
@@ -45,7 +52,8 @@ class CheckResult(Struct, frozen=True, kw_only=True):
     Attributes:
         step: The first step that differs, or None.
         variables: The first things that differ: "batch", "loss" and names of variables.
-        carried: For lost state, the script's own variables that seem to carry data between iterations, and are not saved.
+        carried: For lost state, the script's own variables that seem to carry data between
+            iterations, and are not saved.
     """
 
     verdict: Literal["exact", "lost-state", "nondeterministic"]
@@ -56,7 +64,9 @@ class CheckResult(Struct, frozen=True, kw_only=True):
     carried: list[str] = []
 
 
-def check(command: Sequence[str], steps: int, say: Callable[[str], None], scratch: str | None = None) -> CheckResult:
+def check(
+    command: Sequence[str], steps: int, say: Callable[[str], None], scratch: str | None = None
+) -> CheckResult:
     """Compare `steps` uninterrupted steps with a resume from their middle.
 
     Args:
@@ -68,16 +78,35 @@ def check(command: Sequence[str], steps: int, say: Callable[[str], None], scratc
     Raises:
         CheckFailed: The script failed, saved nothing, or ended too early.
     """
-    with tempfile.TemporaryDirectory(prefix="unbroken-check-", dir=scratch, ignore_cleanup_errors=True) as root:
-        paths = [os.path.abspath(os.path.join(root, name)) for name in ("whole", "resumed", "resumed-again")]
-        whole = Trial(directory=paths[0], kill_step=steps // 2, last_step=steps, copies=tuple(paths[1:]))
+    with tempfile.TemporaryDirectory(
+        prefix="unbroken-check-", dir=scratch, ignore_cleanup_errors=True
+    ) as root:
+        paths = [
+            os.path.abspath(os.path.join(root, name))
+            for name in ("whole", "resumed", "resumed-again")
+        ]
+        whole = Trial(
+            directory=paths[0], kill_step=steps // 2, last_step=steps, copies=tuple(paths[1:])
+        )
         say(f"training {steps} steps without interruption")
-        _train(command, whole, lambda saved: saved[-1] >= steps and any(whole.kill_step <= step for step in saved[:-1]))
+        _train(
+            command,
+            whole,
+            lambda saved: (
+                saved[-1] >= steps and any(whole.kill_step <= step for step in saved[:-1])
+            ),
+        )
         folder = max(_folders(whole), key=lambda name: len(_saved(whole, name)), default=None)
         if folder is None:
-            raise CheckFailed("the script saved nothing: add unbroken.follow(), unbroken.Run or an UnbrokenCallback, or pass --attach")
+            raise CheckFailed(
+                "the script saved nothing: add unbroken.follow(), unbroken.Run or an "
+                "UnbrokenCallback, or pass --attach"
+            )
         middle, last = _span(whole, folder)
-        first, second = (Trial(directory=path, kill_step=middle, last_step=last if folder else steps) for path in whole.copies)
+        first, second = (
+            Trial(directory=path, kill_step=middle, last_step=last if folder else steps)
+            for path in whole.copies
+        )
 
         def resume(trial: Trial) -> None:
             if folder:
@@ -96,33 +125,83 @@ def check(command: Sequence[str], steps: int, say: Callable[[str], None], scratc
         resume(first)
         step, variables = compare(first, whole)
         if unsaved := _unsaved(whole, first):  # even if it has not mattered in these few steps
-            return CheckResult(verdict="lost-state", resumed_from=middle, last_step=last, step=step, variables=variables, carried=unsaved)
+            return CheckResult(
+                verdict="lost-state",
+                resumed_from=middle,
+                last_step=last,
+                step=step,
+                variables=variables,
+                carried=unsaved,
+            )
         if step is None:
             return CheckResult(verdict="exact", resumed_from=middle, last_step=last)
         say("the results differ: resuming once more, to tell lost state from nondeterminism")
         resume(second)
         is_repeatable = compare(first, second)[0] is None
         if not is_repeatable:
-            return CheckResult(verdict="nondeterministic", resumed_from=middle, last_step=last, step=step, variables=variables)
+            return CheckResult(
+                verdict="nondeterministic",
+                resumed_from=middle,
+                last_step=last,
+                step=step,
+                variables=variables,
+            )
         listed = Path(whole.carried_file)
         carried = listed.read_text(encoding="utf-8").split()[:MAX_NAMED] if listed.exists() else []
-    return CheckResult(verdict="lost-state", resumed_from=middle, last_step=last, step=step, variables=variables, carried=carried)
+    return CheckResult(
+        verdict="lost-state",
+        resumed_from=middle,
+        last_step=last,
+        step=step,
+        variables=variables,
+        carried=carried,
+    )
 
 
 def _unsaved(*trials: Trial) -> list[str]:
     paths = [Path(trial.unsaved_file) for trial in trials]
-    return sorted({name for path in paths if path.exists() for name in path.read_text(encoding="utf-8").splitlines()})[:MAX_NAMED]
+    return sorted(
+        {
+            name
+            for path in paths
+            if path.exists()
+            for name in path.read_text(encoding="utf-8").splitlines()
+        }
+    )[:MAX_NAMED]
 
 
 def _train(command: Sequence[str], trial: Trial, is_enough: Callable[[list[int]], bool]) -> None:
-    """Run the script. A run stops by itself. A script that only saves is stopped once the steps of one of its folders are enough."""
+    """Run the script.
+
+    A run stops by itself. A script that only saves is stopped once the steps of one of its folders
+    are enough.
+    """
     environment = os.environ | _NO_TRACKERS | {TRIAL: msgspec.json.encode(trial).decode()}
     with tempfile.TemporaryFile("w+", errors="replace") as errors:
-        launch = [sys.executable, "-m", "unbroken", "run", "--standalone", "--max-restarts", "0", *command]
-        process = subprocess.Popen(launch, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=errors)
+        launch = [
+            sys.executable,
+            "-m",
+            "unbroken",
+            "run",
+            "--standalone",
+            "--max-restarts",
+            "0",
+            *command,
+        ]
+        process = subprocess.Popen(
+            launch,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=errors,
+        )
         try:
             while process.poll() is None:
-                if any(is_enough(saved) for name in _folders(trial) if name and (saved := _saved(trial, name))):
+                if any(
+                    is_enough(saved)
+                    for name in _folders(trial)
+                    if name and (saved := _saved(trial, name))
+                ):
                     return
                 SystemClock().sleep(POLL_S)
         finally:
@@ -131,12 +210,21 @@ def _train(command: Sequence[str], trial: Trial, is_enough: Callable[[list[int]]
         if code:
             errors.seek(0)
             tail = errors.read()[-OUTPUT_TAIL_CHARS:]
-            raise CheckFailed(f"the script failed {'without' if trial.copies else 'after'} a restart:\n{tail}")
+            raise CheckFailed(
+                f"the script failed {'without' if trial.copies else 'after'} a restart:\n{tail}"
+            )
 
 
 def _folders(trial: Trial) -> list[str]:
-    """Return [""] if the script has opened a run. Otherwise return the names of the folders that `Store` or DCP has written."""
-    return [""] if Path(trial.directory).exists() else sorted(path.name for path in Path(trial.stores).glob("*"))
+    """Return [""] if the script has opened a run.
+
+    Otherwise return the names of the folders that `Store` or DCP has written.
+    """
+    return (
+        [""]
+        if Path(trial.directory).exists()
+        else sorted(path.name for path in Path(trial.stores).glob("*"))
+    )
 
 
 def _path(trial: Trial, folder: str) -> str:
@@ -146,43 +234,84 @@ def _path(trial: Trial, folder: str) -> str:
 def _saved(trial: Trial, folder: str) -> list[int]:
     """Return the committed steps of a folder in ascending order."""
     path = _path(trial, folder)
-    return [commit.step for commit in Repository.open(DiskTier(path)).visible()] if Path(path, RUN).exists() else []
+    return (
+        [commit.step for commit in Repository.open(DiskTier(path)).visible()]
+        if Path(path, RUN).exists()
+        else []
+    )
 
 
 def _span(whole: Trial, folder: str) -> tuple[int, int]:
-    """Return the step to resume from and the last one to compare. With `Store` and DCP, these are steps that the script has saved."""
+    """Return the step to resume from and the last one to compare.
+
+    With `Store` and DCP, these are steps that the script has saved.
+    """
     saved = _saved(whole, folder)
     if not folder:
         if (last := max(saved, default=0)) <= whole.kill_step:
-            raise CheckFailed(f"the script ended after {last} steps, before it could be interrupted: pass a smaller --steps")
+            raise CheckFailed(
+                f"the script ended after {last} steps, before it could be interrupted: pass a "
+                "smaller --steps"
+            )
         return whole.kill_step, last
     if len(saved) < 2:
-        raise CheckFailed(f"the script saved only the steps {saved}, and the check needs two: let it save more often")
+        raise CheckFailed(
+            f"the script saved only the steps {saved}, and the check needs two: let it save more "
+            "often"
+        )
     middle = next((step for step in saved[:-1] if step >= whole.kill_step), saved[-2])
-    return middle, next((step for step in saved if step > middle and step >= whole.last_step), saved[-1])
+    return middle, next(
+        (step for step in saved if step > middle and step >= whole.last_step), saved[-1]
+    )
 
 
 def _copy_stores(whole: Trial, trial: Trial) -> None:
-    """Copy the folders of `Store` and DCP, and roll the copies back to the step at which the trial resumes."""
+    """Copy the folders of `Store` and DCP, and roll the copies back to the step at which the trial
+    resumes.
+    """
     for folder in _folders(whole):
         if kept := [step for step in _saved(whole, folder) if step <= trial.kill_step]:
-            tier = DiskTier(shutil.copytree(_path(whole, folder), _path(trial, folder), ignore=shutil.ignore_patterns(".*")))
+            tier = DiskTier(
+                shutil.copytree(
+                    _path(whole, folder), _path(trial, folder), ignore=shutil.ignore_patterns(".*")
+                )
+            )
             kind = str(Repository.open(tier).facts.options["writer"])
             writer = CheckpointWriter.open(tier, SystemClock(), SystemNonces(), kind=kind)
             try:
-                writer.prepare(kept[-1], next(commit for commit in writer.repository.visible() if commit.step == kept[-1]), "")
+                writer.prepare(
+                    kept[-1],
+                    next(
+                        commit for commit in writer.repository.visible() if commit.step == kept[-1]
+                    ),
+                    "",
+                )
             finally:
                 writer.release()
 
 
 def _first_difference(one: str, other: str, steps: range) -> tuple[int | None, list[str]]:
     a, b = open_run(one), open_run(other)
-    steps_a, steps_b = ({checkpoint.step for checkpoint in run.steps() if checkpoint.step in steps} for run in (a, b))
+    steps_a, steps_b = (
+        {checkpoint.step for checkpoint in run.steps() if checkpoint.step in steps}
+        for run in (a, b)
+    )
     for step in sorted(steps_a & steps_b):
         diff = a.diff(b, step, step)
-        journal = {name: at for name, at in (("batch", diff.journal.samples), ("loss", diff.journal.losses)) if at is not None}
+        journal = {
+            name: at
+            for name, at in (("batch", diff.journal.samples), ("loss", diff.journal.losses))
+            if at is not None
+        }
         if journal or diff.roots[0] != diff.roots[1]:
-            names = {found.name for found in diff.differences if found.role == "restored" and not found.name.startswith("/loader")}
-            ordered = sorted(names, key=lambda name: ([not name.startswith(prefix) for prefix in _CAUSES_FIRST], name))
+            names = {
+                found.name
+                for found in diff.differences
+                if found.role == "restored" and not found.name.startswith("/loader")
+            }
+            ordered = sorted(
+                names,
+                key=lambda name: ([not name.startswith(prefix) for prefix in _CAUSES_FIRST], name),
+            )
             return min([step, *journal.values()]), [*journal, *ordered][:MAX_NAMED]
     return (min(steps_a ^ steps_b), ["the number of steps"]) if steps_a != steps_b else (None, [])

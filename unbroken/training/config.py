@@ -1,7 +1,8 @@
 """Parse and validate the options of a run.
 
-Precedence: explicit argument, UNBROKEN_* environment variable, unbroken.toml, default. `RunConfig` declares the options and holds their
-parsed values. `Options` gives type checkers and `help()` their types as passed.
+Precedence: explicit argument, UNBROKEN_* environment variable, unbroken.toml, default. `RunConfig`
+declares the options and holds their parsed values. `Options` gives type checkers and `help()` their
+types as passed.
 """
 
 from __future__ import annotations
@@ -65,55 +66,72 @@ Reduce = Literal["ordered", "ring"]
 class Options(TypedDict, total=False):
     """Keyword options of `Run` and the framework integrations.
 
-    A duration is a string such as "30s", "1h30m" or "7d", or a `timedelta`. A step count is a string such as "1000 steps", or a
-    number if the option takes no duration. `units`, `seed`, `threads` and `reduce` are fixed when the run is created.
+    A duration is a string such as "30s", "1h30m" or "7d", or a `timedelta`. A step count is a
+    string such as "1000 steps", or a number if the option takes no duration. `units`, `seed`,
+    `threads` and `reduce` are fixed when the run is created.
 
     Attributes:
         total_steps: Stop after this many steps. Default: when the data ends.
-        units: Micro-batches per step. Default: the smallest power of two that is at least the world size and divides the global batch.
+        units: Micro-batches per step. Default: the smallest power of two that is at least the world
+            size and divides the global batch.
         seed: Seed of the random streams inside micro-batches. Default: the data's seed.
         threads: Intra-op threads per rank. Default: 1 on CPU.
-        reduce: "ordered" (default) sums gradients to the same bits at any world size. "ring" sums them as a plain DDP loop does.
+        reduce: "ordered" (default) sums gradients to the same bits at any world size. "ring" sums
+            them as a plain DDP loop does.
         keep: Number of recent checkpoints to keep, in addition to milestones.
         keep_every: Also keep the first checkpoint at or after each multiple of this step count.
         keep_hours: Also keep one checkpoint per hour for this many hours.
-        keep_best: Also keep the best checkpoints by a metric passed to `run.log`: "val_loss" or "accuracy max 3".
-        snapshot_every: How often to take a snapshot that stays in memory, so that a failed worker loses less work than `lose_at_most`:
-            "5 steps", or "off". Default: "auto", as often as 1% of the training time pays for.
-        rescue: After a failure, save the last finished step from the ranks that still hold it. Default: True.
+        keep_best: Also keep the best checkpoints by a metric passed to `run.log`: "val_loss" or
+            "accuracy max 3".
+        snapshot_every: How often to take a snapshot that stays in memory, so that a failed worker
+            loses less work than `lose_at_most`: "5 steps", or "off". Default: "auto", as often as
+            1% of the training time pays for.
+        rescue: After a failure, save the last finished step from the ranks that still hold it.
+            Default: True.
         milestone_every: Step count between milestones, which are never removed. Default: none.
-        full_every: Store lossless deltas, with a full checkpoint at least this often ("1000 steps" or "6h"), counted across restarts.
-            Default: every checkpoint is full, although unchanged data is stored only once.
-        peer_mb_per_s: Rate limit for copying each node's snapshots into another node's memory. Default: none. 0 turns the copies off.
-        scrub_every: Duration between background verifications of the stored checkpoints. Default: never.
-        copy_to: Second location ("s3://bucket/run", "file:///other/disk/run") that checkpoints are copied to in the background. A run
-            resumes from it if it is ahead of the folder.
-        copy_every: Duration or step count between copies. Default: every checkpoint, as long as copying keeps up.
+        full_every: Store lossless deltas, with a full checkpoint at least this often ("1000 steps"
+            or "6h"), counted across restarts. Default: every checkpoint is full, although unchanged
+            data is stored only once.
+        peer_mb_per_s: Rate limit for copying each node's snapshots into another node's memory.
+            Default: none. 0 turns the copies off.
+        scrub_every: Duration between background verifications of the stored checkpoints. Default:
+            never.
+        copy_to: Second location ("s3://bucket/run", "file:///other/disk/run") that checkpoints are
+            copied to in the background. A run resumes from it if it is ahead of the folder.
+        copy_every: Duration or step count between copies. Default: every checkpoint, as long as
+            copying keeps up.
         copy_keep: Number of recent copies to keep, in addition to milestones.
         collective_timeout: How long a rank waits for the others in a collective, "10m" by default.
-        hang_timeout: How long a rank may stall before all ranks are restarted. "auto" (default) uses 5 times the median and
-            spread of recent steps, and at least 30 s. A rank that is busy, evaluates, compiles or saves gets longer. Detection is off with
-            None, in a notebook and under a debugger.
-        log_to: Metric sinks: "jsonl" (default, metrics.jsonl in the run folder), "jsonl:FILE", "tensorboard:DIR", "wandb:PROJECT",
-            "mlflow:URI", "swanlab:PROJECT", an `unbroken.loggers.Sink`, a list of these, or None.
-        if_unprotected: What to do while snapshots cannot be saved: "continue" (default) with a warning, or "stop" with `GaveUp`.
-        if_changed: What a trainer integration does if its initial weights or data show that the run belongs to another job: "stop"
-            (default) with `Refused`, or "continue".
+        hang_timeout: How long a rank may stall before all ranks are restarted. "auto" (default)
+            uses 5 times the median and spread of recent steps, and at least 30 s. A rank that is
+            busy, evaluates, compiles or saves gets longer. Detection is off with None, in a
+            notebook and under a debugger.
+        log_to: Metric sinks: "jsonl" (default, metrics.jsonl in the run folder), "jsonl:FILE",
+            "tensorboard:DIR", "wandb:PROJECT", "mlflow:URI", "swanlab:PROJECT", an
+            `unbroken.loggers.Sink`, a list of these, or None.
+        if_unprotected: What to do while snapshots cannot be saved: "continue" (default) with a
+            warning, or "stop" with `GaveUp`.
+        if_changed: What a trainer integration does if its initial weights or data show that the run
+            belongs to another job: "stop" (default) with `Refused`, or "continue".
         lineage: Branch to train, created by `unbroken branch`. Default: "main".
         anomalies: How to handle NaN and loss spikes. See `unbroken.Anomalies`.
-        skip_bad_steps: Leave out up to this many steps that fail in the same way again after a restart, or make the loss or the state
-            non-finite. Default: 0.
-        start_from: Initial state of a new run: another tool's checkpoint, or DIR@STEP. Pass `{"source": ..., "take": ["model"]}` to load
-            only some parts.
-        batch_scaling: On another number of ranks, "keep" the global batch (default, exact), or scale it and the learning rate by the
-            "linear" or "sqrt" rule. Fixed when the run is created. Outside `Run`, "per_rank" keeps each rank's batch instead.
-        grad_norm: How `run.step` computes the norm for clipping. "torch" has the bits of `clip_grad_norm_`, but must gather sharded
-            gradients. "sharded" gathers none, and is the default for a sharded model. Fixed when the run is created.
-        verify: Checks for silent data corruption. "replicas" (default) compares the replicas at each snapshot. A share such as "2%" also
-            recomputes that many units under `Run`, and the heavy operators of that many steps in other loops. "off" does neither.
-        steer: Adapt the snapshot interval and the `verify` budget to the failure rate and to health risks.
-        allow_lossy: Allow a quantised checkpoint in `start_from`, or for resuming when no newer exact one is usable. The certificate then
-            marks the run as inexact.
+        skip_bad_steps: Leave out up to this many steps that fail in the same way again after a
+            restart, or make the loss or the state non-finite. Default: 0.
+        start_from: Initial state of a new run: another tool's checkpoint, or DIR@STEP. Pass
+            `{"source": ..., "take": ["model"]}` to load only some parts.
+        batch_scaling: On another number of ranks, "keep" the global batch (default, exact), or
+            scale it and the learning rate by the "linear" or "sqrt" rule. Fixed when the run is
+            created. Outside `Run`, "per_rank" keeps each rank's batch instead.
+        grad_norm: How `run.step` computes the norm for clipping. "torch" has the bits of
+            `clip_grad_norm_`, but must gather sharded gradients. "sharded" gathers none, and is the
+            default for a sharded model. Fixed when the run is created.
+        verify: Checks for silent data corruption. "replicas" (default) compares the replicas at
+            each snapshot. A share such as "2%" also recomputes that many units under `Run`, and the
+            heavy operators of that many steps in other loops. "off" does neither.
+        steer: Adapt the snapshot interval and the `verify` budget to the failure rate and to health
+            risks.
+        allow_lossy: Allow a quantised checkpoint in `start_from`, or for resuming when no newer
+            exact one is usable. The certificate then marks the run as inexact.
     """
 
     total_steps: int | None
@@ -159,7 +177,8 @@ def _scrub_seconds(text: Any) -> float:
 
 def _collective_seconds(text: Any) -> float:
     with contextlib.suppress(ValueError):
-        if (seconds := to_interval(text).seconds) is not None and 300 <= seconds <= EVAL_TIMEOUT_S:  # above the agent's time-outs (I12)
+        # Above the agent's time-outs (I12).
+        if (seconds := to_interval(text).seconds) is not None and 300 <= seconds <= EVAL_TIMEOUT_S:
             return seconds
     raise ValueError('give a time from 5 minutes to 24 hours, such as "2h"')
 
@@ -174,7 +193,9 @@ def _hang_timeout(text: Any) -> float | Literal["auto"] | None:
         interval = to_interval(text)
         if interval.seconds is not None and interval.seconds >= MIN_HANG_TIMEOUT_S:
             return interval.seconds
-    raise ValueError(f'give "auto", a time of at least {MIN_HANG_TIMEOUT_S:g} s such as "600s", or None')
+    raise ValueError(
+        f'give "auto", a time of at least {MIN_HANG_TIMEOUT_S:g} s such as "600s", or None'
+    )
 
 
 def _anomalies(value: Any) -> Anomalies:
@@ -185,7 +206,8 @@ def _anomalies(value: Any) -> Anomalies:
     value = as_choice(value)
     if value not in ("skip", "stop", "ignore"):
         raise ValueError(
-            'give unbroken.Anomalies(...), or "skip", "stop" or "ignore" for non-finite numbers, or rules such as "watch=warn"'
+            'give unbroken.Anomalies(...), or "skip", "stop" or "ignore" for non-finite numbers, '
+            'or rules such as "watch=warn"'
         )
     return Anomalies(nan=value)
 
@@ -205,7 +227,9 @@ def _verify(value: Any) -> float | None:
     with contextlib.suppress(ValueError):
         if isinstance(value, str) and value.endswith("%") and 0.01 <= float(value[:-1]) <= 100:
             return float(value[:-1]) / 100
-    raise ValueError('give "replicas", "off", or the share of units to recompute, from "0.01%" to "100%"')
+    raise ValueError(
+        'give "replicas", "off", or the share of units to recompute, from "0.01%" to "100%"'
+    )
 
 
 def _sinks(text: str) -> list[str] | None:
@@ -213,7 +237,11 @@ def _sinks(text: str) -> list[str] | None:
 
 
 def _lose_at_most(value: Any) -> Interval:
-    return AutoInterval(seconds=1.0) if isinstance(value, str) and value.strip().lower() == "auto" else to_interval(value)
+    return (
+        AutoInterval(seconds=1.0)
+        if isinstance(value, str) and value.strip().lower() == "auto"
+        else to_interval(value)
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -223,34 +251,40 @@ class RunConfig:
     interval: Interval = option(
         "60s",
         _lose_at_most,
-        'How much work a failure may lose. Sets the interval between checkpoints; "auto" tunes it while training. If unset, slow storage '
+        'How much work a failure may lose. Sets the interval between checkpoints; "auto" tunes it '
+        "while training. If unset, slow storage "
         "lengthens the default.",
         name="lose_at_most",
     )
     resume: Resume = option(
         "auto",
         choice("auto", "must", "never"),
-        '"auto" resumes if it can and otherwise starts a new run, "must" requires a checkpoint, "never" refuses an existing '
-        'run. A restart by a launcher implies "must".',
+        '"auto" resumes if it can and otherwise starts a new run, "must" requires a checkpoint, '
+        '"never" refuses an existing run. A restart by a launcher implies "must".',
     )
 
     reduce: Reduce = option(
         "ordered",
-        lambda value: one_of(value, {"ordered": "bit-identical at any world size", "ring": "plain DDP loop"}),
+        lambda value: one_of(
+            value, {"ordered": "bit-identical at any world size", "ring": "plain DDP loop"}
+        ),
         "How gradients are summed. Fixed when the run is created.",
     )
-    total_steps: int | None = option(None, whole, "Stop after this many steps. Default: when the data ends.", from_text=number)
+    total_steps: int | None = option(
+        None, whole, "Stop after this many steps. Default: when the data ends.", from_text=number
+    )
     units: int | None = option(
         None,
         lambda value: whole(value, at_most=MAX_UNITS, what=" micro-batches make a step"),
-        "Micro-batches per step, fixed when the run is created. Default: the smallest power of two that is at least the world"
-        " size and divides the global batch.",
+        "Micro-batches per step, fixed when the run is created. Default: the smallest power of "
+        "two that is at least the world size and divides the global batch.",
         from_text=number,
     )
     seed: int | None = option(
         None,
         check_seed,
-        "Seed of the random streams inside micro-batches, fixed when the run is created. Default: the data's seed.",
+        "Seed of the random streams inside micro-batches, fixed when the run is created. Default: "
+        "the data's seed.",
         from_text=number,
     )
     threads: int | None = option(
@@ -260,83 +294,124 @@ class RunConfig:
         from_text=number,
     )
 
-    keep: int = option(KEEP_NEWEST, retention.newest, "Number of recent checkpoints to keep, in addition to milestones.", from_text=number)
-    keep_every: int | None = option(None, to_steps, "Also keep the first checkpoint at or after each multiple of this many steps.")
+    keep: int = option(
+        KEEP_NEWEST,
+        retention.newest,
+        "Number of recent checkpoints to keep, in addition to milestones.",
+        from_text=number,
+    )
+    keep_every: int | None = option(
+        None,
+        to_steps,
+        "Also keep the first checkpoint at or after each multiple of this many steps.",
+    )
     keep_hours: int | None = option(
         None,
         retention.hours,
-        "Also keep the last checkpoint of each hour (UTC), for this many of the latest hours that have one.",
+        "Also keep the last checkpoint of each hour (UTC), for this many of the latest hours that "
+        "have one.",
         from_text=number,
     )
     keep_best: Best | None = option(
-        None, retention.best, "Also keep the best checkpoints by this metric. Steps that did not log it are not considered."
+        None,
+        retention.best,
+        "Also keep the best checkpoints by this metric. Steps that did not log it are not "
+        "considered.",
     )
 
     snapshot_every: int | Literal["off"] | None = option(
         None,
         _snapshot_every,
-        'Steps between snapshots that stay in memory, or "off". Default: "auto", as often as 1% of the training time pays for.',
+        'Steps between snapshots that stay in memory, or "off". Default: "auto", as often as 1% '
+        "of the training time pays for.",
     )
-    rescue: bool = option(True, boolean, "After a failure, save the last finished step from the ranks that still hold it.")
+    rescue: bool = option(
+        True,
+        boolean,
+        "After a failure, save the last finished step from the ranks that still hold it.",
+    )
     # Not a time, which would differ between ranks and in a replay.
     milestone_every: int | None = option(
-        None, to_steps, "Save a milestone at each multiple of this many steps. Milestones are never removed."
+        None,
+        to_steps,
+        "Save a milestone at each multiple of this many steps. Milestones are never removed.",
     )
     full_every: Interval | None = option(
         None,
         to_interval_or_both,
-        "Store lossless deltas, with a full checkpoint at least this often and at each milestone. Default: all are full.",
+        "Store lossless deltas, with a full checkpoint at least this often and at each milestone. "
+        "Default: all are full.",
     )
     peer_mb_per_s: int | None = option(
         None,
         lambda value: whole(value, 0, 10**9),
-        "A rate limit for copying each node's snapshots into another node's memory. 0 turns the copies off. Default: no limit.",
+        "A rate limit for copying each node's snapshots into another node's memory. 0 turns the "
+        "copies off. Default: no limit.",
         from_text=number,
     )
     scrub_every: float | None = option(
         None,
         _scrub_seconds,
-        "How often the agent verifies all stored checkpoints, at up to 32 MiB/s, and warns of damage. Default: never. Loading"
-        " always verifies.",
+        "How often the agent verifies all stored checkpoints, at up to 32 MiB/s, and warns of "
+        "damage. Default: never. Loading always verifies.",
     )
 
     copy_to: str | None = option(
         None,
         check_place,
-        "Second location that checkpoints are copied to in the background. A run resumes from it if it is ahead of the "
-        "folder. Credentials come from the environment, never from the URL.",
+        "Second location that checkpoints are copied to in the background. A run resumes from it "
+        "if it is ahead of the folder. Credentials come from the environment, never from the URL.",
         shown=shown,
     )
     copy_every: Interval | None = option(
-        None, to_interval, "Interval between copies. Default: every checkpoint; when copying falls behind, it skips to the newest."
+        None,
+        to_interval,
+        "Interval between copies. Default: every checkpoint; when copying falls behind, it skips "
+        "to the newest.",
     )
-    copy_keep: int = option(KEEP_NEWEST, whole, "Number of recent copies to keep, in addition to milestones.", from_text=number)
+    copy_keep: int = option(
+        KEEP_NEWEST,
+        whole,
+        "Number of recent copies to keep, in addition to milestones.",
+        from_text=number,
+    )
 
     collective_timeout: float = option(
         f"{COLLECTIVE_TIMEOUT_S:g}s",
         _collective_seconds,
-        "How long a rank waits for the others in a collective. Raise it if one rank evaluates alone for longer.",
+        "How long a rank waits for the others in a collective. Raise it if one rank evaluates "
+        "alone for longer.",
     )
     hang_timeout: float | Literal["auto"] | None = option(
         "auto",
         _hang_timeout,
-        'How long a rank may stall within a step before all ranks are restarted. "auto" derives it from step times; None '
+        'How long a rank may stall within a step before all ranks are restarted. "auto" derives '
+        "it from step times; None "
         "turns detection off.",
     )
     log_to: tuple[Target, ...] = option(
         JSON_LINES,
         targets,
-        "Where metrics are sent. In the environment variable, separate sinks with commas or write none.",
+        "Where metrics are sent. In the environment variable, separate sinks with commas or write "
+        "none.",
         from_text=_sinks,
     )
     if_unprotected: Literal["continue", "stop"] = option(
-        "continue", choice("continue", "stop"), "Whether training continues, with a warning, while its snapshots cannot be saved."
+        "continue",
+        choice("continue", "stop"),
+        "Whether training continues, with a warning, while its snapshots cannot be saved.",
     )
     if_changed: Literal["stop", "continue"] = option(
-        "stop", choice("stop", "continue"), "Whether a trainer continues a run that was created with other initial weights or other data."
+        "stop",
+        choice("stop", "continue"),
+        "Whether a trainer continues a run that was created with other initial weights or other "
+        "data.",
     )
     anomalies: Anomalies = option(
-        "skip", _anomalies, 'How to handle NaN, spikes and divergence: the rules of `unbroken.Anomalies`, such as "divergence=rollback".'
+        "skip",
+        _anomalies,
+        "How to handle NaN, spikes and divergence: the rules of `unbroken.Anomalies`, such as "
+        '"divergence=rollback".',
     )
     skip_bad_steps: int = option(
         0,
@@ -345,40 +420,54 @@ class RunConfig:
         from_text=number,
     )
 
-    lineage: str = option(MAIN_LINEAGE, check_lineage, "Branch to train, created by `unbroken branch`.")
+    lineage: str = option(
+        MAIN_LINEAGE, check_lineage, "Branch to train, created by `unbroken branch`."
+    )
     start_from: StartFrom | None = option(
-        None, check_start_from, "Checkpoint that initialises a new run. An existing run resumes from its own checkpoints and reports that."
+        None,
+        check_start_from,
+        "Checkpoint that initialises a new run. An existing run resumes from its own checkpoints "
+        "and reports that.",
     )
     batch_scaling: Literal["keep", "linear", "sqrt", "per_rank"] = option(
         "keep",
         choice("keep", "linear", "sqrt", "per_rank"),
-        "On another number of ranks, keep the global batch or each rank's, or scale it with a learning-rate rule (fixed at creation).",
+        "On another number of ranks, keep the global batch or each rank's, or scale it with a "
+        "learning-rate rule (fixed at creation).",
     )
     grad_norm: Literal["torch", "sharded"] | None = option(
         None,
-        lambda value: one_of(value, {"torch": "the bits of clip_grad_norm_", "sharded": "gathers no gradients"}),
-        'How the norm for clipping is computed. Fixed at creation. Default: "sharded" for a sharded model, otherwise "torch".',
+        lambda value: one_of(
+            value, {"torch": "the bits of clip_grad_norm_", "sharded": "gathers no gradients"}
+        ),
+        'How the norm for clipping is computed. Fixed at creation. Default: "sharded" for a '
+        'sharded model, otherwise "torch".',
     )
     verify: float | None = option(
         "replicas",
         _verify,
-        "Checks for silent data corruption. Replicas are compared at each snapshot; a share of the work is also recomputed.",
+        "Checks for silent data corruption. Replicas are compared at each snapshot; a share of "
+        "the work is also recomputed.",
     )
     """The share of units to recompute, or None if replicas are not compared either."""
     steer: bool = option(
         False,
         boolean,
-        "Adapt the snapshot interval and the verify budget to the failure rate and to health risks. Also `unbroken run --steer`.",
+        "Adapt the snapshot interval and the verify budget to the failure rate and to health "
+        "risks. Also `unbroken run --steer`.",
     )
     allow_lossy: bool = option(
         False,
         boolean,
-        "Allow a quantised checkpoint in start_from, or for resuming when no newer exact one is usable. The certificate records it.",
+        "Allow a quantised checkpoint in start_from, or for resuming when no newer exact one is "
+        "usable. The certificate records it.",
     )
 
     # These are no options.
     is_paced: bool = field(default=False, compare=False)
-    """`lose_at_most` is unset, so the speed of the storage sets the interval, and training never waits for a write."""
+    """`lose_at_most` is unset, so the speed of the storage sets the interval, and training never
+    waits for a write.
+    """
     replay: Replay | None = None
     trial: Trial | None = None
     origins: tuple[str, ...] = field(default=(), compare=False)
@@ -396,11 +485,16 @@ class RunConfig:
         )
 
     def _unverified_steps(self) -> int:
-        """Return how far a finding of `verify` may go back. External loops are configured with the ring."""
+        """Return how far a finding of `verify` may go back.
+
+        External loops are configured with the ring.
+        """
         if not self.verify:
             return 0
         period = math.ceil(1 / self.verify)
-        return MAX_CHECKS_BACK * period + MAX_DOUBT_STEPS + 1 if self.reduce == "ring" else 2 * period
+        return (
+            MAX_CHECKS_BACK * period + MAX_DOUBT_STEPS + 1 if self.reduce == "ring" else 2 * period
+        )
 
     @property
     def copies_to(self) -> str | None:
@@ -415,29 +509,57 @@ class RunConfig:
 RUN = Table("run", settings_of(RunConfig))
 
 
-def configure(lose_at_most: str | timedelta | None, resume: str | None, options: Options) -> RunConfig:
-    """Merge arguments, environment and settings file. None means unset. Errors name the argument, the variable or file:line."""
-    explicit = {name: value for name, value in (("lose_at_most", lose_at_most), ("resume", resume)) if value is not None}
+def configure(
+    lose_at_most: str | timedelta | None, resume: str | None, options: Options
+) -> RunConfig:
+    """Merge arguments, environment and settings file.
+
+    None means unset. Errors name the argument, the variable or file:line.
+    """
+    explicit = {
+        name: value
+        for name, value in (("lose_at_most", lose_at_most), ("resume", resume))
+        if value is not None
+    }
     found = gather(RUN, explicit | dict(options), read_file(find_file()))
-    values = {name: one.value for name, one in found.items()} | _of_replay(replay_in_force()) | _of_trial(trial_in_force())
+    values = (
+        {name: one.value for name, one in found.items()}
+        | _of_replay(replay_in_force())
+        | _of_trial(trial_in_force())
+    )
     is_special = "replay" in values or "trial" in values
     values["is_paced"] = found["lose_at_most"].origin == "default" and not is_special
     return _config(values, tuple(_told(one) for one in found.values() if one.is_foreign))
 
 
 def _of_replay(replay: Replay | None) -> dict[str, Any]:
-    """Return the overrides for a replay: stop at its step, write to its lineage and log to no sink."""
+    """Return the overrides for a replay: stop at its step, write to its lineage and log to
+    no sink.
+    """
     if replay is None:
         return {}
-    ends = {"total_steps": replay.step, "milestone_every": replay.step, "snapshot_every": "off", "keep": 1}
+    ends = {
+        "total_steps": replay.step,
+        "milestone_every": replay.step,
+        "snapshot_every": "off",
+        "keep": 1,
+    }
     return {"replay": replay, "lineage": replay.lineage, "resume": "must", "log_to": (), **ends}
 
 
 def _of_trial(trial: Trial | None) -> dict[str, Any]:
-    """Return the overrides for `unbroken check`: write nowhere but in the scratch folder, and save only the trial's steps."""
+    """Return the overrides for `unbroken check`: write nowhere but in the scratch folder, and save
+    only the trial's steps.
+    """
     if trial is None:
         return {}
-    private = {"lineage": MAIN_LINEAGE, "resume": "auto", "log_to": (), "copy_to": None, "snapshot_every": "off"}
+    private = {
+        "lineage": MAIN_LINEAGE,
+        "resume": "auto",
+        "log_to": (),
+        "copy_to": None,
+        "snapshot_every": "off",
+    }
     return {"trial": trial, "lose_at_most": Interval(steps=trial.last_step), **private}
 
 
@@ -453,7 +575,12 @@ def _told(found: Found) -> str:
 
 def told_strange_variables() -> str:
     """Return the start-up warning about unknown UNBROKEN_* variables, or ""."""
-    return "" if environment("UNBROKEN_LAUNCH_FILE") else told_strange(whole_environment(), RUN, LAUNCH)  # the launcher has said it
+    # The launcher has said it.
+    return (
+        ""
+        if environment("UNBROKEN_LAUNCH_FILE")
+        else told_strange(whole_environment(), RUN, LAUNCH)
+    )
 
 
 class InForce(Struct, frozen=True, kw_only=True):
@@ -479,16 +606,23 @@ class OptionsInForce(Struct, frozen=True, kw_only=True):
 
 
 def options_in_force(environment: dict[str, str]) -> OptionsInForce:
-    """Options of runs and of the launcher as a script that gives none would get them. ValueError if one is wrong."""
+    """Options of runs and of the launcher as a script that gives none would get them.
+
+    ValueError if one is wrong.
+    """
     tables, file = (RUN, LAUNCH), read_file(find_file())
-    rows = [(table.section, found) for table in tables for found in gather(table, {}, file).values()]
+    rows = [
+        (table.section, found) for table in tables for found in gather(table, {}, file).values()
+    ]
     return OptionsInForce(
         file=file.path if file is not None else None,
         options=tuple(
             InForce(
                 section=section,
                 name=found.setting.name,
-                value=found.setting.shown(found.given) if found.given and found.setting.is_secret else found.given,
+                value=found.setting.shown(found.given)
+                if found.given and found.setting.is_secret
+                else found.given,
                 origin=found.origin,
                 variable=found.setting.variable,
                 help=found.setting.help,
@@ -500,5 +634,8 @@ def options_in_force(environment: dict[str, str]) -> OptionsInForce:
 
 
 def peer_bytes_per_s(peer_mb_per_s: int | None) -> float:
-    """Return `Rules.peer_bytes_per_s` for the option. JSON has no infinity, so no limit is a rate that no network reaches."""
+    """Return `Rules.peer_bytes_per_s` for the option.
+
+    JSON has no infinity, so no limit is a rate that no network reaches.
+    """
     return 1e15 if peer_mb_per_s is None else peer_mb_per_s * 1e6

@@ -1,4 +1,6 @@
-"""What all parts of a session share: the run's options, the live objects, and the connections to the ranks, agent and launcher."""
+"""What all parts of a session share: the run's options, the live objects, and the connections to
+the ranks, agent and launcher.
+"""
 
 from __future__ import annotations
 
@@ -55,19 +57,29 @@ _openings: Counter[int] = Counter()
 
 @dataclass
 class Counters:
-    """A run's counters and the history that its anomaly rules keep. They are part of the state root."""
+    """A run's counters and the history that its anomaly rules keep.
+
+    They are part of the state root.
+    """
 
     step: int = 0
     samples: int = 0
     applied: int = 0
     skipped: int = 0
     watch: Watch = field(default_factory=Watch)
-    resizes: list[list[int]] = field(default_factory=list)  # [step, units after it] under `batch_scaling`
+    # [step, units after it] under `batch_scaling`.
+    resizes: list[list[int]] = field(default_factory=list)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the fields by name."""
-        counted: dict[str, Any] = {"step": self.step, "samples": self.samples, "applied": self.applied, "skipped": self.skipped}
-        if resizes := [resize for resize in self.resizes if resize[0] < self.step]:  # a resumed step keeps its state root
+        counted: dict[str, Any] = {
+            "step": self.step,
+            "samples": self.samples,
+            "applied": self.applied,
+            "skipped": self.skipped,
+        }
+        # A resumed step keeps its state root.
+        if resizes := [resize for resize in self.resizes if resize[0] < self.step]:
             counted["resizes"] = resizes
         kept = self.watch.as_dict()
         return counted | {"watch": kept} if kept else counted
@@ -80,12 +92,17 @@ class Counters:
 
 @dataclass
 class RunContext:
-    """Lives as long as the session. A recovery replaces `exchange`, `nodes` and `link` one by one, so that a failed one can close them.
+    """Lives as long as the session.
+
+    A recovery replaces `exchange`, `nodes` and `link` one by one, so that a failed one can close
+    them.
 
     Attributes:
         moments: When each phase of the newest recovery ended.
-        num_units, clip_version, stored_interleave, lr_factor: Taken from the options that the run was created with.
-        saving, recording: The parts of a boundary that use no collective, so that one rank may turn them off alone.
+        num_units, clip_version, stored_interleave, lr_factor: Taken from the options that the run
+            was created with.
+        saving, recording: The parts of a boundary that use no collective, so that one rank may turn
+            them off alone.
         room: The free disk space at the first start, on rank 0.
     """
 
@@ -114,7 +131,9 @@ class RunContext:
         if self.config.trial is not None:
             self.directory = self.config.trial.directory
         self.use_group(Exchange(self.device, self.config.collective_timeout))
-        self.watchdog = WatchdogClient(self.config.hang_timeout, self.clock, probe=stream_probe(self.device))
+        self.watchdog = WatchdogClient(
+            self.config.hang_timeout, self.clock, probe=stream_probe(self.device)
+        )
         self.differences = Differences(self.state)
         self.saving = OptionalPart("saving", is_own=is_own_fault)
         self.recording = OptionalPart("the recording of metrics and timings", is_own=is_own_fault)
@@ -126,7 +145,9 @@ class RunContext:
 
     @cached_property
     def run_key(self) -> str:
-        """Identifies the run within this process, by the name under which the script has opened it."""
+        """Identifies the run within this process, by the name under which the script has
+        opened it.
+        """
         return f"{identity_of(self.directory)}@{self.config.lineage}"
 
     @property
@@ -151,25 +172,36 @@ class RunContext:
 
     @cached_property
     def bad_steps(self) -> BadSteps:
-        """The steps that have failed or are left out. Use it only once the ranks have agreed on the run folder."""
+        """The steps that have failed or are left out.
+
+        Use it only once the ranks have agreed on the run folder.
+        """
         return BadSteps(self.directory, self.config)
 
     def connect_ranks(self) -> None:
         """Meet all ranks of the launch in a new process group, and agree on the run folder."""
         self._owns_world |= join_world(self.device, self.config.collective_timeout)
         use_exit_codes()
-        self.exchange = Exchange(self.device, self.config.collective_timeout, is_light=self.is_followed)
-        # Several runs in one process, as in a notebook, must not meet each other's addresses in the store.
+        self.exchange = Exchange(
+            self.device, self.config.collective_timeout, is_light=self.is_followed
+        )
+        # Several runs in one process, as in a notebook, must not meet each other's addresses in the
+        # store.
         number = _openings[attempt()]
         _openings[attempt()] += 1
         self.exchange.connect(f"start/{launch_round()}/{number}")
         self.directory = agree_on_folder(self.directory, self.exchange)
-        head = on_rank_0(self.exchange, lambda: self._head or choose_head(self.directory, self.config))
+        head = on_rank_0(
+            self.exchange, lambda: self._head or choose_head(self.directory, self.config)
+        )
         self.use_branch(self.exchange.share(head or Head(), Head)[0])
         self.use_group(self.exchange)
 
     def use_branch(self, head: Head | None = None) -> None:
-        """Train this branch, or else the one that the running job has chosen. Only the first call has an effect."""
+        """Train this branch, or else the one that the running job has chosen.
+
+        Only the first call has an effect.
+        """
         if self._head is None:
             self._head = head or current_head(self.directory, self.config)
             self.directory, self.config = on_branch(self.directory, self.config, self._head)
@@ -192,8 +224,11 @@ class RunContext:
         self.exchange.abandon()
 
     def leave(self, error: BaseException) -> None:
-        """Report that this rank is exiting with an error, and fail the collectives in which peers wait for it."""
-        self.bad_steps.failed(error)  # first, because the launcher may end this process as soon as a peer fails
+        """Report that this rank is exiting with an error, and fail the collectives in which peers
+        wait for it.
+        """
+        # First, because the launcher may end this process as soon as a peer fails.
+        self.bad_steps.failed(error)
         self.link.leave(error)
         self.exchange.abandon()
         if self.policy.continues:
@@ -202,8 +237,8 @@ class RunContext:
     def can_stay(self) -> bool:
         """Return True if this process can keep running while another rank is replaced.
 
-        Under the barrier policy it cannot if the script opens several runs or has run its own collectives, which the new process would
-        repeat alone and hang in.
+        Under the barrier policy it cannot if the script opens several runs or has run its own
+        collectives, which the new process would repeat alone and hang in.
         """
         if self.policy.continues:
             return True
@@ -219,28 +254,56 @@ class RunContext:
         check_key(key)
         if self.policy.continues:  # any rank may become rank 0, so all keep the keys
             return self.done.first(key) and self.exchange.rank == 0
-        return self.exchange.rank == 0 and self.done.first(key) and self.config.replay is None  # replays repeat no side effects
+        # Replays repeat no side effects.
+        return self.exchange.rank == 0 and self.done.first(key) and self.config.replay is None
 
     def interleave(self, data_ranks: int) -> int:
-        """Return how many ranks deal units round-robin (see `blocks`). Where a unit's data depends on its rank, the run keeps its deal."""
-        if self.source.grade == "exact" or (self.source.grade == "order-only" and self.stored_interleave):
+        """Return how many ranks deal units round-robin (see `blocks`).
+
+        Where a unit's data depends on its rank, the run keeps its deal.
+        """
+        if self.source.grade == "exact" or (
+            self.source.grade == "order-only" and self.stored_interleave
+        ):
             return max_shards(self.state)
         return math.gcd(self.stored_interleave or 1, data_ranks)
 
     def pieces(self, counters: Counters) -> list[Item]:
         """Return the current value of every piece that a resume restores."""
-        return [*self.state.collect(self._position(counters), counters.as_dict(), self.source.state()), *self.done.pieces()]
+        return [
+            *self.state.collect(self._position(counters), counters.as_dict(), self.source.state()),
+            *self.done.pieces(),
+        ]
 
     def loop_pieces(self, counters: Counters) -> list[Item]:
-        """Return those of `pieces` that belong to no model or optimizer. See `TrainingState.loop_items`."""
-        return [*self.state.loop_items(self._position(counters), counters.as_dict(), self.source.state()), *self.done.pieces()]
+        """Return those of `pieces` that belong to no model or optimizer.
+
+        See `TrainingState.loop_items`.
+        """
+        return [
+            *self.state.loop_items(
+                self._position(counters), counters.as_dict(), self.source.state()
+            ),
+            *self.done.pieces(),
+        ]
 
     def _position(self, counters: Counters) -> dict[str, int]:
-        return {"step": counters.step, "consumed_samples": counters.samples, "seed": self.state.streams.seed}
+        return {
+            "step": counters.step,
+            "consumed_samples": counters.samples,
+            "seed": self.state.streams.seed,
+        }
 
     def facts(self) -> list[Item]:
-        """Return the metadata pieces, refreshed because settings can change mid-run. Costs 20 us, plus 5 us per module."""
-        kernels, structure, naming = current = facts.kernel_settings(self.device), self.state.structure(), self.state.naming()
+        """Return the metadata pieces, refreshed because settings can change mid-run.
+
+        Costs 20 us, plus 5 us per module.
+        """
+        kernels, structure, naming = current = (
+            facts.kernel_settings(self.device),
+            self.state.structure(),
+            self.state.naming(),
+        )
         if self._flattened is None or self._flattened[0] != current:
             self._sheet["/environment"][0]["kernels"] = kernels
             self._sheet["/model/structure"] = (structure, *self._sheet["/model/structure"][1:])
@@ -259,10 +322,18 @@ class RunContext:
         self._flattened = None
         self._sheet = {
             "/model/structure": (self.state.structure(), "compared", "logical", "framework"),
-            **({"/model/parallel": (split, "compared", "logical", "framework")} if (split := self._parallelism()) else {}),
+            **(
+                {"/model/parallel": (split, "compared", "logical", "framework")}
+                if (split := self._parallelism())
+                else {}
+            ),
             "/environment": (environment_facts, "compared", "rank", "hardware"),
             "/options": (plan.options, "recorded", "logical", "scheduling"),
-            **({SKIPS: (self.source.recorded(), "recorded", "logical", "scheduling")} if self.source.recorded() else {}),
+            **(
+                {SKIPS: (self.source.recorded(), "recorded", "logical", "scheduling")}
+                if self.source.recorded()
+                else {}
+            ),
             "/hardware": (facts.hardware(self.device), "recorded", "rank", "hardware"),
             "/topology": (topology, "recorded", "rank", "scheduling"),
             "/layout": (self.state.layout(), "recorded", "logical", "scheduling"),
@@ -271,10 +342,15 @@ class RunContext:
         }
 
     def _parallelism(self) -> dict[str, str]:
-        """Return the aspects of the parallel layout that affect the bits. A restart compares them."""
+        """Return the aspects of the parallel layout that affect the bits.
+
+        A restart compares them.
+        """
         if not self.is_followed:
             return self.state.split(roles_of(self.state, self.exchange).degree)
-        placements = {parameter["placement"] for parameter in self.state.layout().values()} - {"replicated"}
+        placements = {parameter["placement"] for parameter in self.state.layout().values()} - {
+            "replicated"
+        }
         return {"placements": "; ".join(sorted(placements))} if placements else {}
 
 
@@ -282,7 +358,15 @@ def fact_items(facts: Mapping[str, Any]) -> list[Item]:
     """Pieces for `{pointer: (value, role, scope, layer)}`: captured once, at the start."""
     items: list[Item] = []
     for pointer, (value, role, scope, layer) in facts.items():
-        items += flatten(value, pointer, role=role, scope=scope, layer=layer, kind=pointer.strip("/").split("/")[0], captured="start")
+        items += flatten(
+            value,
+            pointer,
+            role=role,
+            scope=scope,
+            layer=layer,
+            kind=pointer.strip("/").split("/")[0],
+            captured="start",
+        )
     return items
 
 
@@ -293,8 +377,13 @@ def device_of(models: Mapping[str, nn.Module]) -> torch.device:
     """
     for model in models.values():
         if not isinstance(model, nn.Module):
-            raise TypeError(f"model= got {model!r:.100}: pass a torch.nn.Module (compiling a compiled model gives a plain function)")
+            raise TypeError(
+                f"model= got {model!r:.100}: pass a torch.nn.Module (compiling a compiled model "
+                "gives a plain function)"
+            )
     for model in models.values():
         for parameter in model.parameters():
             return sharded.compute_device(models) or parameter.device
-    raise ValueError("model has no parameters: pass the module whose parameters the optimizer holds")
+    raise ValueError(
+        "model has no parameters: pass the module whose parameters the optimizer holds"
+    )

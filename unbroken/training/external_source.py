@@ -1,4 +1,7 @@
-"""What a session asks of a loop that belongs to the script or a framework. `own_loops` implements it."""
+"""What a session asks of a loop that belongs to the script or a framework.
+
+`own_loops` implements it.
+"""
 
 from __future__ import annotations
 
@@ -36,9 +39,15 @@ class ExternalSource(ABC):
         """Return the plan as if the run had today's batch split and number of processes."""
 
     @abstractmethod
-    def compare_job(self, plan: Plan, saved: Mapping[str, Any], exchange: Exchange) -> tuple[str, ...]:
+    def compare_job(
+        self, plan: Plan, saved: Mapping[str, Any], exchange: Exchange
+    ) -> tuple[str, ...]:
         """Return how this job differs from the one that created the run. Call on all ranks."""
 
     @abstractmethod
-    def convert_position(self, plan: Plan, saved: dict[str, Any], exchange: Exchange) -> tuple[dict[str, Any], SplitChange | None]:
-        """Return this rank's position under today's batch split, and how that split differs from the saved one. Call on all ranks."""
+    def convert_position(
+        self, plan: Plan, saved: dict[str, Any], exchange: Exchange
+    ) -> tuple[dict[str, Any], SplitChange | None]:
+        """Return this rank's position under today's batch split, and how that split differs from
+        the saved one. Call on all ranks.
+        """

@@ -29,10 +29,16 @@ def is_own_fault(error: Exception) -> bool:
     codes = [frame.tb_frame.f_code for frame in frames]
     if failpoint.__code__ in codes or any(code in codes for code in _signal_handlers()):
         return False
-    if has_trained():  # an attached script has passed us no arguments, and would not have been asked for its state
+    # An attached script has passed us no arguments, and would not have been asked for its state.
+    if has_trained():
         return True
-    is_in_scripts_state = any(code.co_name in _STATE_METHODS and not code.co_filename.startswith(PACKAGE) for code in codes)
-    is_bad_argument = type(error) in (ValueError, TypeError, RuntimeError) and _is_our_raise(frames[-1])
+    is_in_scripts_state = any(
+        code.co_name in _STATE_METHODS and not code.co_filename.startswith(PACKAGE)
+        for code in codes
+    )
+    is_bad_argument = type(error) in (ValueError, TypeError, RuntimeError) and _is_our_raise(
+        frames[-1]
+    )
     return not (is_in_scripts_state or is_bad_argument)
 
 
@@ -44,9 +50,14 @@ def _frames(frame: TracebackType | None) -> Iterator[TracebackType]:
 
 def _signal_handlers() -> list[object]:
     """A handler runs wherever the main thread is, so its error may surface in our frames."""
-    return [getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()]
+    return [
+        getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()
+    ]
 
 
 def _is_our_raise(frame: TracebackType) -> bool:
     code = frame.tb_frame.f_code
-    return code.co_filename.startswith(PACKAGE) and dis.opname[code.co_code[frame.tb_lasti]] == "RAISE_VARARGS"
+    return (
+        code.co_filename.startswith(PACKAGE)
+        and dis.opname[code.co_code[frame.tb_lasti]] == "RAISE_VARARGS"
+    )

@@ -1,4 +1,6 @@
-"""Plan the memory that a run adds on one node. The functions are pure and accept tensors on the meta device.
+"""Plan the memory that a run adds on one node.
+
+The functions are pure and accept tensors on the meta device.
 
 The last two slots move to disk instead of being dropped. With one slot, a kill during the copy
 would leave no snapshot.
@@ -27,7 +29,9 @@ AGENT_BYTES = 256 << 20
 
 _INDEX_BYTES_PER_MOMENT = 768
 _SMALL_COPY_BYTES = 16 << 20
-"""Copies up to this size, such as the random states of replicas, are kept even if memory is short."""
+"""Copies up to this size, such as the random states of replicas, are kept even if memory
+is short.
+"""
 
 
 class RankMemory(Struct, frozen=True, kw_only=True):
@@ -38,7 +42,8 @@ class RankMemory(Struct, frozen=True, kw_only=True):
         frozen_bytes: Its slot for frozen tensors.
         buffer_bytes: Gradient buffers in host memory.
         device_bytes: Gradient buffers, temporaries and the reserve for a rescue on its accelerator.
-        growth_bytes: Host memory that training itself will still allocate for gradients and optimizer state.
+        growth_bytes: Host memory that training itself will still allocate for gradients and
+            optimizer state.
         copy_bytes: The memory that another node needs for its copies of this rank's snapshots.
     """
 
@@ -51,9 +56,12 @@ class RankMemory(Struct, frozen=True, kw_only=True):
 
 
 class MemoryPlan(Struct, frozen=True, kw_only=True):
-    """Where a node's slots go. A slot on disk is a mapped file, whose pages the kernel writes out when memory is short.
+    """Where a node's slots go.
 
-    `peer_bytes` is what the copies of another node's snapshots need. They are made only if `keeps_copies` is set.
+    A slot on disk is a mapped file, whose pages the kernel writes out when memory is short.
+
+    `peer_bytes` is what the copies of another node's snapshots need. They are made only if
+    `keeps_copies` is set.
     """
 
     ranks: tuple[RankMemory, ...]
@@ -96,11 +104,18 @@ class MemoryPlan(Struct, frozen=True, kw_only=True):
 
     @property
     def fits(self) -> bool:
-        """True if enough memory remains for the agent, for the rest of training, and for what cannot be predicted."""
-        return self.host_bytes <= self.available_bytes * (1 - HEADROOM) - AGENT_BYTES - sum(rank.growth_bytes for rank in self.ranks)
+        """True if enough memory remains for the agent, for the rest of training, and for what
+        cannot be predicted.
+        """
+        return self.host_bytes <= self.available_bytes * (1 - HEADROOM) - AGENT_BYTES - sum(
+            rank.growth_bytes for rank in self.ranks
+        )
 
     def _size(self, slots: int, *, frozen: bool) -> int:
-        return sum(slots * (rank.slot_bytes + spare_bytes(rank.slot_bytes)) + frozen * rank.frozen_bytes for rank in self.ranks)
+        return sum(
+            slots * (rank.slot_bytes + spare_bytes(rank.slot_bytes)) + frozen * rank.frozen_bytes
+            for rank in self.ranks
+        )
 
 
 def spare_bytes(size_bytes: int) -> int:
@@ -108,27 +123,46 @@ def spare_bytes(size_bytes: int) -> int:
     return size_bytes // 128 + (64 << 10)
 
 
-def plan_memory(ranks: Sequence[RankMemory], available_bytes: int, peer_bytes: int = 0) -> MemoryPlan:
-    """Keep as many slots in memory as fit. Peer copies are given up first. Then frozen tensors move to disk, as they are written once.
+def plan_memory(
+    ranks: Sequence[RankMemory], available_bytes: int, peer_bytes: int = 0
+) -> MemoryPlan:
+    """Keep as many slots in memory as fit.
+
+    Peer copies are given up first. Then frozen tensors move to disk, as they are written once.
 
     Args:
         ranks: The needs of each rank of the node.
-        available_bytes: Free host memory within the cgroup's limit, plus that of slots and copies which already exist.
+        available_bytes: Free host memory within the cgroup's limit, plus that of slots and copies
+            which already exist.
         peer_bytes: The sum of `copy_bytes` over the ranks of the node that this one copies.
     """
     best = MemoryPlan(ranks=tuple(ranks), available_bytes=available_bytes, peer_bytes=peer_bytes)
     own = structs.replace(best, keeps_copies=peer_bytes <= _SMALL_COPY_BYTES)
-    plans = [best, own, *(structs.replace(own, frozen_on_disk=True, slots_on_disk=num) for num in range(NUM_SLOTS + 1))]
+    plans = [
+        best,
+        own,
+        *(
+            structs.replace(own, frozen_on_disk=True, slots_on_disk=num)
+            for num in range(NUM_SLOTS + 1)
+        ),
+    ]
     return next((plan for plan in plans if plan.fits), plans[-1])
 
 
 def on_disk(plan: MemoryPlan) -> MemoryPlan:
     """Return the plan that leaves all host memory to the job."""
-    return structs.replace(plan, slots_on_disk=plan.num_slots, frozen_on_disk=True, keeps_copies=plan.peer_bytes <= _SMALL_COPY_BYTES)
+    return structs.replace(
+        plan,
+        slots_on_disk=plan.num_slots,
+        frozen_on_disk=True,
+        keeps_copies=plan.peer_bytes <= _SMALL_COPY_BYTES,
+    )
 
 
 def must_give_back(plan: MemoryPlan, available_bytes: int) -> bool:
-    """Return True if the job has used up most of the headroom that the plan has left it, and the slots hold more than the rest."""
+    """Return True if the job has used up most of the headroom that the plan has left it, and the
+    slots hold more than the rest.
+    """
     return available_bytes < min(plan.snapshot_bytes, plan.available_bytes * HEADROOM / 2)
 
 
@@ -139,9 +173,17 @@ def with_third_slot(plan: MemoryPlan) -> MemoryPlan | None:
 
 
 def rank_memory(
-    items: Sequence[Item], future: Sequence[Item], *, rank: int, replicas: Replicas, gradient_bytes: int, remote: Replicas | None = None
+    items: Sequence[Item],
+    future: Sequence[Item],
+    *,
+    rank: int,
+    replicas: Replicas,
+    gradient_bytes: int,
+    remote: Replicas | None = None,
 ) -> RankMemory:
-    """Compute one rank's needs with the same layout code that takes snapshots. Meta tensors count as being on an accelerator.
+    """Compute one rank's needs with the same layout code that takes snapshots.
+
+    Meta tensors count as being on an accelerator.
 
     Args:
         items: Its state. `tensor_item` describes a meta tensor.
@@ -149,7 +191,8 @@ def rank_memory(
         rank: Its global rank.
         replicas: The ranks of its node that hold the same tensors.
         gradient_bytes: The size of its gradient buffers.
-        remote: The ranks of other nodes that hold the same tensors, or None if no peer copies are made.
+        remote: The ranks of other nodes that hold the same tensors, or None if no peer copies are
+            made.
     """
     state = [*items, *future]
     others = left_to_others(state, rank, replicas)
@@ -158,7 +201,11 @@ def rank_memory(
     uses_device = not all(map(_is_on_host, items))
     on_device = [item.nbytes for item in state if not _is_on_host(item)]
     trained = [item for item in items if item.piece.kind == "parameter"]
-    copied = [] if remote is None else [item for item in state if item.piece not in others and not _has_replica(item, remote)]
+    copied = (
+        []
+        if remote is None
+        else [item for item in state if item.piece not in others and not _has_replica(item, remote)]
+    )
     return RankMemory(
         slot_bytes=slot_bytes(index) + len(future) * _INDEX_BYTES_PER_MOMENT,
         frozen_bytes=slot_bytes(plan_slot(frozen)) if frozen else 0,
@@ -169,38 +216,71 @@ def rank_memory(
     )
 
 
-def remote_replicas(rank: int, layouts: Sequence[tuple[str, str]], node_ranks: Sequence[int]) -> Replicas:
+def remote_replicas(
+    rank: int, layouts: Sequence[tuple[str, str]], node_ranks: Sequence[int]
+) -> Replicas:
     """Return a rank's replicas on other nodes, given `layout_of` for every rank."""
     found = Replicas.among(rank, dict(enumerate(layouts)))
-    return Replicas(*(tuple(other for other in ranks if other not in node_ranks) for ranks in found))
+    return Replicas(
+        *(tuple(other for other in ranks if other not in node_ranks) for ranks in found)
+    )
 
 
-def future_moments(optimizers: Iterable[torch.optim.Optimizer], engines: Collection[Engine] = ()) -> list[Item]:
-    """Predict the state of optimizers that have not stepped yet. Slots are resized later if the prediction is wrong."""
+def future_moments(
+    optimizers: Iterable[torch.optim.Optimizer], engines: Collection[Engine] = ()
+) -> list[Item]:
+    """Predict the state of optimizers that have not stepped yet.
+
+    Slots are resized later if the prediction is wrong.
+    """
     found: list[Item] = []
     for optimizer in optimizers:
         if getattr(optimizer, "state", None):
             continue
         for number, group in enumerate(optimizer.param_groups):
-            num = int(bool(group["momentum"])) if isinstance(optimizer, torch.optim.SGD) else 2 + bool(group.get("amsgrad"))
+            num = (
+                int(bool(group["momentum"]))
+                if isinstance(optimizer, torch.optim.SGD)
+                else 2 + bool(group.get("amsgrad"))
+            )
             masters = [master for engine in engines for master in engine.masters(optimizer, number)]
-            for parameter in (masters or [p for p in group["params"] if p.requires_grad and not is_lazy(p)]) * num:
+            for parameter in (
+                masters or [p for p in group["params"] if p.requires_grad and not is_lazy(p)]
+            ) * num:
                 item = tensor_item(f"/optimizer/state/{len(found)}", parameter, "optimizer_state")
                 if masters:  # a shard, which the other ranks of the node cannot stage
-                    item.piece = structs.replace(item.piece, offsets=(0,) * parameter.dim(), global_shape=tuple(parameter.shape))
+                    item.piece = structs.replace(
+                        item.piece,
+                        offsets=(0,) * parameter.dim(),
+                        global_shape=tuple(parameter.shape),
+                    )
                 found.append(item)
     return found
 
 
 def tensor_item(pointer: str, tensor: torch.Tensor, kind: str) -> Item:
-    """Describe a tensor, or this rank's shard of a DTensor, for planning. `kind` is "parameter", "frozen" or "optimizer_state"."""
+    """Describe a tensor, or this rank's shard of a DTensor, for planning.
+
+    `kind` is "parameter", "frozen" or "optimizer_state".
+    """
     local, box = sharded.local(tensor), sharded.box_of(tensor)
-    piece = Piece(pointer=pointer, dtype=tensors.name_of(local.dtype), shape=tuple(local.shape), kind=kind)
-    return Item(piece if box is None else structs.replace(piece, offsets=box.offsets, global_shape=tuple(tensor.shape)), local)
+    piece = Piece(
+        pointer=pointer, dtype=tensors.name_of(local.dtype), shape=tuple(local.shape), kind=kind
+    )
+    return Item(
+        piece
+        if box is None
+        else structs.replace(piece, offsets=box.offsets, global_shape=tuple(tensor.shape)),
+        local,
+    )
 
 
 def _has_replica(item: Item, remote: Replicas) -> bool:
-    return item.piece.scope == "logical" and not item.is_partial and bool(remote.shards if item.piece.offsets else remote.whole)
+    return (
+        item.piece.scope == "logical"
+        and not item.is_partial
+        and bool(remote.shards if item.piece.offsets else remote.whole)
+    )
 
 
 def _is_on_host(item: Item) -> bool:

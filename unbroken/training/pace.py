@@ -1,7 +1,10 @@
-"""Measure this rank's own speed, so that the launcher can replace a slow device or node. It runs only in a job with spares.
+"""Measure this rank's own speed, so that the launcher can replace a slow device or node.
 
-Step times cannot show who is slow, because all ranks wait for that one inside their forward and backward passes. A thread therefore
-samples where the training thread is. On an accelerator the host only queues work, so a fixed matrix product is timed there as well.
+It runs only in a job with spares.
+
+Step times cannot show who is slow, because all ranks wait for that one inside their forward and
+backward passes. A thread therefore samples where the training thread is. On an accelerator the host
+only queues work, so a fixed matrix product is timed there as well.
 """
 
 from __future__ import annotations
@@ -30,7 +33,14 @@ PROBE_SIZE = 2048
 
 _STEP_PHASES = (Phase.DATA, Phase.UNIT, Phase.COLLECTIVE, Phase.UPDATE)
 _MODULE_FILE = "/torch/nn/modules/module.py"
-_WAITING_FILES = ("/torch/distributed/", "/torch/nn/parallel/", "/torch/autograd/", "/deepspeed/", "/unbroken/training/", "/threading.py")
+_WAITING_FILES = (
+    "/torch/distributed/",
+    "/torch/nn/parallel/",
+    "/torch/autograd/",
+    "/deepspeed/",
+    "/unbroken/training/",
+    "/threading.py",
+)
 
 
 class PaceMeter:
@@ -46,8 +56,13 @@ class PaceMeter:
         self._probe: tuple[torch.Event, torch.Event] | None = None
         self._probes_s: deque[float] = deque(maxlen=3)
 
-    def stepped(self, device: torch.device, step: int, total_steps: Callable[[], int | None]) -> None:
-        """Report to the launcher once a window is full. Windows end with a step, so that those of all ranks cover the same work."""
+    def stepped(
+        self, device: torch.device, step: int, total_steps: Callable[[], int | None]
+    ) -> None:
+        """Report to the launcher once a window is full.
+
+        Windows end with a step, so that those of all ranks cover the same work.
+        """
         if not self._is_started:
             self._start()
         self._num_steps += 1
@@ -63,7 +78,12 @@ class PaceMeter:
     def _start(self) -> None:
         self._is_started, self._since_s, self._num_steps = True, self._clock.monotonic(), -1
         if launcher := environment(link.LAUNCH_FILE):
-            threading.Thread(target=self._sample, args=(threading.get_ident(), launcher), name="unbroken-pace", daemon=True).start()
+            threading.Thread(
+                target=self._sample,
+                args=(threading.get_ident(), launcher),
+                name="unbroken-pace",
+                daemon=True,
+            ).start()
 
     def _sample(self, thread_id: int, launcher: str) -> None:
         launch = link.tell(link.Stepped(), launcher)
@@ -77,7 +97,8 @@ class PaceMeter:
 
     def _report(self, window_s: float, device: torch.device, steps_left: int | None) -> None:
         if device.type != "cpu":
-            with contextlib.suppress(RuntimeError):  # no memory, or no timing. A broken device fails in the next step.
+            # No memory, or no timing. A broken device fails in the next step.
+            with contextlib.suppress(RuntimeError):
                 self._time_device(device)
         pace = Pace(
             window_s=window_s,
@@ -91,7 +112,9 @@ class PaceMeter:
         self._num_own = 0
         self._num_steps = 0
         # The launcher answers in a thread, but its host may be the slow one.
-        threading.Thread(target=link.tell, args=(link.Paced(int(environment("RANK", "0")), pace),), daemon=True).start()
+        threading.Thread(
+            target=link.tell, args=(link.Paced(int(environment("RANK", "0")), pace),), daemon=True
+        ).start()
 
     def _time_device(self, device: torch.device) -> None:
         """Read the last window's probe, and queue the next. The host never waits for either."""
@@ -103,7 +126,8 @@ class PaceMeter:
         ended = torch.Event(device, enable_timing=True)
         with torch.no_grad(), torch.autocast(device.type, enabled=False):
             factor = torch.ones(PROBE_SIZE, PROBE_SIZE, dtype=torch.float32, device=device)
-            product = torch.mm(factor, factor)  # keeps the device busy while the host queues the timed one
+            # Keeps the device busy while the host queues the timed one.
+            product = torch.mm(factor, factor)
             began.record()
             torch.mm(factor, factor, out=product)
             ended.record()
@@ -111,7 +135,9 @@ class PaceMeter:
 
 
 def is_in_model(frame: FrameType | None) -> bool:
-    """Return True if a stack is inside a module's call, and not in the code of an engine that waits for other ranks there."""
+    """Return True if a stack is inside a module's call, and not in the code of an engine that waits
+    for other ranks there.
+    """
     if frame is None or any(part in frame.f_code.co_filename for part in _WAITING_FILES):
         return False
     while frame is not None and not frame.f_code.co_filename.endswith(_MODULE_FILE):

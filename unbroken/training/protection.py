@@ -1,7 +1,8 @@
-"""Tell the user at once when snapshots are being rejected, and stop the run if it was asked to (I21).
+"""Tell the user at once when snapshots are being rejected, and stop the run if it was asked to
+(I21).
 
-A worker logs the problem and reports it to the agent. The agent journals it and shows it to `status`, the dashboard, the health monitor
-and the launcher, until a later checkpoint is committed.
+A worker logs the problem and reports it to the agent. The agent journals it and shows it to
+`status`, the dashboard, the health monitor and the launcher, until a later checkpoint is committed.
 """
 
 from __future__ import annotations
@@ -45,11 +46,14 @@ class Protection:
         """Report that the state of `step` cannot be saved."""
         link, is_new = self._context.link, self._problem is None
         since = self._base_step if link.committed is None else link.committed.step
-        self._problem = Unprotected(since=since, step=step, reason=reason[:MAX_REASON_CHARS].rstrip("."), remedy=remedy)
+        self._problem = Unprotected(
+            since=since, step=step, reason=reason[:MAX_REASON_CHARS].rstrip("."), remedy=remedy
+        )
         if is_new or self._context.exchange.rank == 0:
             logger.warning(f"WARNING: {self._problem}")
         if link.lost is None:
-            with contextlib.suppress(AgentLost):  # the log has it, and the next snapshot tries a new agent
+            # The log has it, and the next snapshot tries a new agent.
+            with contextlib.suppress(AgentLost):
                 link.send(Note(name=UNPROTECTED.name, at={}, facts=asdict(self._problem)))
 
     def review(self, step: int, *, last: bool) -> None:
@@ -57,7 +61,11 @@ class Protection:
         if self._context.exchange.rank == 0:  # all ranks hear the same from the agent
             self._review_failures(step, last=last)
         committed = self._context.link.committed
-        if self._problem is not None and committed is not None and committed.step >= self._problem.step:
+        if (
+            self._problem is not None
+            and committed is not None
+            and committed.step >= self._problem.step
+        ):
             self._problem = None
             if self._context.exchange.rank == 0:
                 logger.info(f"protected again: step {committed.step} is committed")
@@ -76,11 +84,13 @@ class Protection:
         if self._unconfirmed is None:
             return
 
-        # A save also fails when a rank dies or its memory is corrupt. The job then recovers instead of finishing another step.
+        # A save also fails when a rank dies or its memory is corrupt. The job then recovers instead
+        # of finishing another step.
         failure, heard_at = self._unconfirmed
         if step == heard_at and not last:
             return
         self._unconfirmed = None
-        is_settled = failure not in link.failures or link.has_committed(failure.step, False)  # retaken, or followed by a commit
+        # Retaken, or followed by a commit.
+        is_settled = failure not in link.failures or link.has_committed(failure.step, False)
         if not (failure.poisoned or failure.fenced or failure.abandoned or is_settled):
             self.reject(failure.step, failure.text, DIVERGED if failure.diverged else STORAGE)

@@ -1,4 +1,7 @@
-"""Compare the steps that a restart recomputes with the journal. A difference means lost state or nondeterministic kernels."""
+"""Compare the steps that a restart recomputes with the journal.
+
+A difference means lost state or nondeterministic kernels.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,9 @@ _PART_DIGITS = 8
 
 
 class PartedDigest(str):
-    """A unit's digest that is made of four shorter ones, so that a comparison can name the part that differs."""
+    """A unit's digest that is made of four shorter ones, so that a comparison can name the part
+    that differs.
+    """
 
     NAMES = "digest_parts"
     """The key of the parts' names in the rank's state, one on each line."""
@@ -38,12 +43,16 @@ class PartedDigest(str):
 
 
 def batches_of(units: Iterable[str]) -> str:
-    """Return the part of a step's digests that depends only on its batches. In a `PartedDigest`, that is the first."""
+    """Return the part of a step's digests that depends only on its batches.
+
+    In a `PartedDigest`, that is the first.
+    """
     return "".join(unit[:_PART_DIGITS] for unit in units)
 
 
 class RecomputedSteps:
-    """Holds the steps that the previous generation had applied after the restored snapshot, as far as its last MiB of journal goes.
+    """Holds the steps that the previous generation had applied after the restored snapshot, as far
+    as its last MiB of journal goes.
 
     The agent writes that journal in the background, so its end may arrive only after the restart.
     """
@@ -61,7 +70,11 @@ class RecomputedSteps:
     def wait_for(self, step: int) -> bool:
         """Return True if the step can be compared. Waits a little for a journal that is late."""
         deadline_s = self._clock.monotonic() + WAIT_S
-        while step not in self._before and not self._is_complete and self._clock.monotonic() < deadline_s:
+        while (
+            step not in self._before
+            and not self._is_complete
+            and self._clock.monotonic() < deadline_s
+        ):
             self._clock.sleep(POLL_S)
             self._read()
         return step in self._before
@@ -69,18 +82,27 @@ class RecomputedSteps:
     def _read(self) -> None:
         with contextlib.suppress(UnbrokenError, OSError):  # `certify` reports an unreadable journal
             _, records = read_ends(self._tier, self._lineage, self._plan.generation - 1)
-            is_meant_to_differ = any(isinstance(record, EventRecord) and record.name == ROLLBACK.name for record in records)
+            is_meant_to_differ = any(
+                isinstance(record, EventRecord) and record.name == ROLLBACK.name
+                for record in records
+            )
             if not is_meant_to_differ:
-                self._before = {one.step: one for one in records if isinstance(one, StepRecord) and one.step > self._plan.step}
+                self._before = {
+                    one.step: one
+                    for one in records
+                    if isinstance(one, StepRecord) and one.step > self._plan.step
+                }
             self._is_complete = is_meant_to_differ or self._plan.last_step in self._before
 
     def compare(self, step: int, applied: Applied, parts: Sequence[str] | None = None) -> str:
         """Describe the first difference, or return "". Later ones follow from it.
 
         Args:
-            parts: The names of the parts of a `PartedDigest` that are compared, or None if the digests are those of batches.
+            parts: The names of the parts of a `PartedDigest` that are compared, or None if the
+                digests are those of batches.
         """
-        if parts and step == self._plan.step + 1:  # nothing else checks the state that such a loop hides
+        # Nothing else checks the state that such a loop hides.
+        if parts and step == self._plan.step + 1:
             self.wait_for(step)
         if step not in self._before and not self._is_complete and self._reads_left:
             self._reads_left -= 1
@@ -95,7 +117,9 @@ class RecomputedSteps:
         self._is_complete = True
         if before.status != applied.status:  # an anomaly rule has skipped one of them
             return ""
-        return f"{INEXACT_RESUME}: step {step} was recomputed with a different {differing or 'loss'}"
+        return (
+            f"{INEXACT_RESUME}: step {step} was recomputed with a different {differing or 'loss'}"
+        )
 
 
 def _differing(before: Sequence[str], now: Sequence[str], parts: Sequence[str] | None) -> str:

@@ -22,16 +22,23 @@ from unbroken.training.step.update import Applied
 
 
 class ReplayChecker:
-    """Checks the steps after one start or rollback. It runs on every rank, so that all ranks fail together.
+    """Checks the steps after one start or rollback.
 
-    It reads the journal twice and costs 20 us per step. A step with a recorded state root also hashes the whole state.
+    It runs on every rank, so that all ranks fail together.
+
+    It reads the journal twice and costs 20 us per step. A step with a recorded state root also
+    hashes the whole state.
     """
 
-    def __init__(self, context: RunContext, replay: Replay, step: int, differences: tuple[str, ...]) -> None:
+    def __init__(
+        self, context: RunContext, replay: Replay, step: int, differences: tuple[str, ...]
+    ) -> None:
         self._context = context
         self._replay = replay
         self._differences = differences
-        self._check = Check(Repository.open(tier_at(context.directory), replay.source), step, replay.step)
+        self._check = Check(
+            Repository.open(tier_at(context.directory), replay.source), step, replay.step
+        )
 
     def stepped(self, step: int, applied: Applied, world_size: int) -> None:
         """Check an applied or skipped step against the journal. Raises Refused if it differs."""
@@ -49,12 +56,16 @@ class ReplayChecker:
             self._part()
 
     def boundary(self, counters: Counters) -> None:
-        """Raise Refused if this step has a recorded state root and the live state differs from it."""
+        """Raise Refused if this step has a recorded state root and the live state differs
+        from it.
+        """
         root = None
         if self._check.wants_root(counters.step):
             self._context.differences.compare_live(items := self._context.pieces(counters))
             stored = self._context.differences.as_stored(items)
-            root = global_root(self._context.exchange, ((item.piece, item.data, "") for item in stored))
+            root = global_root(
+                self._context.exchange, ((item.piece, item.data, "") for item in stored)
+            )
         if not self._check.boundary(counters.step, root):
             self._part()
 

@@ -18,15 +18,22 @@ from unbroken.training.step.metrics import Metrics
 
 
 class Reporter:
-    """Sends rank 0's metrics to the sinks, which run in background threads. Other ranks only validate their metrics."""
+    """Sends rank 0's metrics to the sinks, which run in background threads.
+
+    Other ranks only validate their metrics.
+    """
 
     def __init__(self, context: RunContext, plan: Plan, rank: int) -> None:
         self._clock = context.clock
         self._metrics = Metrics()
         wanted = context.config.log_to if rank == 0 else ()
-        self._feeds = [Feed(target, RunInfo(plan.run_id, context.directory, plan.step, context.config.lineage)) for target in wanted]
+        self._feeds = [
+            Feed(target, RunInfo(plan.run_id, context.directory, plan.step, context.config.lineage))
+            for target in wanted
+        ]
         self._told: set[str] = set()
-        self._newest = -1 if plan.source != "fresh" else 0  # after a restart the sinks may lack what was committed before
+        # After a restart the sinks may lack what was committed before.
+        self._newest = -1 if plan.source != "fresh" else 0
         self._has_ended = False
 
     def add(self, step: int, metrics: Mapping[str, Any]) -> None:
@@ -34,7 +41,10 @@ class Reporter:
         self._metrics.add(step, metrics)
 
     def send(self, journal: JournalClient, step: int, *, wait: bool) -> None:
-        """Journal the metrics that have arrived from the device. With `wait`, used before a snapshot, wait for all of them."""
+        """Journal the metrics that have arrived from the device.
+
+        With `wait`, used before a snapshot, wait for all of them.
+        """
         for known, values in self._metrics.take(step, wait=wait):
             if journal.keeps_backlog:
                 journal.metrics(known, values)
@@ -49,13 +59,17 @@ class Reporter:
         for feed in self._feeds:
             if feed.failure and feed.name not in self._told:
                 self._told.add(feed.name)
-                text = f"metrics do not reach {feed.name}; training continues, and each commit tries again: {feed.failure}"
+                text = (
+                    f"metrics do not reach {feed.name}; training continues, and each commit tries "
+                    f"again: {feed.failure}"
+                )
                 warnings.warn(text, SaveWarning, stacklevel=5)
 
     def end(self, *, complete: bool = True) -> None:
         """Flush and close all sinks within LOG_CLOSE_S, and warn about incomplete ones. Idempotent.
 
-        `complete` also starts sinks that were never woken, because an earlier process may have been killed before updating them.
+        `complete` also starts sinks that were never woken, because an earlier process may have been
+        killed before updating them.
         """
         if self._has_ended:
             return
@@ -67,4 +81,6 @@ class Reporter:
         for feed in feeds:
             lacks = feed.join(max(0.0, end_s - self._clock.monotonic()))
             if lacks:
-                logger.warning(f"metrics: {lacks}; the next start completes it, and so does `unbroken logs`")
+                logger.warning(
+                    f"metrics: {lacks}; the next start completes it, and so does `unbroken logs`"
+                )

@@ -11,18 +11,25 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from unbroken.core.log import logger
 from unbroken.state.training_state import Parts
 
-INTERVALS = {"step": "stepped after each step", "epoch": "stepped after each epoch", "manual": "stepped by your loop"}
+INTERVALS = {
+    "step": "stepped after each step",
+    "epoch": "stepped after each epoch",
+    "manual": "stepped by your loop",
+}
 
 _PERIODS = ("step_size", "T_max", "T_0")
 
 
 def refuse_metric_schedulers(schedulers: Mapping[str, Any]) -> None:
-    """Raise TypeError for a scheduler that needs a metric, because only the user's loop can step it."""
+    """Raise TypeError for a scheduler that needs a metric, because only the user's loop can step
+    it.
+    """
     for scheduler in schedulers.values():
         if isinstance(scheduler, ReduceLROnPlateau):
             raise TypeError(
-                "ReduceLROnPlateau needs a metric at each step, which only your loop knows: pass it as extras={'plateau': scheduler}, "
-                "or pass scheduler_interval='manual', and call its step(metric) yourself after run.step(); its state is saved with the run"
+                "ReduceLROnPlateau needs a metric at each step, which only your loop knows: pass "
+                "it as extras={'plateau': scheduler}, or pass scheduler_interval='manual', and "
+                "call its step(metric) yourself after run.step(); its state is saved with the run"
             )
 
 
@@ -34,24 +41,41 @@ def check_interval(given: str | None) -> str:
     return interval
 
 
-def describe_scheduler(scheduler: Any, given: str | None, steps_per_epoch: float | None, num_steps: int | None) -> None:
-    """Log when a scheduler is stepped, and warn if the default would use up its schedule within the first of several epochs."""
+def describe_scheduler(
+    scheduler: Any, given: str | None, steps_per_epoch: float | None, num_steps: int | None
+) -> None:
+    """Log when a scheduler is stepped, and warn if the default would use up its schedule within the
+    first of several epochs.
+    """
     name = type(scheduler).__name__
     logger.info(f"{name} is {INTERVALS[check_interval(given)]}")
-    if given is not None or steps_per_epoch is None or (num_steps is not None and num_steps <= steps_per_epoch):
+    if (
+        given is not None
+        or steps_per_epoch is None
+        or (num_steps is not None and num_steps <= steps_per_epoch)
+    ):
         return
-    periods = [*(getattr(scheduler, key) for key in _PERIODS if hasattr(scheduler, key)), *getattr(scheduler, "milestones", ())]
+    periods = [
+        *(getattr(scheduler, key) for key in _PERIODS if hasattr(scheduler, key)),
+        *getattr(scheduler, "milestones", ()),
+    ]
     epochs = (num_steps or 0) / steps_per_epoch
     is_short = bool(periods) and max(periods) <= max(steps_per_epoch - 1, epochs)
-    if steps_per_epoch > 1 and (is_short or (name == "ExponentialLR" and min(scheduler.gamma, 1) ** steps_per_epoch < 0.5)):
+    if steps_per_epoch > 1 and (
+        is_short or (name == "ExponentialLR" and min(scheduler.gamma, 1) ** steps_per_epoch < 0.5)
+    ):
         logger.warning(
-            f"WARNING: {name} looks like a schedule in epochs, but it is stepped {steps_per_epoch:.0f} times per epoch. Pass "
+            f"WARNING: {name} looks like a schedule in epochs, but it is stepped "
+            f"{steps_per_epoch:.0f} times per epoch. Pass "
             'scheduler_interval="epoch" to Run, or scheduler_interval="step" if this is intended'
         )
 
 
 def warn_of_unsaved_plateau(parts: Parts) -> None:
-    """Warn if a ReduceLROnPlateau was not passed to the run. Unlike other schedulers it leaves no trace in its optimizer."""
+    """Warn if a ReduceLROnPlateau was not passed to the run.
+
+    Unlike other schedulers it leaves no trace in its optimizer.
+    """
     if parts.schedulers:
         return
     extras: list[Any] = []
@@ -59,7 +83,12 @@ def warn_of_unsaved_plateau(parts: Parts) -> None:
         extras += extra.values() if isinstance(extra, dict) else [extra]
     optimizers, saved = set(map(id, parts.optimizers.values())), set(map(id, extras))
     for found in gc.get_objects():
-        if issubclass(type(found), ReduceLROnPlateau) and id(vars(found).get("optimizer")) in optimizers and id(found) not in saved:
+        if (
+            issubclass(type(found), ReduceLROnPlateau)
+            and id(vars(found).get("optimizer")) in optimizers
+            and id(found) not in saved
+        ):
             logger.warning(
-                "WARNING: the optimizer has a ReduceLROnPlateau that is not saved, so a restart resets it. Pass it as scheduler="
+                "WARNING: the optimizer has a ReduceLROnPlateau that is not saved, so a restart "
+                "resets it. Pass it as scheduler="
             )

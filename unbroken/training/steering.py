@@ -1,4 +1,8 @@
-"""Rank 0's side of `--steer`. A thread consults `cluster.advisor` in a child process, and the training loop picks up finished decisions."""
+"""Rank 0's side of `--steer`.
+
+A thread consults `cluster.advisor` in a child process, and the training loop picks up finished
+decisions.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,10 @@ _FIRST_STALLS = 3
 
 
 class _History(Struct, frozen=True, kw_only=True):
-    """What outlives a restart. `attempt` is the launcher's latest, and `stalls_s` are the latest snapshot stalls."""
+    """What outlives a restart.
+
+    `attempt` is the launcher's latest, and `stalls_s` are the latest snapshot stalls.
+    """
 
     run_id: str
     started_s: float
@@ -48,13 +55,17 @@ class _History(Struct, frozen=True, kw_only=True):
 
 
 class Steering:
-    """Steers one generation. The loop only appends to `timings` and calls `take`, neither of which can block.
+    """Steers one generation.
+
+    The loop only appends to `timings` and calls `take`, neither of which can block.
 
     Attributes:
         verify_ppm, distrusted: The standing requests, for `Flags`.
     """
 
-    def __init__(self, context: RunContext, plan: Plan, counters: Counters, timings: Timings) -> None:
+    def __init__(
+        self, context: RunContext, plan: Plan, counters: Counters, timings: Timings
+    ) -> None:
         self.verify_ppm = self.distrusted = 0
         self._context = context
         self._counters = counters
@@ -69,11 +80,16 @@ class Steering:
         threading.Thread(target=self._work, name="unbroken-steering", daemon=True).start()
 
     def take(self) -> tuple[Decision, bool] | None:
-        """Return the next decision, if any, and whether it is new. An earlier generation's still stands, without its precautions."""
+        """Return the next decision, if any, and whether it is new.
+
+        An earlier generation's still stands, without its precautions.
+        """
         if not self._decisions:
             return None
         decision, is_new = self._decisions.popleft()
-        self.verify_ppm = round(min(1.0, (self._context.config.verify or 0) * decision.budget_factor) * 1e6)
+        self.verify_ppm = round(
+            min(1.0, (self._context.config.verify or 0) * decision.budget_factor) * 1e6
+        )
         self.distrusted = self.distrusted or decision.distrusted * is_new
         return decision, is_new
 
@@ -87,7 +103,8 @@ class Steering:
             self._decisions.append((history.decision, False))
         self._timings.stalls_s.extendleft(reversed(history.stalls_s))
         while not self._closing.wait(_POLL_S):
-            if len(history.stalls_s) < min(len(self._timings.stalls_s), _FIRST_STALLS):  # the next start may fail before any snapshot
+            # The next start may fail before any snapshot.
+            if len(history.stalls_s) < min(len(self._timings.stalls_s), _FIRST_STALLS):
                 history = self._store(replace(history, stalls_s=tuple(self._timings.stalls_s)))
             now_s = unix_time(self._context.clock)
             has_failed = bool(history.failures_s) and history.failures_s[-1] > history.consulted_s
@@ -95,8 +112,12 @@ class Steering:
                 situation := self._observe(now_s, history)
             ):
                 continue
-            history = self._store(replace(history, consulted_s=now_s, stalls_s=tuple(self._timings.stalls_s)))
-            if (decision := self._consult(situation, history.decision)) and not self._closing.is_set():
+            history = self._store(
+                replace(history, consulted_s=now_s, stalls_s=tuple(self._timings.stalls_s))
+            )
+            if (
+                decision := self._consult(situation, history.decision)
+            ) and not self._closing.is_set():
                 history = self._store(replace(history, decision=decision))
                 self._decisions.append((decision, True))
 
@@ -104,14 +125,21 @@ class Steering:
         """Read the history, and count this start as a failure if the launcher has made it."""
         now_s, history = unix_time(self._context.clock), read_json(self._path, _History)
         if history is None or history.run_id != self._run_id:
-            history = _History(run_id=self._run_id, started_s=now_s, consulted_s=now_s - PERIOD_S + MIN_GAP_S)
-        failures_s = (*history.failures_s[-RECENT_FAILURES:], now_s) if attempt() not in (0, history.attempt) else history.failures_s
+            history = _History(
+                run_id=self._run_id, started_s=now_s, consulted_s=now_s - PERIOD_S + MIN_GAP_S
+            )
+        failures_s = (
+            (*history.failures_s[-RECENT_FAILURES:], now_s)
+            if attempt() not in (0, history.attempt)
+            else history.failures_s
+        )
         return self._store(replace(history, attempt=attempt(), failures_s=failures_s))
 
     def _store(self, history: _History) -> _History:
         with contextlib.suppress(OSError):  # then only a restart forgets it
             if not self._path.parent.is_dir():
-                for folder in reversed(self._path.parents[:3]):  # never the run folder itself, which the user may have removed
+                # Never the run folder itself, which the user may have removed.
+                for folder in reversed(self._path.parents[:3]):
                     folder.mkdir(exist_ok=True)
             write_json(self._path, history)
         return history
@@ -128,19 +156,39 @@ class Steering:
             recovery_s=self._recovery_s,
             started_s=history.started_s,
             failures_s=history.failures_s,
-            max_interval_s=MAX_INTERVAL_S if isinstance(given, AutoInterval) else given.seconds or (given.steps or 1) * seen.step_s,
+            max_interval_s=MAX_INTERVAL_S
+            if isinstance(given, AutoInterval)
+            else given.seconds or (given.steps or 1) * seen.step_s,
             budget=config.verify or 0.0,
         )
 
     def _consult(self, situation: Situation, previous: Decision | None) -> Decision | None:
         directory, lineage = absolute(self._context.directory), self._context.config.lineage
-        request = Request(directory=directory, local_directory=self._local, lineage=lineage, situation=situation, previous=previous)
+        request = Request(
+            directory=directory,
+            local_directory=self._local,
+            lineage=lineage,
+            situation=situation,
+            previous=previous,
+        )
         try:
-            data, environment = msgspec.json.encode(request), whole_environment() | {"OMP_NUM_THREADS": "1"}
-            done = subprocess.run(COMMAND, input=data, capture_output=True, timeout=TIMEOUT_S, env=environment, check=True)
+            data, environment = (
+                msgspec.json.encode(request),
+                whole_environment() | {"OMP_NUM_THREADS": "1"},
+            )
+            done = subprocess.run(
+                COMMAND,
+                input=data,
+                capture_output=True,
+                timeout=TIMEOUT_S,
+                env=environment,
+                check=True,
+            )
             return msgspec.json.decode(done.stdout, type=Decision)
         except (OSError, subprocess.SubprocessError, msgspec.MsgspecError) as error:
             if not self._has_warned and not self._closing.is_set():
                 self._has_warned = True
-                logger.warning(f"Steering failed, and training continues with the current settings: {error}")
+                logger.warning(
+                    f"Steering failed, and training continues with the current settings: {error}"
+                )
             return None

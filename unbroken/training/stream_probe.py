@@ -1,4 +1,6 @@
-"""Ask whether an accelerator has finished the training stream's work, or has failed, without waiting for it."""
+"""Ask whether an accelerator has finished the training stream's work, or has failed, without
+waiting for it.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,9 @@ from unbroken.snapshot.capture.device_copy import enter_side_thread
 
 
 def stream_probe(device: torch.device) -> Callable[[], bool] | None:
-    """Return a call that is True while this thread's current stream has queued work, and never waits. None on the CPU."""
+    """Return a call that is True while this thread's current stream has queued work, and never
+    waits. None on the CPU.
+    """
     if device.type == "cpu":
         return None
     stream = torch.accelerator.current_stream(device)
@@ -30,7 +34,10 @@ def stream_probe(device: torch.device) -> Callable[[], bool] | None:
 
 
 def sticky_error() -> RuntimeError | None:
-    """Return the error that every call raises once a kernel has failed, or None. It has no link to the exception being handled."""
+    """Return the error that every call raises once a kernel has failed, or None.
+
+    It has no link to the exception being handled.
+    """
     device = current_accelerator()
     if device is None or not torch.get_device_module(device).is_initialized():
         return None
@@ -42,5 +49,9 @@ def sticky_error() -> RuntimeError | None:
 
 
 def is_tracing() -> bool:
-    """Return True while `torch.compile` or a CUDA graph records operations, so that ours would become part of the script's graph."""
-    return torch.compiler.is_compiling() or (torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing())  # type: ignore[no-untyped-call]
+    """Return True while `torch.compile` or a CUDA graph records operations, so that ours would
+    become part of the script's graph.
+    """
+    return torch.compiler.is_compiling() or (
+        torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()  # type: ignore[no-untyped-call]
+    )

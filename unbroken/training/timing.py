@@ -1,4 +1,6 @@
-"""The measurements that a training process takes for the time ledger, `lose_at_most="auto"` and steering."""
+"""The measurements that a training process takes for the time ledger, `lose_at_most="auto"` and
+steering.
+"""
 
 from __future__ import annotations
 
@@ -26,34 +28,49 @@ _starts = itertools.count()
 
 
 def start_facts(context: RunContext, origin: dict[str, Any] | None = None) -> dict[str, Any]:
-    """Return the fields of the journal's `start` event that `unbroken report` and `unbroken status` need.
+    """Return the fields of the journal's `start` event that `unbroken report` and `unbroken status`
+    need.
 
     Args:
         origin: The checkpoint that the run was created from, if any.
     """
-    facts: dict[str, Any] = {"attempt": attempt(), "nodes": _nodes(), "total_steps": _planned_steps(context), **job_facts()}
+    facts: dict[str, Any] = {
+        "attempt": attempt(),
+        "nodes": _nodes(),
+        "total_steps": _planned_steps(context),
+        **job_facts(),
+    }
     if has_compared_inputs():
         facts["inputs_compared"] = True
     if was_standby():
         facts["was_standby"] = True
-    # A run counts from 0, but a trainer that has loaded its own checkpoint does not. After an import, its count is not known here.
+    # A run counts from 0, but a trainer that has loaded its own checkpoint does not. After an
+    # import, its count is not known here.
     is_imported = bool(origin and origin["root"])
     if isinstance(context.source, ExternalSource) and context.source.max_steps and not is_imported:
         first = (origin or {}).get("step") or 0
         facts |= {"total_steps": context.source.max_steps - first, "may_end_early": True}
-    if next(_starts) == 0 and not hasattr(sys, "ps1"):  # otherwise the process was not started for this run
+    # Otherwise the process was not started for this run.
+    if next(_starts) == 0 and not hasattr(sys, "ps1"):
         launcher = environment("UNBROKEN_LAUNCHER_PID")
-        facts["launched_s"] = context.clock.monotonic() - process_age_s(int(launcher) if launcher.isdecimal() else os.getpid())
+        facts["launched_s"] = context.clock.monotonic() - process_age_s(
+            int(launcher) if launcher.isdecimal() else os.getpid()
+        )
     return facts
 
 
 def total_steps(context: RunContext) -> int | None:
     """Return the most steps that the run will have, if that is known."""
-    return (context.source.max_steps if isinstance(context.source, ExternalSource) else None) or _planned_steps(context)
+    return (
+        context.source.max_steps if isinstance(context.source, ExternalSource) else None
+    ) or _planned_steps(context)
 
 
 def _planned_steps(context: RunContext) -> int | None:
-    ends = (context.config.total_steps, context.source.num_steps() if hasattr(context.source, "num_steps") else None)
+    ends = (
+        context.config.total_steps,
+        context.source.num_steps() if hasattr(context.source, "num_steps") else None,
+    )
     return min(filter(None, ends), default=None)
 
 
@@ -65,14 +82,17 @@ def latest_moments(context: RunContext) -> dict[str, float]:
         context.exchange.share(None, None)
         now_s = context.clock.monotonic()
         offset_s = context.exchange.share(now_s, float)[0] - now_s
-    by_rank = context.exchange.share({name: at_s + offset_s for name, at_s in context.moments.items()}, dict[str, float])
+    by_rank = context.exchange.share(
+        {name: at_s + offset_s for name, at_s in context.moments.items()}, dict[str, float]
+    )
     return {name: max(moments[name] for moments in by_rank) for name in context.moments}
 
 
 class EvaluationTimer:
     """Finds the time between steps that is neither training nor saving.
 
-    `run.eval()` marks it. A framework's loop does not, so any pause that is longer than the step itself counts as well.
+    `run.eval()` marks it. A framework's loop does not, so any pause that is longer than the step
+    itself counts as well.
     """
 
     def __init__(self, heartbeat: Heartbeat, now_s: float) -> None:
@@ -90,14 +110,19 @@ class EvaluationTimer:
 
 
 class Timings:
-    """The recent step times, snapshot stalls and checkpoint writes. Another thread may call `observed`."""
+    """The recent step times, snapshot stalls and checkpoint writes.
+
+    Another thread may call `observed`.
+    """
 
     def __init__(self) -> None:
         self.stalls_s: deque[float] = deque(maxlen=9)
         self.writes_s: deque[float] = deque(maxlen=9)
         self.ends_s: deque[float] = deque(maxlen=64)
 
-    def observed(self, step: int, restarts: int, *, min_stalls: int = _MIN_STALLS) -> Observed | None:
+    def observed(
+        self, step: int, restarts: int, *, min_stalls: int = _MIN_STALLS
+    ) -> Observed | None:
         """Return the medians, or None while too little has been measured."""
         stalls_s = list(self.stalls_s)
         writes_s = list(self.writes_s)
@@ -107,7 +132,14 @@ class Timings:
         step_s = statistics.median(after - before for before, after in itertools.pairwise(ends_s))
         stall_s = statistics.median_low(stalls_s or [0.0])
         write_s = statistics.median(writes_s or [0.0])
-        return Observed(stall_s=stall_s, write_s=write_s, step_s=step_s, restarts=restarts, trained_s=step * step_s, nodes=_nodes())
+        return Observed(
+            stall_s=stall_s,
+            write_s=write_s,
+            step_s=step_s,
+            restarts=restarts,
+            trained_s=step * step_s,
+            nodes=_nodes(),
+        )
 
 
 def _nodes() -> int:

@@ -67,17 +67,24 @@ class Concern(Struct, frozen=True):
 
 
 def concerns_of(view: View, nodes: Sequence[Node], now_s: float) -> list[Concern]:
-    """Return the concerns about a run with these nodes at the Unix time `now_s`, most urgent first."""
+    """Return the concerns about a run with these nodes at the Unix time `now_s`, most
+    urgent first.
+    """
     found = list(_about_reading(view, now_s))
     if view.status is not None:
-        found += [*_about_state(view, view.status), *_about_checkpoints(view), *_about_nodes(view, view.status, nodes)]
+        found += [
+            *_about_state(view, view.status),
+            *_about_checkpoints(view),
+            *_about_nodes(view, view.status, nodes),
+        ]
         found += _about_excluded(view.status)
     if view.history is not None:
         found += _about_corruption(view, view.history.ledger, nodes)
     if view.is_live and view.health is not None and (wait := view.health.data_wait()):
         found.append(Concern("data_bound", wait, DATA_REMEDY))
     if view.history is not None and view.is_live:
-        if view.status is None or view.status.waiting is None:  # an outage's retries are no crash loop
+        # An outage's retries are no crash loop.
+        if view.status is None or view.status.waiting is None:
             found += _about_failures(view, view.history.ledger)
         if view.history.cost and view.history.cost.warning:
             found.append(Concern("budget", view.history.cost.warning))
@@ -92,7 +99,9 @@ def state_of(view: View, concerns: Sequence[Concern]) -> str:
         return "waiting"
     if view.status.finished:
         return "finished"
-    return "stalled" if any(concern.kind == "stalled" for concern in concerns) else view.status.state
+    return (
+        "stalled" if any(concern.kind == "stalled" for concern in concerns) else view.status.state
+    )
 
 
 def _about_reading(view: View, now_s: float) -> Iterator[Concern]:
@@ -102,30 +111,51 @@ def _about_reading(view: View, now_s: float) -> Iterator[Concern]:
     if view.error and view.status is None:
         yield Concern("unreadable", "The run folder cannot be read.", view.error)
     elif view.error or (now_s - view.read_s > STALE_S and not view.is_partial):
-        text = f"The run folder cannot be read, so this page is {duration(max(0, now_s - view.read_s))} old."
-        yield Concern("unreadable", text, view.error or "Check the storage: a read has not returned.")
+        text = (
+            "The run folder cannot be read, so this page is "
+            f"{duration(max(0, now_s - view.read_s))} old."
+        )
+        yield Concern(
+            "unreadable", text, view.error or "Check the storage: a read has not returned."
+        )
 
 
 def _about_state(view: View, status: Status) -> Iterator[Concern]:
     idle_s = None if view.last_step_s is None else view.read_s - view.last_step_s
     disk = status.tiers.get("disk")
-    restart = "Start the same command again." + (f" The newest checkpoint is of step {disk.step:,}." if disk else "")
+    restart = "Start the same command again." + (
+        f" The newest checkpoint is of step {disk.step:,}." if disk else ""
+    )
     if status.gave_up is not None:
         yield Concern("dead", status.gave_up.text, status.gave_up.remedy)
     elif status.waiting is not None:
-        yield Concern("outage", f"The job is {status.waiting}.", "It continues by itself once that is available.")
+        yield Concern(
+            "outage",
+            f"The job is {status.waiting}.",
+            "It continues by itself once that is available.",
+        )
     elif status.state == "dead":
         since = "" if idle_s is None else f" Its last step was {duration(idle_s)} ago."
         yield Concern("dead", f"The run is down: {status.detail}.{since}", restart)
     elif view.is_live and idle_s is not None and idle_s > view.stall_threshold_s:
         remedy = "Unless it is evaluating or compiling, check the job's output and restart it."
         who = f" {status.late.text}" if status.late else ""
-        yield Concern("stalled", f"The run has not finished a step for {duration(idle_s)}.{who}", remedy)
+        yield Concern(
+            "stalled", f"The run has not finished a step for {duration(idle_s)}.{who}", remedy
+        )
     elif status.late is not None and status.late.kind != "working":
-        yield Concern("late", status.late.text, f"Training has made no progress for {duration(status.late.seconds)}.")
+        yield Concern(
+            "late",
+            status.late.text,
+            f"Training has made no progress for {duration(status.late.seconds)}.",
+        )
     elif status.state == "recovering":
         yield Concern("recovering", f"The run is recovering: {status.detail}.")
-    elif status.state == "stopped" and not status.finished and status.step < (status.total_steps or 0):
+    elif (
+        status.state == "stopped"
+        and not status.finished
+        and status.step < (status.total_steps or 0)
+    ):
         yield Concern("stopped", f"The run ended before its last step: {status.text}.", restart)
 
 
@@ -133,69 +163,126 @@ def _about_excluded(status: Status) -> Iterator[Concern]:
     if not status.excluded:
         return
     newest, others = status.excluded[-1], [str(move.part) for move in status.excluded[-2::-1]]
-    text = f"{newest.standing[0].upper()}{newest.standing[1:]}" if newest.part.device else newest.standing
+    text = (
+        f"{newest.standing[0].upper()}{newest.standing[1:]}"
+        if newest.part.device
+        else newest.standing
+    )
     text += f": {newest.reason.rstrip('.')}."
     if others:
-        text += f" Also left out: {', '.join(others[:_NODES_NAMED])}{' and more' * (len(others) > _NODES_NAMED)}."
-    yield Concern("evicted", text, "Test or repair it. A node gets all its devices back when its launcher is started again.")
+        text += (
+            " Also left out: "
+            f"{', '.join(others[:_NODES_NAMED])}{' and more' * (len(others) > _NODES_NAMED)}."
+        )
+    yield Concern(
+        "evicted",
+        text,
+        "Test or repair it. A node gets all its devices back when its launcher is started again.",
+    )
 
 
 def _about_checkpoints(view: View) -> Iterator[Concern]:
     unprotected = view.status and view.status.unprotected
     if unprotected:
         yield Concern(
-            "unprotected", f"The run is not protected since step {unprotected.since}: {unprotected.reason}.", f"{unprotected.remedy}."
+            "unprotected",
+            f"The run is not protected since step {unprotected.since}: {unprotected.reason}.",
+            f"{unprotected.remedy}.",
         )
     for event in view.problems:
         reason = event.facts.get("reason", "no reason was recorded")
         if event.name == SAVE_FAILED.name and unprotected:
             continue
         if event.name == SAVE_FAILED.name:
-            remedy = "Until the storage works again, a loss of the whole job goes back to the last checkpoint."
-            yield Concern("save_failed", f"The checkpoint of step {event.step:,} failed: {reason}.", remedy)
+            remedy = (
+                "Until the storage works again, a loss of the whole job goes back to the last "
+                "checkpoint."
+            )
+            yield Concern(
+                "save_failed", f"The checkpoint of step {event.step:,} failed: {reason}.", remedy
+            )
         elif event.name == DAMAGED.name:
-            text = f"A stored file was found damaged at step {event.step:,}: {event.facts.get('path')}: {reason}."
-            yield Concern("damaged", text, "See which checkpoints are affected:", shlex.join(["unbroken", "verify", view.directory]))
+            text = (
+                f"A stored file was found damaged at step {event.step:,}: "
+                f"{event.facts.get('path')}: {reason}."
+            )
+            yield Concern(
+                "damaged",
+                text,
+                "See which checkpoints are affected:",
+                shlex.join(["unbroken", "verify", view.directory]),
+            )
         elif event.name == POISONED.name:
-            yield Concern("poisoned", f"The snapshot of step {event.step:,} was rejected: {reason}.")
+            yield Concern(
+                "poisoned", f"The snapshot of step {event.step:,} was rejected: {reason}."
+            )
         elif event.name == DIVERGED.name:
             yield Concern("diverged", f"The run diverged at step {event.step:,}: {reason}.")
         else:
-            yield Concern("copy_failed", f"The copy to {event.facts.get('to')} is failing: {reason}.")
+            yield Concern(
+                "copy_failed", f"The copy to {event.facts.get('to')} is failing: {reason}."
+            )
 
 
 def _about_failures(view: View, ledger: Ledger) -> Iterator[Concern]:
-    recent = [failure for failure in ledger.failures if view.read_s - to_unix(failure.time) < HOUR_S]
+    recent = [
+        failure for failure in ledger.failures if view.read_s - to_unix(failure.time) < HOUR_S
+    ]
     last = recent[-REPEATED_FAILURES:]
     if len(last) == REPEATED_FAILURES and view.status is not None:
         furthest = max(failure.step for failure in last)
         if len({failure.resumed_step for failure in last}) == 1 and view.status.step <= furthest:
-            text = f"The run has failed {len(last)} times in a row without getting past step {furthest:,}."
+            text = (
+                f"The run has failed {len(last)} times in a row without getting past step "
+                f"{furthest:,}."
+            )
             if (cause := last[-1].cause) is not None:
                 yield Concern("crash_loop", f"{text} {cause.text}", cause.remedy)
             else:
-                yield Concern("crash_loop", text, f"Read the job's output. The last cause was {last[-1].detail}.")
+                yield Concern(
+                    "crash_loop",
+                    text,
+                    f"Read the job's output. The last cause was {last[-1].detail}.",
+                )
         else:
-            yield Concern("frequent_failures", f"The run has recovered from {len(recent)} failures in the last hour.")
+            yield Concern(
+                "frequent_failures",
+                f"The run has recovered from {len(recent)} failures in the last hour.",
+            )
 
 
 def _about_corruption(view: View, ledger: Ledger, nodes: Sequence[Node]) -> Iterator[Concern]:
     rollbacks = [one for one in ledger.failures if one.is_corruption]
     if not (rollbacks and ledger.corruptions):
         return
-    # An hour of training without a relapse clears the concern. An hour without training proves nothing.
+    # An hour of training without a relapse clears the concern. An hour without training proves
+    # nothing.
     trained_until_s = view.read_s if view.is_live else to_unix(ledger.started) + ledger.wall_s
     if trained_until_s - to_unix(rollbacks[-1].time) < HOUR_S:
         last = ledger.corruptions[-1]
-        if any(node.state in ("failing", "suspect") and node.reasons and str(last).startswith(node.reasons[0].reason) for node in nodes):
+        if any(
+            node.state in ("failing", "suspect")
+            and node.reasons
+            and str(last).startswith(node.reasons[0].reason)
+            for node in nodes
+        ):
             # That node's own concern has the details and the remedy.
-            yield Concern("corruption", f"The run rolled back to step {rollbacks[-1].resumed_step:,}.")
+            yield Concern(
+                "corruption", f"The run rolled back to step {rollbacks[-1].resumed_step:,}."
+            )
         else:
-            yield Concern("corruption", f"The run rolled back after {last}.", "Test that device." if last.devices else "")
+            yield Concern(
+                "corruption",
+                f"The run rolled back after {last}.",
+                "Test that device." if last.devices else "",
+            )
 
 
 def _about_nodes(view: View, status: Status, nodes: Sequence[Node]) -> Iterator[Concern]:
-    """Cover every node that the page shows as failing or suspect. A fault outlives the node's part in the job, and the job."""
+    """Cover every node that the page shows as failing or suspect.
+
+    A fault outlives the node's part in the job, and the job.
+    """
     in_use = [node for node in nodes if node.is_member and status.state != "stopped"]
     idle = [node for node in nodes if not node.is_member or status.state == "stopped"]
     for state in ("failing", "suspect"):
@@ -203,16 +290,34 @@ def _about_nodes(view: View, status: Status, nodes: Sequence[Node]) -> Iterator[
         for bad in groups[:_REASONS_NAMED]:
             first, text = bad[0], _name_nodes(bad)
             if first.drain is not None:
-                yield Concern(f"node_{state}", text, "Its drain was requested. The job moves when a spare is available.")
+                yield Concern(
+                    f"node_{state}",
+                    text,
+                    "Its drain was requested. The job moves when a spare is available.",
+                )
             elif state == "failing" and view.is_live:
-                yield Concern("node_failing", text, "Move the job off it:", shlex.join(["unbroken", "drain", view.directory, first.name]))
+                yield Concern(
+                    "node_failing",
+                    text,
+                    "Move the job off it:",
+                    shlex.join(["unbroken", "drain", view.directory, first.name]),
+                )
             else:
-                yield Concern(f"node_{state}", text, "".join(one.remedy for one in first.reasons[:1]))
+                yield Concern(
+                    f"node_{state}", text, "".join(one.remedy for one in first.reasons[:1])
+                )
         yield from _about_other_reasons(f"node_{state}", groups)
-    for state, kind, verb in (("failing", "node_repair", "Repair"), ("suspect", "node_suspect", "Test")):
+    for state, kind, verb in (
+        ("failing", "node_repair", "Repair"),
+        ("suspect", "node_suspect", "Test"),
+    ):
         groups = _by_reason(idle, state)
         for bad in groups[:_REASONS_NAMED]:
-            yield Concern(kind, _name_nodes(bad), f"{verb} {bad[0].name if len(bad) == 1 else 'them'} before the next use.")
+            yield Concern(
+                kind,
+                _name_nodes(bad),
+                f"{verb} {bad[0].name if len(bad) == 1 else 'them'} before the next use.",
+            )
         yield from _about_other_reasons(kind, groups)
     if view.health and view.health.link_faults:
         fault = view.health.link_faults[0]
@@ -220,7 +325,9 @@ def _about_nodes(view: View, status: Status, nodes: Sequence[Node]) -> Iterator[
 
 
 def _by_reason(nodes: Sequence[Node], state: str) -> list[list[Node]]:
-    """Group the nodes in one state, so that what is said of a group is true of each of its nodes."""
+    """Group the nodes in one state, so that what is said of a group is true of each of
+    its nodes.
+    """
     groups: dict[object, list[Node]] = {}
     for node in nodes:
         if node.state == state:

@@ -1,4 +1,7 @@
-"""The dashboard's page: whether to act, then the figures, the history, the nodes and the snapshots. Its size is bounded."""
+"""The dashboard's page: whether to act, then the figures, the history, the nodes and the snapshots.
+
+Its size is bounded.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,17 @@ from unbroken.web.concerns import Concern, concerns_of, state_of
 from unbroken.web.markup import Child, Html, card, document, table, tag
 from unbroken.web.node_sections import link_section, node_section, worst_first
 from unbroken.web.panels import device_section, metric_section, rank_sections
-from unbroken.web.sections import MAX_ROWS, TIERS, counted, describe, incident_section, ledger_tiles, priced, tile, time_section
+from unbroken.web.sections import (
+    MAX_ROWS,
+    TIERS,
+    counted,
+    describe,
+    incident_section,
+    ledger_tiles,
+    priced,
+    tile,
+    time_section,
+)
 from unbroken.web.view import View
 
 LATE_S, LATE_STEPS = 30.0, 5
@@ -21,8 +34,12 @@ LATE_S, LATE_STEPS = 30.0, 5
 HEADLINES = {"act": "Action needed", "watch": "Worth a look", "fine": "No action needed"}
 
 
-def dashboard_page(view: View, now_s: float, colour_by: str | None = None, *, has_overview: bool = False) -> str:
-    """Render a view at the Unix time `now_s`. `colour_by` names the reading by which the nodes are coloured.
+def dashboard_page(
+    view: View, now_s: float, colour_by: str | None = None, *, has_overview: bool = False
+) -> str:
+    """Render a view at the Unix time `now_s`.
+
+    `colour_by` names the reading by which the nodes are coloured.
 
     With `has_overview`, the page is two levels below that of its folder, and links to it.
     """
@@ -31,17 +48,32 @@ def dashboard_page(view: View, now_s: float, colour_by: str | None = None, *, ha
     history = view.history
     concerns = concerns_of(view, nodes, now_s)
     state = state_of(view, concerns)
-    top = [tag("h1", "", view.directory), tag("span", f"pill {state}", state), tag("p", "", _size(status), _age(view))]
+    top = [
+        tag("h1", "", view.directory),
+        tag("span", f"pill {state}", state),
+        tag("p", "", _size(status), _age(view)),
+    ]
     back = tag("a", "", "All runs", href="../../") if has_overview else None
-    sections: list[Child] = [tag("header", "top wide", back, top, id="top"), _verdict(view, concerns, now_s)]
+    sections: list[Child] = [
+        tag("header", "top wide", back, top, id="top"),
+        _verdict(view, concerns, now_s),
+    ]
     if status is not None:
         tiles = [*_progress_tiles(view, status), *(ledger_tiles(history) if history else ())]
         sections.append(tag("section", "tiles wide", tiles, id="tiles"))
     if history is not None:
-        sections += [metric_section(history), time_section(history), incident_section(history, MAX_ROWS)]
+        sections += [
+            metric_section(history),
+            time_section(history),
+            incident_section(history, MAX_ROWS),
+        ]
     if status is not None:
         worst = next((node.name for node in worst_first(nodes)), None)
-        sections += [_snapshot_section(view, status), node_section(view, nodes, colour_by), device_section(view.health, worst)]
+        sections += [
+            _snapshot_section(view, status),
+            node_section(view, nodes, colour_by),
+            device_section(view.health, worst),
+        ]
         sections += [*rank_sections(view.health), link_section(nodes)]
     return document(f"{state} · {view.directory}", sections, is_live=True)
 
@@ -60,10 +92,24 @@ def _age(view: View) -> str:
 def _verdict(view: View, concerns: Sequence[Concern], now_s: float) -> Html:
     if view.status is None and not concerns:
         text = "The folder holds no run yet. This page updates when one starts."
-        return tag("section", "verdict wide", tag("h2", "", "Waiting for the run"), tag("p", "", text), id="verdict")
+        return tag(
+            "section",
+            "verdict wide",
+            tag("h2", "", "Waiting for the run"),
+            tag("p", "", text),
+            id="verdict",
+        )
     level = concerns[0].level if concerns else "fine"
     items = [
-        tag("li", one.level, tag("strong", "", one.text), " ", one.remedy, " ", tag("code", "", one.command) if one.command else None)
+        tag(
+            "li",
+            one.level,
+            tag("strong", "", one.text),
+            " ",
+            one.remedy,
+            " ",
+            tag("code", "", one.command) if one.command else None,
+        )
         for one in concerns
     ]
     late = view.status and view.status.late
@@ -79,7 +125,11 @@ def _verdict(view: View, concerns: Sequence[Concern], now_s: float) -> Html:
 
 def _last_incident(view: View, concerns: Sequence[Concern], now_s: float) -> str:
     if view.history is None:
-        return "Reading the journal." if view.status and view.status.step else "No step has been recorded yet."
+        return (
+            "Reading the journal."
+            if view.status and view.status.step
+            else "No step has been recorded yet."
+        )
     if not (failures := view.history.ledger.failures):
         return "No failure has been recorded."
     last, price = failures[-1], view.price
@@ -96,15 +146,26 @@ def _last_incident(view: View, concerns: Sequence[Concern], now_s: float) -> str
 
 
 def _progress_tiles(view: View, status: Status) -> list[Html]:
-    if view.history and view.history.ledger.step == status.step == 0 and view.last_step_s is None:  # the script records no steps
+    # The script records no steps.
+    if view.history and view.history.ledger.step == status.step == 0 and view.last_step_s is None:
         return []
     total = status.total_steps
-    step = tile("Step", f"{status.step:,}", f"of {total:,}" if total else "", total and status.step / total)
+    step = tile(
+        "Step", f"{status.step:,}", f"of {total:,}" if total else "", total and status.step / total
+    )
     if not view.is_live:
         return [step, _age_tile(view)]
     if status.eta_s is None:
         return [step, _age_tile(view), tile("ETA", "–", "" if total else "needs --total-steps")]
-    return [step, _age_tile(view), tile("ETA", duration(status.eta_s), f"{to_utc(view.read_s + status.eta_s)[:16].replace('T', ' ')} UTC")]
+    return [
+        step,
+        _age_tile(view),
+        tile(
+            "ETA",
+            duration(status.eta_s),
+            f"{to_utc(view.read_s + status.eta_s)[:16].replace('T', ' ')} UTC",
+        ),
+    ]
 
 
 def _age_tile(view: View) -> Html:
@@ -115,7 +176,11 @@ def _age_tile(view: View) -> Html:
         return tile("Last step", _ago(age_s), pace, colour="watch" if is_late else "")
     if view.history and view.last_step_s is None:
         ledger = view.history.ledger
-        return tile("Last record", _ago(view.read_s - to_unix(ledger.started) - ledger.wall_s), "steps are not recorded")
+        return tile(
+            "Last record",
+            _ago(view.read_s - to_unix(ledger.started) - ledger.wall_s),
+            "steps are not recorded",
+        )
     return tile("Last step", "–", "none yet" if view.history else "")
 
 
@@ -130,4 +195,12 @@ def _snapshot_section(view: View, status: Status) -> Html | None:
         behind = status.step - step
         seconds = f" ({duration(behind * view.step_s)})" if behind and view.step_s else ""
         rows.append([*TIERS[tier], f"{step:,}", counted(behind, "step") + seconds])
-    return card("snapshots", "Snapshots", table(["tier", "survives", "newest step", "at risk"], rows, (2, 3))) if rows else None
+    return (
+        card(
+            "snapshots",
+            "Snapshots",
+            table(["tier", "survives", "newest step", "at risk"], rows, (2, 3)),
+        )
+        if rows
+        else None
+    )

@@ -42,7 +42,9 @@ def key_of(name: str) -> str:
 class Fleet:
     """The runs below `directory`. Any thread may call `views` and `watcher`."""
 
-    def __init__(self, directory: str, runs: dict[str, str], options: Options, clock: Clock) -> None:
+    def __init__(
+        self, directory: str, runs: dict[str, str], options: Options, clock: Clock
+    ) -> None:
         self.directory = directory
         self.options = options
         self._clock = clock
@@ -56,10 +58,15 @@ class Fleet:
 
     def watcher(self, key: str) -> Watcher | None:
         """Return the watcher of the run with this `key_of`."""
-        return next((member.watcher for name, member in self._members.items() if key_of(name) == key), None)
+        return next(
+            (member.watcher for name, member in self._members.items() if key_of(name) == key), None
+        )
 
     def update(self) -> None:
-        """Read what is new in the runs that are due. Of a history that is not loaded yet, only the end is read."""
+        """Read what is new in the runs that are due.
+
+        Of a history that is not loaded yet, only the end is read.
+        """
         for member in self._members.values():
             if self._clock.monotonic() >= member.due_s and member.lock.acquire(blocking=False):
                 try:
@@ -77,8 +84,14 @@ class Fleet:
                 member.has_history, member.due_s = True, self._clock.monotonic() + POLL_S
 
     def unloaded(self) -> list[str]:
-        """Return the runs whose history has not been read: the live ones first, and the short ones first among equals."""
-        views = {name: member.watcher.view for name, member in self._members.items() if not member.has_history}
+        """Return the runs whose history has not been read: the live ones first, and the short ones
+        first among equals.
+        """
+        views = {
+            name: member.watcher.view
+            for name, member in self._members.items()
+            if not member.has_history
+        }
         return sorted(views, key=lambda name: (not views[name].is_live, views[name].step))
 
     def search(self) -> None:
@@ -86,8 +99,13 @@ class Fleet:
         self._adopt(find_runs(self.directory))
 
     def follow(self, stop: threading.Event) -> None:
-        """Update the views until `stop` is set. Histories load in a second thread, because a long one takes many seconds."""
-        threading.Thread(target=self._keep_loading, args=(stop,), name="loader", daemon=True).start()
+        """Update the views until `stop` is set.
+
+        Histories load in a second thread, because a long one takes many seconds.
+        """
+        threading.Thread(
+            target=self._keep_loading, args=(stop,), name="loader", daemon=True
+        ).start()
         search_s = self._clock.monotonic() + IDLE_POLL_S
         while not stop.wait(POLL_S / 2):
             if self._clock.monotonic() >= search_s:
@@ -109,7 +127,9 @@ class Fleet:
         self._members = {name: self._member(name, path) for name, path in runs.items()}
 
     def _member(self, name: str, path: str) -> _Member:
-        """Return a run's member, or a new one if the run is new or has gone back to another branch."""
+        """Return a run's member, or a new one if the run is new or has gone back to
+        another branch.
+        """
         place = path, self.options.lineage
         with contextlib.suppress(OSError, UnbrokenError):  # its watcher shows the error
             place = locate(*place)
@@ -117,4 +137,8 @@ class Fleet:
         if known is not None and known.place == place:
             return known
         folder, lineage = place
-        return _Member(place, Watcher(folder, structs.replace(self.options, lineage=lineage), self._clock), threading.Lock())
+        return _Member(
+            place,
+            Watcher(folder, structs.replace(self.options, lineage=lineage), self._clock),
+            threading.Lock(),
+        )

@@ -30,9 +30,17 @@ Child = str | None | Iterable["Child"]
 """Text, `Html`, nothing, or any nesting of these."""
 
 
-def tag(name: str, classes: str = "", /, *children: Child, **attributes: str | float | None) -> Html:
-    """Return an element. An underscore in an attribute's name stands for a hyphen, and an attribute that is None is left out."""
-    return Html(f"{_opening(name, {'class': classes or None} | attributes)}{join(children)}</{name}>")
+def tag(
+    name: str, classes: str = "", /, *children: Child, **attributes: str | float | None
+) -> Html:
+    """Return an element.
+
+    An underscore in an attribute's name stands for a hyphen, and an attribute that is None is left
+    out.
+    """
+    return Html(
+        f"{_opening(name, {'class': classes or None} | attributes)}{join(children)}</{name}>"
+    )
 
 
 def void(name: str, /, **attributes: str | float | None) -> Html:
@@ -42,7 +50,14 @@ def void(name: str, /, **attributes: str | float | None) -> Html:
 
 def choice(key: str, value: str, text: str, *, is_current: bool | None = None) -> Html:
     """Return a button that sets a parameter of the page's address. An empty value removes it."""
-    return tag("button", "", text, data_key=key, value=value, aria_pressed=None if is_current is None else str(is_current).lower())
+    return tag(
+        "button",
+        "",
+        text,
+        data_key=key,
+        value=value,
+        aria_pressed=None if is_current is None else str(is_current).lower(),
+    )
 
 
 def join(child: Child) -> Html:
@@ -52,12 +67,21 @@ def join(child: Child) -> Html:
     return Html("".join(map(join, child or ())))
 
 
-def table(header: Sequence[str], rows: Iterable[Sequence[Child]], numeric: Iterable[int] = ()) -> Html:
-    """Return a table that scrolls sideways if it must. The columns in `numeric` are aligned right."""
+def table(
+    header: Sequence[str], rows: Iterable[Sequence[Child]], numeric: Iterable[int] = ()
+) -> Html:
+    """Return a table that scrolls sideways if it must.
+
+    The columns in `numeric` are aligned right.
+    """
     right = set(numeric)
 
     def row(name: str, cells: Sequence[Child]) -> Html:
-        return tag("tr", "", (tag(name, "num" if index in right else "", cell) for index, cell in enumerate(cells)))
+        return tag(
+            "tr",
+            "",
+            (tag(name, "num" if index in right else "", cell) for index, cell in enumerate(cells)),
+        )
 
     body = tag("tbody", "", (row("td", cells) for cells in rows))
     return tag("div", "scroll", tag("table", "", tag("thead", "", row("th", header)), body))
@@ -70,24 +94,44 @@ def card(name: str, title: str, *children: Child, aside: Child = None, wide: boo
 
 
 def document(title: str, *sections: Child, is_live: bool = False) -> str:
-    """Return a page. A static one has no script and loads nothing, and a live one loads only `ASSETS`."""
+    """Return a page.
+
+    A static one has no script and loads nothing, and a live one loads only `ASSETS`.
+    """
     head = [
-        Html('<meta charset="utf-8"><meta name="viewport" content="width=device-width,initial-scale=1">'),
+        Html(
+            '<meta charset="utf-8"><meta name="viewport" '
+            'content="width=device-width,initial-scale=1">'
+        ),
         Html('<link rel="icon" href="data:,">') if is_live else None,
         tag("title", "", title),
         void("link", rel="stylesheet", href="static/uplot/uPlot.min.css") if is_live else None,
         tag("style", "", Html(asset("style.css"))),
     ]
-    script = [tag("script", src="static/uplot/uPlot.iife.min.js"), tag("script", src="static/live.js", type="module")] if is_live else None
+    script = (
+        [
+            tag("script", src="static/uplot/uPlot.iife.min.js"),
+            tag("script", src="static/live.js", type="module"),
+        ]
+        if is_live
+        else None
+    )
     body = tag("body", "", tag("main", "", sections), script)
     return f"<!doctype html>{tag('html', '', tag('head', '', head), body, lang='en')}\n"
 
 
 def content_security_policy() -> str:
-    """Return the policy that allows the page's own style by its hash, and files and requests of its own server."""
+    """Return the policy that allows the page's own style by its hash, and files and requests of its
+    own server.
+    """
     style = base64.b64encode(hashlib.sha256(asset("style.css").encode()).digest()).decode()
-    allowed = f"style-src 'self' 'sha256-{style}'; script-src 'self'; connect-src 'self'; img-src data:"
-    return f"default-src 'none'; {allowed}; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    allowed = (
+        f"style-src 'self' 'sha256-{style}'; script-src 'self'; connect-src 'self'; img-src data:"
+    )
+    return (
+        f"default-src 'none'; {allowed}; base-uri 'none'; form-action 'none'; frame-ancestors "
+        "'none'"
+    )
 
 
 @cache
@@ -97,7 +141,11 @@ def asset(name: str) -> str:
 
 
 def _opening(name: str, attributes: Mapping[str, str | float | None]) -> str:
-    written = "".join(f' {key.replace("_", "-")}="{_escaped(str(value))}"' for key, value in attributes.items() if value is not None)
+    written = "".join(
+        f' {key.replace("_", "-")}="{_escaped(str(value))}"'
+        for key, value in attributes.items()
+        if value is not None
+    )
     return f"<{name}{written}>"
 
 

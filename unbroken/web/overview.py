@@ -1,4 +1,7 @@
-"""Order many runs by their need for a person, and add up what they have lost. The functions are pure."""
+"""Order many runs by their need for a person, and add up what they have lost.
+
+The functions are pure.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +19,29 @@ from unbroken.web.view import View
 
 Rows = list[list[str]]
 
-_STATES = ("unreadable", "dead", "stalled", "recovering", "running", "waiting", "stopped", "finished")
+_STATES = (
+    "unreadable",
+    "dead",
+    "stalled",
+    "recovering",
+    "running",
+    "waiting",
+    "stopped",
+    "finished",
+)
 _MAY_BE_THE_NODE = ("device", "device_hang", "node", "unknown")
-"""The causes that count for the node where they happened. Any other counts only if the launcher has traced it to a part."""
+"""The causes that count for the node where they happened.
+
+Any other counts only if the launcher has traced it to a part.
+"""
 
 
 class RunSummary(Struct, frozen=True, kw_only=True):
-    """One run in a list. `state` is the word that people see. The last four fields are None until the history has been read."""
+    """One run in a list.
+
+    `state` is the word that people see. The last four fields are None until the history has been
+    read.
+    """
 
     name: str
     directory: str
@@ -41,7 +60,9 @@ class RunSummary(Struct, frozen=True, kw_only=True):
 
 
 class NodeLoss(Struct, frozen=True):
-    """The failures that happened on one node, and the GPU-hours that the whole jobs lost to them."""
+    """The failures that happened on one node, and the GPU-hours that the whole jobs lost
+    to them.
+    """
 
     node: str
     failures: int
@@ -50,7 +71,10 @@ class NodeLoss(Struct, frozen=True):
 
 
 class Totals(Struct, frozen=True, kw_only=True):
-    """The sums over the histories of `runs` runs. `unread` more runs are left out. Both breakdowns have the largest loss first."""
+    """The sums over the histories of `runs` runs.
+
+    `unread` more runs are left out. Both breakdowns have the largest loss first.
+    """
 
     runs: int
     unread: int
@@ -70,7 +94,11 @@ class Overview(Struct, frozen=True):
         """Count the runs that need a person, then all runs by state."""
         levels = Counter(run.level for run in self.runs)
         states = Counter(run.state for run in self.runs)
-        urgent = f"{levels['act']:,} need{'s' * (levels['act'] == 1)} action" if levels["act"] else "none needs action"
+        urgent = (
+            f"{levels['act']:,} need{'s' * (levels['act'] == 1)} action"
+            if levels["act"]
+            else "none needs action"
+        )
         watched = f", {levels['watch']:,} worth a look" if levels["watch"] else ""
         counts = ", ".join(f"{states[state]:,} {state}" for state in _STATES if states[state])
         return f"{len(self.runs):,} run{'s' * (len(self.runs) != 1)} ({counts}): {urgent}{watched}"
@@ -80,14 +108,22 @@ def overview_of(views: Mapping[str, View], now_s: float) -> Overview:
     """Summarize the views, which are given by name, at the Unix time `now_s`."""
     runs = sorted((_summary(name, view, now_s) for name, view in views.items()), key=_urgency)
     ledgers = {name: view.history.ledger for name, view in views.items() if view.history}
-    unread = sum(name not in ledgers and bool(view.is_partial or view.error) for name, view in views.items())
-    lost = {cause: sum(ledger.device_hours[cause] for ledger in ledgers.values()) for cause in CAUSES}
+    unread = sum(
+        name not in ledgers and bool(view.is_partial or view.error) for name, view in views.items()
+    )
+    lost = {
+        cause: sum(ledger.device_hours[cause] for ledger in ledgers.values()) for cause in CAUSES
+    }
     totals = Totals(
         runs=len(ledgers),
         unread=unread,
         gpu_hours=sum(sum(ledger.device_hours.values()) for ledger in ledgers.values()),
         lost_gpu_hours=sum(lost.values()),
-        by_cause={cause: hours for cause, hours in sorted(lost.items(), key=lambda item: -item[1]) if hours},
+        by_cause={
+            cause: hours
+            for cause, hours in sorted(lost.items(), key=lambda item: -item[1])
+            if hours
+        },
         by_node=_by_node(ledgers),
     )
     return Overview(runs, totals)
@@ -125,15 +161,25 @@ def _by_node(ledgers: Mapping[str, Ledger]) -> list[NodeLoss]:
     for name, ledger in ledgers.items():
         for failure in ledger.failures:
             if node := _node_at_fault(failure, ledger):
-                billed_s = sum(seconds for cause, seconds in failure.lost_s.items() if cause != "queueing")
+                billed_s = sum(
+                    seconds for cause, seconds in failure.lost_s.items() if cause != "queueing"
+                )
                 charges[node].append((name, billed_s * (failure.ranks or ledger.ranks) / HOUR_S))
-    losses = [NodeLoss(node, len(own), sorted(dict(own)), sum(hours for _, hours in own)) for node, own in charges.items()]
+    losses = [
+        NodeLoss(node, len(own), sorted(dict(own)), sum(hours for _, hours in own))
+        for node, own in charges.items()
+    ]
     return sorted(losses, key=lambda loss: (-loss.gpu_hours, -loss.failures, loss.node))
 
 
 def _node_at_fault(failure: Incident, ledger: Ledger) -> str:
     if failure.kind == "rollback":
-        devices = [device for found in ledger.corruptions if 0 <= failure.step - found.step <= 1 for device in found.devices]
+        devices = [
+            device
+            for found in ledger.corruptions
+            if 0 <= failure.step - found.step <= 1
+            for device in found.devices
+        ]
         return devices[0].partition(" ")[0] if devices else ""
     if failure.cause is None:
         return failure.node
@@ -144,7 +190,11 @@ def _node_at_fault(failure: Incident, ledger: Ledger) -> str:
 def figures(run: RunSummary) -> list[str]:
     """Return a run's cells under `FIGURES`."""
     step = f"{run.step:,}" + (f" of {run.total_steps:,}" if run.total_steps else "")
-    cells = [step if run.ranks else "", "" if run.eta_s is None else duration(run.eta_s), f"{run.ranks:,}" if run.ranks else ""]
+    cells = [
+        step if run.ranks else "",
+        "" if run.eta_s is None else duration(run.eta_s),
+        f"{run.ranks:,}" if run.ranks else "",
+    ]
     if run.lost_gpu_hours is None:
         return [*cells, "", "", ""]
     return [*cells, f"{run.ettr:.1%}", f"{run.failures:,}", hours(run.lost_gpu_hours)]
@@ -157,20 +207,32 @@ def total_line(totals: Totals, price: Money | None) -> str:
     """Describe the sum of the losses."""
     share = totals.lost_gpu_hours / (totals.gpu_hours or 1)
     cost = f", or {Money(price.amount * totals.lost_gpu_hours, price.currency)}" if price else ""
-    scope = f" This covers {totals.runs:,} of {totals.runs + totals.unread:,} runs." if totals.unread else ""
-    return f"Lost {hours(totals.lost_gpu_hours)} of {hours(totals.gpu_hours)} GPU-hours ({share:.1%}){cost}.{scope}"
+    scope = (
+        f" This covers {totals.runs:,} of {totals.runs + totals.unread:,} runs."
+        if totals.unread
+        else ""
+    )
+    return (
+        f"Lost {hours(totals.lost_gpu_hours)} of {hours(totals.gpu_hours)} GPU-hours "
+        f"({share:.1%}){cost}.{scope}"
+    )
 
 
 def cause_rows(totals: Totals, price: Money | None) -> Rows:
     """Tabulate the losses by cause. The first row is the header."""
     rows = [["lost to", "GPU-hours", *(["cost"] if price else []), ""]]
-    return rows + [[cause, *_amounts(lost, price), CAUSES[cause]] for cause, lost in totals.by_cause.items()]
+    return rows + [
+        [cause, *_amounts(lost, price), CAUSES[cause]] for cause, lost in totals.by_cause.items()
+    ]
 
 
 def node_rows(totals: Totals, price: Money | None, most: int | None) -> Rows:
     """Tabulate the `most` nodes with the largest losses. The first row is the header."""
     rows = [["node", "lost GPU-hours", *(["cost"] if price else []), "failures", "runs"]]
-    return rows + [[one.node, *_amounts(one.gpu_hours, price), f"{one.failures:,}", f"{len(one.runs):,}"] for one in totals.by_node[:most]]
+    return rows + [
+        [one.node, *_amounts(one.gpu_hours, price), f"{one.failures:,}", f"{len(one.runs):,}"]
+        for one in totals.by_node[:most]
+    ]
 
 
 def hours(amount: float) -> str:
@@ -179,4 +241,6 @@ def hours(amount: float) -> str:
 
 
 def _amounts(lost: float, price: Money | None) -> list[str]:
-    return [hours(lost), str(Money(price.amount * lost, price.currency))] if price else [hours(lost)]
+    return (
+        [hours(lost), str(Money(price.amount * lost, price.currency))] if price else [hours(lost)]
+    )

@@ -1,4 +1,6 @@
-"""The page about a folder of runs: who needs action, the lost GPU-hours, their curves, and a row for each."""
+"""The page about a folder of runs: who needs action, the lost GPU-hours, their curves, and a row
+for each.
+"""
 
 from __future__ import annotations
 
@@ -20,15 +22,27 @@ FIRST_OVERLAID = 4
 
 
 def overlaid(overview: Overview, keys: Collection[str]) -> list[RunSummary]:
-    """Return the runs whose curves are drawn: the chosen ones, or else the first that are running."""
+    """Return the runs whose curves are drawn: the chosen ones, or else the first that
+    are running.
+    """
     if chosen := [run for run in overview.runs if key_of(run.name) in keys]:
         return sorted(chosen, key=lambda run: run.name)[:MAX_OVERLAID]
     drawable = (run for run in overview.runs if run.ettr is not None)
     return sorted(drawable, key=lambda run: (run.state != "running", run.name))[:FIRST_OVERLAID]
 
 
-def overview_page(directory: str, overview: Overview, price: Money | None, keys: Collection[str] = (), *, is_live: bool = True) -> str:
-    """Render the overview. `keys` are those of the runs to overlay. A page that is not live has no links and no curves."""
+def overview_page(
+    directory: str,
+    overview: Overview,
+    price: Money | None,
+    keys: Collection[str] = (),
+    *,
+    is_live: bool = True,
+) -> str:
+    """Render the overview.
+
+    `keys` are those of the runs to overlay. A page that is not live has no links and no curves.
+    """
     drawn = overlaid(overview, keys) if is_live else []
     version = " ".join(f"{key_of(run.name)}-{run.gpu_hours}" for run in drawn)
     level = overview.runs[0].level if overview.runs else "fine"
@@ -49,9 +63,27 @@ def _verdict(overview: Overview, level: str, is_live: bool) -> Html:
     for run in urgent[:MAX_ROWS]:
         first = run.concerns[0]
         command = tag("code", "", first.command) if first.command else None
-        items.append(tag("li", "act", tag("strong", "", _name(run, is_live), ": ", first.text), " ", first.remedy, " ", command))
-    more = f" The table lists {len(urgent) - len(items):,} more that need action." if len(urgent) > len(items) else ""
-    body = [tag("h2", "", HEADLINES[level]), tag("ul", "", items) if items else None, tag("p", "", f"{overview.headline()}.{more}")]
+        items.append(
+            tag(
+                "li",
+                "act",
+                tag("strong", "", _name(run, is_live), ": ", first.text),
+                " ",
+                first.remedy,
+                " ",
+                command,
+            )
+        )
+    more = (
+        f" The table lists {len(urgent) - len(items):,} more that need action."
+        if len(urgent) > len(items)
+        else ""
+    )
+    body = [
+        tag("h2", "", HEADLINES[level]),
+        tag("ul", "", items) if items else None,
+        tag("p", "", f"{overview.headline()}.{more}"),
+    ]
     return tag("section", f"verdict wide {level}", body, id="verdict")
 
 
@@ -67,13 +99,23 @@ def _cause_section(totals: Totals, price: Money | None) -> Html:
         for cause, *amounts, _ in rows
     ]
     listing = table(["cause", "", *header[1:-1]], cells, (2, 3)) if cells else None
-    return card("causes", "Lost GPU-hours by cause", listing, tag("p", "", tables.total_line(totals, price)))
+    return card(
+        "causes", "Lost GPU-hours by cause", listing, tag("p", "", tables.total_line(totals, price))
+    )
 
 
 def _node_section(totals: Totals, price: Money | None) -> Html:
     header, *rows = tables.node_rows(totals, price, MAX_ROWS)
-    listing = table(header, rows, range(1, len(header))) if rows else tag("p", "", "No failure was traced to a node.")
-    aside = f"worst {len(rows)} of {len(totals.by_node):,}; unbroken report lists all" if len(rows) < len(totals.by_node) else None
+    listing = (
+        table(header, rows, range(1, len(header)))
+        if rows
+        else tag("p", "", "No failure was traced to a node.")
+    )
+    aside = (
+        f"worst {len(rows)} of {len(totals.by_node):,}; unbroken report lists all"
+        if len(rows) < len(totals.by_node)
+        else None
+    )
     return card("culprits", "Lost GPU-hours by node", listing, aside=aside)
 
 
@@ -82,12 +124,36 @@ def _run_section(runs: Sequence[RunSummary], drawn: Sequence[RunSummary], is_liv
     rows: list[list[Child]] = []
     for run in runs:
         is_drawn = str(run.name in names).lower()
-        toggle = tag("button", "toggle", "plot", data_toggle="runs", value=key_of(run.name), aria_pressed=is_drawn)
-        about = [tag("span", "name", _name(run, is_live)), (tag("p", one.level, one.text) for one in run.concerns[:2])]
+        toggle = tag(
+            "button",
+            "toggle",
+            "plot",
+            data_toggle="runs",
+            value=key_of(run.name),
+            aria_pressed=is_drawn,
+        )
+        about = [
+            tag("span", "name", _name(run, is_live)),
+            (tag("p", one.level, one.text) for one in run.concerns[:2]),
+        ]
         state = tag("span", f"pill {run.state}", run.state)
-        rows.append([about, state, tag("span", "nowrap", run.job), *tables.figures(run), toggle if is_live else None])
+        rows.append(
+            [
+                about,
+                state,
+                tag("span", "nowrap", run.job),
+                *tables.figures(run),
+                toggle if is_live else None,
+            ]
+        )
     header = ["run", "state", "job" if any(run.job for run in runs) else "", *tables.FIGURES, ""]
-    return card("runs", "Runs", table(header, rows, range(3, len(header))), aside="most urgent first", wide=True)
+    return card(
+        "runs",
+        "Runs",
+        table(header, rows, range(3, len(header))),
+        aside="most urgent first",
+        wide=True,
+    )
 
 
 def _name(run: RunSummary, is_live: bool) -> Child:

@@ -16,10 +16,17 @@ from unbroken.web.view import History
 def report_page(title: str, history: History) -> str:
     """Render a run's history."""
     ledger = history.ledger
-    steps = tile("Step", f"{ledger.step:,}", f"of {ledger.total_steps:,}" if ledger.total_steps else "")
+    steps = tile(
+        "Step", f"{ledger.step:,}", f"of {ledger.total_steps:,}" if ledger.total_steps else ""
+    )
     return document(
         title,
-        tag("header", "top wide", tag("h1", "", title), tag("p", "", f"started {ledger.started[:16].replace('T', ' ')} UTC")),
+        tag(
+            "header",
+            "top wide",
+            tag("h1", "", title),
+            tag("p", "", f"started {ledger.started[:16].replace('T', ' ')} UTC"),
+        ),
         tag("section", "tiles wide", steps, ledger_tiles(history)),
         curve_section(history),
         time_section(history),
@@ -27,9 +34,17 @@ def report_page(title: str, history: History) -> str:
     )
 
 
-def sweep_page(name: str, values: Sequence[str], results: Mapping[str, Sequence[Simulation]]) -> str:
+def sweep_page(
+    name: str, values: Sequence[str], results: Mapping[str, Sequence[Simulation]]
+) -> str:
     """Plot the ETTR of each policy over the values of the input `name`."""
-    y = Axis(min(0.96, math.floor(min(one.ci95[0] for series in results.values() for one in series) * 25) / 25), 1)
+    y = Axis(
+        min(
+            0.96,
+            math.floor(min(one.ci95[0] for series in results.values() for one in series) * 25) / 25,
+        ),
+        1,
+    )
     ticks = {(index + 0.5) / len(values): value for index, value in enumerate(values)}
     lines = []
     marks = []
@@ -37,13 +52,35 @@ def sweep_page(name: str, values: Sequence[str], results: Mapping[str, Sequence[
     for index, series in enumerate(results.values()):
         colour = f"policy-{index}"
         keys.append((colour, series[0].policy))
-        lines.append(tag("polyline", colour, points=coordinates(list(ticks), y.share([one.ettr for one in series]))))
+        lines.append(
+            tag(
+                "polyline",
+                colour,
+                points=coordinates(list(ticks), y.share([one.ettr for one in series])),
+            )
+        )
         for x, one in zip(map(percent, ticks), series, strict=True):
             mean, low, high = map(percent, 1 - y.share([one.ettr, *one.ci95]))
             point = tag("circle", "", tag("title", "", f"{one.ettr:.2%}"), cx=x, cy=mean, r=4)
-            marks.append(tag("g", f"point {colour}", tag("line", x1=x, x2=x, y1=low, y2=high), point))
+            marks.append(
+                tag("g", f"point {colour}", tag("line", x1=x, x2=x, y1=low, y2=high), point)
+            )
     title, (header, *rows) = f"Simulated ETTR by {name}", sweep_rows(name, values, results)
-    chart = plot(title, ticks, {part / 4: f"{y.low + part / 4 * (1 - y.low):.0%}" for part in range(5)}, lines, marks)
+    chart = plot(
+        title,
+        ticks,
+        {part / 4: f"{y.low + part / 4 * (1 - y.low):.0%}" for part in range(5)},
+        lines,
+        marks,
+    )
     note = "These results are simulated, not measured. Bars show the 95% interval of the mean."
-    body = card("sweep", "ETTR", chart, legend(keys), table(header, rows, range(1, len(header))), aside=note, wide=True)
+    body = card(
+        "sweep",
+        "ETTR",
+        chart,
+        legend(keys),
+        table(header, rows, range(1, len(header))),
+        aside=note,
+        wide=True,
+    )
     return document(title, tag("header", "top wide", tag("h1", "", title)), body)

@@ -19,14 +19,28 @@ TIERS = {
 """Each tier's name, and what it survives."""
 
 
-def tile(label: str, value: str, note: Child, share: float | None = None, *, colour: str = "") -> Html:
+def tile(
+    label: str, value: str, note: Child, share: float | None = None, *, colour: str = ""
+) -> Html:
     """Return one headline figure, with a progress bar if `share` is given."""
-    return tag("div", "tile", tag("h2", "", label), tag("b", colour, value), None if share is None else bar(share), tag("p", "", note))
+    return tag(
+        "div",
+        "tile",
+        tag("h2", "", label),
+        tag("b", colour, value),
+        None if share is None else bar(share),
+        tag("p", "", note),
+    )
 
 
 def bar(share: float, colour: str = "kept") -> Html:
     """Return a horizontal bar that is filled to `share`."""
-    return tag("svg", "bar", tag("rect", colour, width=percent(min(1.0, share)), height="100%"), aria_hidden="true")
+    return tag(
+        "svg",
+        "bar",
+        tag("rect", colour, width=percent(min(1.0, share)), height="100%"),
+        aria_hidden="true",
+    )
 
 
 def ledger_tiles(history: History) -> list[Html]:
@@ -34,12 +48,27 @@ def ledger_tiles(history: History) -> list[Html]:
     ledger, cost = history.ledger, history.cost
     failed_s = sum(sum(failure.lost_s.values()) for failure in ledger.failures)
     tiles = [
-        tile("ETTR", f"{ledger.ettr:.1%}", f"{duration(ledger.wall_s - ledger.productive_s)} lost of {duration(ledger.wall_s)}"),
-        tile("Failures", f"{len(ledger.failures):,}", f"cost {duration(failed_s)}" if ledger.failures else "none so far"),
+        tile(
+            "ETTR",
+            f"{ledger.ettr:.1%}",
+            f"{duration(ledger.wall_s - ledger.productive_s)} lost of {duration(ledger.wall_s)}",
+        ),
+        tile(
+            "Failures",
+            f"{len(ledger.failures):,}",
+            f"cost {duration(failed_s)}" if ledger.failures else "none so far",
+        ),
     ]
     if cost is None:
         hours = sum(ledger.device_hours.values())
-        return [*tiles, tile("GPU-hours", f"{hours:,.0f}" if hours >= 100 else f"{hours:.2f}", "pass --price for the cost")]
+        return [
+            *tiles,
+            tile(
+                "GPU-hours",
+                f"{hours:,.0f}" if hours >= 100 else f"{hours:.2f}",
+                "pass --price for the cost",
+            ),
+        ]
     lost = Money(sum(cost.lost.values()), cost.currency)
     return [*tiles, tile("Spent", str(Money(cost.spent, cost.currency)), f"{lost} on lost time")]
 
@@ -51,10 +80,17 @@ def curve_section(history: History) -> Html | None:
     curves = {name: history.curve(name) for name in history.series}
     incidents = history.ledger.incidents
     charts = [
-        tag("div", "chart", tag("h3", "", name), curve_chart(name, curve, incidents, history.ledger.spikes))
+        tag(
+            "div",
+            "chart",
+            tag("h3", "", name),
+            curve_chart(name, curve, incidents, history.ledger.spikes),
+        )
         for name, curve in curves.items()
     ]
-    keys = [("discarded", "rolled back")] if any(curve.discarded for curve in curves.values()) else []
+    keys = (
+        [("discarded", "rolled back")] if any(curve.discarded for curve in curves.values()) else []
+    )
     keys += [(f"dot {kind}", kind) for kind in sorted({incident.kind for incident in incidents})]
     if history.ledger.spikes:
         keys.append(("dot spike", "spike"))
@@ -66,11 +102,18 @@ def time_section(history: History) -> Html:
     ledger, (header, *rows) = history.ledger, cause_rows(history.ledger, history.cost)
     longest_s = max(ledger.lost_s.values())
     cells = [
-        [tag("span", "", tag("i", f"key {cause}"), cause, title=CAUSES[cause]), bar(ledger.lost_s[cause] / longest_s, cause), *figures]
+        [
+            tag("span", "", tag("i", f"key {cause}"), cause, title=CAUSES[cause]),
+            bar(ledger.lost_s[cause] / longest_s, cause),
+            *figures,
+        ]
         for cause, *figures, _ in rows
     ]
     corruptions = set(map(str, ledger.corruptions))  # they are shown with the incidents
-    lines = [*(cost_lines(history.cost) if history.cost else []), *(note for note in ledger.notes if note not in corruptions)]
+    lines = [
+        *(cost_lines(history.cost) if history.cost else []),
+        *(note for note in ledger.notes if note not in corruptions),
+    ]
     return card(
         "time",
         "Lost time",
@@ -94,12 +137,23 @@ def incident_section(history: History, most: int | None = None) -> Html:
         ]
         for one in incidents[:most]
     ]
-    body = table(["time (UTC)", "what happened", "step", "redone", "lost"], rows, (2, 3, 4)) if rows else tag("p", "", "None so far.")
-    aside = f"latest {len(rows)} of {len(incidents):,}; unbroken report lists all" if len(rows) < len(incidents) else None
-    # A replay can name the rank after the rollback was recorded, and a corruption that ends the run has no incident.
+    body = (
+        table(["time (UTC)", "what happened", "step", "redone", "lost"], rows, (2, 3, 4))
+        if rows
+        else tag("p", "", "None so far.")
+    )
+    aside = (
+        f"latest {len(rows)} of {len(incidents):,}; unbroken report lists all"
+        if len(rows) < len(incidents)
+        else None
+    )
+    # A replay can name the rank after the rollback was recorded, and a corruption that ends the run
+    # has no incident.
     found = map(str, history.ledger.corruptions[-MAX_ROWS:])
     untold = [text for text in found if not any(text in incident.detail for incident in incidents)]
-    return card("incidents", "Incidents", body, (tag("p", "", text) for text in untold), aside=aside)
+    return card(
+        "incidents", "Incidents", body, (tag("p", "", text) for text in untold), aside=aside
+    )
 
 
 def describe(incident: Incident) -> str:
@@ -113,7 +167,10 @@ def counted(number: int, noun: str) -> str:
 
 
 def priced(money: Money | None, price: Money | None) -> str:
-    """Return a cost in parentheses, unless it rounds to zero. Without a currency, the price stands in for the unit."""
+    """Return a cost in parentheses, unless it rounds to zero.
+
+    Without a currency, the price stands in for the unit.
+    """
     if money is None or money.amount < 0.005:
         return ""
     return f" ({money})" if money.currency else f" ({money} at {price} per GPU-hour)"

@@ -1,4 +1,7 @@
-"""A run's metrics, in bounded memory. When that is used up, old points are thinned in a way that keeps every spike."""
+"""A run's metrics, in bounded memory.
+
+When that is used up, old points are thinned in a way that keeps every spike.
+"""
 
 from __future__ import annotations
 
@@ -43,34 +46,51 @@ class Series:
         self._pending = array("d")
 
     def add(self, step: int, value: float, generation: int, time_s: float) -> None:
-        """Append a point, unless it is NaN or too large to draw. It is in `points` after the next `flush`."""
+        """Append a point, unless it is NaN or too large to draw.
+
+        It is in `points` after the next `flush`.
+        """
         if abs(value) < _LARGEST:
             self._pending.extend((step, value, generation, time_s))
 
     def flush(self) -> None:
         """Move the pending points into `points`."""
         if self._pending:
-            self.points, self._pending = np.concatenate([self.points, np.reshape(self._pending, (-1, 4))]), array("d")
+            self.points, self._pending = (
+                np.concatenate([self.points, np.reshape(self._pending, (-1, 4))]),
+                array("d"),
+            )
 
     def thin(self, exact: int) -> None:
-        """Keep about half of the old points, or fewer: the minimum, the median and the maximum of each stretch of steps."""
+        """Keep about half of the old points, or fewer: the minimum, the median and the maximum of
+        each stretch of steps.
+        """
         old, recent = self.points[:-exact], self.points[-exact:]
         if len(old):
-            width = 1 << int(np.ptp(old[:, 0]) * 6 // len(old)).bit_length()  # a power of two, so that later stretches contain earlier ones
-            self.points = np.concatenate([old[np.unique(_spread(old[:, 1], old[:, 0] // width, old[:, 2]))], recent])
+            # A power of two, so that later stretches contain earlier ones.
+            width = 1 << int(np.ptp(old[:, 0]) * 6 // len(old)).bit_length()
+            self.points = np.concatenate(
+                [old[np.unique(_spread(old[:, 1], old[:, 0] // width, old[:, 2]))], recent]
+            )
 
 
 def _spread(values: NDArray[np.float64], *keys: NDArray[np.float64]) -> NDArray[np.intp]:
-    """Group the values by their keys. Returns three rows: the index of each group's minimum, median and maximum."""
+    """Group the values by their keys.
+
+    Returns three rows: the index of each group's minimum, median and maximum.
+    """
     order = np.lexsort((values, *keys))
     firsts = np.flatnonzero(np.diff(np.stack(keys)[:, order], prepend=-1).any(axis=0))
     lasts = np.append(firsts[1:], len(values)) - 1
-    middles = (firsts + lasts + np.arange(len(firsts)) % 2) // 2  # always taking the lower of two would bias the curve
+    # Always taking the lower of two would bias the curve.
+    middles = (firsts + lasts + np.arange(len(firsts)) % 2) // 2
     return np.stack([order[firsts], order[middles], order[lasts]])
 
 
 class Metrics:
-    """Collects the loss, the step time and the first `MAX_SERIES` logged metrics from journal records."""
+    """Collects the loss, the step time and the first `MAX_SERIES` logged metrics from journal
+    records.
+    """
 
     def __init__(self, max_points: int = MAX_POINTS, exact_points: int = EXACT_POINTS) -> None:
         self._max_points = max_points
@@ -80,14 +100,17 @@ class Metrics:
         self._step_time = Series()
         self._logged: dict[str, Series] = {}
         self._previous = (-1, 0.0)
-        self._times_s: dict[int, float] = {}  # of each generation's latest record. Events have no time of their own.
+        # Of each generation's latest record. Events have no time of their own.
+        self._times_s: dict[int, float] = {}
 
     def observe(self, generation: int, record: Record) -> None:
         """Take in the next record of a generation's journal."""
         if isinstance(record, StepRecord):
             self._loss.add(record.step, _loss(record), generation, record.time_s)
             if self._previous[0] == generation:
-                self._step_time.add(record.step, record.time_s - self._previous[1], generation, record.time_s)
+                self._step_time.add(
+                    record.step, record.time_s - self._previous[1], generation, record.time_s
+                )
             self._previous = (generation, record.time_s)
             self._times_s[generation] = record.time_s
             self._num_pending += 2
@@ -95,7 +118,9 @@ class Metrics:
             self._times_s[generation] = record.time_s
         elif isinstance(record, EventRecord) and record.name == METRICS.name:
             for name, value in metrics.decode(record.facts).items():
-                if not isinstance(value, str) and (name in self._logged or len(self._logged) < MAX_SERIES):
+                if not isinstance(value, str) and (
+                    name in self._logged or len(self._logged) < MAX_SERIES
+                ):
                     series = self._logged.get(name) or self._logged.setdefault(name, Series())
                     series.add(record.step, value, generation, self._times_s.get(generation, 0.0))
                     self._num_pending += 1
@@ -118,32 +143,47 @@ class Metrics:
                 series.thin(self._exact)
 
 
-def curve_of(points: Points, survives_to: Mapping[int, int], rolled_back: frozenset[int], offsets_s: Mapping[int, float] | None) -> Curve:
+def curve_of(
+    points: Points,
+    survives_to: Mapping[int, int],
+    rolled_back: frozenset[int],
+    offsets_s: Mapping[int, float] | None,
+) -> Curve:
     """Split a series into what survives and what was rolled back.
 
     Args:
         points: The points of a `Series`.
         survives_to: The last surviving step of each generation. One that is not listed has none.
-        rolled_back: The generations whose later steps were computed again. Those of the others were only journalled again.
-        offsets_s: Turns each generation's times into Unix time, which is then the x. If None, the x is the step.
+        rolled_back: The generations whose later steps were computed again. Those of the others were
+            only journalled again.
+        offsets_s: Turns each generation's times into Unix time, which is then the x. If None, the x
+            is the step.
     """
-    if (np.diff(points[:, 2]) < 0).any():  # a journal's last lines can be read after the next one's first
+    # A journal's last lines can be read after the next one's first.
+    if (np.diff(points[:, 2]) < 0).any():
         points = points[np.argsort(points[:, 2], kind="stable")]
     kept, discarded = [np.empty((0, 2))], []
     for part in np.split(points, np.flatnonzero(np.diff(points[:, 2])) + 1):
         generation = int(part[0, 2])
         end = int(np.searchsorted(part[:, 0], survives_to.get(generation, -1), side="right"))
-        rows = part[:, :2] if offsets_s is None else np.column_stack([part[:, 3] + offsets_s.get(generation, 0.0), part[:, 1]])
+        rows = (
+            part[:, :2]
+            if offsets_s is None
+            else np.column_stack([part[:, 3] + offsets_s.get(generation, 0.0), part[:, 1]])
+        )
         kept.append(rows[:end])
         if end < len(part) and generation in rolled_back:
             discarded.append(rows[max(0, end - 1) :])
     joined = np.concatenate(kept)
-    joined[:, 0] = np.maximum.accumulate(joined[:, 0])  # the clocks of two generations' hosts may disagree
+    # The clocks of two generations' hosts may disagree.
+    joined[:, 0] = np.maximum.accumulate(joined[:, 0])
     return Curve(joined, discarded)
 
 
 def within(points: Points, first: float, last: float) -> Points:
-    """Return the rows from x = `first` to `last`, and one more on each side, so that a line reaches the edges."""
+    """Return the rows from x = `first` to `last`, and one more on each side, so that a line reaches
+    the edges.
+    """
     start = np.searchsorted(points[:, 0], first)
     end = np.searchsorted(points[:, 0], last, side="right")
     return points[max(0, start - 1) : end + 1]
@@ -158,7 +198,8 @@ def columns(points: Points, first: float, last: float, count: int) -> NDArray[np
     x, values = within(points, first, last).T
     if len(x) <= 2 * count:  # a median of two would halve a spike
         return np.stack([x, values, values, values])
-    width = 2.0 ** math.ceil(math.log2((last - first) / count))  # a power of two, so that the columns stay put while the run grows
+    # A power of two, so that the columns stay put while the run grows.
+    width = 2.0 ** math.ceil(math.log2((last - first) / count))
     starts = np.flatnonzero(np.diff(x // width, prepend=-math.inf))
     ends = np.append(starts[1:], len(x))
     medians = []
@@ -167,7 +208,9 @@ def columns(points: Points, first: float, last: float, count: int) -> NDArray[np
         ordered = np.partition(values[start:end], (lower, upper))
         medians.append((ordered[lower] + ordered[upper]) / 2)
     middles = x[(starts + ends - 1) // 2]
-    return np.stack([middles, np.minimum.reduceat(values, starts), medians, np.maximum.reduceat(values, starts)])
+    return np.stack(
+        [middles, np.minimum.reduceat(values, starts), medians, np.maximum.reduceat(values, starts)]
+    )
 
 
 def _loss(record: StepRecord) -> float:

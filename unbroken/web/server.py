@@ -1,4 +1,7 @@
-"""The dashboard's HTTP server. It answers from the watcher's latest view, and itself reads only the telemetry of a chosen node."""
+"""The dashboard's HTTP server.
+
+It answers from the watcher's latest view, and itself reads only the telemetry of a chosen node.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,16 @@ import msgspec
 from unbroken.core.errors import MissingExtra
 from unbroken.core.hosts import is_loopback
 from unbroken.core.ports import Clock, unix_time
-from unbroken.web.chart_data import FIRST_CHARTS, MetricChoice, Panel, Range, device_panel, metric_panel, overlay_panel, rank_panel
+from unbroken.web.chart_data import (
+    FIRST_CHARTS,
+    MetricChoice,
+    Panel,
+    Range,
+    device_panel,
+    metric_panel,
+    overlay_panel,
+    rank_panel,
+)
 from unbroken.web.dashboard import dashboard_page
 from unbroken.web.fleet import Fleet
 from unbroken.web.markup import ASSETS, asset, content_security_policy
@@ -46,9 +58,16 @@ except ModuleNotFoundError as error:
 
 
 def make_app(watcher: Watcher | Fleet, token: str | None, clock: Clock) -> Starlette:
-    """Return the application. With a token, every request needs it. Without one, only requests to a loopback name are answered."""
+    """Return the application.
+
+    With a token, every request needs it. Without one, only requests to a loopback name are
+    answered.
+    """
     if isinstance(watcher, Fleet):
-        routes = [*_fleet_routes(watcher, clock), *_run_routes("/runs/{key}", functools.partial(_member_view, watcher), clock)]
+        routes = [
+            *_fleet_routes(watcher, clock),
+            *_run_routes("/runs/{key}", functools.partial(_member_view, watcher), clock),
+        ]
     else:
         routes = _run_routes("", lambda request: watcher.view, clock)
     middleware = [Middleware(_Guard, token), Middleware(GZipMiddleware, compresslevel=1)]
@@ -57,8 +76,14 @@ def make_app(watcher: Watcher | Fleet, token: str | None, clock: Clock) -> Starl
 
 def _run_routes(prefix: str, view_of: Callable[[Request], View], clock: Clock) -> list[Route]:
     def page(request: Request) -> Response:
-        _metric_choice(request.query_params)  # the script would pass a wrong address on, and show no chart
-        text = dashboard_page(view_of(request), unix_time(clock), request.query_params.get("colour"), has_overview=bool(prefix))
+        # The script would pass a wrong address on, and show no chart.
+        _metric_choice(request.query_params)
+        text = dashboard_page(
+            view_of(request),
+            unix_time(clock),
+            request.query_params.get("colour"),
+            has_overview=bool(prefix),
+        )
         return HTMLResponse(text, headers=_headers())
 
     def charts(request: Request) -> Response:
@@ -67,7 +92,12 @@ def _run_routes(prefix: str, view_of: Callable[[Request], View], clock: Clock) -
     def metrics(request: Request) -> Response:
         return _exposition(request, RunCollector(view_of(request), unix_time(clock)))
 
-    handlers = {"/": page, "/metrics": metrics, "/charts/{source}": charts, "/static/{name:path}": _static}
+    handlers = {
+        "/": page,
+        "/metrics": metrics,
+        "/charts/{source}": charts,
+        "/static/{name:path}": _static,
+    }
     return [Route(prefix + path, handler) for path, handler in handlers.items()]
 
 
@@ -78,7 +108,10 @@ def _fleet_routes(fleet: Fleet, clock: Clock) -> list[Route]:
     def page(request: Request) -> Response:
         _metric_choice(request.query_params)
         overview = overview_of(fleet.views(), unix_time(clock))
-        return HTMLResponse(overview_page(fleet.directory, overview, fleet.options.price, keys(request)), headers=_headers())
+        return HTMLResponse(
+            overview_page(fleet.directory, overview, fleet.options.price, keys(request)),
+            headers=_headers(),
+        )
 
     def charts(request: Request) -> Response:
         views = fleet.views()
@@ -89,7 +122,12 @@ def _fleet_routes(fleet: Fleet, clock: Clock) -> list[Route]:
     def metrics(request: Request) -> Response:
         return _exposition(request, FleetCollector(fleet.views(), unix_time(clock)))
 
-    return [Route("/", page), Route("/metrics", metrics), Route("/charts/metrics", charts), Route("/static/{name:path}", _static)]
+    return [
+        Route("/", page),
+        Route("/metrics", metrics),
+        Route("/charts/metrics", charts),
+        Route("/static/{name:path}", _static),
+    ]
 
 
 def _member_view(fleet: Fleet, request: Request) -> View:
@@ -132,7 +170,11 @@ class _BadQuery(ValueError):
 
 def _panel(view: View, source: str, query: Mapping[str, str]) -> Panel:
     if source == "metrics":
-        return metric_panel(view.history, _metric_choice(query)) if view.history and view.history.series else Panel("step")
+        return (
+            metric_panel(view.history, _metric_choice(query))
+            if view.history and view.history.series
+            else Panel("step")
+        )
     if source == "ranks":
         return rank_panel(view.health, _zoom(query)) if view.health else Panel("rank")
     if source != "devices":
@@ -142,7 +184,9 @@ def _panel(view: View, source: str, query: Mapping[str, str]) -> Panel:
     if name not in names:  # which also keeps a request's text out of paths
         return Panel("time", note="No node of the job has this name.")
     telemetry = next(filter(None, (read_telemetry(root, name) for root in view.telemetry)), {})
-    return device_panel(telemetry, view.history.ledger.incidents if view.history else [], _zoom(query))
+    return device_panel(
+        telemetry, view.history.ledger.incidents if view.history else [], _zoom(query)
+    )
 
 
 def _metric_choice(query: Mapping[str, str]) -> MetricChoice:
@@ -172,17 +216,31 @@ def _zoom(query: Mapping[str, str]) -> Range | None:
 def listen(host: str, port: int) -> socket.socket:
     """Bind exactly this address. Raises OSError, with the fix, if that fails."""
     try:
-        return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+        return socket.create_server(
+            (host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET
+        )
     except OSError as error:
-        raise OSError(f"cannot listen on {host}, port {port} ({error.strerror}). Choose another port or address.") from None
+        raise OSError(
+            f"cannot listen on {host}, port {port} ({error.strerror}). Choose another port or "
+            "address."
+        ) from None
 
 
-def serve(watcher: Watcher | Fleet, listener: socket.socket, token: str | None, clock: Clock) -> None:
+def serve(
+    watcher: Watcher | Fleet, listener: socket.socket, token: str | None, clock: Clock
+) -> None:
     """Follow the run and answer requests, until SIGINT or SIGTERM."""
     stop = threading.Event()
     threading.Thread(target=watcher.follow, args=(stop,), name="watcher", daemon=True).start()
     app = make_app(watcher, token, clock)
-    config = uvicorn.Config(app, log_level="error", lifespan="off", ws="none", server_header=False, timeout_graceful_shutdown=2)
+    config = uvicorn.Config(
+        app,
+        log_level="error",
+        lifespan="off",
+        ws="none",
+        server_header=False,
+        timeout_graceful_shutdown=2,
+    )
     try:
         with contextlib.suppress(KeyboardInterrupt):
             uvicorn.Server(config).run([listener])
@@ -191,7 +249,10 @@ def serve(watcher: Watcher | Fleet, listener: socket.socket, token: str | None, 
 
 
 class _Guard:
-    """Checks the token, or else the Host header. The latter keeps a web site from reading the page through DNS rebinding."""
+    """Checks the token, or else the Host header.
+
+    The latter keeps a web site from reading the page through DNS rebinding.
+    """
 
     def __init__(self, app: ASGIApp, token: str | None) -> None:
         self._app = app
@@ -200,11 +261,20 @@ class _Guard:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         headers, app = Headers(scope=scope), self._app
         if self._token is not None:
-            if not hmac.compare_digest(_credential(headers.get("authorization", "")), self._token.encode(errors="surrogateescape")):
+            if not hmac.compare_digest(
+                _credential(headers.get("authorization", "")),
+                self._token.encode(errors="surrogateescape"),
+            ):
                 text = "Give the token as the password, with any user name, or as a bearer token.\n"
-                app = PlainTextResponse(text, 401, {"WWW-Authenticate": 'Basic realm="unbroken", charset="UTF-8"'})
+                app = PlainTextResponse(
+                    text, 401, {"WWW-Authenticate": 'Basic realm="unbroken", charset="UTF-8"'}
+                )
         elif not _names_loopback(headers.get("host", "")):
-            app = PlainTextResponse("Open the dashboard as localhost, or start it with a token to use another host name.\n", 403)
+            app = PlainTextResponse(
+                "Open the dashboard as localhost, or start it with a token to use another host "
+                "name.\n",
+                403,
+            )
         await app(scope, receive, send)
 
 

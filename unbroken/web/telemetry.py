@@ -31,25 +31,36 @@ SHOWN = {
 """The title of each indicator that has a chart."""
 
 MAX_BYTES = 32 << 20
-"""Only this much of a node's newest telemetry is read. It is all that a monitor keeps by default."""
+"""Only this much of a node's newest telemetry is read.
+
+It is all that a monitor keeps by default.
+"""
 
 Telemetry = dict[str, dict[str, Points]]
 """Rows of (Unix time, value) in time order, by indicator and device."""
 
 
 def read_telemetry(root: Path, node: str) -> Telemetry:
-    """Return the `SHOWN` readings of a node. Telemetry is advisory, so files and rows that cannot be read are skipped."""
+    """Return the `SHOWN` readings of a node.
+
+    Telemetry is advisory, so files and rows that cannot be read are skipped.
+    """
     parts: dict[str, dict[str, list[Points]]] = defaultdict(lambda: defaultdict(list))
     left = MAX_BYTES
     for path in sorted(node_directory(root, node).glob("telemetry-*.csv"), reverse=True):
         with contextlib.suppress(OSError):  # the monitor deletes its oldest file at any time
             found = path.stat()
-            for (indicator, device), points in _read_file(path, found.st_mtime_ns, found.st_size, min(left, found.st_size)).items():
+            for (indicator, device), points in _read_file(
+                path, found.st_mtime_ns, found.st_size, min(left, found.st_size)
+            ).items():
                 parts[indicator][device].append(points)
             left -= found.st_size
         if left <= 0:
             break
-    return {indicator: {device: _in_order(some) for device, some in devices.items()} for indicator, devices in parts.items()}
+    return {
+        indicator: {device: _in_order(some) for device, some in devices.items()}
+        for indicator, devices in parts.items()
+    }
 
 
 def _in_order(parts: list[Points]) -> Points:
@@ -58,7 +69,9 @@ def _in_order(parts: list[Points]) -> Points:
 
 
 @lru_cache(maxsize=64)
-def _read_file(path: Path, modified_ns: int, size: int, wanted: int) -> dict[tuple[str, str], Points]:
+def _read_file(
+    path: Path, modified_ns: int, size: int, wanted: int
+) -> dict[tuple[str, str], Points]:
     """Parse the last `wanted` bytes. `modified_ns` is only part of the cache's key."""
     with path.open("rb") as file:
         header = file.readline(1 << 16).decode(errors="replace").strip().split(",")

@@ -28,7 +28,10 @@ NODE_STATES = ("failing", "suspect", "silent", "probation", "healthy", "unmonito
 
 
 class History(Struct, frozen=True, kw_only=True):
-    """What needs the whole journal. `curve_of` describes `survives_to`, `rolled_back` and `offsets_s`."""
+    """What needs the whole journal.
+
+    `curve_of` describes `survives_to`, `rolled_back` and `offsets_s`.
+    """
 
     ledger: Ledger
     cost: Cost | None = None
@@ -39,7 +42,12 @@ class History(Struct, frozen=True, kw_only=True):
 
     def curve(self, name: str, *, by_time: bool = False) -> Curve:
         """Return the curve of a metric in `series`, over the steps or over Unix time."""
-        return curve_of(self.series[name], self.survives_to, self.rolled_back, self.offsets_s if by_time else None)
+        return curve_of(
+            self.series[name],
+            self.survives_to,
+            self.rolled_back,
+            self.offsets_s if by_time else None,
+        )
 
     def time_of(self, step: int) -> float:
         """Return the Unix time at which a surviving step ended, or 0 if no step survives."""
@@ -49,7 +57,10 @@ class History(Struct, frozen=True, kw_only=True):
 
 
 class Exposure(Struct, frozen=True):
-    """What the loss of a node would cost. `seconds` is the time of the repeated `steps` plus the run's mean outage so far."""
+    """What the loss of a node would cost.
+
+    `seconds` is the time of the repeated `steps` plus the run's mean outage so far.
+    """
 
     tier: str | None
     steps: int
@@ -58,7 +69,10 @@ class Exposure(Struct, frozen=True):
 
 
 class Node(Struct, frozen=True, kw_only=True):
-    """A node of the job, or a former one that is not healthy. `state` is one of `NODE_STATES`, and `drain` a drain request's reason."""
+    """A node of the job, or a former one that is not healthy.
+
+    `state` is one of `NODE_STATES`, and `drain` a drain request's reason.
+    """
 
     name: str
     state: str
@@ -77,11 +91,14 @@ class View(Struct, frozen=True, kw_only=True):
         status: None until the folder holds a run.
         error: Why the last attempt to read the folder failed. The other fields are then older.
         is_partial: Only the ends of the newest journal were read.
-        last_step_s: The Unix time of the last progress, or a later time if that is not known. None if the run records no steps.
-        stepped_s: The Unix time of the last completed step. Unlike `last_step_s`, a restart does not change it.
+        last_step_s: The Unix time of the last progress, or a later time if that is not known. None
+            if the run records no steps.
+        stepped_s: The Unix time of the last completed step. Unlike `last_step_s`, a restart does
+            not change it.
         telemetry: The directories that may hold the nodes' telemetry.
         peer_clock: The positions of the snapshots in the memory of other nodes.
-        problems: The journal's events about checkpoints that failed or are damaged, unless a later success superseded them.
+        problems: The journal's events about checkpoints that failed or are damaged, unless a later
+            success superseded them.
     """
 
     directory: str
@@ -124,11 +141,17 @@ class View(Struct, frozen=True, kw_only=True):
         return self.stall_after_s or max(STALL_S, STALL_STEPS * (self.step_s or 0))
 
     def snapshots(self) -> dict[str, int]:
-        """Return the newest step in "memory", on a "peer", on "disk" and in the "copy", for the tiers that have all ranks."""
+        """Return the newest step in "memory", on a "peer", on "disk" and in the "copy", for the
+        tiers that have all ranks.
+        """
         if self.status is None:
             return {}
         steps = {name: tier.step for name, tier in self.status.tiers.items()}
-        if self.peer_clock and sum(entry.last_rank - entry.first_rank + 1 for entry in self.peer_clock) >= self.status.ranks:
+        if (
+            self.peer_clock
+            and sum(entry.last_rank - entry.first_rank + 1 for entry in self.peer_clock)
+            >= self.status.ranks
+        ):
             steps["peer"] = min(self.status.step, *(entry.step for entry in self.peer_clock))
         return {name: steps[name] for name in ("memory", "peer", "disk", "copy") if name in steps}
 
@@ -151,18 +174,28 @@ class View(Struct, frozen=True, kw_only=True):
                 links=health.links.get(name, []),
                 drain=drains.get(name),
                 readings=health.readings.get(name, {}),
-                exposure=self._exposure(status, first_rank, outage_s) if first_rank is not None and self.is_live else None,
+                exposure=self._exposure(status, first_rank, outage_s)
+                if first_rank is not None and self.is_live
+                else None,
             )
 
         if self.health is None:
             known = status.node_names or (status.hosts if status.nodes == 1 else [])
             names = [*known, *(f"node {index}" for index in range(len(known), status.nodes))]
             return [node(name, "unmonitored", index * per_node) for index, name in enumerate(names)]
-        members = [(min(health.ranks.get(name, ()), default=index * per_node), name, "healthy") for index, name in enumerate(health.links)]
-        members += [(index * per_node, health.silent_name(index), "silent") for index in health.silent]
+        members = [
+            (min(health.ranks.get(name, ()), default=index * per_node), name, "healthy")
+            for index, name in enumerate(health.links)
+        ]
+        members += [
+            (index * per_node, health.silent_name(index), "silent") for index in health.silent
+        ]
         present = {name for _, name, _ in members}
         former = [name for name in verdicts | drains if name not in present]
-        return [*(node(name, state, rank) for rank, name, state in sorted(members)), *(node(name, "unmonitored", None) for name in former)]
+        return [
+            *(node(name, state, rank) for rank, name, state in sorted(members)),
+            *(node(name, "unmonitored", None) for name in former),
+        ]
 
     def _mean_outage_s(self) -> float:
         failures = self.history.ledger.failures if self.history else []
@@ -172,10 +205,18 @@ class View(Struct, frozen=True, kw_only=True):
         if not status.tiers and self.last_step_s is None:  # the script keeps its own checkpoints
             return None
         sources = [(status.tiers["disk"].step, "disk")] if "disk" in status.tiers else []
-        sources += [(entry.step, "peer") for entry in self.peer_clock if entry.first_rank <= rank <= entry.last_rank]
+        sources += [
+            (entry.step, "peer")
+            for entry in self.peer_clock
+            if entry.first_rank <= rank <= entry.last_rank
+        ]
         step, tier = max(sources, default=(0, None))
         steps = max(0, status.step - step)
         seconds = None if self.step_s is None else steps * self.step_s + outage_s
         price = self.price
-        money = Money(price.amount * status.ranks * seconds / HOUR_S, price.currency) if price and seconds is not None else None
+        money = (
+            Money(price.amount * status.ranks * seconds / HOUR_S, price.currency)
+            if price and seconds is not None
+            else None
+        )
         return Exposure(tier, steps, seconds, money)

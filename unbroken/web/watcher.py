@@ -1,4 +1,7 @@
-"""Follow a run folder and produce views of it. Each journal line is read once, and nothing is written."""
+"""Follow a run folder and produce views of it.
+
+Each journal line is read once, and nothing is written.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from unbroken.core.errors import NoCheckpoint, UnbrokenError
-from unbroken.core.events import CONTINUED, COPY_FAILED, COPY_REFUSED, DAMAGED, DIVERGED, POISONED, SAVE_FAILED
+from unbroken.core.events import (
+    CONTINUED,
+    COPY_FAILED,
+    COPY_REFUSED,
+    DAMAGED,
+    DIVERGED,
+    POISONED,
+    SAVE_FAILED,
+)
 from unbroken.core.log import logger
 from unbroken.core.ports import Clock, unix_time
 from unbroken.core.records import MAIN_LINEAGE, EventRecord
@@ -25,7 +36,14 @@ from unbroken.planner.launches import Launch, launch_status, ledger_of, read_lau
 from unbroken.planner.ledger import Ledger, ledger_from
 from unbroken.planner.quantities import Money
 from unbroken.planner.status import Status, read_status, status_before_run
-from unbroken.planner.timeline import Attempt, AttemptReader, has_steps, journal_end_s, outline_of, to_unix
+from unbroken.planner.timeline import (
+    Attempt,
+    AttemptReader,
+    has_steps,
+    journal_end_s,
+    outline_of,
+    to_unix,
+)
 from unbroken.store.logs.lease import LeaseRecord, read_lease
 from unbroken.store.logs.log import reach
 from unbroken.store.paths import RUN
@@ -36,11 +54,17 @@ from unbroken.web.view import History, View
 
 POLL_S = 1.0
 MAX_BUSY_SHARE = 0.05
-"""The ledger of a long run is rebuilt so rarely that it takes this share of a core. A failure rebuilds it at once."""
+"""The ledger of a long run is rebuilt so rarely that it takes this share of a core.
+
+A failure rebuilds it at once.
+"""
 
 
 class Options(Struct, frozen=True, kw_only=True):
-    """The command line's choices. `price` is per GPU-hour, and `max_points` bounds the metrics that are kept."""
+    """The command line's choices.
+
+    `price` is per GPU-hour, and `max_points` bounds the metrics that are kept.
+    """
 
     lineage: str = MAIN_LINEAGE
     price: Money | None = None
@@ -51,7 +75,10 @@ class Options(Struct, frozen=True, kw_only=True):
 
 
 class Watcher:
-    """Reads a run folder, or the log directory of a launcher. Any thread may read `view`, and one thread updates it."""
+    """Reads a run folder, or the log directory of a launcher.
+
+    Any thread may read `view`, and one thread updates it.
+    """
 
     def __init__(self, directory: str, options: Options, clock: Clock) -> None:
         self._directory = directory
@@ -60,13 +87,19 @@ class Watcher:
         self._tier = tier_at(directory)
         self._run: _Run | None = None
         shown = directory if options.lineage == MAIN_LINEAGE else f"{directory}@{options.lineage}"
-        self.view = self._empty = View(directory=shown, read_s=self._now_s(), price=options.price, stall_after_s=options.stall_after_s)
+        self.view = self._empty = View(
+            directory=shown,
+            read_s=self._now_s(),
+            price=options.price,
+            stall_after_s=options.stall_after_s,
+        )
 
     def update(self, *, with_history: bool = True) -> View:
         """Read what is new.
 
         Args:
-            with_history: If False, only the ends of the journal are read, which is fast at any length.
+            with_history: If False, only the ends of the journal are read, which is fast at any
+                length.
 
         Raises:
             NoCheckpoint: The folder is missing or empty.
@@ -75,10 +108,18 @@ class Watcher:
         folder, options = name_of(self._tier), self._options
         if launches := _launches(folder):
             now_s, history = self._now_s(), _priced(ledger_of(launches), options)
-            self.view = replace(self._empty, read_s=now_s, status=launch_status(launches[-1], now_s), history=history)
+            self.view = replace(
+                self._empty,
+                read_s=now_s,
+                status=launch_status(launches[-1], now_s),
+                history=history,
+            )
             return self.view
         with naming(folder):
-            if self._run is None and (status := status_before_run(self._tier, self._now_s())) is not None:
+            if (
+                self._run is None
+                and (status := status_before_run(self._tier, self._now_s())) is not None
+            ):
                 self.view = replace(self._empty, read_s=self._now_s(), status=status)
                 return self.view
             if self._run is None or not self._run.repository.is_there():
@@ -93,7 +134,8 @@ class Watcher:
             self.update(with_history=with_history)
         except NoCheckpoint:
             self.view = replace(self._empty, read_s=self._now_s())
-        except Exception as error:  # noqa: BLE001  # otherwise the page would show an old state forever
+        except Exception as error:  # noqa: BLE001
+            # Otherwise the page would show an old state forever.
             text = f"{type(error).__name__}: {error}"
             if text != self.view.error and not isinstance(error, UnbrokenError | OSError):
                 logger.warning("Cannot read %s: %s", self._directory, text, exc_info=True)
@@ -119,9 +161,12 @@ class _Run:
         self.repository = repository
         self._options = options
         self._clock = clock
-        exact_points = min(EXACT_POINTS, 1 + options.max_points // (2 * MAX_SERIES))  # half of the points are left for old steps
+        # Half of the points are left for old steps.
+        exact_points = min(EXACT_POINTS, 1 + options.max_points // (2 * MAX_SERIES))
         self._metrics = Metrics(options.max_points, exact_points)
-        self._reader = AttemptReader(repository, observe=self._metrics.observe if options.max_points else None)
+        self._reader = AttemptReader(
+            repository, observe=self._metrics.observe if options.max_points else None
+        )
         self._history: History | None = None
         self._has_news = False
         self._due_s = -math.inf
@@ -131,8 +176,10 @@ class _Run:
     def read(self, empty: View, with_history: bool) -> View:
         repository, folder = self.repository, name_of(self.repository.tier)
         if with_history:
-            self._has_news |= self._reader.read()  # the first time this may take long, so the present state is read after it
-        lease = read_lease(folder, repository.lineage)  # before the journal: a run that ends writes its last line, then frees the lease
+            # The first time this may take long, so the present state is read after it.
+            self._has_news |= self._reader.read()
+        # Before the journal: a run that ends writes its last line, then frees the lease.
+        lease = read_lease(folder, repository.lineage)
         repository.refresh()
         if with_history:
             self._has_news |= self._reader.read()
@@ -143,7 +190,11 @@ class _Run:
         if generations and not with_history:
             newest = outline_of(repository, generations[-1])
         status = read_status(repository, lease, now_s, self._options.total_steps, newest)
-        phase = status.generation, status.state, newest and (len(newest.events), len(newest.regroups))
+        phase = (
+            status.generation,
+            status.state,
+            newest and (len(newest.events), len(newest.regroups)),
+        )
         if self._has_news and (phase != self._phase or self._clock.monotonic() >= self._due_s):
             began_s = self._clock.monotonic()
             with contextlib.suppress(NoCheckpoint):  # the run is still starting
@@ -152,7 +203,9 @@ class _Run:
             self._phase = phase
             self._due_s = began_s + (self._clock.monotonic() - began_s) / MAX_BUSY_SHARE
         health = read_health(folder, repository.lineage, now_s)
-        last_step_s = self._last_step_s(status, newest, lease, now_s) if has_steps(repository) else None
+        last_step_s = (
+            self._last_step_s(status, newest, lease, now_s) if has_steps(repository) else None
+        )
         return replace(
             empty,
             read_s=now_s,
@@ -162,36 +215,60 @@ class _Run:
             health=health,
             last_step_s=last_step_s,
             stepped_s=self._stepped_s(status, newest, now_s) if has_steps(repository) else None,
-            # The monitors' own path is needed for a `health_dir`. This host may have mounted the run folder elsewhere.
-            telemetry=(Path(folder, NODES), Path(health.telemetry or Path(folder, NODES))) if health else (),
-            peer_clock=memory_clock(lease, "peer") if lease is not None and status.state != "dead" else [],
+            # The monitors' own path is needed for a `health_dir`. This host may have mounted the
+            # run folder elsewhere.
+            telemetry=(Path(folder, NODES), Path(health.telemetry or Path(folder, NODES)))
+            if health
+            else (),
+            peer_clock=memory_clock(lease, "peer")
+            if lease is not None and status.state != "dead"
+            else [],
             problems=_problems(newest.events.values(), status) if newest else [],
             unreadable_journals=self._reader.damage(),
         )
 
-    def _last_step_s(self, status: Status, newest: Attempt | None, lease: LeaseRecord | None, now_s: float) -> float:
-        """Date the last progress by when it was first seen, which needs no common clock. The journal dates what came before that."""
+    def _last_step_s(
+        self, status: Status, newest: Attempt | None, lease: LeaseRecord | None, now_s: float
+    ) -> float:
+        """Date the last progress by when it was first seen, which needs no common clock.
+
+        The journal dates what came before that.
+        """
         if (status.generation, status.step) != self._progress[:2]:
             is_past = self._progress[1] < 0 or status.state in ("stopped", "dead")
             at_s = now_s
             if newest is not None and newest.last_step == status.step and is_past:
-                at_s = min(now_s, (newest.ends_s[-1] if newest.steps else newest.begin_s) + newest.offset_s)
+                at_s = min(
+                    now_s, (newest.ends_s[-1] if newest.steps else newest.begin_s) + newest.offset_s
+                )
             elif lease is not None and lease.renewed and is_past:
                 at_s = min(now_s, to_unix(lease.renewed))
             self._progress = status.generation, status.step, at_s
         if lease is not None and lease.since and status.state in ("running", "recovering"):
-            return max(self._progress[2], to_unix(lease.since))  # a job that was started again has not stalled while it was down
+            # A job that was started again has not stalled while it was down.
+            return max(self._progress[2], to_unix(lease.since))
         return self._progress[2]
 
     def _stepped_s(self, status: Status, newest: Attempt | None, now_s: float) -> float | None:
         """Date the last completed step. Call after `_last_step_s`."""
         if newest is None:
-            return None if status.generation is None else journal_end_s(self.repository, status.generation)
+            return (
+                None
+                if status.generation is None
+                else journal_end_s(self.repository, status.generation)
+            )
         if status.step > newest.generation.base_step:
             return self._progress[2]
         if not self._reader.journals():
             return None if status.step_age_s is None else now_s - status.step_age_s
-        return max((one.ends_s[-1] + one.offset_s for one in self._reader.journals().values() if one.steps), default=None)
+        return max(
+            (
+                one.ends_s[-1] + one.offset_s
+                for one in self._reader.journals().values()
+                if one.steps
+            ),
+            default=None,
+        )
 
 
 def read_history(directory: str, options: Options, *, with_metrics: bool) -> History:
@@ -214,19 +291,27 @@ def _launches(folder: str) -> list[Launch]:
     return [] if Path(folder, RUN).exists() else read_launches(folder)
 
 
-def _history(repository: Repository, reader: AttemptReader, metrics: Metrics, options: Options) -> History:
+def _history(
+    repository: Repository, reader: AttemptReader, metrics: Metrics, options: Options
+) -> History:
     pairs = itertools.pairwise(sorted(reader.journals().items()))
     return replace(
         _priced(ledger_from(repository, reader), options),
         series=metrics.points(),
         survives_to=reach(repository.log.state),
-        rolled_back=frozenset(number for (number, _), (_, after) in pairs if CONTINUED.name not in after.events),
+        rolled_back=frozenset(
+            number for (number, _), (_, after) in pairs if CONTINUED.name not in after.events
+        ),
         offsets_s={number: attempt.offset_s for number, attempt in reader.journals().items()},
     )
 
 
 def _priced(ledger: Ledger, options: Options) -> History:
-    cost = None if options.price is None else cost_of(ledger, options.price, options.budget, options.total_steps)
+    cost = (
+        None
+        if options.price is None
+        else cost_of(ledger, options.price, options.budget, options.total_steps)
+    )
     return History(ledger=ledger, cost=cost)
 
 
@@ -240,4 +325,8 @@ def _problems(events: Iterable[EventRecord], status: Status) -> list[EventRecord
         DIVERGED.name: "",
     }
     saved = {name: tier.step for name, tier in status.tiers.items()}
-    return [event for event in events if event.name in tiers and event.step > saved.get(tiers[event.name], -1)]
+    return [
+        event
+        for event in events
+        if event.name in tiers and event.step > saved.get(tiers[event.name], -1)
+    ]

@@ -1,4 +1,5 @@
-"""`python -m unbroken.worker [-m | --exec] program args`, which the launcher runs in place of `python program args`.
+"""`python -m unbroken.worker [-m | --exec] program args`, which the launcher runs in place of
+`python program args`.
 
 The program exits whenever the launcher does. This adds about 10 ms to Python's start-up.
 """

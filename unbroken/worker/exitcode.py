@@ -1,4 +1,6 @@
-"""Exit with an uncaught UnbrokenError's code under any launcher, so that schedulers do not retry a permanent failure."""
+"""Exit with an uncaught UnbrokenError's code under any launcher, so that schedulers do not retry a
+permanent failure.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +11,17 @@ from unbroken.core.errors import UnbrokenError
 
 
 def use_exit_codes() -> None:
-    """Make an uncaught UnbrokenError exit with its own code, except in a notebook or an interactive prompt.
+    """Make an uncaught UnbrokenError exit with its own code, except in a notebook or an interactive
+    prompt.
 
-    Call this again after initialising torch.distributed, which wraps our exception hook and swallows what it raises.
+    Call this again after initialising torch.distributed, which wraps our exception hook and
+    swallows what it raises.
     """
-    if hasattr(sys, "ps1") or "IPython" in sys.modules or getattr(sys.excepthook, "_unbroken", False):
+    if (
+        hasattr(sys, "ps1")
+        or "IPython" in sys.modules
+        or getattr(sys.excepthook, "_unbroken", False)
+    ):
         return
     report = sys.excepthook
 

@@ -1,8 +1,9 @@
 """Defer Ctrl-C and notebook interrupts until the training state is consistent.
 
-KeyboardInterrupt is deferred from `run.step()` to the step boundary, because a half-applied update or moving average cannot be resumed.
-During forward and backward it is raised immediately, and the step is repeated. A second interrupt is always immediate. A handler installed
-by the script is left in place.
+KeyboardInterrupt is deferred from `run.step()` to the step boundary, because a half-applied update
+or moving average cannot be resumed. During forward and backward it is raised immediately, and the
+step is repeated. A second interrupt is always immediate. A handler installed by the script is left
+in place.
 """
 
 from __future__ import annotations
@@ -15,14 +16,22 @@ import threading
 from collections.abc import Iterator
 from types import CodeType, FrameType
 
-TOLD = "unbroken: interrupted: finishing this iteration of the loop first. Interrupt again to stop at once\n"
+TOLD = (
+    "unbroken: interrupted: finishing this iteration of the loop first. Interrupt again to stop "
+    "at once\n"
+)
 
 REDELIVERY_S = 0.05
-"""The delay before redelivering an interrupt that arrived where it cannot be raised, as in a generator that is closing."""
+"""The delay before redelivering an interrupt that arrived where it cannot be raised, as in a
+generator that is closing.
+"""
 
 
 class Interrupt:
-    """Defers SIGINT in the main thread; a no-op elsewhere. `hold` and `release` cost two system calls, 2 us."""
+    """Defers SIGINT in the main thread; a no-op elsewhere.
+
+    `hold` and `release` cost two system calls, 2 us.
+    """
 
     def __init__(self) -> None:
         self._is_held = self._has_come = False
@@ -30,13 +39,20 @@ class Interrupt:
     def hold(self) -> None:
         """Defer the next interrupt."""
         is_main = threading.current_thread() is threading.main_thread()
-        if not self._is_held and is_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+        if (
+            not self._is_held
+            and is_main
+            and signal.getsignal(signal.SIGINT) is signal.default_int_handler
+        ):
             signal.signal(signal.SIGINT, self._arrive)
             self._is_held = True
 
     @contextlib.contextmanager
     def waiting(self, *, after_success: bool = False) -> Iterator[None]:
-        """Defer interrupts inside the block. With `after_success`, keep deferring until `release` unless the block raises."""
+        """Defer interrupts inside the block.
+
+        With `after_success`, keep deferring until `release` unless the block raises.
+        """
         self.hold()
         try:
             yield
@@ -52,7 +68,10 @@ class Interrupt:
             raise KeyboardInterrupt
 
     def let_go(self) -> None:
-        """Stop deferring without raising. A pending interrupt is delivered again shortly afterwards."""
+        """Stop deferring without raising.
+
+        A pending interrupt is delivered again shortly afterwards.
+        """
         if self._give_back():
             timer = threading.Timer(REDELIVERY_S, signal.raise_signal, (signal.SIGINT,))
             timer.daemon = True
@@ -61,7 +80,8 @@ class Interrupt:
     def _give_back(self) -> bool:
         if self._is_held and threading.current_thread() is threading.main_thread():
             self._is_held = False
-            if signal.getsignal(signal.SIGINT) == self._arrive:  # otherwise a debugger or similar has replaced it
+            # Otherwise a debugger or similar has replaced it.
+            if signal.getsignal(signal.SIGINT) == self._arrive:
                 signal.signal(signal.SIGINT, signal.default_int_handler)
         came = self._has_come
         self._has_come = False
@@ -77,7 +97,9 @@ class Interrupt:
 
 
 def left_by_error(code: CodeType | None) -> bool:
-    """Return True if the last exception shown in an interactive session passed through a frame that ran `code`."""
+    """Return True if the last exception shown in an interactive session passed through a frame that
+    ran `code`.
+    """
     error = getattr(sys, "last_value", None)
     frames = error.__traceback__ if isinstance(error, BaseException) else None
     while frames is not None:

@@ -1,4 +1,6 @@
-"""What a failing worker leaves for the launcher besides its error file, and whether its traceback is worth printing."""
+"""What a failing worker leaves for the launcher besides its error file, and whether its traceback
+is worth printing.
+"""
 
 from __future__ import annotations
 
@@ -22,34 +24,51 @@ OUTPUT_SUFFIX = ".output"
 """Likewise, for the last output of a worker that has failed. The launcher writes this file."""
 
 RECORDER_SUFFIX = ".collectives-"
-"""Likewise, for the flight recorder's dump. NCCL's watchdog writes it before an abort, and appends the rank."""
+"""Likewise, for the flight recorder's dump.
+
+NCCL's watchdog writes it before an abort, and appends the rank.
+"""
 
 RECORDER_VARIABLES = ("TORCH_FR_DUMP_TEMP_FILE", "TORCH_NCCL_DEBUG_INFO_TEMP_FILE")
 """Both give the prefix of that dump. Older versions of torch know only the second."""
 
 _ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
 
-_WRAPPED_HOOK = {"torch.distributed.distributed_c10d": "old_hook", "unbroken.worker.exitcode": "report"}
-"""The modules that wrap the exception hook only to print or to exit, and the variable in which each keeps the inner one."""
+_WRAPPED_HOOK = {
+    "torch.distributed.distributed_c10d": "old_hook",
+    "unbroken.worker.exitcode": "report",
+}
+"""The modules that wrap the exception hook only to print or to exit, and the variable in which each
+keeps the inner one.
+"""
 
 
 def keep_stacks() -> None:
-    """Write the Python stacks beside the error file at a fatal signal, or when the launcher asks. The flight recorder goes there too."""
-    if _ERROR_FILE not in list(os.environ):  # a lookup would tie a hot standby to the variable's absence
+    """Write the Python stacks beside the error file at a fatal signal, or when the launcher asks.
+
+    The flight recorder goes there too.
+    """
+    # A lookup would tie a hot standby to the variable's absence.
+    if _ERROR_FILE not in list(os.environ):
         return
     if not (error_file := environment(_ERROR_FILE)):  # --log-dir /dev/null
         return
     if set(os.environ).isdisjoint(RECORDER_VARIABLES):
         os.putenv(RECORDER_VARIABLES[1], error_file + RECORDER_SUFFIX)  # only native code reads it
     with contextlib.suppress(OSError):
-        fd = os.open(error_file + STACK_SUFFIX, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
+        fd = os.open(
+            error_file + STACK_SUFFIX, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644
+        )
         faulthandler.register(DUMP_SIGNAL, file=fd)
         if not faulthandler.is_enabled():  # otherwise the user wants them on stderr
             faulthandler.enable(file=fd)
 
 
 def has_own_hook() -> bool:
-    """Return True if the script or a library has an exception hook. A crash reporter needs the traceback of every rank."""
+    """Return True if the script or a library has an exception hook.
+
+    A crash reporter needs the traceback of every rank.
+    """
     hook: Any = sys.excepthook
     while inspect.isfunction(hook) and hook.__module__ in _WRAPPED_HOOK:
         hook = inspect.getclosurevars(hook).nonlocals.get(_WRAPPED_HOOK[hook.__module__])
@@ -57,7 +76,9 @@ def has_own_hook() -> bool:
 
 
 def is_first_report(error: BaseException, frames: TracebackType | None) -> bool:
-    """Return False if a worker of this launch has already printed this traceback where this one would."""
+    """Return False if a worker of this launch has already printed this traceback where this one
+    would.
+    """
     launch_file = environment("UNBROKEN_LAUNCH_FILE")
     if not launch_file:
         return True

@@ -1,7 +1,9 @@
-"""The link between a launcher and the processes below it: lines of JSON on a Unix socket in the launcher's private folder.
+"""The link between a launcher and the processes below it: lines of JSON on a Unix socket in the
+launcher's private folder.
 
-Each request has a connection of its own, so any descendant can make one, whatever wrappers lie between. The answer is always the `Launch`.
-Under another launcher there is no socket and no answer. No agent is involved, so the link also works when the coordinator's node is lost.
+Each request has a connection of its own, so any descendant can make one, whatever wrappers lie
+between. The answer is always the `Launch`. Under another launcher there is no socket and no answer.
+No agent is involved, so the link also works when the coordinator's node is lost.
 """
 
 from __future__ import annotations
@@ -28,13 +30,18 @@ LAUNCH_FILE = "UNBROKEN_LAUNCH_FILE"
 """Names the launcher's socket. The unique path also identifies this launch's processes."""
 
 REPLACED_VARIABLE = "UNBROKEN_REPLACED"
-"""The ranks that this attempt has started while the others kept running, separated by commas. Empty after a start of all ranks."""
+"""The ranks that this attempt has started while the others kept running, separated by commas.
+
+Empty after a start of all ranks.
+"""
 
 ATTEMPT_VARIABLE = "TORCHELASTIC_RESTART_COUNT"
 TIMEOUT_S = 30.0
 
 Stage = Literal["start", "loop", "finish", "exit"]
-"""The script's set-up, its training loop, its code after that loop, and the interpreter's shutdown."""
+"""The script's set-up, its training loop, its code after that loop, and the
+interpreter's shutdown.
+"""
 
 State = Literal["stays", "stalled", "joining", "leaves"]
 
@@ -48,13 +55,17 @@ class Subscribe(Struct, frozen=True, tag=True):
 
 
 class Opening(Struct, frozen=True, tag=True):
-    """Names the run that a worker is about to open: its location and lineage, with a zero byte between them."""
+    """Names the run that a worker is about to open: its location and lineage, with a zero byte
+    between them.
+    """
 
     run: bytes
 
 
 class Opened(Struct, frozen=True, tag=True):
-    """Names a run that is open, so that the launcher keeps its agent alive and later attempts expect to find it."""
+    """Names a run that is open, so that the launcher keeps its agent alive and later attempts
+    expect to find it.
+    """
 
     directory: str
     lineage: str
@@ -67,7 +78,10 @@ class Closed(Struct, frozen=True, tag=True):
 
 
 class Fault(Struct, frozen=True, tag=True):
-    """Counts a device's fault against this node until its launcher exits. It replaces an earlier one of the same device and rule."""
+    """Counts a device's fault against this node until its launcher exits.
+
+    It replaces an earlier one of the same device and rule.
+    """
 
     finding: Finding
     rank: int = -1
@@ -80,7 +94,9 @@ class Skippable(Struct, frozen=True, tag=True):
 
 
 class Blamed(Struct, frozen=True, tag=True):
-    """A worker has rolled the run back, and is about to exit with an error that belongs to this step."""
+    """A worker has rolled the run back, and is about to exit with an error that belongs to this
+    step.
+    """
 
     step: int
 
@@ -89,7 +105,8 @@ class Staged(Struct, frozen=True, tag=True):
     """A worker has reached another stage.
 
     Attributes:
-        hang_timeout: The option of that name in seconds, 0 if it is learned, or None if hang detection is off.
+        hang_timeout: The option of that name in seconds, 0 if it is learned, or None if hang
+            detection is off.
         exit_code: What it means to exit with.
     """
 
@@ -116,7 +133,10 @@ class Paced(Struct, frozen=True, tag=True):
 
 
 class Fits(Struct, frozen=True, tag=True):
-    """The world sizes at which the job keeps its global batch, or none if all do. If one `is_required`, it cannot run at any other."""
+    """The world sizes at which the job keeps its global batch, or none if all do.
+
+    If one `is_required`, it cannot run at any other.
+    """
 
     sizes: tuple[int, ...] = ()
     is_required: bool = False
@@ -141,13 +161,18 @@ class Trained(Struct, frozen=True, tag=True):
 
 
 class Launching(Struct, frozen=True, tag=True):
-    """A launcher inside an attached command has its socket at this path, which marks its processes."""
+    """A launcher inside an attached command has its socket at this path, which marks
+    its processes.
+    """
 
     path: str
 
 
 class OpenedInside(Struct, frozen=True, tag=True):
-    """That launcher's workers have opened a run. The supervisor keeps its agent alive if the launcher dies."""
+    """That launcher's workers have opened a run.
+
+    The supervisor keeps its agent alive if the launcher dies.
+    """
 
     run: Opened
 
@@ -168,8 +193,9 @@ class Ended(Struct, frozen=True, tag=True):
 class Report(Struct, frozen=True, tag=True):
     """A worker's state, and the newest attempt that it knows of.
 
-    "stays": it can survive the loss of a peer. "stalled": it can, and a collective has just failed. "joining": it is meeting the
-    replacements, and cannot survive another loss. "leaves": it must be restarted with any peer.
+    "stays": it can survive the loss of a peer. "stalled": it can, and a collective has just failed.
+    "joining": it is meeting the replacements, and cannot survive another loss. "leaves": it must be
+    restarted with any peer.
     """
 
     state: State
@@ -177,9 +203,28 @@ class Report(Struct, frozen=True, tag=True):
 
 
 Request = (
-    Ask | Subscribe | Opening | Opened | Closed | Fault | Skippable | Stepped | Paced | Parked | Report
-    | Joined | Trained | Launching | OpenedInside | Stopped | Ended | Blamed | Staged | Sampled | Fits
-)  # fmt: skip
+    Ask
+    | Subscribe
+    | Opening
+    | Opened
+    | Closed
+    | Fault
+    | Skippable
+    | Stepped
+    | Paced
+    | Parked
+    | Report
+    | Joined
+    | Trained
+    | Launching
+    | OpenedInside
+    | Stopped
+    | Ended
+    | Blamed
+    | Staged
+    | Sampled
+    | Fits
+)
 
 
 class Launch(Struct, kw_only=True):
@@ -189,19 +234,24 @@ class Launch(Struct, kw_only=True):
         id: Names the launch. It is equal on all nodes and in all automatic restarts.
         round: Names this start of the workers, on all nodes.
         runs: The runs that its workers have opened, in order.
-        awaited: The folder of a run that an earlier attempt has left unfinished, until this one opens it.
+        awaited: The folder of a run that an earlier attempt has left unfinished, until this one
+            opens it.
         is_stopping: It has passed on a stop signal, which a script's own handler may have consumed.
-        is_supervised: It runs all ranks, and is started again if it dies. Its workers then commit their step.
+        is_supervised: It runs all ranks, and is started again if it dies. Its workers then commit
+            their step.
         restart: Why it signals its workers in order to restart them, or "".
         is_undecided: It is not known yet whether this Slurm task is a job of its own.
         refused: A run that another Slurm task has asked for first.
         has_spares: A slow part could be replaced.
-        moves_ranks: It can tell a bad part from bad data, so the workers skip no step but `bad_step` (I22).
+        moves_ranks: It can tell a bad part from bad data, so the workers skip no step but
+            `bad_step` (I22).
         notes: Events that it had no agent to leave with. Rank 0 passes them on.
         stop_signal: The name of the signal that it has got itself.
-        replaces_signalled: A signal to some workers alone restarts the workers, and does not end the job.
+        replaces_signalled: A signal to some workers alone restarts the workers, and does not end
+            the job.
         lacks_memory: The job has run out of host memory, so snapshots are staged on disk.
-        lost_mounts: The mount points that have disappeared. The job is known to need `needed_mount`, if that is set.
+        lost_mounts: The mount points that have disappeared. The job is known to need
+            `needed_mount`, if that is set.
         directory: The working directory, if it was mounted again and must be entered anew.
     """
 
@@ -230,7 +280,9 @@ class Launch(Struct, kw_only=True):
 
 
 class Notice(Struct, frozen=True, kw_only=True):
-    """Announces that ranks are lost. It is sent again with `env` once their replacements have been started.
+    """Announces that ranks are lost.
+
+    It is sent again with `env` once their replacements have been started.
 
     Attributes:
         attempt: The attempt in which the replacements run.
@@ -255,14 +307,22 @@ def line(message: Request | Launch | Notice) -> bytes:
 
 
 def tell(request: Request, path: str | None = None) -> Launch | None:
-    """Send a request to this process's launcher, or to the one at `path`. Returns None if none answers."""
-    with contextlib.suppress(OSError, msgspec.MsgspecError), _requested(request, path) as (launch, _, _):
+    """Send a request to this process's launcher, or to the one at `path`.
+
+    Returns None if none answers.
+    """
+    with (
+        contextlib.suppress(OSError, msgspec.MsgspecError),
+        _requested(request, path) as (launch, _, _),
+    ):
         return launch
     return None
 
 
 @contextlib.contextmanager
-def _requested(request: Request, path: str | None) -> Iterator[tuple[Launch, socket.socket, BinaryIO]]:
+def _requested(
+    request: Request, path: str | None
+) -> Iterator[tuple[Launch, socket.socket, BinaryIO]]:
     path = environment(LAUNCH_FILE) if path is None else path
     if not path:
         raise FileNotFoundError(LAUNCH_FILE)
@@ -275,7 +335,9 @@ def _requested(request: Request, path: str | None) -> Iterator[tuple[Launch, soc
 
 
 class LauncherLink:
-    """A worker's part in replacements. It sends and receives nothing unless the launcher at `path` lets survivors stay.
+    """A worker's part in replacements.
+
+    It sends and receives nothing unless the launcher at `path` lets survivors stay.
 
     Attributes:
         on_notice: Called in a background thread when a notice arrives, before `notice` shows it.
@@ -290,13 +352,19 @@ class LauncherLink:
         self._seen: Notice | None = None
         self._changed = threading.Condition()
         self._reporting = threading.Lock()
-        # A worker that cannot reach the launcher, for example from another container, is restarted with its peers.
+        # A worker that cannot reach the launcher, for example from another container, is restarted
+        # with its peers.
         with contextlib.suppress(OSError, msgspec.MsgspecError), contextlib.ExitStack() as stack:
             launch, connection, stream = stack.enter_context(_requested(Subscribe(), path))
             if launch.keeps_survivors:
                 self.is_connected, self._attempt = True, int(environment(ATTEMPT_VARIABLE) or 0)
                 connection.settimeout(None)
-                threading.Thread(target=self._listen, args=(stream, stack.pop_all()), name="unbroken-launcher-link", daemon=True).start()
+                threading.Thread(
+                    target=self._listen,
+                    args=(stream, stack.pop_all()),
+                    name="unbroken-launcher-link",
+                    daemon=True,
+                ).start()
 
     @property
     def notice(self) -> Notice | None:
@@ -305,9 +373,15 @@ class LauncherLink:
         return self._seen
 
     def wait(self, timeout_s: float, *, started: bool = False) -> Notice | None:
-        """Wait for a notice, or with `started` for one whose replacements are running. Returns None after the timeout."""
+        """Wait for a notice, or with `started` for one whose replacements are running.
+
+        Returns None after the timeout.
+        """
         with self._changed:
-            found = self._changed.wait_for(lambda: self._newest is not None and (self._newest.is_started or not started), timeout_s)
+            found = self._changed.wait_for(
+                lambda: self._newest is not None and (self._newest.is_started or not started),
+                timeout_s,
+            )
             return self.notice if found else None
 
     def report(self, state: State) -> None:
@@ -318,7 +392,8 @@ class LauncherLink:
                 if state == "stays" and seen.is_started and seen is self._newest:
                     self._newest = None
         if self.is_connected:
-            with self._reporting:  # each report has its own connection, so an older one could overtake an acknowledgement
+            # Each report has its own connection, so an older one could overtake an acknowledgement.
+            with self._reporting:
                 tell(Report(state, self._attempt), self._path)
 
     def acknowledge(self, notice: Notice) -> None:

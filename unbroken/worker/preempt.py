@@ -1,7 +1,9 @@
-"""Handle a stop signal from the scheduler or launcher: the worker finishes its step, commits and exits with 0.
+"""Handle a stop signal from the scheduler or launcher: the worker finishes its step, commits and
+exits with 0.
 
-Before the first batch there is nothing to finish, so the signal has its default effect or goes to the script's handler. An evaluation gets
-a grace period, after which the process exits without finishing it.
+Before the first batch there is nothing to finish, so the signal has its default effect or goes to
+the script's handler. An evaluation gets a grace period, after which the process exits without
+finishing it.
 """
 
 from __future__ import annotations
@@ -26,7 +28,9 @@ EVALUATION_S = 2.0
 """Grace period of an evaluation when exiting would lose only the current step."""
 
 LONG_EVALUATION_S = 12.0
-"""Grace period when earlier steps would be lost too: about half of the 30 s that Slurm and Kubernetes allow."""
+"""Grace period when earlier steps would be lost too: about half of the 30 s that Slurm and
+Kubernetes allow.
+"""
 
 
 POLL_S = 0.05
@@ -81,30 +85,41 @@ class StopRequest:
         self._ask_launcher()
 
     def underway(self) -> None:
-        """Note that training has begun, so that a signal must wait for the step. Chains any handlers set since `install`."""
+        """Note that training has begun, so that a signal must wait for the step.
+
+        Chains any handlers set since `install`.
+        """
         self._is_underway = True
         launch = self._ask_launcher()
         if threading.current_thread() is not threading.main_thread():
             return
         is_its_child = str(os.getppid()) == environment("UNBROKEN_LAUNCHER_PID")
         if launch is not None and launch.is_supervised and is_its_child and self._listening:
-            # The launcher's death then costs no step. The supervisor kills a worker that does not stop in time.
+            # The launcher's death then costs no step. The supervisor kills a worker that does not
+            # stop in time.
             self._outlives_launcher = True
             die_with_parent(signal.SIGTERM)
         for number in self._previous:
             handler = signal.getsignal(number)
-            if callable(handler) and not isinstance(getattr(handler, "__self__", None), StopRequest):
+            if callable(handler) and not isinstance(
+                getattr(handler, "__self__", None), StopRequest
+            ):
                 self._later[number] = signal.signal(number, self._arrive)
 
     def _ask_launcher(self) -> Launch | None:
-        """Ask the launcher whether the job stops, in case the script's own handler consumed the forwarded signal."""
+        """Ask the launcher whether the job stops, in case the script's own handler consumed the
+        forwarded signal.
+        """
         launch = None if self.requested else tell(Ask())
         if launch is not None and launch.is_stopping:
             self._note(signal.SIGTERM)
         return launch
 
     def obeyed(self) -> None:
-        """Ignore further signals. Everything is committed, and the exit code must stay 0 even during interpreter shutdown."""
+        """Ignore further signals.
+
+        Everything is committed, and the exit code must stay 0 even during interpreter shutdown.
+        """
         if threading.current_thread() is threading.main_thread():
             for number in self._previous:
                 signal.signal(number, signal.SIG_IGN)
@@ -122,16 +137,25 @@ class StopRequest:
         return Signalled(self.name, is_direct=True, is_replaced=launch.replaces_signalled)
 
     def agree(self, ranks: Sequence[Signalled]) -> None:
-        """Learn why the job stops, from `signalled` of all ranks. A launcher's signal counts before one that only workers have got."""
+        """Learn why the job stops, from `signalled` of all ranks.
+
+        A launcher's signal counts before one that only workers have got.
+        """
         asked = {rank: one for rank, one in enumerate(ranks) if one.name}
         self._cause = min(asked.values(), key=lambda one: one.is_direct, default=Signalled())
         recipients = [rank for rank, one in asked.items() if one == self._cause]
         if 0 < len(recipients) < len(ranks) or self._cause.is_replaced:
-            self._recipients = name_ranks(recipients) if self._cause.is_direct else f"the launcher of {name_ranks(recipients)}"
+            self._recipients = (
+                name_ranks(recipients)
+                if self._cause.is_direct
+                else f"the launcher of {name_ranks(recipients)}"
+            )
 
     @property
     def facts(self) -> dict[str, str]:
-        """What the journal's `stopped` event records: the signal, and the reason if the launcher sent it to restart the workers."""
+        """What the journal's `stopped` event records: the signal, and the reason if the launcher
+        sent it to restart the workers.
+        """
         if self._is_orphan:
             return {"signal": self.name, "restart": "the launcher has died", "failure": "launcher"}
         facts = {"signal": self._cause.name or self.name}
@@ -148,22 +172,32 @@ class StopRequest:
         return self._outlives_launcher and str(os.getppid()) != environment("UNBROKEN_LAUNCHER_PID")
 
     def exit(self, report: Callable[[str], None] | None, step: int) -> NoReturn:
-        """Raise SystemExit(0). `report`, if given, is told that `step` is committed and what follows."""
+        """Raise SystemExit(0).
+
+        `report`, if given, is told that `step` is committed and what follows.
+        """
         is_restart = bool(restart_reason()) or self._is_orphan or self._cause.is_replaced
         if report is not None and self._cause.name and (self._cause.is_replaced or not is_restart):
-            report(f"{self._recipients or 'the job'} got {self._cause.name}, and training is unfinished")
+            report(
+                f"{self._recipients or 'the job'} got {self._cause.name}, and training is "
+                "unfinished"
+            )
         if not is_restart:
             tell(Stopped(self.name or "SIGTERM", int(environment(ATTEMPT_VARIABLE) or 0)))
         if report is not None and is_restart:
             report(f"step {step} is committed, and the workers restart from it")
         elif report is not None:
             report(f"asked to stop; step {step} is committed, start again to resume")
-        if self._cause.is_replaced and self.requested:  # the launcher restarts the workers as after any failure
+        # The launcher restarts the workers as after any failure.
+        if self._cause.is_replaced and self.requested:
             raise SystemExit(128 + signal.Signals[self.name])
         raise (Restarting if is_restart else SystemExit)(0)
 
     def remove(self) -> None:
-        """Restore the previous handlers. If a later handler wraps ours, stay in the chain and forward to the earlier one."""
+        """Restore the previous handlers.
+
+        If a later handler wraps ours, stay in the chain and forward to the earlier one.
+        """
         if threading.current_thread() is not threading.main_thread():
             return
         self._listening = False
@@ -181,10 +215,15 @@ class StopRequest:
 
     @contextlib.contextmanager
     def evaluating(self, unsaved: Callable[[], int]) -> Iterator[None]:
-        """Bound how long an evaluation can delay a stop. `unsaved` returns the steps since the last snapshot. Costs 5 us."""
+        """Bound how long an evaluation can delay a stop.
+
+        `unsaved` returns the steps since the last snapshot. Costs 5 us.
+        """
         if self._listening and self._wake < 0:
             reading, self._wake = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
-            threading.Thread(target=self._watch, args=(reading,), name="unbroken-stop", daemon=True).start()
+            threading.Thread(
+                target=self._watch, args=(reading,), name="unbroken-stop", daemon=True
+            ).start()
         outer = self._evaluation
         self._evaluation = (self._clock.monotonic(), unsaved)
         try:
@@ -193,7 +232,9 @@ class StopRequest:
             self._evaluation = outer
 
     def _watch(self, reading: int) -> None:
-        """Enforce the grace period from a separate thread, because the main thread may be blocked in a library."""
+        """Enforce the grace period from a separate thread, because the main thread may be blocked
+        in a library.
+        """
         while self._listening:
             select.select([reading], [], [], POLL_S if self.requested else None)
             with contextlib.suppress(BlockingIOError):
@@ -207,10 +248,16 @@ class StopRequest:
         os.close(reading)
 
     def _end_inside(self, num_unsaved: int) -> None:
-        """Exit without saving, because the state is not at a step boundary. The agent keeps the previous snapshot."""
+        """Exit without saving, because the state is not at a step boundary.
+
+        The agent keeps the previous snapshot.
+        """
         waited_s = self._clock.monotonic() - self._at_s
         came = f"{self.name} came {waited_s:.1f} s ago and the evaluation is not over"
-        text = f"unbroken: {came}: exiting during the evaluation. Steps to be repeated: {num_unsaved}\n"
+        text = (
+            f"unbroken: {came}: exiting during the evaluation. Steps to be repeated: "
+            f"{num_unsaved}\n"
+        )
         flush = threading.Thread(target=_flush, daemon=True)
         flush.start()
         flush.join(FLUSH_S)
@@ -238,22 +285,33 @@ class StopRequest:
                 self._is_passing_on = False
         elif callable(previous):
             previous(number, frame)
-        elif previous is signal.SIG_DFL and signal.getsignal(number) == self._arrive and not (self._listening and self._is_underway):
-            signal.signal(number, previous)  # nothing to finish, or the wrapping handler is gone too: take the default action
+        elif (
+            previous is signal.SIG_DFL
+            and signal.getsignal(number) == self._arrive
+            and not (self._listening and self._is_underway)
+        ):
+            # Nothing to finish, or the wrapping handler is gone too: take the default action.
+            signal.signal(number, previous)
             signal.raise_signal(number)
 
 
 def restart_reason() -> str:
-    """Return why the launcher restarts this worker, or "" if it does not, or if the job has been asked to stop since."""
+    """Return why the launcher restarts this worker, or "" if it does not, or if the job has been
+    asked to stop since.
+    """
     launch = tell(Ask())
     return launch.restart if launch is not None and not launch.is_stopping else ""
 
 
 def _flush() -> None:
-    with contextlib.suppress(OSError, ValueError, AttributeError):  # closed, or none at all: nothing can be said there any more
+    # Closed, or none at all: nothing can be said there any more.
+    with contextlib.suppress(OSError, ValueError, AttributeError):
         sys.stdout.flush()
 
 
 def evaluation_s(num_unsaved: int) -> float:
-    """Return an evaluation's grace period. Exiting during it loses all steps since the last snapshot."""
+    """Return an evaluation's grace period.
+
+    Exiting during it loses all steps since the last snapshot.
+    """
     return EVALUATION_S if num_unsaved <= 1 else LONG_EVALUATION_S

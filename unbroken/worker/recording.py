@@ -32,20 +32,29 @@ _SHELLS = ("bash", "sh", "dash", "zsh")
 _MAX_ARGUMENT_BYTES = 100_000
 
 
-def begin(argv: Sequence[str], *, is_standby: bool = False, spawned_rank: int | None = None, is_helper: bool = False) -> None:
+def begin(
+    argv: Sequence[str],
+    *,
+    is_standby: bool = False,
+    spawned_rank: int | None = None,
+    is_helper: bool = False,
+) -> None:
     """Begin the record, unless it is turned off or there is no launcher.
 
     Args:
         argv: The script or module, and its arguments.
         spawned_rank: The number that `torch.multiprocessing.spawn` has given this process.
-        is_helper: `multiprocessing` has started this interpreter. It gets the recorded code, and adds nothing.
+        is_helper: `multiprocessing` has started this interpreter. It gets the recorded code, and
+            adds nothing.
 
     Raises:
         UnbrokenError: The run's storage fails, and this node has no copy of the record.
     """
     if launch_record() is not None and spawned_rank is None:
         return
-    with OptionalPart("the launch record", is_own=lambda error: not isinstance(error, UnbrokenError)).guard():
+    with OptionalPart(
+        "the launch record", is_own=lambda error: not isinstance(error, UnbrokenError)
+    ).guard():
         is_off = early_option("launch", "launch_record") == "off" or trial_in_force() is not None
         launch = None if is_off else tell(Ask())
         if launch is None or not launch.round:
@@ -58,7 +67,8 @@ def begin(argv: Sequence[str], *, is_standby: bool = False, spawned_rank: int | 
         process.is_attached &= not is_helper
         if spawned_rank is not None:
             process.rank = spawned_rank
-        install(process, seeds=not is_helper and not is_forked)  # a fork continues its parent's generators
+        # A fork continues its parent's generators.
+        install(process, seeds=not is_helper and not is_forked)
 
 
 def begin_in_interpreter(module: ModuleType) -> None:
@@ -69,7 +79,10 @@ def begin_in_interpreter(module: ModuleType) -> None:
     try:
         begin(argv, is_helper=argv[0] == "-c")
         record = launch_record()
-        is_edited = record is not None and record.call(record.inputs.read_code, os.path.abspath(argv[0])) is not None
+        is_edited = (
+            record is not None
+            and record.call(record.inputs.read_code, os.path.abspath(argv[0])) is not None
+        )
     except UnbrokenError as error:  # Python would only print it, and run the program
         logger.error(error)
         os._exit(error.exit_code)
@@ -94,7 +107,9 @@ def promote() -> None:
         return
     for path in record.call(record.inputs.edited_since_read) or ():
         if record.process.takes_edits:
-            logger.warning(f"{path} has changed since the hot standby read it, so the workers start once more")
+            logger.warning(
+                f"{path} has changed since the hot standby read it, so the workers start once more"
+            )
             os.kill(os.getpid(), signal.SIGKILL)
         logger.warning(NOT_USED.format(path=path))
 
@@ -106,15 +121,22 @@ def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process
     program = short_digest(os.path.basename(argv[0]))
     command = short_digest("\0".join([program, directory, *arguments]))
 
-    # All ranks need one seed without talking to each other. A command that a shell script repeats needs a new one each time.
+    # All ranks need one seed without talking to each other. A command that a shell script repeats
+    # needs a new one each time.
     has_launcher_rank = attachment is None or attachment.is_rank
     seed = launch.round if has_launcher_rank else os.urandom(8).hex()
     is_child = is_child or (not has_launcher_rank and bool(environment("LOCAL_RANK")))
 
     # The supervisor's folder outlives a launcher inside the command.
-    link = attachment.link if attachment is not None and os.path.exists(attachment.link) else environment(LAUNCH_FILE)
+    link = (
+        attachment.link
+        if attachment is not None and os.path.exists(attachment.link)
+        else environment(LAUNCH_FILE)
+    )
     folder = Path(link).with_name("record")
-    program, command, seed = _shared_with_children(folder, [program, command, seed], is_child=is_child)
+    program, command, seed = _shared_with_children(
+        folder, [program, command, seed], is_child=is_child
+    )
     num_trained = _num_trained(link)
     exists = ("://" in directory or os.path.isdir(directory)) and has_run(directory)
     return Process(
@@ -138,7 +160,10 @@ def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process
 
 
 def _shared_with_children(folder: Path, own: list[str], *, is_child: bool) -> list[str]:
-    """Give the ranks that a program starts by itself their parent's values. A new variable would rule out the fork server's imports."""
+    """Give the ranks that a program starts by itself their parent's values.
+
+    A new variable would rule out the fork server's imports.
+    """
     with contextlib.suppress(OSError):
         if is_child:
             return (folder / f"process-{os.getppid()}").read_text().split("\n")
@@ -159,7 +184,10 @@ def _rank() -> int:
 
 
 def recorded_command(argv: list[str]) -> list[str]:
-    """Return a command that runs the first content of a shell script, if that has been edited. Raises Refused if none can."""
+    """Return a command that runs the first content of a shell script, if that has been edited.
+
+    Raises Refused if none can.
+    """
     has_shell = os.path.basename(argv[0]) in _SHELLS
     script, *arguments = (argv[1:] if has_shell else argv) or [""]
     if has_shell or script.endswith(".sh"):
@@ -173,7 +201,8 @@ def recorded_command(argv: list[str]) -> list[str]:
     content = record.call(record.inputs.read_code, os.path.abspath(script))
     if content is None:
         return argv
-    if b"BASH_SOURCE" in content or len(content) > _MAX_ARGUMENT_BYTES:  # it would not find its own folder
+    # It would not find its own folder.
+    if b"BASH_SOURCE" in content or len(content) > _MAX_ARGUMENT_BYTES:
         raise Refused(NOT_AVAILABLE.format(path=script))
     text = os.fsdecode(content)
     first_line = text.partition("\n")[0]

@@ -1,7 +1,8 @@
 """Let a replacement run the script's set-up alone, while the other ranks are training.
 
-Process groups connect on first use instead of at creation, `barrier` returns at once, and DDP does not broadcast the initial weights,
-which a peer's are going to replace. `Run` ends all this. Any other collective with a survivor waits until it times out.
+Process groups connect on first use instead of at creation, `barrier` returns at once, and DDP does
+not broadcast the initial weights, which a peer's are going to replace. `Run` ends all this. Any
+other collective with a survivor waits until it times out.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ _is_active: list[bool] = []
 
 
 def begin_setup() -> None:
-    """Call before the script's first line. Has no effect unless this process replaces a rank under the async or shadow policy."""
+    """Call before the script's first line.
+
+    Has no effect unless this process replaces a rank under the async or shadow policy.
+    """
     if not (policy_in_force().continues and (parking() or environment(REPLACED_VARIABLE))):
         return
     import torch.distributed as dist
@@ -39,18 +43,26 @@ def begin_setup() -> None:
     _changes.callback(_is_active.clear)
     if parking() is None:
         _is_replacing()
-    _patch(dist, "init_process_group", _with(dist.init_process_group, device_id=None))  # with one, NCCL connects at once
+    # With one, NCCL connects at once.
+    _patch(dist, "init_process_group", _with(dist.init_process_group, device_id=None))
     rendezvous = importlib.import_module("torch.distributed.rendezvous")
     create = rendezvous._create_c10d_store
 
-    def create_apart(*args: Any, **kwargs: Any) -> Any:  # the store still has the addresses of the lost ranks
-        return c10d.PrefixStore(f"replacements/{environment(ATTEMPT_VARIABLE)}", create(*args, **kwargs))
+    # The store still has the addresses of the lost ranks.
+    def create_apart(*args: Any, **kwargs: Any) -> Any:
+        return c10d.PrefixStore(
+            f"replacements/{environment(ATTEMPT_VARIABLE)}", create(*args, **kwargs)
+        )
 
     _patch(rendezvous, "_create_c10d_store", create_apart)
     _patch(dist, "barrier", lambda *args, **kwargs: None)
     for name in ddp_start_collectives():
         _patch(inspect.getmodule(DistributedDataParallel), name, lambda *args, **kwargs: None)
-    _patch(DistributedDataParallel, "__init__", _with(DistributedDataParallel.__init__, init_sync=False))
+    _patch(
+        DistributedDataParallel,
+        "__init__",
+        _with(DistributedDataParallel.__init__, init_sync=False),
+    )
 
 
 def end_setup() -> None:
@@ -59,10 +71,14 @@ def end_setup() -> None:
 
 
 def _is_replacing() -> bool:
-    """Return True during the set-up of a replacement. A hot standby waits here, because it may also become part of a full restart."""
+    """Return True during the set-up of a replacement.
+
+    A hot standby waits here, because it may also become part of a full restart.
+    """
     if not _is_active:
         return False
-    environment("MASTER_ADDR")  # the variable that the script needs next, and that a waiting standby should name
+    # The variable that the script needs next, and that a waiting standby should name.
+    environment("MASTER_ADDR")
     if not environment(REPLACED_VARIABLE):
         return False
     _changes.enter_context(temporary_environment(LAZY_GLOO, "1"))
@@ -70,7 +86,11 @@ def _is_replacing() -> bool:
 
 
 def _with(function: Callable[..., Any], **changes: Any) -> Callable[..., Any]:
-    known = {name: value for name, value in changes.items() if name in inspect.signature(function).parameters}
+    known = {
+        name: value
+        for name, value in changes.items()
+        if name in inspect.signature(function).parameters
+    }
     return lambda *args, **kwargs: function(*args, **kwargs | known)
 
 
@@ -78,7 +98,8 @@ def _patch(owner: Any, name: str, during_setup: Callable[..., Any]) -> None:
     original = getattr(owner, name)
 
     @functools.wraps(original)
-    def patched(*args: Any, **kwargs: Any) -> Any:  # the script may have imported it by name, and call it later
+    # The script may have imported it by name, and call it later.
+    def patched(*args: Any, **kwargs: Any) -> Any:
         return (during_setup if _is_replacing() else original)(*args, **kwargs)
 
     _changes.enter_context(Patch(owner, **{name: patched}))

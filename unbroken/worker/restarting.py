@@ -1,4 +1,6 @@
-"""End a process without the interpreter's teardown: when the job waits for it to be gone, and when the teardown could abort."""
+"""End a process without the interpreter's teardown: when the job waits for it to be gone, and when
+the teardown could abort.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +22,12 @@ class Restarting(SystemExit):
 
 
 class StoreThread(threading.Thread):
-    """A daemon thread that calls torch's stores or collectives. It cannot be joined, because a dead peer may block it.
+    """A daemon thread that calls torch's stores or collectives.
 
-    If such a call returns during the interpreter's teardown, the process ends with SIGABRT. See `exit_process`.
+    It cannot be joined, because a dead peer may block it.
+
+    If such a call returns during the interpreter's teardown, the process ends with SIGABRT. See
+    `exit_process`.
     """
 
     def __init__(self, target: Callable[..., object], *args: Any, name: str) -> None:
@@ -30,8 +35,13 @@ class StoreThread(threading.Thread):
 
 
 def exit_process(code: str | int | None) -> NoReturn:
-    """Do as `sys.exit`, but skip the teardown while a `StoreThread` runs. Only a process's entry point may call this."""
-    if isinstance(code, int | None) and any(isinstance(thread, StoreThread) for thread in threading.enumerate()):
+    """Do as `sys.exit`, but skip the teardown while a `StoreThread` runs.
+
+    Only a process's entry point may call this.
+    """
+    if isinstance(code, int | None) and any(
+        isinstance(thread, StoreThread) for thread in threading.enumerate()
+    ):
         exit_without_teardown(code or 0)
     sys.exit(code)
 
@@ -39,18 +49,23 @@ def exit_process(code: str | int | None) -> NoReturn:
 def exit_without_teardown(code: int = 0) -> NoReturn:
     """Join threads, run exit handlers and close files, then exit.
 
-    This skips the destruction of modules and native libraries, which is slow once torch is imported.
+    This skips the destruction of modules and native libraries, which is slow once torch is
+    imported.
     """
     threading._shutdown()  # type: ignore[attr-defined]  # as a child of `multiprocessing` does
     for finalizer, info in list(weakref.finalize._registry.items()):  # type: ignore[attr-defined]
-        if getattr(info.func, "__module__", "") == "torch.library":  # these only unregister operators
+        # These only unregister operators.
+        if getattr(info.func, "__module__", "") == "torch.library":
             finalizer.atexit = False
     atexit._run_exitfuncs()
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(Exception):
             stream.flush()
-    base: Any = io.IOBase.__base__  # checking against the abstract class is slow, and would load lazy modules
-    for file in sorted((one for one in gc.get_objects() if issubclass(type(one), base)), key=_layer):
+    # Checking against the abstract class is slow, and would load lazy modules.
+    base: Any = io.IOBase.__base__
+    for file in sorted(
+        (one for one in gc.get_objects() if issubclass(type(one), base)), key=_layer
+    ):
         with contextlib.suppress(Exception):  # the interpreter ignores these errors too
             if file.writable():
                 file.close()
@@ -59,7 +74,15 @@ def exit_without_teardown(code: int = 0) -> NoReturn:
 
 
 def _layer(file: object) -> int:
-    """Order files so that each is closed before the one that it writes to: text, compression, buffer, descriptor."""
+    """Order files so that each is closed before the one that it writes to: text, compression,
+    buffer, descriptor.
+    """
     if isinstance(file, io.TextIOBase):
         return 0
-    return 3 if isinstance(file, io.RawIOBase) else 2 if isinstance(file, io.BufferedWriter | io.BufferedRandom) else 1
+    return (
+        3
+        if isinstance(file, io.RawIOBase)
+        else 2
+        if isinstance(file, io.BufferedWriter | io.BufferedRandom)
+        else 1
+    )

@@ -1,8 +1,8 @@
 """Run a program as `python program args` would, and exit when the launcher does.
 
-The program sees the same `sys.argv`, `sys.path[0]` and `__main__`, and its tracebacks show only its own frames. An uncaught exception is
-also written to TORCHELASTIC_ERROR_FILE for the launcher. A rank that has only lost a peer, or that repeats a traceback,
-prints only the message.
+The program sees the same `sys.argv`, `sys.path[0]` and `__main__`, and its tracebacks show only its
+own frames. An uncaught exception is also written to TORCHELASTIC_ERROR_FILE for the launcher. A
+rank that has only lost a peer, or that repeats a traceback, prints only the message.
 """
 
 from __future__ import annotations
@@ -45,7 +45,8 @@ def main(argv: list[str]) -> NoReturn:
     stages.begin()
     if (attachment := attachment_in_force()) is not None:
         install_hooks()
-        if how == "--exec" or not attachment.is_rank:  # the trainer or its launcher may be in another process
+        # The trainer or its launcher may be in another process.
+        if how == "--exec" or not attachment.is_rank:
             add_bootstrap()
     if how == "--exec":
         _execute(argv)
@@ -55,7 +56,8 @@ def main(argv: list[str]) -> NoReturn:
     try:
         recording.begin(argv)
         if environment("UNBROKEN_POLICY", "barrier") != "barrier":
-            from unbroken.worker.replacement_setup import begin_setup  # other workers need not import it
+            # Other workers need not import it.
+            from unbroken.worker.replacement_setup import begin_setup
 
             begin_setup()
         _run_module(argv[0]) if how == "-m" else _run_script(argv[0])
@@ -63,15 +65,18 @@ def main(argv: list[str]) -> NoReturn:
         exit_without_teardown(_exiting(0))
     except SystemExit as end:
         exit_process(_exiting(_hidden_code(end)))
-    except BaseException as error:  # noqa: BLE001  (reported exactly as the interpreter would, then the process ends)
+    except BaseException as error:  # noqa: BLE001
+        # Reported exactly as the interpreter would, then the process ends.
         _report(error)
-        exit_without_teardown(_exiting(_exit_code(error)))  # the other ranks wait for the restart meanwhile
+        # The other ranks wait for the restart meanwhile.
+        exit_without_teardown(_exiting(_exit_code(error)))
     exit_process(_exiting(0))
 
 
-# Since 3.11, Python keeps its frames in chunks of 16 KiB, and unmaps a chunk when its first frame returns. A loop at the end of a chunk
-# then takes a page fault for each call, and our frames below the script decide which loop that is. This frame is just over half of a
-# chunk of 1 MiB, whose rest holds the script's frames.
+# Since 3.11, Python keeps its frames in chunks of 16 KiB, and unmaps a chunk when its first frame
+# returns. A loop at the end of a chunk then takes a page fault for each call, and our frames below
+# the script decide which loop that is. This frame is just over half of a chunk of 1 MiB, whose rest
+# holds the script's frames.
 main.__code__ = main.__code__.replace(co_stacksize=1 << 16)
 
 
@@ -86,7 +91,10 @@ def install_hooks() -> None:
 
 
 def _exiting(code: Any) -> Any:
-    """Report and return the argument of `sys.exit`. A thread or an exit handler may still keep the process alive."""
+    """Report and return the argument of `sys.exit`.
+
+    A thread or an exit handler may still keep the process alive.
+    """
     number = int(code or 0) if isinstance(code, int | None) else 1
     stages.enter(Staged("exit", exit_code=number & 0xFF))
     return code
@@ -102,14 +110,18 @@ def _execute(argv: list[str]) -> NoReturn:
 
 
 def _exit_code(error: BaseException) -> int:
-    """Return the interpreter's usual code, or an UnbrokenError's own so that the launcher does not retry a permanent failure."""
+    """Return the interpreter's usual code, or an UnbrokenError's own so that the launcher does not
+    retry a permanent failure.
+    """
     if isinstance(error, UnbrokenError):
         return error.exit_code
     return 130 if isinstance(error, KeyboardInterrupt) else 1
 
 
 def _hidden_code(end: SystemExit) -> Any:
-    """Recover the original error and exit code when a framework, such as Hydra, catches it and exits with 1."""
+    """Recover the original error and exit code when a framework, such as Hydra, catches it and
+    exits with 1.
+    """
     if isinstance(end.code, str):
         _write_error_file(end, None)
     hidden = end.__context__
@@ -129,7 +141,9 @@ def _tie_to_launcher() -> None:
 
 
 def _run_script(path: str) -> None:
-    """Run a file as `__main__`, which stays in place until the process ends (threads and exit handlers may look at it)."""
+    """Run a file as `__main__`, which stays in place until the process ends (threads and exit
+    handlers may look at it).
+    """
     if os.path.isdir(path) or not os.path.exists(path):
         runpy.run_path(path, run_name="__main__")
         return
@@ -155,12 +169,17 @@ def _run_module(name: str) -> None:
 
 
 def _loop_importer() -> ModuleType | None:
-    """Return the module that rewrites training loops. The hooks have imported it if the job has `--loops`."""
+    """Return the module that rewrites training loops.
+
+    The hooks have imported it if the job has `--loops`.
+    """
     return sys.modules.get("unbroken.integrations.loops.importer")
 
 
 def _report(error: BaseException) -> None:
-    """Print the traceback without our frames, and record the error for exit handlers and the launcher."""
+    """Print the traceback without our frames, and record the error for exit handlers and the
+    launcher.
+    """
     if isinstance(error, BelowFloor):
         _write_error_file(error, None)
         print(f"unbroken: {error}", file=sys.stderr)
@@ -170,7 +189,11 @@ def _report(error: BaseException) -> None:
     says_nothing_new = _is_consequence(error) or not is_first_report(error, frames)
     if says_nothing_new and not has_own_hook():
         error.__cause__, frames = None, None  # this also hides its context
-    sys.last_type, sys.last_value, sys.last_traceback = type(error), error.with_traceback(frames), frames
+    sys.last_type, sys.last_value, sys.last_traceback = (
+        type(error),
+        error.with_traceback(frames),
+        frames,
+    )
     sys.excepthook(type(error), error, frames)
 
 
@@ -178,13 +201,16 @@ def _is_consequence(error: BaseException) -> bool:
     """Return True for an error that another process has caused, and whose text says all."""
     if isinstance(error, StepLost):
         return error.__cause__ is not None
-    from unbroken.diagnosis.errors import is_consequence  # a worker that does not fail need not import it
+    # A worker that does not fail need not import it.
+    from unbroken.diagnosis.errors import is_consequence
 
     return isinstance(error, HeldByTask) or is_consequence(error)
 
 
 def warm_file() -> str:
-    """Return the fork server's source file, whose frames are at the bottom of a forked worker's stack."""
+    """Return the fork server's source file, whose frames are at the bottom of a forked worker's
+    stack.
+    """
     module = sys.modules.get("unbroken.worker.forkserver.server")
     return getattr(module, "__file__", None) or ""
 
@@ -197,20 +223,26 @@ def _programs_frames(frames: TracebackType | None) -> TracebackType | None:
 
 
 def _in_words(error: BaseException) -> str:
-    """Return an exception's message and notes, without the source location that a SyntaxError prints first."""
+    """Return an exception's message and notes, without the source location that a SyntaxError
+    prints first.
+    """
     lines = traceback.format_exception_only(error)
     return "".join(lines[-1:] if isinstance(error, SyntaxError) else lines).strip()
 
 
 def _write_error_file(error: BaseException, frames: TracebackType | None) -> None:
-    """Write the error atomically in TorchElastic's format. A failure to write must not hide the error itself."""
+    """Write the error atomically in TorchElastic's format.
+
+    A failure to write must not hide the error itself.
+    """
     path = environment("TORCHELASTIC_ERROR_FILE")
     if not path or os.path.exists(path):
         return
     extra = {
         "py_callstack": "".join(traceback.format_exception(type(error), error, frames)),
         "timestamp": str(int(datetime.now(timezone.utc).timestamp())),
-        "kinds": " ".join(kind.__name__ for kind in type(error).__mro__),  # an extension: tells the launcher whether a retry can help
+        # An extension: tells the launcher whether a retry can help.
+        "kinds": " ".join(kind.__name__ for kind in type(error).__mro__),
         "batch": describe_batch(frames),
     }
     try:

@@ -1,8 +1,10 @@
-"""Support a script that starts its own ranks with `multiprocessing`, as `torch.multiprocessing.spawn` does.
+"""Support a script that starts its own ranks with `multiprocessing`, as
+`torch.multiprocessing.spawn` does.
 
 The launcher sees one worker, and kills its descendants with it. Two things would still go wrong:
 
-- The ranks inherit TORCHELASTIC_USE_AGENT_STORE, so none of them would open the port that the script has chosen.
+- The ranks inherit TORCHELASTIC_USE_AGENT_STORE, so none of them would open the port that the
+  script has chosen.
 - A stop signal would end the parent, and with it the ranks, before they have saved their step.
 """
 
@@ -30,10 +32,12 @@ _USE_AGENT_STORE = "TORCHELASTIC_USE_AGENT_STORE"
 
 def support_spawned_ranks() -> None:
     """Wrap the start of this process's children. Call before the script can change MASTER_PORT."""
-    # A hot standby would wait at a lookup in `os.environ`, because it does not know its port yet. `os.environb` is not observed.
+    # A hot standby would wait at a lookup in `os.environ`, because it does not know its port yet.
+    # `os.environb` is not observed.
     has_store = os.environb.get(_USE_AGENT_STORE.encode()) == b"True"
     launchers_port = os.environb.get(b"MASTER_PORT", b"").decode() if has_store else ""
-    is_attached = bool(os.environb.get(ATTACHMENT.encode()))  # such a command gets signals from the launcher, but no store
+    # Such a command gets signals from the launcher, but no store.
+    is_attached = bool(os.environb.get(ATTACHMENT.encode()))
     if not launchers_port and not is_attached:
         return
     start = BaseProcess.start
@@ -42,7 +46,8 @@ def support_spawned_ranks() -> None:
     def start_child(process: Any) -> None:
         target = process._target
         is_rank = getattr(target, "__module__", "") == "torch.multiprocessing.spawn"
-        if target is not None and (is_rank or not process.daemon):  # loader workers and pools are daemons
+        # Loader workers and pools are daemons.
+        if target is not None and (is_rank or not process.daemon):
             process._target = _Child(target, launchers_port, is_rank)
         start(process)
         if is_rank:
@@ -54,7 +59,10 @@ def support_spawned_ranks() -> None:
 
 @dataclass
 class _Child:
-    """The target of a child process. It is a class so that `multiprocessing` can send it to a new interpreter."""
+    """The target of a child process.
+
+    It is a class so that `multiprocessing` can send it to a new interpreter.
+    """
 
     target: Callable[..., Any]
     launchers_port: str
@@ -66,13 +74,21 @@ class _Child:
                 signal.signal(number, signal.SIG_DFL)
         rendezvous: Any = sys.modules.get("torch.distributed.rendezvous")
         if rendezvous is not None:
-            Patch(rendezvous, _create_c10d_store=partial(self._create_store, rendezvous._create_c10d_store))
+            Patch(
+                rendezvous,
+                _create_c10d_store=partial(self._create_store, rendezvous._create_c10d_store),
+            )
         if self.is_rank:
             recording.begin(sys.argv, spawned_rank=args[1])
         return self.target(*args, **kwargs)
 
-    def _create_store(self, create: Callable[..., Any], hostname: str, port: int, *args: Any, **kwargs: Any) -> Any:
-        """Use the launcher's store only if the script asks for its port. On any other port, rank 0 hosts the store."""
+    def _create_store(
+        self, create: Callable[..., Any], hostname: str, port: int, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Use the launcher's store only if the script asks for its port.
+
+        On any other port, rank 0 hosts the store.
+        """
         with temporary_environment(_USE_AGENT_STORE, str(str(port) == self.launchers_port)):
             return create(hostname, port, *args, **kwargs)
 
@@ -80,12 +96,16 @@ class _Child:
 def _forward_stop_signals(ranks: list[BaseProcess]) -> None:
     if threading.current_thread() is threading.main_thread():
         for number in stop_signals():
-            if signal.getsignal(number) == signal.SIG_DFL:  # the script's own handler stays in charge
+            # The script's own handler stays in charge.
+            if signal.getsignal(number) == signal.SIG_DFL:
                 signal.signal(number, partial(_stop_ranks, ranks))
 
 
 def _stop_ranks(ranks: list[BaseProcess], number: int, _: FrameType | None) -> None:
-    """Let the ranks save their step, then exit. The code after `spawn` is meant for a finished training."""
+    """Let the ranks save their step, then exit.
+
+    The code after `spawn` is meant for a finished training.
+    """
     living = [rank for rank in ranks if rank.is_alive()]
     for rank in living:
         with contextlib.suppress(ProcessLookupError):

@@ -1,4 +1,7 @@
-"""Tell the launcher where a worker is while it is outside its training loop. Inside the loop, the agent's watchdog takes over."""
+"""Tell the launcher where a worker is while it is outside its training loop.
+
+Inside the loop, the agent's watchdog takes over.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +23,12 @@ _stage: Stage = "start"
 
 
 def require_mounts() -> bool:
-    """Exit while a file system that the job needs is not mounted. Returns False if no launcher answers.
+    """Exit while a file system that the job needs is not mounted.
 
-    Call before anything uses the working directory. A forked worker inherits it, even from a file system that was detached since.
+    Returns False if no launcher answers.
+
+    Call before anything uses the working directory. A forked worker inherits it, even from a file
+    system that was detached since.
     """
     launch = tell(Ask())
     if launch is None:
@@ -43,7 +49,8 @@ def begin() -> None:
         return
     guard_folders()
     with contextlib.suppress(RuntimeError):  # the job has used up its limit on threads
-        _thread.start_new_thread(_keep_sampling, (threading.get_ident(),))  # a script that joins all threads does not see this one
+        # A script that joins all threads does not see this one.
+        _thread.start_new_thread(_keep_sampling, (threading.get_ident(),))
 
 
 def enter(staged: Staged) -> None:
@@ -54,7 +61,9 @@ def enter(staged: Staged) -> None:
 
 
 def _keep_sampling(main_thread: int) -> None:
-    """Send samples, because only its stack tells a rank that spins in a collective from one that computes."""
+    """Send samples, because only its stack tells a rank that spins in a collective from one that
+    computes.
+    """
     before = Sample()
     while True:
         SystemClock().sleep(SAMPLE_S)

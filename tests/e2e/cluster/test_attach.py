@@ -1,4 +1,6 @@
-"""`unbroken run --attach` with real trainers and launchers, on scripts that know nothing of unbroken."""
+"""`unbroken run --attach` with real trainers and launchers, on scripts that know nothing of
+unbroken.
+"""
 
 import contextlib
 import json
@@ -37,16 +39,35 @@ def shell(folder, text):
 @pytest.fixture(scope="module")
 def reference(tmp_path_factory):
     command = ["python", UNMODIFIED / "forked.py", 3, TRAINER, "out"]
-    return weights(Job(tmp_path_factory.mktemp("reference"), command, env={"MASTER_PORT": str(reserve_port())}).finish())
+    return weights(
+        Job(
+            tmp_path_factory.mktemp("reference"), command, env={"MASTER_PORT": str(reserve_port())}
+        ).finish()
+    )
 
 
 def launchers(port):
     return {
         "torchrun": ([], TORCHRUN),
         "module": ([], ["python", "-m", "torch.distributed.run", *TORCHRUN[1:]]),
-        "legacy": ([], ["python", "-m", "torch.distributed.launch", "--master-port", port, *TORCHRUN[1:]]),
+        "legacy": (
+            [],
+            ["python", "-m", "torch.distributed.launch", "--master-port", port, *TORCHRUN[1:]],
+        ),
         # The `accelerate` program itself imports timm, which is installed here without torchvision.
-        "accelerate": ([], ["accelerate-launch", "--multi_gpu", "--num_processes", "3", "--main_process_port", port, TRAINER, "out"]),
+        "accelerate": (
+            [],
+            [
+                "accelerate-launch",
+                "--multi_gpu",
+                "--num_processes",
+                "3",
+                "--main_process_port",
+                port,
+                TRAINER,
+                "out",
+            ],
+        ),
         "deepspeed": (
             [],
             [
@@ -69,48 +90,82 @@ def launchers(port):
 @pytest.mark.real("torchrun")
 @pytest.mark.defaults
 @pytest.mark.parametrize("launcher", launchers(0))
-def test_a_killed_trainer_script_ends_with_the_bits_of_the_plain_script(tmp_path, reference, launcher):
+def test_a_killed_trainer_script_ends_with_the_bits_of_the_plain_script(
+    tmp_path, reference, launcher
+):
     flags, command = launchers(reserve_port())[launcher]
     (tmp_path / "hosts").write_text("localhost slots=3\n")
     path = [ENGINES] if launcher == "deepspeed" else []
-    job = Job(tmp_path, command, attach=flags, kills="forward:8:1", env={"DS_ACCELERATOR": "cpu"}, path=path).finish()
+    job = Job(
+        tmp_path,
+        command,
+        attach=flags,
+        kills="forward:8:1",
+        env={"DS_ACCELERATOR": "cpu"},
+        path=path,
+    ).finish()
     assert weights(job) == reference
     assert job.steps() == list(range(1, 13)), "no step was repeated"
     assert (job.outcome["restarts"], job.outcome["directory"]) == (1, str(job.run))
-    assert "Attached to Trainer of transformers." in job.errors and f"Starting a new run in {job.run}." in job.errors
+    assert (
+        "Attached to Trainer of transformers." in job.errors
+        and f"Starting a new run in {job.run}." in job.errors
+    )
 
 
 def test_a_trainer_script_restarts_from_hot_standbys_that_hold_its_state(tmp_path, reference):
     flags, patient = ["--nproc-per-node", "3", "--standby", "3"], {"UNBROKEN_HANG_TIMEOUT": "10m"}
     job = Job(tmp_path, [TRAINER, "out"], attach=flags, kills="step:6:1:hold,step:7:1", env=patient)
-    job.wait_for(lambda: job.errors.count("waits with the state of step") == 3, "the standbys hold the state")
-    standbys = {child.pid for child in psutil.Process(job.process.pid).children() if "hot standby" in " ".join(child.cmdline())}
+    job.wait_for(
+        lambda: job.errors.count("waits with the state of step") == 3, "the standbys hold the state"
+    )
+    standbys = {
+        child.pid
+        for child in psutil.Process(job.process.pid).children()
+        if "hot standby" in " ".join(child.cmdline())
+    }
     job.release()
     assert weights(job.finish()) == reference
     assert job.steps().count(1) == 1 and job.events()[-1][3] in standbys
 
 
 def test_a_command_without_a_launcher_is_restarted_and_each_training_has_a_run(tmp_path):
-    command = f'test -z "$RANK$LOCAL_RANK$WORLD_SIZE$MASTER_ADDR" && python {TRAINER} out 2 && python {TRAINER} other'
+    command = (
+        f'test -z "$RANK$LOCAL_RANK$WORLD_SIZE$MASTER_ADDR" && python {TRAINER} out 2 && python '
+        f"{TRAINER} other"
+    )
     plain = Job(tmp_path / "plain", ["python", TRAINER, "out", "2"]).finish()
-    job = Job(tmp_path / "job", shell(tmp_path / "job", command), attach=[], kills="step:7:0").finish()
+    job = Job(
+        tmp_path / "job", shell(tmp_path / "job", command), attach=[], kills="step:7:0"
+    ).finish()
     assert weights(job) == weights(plain)
     assert job.outcome["restarts"] == 1 and job.steps().count(1) == 3
-    assert [unbroken.open(f"{job.run}{suffix}").steps()[-1].step for suffix in ("", "-2", "-3")] == [12, 12, 12]
+    assert [
+        unbroken.open(f"{job.run}{suffix}").steps()[-1].step for suffix in ("", "-2", "-3")
+    ] == [12, 12, 12]
 
 
-@pytest.mark.parametrize("flags", [[], ["--nproc-per-node", "2"]], ids=["its own ranks", "our ranks"])
+@pytest.mark.parametrize(
+    "flags", [[], ["--nproc-per-node", "2"]], ids=["its own ranks", "our ranks"]
+)
 def test_a_lightning_script_survives_kills_in_a_step_an_evaluation_and_a_save(tmp_path, flags):
     command = ["python", LIGHTNING, "out", "2"]
     plain = Job(tmp_path / "plain", command).finish()
-    job = Job(tmp_path / "job", command, attach=flags, kills="step:5:1,evaluate:8:1,save:8:0").finish()
+    job = Job(
+        tmp_path / "job", command, attach=flags, kills="step:5:1,evaluate:8:1,save:8:0"
+    ).finish()
     assert weights(job) == weights(plain)
     assert job.outcome["restarts"] == 3 and job.steps().count(1) == 1
 
 
 @pytest.mark.parametrize("start", ["python", "torchrun"])
 def test_a_stop_signal_reaches_the_trainer_behind_a_shell_which_goes_no_further(tmp_path, start):
-    job = Job(tmp_path, shell(tmp_path, f"{start} {UNMODIFIED}/light_trainer.py | cat\ntouch merged\n"), attach=[], kills="step:3:0:hold")
+    job = Job(
+        tmp_path,
+        shell(tmp_path, f"{start} {UNMODIFIED}/light_trainer.py | cat\ntouch merged\n"),
+        attach=[],
+        kills="step:3:0:hold",
+    )
     job.wait_until_held()
     job.process.send_signal(signal.SIGTERM)
     job.wait_for(lambda: "workers finish their step" in job.errors, "the signal is passed on")
@@ -121,16 +176,27 @@ def test_a_stop_signal_reaches_the_trainer_behind_a_shell_which_goes_no_further(
 
 
 def test_the_command_dies_with_the_supervisor_and_a_final_error_is_not_retried(tmp_path):
-    (tmp_path / "wait.py").write_text("import os, signal; open('pid', 'w').write(f'{os.getpid()} {os.getppid()} '); signal.pause()")
+    (tmp_path / "wait.py").write_text(
+        "import os, signal; open('pid', 'w').write(f'{os.getpid()} {os.getppid()} '); "
+        "signal.pause()"
+    )
     job = Job(tmp_path, shell(tmp_path, "torchrun wait.py; true"), attach=["--preload", ""])
-    pids = wait_until(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text().split(), "the worker", 300)
+    pids = wait_until(
+        lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text().split(),
+        "the worker",
+        300,
+    )
     job.process.kill()
     wait_for_exit(job.process.pid, *map(int, pids))
     job.finish(-signal.SIGKILL)
 
     (tmp_path / "wrong.py").write_text("open('starts', 'a').write('x'); raise SystemExit(4)")
-    job = Job(tmp_path, shell(tmp_path, "torchrun wrong.py || exit 1"), attach=["--preload", ""]).finish(4)
-    assert (tmp_path / "starts").read_text() == "x" and "a restart cannot fix that" in job.outcome["reason"]
+    job = Job(
+        tmp_path, shell(tmp_path, "torchrun wrong.py || exit 1"), attach=["--preload", ""]
+    ).finish(4)
+    assert (tmp_path / "starts").read_text() == "x" and "a restart cannot fix that" in job.outcome[
+        "reason"
+    ]
 
 
 def launcher_of(job, rank=0):
@@ -144,10 +210,24 @@ def launcher_of(job, rank=0):
 @pytest.mark.parametrize("launcher", ["torchrun", "deepspeed", "shell"])
 def test_the_death_of_the_launcher_inside_the_command_costs_no_step(tmp_path, reference, launcher):
     commands = {name: command for name, (_, command) in launchers(0).items()}
-    commands["shell"] = shell(tmp_path, f"torchrun --nproc-per-node 3 {TRAINER} out | cat\nsleep 1; echo merged >> merged\n")
+    commands["shell"] = shell(
+        tmp_path,
+        f"torchrun --nproc-per-node 3 {TRAINER} out | cat\nsleep 1; echo merged >> merged\n",
+    )
     (tmp_path / "hosts").write_text("localhost slots=3\n")
-    env = {"DS_ACCELERATOR": "cpu", "UNBROKEN_LOSE_AT_MOST": "100 steps", "UNBROKEN_HANG_TIMEOUT": "10m"}
-    job = Job(tmp_path, commands[launcher], attach=[], kills="forward:7:0:hold", env=env, path=[ENGINES] * (launcher == "deepspeed"))
+    env = {
+        "DS_ACCELERATOR": "cpu",
+        "UNBROKEN_LOSE_AT_MOST": "100 steps",
+        "UNBROKEN_HANG_TIMEOUT": "10m",
+    }
+    job = Job(
+        tmp_path,
+        commands[launcher],
+        attach=[],
+        kills="forward:7:0:hold",
+        env=env,
+        path=[ENGINES] * (launcher == "deepspeed"),
+    )
     job.wait_until_held()
     launcher_of(job).kill()
     job.wait_for(lambda: "has died" in job.errors, "the supervisor notices")
@@ -161,7 +241,16 @@ def test_the_death_of_the_launcher_inside_the_command_costs_no_step(tmp_path, re
 def test_the_launchers_inside_the_commands_of_three_nodes_die_in_turn(tmp_path, reference):
     port, env = reserve_port(), {"SABOTAGE_STEP_S": "0.5"}
     torchrun = ["torchrun", "--nnodes=3", "--master-addr=127.0.0.1", f"--master-port={port}"]
-    jobs = [Job(tmp_path, [*torchrun, f"--node-rank={n}", TRAINER, "out"], attach=[], env=env, name=f"node{n}") for n in range(3)]
+    jobs = [
+        Job(
+            tmp_path,
+            [*torchrun, f"--node-rank={n}", TRAINER, "out"],
+            attach=[],
+            env=env,
+            name=f"node{n}",
+        )
+        for n in range(3)
+    ]
     try:
         for node, step in ((2, 3), (0, 8)):
             jobs[0].wait_for(lambda step=step: step in jobs[0].steps(), f"step {step}")
@@ -175,9 +264,25 @@ def test_the_launchers_inside_the_commands_of_three_nodes_die_in_turn(tmp_path, 
 
 
 def test_the_leader_comes_back_if_it_dies_before_a_run_is_open(tmp_path):
-    (tmp_path / "worker.sh").write_text("echo $PPID >> starts$RANK; until [ -e done ]; do sleep 0.2; done")
-    torchrun = ["torchrun", "--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={reserve_port()}", "--no-python"]
-    jobs = [Job(tmp_path, [*torchrun, f"--node-rank={n}", "sh", "worker.sh"], attach=["--preload="], name=f"node{n}") for n in range(2)]
+    (tmp_path / "worker.sh").write_text(
+        "echo $PPID >> starts$RANK; until [ -e done ]; do sleep 0.2; done"
+    )
+    torchrun = [
+        "torchrun",
+        "--nnodes=2",
+        "--master-addr=127.0.0.1",
+        f"--master-port={reserve_port()}",
+        "--no-python",
+    ]
+    jobs = [
+        Job(
+            tmp_path,
+            [*torchrun, f"--node-rank={n}", "sh", "worker.sh"],
+            attach=["--preload="],
+            name=f"node{n}",
+        )
+        for n in range(2)
+    ]
 
     def starts():
         return [path.read_text().split() for path in sorted(tmp_path.glob("starts*"))]
@@ -194,7 +299,12 @@ def test_the_leader_comes_back_if_it_dies_before_a_run_is_open(tmp_path):
 
 
 def test_a_launchers_death_is_reported_as_a_failure(tmp_path):
-    job = Job(tmp_path, ["torchrun", UNMODIFIED / "light_trainer.py"], attach=["--preload="], kills="step:3:0:hold")
+    job = Job(
+        tmp_path,
+        ["torchrun", UNMODIFIED / "light_trainer.py"],
+        attach=["--preload="],
+        kills="step:3:0:hold",
+    )
     job.wait_until_held()
     psutil.Process(job.events()[-1][3]).parent().kill()
     job.wait_for(lambda: "has died" in job.errors, "the supervisor notices")
@@ -203,13 +313,25 @@ def test_a_launchers_death_is_reported_as_a_failure(tmp_path):
 
 
 def test_a_launcher_that_dies_at_random_moments_is_started_again(tmp_path):
-    job = Job(tmp_path, ["torchrun", "--nproc-per-node=3", UNMODIFIED / "light_trainer.py"], attach=[], env={"SABOTAGE_STEP_S": "0.5"})
+    job = Job(
+        tmp_path,
+        ["torchrun", "--nproc-per-node=3", UNMODIFIED / "light_trainer.py"],
+        attach=[],
+        env={"SABOTAGE_STEP_S": "0.5"},
+    )
     chance, killed = random.Random(0), []
 
     def command():
         with contextlib.suppress(psutil.Error):
             children = psutil.Process(job.process.pid).children()
-            return next((one for one in children if "bin/torchrun" in " ".join(one.cmdline()) and one not in killed), None)
+            return next(
+                (
+                    one
+                    for one in children
+                    if "bin/torchrun" in " ".join(one.cmdline()) and one not in killed
+                ),
+                None,
+            )
 
     for is_training in (False, True, False, True):
         num_steps = len(job.steps())
@@ -224,14 +346,27 @@ def test_a_launcher_that_dies_at_random_moments_is_started_again(tmp_path):
 
 
 def test_a_launcher_that_keeps_dying_uses_up_the_restart_budget(tmp_path):
-    (tmp_path / "kill.py").write_text("import os, signal; open('starts', 'a').write('x'); os.kill(os.getppid(), 9); signal.pause()")
-    job = Job(tmp_path, shell(tmp_path, "torchrun kill.py; true"), attach=["--preload=", "--max-restarts=1"]).finish(5)
+    (tmp_path / "kill.py").write_text(
+        "import os, signal; open('starts', 'a').write('x'); os.kill(os.getppid(), 9); "
+        "signal.pause()"
+    )
+    job = Job(
+        tmp_path,
+        shell(tmp_path, "torchrun kill.py; true"),
+        attach=["--preload=", "--max-restarts=1"],
+    ).finish(5)
     assert (tmp_path / "starts").read_text() == "xx" and job.outcome["restarts"] == 1
 
 
 @pytest.mark.parametrize("start", ["python", "torchrun"])
 def test_under_slurm_a_signal_to_the_worker_alone_is_no_success(tmp_path, start):
-    job = Job(tmp_path, [start, UNMODIFIED / "light_trainer.py"], attach=[], kills="step:3:0:hold", env={"SLURM_JOB_ID": "7"})
+    job = Job(
+        tmp_path,
+        [start, UNMODIFIED / "light_trainer.py"],
+        attach=[],
+        kills="step:3:0:hold",
+        env={"SLURM_JOB_ID": "7"},
+    )
     job.wait_until_held()
     os.kill(job.events()[-1][3], signal.SIGUSR1)
     job.release()
@@ -263,20 +398,39 @@ def test_other_python_processes_and_the_users_sitecustomize_are_unaffected(tmp_p
     job = Job(tmp_path, command, attach=[]).finish()
     snippet, script = map(json.loads, job.output.splitlines()[:2])
     assert snippet == plain
-    assert script[:3] == plain[:3] and "torch" not in script[3]  # it may train, so it has the launch record
+    # It may train, so it has the launch record.
+    assert script[:3] == plain[:3] and "torch" not in script[3]
     assert "has opened no run" in job.errors
 
 
 def test_a_plain_loop_is_shown_the_five_lines_and_nothing_is_patched_without_the_flag(tmp_path):
     (tmp_path / "loop.py").write_text(LOOP)
     job = Job(tmp_path, ["loop.py"], attach=["--preload", ""]).finish()
-    assert job.errors.count(f"unbroken run --loops --json --attach {job.run} ") == 1 and "hooks: True" in job.output
+    assert (
+        job.errors.count(f"unbroken run --loops --json --attach {job.run} ") == 1
+        and "hooks: True" in job.output
+    )
     job = Job(tmp_path, ["python", "-m", "unbroken", "run", "--preload", "", "loop.py"]).finish()
     assert "hooks: False" in job.output and "follow(" not in job.errors
 
 
 def test_check_takes_an_attached_command(tmp_path):
-    job = Job(tmp_path, ["python", "-m", "unbroken", "check", "--json", "--attach", "run", "--", "torchrun", TRAINER, "out"]).finish()
+    job = Job(
+        tmp_path,
+        [
+            "python",
+            "-m",
+            "unbroken",
+            "check",
+            "--json",
+            "--attach",
+            "run",
+            "--",
+            "torchrun",
+            TRAINER,
+            "out",
+        ],
+    ).finish()
     assert job.outcome["verdict"] == "exact" and not job.run.exists()
 
 
@@ -285,5 +439,8 @@ def test_the_tutorials_script_is_checked_and_survives_a_kill(tmp_path):
     job = Job(tmp_path / "job", command, attach=[], kills="step:7:0").finish()
     assert weights(job) == weights(Job(tmp_path / "plain", command).finish())
     assert job.steps().count(1) == 1 and unbroken.open(job.run).certify().certified
-    checked = Job(tmp_path / "check", ["python", "-m", "unbroken", "check", "--json", "--attach", "run", "--", *command]).finish()
+    checked = Job(
+        tmp_path / "check",
+        ["python", "-m", "unbroken", "check", "--json", "--attach", "run", "--", *command],
+    ).finish()
     assert checked.outcome["verdict"] == "exact"

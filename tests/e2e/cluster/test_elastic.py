@@ -13,7 +13,10 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 def start_in_order(cluster, count, size, *flags):
-    """Start launchers so that the first ones get the ranks. Returns the members by index, then the spares."""
+    """Start launchers so that the first ones get the ranks.
+
+    Returns the members by index, then the spares.
+    """
     members = int(size.split(":")[1])
     nodes = [cluster.start(index, *flags, nodes=size) for index in range(members)]
     cluster.until(lambda: all(": ranks " in node.stderr for node in nodes), "the first round")
@@ -39,7 +42,10 @@ def test_I13_a_spare_replaces_the_leader_and_the_job_shrinks_and_grows(tmp_path,
         nodes[3].kill()
         worker = halted(cluster, tmp_path, 3)
         back = cluster.start(4, nodes="2:3")  # binds the endpoint, and must find the present leader
-        cluster.until(lambda: all("the job grows from 2 to 3" in node.stderr for node in nodes[1:3]), "a planned stop")
+        cluster.until(
+            lambda: all("the job grows from 2 to 3" in node.stderr for node in nodes[1:3]),
+            "a planned stop",
+        )
         worker.resume()
         assert [node.wait() for node in (nodes[1], nodes[2], back)] == [0, 0, 0]
     assert [size for _, size in starts(tmp_path)] == [3, 3, 2, 3]
@@ -57,9 +63,14 @@ def frozen(node):
 
 
 def cut_off_the_leader(tmp_path, whole, outage, wrappers=(), **options):  # noqa: F811
-    """A spare must replace the leader during `outage(leader)`. The old leader then becomes a spare, and the run ends exactly."""
+    """A spare must replace the leader during `outage(leader)`.
+
+    The old leader then becomes a spare, and the run ends exactly.
+    """
     faults = fault("stop", 1, 5, 0), fault("stop", 0, 12, 1)
-    with job(tmp_path, *faults, workers=1, env={"UNBROKEN_NODE_TIMEOUT_S": "18"}, **options) as cluster:
+    with job(
+        tmp_path, *faults, workers=1, env={"UNBROKEN_NODE_TIMEOUT_S": "18"}, **options
+    ) as cluster:
         cluster.wrappers.update(enumerate(wrappers))
         nodes = start_in_order(cluster, 3, "2:2")
         worker = leased(cluster, tmp_path, 1)
@@ -86,5 +97,7 @@ def test_a_preempted_node_hands_over_without_losing_a_step(tmp_path, whole, inde
         cluster.until(lambda: "leaves the job" in nodes[1 - index].stderr, "a planned stop")
         worker.resume()
         assert [node.wait() for node in nodes] == [143 * (number == index) for number in range(3)]
-    assert [record["step"] for record in journal(tmp_path / "run") if "units" in record] == list(range(1, 25))
+    assert [record["step"] for record in journal(tmp_path / "run") if "units" in record] == list(
+        range(1, 25)
+    )
     assert_exact(tmp_path, whole)

@@ -1,4 +1,7 @@
-"""Training on two nodes with real launchers, agents and faults. Each run must end in the bits of one uninterrupted process."""
+"""Training on two nodes with real launchers, agents and faults.
+
+Each run must end in the bits of one uninterrupted process.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,11 @@ def fault(action, rank, step, generation, at="step.forward"):
 
 
 def starts(tmp_path):
-    return [(record["source"], record["world_size"]) for record in journal(tmp_path / "run") if "loaded_root" in record]
+    return [
+        (record["source"], record["world_size"])
+        for record in journal(tmp_path / "run")
+        if "loaded_root" in record
+    ]
 
 
 def events(tmp_path, name):
@@ -46,19 +53,35 @@ def events(tmp_path, name):
 
 
 def halted(cluster, tmp_path, count):
-    """Wait until a "stop" fault has halted a rank and a checkpoint exists, and return that rank's process."""
+    """Wait until a "stop" fault has halted a rank and a checkpoint exists, and return that rank's
+    process.
+    """
     worker = psutil.Process(cluster.wait_for_faults(count)["pid"])
-    cluster.until(lambda: worker.status() == psutil.STATUS_STOPPED and unbroken.open(tmp_path / "run").steps(), "a checkpoint")
+    cluster.until(
+        lambda: (
+            worker.status() == psutil.STATUS_STOPPED and unbroken.open(tmp_path / "run").steps()
+        ),
+        "a checkpoint",
+    )
     return worker
 
 
 def assert_exact(tmp_path, whole):
     certificate = unbroken.open(tmp_path / "run").certify(whole)
-    assert (certificate.grade, certificate.final_step, certificate.state_root_equal) == ("exact", STEPS, True), certificate.problems
+    assert (certificate.grade, certificate.final_step, certificate.state_root_equal) == (
+        "exact",
+        STEPS,
+        True,
+    ), certificate.problems
 
 
 def lose_worker_then_each_node_then_all(tmp_path, whole, **options):
-    faults = [fault("kill", 3, 5, 0), fault("stop", 2, 11, 1), fault("stop", 0, 17, 2), fault("stop", 1, 20, 3)]
+    faults = [
+        fault("kill", 3, 5, 0),
+        fault("stop", 2, 11, 1),
+        fault("stop", 0, 17, 2),
+        fault("stop", 1, 20, 3),
+    ]
     with job(tmp_path, *faults, **options) as cluster:
         nodes = [cluster.start(0), cluster.start(1)]
         for count, index in ((2, 1), (3, 0)):
@@ -74,7 +97,9 @@ def lose_worker_then_each_node_then_all(tmp_path, whole, **options):
     assert "rank 3 ended with SIGKILL" in said and "rank 2 ended with the loss of its node" in said
     found = starts(tmp_path)
     for after_lost_node in found[2:4]:
-        assert after_lost_node in (("memory", 4), ("disk", 4)), "it depends on whether the peer's copy was complete and uncommitted"
+        assert after_lost_node in (("memory", 4), ("disk", 4)), (
+            "it depends on whether the peer's copy was complete and uncommitted"
+        )
     assert [*found[:2], *found[4:]] == [("fresh", 4), ("memory", 4), ("disk", 2)]
     incidents = read_ledger(Repository.open(DiskTier(str(tmp_path / "run")))).incidents
     assert [one.detail for one in incidents[:2]] == ["rank 3: SIGKILL", "rank 2: its node was lost"]
@@ -86,14 +111,23 @@ def test_I13_two_launchers_survive_a_worker_each_node_and_a_move_to_one_node(tmp
     lose_worker_then_each_node_then_all(tmp_path, whole)
 
 
-@pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("ip"), reason="network namespaces need root and iproute2")
+@pytest.mark.skipif(
+    os.geteuid() != 0 or not shutil.which("ip"), reason="network namespaces need root and iproute2"
+)
 def test_I13_the_same_in_network_namespaces_where_the_lease_must_expire(tmp_path, whole):
     with namespaces() as spaces:
-        assert "whose lease expired" in lose_worker_then_each_node_then_all(tmp_path, whole, spaces=spaces, backend="static")
+        assert "whose lease expired" in lose_worker_then_each_node_then_all(
+            tmp_path, whole, spaces=spaces, backend="static"
+        )
 
 
 def test_a_failed_collective_a_hang_and_dead_agents_on_either_node(tmp_path, whole):
-    faults = [fault("raise", 2, 2, 0, "exchange.scatter"), fault("stop", 3, 8, 0), fault("stop", 0, 11, 1), fault("stop", 0, 17, 1)]
+    faults = [
+        fault("raise", 2, 2, 0, "exchange.scatter"),
+        fault("stop", 3, 8, 0),
+        fault("stop", 0, 11, 1),
+        fault("stop", 0, 17, 1),
+    ]
     with job(tmp_path, *faults, backend="static", env={"UNBROKEN_HANG_TIMEOUT": "8s"}) as cluster:
         nodes = [cluster.start(0), cluster.start(1)]
         for count, index in ((3, 1), (4, 0)):
@@ -106,25 +140,41 @@ def test_a_failed_collective_a_hang_and_dead_agents_on_either_node(tmp_path, who
     assert [event["facts"]["rank"] for event in events(tmp_path, "hang")] == [3]
     assert "hang: Rank 3 is frozen" in nodes[0].stderr
     assert starts(tmp_path)[1] == ("memory", 4)
-    assert (len(events(tmp_path, "recovery")), len(events(tmp_path, "continued"))) == (1, 2), "a dead agent restarts no worker"
+    assert (len(events(tmp_path, "recovery")), len(events(tmp_path, "continued"))) == (1, 2), (
+        "a dead agent restarts no worker"
+    )
     assert_exact(tmp_path, whole)
 
 
 def test_plain_torchrun_restarts_from_memory_and_takes_a_new_node(tmp_path, whole):
     flags = ("--max-restarts", "5", "--rdzv-conf")
-    env = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}  # without it, torchrun itself cannot admit a new node
-    with job(tmp_path, fault("kill", 3, 8, 0), fault("stop", 2, 17, 1), torchrun=True, env=env) as cluster:
-        nodes = [cluster.start(index, *flags, f"is_host={1 - index}", "--local-addr", f"127.0.0.{2 + index}") for index in range(2)]
+    # Without it, torchrun itself cannot admit a new node.
+    env = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
+    with job(
+        tmp_path, fault("kill", 3, 8, 0), fault("stop", 2, 17, 1), torchrun=True, env=env
+    ) as cluster:
+        nodes = [
+            cluster.start(
+                index, *flags, f"is_host={1 - index}", "--local-addr", f"127.0.0.{2 + index}"
+            )
+            for index in range(2)
+        ]
         halted(cluster, tmp_path, 2)
         nodes[1].kill()
-        nodes[1] = cluster.start(1, *flags, "is_host=0", "--local-addr", "127.0.0.1")  # sorts first, so rank 0 moves to it
+        # Sorts first, so rank 0 moves to it.
+        nodes[1] = cluster.start(1, *flags, "is_host=0", "--local-addr", "127.0.0.1")
         assert [node.wait() for node in nodes] == [0, 0]
     assert starts(tmp_path) == [("fresh", 4), ("memory", 4), ("disk", 4)]
     assert_exact(tmp_path, whole)
 
 
 def test_a_signal_to_one_launcher_commits_and_ends_both(tmp_path):
-    with Cluster(tmp_path, [ROOT / SCRIPT, tmp_path / "run", 10**6], workers=1, faults=[fault("preempt", 1, 4, 0)]) as cluster:
+    with Cluster(
+        tmp_path,
+        [ROOT / SCRIPT, tmp_path / "run", 10**6],
+        workers=1,
+        faults=[fault("preempt", 1, 4, 0)],
+    ) as cluster:
         nodes = [cluster.start(0), cluster.start(1)]
         assert [node.wait() for node in nodes] == [0, 0]
     (stopped,) = events(tmp_path, "stopped")
@@ -147,18 +197,29 @@ def test_I16_a_frozen_job_that_wakes_after_a_takeover_commits_nothing(tmp_path, 
 
 @pytest.mark.parametrize(
     ("flags", "words"),
-    [((), "differ in script argument 1"), pytest.param(("--rdzv-conf", "check_args=false"), "has the run folder", marks=pytest.mark.long)],
+    [
+        ((), "differ in script argument 1"),
+        pytest.param(
+            ("--rdzv-conf", "check_args=false"), "has the run folder", marks=pytest.mark.long
+        ),
+    ],
 )
 def test_nodes_with_different_run_folders_get_one_error_that_names_the_node(tmp_path, flags, words):
     with job(tmp_path, backend="static", workers=1) as cluster:
-        nodes = [cluster.start(0, *flags), cluster.start(1, *flags, script=[ROOT / SCRIPT, tmp_path / "other", STEPS])]
+        nodes = [
+            cluster.start(0, *flags),
+            cluster.start(1, *flags, script=[ROOT / SCRIPT, tmp_path / "other", STEPS]),
+        ]
         assert [node.wait() for node in nodes] == [4, 4]
     for node in nodes:
         assert words in node.stderr.splitlines()[-1] and "node 1 (" in node.stderr.splitlines()[-1]
     assert not (tmp_path / "run").exists() and not (tmp_path / "other").exists()
 
 
-@pytest.mark.parametrize(("index", "words"), [(0, "node 1 of 2 did not join"), (1, "could not reach node 0 at 127.0.0.1")])
+@pytest.mark.parametrize(
+    ("index", "words"),
+    [(0, "node 1 of 2 did not join"), (1, "could not reach node 0 at 127.0.0.1")],
+)
 def test_I11_a_node_that_stays_alone_says_what_it_waited_for(tmp_path, index, words):
     with job(tmp_path, backend="static") as cluster:
         node = cluster.start(index, "--preload", "", "--rdzv-conf", "join_timeout=1")
@@ -167,12 +228,27 @@ def test_I11_a_node_that_stays_alone_says_what_it_waited_for(tmp_path, index, wo
 
 
 @pytest.mark.parametrize(
-    ("rig", "library"), [("accelerate_run", "accelerate"), ("trainer_run", "transformers.trainer"), ("lightning_run", "lightning.pytorch")]
+    ("rig", "library"),
+    [
+        ("accelerate_run", "accelerate"),
+        ("trainer_run", "transformers.trainer"),
+        ("lightning_run", "lightning.pytorch"),
+    ],
 )
 def test_I13_each_integration_resumes_from_memory_on_two_nodes(tmp_path, rig, library):
-    with Cluster(tmp_path, ["-m", f"tests.scripts.{rig}", tmp_path], workers=1, faults=[fault("kill", 1, 5, 0)]) as cluster:
-        nodes = [cluster.start(index, "--preload", f"torch,unbroken.training.run_loop.run,{library}") for index in range(2)]
+    with Cluster(
+        tmp_path,
+        ["-m", f"tests.scripts.{rig}", tmp_path],
+        workers=1,
+        faults=[fault("kill", 1, 5, 0)],
+    ) as cluster:
+        nodes = [
+            cluster.start(index, "--preload", f"torch,unbroken.training.run_loop.run,{library}")
+            for index in range(2)
+        ]
         assert [node.wait() for node in nodes] == [0, 0]
     certificate = unbroken.open(tmp_path / "hit").certify(tmp_path / "whole")
     assert (certificate.grade, certificate.world_sizes) == ("exact", [2, 2]), certificate.problems
-    assert [record["source"] for record in journal(tmp_path / "hit") if "loaded_root" in record] == ["fresh", "memory"]
+    assert [
+        record["source"] for record in journal(tmp_path / "hit") if "loaded_root" in record
+    ] == ["fresh", "memory"]

@@ -27,7 +27,7 @@ for _ in run.steps(10**6):
 LIBRARY = """
 import os
 home = {name: value for name, value in os.environ.items() if name.startswith("HOME_")}["HOME_OF_NODE"]
-"""
+"""  # noqa: E501
 
 
 def test_a_spare_starts_with_the_scripts_libraries_under_its_own_environment(tmp_path):
@@ -35,11 +35,29 @@ def test_a_spare_starts_with_the_scripts_libraries_under_its_own_environment(tmp
     (libraries / "library.py").write_text(LIBRARY)
     (libraries / "by_rank.py").write_text("import os; rank = os.getenv('RANK')")
     (tmp_path / "train.py").write_text(SCRIPT)
-    with Cluster(tmp_path, [tmp_path / "train.py", tmp_path], workers=1, env={"PYTHONPATH": f"{libraries}:{search_path()}"}) as cluster:
-        nodes = [cluster.start(index, nodes="2:2", env={"HOME_OF_NODE": name}) for index, name in enumerate("ab")]
+    with Cluster(
+        tmp_path,
+        [tmp_path / "train.py", tmp_path],
+        workers=1,
+        env={"PYTHONPATH": f"{libraries}:{search_path()}"},
+    ) as cluster:
+        nodes = [
+            cluster.start(index, nodes="2:2", env={"HOME_OF_NODE": name})
+            for index, name in enumerate("ab")
+        ]
         cluster.until(lambda: all(": ranks " in node.stderr for node in nodes), "the first round")
-        spare = cluster.start(2, nodes="2:2", env={"HOME_OF_NODE": "c", "TORCHELASTIC_ERROR_FILE": str(tmp_path / "of-an-outer-launcher")})
-        cluster.until(lambda: "restarts will import by_rank" in spare.stderr, "the spare has tried the imports")
+        spare = cluster.start(
+            2,
+            nodes="2:2",
+            env={
+                "HOME_OF_NODE": "c",
+                "TORCHELASTIC_ERROR_FILE": str(tmp_path / "of-an-outer-launcher"),
+            },
+        )
+        cluster.until(
+            lambda: "restarts will import by_rank" in spare.stderr,
+            "the spare has tried the imports",
+        )
         nodes[1].kill()
         cluster.until(lambda: "\nc" in (tmp_path / "starts").read_text(), "the spare's worker")
     assert "c library" in (tmp_path / "starts").read_text().splitlines()
@@ -47,11 +65,19 @@ def test_a_spare_starts_with_the_scripts_libraries_under_its_own_environment(tmp
 
 
 def test_an_attached_spare_that_was_never_needed_does_not_call_the_job_unprotected(tmp_path):
-    (tmp_path / "train.py").write_text(f"import os, time\nwhile not os.path.exists('{tmp_path}/end'): time.sleep(0.1)")
+    (tmp_path / "train.py").write_text(
+        f"import os, time\nwhile not os.path.exists('{tmp_path}/end'): time.sleep(0.1)"
+    )
     with Cluster(tmp_path, [tmp_path / "train.py"], workers=1) as cluster:
-        nodes = [cluster.start(index, "--attach", tmp_path / "run", nodes="2:2") for index in range(2)]
+        nodes = [
+            cluster.start(index, "--attach", tmp_path / "run", nodes="2:2") for index in range(2)
+        ]
         cluster.until(lambda: all(": ranks " in node.stderr for node in nodes), "the first round")
         nodes.append(cluster.start(2, "--attach", tmp_path / "run", nodes="2:2"))
         cluster.until(lambda: "waits as a spare" in nodes[2].stderr, "the spare")
         (tmp_path / "end").touch()
-        assert [(node.wait(), NOTHING_ATTACHED in node.stderr) for node in nodes] == [(0, True), (0, True), (0, False)]
+        assert [(node.wait(), NOTHING_ATTACHED in node.stderr) for node in nodes] == [
+            (0, True),
+            (0, True),
+            (0, False),
+        ]

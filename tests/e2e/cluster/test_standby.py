@@ -1,4 +1,6 @@
-"""`unbroken run --standby N`: a process that has already built the model takes a lost worker's place, and the bits are the same."""
+"""`unbroken run --standby N`: a process that has already built the model takes a lost worker's
+place, and the bits are the same.
+"""
 
 import os
 import signal
@@ -71,20 +73,36 @@ else:
 if mode in ("plain", "ddp"):
     (folder / f"weights-{os.environ['RANK']}").write_bytes(torch.nn.utils.parameters_to_vector(model.parameters()).detach().numpy())
 log("end")
-"""
+"""  # noqa: E501
 
 
 def train(folder, mode, ranks, *flags, until="", before_kill=lambda pids: None):
-    """Run the script, and let rank 0 die once the launcher has printed `until`. Returns its stderr and the pids by event."""
+    """Run the script, and let rank 0 die once the launcher has printed `until`.
+
+    Returns its stderr and the pids by event.
+    """
     folder.mkdir()
     (folder / "train.py").write_text(SCRIPT)
     if not until:
         (folder / "killed").touch()
-    process = start_job("--nproc-per-node", str(ranks), *WARM, *flags, folder / "train.py", folder, mode, folder=folder)
+    process = start_job(
+        "--nproc-per-node",
+        str(ranks),
+        *WARM,
+        *flags,
+        folder / "train.py",
+        folder,
+        mode,
+        folder=folder,
+    )
     try:
-        wait_until(lambda: until in (folder / "err").read_text() or process.poll() is not None, until, 240)
+        wait_until(
+            lambda: until in (folder / "err").read_text() or process.poll() is not None, until, 240
+        )
         if until:
-            wait_until(lambda: unbroken.open(folder / "run").steps()[-1].step == 6, "the checkpoint", 240)
+            wait_until(
+                lambda: unbroken.open(folder / "run").steps()[-1].step == 6, "the checkpoint", 240
+            )
             early = (folder / "log").read_text().split()[1::2]
             before_kill(early)
         (folder / "go").touch()
@@ -92,14 +110,22 @@ def train(folder, mode, ranks, *flags, until="", before_kill=lambda pids: None):
     finally:
         process.kill()
     assert process.returncode == 0, err
-    ended = [line.split()[1] for line in (folder / "log").read_text().splitlines() if line.startswith("end")]
-    assert all(out.count(f"hello from {pid}\n") == 1 for pid in ended), "a standby's early output appears when it is promoted"
+    ended = [
+        line.split()[1]
+        for line in (folder / "log").read_text().splitlines()
+        if line.startswith("end")
+    ]
+    assert all(out.count(f"hello from {pid}\n") == 1 for pid in ended), (
+        "a standby's early output appears when it is promoted"
+    )
     return err, [pid for pid in ended if until and pid not in early]
 
 
 def assert_same(folder, reference):
     certificate = unbroken.open(folder / "run").certify(reference / "run")
-    assert (certificate.certified, certificate.state_root_equal) == (True, True), certificate.problems
+    assert (certificate.certified, certificate.state_root_equal) == (True, True), (
+        certificate.problems
+    )
 
 
 @pytest.fixture(scope="module")
@@ -108,10 +134,21 @@ def reference(tmp_path_factory):
     return folder
 
 
-@pytest.mark.parametrize(("mode", "rank", "cold"), [("dirty", "any rank", 0), ("bound", "LOCAL_RANK=2", 1)])
-def test_I13_a_standby_replaces_a_worker_unless_the_script_has_read_another_rank(tmp_path, reference, mode, rank, cold):
+@pytest.mark.parametrize(
+    ("mode", "rank", "cold"), [("dirty", "any rank", 0), ("bound", "LOCAL_RANK=2", 1)]
+)
+def test_I13_a_standby_replaces_a_worker_unless_the_script_has_read_another_rank(
+    tmp_path, reference, mode, rank, cold
+):
     """With "dirty", the survivors are at the snapshot's step but no longer hold its weights."""
-    err, late = train(tmp_path / "job", mode, 3, "--standby", "1", until=f"a hot standby for {rank} waits with the state")
+    err, late = train(
+        tmp_path / "job",
+        mode,
+        3,
+        "--standby",
+        "1",
+        until=f"a hot standby for {rank} waits with the state",
+    )
     assert "rank 0 started again" in err and "MB of host memory" in err and len(late) == cold
     assert_same(tmp_path / "job", reference)
 
@@ -135,19 +172,30 @@ def test_I19_standbys_form_the_scripts_own_process_group_and_hold_the_state(tmp_
     assert weights(tmp_path / "job") == plain
 
 
-def test_I19_if_one_of_those_standbys_is_gone_all_workers_start_in_the_ordinary_way(tmp_path, plain):
+def test_I19_if_one_of_those_standbys_is_gone_all_workers_start_in_the_ordinary_way(
+    tmp_path, plain
+):
     def freeze_one(pids):
         assert len(pids) == 6
         os.kill(int(pids[-1]), signal.SIGSTOP)  # the launcher finds out only when it promotes them
 
-    err, late = train(tmp_path / "job", "ddp", 3, "--standby", "3", until=HOLDS_STATE, before_kill=freeze_one)
+    err, late = train(
+        tmp_path / "job", "ddp", 3, "--standby", "3", until=HOLDS_STATE, before_kill=freeze_one
+    )
     assert err.count("workers started again") == 1 and len(late) == 3
     assert weights(tmp_path / "job") == plain
 
 
 def test_I13_standbys_of_a_sharded_model_load_no_whole_tensors(tmp_path):
     train(tmp_path / "whole", "fsdp2", 3)
-    _, late = train(tmp_path / "job", "fsdp2", 3, "--standby", "3", until="for RANK=0 waits with its model built")
+    _, late = train(
+        tmp_path / "job",
+        "fsdp2",
+        3,
+        "--standby",
+        "3",
+        until="for RANK=0 waits with its model built",
+    )
     assert not late
     assert_same(tmp_path / "job", tmp_path / "whole")
 
@@ -158,7 +206,9 @@ def test_I13_the_standby_and_the_agent_of_a_spare_replace_a_node(tmp_path, whole
         nodes = start_in_order(cluster, 3, "2:2", "--standby", "1")
         halted(cluster, tmp_path, 1)
         cluster.until(lambda: "a hot standby for" in nodes[2].stderr, "the spare's standby")
-        standby = next(one for one in nodes[2].processes() if "hot standby" in " ".join(one.cmdline()))
+        standby = next(
+            one for one in nodes[2].processes() if "hot standby" in " ".join(one.cmdline())
+        )
         (agent,) = nodes[2].agents()
         nodes[1].kill()
         cluster.until(lambda: "torture.py" in " ".join(standby.cmdline()), "the promotion")

@@ -1,4 +1,6 @@
-"""`--standby hot`: an unchanged script's next workers form their process group on all nodes while it trains."""
+"""`--standby hot`: an unchanged script's next workers form their process group on all nodes while
+it trains.
+"""
 
 import os
 import signal
@@ -39,12 +41,14 @@ for step in range(12):
     optimizer.zero_grad()
     print(step, loss.item(), file=log, flush=True)
 print(os.getpid(), os.nice(0), os.sched_getscheduler(0), file=open(folder / f"last-{rank}", "w"))
-"""
+"""  # noqa: E501
 
 
 def cluster_in(folder, mode="", **options):
     (folder / "train.py").write_text(SCRIPT)
-    return Cluster(folder, [folder / "train.py", folder, mode], env={"UNBROKEN_HANG_TIMEOUT": "10m"}, **options)
+    return Cluster(
+        folder, [folder / "train.py", folder, mode], env={"UNBROKEN_HANG_TIMEOUT": "10m"}, **options
+    )
 
 
 def flags(folder):
@@ -57,7 +61,11 @@ def logs(folder):
 
 def titled(nodes, text):
     own = {process.pid for node in nodes for process in node.processes()}
-    return {one.pid for one in psutil.process_iter(["cmdline"]) if one.pid in own and text in " ".join(one.info["cmdline"] or ())}
+    return {
+        one.pid
+        for one in psutil.process_iter(["cmdline"])
+        if one.pid in own and text in " ".join(one.info["cmdline"] or ())
+    }
 
 
 def waiting(cluster, nodes, count, where="hot standby with"):
@@ -73,12 +81,16 @@ def assert_finished_by(standbys, folder):
 
 @pytest.fixture(scope="module")
 def plain(tmp_path_factory):
-    with cluster_in(folder := tmp_path_factory.mktemp("plain"), workers=3, torchrun=True) as cluster:
+    with cluster_in(
+        folder := tmp_path_factory.mktemp("plain"), workers=3, torchrun=True
+    ) as cluster:
         assert cluster.start(0, "--standalone", "--local-addr", "127.0.0.1", nodes=1).wait() == 0
     return logs(folder)
 
 
-def test_I19_standbys_on_three_nodes_follow_a_kill_and_with_the_spare_the_loss_of_node_0(tmp_path, plain):
+def test_I19_standbys_on_three_nodes_follow_a_kill_and_with_the_spare_the_loss_of_node_0(
+    tmp_path, plain
+):
     for step in (4, 8):
         (tmp_path / f"hold-{step}").touch()
     with cluster_in(tmp_path, workers=1) as cluster:
@@ -95,11 +107,14 @@ def test_I19_standbys_on_three_nodes_follow_a_kill_and_with_the_spare_the_loss_o
     assert logs(tmp_path) == plain
 
 
-def test_the_other_standbys_stay_out_of_a_collective_while_rank_0_waits_before_its_tracker(tmp_path, plain):
+def test_the_other_standbys_stay_out_of_a_collective_while_rank_0_waits_before_its_tracker(
+    tmp_path, plain
+):
     (tmp_path / "hold-4").touch()
     with cluster_in(tmp_path, "tracker", workers=3) as cluster:
         node = cluster.start(0, *flags(tmp_path), nodes=1)
-        standbys = waiting(cluster, [node], 2, "for the other standbys")  # by then the barrier would have timed out
+        # By then the barrier would have timed out.
+        standbys = waiting(cluster, [node], 2, "for the other standbys")
         assert len(list(tmp_path.glob("tracker-*"))) == 1 and "train.py:13" in node.stderr
         assert {os.sched_getscheduler(pid) for pid in standbys} == {os.SCHED_BATCH}
         os.kill(*titled([node], "(rank 2)"), signal.SIGKILL)
@@ -111,17 +126,26 @@ def test_the_other_standbys_stay_out_of_a_collective_while_rank_0_waits_before_i
 
 
 @pytest.mark.parametrize("if_changed", ["", "continue"])
-def test_I26_an_edit_after_the_standby_of_a_single_process_has_started_is_named_or_taken(tmp_path, if_changed):
+def test_I26_an_edit_after_the_standby_of_a_single_process_has_started_is_named_or_taken(
+    tmp_path, if_changed
+):
     script = SCRIPT.replace('("gloo")', '("gloo", store=dist.HashStore(), rank=0, world_size=1)')
     (tmp_path / "train.py").write_text(script)
     (tmp_path / "hold-4").touch()
     env = {"UNBROKEN_HANG_TIMEOUT": "10m", "UNBROKEN_IF_CHANGED": if_changed or None}
-    job = Job(tmp_path, ["python", "train.py", ".", "alone"], attach=[*WARM, "--loops", "--standby", "hot"], env=env)
+    job = Job(
+        tmp_path,
+        ["python", "train.py", ".", "alone"],
+        attach=[*WARM, "--loops", "--standby", "hot"],
+        env=env,
+    )
     job.wait_for(lambda: "a hot standby for" in job.errors, "the standby waits")
     (tmp_path / "train.py").write_text(f"{script}print('edited')\n")
     titles = {one: " ".join(one.cmdline()) for one in psutil.Process(job.process.pid).children()}
     next(one for one, title in titles.items() if "train.py . alone" in title).kill()
     (tmp_path / "hold-4").unlink()
-    assert ("edited" in job.finish().output) == bool(if_changed) and "train.py has changed" in job.errors
+    assert ("edited" in job.finish().output) == bool(
+        if_changed
+    ) and "train.py has changed" in job.errors
     (standby,) = (one.pid for one, title in titles.items() if "hot standby" in title)
     assert (int((tmp_path / "last-0").read_text().split()[0]) == standby) == (not if_changed)

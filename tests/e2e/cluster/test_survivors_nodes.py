@@ -1,4 +1,6 @@
-"""`--survivors stay` on several nodes: only the lost ranks start again, and the bits are the same."""
+"""`--survivors stay` on several nodes: only the lost ranks start again, and the bits are
+the same.
+"""
 
 import re
 
@@ -26,8 +28,17 @@ def test_I13_survivors_stay_when_a_worker_dies_and_then_the_node_of_rank_0(tmp_p
     assert_exact(tmp_path, whole)
 
 
-def test_I13_survivors_leave_a_collective_with_a_silent_node_and_wait_for_its_replacement(tmp_path, whole):  # noqa: F811
-    with job(tmp_path, fault("stop", 2, 7, 0), workers=1, env={"UNBROKEN_NODE_TIMEOUT_S": "12"}, backend="static") as cluster:
+def test_I13_survivors_leave_a_collective_with_a_silent_node_and_wait_for_its_replacement(
+    tmp_path,
+    whole,  # noqa: F811
+):
+    with job(
+        tmp_path,
+        fault("stop", 2, 7, 0),
+        workers=1,
+        env={"UNBROKEN_NODE_TIMEOUT_S": "12"},
+        backend="static",
+    ) as cluster:
         nodes = [cluster.start(index, "--survivors", "stay", nodes=3) for index in range(3)]
         halted(cluster, tmp_path, 1)
         nodes[2].freeze()

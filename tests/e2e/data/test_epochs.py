@@ -19,7 +19,11 @@ def parts():
     torch.manual_seed(0)
     model = nn.Linear(4, 1)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
-    return {"model": model, "optimizer": optimizer, "scheduler": torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)}
+    return {
+        "model": model,
+        "optimizer": optimizer,
+        "scheduler": torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5),
+    }
 
 
 def plain(num, drop_last):
@@ -37,7 +41,9 @@ def plain(num, drop_last):
 def train(directory, num, drop_last, interval, kill_at=0):
     given, points = parts(), itertools.count(1)
     data = unbroken.Batches(DATA, global_batch=4, shuffle=False, drop_last=drop_last)
-    run = unbroken.Run(directory, **given, data=data, scheduler_interval=interval, lose_at_most="1 step")
+    run = unbroken.Run(
+        directory, **given, data=data, scheduler_interval=interval, lose_at_most="1 step"
+    )
     for epoch in run.epochs(num):
         given["optimizer"].param_groups[0]["weight_decay"] *= 2
         for batch in run:
@@ -56,7 +62,9 @@ def train(directory, num, drop_last, interval, kill_at=0):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("drop_last", "interval"), [(True, "epoch"), (False, "epoch"), (False, "manual")])
+@pytest.mark.parametrize(
+    ("drop_last", "interval"), [(True, "epoch"), (False, "epoch"), (False, "manual")]
+)
 def test_interrupted_and_extended_epochs_equal_plain_pytorch(directory, drop_last, interval):
     for kill_at in (2, 3, 2, 3):
         with pytest.raises(Killed):
@@ -70,7 +78,9 @@ def test_interrupted_and_extended_epochs_equal_plain_pytorch(directory, drop_las
 def test_more_epochs_extend_a_finished_run_and_a_per_step_steplr_is_warned_of(directory, capsys):
     seen = []
     for num in (3, 4, 6):
-        run = unbroken.Run(directory, **parts(), data=unbroken.Batches(DATA, global_batch=4, epochs=num))
+        run = unbroken.Run(
+            directory, **parts(), data=unbroken.Batches(DATA, global_batch=4, epochs=num)
+        )
         for batch in run:
             for micro in batch:
                 seen += list(micro.ids)
@@ -83,7 +93,10 @@ def test_more_epochs_extend_a_finished_run_and_a_per_step_steplr_is_warned_of(di
 
 @pytest.mark.parametrize(
     ("drop_last", "golden"),
-    [(True, [(0, 4), (4, 8), (10, 14), (14, 18)]), (False, [(0, 4), (4, 8), (8, 10), (10, 14), (14, 18), (18, 20)])],
+    [
+        (True, [(0, 4), (4, 8), (10, 14), (14, 18)]),
+        (False, [(0, 4), (4, 8), (8, 10), (10, 14), (14, 18), (18, 20)]),
+    ],
 )
 def test_order_version_3_is_frozen(drop_last, golden):
     stored = {
@@ -98,18 +111,27 @@ def test_order_version_3_is_frozen(drop_last, golden):
     }
     assert describe("batches", SampleOrder(10, 4, 1, epochs=2, drop_last=drop_last)) == stored
     order = parse({"data": stored, "units": 1})
-    assert [order.positions(step + 1, 0) for step in range(order.num_steps)] == [range(*pair) for pair in golden]
+    assert [order.positions(step + 1, 0) for step in range(order.num_steps)] == [
+        range(*pair) for pair in golden
+    ]
 
 
 def test_the_collective_timeout_reaches_the_process_group(directory):
-    with unbroken.Run(directory, **parts(), data=unbroken.Batches(DATA, global_batch=4), collective_timeout="2h") as run:
+    with unbroken.Run(
+        directory, **parts(), data=unbroken.Batches(DATA, global_batch=4), collective_timeout="2h"
+    ) as run:
         assert run._session.exchange.timeout_s == 7200
 
 
 def test_the_start_of_a_resumed_epoch_draws_the_same_numbers(directory):
     drawn = []
     for total_steps in (1, 6):
-        run = unbroken.Run(directory, **parts(), data=unbroken.Batches(DATA, global_batch=4, drop_last=False), total_steps=total_steps)
+        run = unbroken.Run(
+            directory,
+            **parts(),
+            data=unbroken.Batches(DATA, global_batch=4, drop_last=False),
+            total_steps=total_steps,
+        )
         for _ in run.epochs():
             drawn.append(torch.rand(()).item())
             for batch in run:

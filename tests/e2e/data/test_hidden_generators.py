@@ -1,4 +1,6 @@
-"""A dataset resumes its random numbers wherever it keeps their generator, under every loop driver (I24)."""
+"""A dataset resumes its random numbers wherever it keeps their generator, under every loop driver
+(I24).
+"""
 
 import random
 import warnings
@@ -53,7 +55,13 @@ class Augmented(Dataset):
         enclosed = np.random.RandomState(4)
         self.size = size
         self.by_name = {"crop": random.Random(5)}
-        self.noises = [from_global, InModule(), InSlot(), random.Random(6).random, lambda: 2 * enclosed.rand()]
+        self.noises = [
+            from_global,
+            InModule(),
+            InSlot(),
+            random.Random(6).random,
+            lambda: 2 * enclosed.rand(),
+        ]
         self.shards = [*[abs] * MAX_MEMBERS, Noise()]
 
     def __len__(self):
@@ -73,7 +81,9 @@ class Loading(noisy_loaders.Loading):
 @pytest.mark.parametrize("driver", ["follow", "accelerate", "hugging_face", "lightning"])
 def test_a_trainer_or_an_own_loop_gets_the_plain_scripts_samples(directory, driver, workers):
     train = getattr(noisy_loaders, driver)
-    assert noisy_loaders.after_failures(train, directory, Loading(workers), [5, 8]) == train(None, Loading(workers))
+    assert noisy_loaders.after_failures(train, directory, Loading(workers), [5, 8]) == train(
+        None, Loading(workers)
+    )
 
 
 @pytest.mark.parametrize("workers", WORKERS)

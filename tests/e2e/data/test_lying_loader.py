@@ -1,4 +1,6 @@
-"""A loader that does not give what it should is found by its samples: the certificate speaks of what was computed, not of what was due."""
+"""A loader that does not give what it should is found by its samples: the certificate speaks of
+what was computed, not of what was due.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,9 @@ STEPS, LIED_AT, GLOBAL_BATCH, UNITS = 5, 3, 8, 4
 
 
 class LyingSampler(unbroken.Sampler):
-    """Repeats, swaps or drops one id of this rank's share during step 3, and goes on as if nothing had happened."""
+    """Repeats, swaps or drops one id of this rank's share during step 3, and goes on as if nothing
+    had happened.
+    """
 
     bend = "none"
     share = GLOBAL_BATCH
@@ -44,12 +48,16 @@ class LyingSampler(unbroken.Sampler):
 
 
 def lying_run(directory: Path, bend: str, how: str, share: int = GLOBAL_BATCH) -> None:
-    """Train with a loader of this kind that lies in this way; the same kind of loader may not lie as well."""
+    """Train with a loader of this kind that lies in this way; the same kind of loader may not lie
+    as well.
+    """
     dataset = samples()
     sampler = LyingSampler(dataset, global_batch=GLOBAL_BATCH, seed=DATA_SEED)
     sampler.bend, sampler.share = bend, share
     if how == "DataLoader":
-        data: object = DataLoader(unbroken.keyed(dataset), batch_size=GLOBAL_BATCH // UNITS, sampler=sampler)
+        data: object = DataLoader(
+            unbroken.keyed(dataset), batch_size=GLOBAL_BATCH // UNITS, sampler=sampler
+        )
     else:
         data = unbroken.Batches(dataset, global_batch=GLOBAL_BATCH, seed=DATA_SEED)
         data._sampler = sampler
@@ -65,18 +73,32 @@ def main() -> None:
 
 
 def judge(directory: Path, bend: str, units: list[int]) -> None:
-    """An honest run is certified; a lie is not, and the step and the units in which it was told are named."""
+    """An honest run is certified; a lie is not, and the step and the units in which it was told are
+    named.
+    """
     certificate: Certificate = unbroken.open(directory).certify()
     if bend == "none":
-        assert (certificate.certified, certificate.samples_exactly_once) == (True, True), certificate.problems
+        assert (certificate.certified, certificate.samples_exactly_once) == (True, True), (
+            certificate.problems
+        )
         return
-    assert (certificate.certified, certificate.samples_exactly_once, certificate.grade) == (False, False, "none")
-    told = [text for text in certificate.problems if "did not compute the samples of its units" in text]
+    assert (certificate.certified, certificate.samples_exactly_once, certificate.grade) == (
+        False,
+        False,
+        "none",
+    )
+    told = [
+        text for text in certificate.problems if "did not compute the samples of its units" in text
+    ]
     assert told == certificate.problems
     first = f"runs/main/journal/00000000.jsonl line [0-9]+: step {LIED_AT} "
     assert re.match(first, told[0]) and told[0].endswith(f"{units}"), told
-    assert len(told) == (1 if bend != "drop" else STEPS - LIED_AT + 1), "what a dropped sample shifts stays shifted"
-    assert unbroken.open(directory).verify().ok, "nothing stored was changed: only the ledger can tell"
+    assert len(told) == (1 if bend != "drop" else STEPS - LIED_AT + 1), (
+        "what a dropped sample shifts stays shifted"
+    )
+    assert unbroken.open(directory).verify().ok, (
+        "nothing stored was changed: only the ledger can tell"
+    )
 
 
 @pytest.mark.matrix(quick=1)
@@ -91,6 +113,8 @@ def test_I8_a_loader_that_lies_once_is_found(tmp_path: Path, how: str, bend: str
 def test_I8_a_loader_that_lies_on_one_of_three_ranks_is_found(tmp_path: Path) -> None:
     script = tmp_path / "lie.py"
     script.write_text(SCRIPT)
-    run_ranks([str(script), str(tmp_path)], 3, {"PYTHONPATH": str(Path(__file__).resolve().parents[3])})
+    run_ranks(
+        [str(script), str(tmp_path)], 3, {"PYTHONPATH": str(Path(__file__).resolve().parents[3])}
+    )
     for bend in BENDS:
         judge(tmp_path / bend, bend, [2])

@@ -1,4 +1,6 @@
-"""Loops, loaders and models other than the usual: each resumes exactly as far as it claims, or is refused with the line to change."""
+"""Loops, loaders and models other than the usual: each resumes exactly as far as it claims, or is
+refused with the line to change.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,8 @@ from tests.rigs.tiny_run import Tiny, loss_of, open_run, samples, train
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
-pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated:UserWarning")  # in torchdata's own constructor
+# In torchdata's own constructor.
+pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated:UserWarning")
 RANKS = 3
 STEPS = 6
 CUT = 3
@@ -39,7 +42,8 @@ def script(folder: Path, name: str) -> str:
     """A script that runs a function of this module on the folder it is given."""
     path = folder / f"{name}.py"
     path.write_text(
-        f"import sys\nfrom pathlib import Path\nfrom tests.e2e.data.test_other_loops import {name}\n{name}(Path(sys.argv[1]))\n"
+        "import sys\nfrom pathlib import Path\nfrom tests.e2e.data.test_other_loops import "
+        f"{name}\n{name}(Path(sys.argv[1]))\n"
     )
     return str(path)
 
@@ -54,7 +58,7 @@ def options_of(directory: Path) -> dict[str, Any]:
     return Repository.open(DiskTier(str(directory))).facts.options
 
 
-# -- a plain loop under DDP ------------------------------------------------------------------------------------------------------
+# -- a plain loop under DDP ------------------------------------------------------------------------
 
 
 class Deep(Tiny):
@@ -92,7 +96,12 @@ def ring(directory: Path, model: nn.Module, **options: Any) -> unbroken.Run:
     """A Run over one unit of four samples per rank, that leaves the gradients to DDP."""
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     data = unbroken.Batches(samples(), global_batch=4 * RANKS, seed=1)
-    given: dict[str, Any] = {"optimizer": optimizer, "data": data, "reduce": "ring", "units": RANKS} | options
+    given: dict[str, Any] = {
+        "optimizer": optimizer,
+        "data": data,
+        "reduce": "ring",
+        "units": RANKS,
+    } | options
     return open_run(directory, model=model, **given)
 
 
@@ -105,13 +114,21 @@ def refusal(begin: Callable[[], Any]) -> str:
 
 
 def ring_job(folder: Path) -> None:
-    """One rank: what must be refused, an uninterrupted run, one whose rank 1 is killed, and DDP under the default reduction."""
+    """One rank: what must be refused, an uninterrupted run, one whose rank 1 is killed, and DDP
+    under the default reduction.
+    """
     dist.init_process_group("gloo")
     torch.manual_seed(3)
     refusals = {
         "loose": refusal(lambda: ring(folder / "loose", DistributedDataParallel(Deep()))),
         "plain": refusal(lambda: ring(folder / "plain", Deep())),
-        "uneven": refusal(lambda: ring(folder / "uneven", DistributedDataParallel(Deep(), find_unused_parameters=True), units=4)),
+        "uneven": refusal(
+            lambda: ring(
+                folder / "uneven",
+                DistributedDataParallel(Deep(), find_unused_parameters=True),
+                units=4,
+            )
+        ),
     }
     (folder / f"refusals{dist.get_rank()}.json").write_text(json.dumps(refusals))
     ring_run(folder / "whole", STEPS)
@@ -130,40 +147,59 @@ def ring_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.long
-def test_I13_a_plain_loop_under_ddp_ends_in_the_same_bits_at_equal_world_size(ring_folder: Path) -> None:
+def test_I13_a_plain_loop_under_ddp_ends_in_the_same_bits_at_equal_world_size(
+    ring_folder: Path,
+) -> None:
     assert root_of(ring_folder / "hit") == root_of(ring_folder / "whole")
     certificate = unbroken.open(ring_folder / "hit").certify(ring_folder / "whole")
     assert (certificate.grade, certificate.generations) == ("exact", 2), certificate.problems
-    assert any("reduce='ring'" in text for text in certificate.differences), "the smaller claim is stated"
+    assert any("reduce='ring'" in text for text in certificate.differences), (
+        "the smaller claim is stated"
+    )
 
 
 @pytest.mark.long
 def test_a_plain_loop_under_ddp_is_refused_at_another_world_size(ring_folder: Path) -> None:
-    with pytest.raises(unbroken.LayoutMismatch, match=r"world size: 3 at the checkpoint, now 1 \(reduce='ring' keeps it\)") as caught:
+    with pytest.raises(
+        unbroken.LayoutMismatch,
+        match=r"world size: 3 at the checkpoint, now 1 \(reduce='ring' keeps it\)",
+    ) as caught:
         ring(ring_folder / "hit", Deep())
     assert caught.value.exit_code == 4
 
 
 @pytest.mark.parametrize("rank", range(RANKS))
 @pytest.mark.long
-def test_ddp_whose_buckets_move_is_refused_with_the_line_to_write(ring_folder: Path, rank: int) -> None:
+def test_ddp_whose_buckets_move_is_refused_with_the_line_to_write(
+    ring_folder: Path, rank: int
+) -> None:
     refusals = json.loads((ring_folder / f"refusals{rank}.json").read_text())
-    assert "DDP rebuilds its buckets; wrap it as DDP(model, find_unused_parameters=True)" in refusals["loose"]
+    assert (
+        "DDP rebuilds its buckets; wrap it as DDP(model, find_unused_parameters=True)"
+        in refusals["loose"]
+    )
     assert "not wrapped in DistributedDataParallel" in refusals["plain"]
-    assert "units=4 cannot be divided equally among 3 ranks" in refusals["uneven"] and "use units=6" in refusals["uneven"]
+    assert (
+        "units=4 cannot be divided equally among 3 ranks" in refusals["uneven"]
+        and "use units=6" in refusals["uneven"]
+    )
 
 
 @pytest.mark.long
-def test_I14_ddp_under_the_default_reduction_is_only_a_wrapper(ring_folder: Path, tmp_path: Path) -> None:
+def test_I14_ddp_under_the_default_reduction_is_only_a_wrapper(
+    ring_folder: Path, tmp_path: Path
+) -> None:
     """Three ranks with DDP, then one without: names and bits are those of a plain model."""
     train(tmp_path / "whole", STEPS, units=4)
     train(ring_folder / "ordered", STEPS, units=4)
     certificate = unbroken.open(ring_folder / "ordered").certify(tmp_path / "whole")
-    assert (certificate.grade, certificate.world_sizes) == ("exact", [RANKS, RANKS, 1]), certificate.problems
+    assert (certificate.grade, certificate.world_sizes) == ("exact", [RANKS, RANKS, 1]), (
+        certificate.problems
+    )
     assert root_of(ring_folder / "ordered") == root_of(tmp_path / "whole")
 
 
-# -- loaders with an order of their own ------------------------------------------------------------------------------------------
+# -- loaders with an order of their own ------------------------------------------------------------
 
 
 class Noisy:
@@ -203,23 +239,30 @@ def loader(kind: str) -> Any:
     """A loader of two samples per unit, for this rank."""
     rank, world_size = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
     if kind == "distributed":
-        return DataLoader(samples(), batch_size=2, sampler=DistributedSampler(samples(), world_size, rank, seed=7))
+        return DataLoader(
+            samples(), batch_size=2, sampler=DistributedSampler(samples(), world_size, rank, seed=7)
+        )
     if kind == "stateful":
         return Shards(rank, world_size)
     if kind.startswith("torchdata"):
-        random.seed(rank)  # what a loader draws in this process is the rank's own, which a Run continues
+        # What a loader draws in this process is the rank's own, which a Run continues.
+        random.seed(rank)
         np.random.seed(rank)
         num_workers = int(kind.removeprefix("torchdata"))
         dataset: Any = samples() if num_workers else Noisy()
         order: Any = DistributedSampler(dataset, world_size, rank, seed=7)
-        return StatefulDataLoader(dataset, batch_size=2, sampler=order, num_workers=num_workers, snapshot_every_n_steps=3)
+        return StatefulDataLoader(
+            dataset, batch_size=2, sampler=order, num_workers=num_workers, snapshot_every_n_steps=3
+        )
     dataset = Noisy()
     order = unbroken.Sampler(dataset, global_batch=2 * RANKS, seed=7)
     return DataLoader(unbroken.keyed(dataset), batch_size=2, sampler=order)
 
 
 def loaders_job(folder: Path) -> None:
-    """One rank: each kind of loader in one go, and stopped after three steps; two kinds also go on."""
+    """One rank: each kind of loader in one go, and stopped after three steps; two kinds also
+    go on.
+    """
     for kind in (*FOREIGN, "keyed"):
         train(folder / kind / "whole", STEPS, data=loader(kind), units=RANKS)
         train(folder / kind / "parts", CUT, data=loader(kind), units=RANKS)
@@ -236,7 +279,9 @@ def loaders_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", FOREIGN)
-def test_a_loader_with_its_own_order_goes_on_exactly_at_equal_world_size(loaders_folder: Path, kind: str) -> None:
+def test_a_loader_with_its_own_order_goes_on_exactly_at_equal_world_size(
+    loaders_folder: Path, kind: str
+) -> None:
     parts, whole = loaders_folder / kind / "parts", loaders_folder / kind / "whole"
     assert root_of(parts) == root_of(whole)
     certificate = unbroken.open(parts).certify(whole)
@@ -251,48 +296,75 @@ def killed_job(folder: Path) -> None:
 
 
 @pytest.mark.long
-def test_torchdatas_loader_and_its_workers_go_on_exactly_after_a_kill(loaders_folder: Path, tmp_path: Path) -> None:
+def test_torchdatas_loader_and_its_workers_go_on_exactly_after_a_kill(
+    loaders_folder: Path, tmp_path: Path
+) -> None:
     flags = ["--json", "--nproc-per-node", str(RANKS)]
     environment = ENVIRONMENT | {"UNBROKEN_FAULTS": json.dumps(KILL)}
     done = run_job(*flags, script(tmp_path, "killed_job"), tmp_path, env=environment)
     assert json.loads(done.stdout.splitlines()[-1])["restarts"] == 1
-    certificate = unbroken.open(tmp_path / "killed").certify(loaders_folder / "torchdata2" / "whole")
+    certificate = unbroken.open(tmp_path / "killed").certify(
+        loaders_folder / "torchdata2" / "whole"
+    )
     assert (certificate.grade, certificate.generations) == ("exact", 2), certificate.problems
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", FOREIGN)
-def test_a_loader_with_its_own_order_is_refused_at_another_world_size(loaders_folder: Path, kind: str) -> None:
-    words = r"world_size: the run was created with 3, now it is 1\n.*continues only at world size 3.*unbroken\.Batches"
+def test_a_loader_with_its_own_order_is_refused_at_another_world_size(
+    loaders_folder: Path, kind: str
+) -> None:
+    words = (
+        r"world_size: the run was created with 3, now it is 1\n.*continues only at world size "
+        r"3.*unbroken\.Batches"
+    )
     with pytest.raises(unbroken.LayoutMismatch, match=words) as caught:
         open_run(loaders_folder / kind / "parts", data=loader(kind), units=RANKS)
     assert caught.value.exit_code == 4
 
 
 @pytest.mark.long
-def test_I7_an_order_of_ours_with_keyed_augmentation_is_exact_at_any_world_size(loaders_folder: Path, tmp_path: Path) -> None:
-    """Three ranks to step 3, then one; against three ranks in one go, and against one rank in one go."""
+def test_I7_an_order_of_ours_with_keyed_augmentation_is_exact_at_any_world_size(
+    loaders_folder: Path, tmp_path: Path
+) -> None:
+    """Three ranks to step 3, then one; against three ranks in one go, and against one rank in one
+    go.
+    """
     train(tmp_path / "alone", STEPS, data=loader("keyed"), units=RANKS)
     parts = loaders_folder / "keyed" / "parts"
     train(parts, STEPS, data=loader("keyed"), units=RANKS)
-    assert root_of(parts) == root_of(loaders_folder / "keyed" / "whole") == root_of(tmp_path / "alone")
+    assert (
+        root_of(parts) == root_of(loaders_folder / "keyed" / "whole") == root_of(tmp_path / "alone")
+    )
     certificate = unbroken.open(parts).certify(tmp_path / "alone")
-    assert (certificate.grade, certificate.world_sizes, certificate.samples_exactly_once) == ("exact", [RANKS, 1], True)
+    assert (certificate.grade, certificate.world_sizes, certificate.samples_exactly_once) == (
+        "exact",
+        [RANKS, 1],
+        True,
+    )
     assert options_of(parts)["grade"] == "exact"
 
 
 def test_augmentation_that_is_not_keyed_is_graded_by_its_order_only(tmp_path: Path) -> None:
     dataset = Noisy()
-    data: DataLoader[Any] = DataLoader(dataset, batch_size=4, sampler=unbroken.Sampler(dataset, global_batch=8, seed=7))  # type: ignore[arg-type]
+    data: DataLoader[Any] = DataLoader(
+        dataset, batch_size=4, sampler=unbroken.Sampler(dataset, global_batch=8, seed=7)
+    )  # type: ignore[arg-type]
     train(tmp_path / "run", 1, data=data)
     assert options_of(tmp_path / "run")["grade"] == "order-only"
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", FOREIGN)
-def test_a_loader_with_its_own_order_resumes_exactly_in_one_process(tmp_path: Path, kind: str) -> None:
+def test_a_loader_with_its_own_order_resumes_exactly_in_one_process(
+    tmp_path: Path, kind: str
+) -> None:
     whole = train(tmp_path / "whole", STEPS, data=loader(kind))
-    assert train(tmp_path / "parts", 2, data=loader(kind)) + train(tmp_path / "parts", STEPS, data=loader(kind)) == whole
+    assert (
+        train(tmp_path / "parts", 2, data=loader(kind))
+        + train(tmp_path / "parts", STEPS, data=loader(kind))
+        == whole
+    )
     assert root_of(tmp_path / "parts") == root_of(tmp_path / "whole")
 
 
@@ -304,7 +376,7 @@ def test_a_random_order_that_cannot_be_found_again_is_refused_with_the_fix(tmp_p
     assert not (tmp_path / "run").exists()
 
 
-# -- several models, optimizers, schedulers; a compiled model --------------------------------------------------------------------
+# -- several models, optimizers, schedulers; a compiled model --------------------------------------
 
 
 def two_models(directory: Path, steps: int) -> list[float]:
@@ -316,13 +388,20 @@ def two_models(directory: Path, steps: int) -> list[float]:
         "maker": torch.optim.SGD(models["maker"].parameters(), lr=1e-1, momentum=0.9),
     }
     rates = torch.optim.lr_scheduler
-    schedulers = [rates.StepLR(optimizers["judge"], 2, 0.5), rates.CosineAnnealingLR(optimizers["maker"], STEPS)]
-    run = open_run(directory, model=models, optimizer=optimizers, scheduler=schedulers, total_steps=steps)
+    schedulers = [
+        rates.StepLR(optimizers["judge"], 2, 0.5),
+        rates.CosineAnnealingLR(optimizers["maker"], STEPS),
+    ]
+    run = open_run(
+        directory, model=models, optimizer=optimizers, scheduler=schedulers, total_steps=steps
+    )
     losses = []
     for batch in run:
         for micro in batch:
             made = models["maker"](micro.x)
-            micro.backward(nn.functional.cross_entropy(models["judge"](made), micro.y) + made.square().mean())
+            micro.backward(
+                nn.functional.cross_entropy(models["judge"](made), micro.y) + made.square().mean()
+            )
         run.step()
         losses.append(run.loss)
     return losses

@@ -31,19 +31,35 @@ for batch in run:
 
 
 def within_small_shm(*command: str) -> subprocess.CompletedProcess[str]:
-    """Run a command in a mount namespace of its own, whose /dev/shm is small. Skips where that is not allowed."""
+    """Run a command in a mount namespace of its own, whose /dev/shm is small.
+
+    Skips where that is not allowed.
+    """
     mount = f'mount -t tmpfs -o size={SHM_BYTES} tmpfs /dev/shm && exec "$@"'
     unshare = ["unshare", "--mount", *([] if os.geteuid() == 0 else ["--user", "--map-root-user"])]
     try:
-        allowed = subprocess.run([*unshare, "sh", "-c", mount, "sh", "true"], capture_output=True, timeout=30, check=False).returncode == 0
+        allowed = (
+            subprocess.run(
+                [*unshare, "sh", "-c", mount, "sh", "true"],
+                capture_output=True,
+                timeout=30,
+                check=False,
+            ).returncode
+            == 0
+        )
     except FileNotFoundError:
         allowed = False
     if not allowed:
         pytest.skip("no mount namespaces here")
     return subprocess.run(
         [*unshare, "sh", "-c", mount, "sh", *command],
-        capture_output=True, text=True, timeout=120, check=False, cwd=ROOT, env={**os.environ, "PYTHONPATH": str(ROOT)},
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+        cwd=ROOT,
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
+    )
 
 
 def test_I4_snapshots_larger_than_dev_shm_are_taken_and_stored(tmp_path: Path) -> None:
@@ -52,7 +68,10 @@ def test_I4_snapshots_larger_than_dev_shm_are_taken_and_stored(tmp_path: Path) -
     done = within_small_shm(sys.executable, str(script), str(tmp_path / "run"))
     assert done.returncode == 0, done.stderr
     shown = subprocess.run(
-        [sys.executable, "-m", "unbroken", "ls", "--json", str(tmp_path / "run")], capture_output=True, check=True, timeout=60
+        [sys.executable, "-m", "unbroken", "ls", "--json", str(tmp_path / "run")],
+        capture_output=True,
+        check=True,
+        timeout=60,
     )
     newest = json.loads(shown.stdout)[-1]
     assert newest["step"] == 3
@@ -60,7 +79,9 @@ def test_I4_snapshots_larger_than_dev_shm_are_taken_and_stored(tmp_path: Path) -
 
 
 def test_the_doctor_says_who_needs_dev_shm(tmp_path: Path) -> None:
-    done = within_small_shm("env", "UNBROKEN_PRELOAD=json", sys.executable, "-m", "unbroken", "doctor", "--json")
+    done = within_small_shm(
+        "env", "UNBROKEN_PRELOAD=json", sys.executable, "-m", "unbroken", "doctor", "--json"
+    )
     (found,) = [one for one in json.loads(done.stdout)["findings"] if one["name"] == "/dev/shm"]
     assert found["status"] == "warning"
     assert "num_workers=0" in found["remedy"]

@@ -10,7 +10,12 @@ from tests.rigs.attached import UNMODIFIED, Job
 from tests.rigs.forked_ranks import engine
 from tests.rigs.resizing import shrink_and_grow
 
-pytestmark = [pytest.mark.long, pytest.mark.defaults, pytest.mark.timeout(1800), pytest.mark.usefixtures("runtime")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.defaults,
+    pytest.mark.timeout(1800),
+    pytest.mark.usefixtures("runtime"),
+]
 
 
 def used_samples(job):
@@ -34,14 +39,26 @@ def test_it_uses_each_sample_once_and_ends_with_the_plain_commands_loss(tmp_path
             "--rdzv-endpoint=localhost:0",
         ]
         command += [UNMODIFIED / "without_dropout.py", stack, nodes]
-        env = {"DS_ACCELERATOR": "cpu", "HF_HUB_OFFLINE": "1", "UNBROKEN_LOSE_AT_MOST": None} | (env or {})
-        return Job(tmp_path / folder, command, env=env, path=[engine("deepspeed")] * (stack == "zero3"), **options)
+        env = {"DS_ACCELERATOR": "cpu", "HF_HUB_OFFLINE": "1", "UNBROKEN_LOSE_AT_MOST": None} | (
+            env or {}
+        )
+        return Job(
+            tmp_path / folder,
+            command,
+            env=env,
+            path=[engine("deepspeed")] * (stack == "zero3"),
+            **options,
+        )
 
     job = shrink_and_grow(start, nodes - 1, nodes, lose_in="step:7", grow_in="step:15")
     plain = start("plain", nodes).finish()
     steps = used_samples(job)
     assert steps == used_samples(plain)
-    assert sorted(sample for samples in steps.values() for sample in samples) == list(range(24 * nodes * 4))
-    assert float((job.folder / "loss").read_text()) == pytest.approx(float((plain.folder / "loss").read_text()), rel=1e-5)
+    assert sorted(sample for samples in steps.values() for sample in samples) == list(
+        range(24 * nodes * 4)
+    )
+    assert float((job.folder / "loss").read_text()) == pytest.approx(
+        float((plain.folder / "loss").read_text()), rel=1e-5
+    )
     certificate = unbroken.open(job.run).certify()
     assert (certificate.world_sizes, certificate.problems) == ([nodes, nodes - 1, nodes], [])

@@ -1,4 +1,6 @@
-"""DeepSpeed engines under `follow` and the frameworks, compared with the same scripts without unbroken."""
+"""DeepSpeed engines under `follow` and the frameworks, compared with the same scripts without
+unbroken.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +30,12 @@ def run():
 
         def run(folder, loop, setup, ranks=3, refused="", **options):
             rig = "deepspeed_loops" if loop == "follow" else "deepspeed_trainers"
-            answer = jobs(rig, "oldest" in setup).run(folder, ranks, loop=loop, setup=setup, **options)
-            assert (answer is None) == bool(options.get("kill_in") or options.get("raise_in")), "see the captured stderr"
+            answer = jobs(rig, "oldest" in setup).run(
+                folder, ranks, loop=loop, setup=setup, **options
+            )
+            assert (answer is None) == bool(options.get("kill_in") or options.get("raise_in")), (
+                "see the captured stderr"
+            )
             found = answer and json.loads(answer)
             if found:
                 assert refused in found["refused"] if refused else "refused" not in found, found
@@ -43,7 +49,10 @@ def assert_exported_as_gathered(folder):
     target = folder.with_name("export")
     unbroken.open(folder).export(target)
     numbered = json.loads((target / "state.json").read_text())["state"]["optimizer_parameters"]
-    weights, moments = load_file(target / "model.safetensors"), load_file(target / "optimizer.safetensors")
+    weights, moments = (
+        load_file(target / "model.safetensors"),
+        load_file(target / "optimizer.safetensors"),
+    )
     for label, expected in load_file(f"{folder}.gathered").items():
         key, name = label.split()
         if key == "value":
@@ -85,7 +94,9 @@ RESCUED = {("trainer", "zero3 lora"), ("follow", "zero2"), ("accelerate", "zero3
         ("trainer", "zero3 lora oldest"),
     ],
 )
-def test_I13_a_killed_run_ends_in_the_unmodified_scripts_bits_and_exports_them(run, tmp_path, loop, setup):
+def test_I13_a_killed_run_ends_in_the_unmodified_scripts_bits_and_exports_them(
+    run, tmp_path, loop, setup
+):
     folder, plain = tmp_path / "run", run(tmp_path / "plain", loop, setup)
     assert ("fp16" in setup) == (plain["skipped_steps"] > 0)
     run(folder, loop, setup, kill_in=3)
@@ -111,7 +122,12 @@ def test_any_number_of_ranks_loads_the_same_weights_and_moments(run, tmp_path, s
 def test_another_stage_is_refused_with_a_remedy_that_works(run, tmp_path, before, after):
     trained = run(tmp_path / "run", "follow", before, ranks=2)
     run(tmp_path / "run", "follow", f"{after} idle", ranks=2, refused="start_from=")
-    assert run(tmp_path / "new", "follow", f"{after} idle", start_from=str(tmp_path / "run"))["weights"] == trained["weights"]
+    assert (
+        run(tmp_path / "new", "follow", f"{after} idle", start_from=str(tmp_path / "run"))[
+            "weights"
+        ]
+        == trained["weights"]
+    )
 
 
 def test_state_that_is_not_elementwise_resumes_exactly_and_keeps_its_world_size(run, tmp_path):
@@ -124,7 +140,13 @@ def test_state_that_is_not_elementwise_resumes_exactly_and_keeps_its_world_size(
 @pytest.mark.parametrize("setup", ["zero3 saves", "zero2 lora saves", "zero2 configured saves"])
 def test_a_run_adopts_the_trainers_own_checkpoint_exactly(run, tmp_path, setup):
     plain = run(tmp_path / "plain", "trainer", setup, output_dir=str(tmp_path / "out"))
-    adopted = run(tmp_path / "run", "trainer", setup, output_dir=str(tmp_path / "more"), start_from=str(tmp_path / "out" / "checkpoint-3"))
+    adopted = run(
+        tmp_path / "run",
+        "trainer",
+        setup,
+        output_dir=str(tmp_path / "more"),
+        start_from=str(tmp_path / "out" / "checkpoint-3"),
+    )
     assert adopted["weights"] == plain["weights"]
 
 
@@ -137,7 +159,9 @@ def test_I13_the_running_bias_correction_of_cpu_adam_is_restored(run, tmp_path, 
     assert run(tmp_path / "run", "follow", setup, attempt=1) == plain
 
 
-@pytest.mark.parametrize(("loop", "setup"), [("trainer", "zero3 lora"), ("accelerate", "zero2"), ("lightning", "zero3")])
+@pytest.mark.parametrize(
+    ("loop", "setup"), [("trainer", "zero3 lora"), ("accelerate", "zero2"), ("lightning", "zero3")]
+)
 def test_a_killed_run_continues_on_fewer_ranks(run, tmp_path, loop, setup):
     folder = tmp_path / "run"
     run(folder, loop, setup, kill_in=3)

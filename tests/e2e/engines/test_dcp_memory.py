@@ -1,4 +1,6 @@
-"""An FSDP2 job with DCP memory snapshots resumes from memory to the bits of an uninterrupted job that saves directly."""
+"""An FSDP2 job with DCP memory snapshots resumes from memory to the bits of an uninterrupted job
+that saves directly.
+"""
 
 from __future__ import annotations
 
@@ -34,19 +36,31 @@ def reference(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, tuple[int,
 
 @pytest.fixture
 def job(tmp_path: Path) -> Iterator[Callable[..., list[str]]]:
-    """Run one attempt, given each rank's node. One idle process per node keeps its agent alive, as a launcher would."""
+    """Run one attempt, given each rank's node.
+
+    One idle process per node keeps its agent alive, as a launcher would.
+    """
     keepers = [subprocess.Popen(["sleep", "600"]) for _ in range(2)]
 
     def run(nodes: list[int], kill: str = "", mode: str = "memory") -> list[str]:
-        places = [{"GROUP_RANK": str(node), "UNBROKEN_KEEPER_PID": str(keepers[node].pid)} for node in nodes]
-        envs = [env | place for env, place in zip(environments(len(nodes), {}), places, strict=True)]
+        places = [
+            {"GROUP_RANK": str(node), "UNBROKEN_KEEPER_PID": str(keepers[node].pid)}
+            for node in nodes
+        ]
+        envs = [
+            env | place for env, place in zip(environments(len(nodes), {}), places, strict=True)
+        ]
         ranks = [WarmProcess([*RIG, str(tmp_path), mode, kill], env) for env in envs]
         if kill:
             ranks[int(kill[0])].wait(120)
             for rank in ranks:
                 rank.kill()
         outputs = [rank.communicate(120) for rank in ranks]
-        assert ranks[int(kill[0])].returncode == -9 if kill else not any(rank.returncode for rank in ranks), outputs[0][1]
+        assert (
+            ranks[int(kill[0])].returncode == -9
+            if kill
+            else not any(rank.returncode for rank in ranks)
+        ), outputs[0][1]
         return outputs[0][0].split()
 
     yield run
@@ -57,15 +71,32 @@ def job(tmp_path: Path) -> Iterator[Callable[..., list[str]]]:
 
 @pytest.mark.real("unbroken run")
 @pytest.mark.parametrize("launcher", ["unbroken run", "torch.distributed.run"])
-def test_I13_a_launcher_resumes_three_ranks_from_memory(tmp_path: Path, reference, launcher: str) -> None:
-    command = ["-m", *launcher.split(), "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=3", "--max-restarts=1"]
-    out, err = start_python(*command, *RIG, tmp_path, "memory", "1:3", env={"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}).communicate(120)
+def test_I13_a_launcher_resumes_three_ranks_from_memory(
+    tmp_path: Path, reference, launcher: str
+) -> None:
+    command = [
+        "-m",
+        *launcher.split(),
+        "--standalone",
+        "--local-addr=127.0.0.1",
+        "--nproc-per-node=3",
+        "--max-restarts=1",
+    ]
+    out, err = start_python(
+        *command, *RIG, tmp_path, "memory", "1:3", env={"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
+    ).communicate(120)
     assert out.split() == ["2", reference[0]], err
-    assert "loaded step 2 from memory" in err and "SaveWarning" not in err and "CheckpointWarning" not in err, err
+    assert (
+        "loaded step 2 from memory" in err
+        and "SaveWarning" not in err
+        and "CheckpointWarning" not in err
+    ), err
     assert newest(tmp_path) == reference[1] and Repository.open(DiskTier(str(tmp_path))).verify().ok
 
 
-def test_I13_two_nodes_resume_from_memory_and_other_meshes_load_the_result(tmp_path: Path, job, reference) -> None:
+def test_I13_two_nodes_resume_from_memory_and_other_meshes_load_the_result(
+    tmp_path: Path, job, reference
+) -> None:
     job([0, 0, 1], "2:3")
     job([0, 0, 1], "0:6")
     assert job([0, 0, 1]) == ["5", reference[0]]
@@ -75,7 +106,9 @@ def test_I13_two_nodes_resume_from_memory_and_other_meshes_load_the_result(tmp_p
 
 
 @pytest.mark.parametrize("first_rank", [0, 2])
-def test_I13_a_lost_node_costs_at_most_the_snapshot_in_flight(tmp_path: Path, job, reference, first_rank: int) -> None:
+def test_I13_a_lost_node_costs_at_most_the_snapshot_in_flight(
+    tmp_path: Path, job, reference, first_rank: int
+) -> None:
     job([0, 0, 1], "2:6")
     channel = connect(str(tmp_path), False, "main", first_rank)
     channel.send(Hello(role="observer", pid=os.getpid()))

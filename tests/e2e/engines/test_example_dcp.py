@@ -1,4 +1,6 @@
-"""examples/train_dcp.py: killed on two ranks, it goes on where its newest checkpoint is, on three."""
+"""examples/train_dcp.py: killed on two ranks, it goes on where its newest checkpoint is,
+on three.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,9 @@ SCRIPT = str(Path(__file__).resolve().parents[3] / "examples" / "train_dcp.py")
 
 
 def losses(lines: list[str]) -> dict[int, float]:
-    found = [match for line in lines if (match := re.fullmatch(r"step (\d+) loss ([\d.]+)\s*", line))]
+    found = [
+        match for line in lines if (match := re.fullmatch(r"step (\d+) loss ([\d.]+)\s*", line))
+    ]
     return {int(match[1]): float(match[2]) for match in found}
 
 

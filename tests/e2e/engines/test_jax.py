@@ -1,4 +1,7 @@
-"""JAX pytrees in a Store and in a followed loop. The JAX processes cannot import torch unless a test says so."""
+"""JAX pytrees in a Store and in a followed loop.
+
+The JAX processes cannot import torch unless a test says so.
+"""
 
 import importlib.util
 import json
@@ -16,7 +19,12 @@ from tests.rigs.ports import reserve_port
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 
-pytestmark = [pytest.mark.long, pytest.mark.skipif(not importlib.util.find_spec("jax"), reason="jax is not installed: run `make test`")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.skipif(
+        not importlib.util.find_spec("jax"), reason="jax is not installed: run `make test`"
+    ),
+]
 
 CASES = re.findall(r"^def case_(\w+)", (ROOT / "tests/scripts/jax_cases.py").read_text(), re.M)
 EXAMPLE = "examples/train_jax.py"
@@ -29,7 +37,9 @@ def worker():
         process.kill()
 
 
-@pytest.mark.parametrize("case", [pytest.param(case, marks=[pytest.mark.long] * ("orbax" in case)) for case in CASES])
+@pytest.mark.parametrize(
+    "case", [pytest.param(case, marks=[pytest.mark.long] * ("orbax" in case)) for case in CASES]
+)
 def test_one_process(worker, case, tmp_path):
     print(case, tmp_path, file=worker.stdin, flush=True)
     if failure := json.loads(worker.stdout.readline()):
@@ -39,7 +49,10 @@ def test_one_process(worker, case, tmp_path):
 def run_job(count, folder, *tasks):
     port = reserve_port()
     with ExitStack() as stack:
-        processes = [start("tests/scripts/jax_processes.py", port, index, count, folder, *tasks, devices=2) for index in range(count)]
+        processes = [
+            start("tests/scripts/jax_processes.py", port, index, count, folder, *tasks, devices=2)
+            for index in range(count)
+        ]
         for process in processes:
             stack.enter_context(process)
             stack.callback(process.kill)
@@ -50,14 +63,25 @@ def run_job(count, folder, *tasks):
 def test_three_processes_save_their_shares_and_two_restore_them(tmp_path):
     run_job(3, tmp_path, "save", "loop")
     found = unbroken.open(tmp_path / "run").certify(tmp_path / "reference")
-    assert (found.problems, found.grade, found.steps, found.world_sizes) == ([], "exact", 12, [3, 3])
+    assert (found.problems, found.grade, found.steps, found.world_sizes) == (
+        [],
+        "exact",
+        12,
+        [3, 3],
+    )
     assert not unbroken.open(tmp_path / "store").verify().bad
-    assert unbroken.open(tmp_path / "store").steps()[-1].root == unbroken.open(tmp_path / "alone").steps()[-1].root
+    assert (
+        unbroken.open(tmp_path / "store").steps()[-1].root
+        == unbroken.open(tmp_path / "alone").steps()[-1].root
+    )
 
     repository = Repository.open(tier_at(tmp_path / "store"))
     manifest = repository.manifests(repository.visible()[-1])[2]
-    last_rows = next(stored for stored in manifest.pieces if stored.piece.pointer.startswith("/rows"))
-    chunk = manifest.chunks[last_rows.extents[-1].chunk]  # only the second of two processes reads it
+    last_rows = next(
+        stored for stored in manifest.pieces if stored.piece.pointer.startswith("/rows")
+    )
+    # Only the second of two processes reads it.
+    chunk = manifest.chunks[last_rows.extents[-1].chunk]
     with (tmp_path / "store" / chunk.pack).open("r+b") as pack:
         pack.seek(chunk.offset)
         pack.write(b"damage")
@@ -83,11 +107,19 @@ def test_I13_the_example_killed_three_times_ends_in_the_bits_of_plain_jax(tmp_pa
                 process.kill()
         assert process.returncode == -signal.SIGKILL
     total = unbroken.Store(folder).latest() + 50
-    resumed, uninterrupted = (output_of(start(script, folder, total)).splitlines() for script in (example, tmp_path / "plain.py"))
+    resumed, uninterrupted = (
+        output_of(start(script, folder, total)).splitlines()
+        for script in (example, tmp_path / "plain.py")
+    )
     assert 1 < len(resumed) < len(uninterrupted)
     assert resumed == uninterrupted[-len(resumed) :]
     found = unbroken.open(folder).certify()
-    assert (found.problems, found.grade, found.steps, found.generations) == ([], "sequence", total, 4)
+    assert (found.problems, found.grade, found.steps, found.generations) == (
+        [],
+        "sequence",
+        total,
+        4,
+    )
 
 
 WITH_TORCH = """
@@ -105,7 +137,7 @@ assert type(unbroken.Store("run").load()["w"]) is np.ndarray
 with unbroken.Store("torch") as store:
     store.save(1, {"w": torch.ones(2), 3: "keys that JAX cannot sort"})
     assert store.load()["w"].equal(torch.ones(2)) and store.load(into={"w": torch.zeros(2), 3: ""}).step == 1
-"""
+"""  # noqa: E501
 
 
 @pytest.mark.real
@@ -114,7 +146,17 @@ def test_the_launcher_restarts_a_jax_script_and_torch_reads_its_checkpoint(tmp_p
 
     (tmp_path / "train.py").write_text(WITH_TORCH)
     command = [sys.executable, "-m", "unbroken", "run", "--nproc-per-node", "1", "train.py"]
-    done = subprocess.run(command, env=jax_environment(1), cwd=tmp_path, capture_output=True, text=True, timeout=240, check=False)
+    done = subprocess.run(
+        command,
+        env=jax_environment(1),
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=240,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
     assert "resumed from step" in done.stderr
-    assert unbroken.open(tmp_path / "run").load()["w"].equal(torch.full((3,), 9, dtype=torch.bfloat16))
+    assert (
+        unbroken.open(tmp_path / "run").load()["w"].equal(torch.full((3,), 9, dtype=torch.bfloat16))
+    )

@@ -1,4 +1,6 @@
-"""The Megatron integration: the example, killed at random moments of steps and saves, ends in the bits of an uninterrupted run."""
+"""The Megatron integration: the example, killed at random moments of steps and saves, ends in the
+bits of an uninterrupted run.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,9 @@ def jobs() -> Iterator[Jobs]:
     found.close()
 
 
-def test_I13_killed_at_three_moments_a_run_ends_in_the_same_bits_and_any_degree_loads_them(jobs: Jobs, tmp_path: Path) -> None:
+def test_I13_killed_at_three_moments_a_run_ends_in_the_same_bits_and_any_degree_loads_them(
+    jobs: Jobs, tmp_path: Path
+) -> None:
     whole, broken = tmp_path / "whole", tmp_path / "broken"
     end = jobs.run(whole, 3)
     assert end and jobs.run_killed(broken, 3, seed=1, last=60) == end

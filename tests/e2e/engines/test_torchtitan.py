@@ -1,4 +1,6 @@
-"""The torchtitan integration: a loop of its parts, killed at random moments of steps and saves, ends in the bits of a whole run."""
+"""The torchtitan integration: a loop of its parts, killed at random moments of steps and saves,
+ends in the bits of a whole run.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +24,22 @@ def jobs() -> Iterator[Jobs]:
 
 
 @pytest.mark.real
-def test_I13_killed_at_three_moments_a_run_ends_in_the_same_bits_however_it_saves(jobs: Jobs, tmp_path: Path) -> None:
+def test_I13_killed_at_three_moments_a_run_ends_in_the_same_bits_however_it_saves(
+    jobs: Jobs, tmp_path: Path
+) -> None:
     whole, broken = tmp_path / "whole", tmp_path / "broken"
     end = jobs.run(whole, 3)
     assert end and jobs.run_killed(broken, 3, seed=1, last=60, async_mode="async") == end
-    assert newest(broken / "checkpoint") == newest(whole / "checkpoint") and newest(whole / "checkpoint")[0] == 12
+    assert (
+        newest(broken / "checkpoint") == newest(whole / "checkpoint")
+        and newest(whole / "checkpoint")[0] == 12
+    )
     repository = Repository.open(DiskTier(str(broken / "checkpoint")))
-    assert [commit.step for commit in repository.visible()] == [8, 10, 12] and repository.verify().ok
+    assert [commit.step for commit in repository.visible()] == [
+        8,
+        10,
+        12,
+    ] and repository.verify().ok
 
 
 def test_I13_a_killed_job_resumes_from_memory_to_the_same_bits(jobs: Jobs, tmp_path: Path) -> None:
@@ -42,5 +53,10 @@ def test_a_job_in_progress_switches_from_torchtitans_own_checkpoints(jobs, tmp_p
     assert jobs.run(switched, 2, (0, 30), native=True) is None  # in step 8
     assert end and jobs.run(switched, 2, memory=memory) == end
     saved = Repository.open(DiskTier(str(switched / "checkpoint/unbroken"))).log.state.commits
-    assert min(commit.step for commit in saved) > 6 and (switched / "checkpoint/step-6/.metadata").exists()
-    assert jobs.run(switched, 2, (0, 1, "forward"), memory=memory) == end, "it continues from step 12, so it runs no forward pass"
+    assert (
+        min(commit.step for commit in saved) > 6
+        and (switched / "checkpoint/step-6/.metadata").exists()
+    )
+    assert jobs.run(switched, 2, (0, 1, "forward"), memory=memory) == end, (
+        "it continues from step 12, so it runs no forward pass"
+    )

@@ -1,4 +1,6 @@
-"""With `skip_bad_steps`, a job with bad samples ends in the bits of the plain loop on data without those steps."""
+"""With `skip_bad_steps`, a job with bad samples ends in the bits of the plain loop on data without
+those steps.
+"""
 
 import sys
 
@@ -53,7 +55,11 @@ def test_a_corrupt_sample_a_large_batch_and_nan_are_left_out(directory, loop, op
     assert bits(model) == bits(loop(Samples(FAULTS, clean=True)))
     reasons = skipped(directory)
     assert list(reasons) == list(FAULTS)
-    assert "image 11 is truncated" in reasons[3] and "out of memory" in reasons[5] and "nan" in reasons[8]
+    assert (
+        "image 11 is truncated" in reasons[3]
+        and "out of memory" in reasons[5]
+        and "nan" in reasons[8]
+    )
 
 
 @pytest.mark.filterwarnings("ignore")
@@ -63,9 +69,15 @@ def test_the_batch_is_kept_and_the_decision_outlives_the_option(directory):
         with pytest.raises(OSError, match="image 7 is truncated"):
             bad_data.followed(data, directory, skip_bad_steps=1)
     with pytest.raises(bad_data.torch.OutOfMemoryError):
-        bad_data.followed(Samples({2: "corrupt", 3: "memory"}, steps=3), directory, skip_bad_steps=1)
-    assert bits(bad_data.followed(data, directory)) == bits(bad_data.followed(Samples({2: "corrupt"}, clean=True, steps=3)))
-    assert read_ledger(Repository.open(DiskTier(str(directory)))).notes == ["Skipped steps: 2. `unbroken certify` gives the reasons."]
+        bad_data.followed(
+            Samples({2: "corrupt", 3: "memory"}, steps=3), directory, skip_bad_steps=1
+        )
+    assert bits(bad_data.followed(data, directory)) == bits(
+        bad_data.followed(Samples({2: "corrupt"}, clean=True, steps=3))
+    )
+    assert read_ledger(Repository.open(DiskTier(str(directory)))).notes == [
+        "Skipped steps: 2. `unbroken certify` gives the reasons."
+    ]
     (kept,) = directory.glob("runs/main/skipped/*.npz")
     with np.load(kept) as arrays:
         assert arrays["[1]['indices']"].tolist() == [6, 7] and arrays["[0]['x']"].shape == (2, 4)
@@ -76,7 +88,12 @@ def test_the_batch_is_kept_and_the_decision_outlives_the_option(directory):
 @pytest.mark.parametrize(("limit", "count"), [(0, 0), (2, 2), (100, 3)])
 def test_a_bug_in_every_step_is_not_skipped_for_long(directory, limit, count):
     with pytest.raises(RuntimeError, match="out of memory"):
-        restarted(bad_data.followed, Samples(dict.fromkeys(range(2, 13), "memory")), directory, skip_bad_steps=limit)
+        restarted(
+            bad_data.followed,
+            Samples(dict.fromkeys(range(2, 13), "memory")),
+            directory,
+            skip_bad_steps=limit,
+        )
     assert len(list(directory.glob("runs/main/skipped/*-skip.json"))) == count
 
 
@@ -90,9 +107,13 @@ def test_without_the_option_nan_ends_the_run_and_names_it(directory):
 @long
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("loop", [bad_data.followed, bad_data.with_lightning])
-@pytest.mark.parametrize(("action", "omitted"), [("skip", [8]), ("rollback", [6, 7, 8, 9]), ("warn", [])])
+@pytest.mark.parametrize(
+    ("action", "omitted"), [("skip", [8]), ("rollback", [6, 7, 8, 9]), ("warn", [])]
+)
 def test_the_rule_for_spikes_holds_in_own_loops(directory, loop, action, omitted):
-    rules = unbroken.Anomalies(spike=unbroken.Spike(action=action, threshold=100, window=8, warmup=4, back=3, ahead=1))
+    rules = unbroken.Anomalies(
+        spike=unbroken.Spike(action=action, threshold=100, window=8, warmup=4, back=3, ahead=1)
+    )
     model = restarted(loop, Samples({8: "spike"}), directory, anomalies=rules)
     assert bits(model) == bits(loop(Samples({8: "spike"}, clean=bool(omitted), omitted=omitted)))
     assert list(skipped(directory)) == omitted
@@ -101,25 +122,49 @@ def test_the_rule_for_spikes_holds_in_own_loops(directory, loop, action, omitted
 @long
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("logging_steps", [1, 3])
-def test_a_skipped_step_leaves_no_dip_in_the_trainers_logged_loss(directory, tmp_path, logging_steps):
+def test_a_skipped_step_leaves_no_dip_in_the_trainers_logged_loss(
+    directory, tmp_path, logging_steps
+):
     from unbroken.integrations.huggingface import UnbrokenCallback
 
     def train(data, directory, **options):
-        return bad_data.with_trainer(data, str(tmp_path / "out"), [UnbrokenCallback(directory, **options)], logging_steps)
+        return bad_data.with_trainer(
+            data, str(tmp_path / "out"), [UnbrokenCallback(directory, **options)], logging_steps
+        )
 
     first, second = bad_data.with_trainer(Samples({}, steps=2), str(tmp_path / "plain"))
     logged = restarted(train, Samples({3: "memory"}, steps=3), directory, skip_bad_steps=1)
-    assert logged == pytest.approx([first, second, second] if logging_steps == 1 else [(first + second) / 2])
+    assert logged == pytest.approx(
+        [first, second, second] if logging_steps == 1 else [(first + second) / 2]
+    )
 
 
 @long
 @pytest.mark.defaults
 @pytest.mark.timeout(900)
 def test_an_unchanged_trainer_job_on_three_ranks_finishes_by_itself(tmp_path):
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "3", bad_data.__file__, "out"]
+    command = [
+        sys.executable,
+        "-m",
+        "torch.distributed.run",
+        "--standalone",
+        "--nproc-per-node",
+        "3",
+        bad_data.__file__,
+        "out",
+    ]
     plain = Job(tmp_path / "plain", [*command, "clean"]).finish()
-    job = Job(tmp_path / "job", command, attach=[], env={"UNBROKEN_SKIP_BAD_STEPS": "4", "UNBROKEN_LOSE_AT_MOST": ""}).finish()
-    assert (job.folder / "out/model.safetensors").read_bytes() == (plain.folder / "out/model.safetensors").read_bytes()
+    job = Job(
+        tmp_path / "job",
+        command,
+        attach=[],
+        env={"UNBROKEN_SKIP_BAD_STEPS": "4", "UNBROKEN_LOSE_AT_MOST": ""},
+    ).finish()
+    assert (job.folder / "out/model.safetensors").read_bytes() == (
+        plain.folder / "out/model.safetensors"
+    ).read_bytes()
     assert list(skipped(job.run)) == list(FAULTS)
     assert (job.folder / "out/checkpoint-12").is_dir(), "the Trainer has counted all steps"
-    assert [path.name for path in sorted(job.run.glob("runs/main/skipped/*.npz"))][:3] == [f"{s:012d}-rank-2.npz" for s in (3, 5, 8)]
+    assert [path.name for path in sorted(job.run.glob("runs/main/skipped/*.npz"))][:3] == [
+        f"{s:012d}-rank-2.npz" for s in (3, 5, 8)
+    ]

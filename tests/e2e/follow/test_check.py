@@ -29,7 +29,7 @@ for counter, step in enumerate(run.steps(6)):
     optimizer.step()
     run.step(loss)
 open(sys.argv[1] + ".final", "w").close()
-"""
+"""  # noqa: E501
 
 
 @pytest.fixture(autouse=True)
@@ -42,7 +42,9 @@ def warm_launches(monkeypatch):
             wait=lambda: (stderr.write(process.communicate()[1]), process.poll())[1],
         )
 
-    monkeypatch.setattr("unbroken.training.check.subprocess", SimpleNamespace(Popen=start, DEVNULL=None))
+    monkeypatch.setattr(
+        "unbroken.training.check.subprocess", SimpleNamespace(Popen=start, DEVNULL=None)
+    )
 
 
 def check(*args):
@@ -51,23 +53,43 @@ def check(*args):
 
 
 @pytest.mark.parametrize(
-    ("expression", "code", "verdict"), [("counter", 1, "lost-state"), ("step", 0, "exact"), ("os.getpid() / 1e6", 1, "nondeterministic")]
+    ("expression", "code", "verdict"),
+    [
+        ("counter", 1, "lost-state"),
+        ("step", 0, "exact"),
+        ("os.getpid() / 1e6", 1, "nondeterministic"),
+    ],
 )
 def test_the_verdict_and_that_nothing_real_is_written(tmp_path, expression, code, verdict):
     (tmp_path / "train.py").write_text(SCRIPT.replace("EXPRESSION", expression))
     exit_code, result = check(tmp_path / "train.py", tmp_path / "run")
     assert (exit_code, result.get("verdict")) == (code, verdict), result
-    assert (result["step"], result["variables"][:2]) == ((5, ["loss", "/model/parameters/bias"]) if code else (None, []))
+    assert (result["step"], result["variables"][:2]) == (
+        (5, ["loss", "/model/parameters/bias"]) if code else (None, [])
+    )
     assert [path.name for path in tmp_path.iterdir()] == ["train.py"]
 
 
 @pytest.mark.parametrize(
-    ("name", "ranks"), [("follow", 1), ("minimal", 3), ("gan", 1), ("fsdp", 2), ("hf", 1), ("lightning", 1), ("dcp", 2)]
+    ("name", "ranks"),
+    [
+        ("follow", 1),
+        ("minimal", 3),
+        ("gan", 1),
+        ("fsdp", 2),
+        ("hf", 1),
+        ("lightning", 1),
+        ("dcp", 2),
+    ],
 )
 def test_the_examples_are_exact(tmp_path, name, ranks):
-    exit_code, result = check("--nproc-per-node", ranks, f"{CHECKOUT}/examples/train_{name}.py", tmp_path / "run")
+    exit_code, result = check(
+        "--nproc-per-node", ranks, f"{CHECKOUT}/examples/train_{name}.py", tmp_path / "run"
+    )
     assert (exit_code, result.get("verdict")) == (0, "exact"), result
-    assert [path.name for path in tmp_path.rglob("*")] == ["run-output"] * (name == "hf"), "the Trainer makes its own output_dir"
+    assert [path.name for path in tmp_path.rglob("*")] == ["run-output"] * (name == "hf"), (
+        "the Trainer makes its own output_dir"
+    )
 
 
 @pytest.mark.slow
@@ -76,7 +98,9 @@ def test_the_engines_examples_are_exact(tmp_path, monkeypatch, example):
     name, *flags = example.split()
     monkeypatch.setenv("DS_ACCELERATOR", "cpu")
     monkeypatch.setenv("PYTHONPATH", engine(name))
-    exit_code, result = check("--nproc-per-node", 2, f"{CHECKOUT}/examples/train_{name}.py", tmp_path / "run", *flags)
+    exit_code, result = check(
+        "--nproc-per-node", 2, f"{CHECKOUT}/examples/train_{name}.py", tmp_path / "run", *flags
+    )
     assert (exit_code, result.get("verdict")) == (0, "exact"), result
     assert not list(tmp_path.iterdir())
 
@@ -100,9 +124,15 @@ for state["step"] in itertools.count(state["step"] + 1):
 
 
 @pytest.mark.parametrize(
-    ("saved", "code", "verdict"), [('"optimizer": optimizer', 0, "exact"), pytest.param("", 1, "lost-state", marks=pytest.mark.long)]
+    ("saved", "code", "verdict"),
+    [
+        ('"optimizer": optimizer', 0, "exact"),
+        pytest.param("", 1, "lost-state", marks=pytest.mark.long),
+    ],
 )
-def test_a_store_script_is_checked_between_its_own_saves_and_only_reads_real_folders(tmp_path, saved, code, verdict):
+def test_a_store_script_is_checked_between_its_own_saves_and_only_reads_real_folders(
+    tmp_path, saved, code, verdict
+):
     (tmp_path / "train.py").write_text(ENDLESS.replace("SAVED", saved))
     for name, state in (("pretrained", torch.nn.Linear(2, 1)), ("run", {"unrelated": 1})):
         with unbroken.Store(tmp_path / name) as store:
@@ -110,5 +140,9 @@ def test_a_store_script_is_checked_between_its_own_saves_and_only_reads_real_fol
     before = {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")}
     exit_code, result = check(tmp_path / "train.py", tmp_path)
     assert (exit_code, result.get("verdict")) == (code, verdict), result
-    assert (result["resumed_from"], result["last_step"], result["step"]) == (5, 10, 10 if code else None)
+    assert (result["resumed_from"], result["last_step"], result["step"]) == (
+        5,
+        10,
+        10 if code else None,
+    )
     assert {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")} == before

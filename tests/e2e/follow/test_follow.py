@@ -13,24 +13,37 @@ from tests.scripts.plain_loops import Augmented, Killed, Stream, epochs
 
 LOADERS = {
     "shuffled": lambda: DataLoader(Augmented(), 2, shuffle=True),
-    "own generator": lambda: DataLoader(Augmented(), 2, shuffle=True, generator=torch.Generator().manual_seed(4)),
+    "own generator": lambda: DataLoader(
+        Augmented(), 2, shuffle=True, generator=torch.Generator().manual_seed(4)
+    ),
     "weighted": lambda: DataLoader(Augmented(), 2, sampler=WeightedRandomSampler(range(1, 15), 14)),
     "workers": lambda: DataLoader(Augmented(), 2, shuffle=True, num_workers=2),
-    "persistent workers": lambda: DataLoader(Augmented(), 2, shuffle=True, num_workers=2, persistent_workers=True),
+    "persistent workers": lambda: DataLoader(
+        Augmented(), 2, shuffle=True, num_workers=2, persistent_workers=True
+    ),
     "iterable": lambda: DataLoader(Stream(), 2),
     "list": lambda: list(DataLoader(Augmented(), 2)),
 }
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("name", "accumulation"), [("shuffled", 3), ("workers", 2), *((name, 1) for name in LOADERS)])
+@pytest.mark.parametrize(
+    ("name", "accumulation"), [("shuffled", 3), ("workers", 2), *((name, 1) for name in LOADERS)]
+)
 def test_I13_an_interrupted_loop_has_the_plain_loops_bits(directory, name, accumulation):
-    for kill_at in (1, 3, 4, 6, 3, 4, 5, 3, 7):  # counted from each restart: at the start, inside and at the end of epochs
+    # Counted from each restart: at the start, inside and at the end of epochs.
+    for kill_at in (1, 3, 4, 6, 3, 4, 5, 3, 7):
         with pytest.raises(Killed):
             epochs(directory, LOADERS[name], kill_at=kill_at, accumulation=accumulation)
-    assert epochs(directory, LOADERS[name], accumulation=accumulation) == epochs(None, LOADERS[name], accumulation=accumulation)
+    assert epochs(directory, LOADERS[name], accumulation=accumulation) == epochs(
+        None, LOADERS[name], accumulation=accumulation
+    )
     certificate = unbroken.open(directory).certify()
-    assert (certificate.grade, certificate.final_step, certificate.superseded_equal) == ("sequence", 3 * (7 // accumulation), True)
+    assert (certificate.grade, certificate.final_step, certificate.superseded_equal) == (
+        "sequence",
+        3 * (7 // accumulation),
+        True,
+    )
 
 
 @pytest.mark.long
@@ -40,7 +53,9 @@ def test_a_finished_run_does_nothing_and_can_be_extended(directory):
 
 
 @pytest.mark.long
-def test_early_stopping_is_saved_and_a_restart_by_the_launcher_trains_no_further(directory, monkeypatch):
+def test_early_stopping_is_saved_and_a_restart_by_the_launcher_trains_no_further(
+    directory, monkeypatch
+):
     stopped = epochs(directory, stop_after=0)
     assert unbroken.open(directory).steps()[-1].step == 7
     with monkeypatch.context() as patch:
@@ -71,18 +86,45 @@ def test_lost_state_is_reported_at_once_and_lowers_the_grade(directory, capsys):
 @pytest.mark.defaults
 @pytest.mark.parametrize(("loop", "ranks", "steps"), [("ddp", 3, 11), ("epochs", 1, 21)])
 def test_I13_killed_processes_end_in_the_plain_loops_bits(tmp_path, loop, ranks, steps):
-    places = [("step.forward", 4), ("capture.begin", 7), ("step.applied", 10)]  # step 7 ends an epoch
-    faults = [{"at": at, "step": step, "rank": number % ranks, "generation": number} for number, (at, step) in enumerate(places)]
+    # Step 7 ends an epoch.
+    places = [("step.forward", 4), ("capture.begin", 7), ("step.applied", 10)]
+    faults = [
+        {"at": at, "step": step, "rank": number % ranks, "generation": number}
+        for number, (at, step) in enumerate(places)
+    ]
     env = {"UNBROKEN_FAULTS": json.dumps(faults)}
-    process = start_job("--nproc-per-node", str(ranks), "-m", "tests.scripts.plain_loops", loop, tmp_path / "run", env=env)
+    process = start_job(
+        "--nproc-per-node",
+        str(ranks),
+        "-m",
+        "tests.scripts.plain_loops",
+        loop,
+        tmp_path / "run",
+        env=env,
+    )
     out, err = process.communicate()
     assert (process.returncode, out.strip()) == (0, "same bits"), err
     certificate = unbroken.open(tmp_path / "run").certify()
-    assert (certificate.grade, certificate.generations, certificate.final_step) == ("sequence", 4, steps)
+    assert (certificate.grade, certificate.generations, certificate.final_step) == (
+        "sequence",
+        4,
+        steps,
+    )
 
 
 @pytest.mark.long
 def test_a_script_without_a_process_group_is_told_why_it_cannot_use_two_ranks(tmp_path):
-    process = start_job("--nproc-per-node", "2", "--max-restarts", "0", "examples/train_follow.py", tmp_path / "run", "1")
+    process = start_job(
+        "--nproc-per-node",
+        "2",
+        "--max-restarts",
+        "0",
+        "examples/train_follow.py",
+        tmp_path / "run",
+        "1",
+    )
     _, err = process.communicate()
-    assert process.returncode and "has started 2 processes, but the script trains as a single one" in err
+    assert (
+        process.returncode
+        and "has started 2 processes, but the script trains as a single one" in err
+    )

@@ -1,4 +1,6 @@
-"""Whole scripts of common kinds under `unbroken.follow`, interrupted several times, against the same script in plain PyTorch."""
+"""Whole scripts of common kinds under `unbroken.follow`, interrupted several times, against the
+same script in plain PyTorch.
+"""
 
 import itertools
 import random
@@ -25,7 +27,10 @@ KILLS = ((0, 3), (1, 1), (1, 5), (2, 0), (2, 3), (3, 5))
 
 
 def follower(directory, kill_at=None):
-    """Return a stand-in for `unbroken.follow` that raises before the batch `kill_at`. Without a directory it is the plain loop."""
+    """Return a stand-in for `unbroken.follow` that raises before the batch `kill_at`.
+
+    Without a directory it is the plain loop.
+    """
 
     def follow(*, loader, **parts):
         if directory is None:
@@ -52,7 +57,9 @@ def interrupted(script, directory, *args, kills=KILLS):
 
 
 def values(*models):
-    return [(name, value.tolist()) for model in models for name, value in model.state_dict().items()]
+    return [
+        (name, value.tolist()) for model in models for name, value in model.state_dict().items()
+    ]
 
 
 def network():
@@ -79,14 +86,29 @@ class Augmented(Dataset):
 
 
 def averaging(follow):
-    """EMA, SWA with its scheduler, activation checkpointing, validation, early stopping and a final pass for BatchNorm."""
+    """EMA, SWA with its scheduler, activation checkpointing, validation, early stopping and a final
+    pass for BatchNorm.
+    """
     model = network()
     loader, validation = DataLoader(Augmented(), 2, shuffle=True), DataLoader(Augmented(), 7)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-    schedulers = [torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 5), swa_utils.SWALR(optimizer, 0.01, 2)]
-    ema = swa_utils.AveragedModel(model, multi_avg_fn=swa_utils.get_ema_multi_avg_fn(0.9), use_buffers=True)
-    state = {"ema": ema, "swa": swa_utils.AveragedModel(model), "losses": [], "best": None, "rng": validation.dataset.rng}
-    run = follow(model=model, optimizer=optimizer, scheduler=schedulers, loader=loader, extras=state)
+    schedulers = [
+        torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 5),
+        swa_utils.SWALR(optimizer, 0.01, 2),
+    ]
+    ema = swa_utils.AveragedModel(
+        model, multi_avg_fn=swa_utils.get_ema_multi_avg_fn(0.9), use_buffers=True
+    )
+    state = {
+        "ema": ema,
+        "swa": swa_utils.AveragedModel(model),
+        "losses": [],
+        "best": None,
+        "rng": validation.dataset.rng,
+    }
+    run = follow(
+        model=model, optimizer=optimizer, scheduler=schedulers, loader=loader, extras=state
+    )
     for epoch in run.epochs(EPOCHS + 5):
         model.train()
         for x in run.batches():
@@ -108,18 +130,36 @@ def averaging(follow):
 
 
 def gan(follow):
-    """Two optimizers at different rates, spectral normalization, a gradient penalty, a pool of old samples and a compiled model."""
+    """Two optimizers at different rates, spectral normalization, a gradient penalty, a pool of old
+    samples and a compiled model.
+    """
     generator = torch.compile(nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4)), backend="eager")
-    critic = nn.Sequential(nn.utils.spectral_norm(nn.Linear(4, 8)), nn.Tanh(), nn.utils.parametrizations.spectral_norm(nn.Linear(8, 1)))
+    critic = nn.Sequential(
+        nn.utils.spectral_norm(nn.Linear(4, 8)),
+        nn.Tanh(),
+        nn.utils.parametrizations.spectral_norm(nn.Linear(8, 1)),
+    )
     optimizers = [torch.optim.Adam(model.parameters(), lr=0.01) for model in (generator, critic)]
     state = {"pool": [], "iteration": 0}
     loader = DataLoader(Augmented(), 2, shuffle=True)
-    run = follow(model={"generator": generator, "critic": critic}, optimizer=optimizers, loader=loader, extras=state)
+    run = follow(
+        model={"generator": generator, "critic": critic},
+        optimizer=optimizers,
+        loader=loader,
+        extras=state,
+    )
     for _ in run.epochs(EPOCHS):
         for real in run.batches():
             state["pool"] = [*state["pool"][-9:], generator(torch.randn(2, 3)).detach()]
-            (slope,) = torch.autograd.grad(critic(real.requires_grad_()).sum(), real, create_graph=True)
-            loss = update(optimizers[1], critic(random.choice(state["pool"])).mean() - critic(real).mean() + slope.square().mean())
+            (slope,) = torch.autograd.grad(
+                critic(real.requires_grad_()).sum(), real, create_graph=True
+            )
+            loss = update(
+                optimizers[1],
+                critic(random.choice(state["pool"])).mean()
+                - critic(real).mean()
+                + slope.square().mean(),
+            )
             state["iteration"] += 1
             if state["iteration"] % 3 == 0:
                 critic.requires_grad_(False)
@@ -130,7 +170,9 @@ def gan(follow):
 
 
 def pruning(follow):
-    """Gradual pruning at both ends of an epoch, which is made permanent for one layer, and a dropout schedule."""
+    """Gradual pruning at both ends of an epoch, which is made permanent for one layer, and a
+    dropout schedule.
+    """
     model = network()
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
     run = follow(model=model, optimizer=optimizer, loader=DataLoader(Augmented(), 2))
@@ -195,7 +237,9 @@ class CountingStream(Counts, IterableDataset):
 
 
 class SkipsOnce(IterableDataset):
-    """`load_state_dict` affects only the next iterator, and the position is stale between epochs."""
+    """`load_state_dict` affects only the next iterator, and the position is stale
+    between epochs.
+    """
 
     position, passes = 0, 0
 
@@ -218,7 +262,10 @@ class Wraps(IterableDataset):
         self.inner, self.count = inner, Counter()
 
     def __iter__(self):
-        return (torch.as_tensor(row["x"] if isinstance(row, dict) else row) + self.count() for row in self.inner)
+        return (
+            torch.as_tensor(row["x"] if isinstance(row, dict) else row) + self.count()
+            for row in self.inner
+        )
 
     def state_dict(self):
         return {"inner": self.inner.state_dict(), "count": self.count.value}
@@ -263,13 +310,21 @@ LOADERS = {
     "wraps": lambda: DataLoader(Wraps(SkipsOnce()), 2),
     "wraps-hugging-face": lambda: DataLoader(Wraps(hugging_face_stream()), 2),
     "dataset": lambda: DataLoader(CountingDataset(), 2, shuffle=True),
-    "dataset-workers": lambda: DataLoader(CountingDataset(), 2, shuffle=True, num_workers=2, persistent_workers=True),
+    "dataset-workers": lambda: DataLoader(
+        CountingDataset(), 2, shuffle=True, num_workers=2, persistent_workers=True
+    ),
     "stream": lambda: DataLoader(CountingStream(), 2),
     "shuffled": lambda: DataLoader(Shuffled(random.randrange), 2),
     "shuffled-workers": lambda: DataLoader(Shuffled(random.randrange), 2, num_workers=2),
-    "shuffled-persistent": lambda: DataLoader(Shuffled(random.randrange), 2, num_workers=2, persistent_workers=True),
-    "seeded-persistent": lambda: DataLoader(SeededByWorker(), 2, num_workers=2, persistent_workers=True),
-    "stream-persistent": lambda: DataLoader(CountingStream(), 2, num_workers=2, persistent_workers=True),
+    "shuffled-persistent": lambda: DataLoader(
+        Shuffled(random.randrange), 2, num_workers=2, persistent_workers=True
+    ),
+    "seeded-persistent": lambda: DataLoader(
+        SeededByWorker(), 2, num_workers=2, persistent_workers=True
+    ),
+    "stream-persistent": lambda: DataLoader(
+        CountingStream(), 2, num_workers=2, persistent_workers=True
+    ),
 }
 
 
@@ -286,7 +341,9 @@ def regression(follow, make_loader):
 @pytest.mark.filterwarnings("ignore:Length of IterableDataset")
 @pytest.mark.parametrize("loader", LOADERS)
 def test_samplers_and_datasets_with_state_of_their_own(directory, loader):
-    assert interrupted(regression, directory, LOADERS[loader], kills=KILLS[1:5]) == regression(follower(None), LOADERS[loader])
+    assert interrupted(regression, directory, LOADERS[loader], kills=KILLS[1:5]) == regression(
+        follower(None), LOADERS[loader]
+    )
     assert unbroken.open(directory).certify().grade == "sequence"
 
 
@@ -301,7 +358,8 @@ class Hidden:
 @pytest.mark.parametrize(
     ("name", "make_loader"),
     [
-        ("Shuffled", lambda: DataLoader(Shuffled(lambda n: int(torch.randint(n, ()))), 2)),  # shares its generator with dropout
+        # Shares its generator with dropout.
+        ("Shuffled", lambda: DataLoader(Shuffled(lambda n: int(torch.randint(n, ()))), 2)),
         ("Hidden", lambda: DataLoader(Augmented(), 2, sampler=Hidden())),
     ],
 )

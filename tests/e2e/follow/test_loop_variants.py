@@ -1,4 +1,6 @@
-"""Common habits of training scripts, under `unbroken.follow` and interrupted, against the same loop in plain PyTorch."""
+"""Common habits of training scripts, under `unbroken.follow` and interrupted, against the same loop
+in plain PyTorch.
+"""
 
 import random
 import sys
@@ -34,7 +36,9 @@ class DrawsEachBatch:
 
 
 class TwoPhase(torch.optim.Optimizer):
-    """Like sharpness-aware optimizers, it updates through an inner optimizer without a call of its own `step`."""
+    """Like sharpness-aware optimizers, it updates through an inner optimizer without a call of its
+    own `step`.
+    """
 
     def __init__(self, parameters, lr):
         super().__init__(parameters, {"lr": lr})
@@ -47,8 +51,14 @@ class TwoPhase(torch.optim.Optimizer):
 def train(directory, habits, kill_at=None, epochs=EPOCHS):
     random.seed(0), np.random.seed(0), torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.2), nn.Linear(8, 1))
-    optimizer = (TwoPhase if "two-phase" in habits else torch.optim.Adam)(model.parameters(), lr=0.01)
-    options = {"batch_sampler": DrawsEachBatch()} if "lazy-sampler" in habits else {"batch_size": 2, "shuffle": True}
+    optimizer = (TwoPhase if "two-phase" in habits else torch.optim.Adam)(
+        model.parameters(), lr=0.01
+    )
+    options = (
+        {"batch_sampler": DrawsEachBatch()}
+        if "lazy-sampler" in habits
+        else {"batch_size": 2, "shuffle": True}
+    )
     if "workers" in habits:
         options |= {"num_workers": 2, "persistent_workers": "persistent" in habits}
     if "sparse" in habits:
@@ -56,7 +66,9 @@ def train(directory, habits, kill_at=None, epochs=EPOCHS):
     loader = DataLoader(torch.randn(14, 4) if "unaugmented" in habits else Noisy(), **options)
     if "peek" in habits:
         next(iter(loader))
-    run = directory and unbroken.follow(directory, model=model, optimizer=optimizer, loader=loader, lose_at_most="2 steps")
+    run = directory and unbroken.follow(
+        directory, model=model, optimizer=optimizer, loader=loader, lose_at_most="2 steps"
+    )
     for epoch in run.epochs(epochs) if run else range(epochs):
         scale = random.uniform(0.5, 2) if "draws-per-epoch" in habits else 1
         for number, x in enumerate(run.batches() if run else loader):
@@ -95,7 +107,9 @@ LONG = [
 ]
 
 
-@pytest.mark.parametrize("habits", [*QUICK, *(pytest.param(habits, marks=pytest.mark.long) for habits in LONG)])
+@pytest.mark.parametrize(
+    "habits", [*QUICK, *(pytest.param(habits, marks=pytest.mark.long) for habits in LONG)]
+)
 def test_an_interrupted_loop_has_the_plain_loops_bits(directory, habits):
     for kill_at in ((0, 3), (1, 1), (1, 4), (2, 0), (2, 3)):
         with pytest.raises(Killed):
@@ -109,11 +123,15 @@ def test_an_interrupted_loop_has_the_plain_loops_bits(directory, habits):
 
 def train_on_ranks(directory, steps):
     torch.manual_seed(0)
-    module = nn.Sequential(nn.Linear(16, 64), nn.BatchNorm1d(64), nn.Linear(64, 33), nn.Tanh(), nn.Linear(33, 1))
+    module = nn.Sequential(
+        nn.Linear(16, 64), nn.BatchNorm1d(64), nn.Linear(64, 33), nn.Tanh(), nn.Linear(33, 1)
+    )
     model = torch.compile(nn.parallel.DistributedDataParallel(module), backend="eager")
     optimizer = torch.optim.Adam(model.parameters())
     own = {"generator": torch.Generator().manual_seed(dist.get_rank()), "total": 0.0}
-    run = directory and unbroken.follow(directory, model=model, optimizer=optimizer, rank_extras=own)
+    run = directory and unbroken.follow(
+        directory, model=model, optimizer=optimizer, rank_extras=own
+    )
     for _ in run.steps(steps) if run else range(steps):
         loss = model(torch.randn(8, 16, generator=own["generator"])).square().mean()
         loss.backward()

@@ -1,4 +1,6 @@
-"""A run whose loop is somebody else's: killed, it ends in the same bits; what it cannot do it says."""
+"""A run whose loop is somebody else's: killed, it ends in the same bits; what it cannot do
+it says.
+"""
 
 from __future__ import annotations
 
@@ -30,11 +32,15 @@ STEPS = 9
 
 
 def units_of(directory: Path) -> dict[int, tuple[str, ...]]:
-    """By step, what each micro-batch held, as the newest generation that did the step journalled it."""
+    """By step, what each micro-batch held, as the newest generation that did the step journalled
+    it.
+    """
     repository = Repository.open(DiskTier(str(directory)))
     found = {}
     for generation in repository.log.state.generations:
-        for line in read_journal(repository.tier, repository.lineage, generation.number, generation.nonce):
+        for line in read_journal(
+            repository.tier, repository.lineage, generation.number, generation.nonce
+        ):
             if isinstance(line.record, StepRecord):
                 found[line.record.step] = line.record.units
     return found
@@ -55,12 +61,20 @@ def both(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
 
 
 @pytest.mark.long
-def test_I13_a_loop_of_somebody_elses_ends_in_the_same_bits_whoever_is_killed(both: tuple[Path, Path]) -> None:
+def test_I13_a_loop_of_somebody_elses_ends_in_the_same_bits_whoever_is_killed(
+    both: tuple[Path, Path],
+) -> None:
     whole, hit = both
     certificate = unbroken.open(hit).certify(whole)
-    assert (certificate.grade, certificate.generations, certificate.losses_equal) == ("exact", 4, True), certificate.problems
+    assert (certificate.grade, certificate.generations, certificate.losses_equal) == (
+        "exact",
+        4,
+        True,
+    ), certificate.problems
     assert certificate.world_sizes == [RANKS] * 4
-    assert any("equal world size only" in text for text in certificate.differences), "the smaller claim is stated"
+    assert any("equal world size only" in text for text in certificate.differences), (
+        "the smaller claim is stated"
+    )
     assert any("the loader keeps its own order" in text for text in certificate.differences)
 
 
@@ -75,7 +89,9 @@ def test_I8_no_sample_is_lost_or_doubled(both: tuple[Path, Path]) -> None:
 
 
 @pytest.mark.long
-def test_another_number_of_ranks_resumes_and_is_marked_inexact(both: tuple[Path, Path], tmp_path: Path) -> None:
+def test_another_number_of_ranks_resumes_and_is_marked_inexact(
+    both: tuple[Path, Path], tmp_path: Path
+) -> None:
     copy = shutil.copytree(both[1], tmp_path / "run")
     with pytest.warns(unbroken.EnvironmentChanged, match="inexact resume .*processes 2 -> 1"):
         run = follow(copy, Tiny())
@@ -103,13 +119,21 @@ def test_a_request_to_stop_ends_at_the_boundary_and_a_start_goes_on(tmp_path: Pa
     again.close()
 
 
-def test_an_order_of_adding_that_may_change_limits_the_claim(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_order_of_adding_that_may_change_limits_the_claim(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     loose, fixed = (DistributedDataParallel.__new__(DistributedDataParallel) for _ in range(2))
     loose.find_unused_parameters, fixed.find_unused_parameters = False, True
-    told = [own_data.moves_buckets((model,), ranks) for model in (loose, fixed, Tiny()) for ranks in (2, 3)]
+    told = [
+        own_data.moves_buckets((model,), ranks)
+        for model in (loose, fixed, Tiny())
+        for ranks in (2, 3)
+    ]
     assert told == [False, True, False, False, False, False]
     for moves in (False, True):
-        monkeypatch.setattr(own_data, "moves_buckets", lambda wrapped, world_size, moves=moves: moves)
+        monkeypatch.setattr(
+            own_data, "moves_buckets", lambda wrapped, world_size, moves=moves: moves
+        )
         follow(tmp_path / str(moves), Tiny()).close()
         differences = unbroken.open(tmp_path / str(moves)).certify().differences
         assert any("DDP rebuilds its buckets" in text for text in differences) == moves
@@ -128,13 +152,21 @@ def test_what_was_left_half_way_is_not_saved(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("poison_at", "steps"), [(6, 6), (3, 5000)])
-def test_a_state_that_becomes_non_finite_ends_the_run_and_is_never_a_checkpoint(tmp_path: Path, poison_at: int, steps: int) -> None:
-    """At the last step the process looks; before, the agent tells of a snapshot that it was given."""
+def test_a_state_that_becomes_non_finite_ends_the_run_and_is_never_a_checkpoint(
+    tmp_path: Path, poison_at: int, steps: int
+) -> None:
+    """At the last step the process looks; before, the agent tells of a snapshot that it
+    was given.
+    """
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         with pytest.raises(unbroken.GaveUp, match="NaN"):
             train(tmp_path / "run", steps, poison_at=poison_at)
-        (run,) = [one for one in session._open_sessions.values() if one.context.directory == str(tmp_path / "run")]
+        (run,) = [
+            one
+            for one in session._open_sessions.values()
+            if one.context.directory == str(tmp_path / "run")
+        ]
         run.close()  # waits until what was saved before is durable
     assert run.counters.step < 5000, "long before the last step"
     assert newest(tmp_path / "run") < poison_at
@@ -159,12 +191,19 @@ def test_a_digest_tells_contents_apart_and_not_the_order_of_keys() -> None:
     x = torch.arange(4)
     same = content_digest({"a": x, "b": [1, "two", None]})
     assert same == content_digest({"b": [1, "two", None], "a": x.clone()})
-    others = [{"a": x.int(), "b": [1, "two", None]}, {"a": x.view(2, 2), "b": [1, "two", None]}, {"a": x, "b": [1, "two"]}, {"a": x + 1}]
+    others = [
+        {"a": x.int(), "b": [1, "two", None]},
+        {"a": x.view(2, 2), "b": [1, "two", None]},
+        {"a": x, "b": [1, "two"]},
+        {"a": x + 1},
+    ]
     assert len({same, *map(content_digest, others)}) == 5
 
 
 @pytest.mark.parametrize("call", ["boundary", "save_now"])
-def test_an_interrupt_waits_for_the_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+def test_an_interrupt_waits_for_the_snapshot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
     """Otherwise the agent's pending reply is taken for the answer to the next request."""
     loop, expect = follow(tmp_path / "run", Tiny()), AgentClient.expect
 

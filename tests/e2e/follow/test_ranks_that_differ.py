@@ -1,4 +1,6 @@
-"""On three ranks, `follow` keeps each rank's own bits (I19), also through kills (I13): with batch statistics, and inside `Join`."""
+"""On three ranks, `follow` keeps each rank's own bits (I19), also through kills (I13): with batch
+statistics, and inside `Join`.
+"""
 
 import contextlib
 

@@ -1,4 +1,6 @@
-"""A script that starts its own ranks, on a port of its own and in a folder named after the time, resumes and stops cleanly."""
+"""A script that starts its own ranks, on a port of its own and in a folder named after the time,
+resumes and stops cleanly.
+"""
 
 import pytest
 
@@ -31,7 +33,7 @@ if __name__ == "__main__":
         port = probe.getsockname()[1]
     torch.multiprocessing.start_processes(train, (port,), nprocs=2, start_method=METHOD)
     print("the training has finished")
-"""
+"""  # noqa: E501
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])

@@ -1,4 +1,6 @@
-"""A run whose snapshots are rejected says so in every view, with the object and the remedy (I21)."""
+"""A run whose snapshots are rejected says so in every view, with the object and the
+remedy (I21).
+"""
 
 import json
 
@@ -30,13 +32,15 @@ for step in run.steps(8):
         run.save(wait=True)
     if run.completed == 3 and dist.get_rank() == 1:
         own["hook"] = print
-"""
+"""  # noqa: E501
 
 
 def follow_with(directory, extras, **options):
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())
-    run = unbroken.follow(directory, model=model, optimizer=optimizer, extras=extras, lose_at_most="1 step", **options)
+    run = unbroken.follow(
+        directory, model=model, optimizer=optimizer, extras=extras, lose_at_most="1 step", **options
+    )
     for _ in run.steps(6):
         optimizer.step()
         run.step()
@@ -52,7 +56,15 @@ def test_I21_one_ranks_unstorable_value_shows_in_every_view(tmp_path, capsys):
         "UNBROKEN_HEALTH_INTERVAL_S": "0.5",
         "UNBROKEN_HEALTH_DIR": str(tmp_path),
     }
-    done = run_job("--json", "--nproc-per-node", "2", tmp_path / "train.py", directory, env=environment, code=None)
+    done = run_job(
+        "--json",
+        "--nproc-per-node",
+        "2",
+        tmp_path / "train.py",
+        directory,
+        env=environment,
+        code=None,
+    )
     end_agent(directory)
     assert done.returncode == 0, done.stderr
 
@@ -60,7 +72,11 @@ def test_I21_one_ranks_unstorable_value_shows_in_every_view(tmp_path, capsys):
     view = Watcher(str(directory), Options(), SystemClock()).update()
     concern = concerns_of(view, view.nodes(), view.read_s)[0]
     lines = done.stderr.splitlines()
-    (alert,) = (alert for alert in map(json.loads, alerts.read_text().splitlines()) if "unprotected" in alert)
+    (alert,) = (
+        alert
+        for alert in map(json.loads, alerts.read_text().splitlines())
+        if "unprotected" in alert
+    )
     views = {
         "log": next(line for line in lines[:-1] if "not protected" in line),
         "status": " ".join(capsys.readouterr().out.split()),

@@ -18,7 +18,13 @@ pytestmark = pytest.mark.long
 def test_follow_resumes_from_disk(tmp_path: Path, name: str) -> None:
     for first, last in ((0, 5), (5, STEPS)):
         script = build(SCRIPTS[name])
-        run = unbroken.follow(tmp_path, model=script.model, optimizer=script.optimizer, scheduler=script.scheduler, extras=script.extras)
+        run = unbroken.follow(
+            tmp_path,
+            model=script.model,
+            optimizer=script.optimizer,
+            scheduler=script.scheduler,
+            extras=script.extras,
+        )
         assert run.completed == first
         for _ in run.steps(last):
             plain_step(script, run.completed + 1)

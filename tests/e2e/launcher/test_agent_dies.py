@@ -1,4 +1,6 @@
-"""The node agent is killed or frozen where no later step heals it: a save that is waited for, and the end (I9, I11)."""
+"""The node agent is killed or frozen where no later step heals it: a save that is waited for, and
+the end (I9, I11).
+"""
 
 from __future__ import annotations
 
@@ -14,10 +16,16 @@ from tests.rigs.waiting import kill, wait_until
 from unbroken.agent import client as agent_client
 from unbroken.core.errors import SaveWarning
 
-pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore::unbroken.SaveWarning"), pytest.mark.timeout(120)]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.filterwarnings("ignore::unbroken.SaveWarning"),
+    pytest.mark.timeout(120),
+]
 
 
-def trained(directory: Path, kill_at: int | None, *, wait: bool, leave_at: int | None = None) -> int:
+def trained(
+    directory: Path, kill_at: int | None, *, wait: bool, leave_at: int | None = None
+) -> int:
     """Train three steps, each saved; the agent is killed in the step `kill_at`. Steps done."""
     run = open_run(directory, total_steps=3, lose_at_most="100 steps")
     for batch in run:
@@ -35,7 +43,9 @@ def trained(directory: Path, kill_at: int | None, *, wait: bool, leave_at: int |
 
 
 @pytest.mark.real
-def test_I9_an_agent_killed_in_the_step_of_a_save_that_is_waited_for_costs_nothing(tmp_path: Path, runtime: None) -> None:
+def test_I9_an_agent_killed_in_the_step_of_a_save_that_is_waited_for_costs_nothing(
+    tmp_path: Path, runtime: None
+) -> None:
     """The save returns when another agent has made it durable, and the run goes on."""
     directory = tmp_path / "run"
     assert trained(directory, 2, wait=True) == 3
@@ -43,9 +53,14 @@ def test_I9_an_agent_killed_in_the_step_of_a_save_that_is_waited_for_costs_nothi
     end_agent(directory)
 
 
-def test_I9_an_agent_that_dies_while_it_writes_what_is_waited_for_costs_nothing(tmp_path: Path, runtime: None) -> None:
+def test_I9_an_agent_that_dies_while_it_writes_what_is_waited_for_costs_nothing(
+    tmp_path: Path, runtime: None
+) -> None:
     directory = tmp_path / "run"
-    prepare = 'seen = []\narm("drain.before_commit", lambda: seen.append(1) or (len(seen) > 2 and os.kill(os.getpid(), signal.SIGKILL)))'
+    prepare = (
+        'seen = []\narm("drain.before_commit", lambda: seen.append(1) or (len(seen) > 2 and '
+        "os.kill(os.getpid(), signal.SIGKILL)))"
+    )
     with prepared_agent(str(directory), prepare) as pid:
         assert trained(directory, None, wait=True) == 3
         assert agent_pid(directory) != pid, "it has died"
@@ -53,7 +68,9 @@ def test_I9_an_agent_that_dies_while_it_writes_what_is_waited_for_costs_nothing(
     end_agent(directory)
 
 
-def test_I9_an_agent_killed_before_a_run_is_closed_after_break_costs_nothing(tmp_path: Path, runtime: None) -> None:
+def test_I9_an_agent_killed_before_a_run_is_closed_after_break_costs_nothing(
+    tmp_path: Path, runtime: None
+) -> None:
     directory = tmp_path / "run"
     assert trained(directory, 2, wait=False, leave_at=2) == 2
     assert commits(directory)[-1].step == 2
@@ -62,14 +79,19 @@ def test_I9_an_agent_killed_before_a_run_is_closed_after_break_costs_nothing(tmp
 
 @pytest.mark.real
 def test_I11_a_frozen_agent_does_not_hold_up_the_end_for_long_and_is_named(
-    tmp_path: Path, runtime: None, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+    tmp_path: Path,
+    runtime: None,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
 ) -> None:
     directory = tmp_path / "run"
     monkeypatch.setattr(agent_client, "WAIT_NEWS_S", 0.2)
     monkeypatch.setattr(agent_client, "REPLY_TIMEOUT_S", 2.0)
     run = open_run(directory, total_steps=3, lose_at_most="100 steps")
     pid = 0
-    with pytest.warns(SaveWarning, match="step 3 is not known to be durable: the node agent does not answer") as told:
+    with pytest.warns(
+        SaveWarning, match="step 3 is not known to be durable: the node agent does not answer"
+    ) as told:
         for batch in run:
             for micro in batch:
                 micro.backward(loss_of(run.model, micro))
@@ -78,8 +100,15 @@ def test_I11_a_frozen_agent_does_not_hold_up_the_end_for_long_and_is_named(
                 pid = agent_pid(directory) or 0
                 os.kill(pid, signal.SIGSTOP)
     assert "older checkpoints are untouched" in str(told[-1].message)
-    words = "waiting until the checkpoint of step 3 is durable, for at most 1800 s (2 s if the node agent does not answer)"
+    words = (
+        "waiting until the checkpoint of step 3 is durable, for at most 1800 s (2 s if the node "
+        "agent does not answer)"
+    )
     assert capfd.readouterr().err.count(words) == 1
     os.kill(pid, signal.SIGCONT)
-    wait_until(lambda: [commit.step for commit in commits(directory)][-1:] == [3], "the agent goes on and writes what it has", 20)
+    wait_until(
+        lambda: [commit.step for commit in commits(directory)][-1:] == [3],
+        "the agent goes on and writes what it has",
+        20,
+    )
     wait_until(lambda: agent_pid(directory) is None, "it ends", 20)

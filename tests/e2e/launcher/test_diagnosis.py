@@ -24,7 +24,12 @@ pytestmark = pytest.mark.long
     "job",
     [
         diagnosis.Job("ddp", 3, 1, [("forward", 1), ("larger collective", 1), ("logging", 1)]),
-        diagnosis.Job("fsdp2", 4, 2, [("backward", 3), ("extra collective", 2), ("frozen", 0), ("exception", 3)]),
+        diagnosis.Job(
+            "fsdp2",
+            4,
+            2,
+            [("backward", 3), ("extra collective", 2), ("frozen", 0), ("exception", 3)],
+        ),
         diagnosis.Job("trainer", 3, 1, [("loader", 2), ("logging", 1), ("missing collective", 0)]),
     ],
     ids=lambda job: job.stack,
@@ -51,19 +56,32 @@ def shown_everywhere(job, folder):
 
 
 def alerts_to(folder):
-    return {"UNBROKEN_HEALTH_NOTIFY": shlex.join([sys.executable, "-c", f"open({str(folder / 'alert')!r}, 'w').write(input())"])}
+    return {
+        "UNBROKEN_HEALTH_NOTIFY": shlex.join(
+            [sys.executable, "-c", f"open({str(folder / 'alert')!r}, 'w').write(input())"]
+        )
+    }
 
 
 def test_an_error_that_repeats_is_printed_once_and_shown_everywhere(tmp_path):
     fail = "def fail(step):\n    if (step, RANK) == (13, 1): {}['dog']\n"
-    with launched(tmp_path, fail + TRAIN, *WARM, "--nproc-per-node", "3", env=alerts_to(tmp_path)) as job:
+    with launched(
+        tmp_path, fail + TRAIN, *WARM, "--nproc-per-node", "3", env=alerts_to(tmp_path)
+    ) as job:
         assert job.wait(180) == 5, job.stderr
         cause = shown_everywhere(job, tmp_path / "run")
-        assert (cause.kind, cause.rank, cause.step, cause.error) == ("script", 1, 13, "KeyError: 'dog'")
+        assert (cause.kind, cause.rank, cause.step, cause.error) == (
+            "script",
+            1,
+            13,
+            "KeyError: 'dog'",
+        )
         assert cause.node and cause.batch and cause.line.endswith("(fail)")
         assert job.stderr.count("Traceback") == 1
     assert cause.text in run_command("status", tmp_path / "run").stdout
-    assert [event.facts["cause"]["line"] for event in events(tmp_path / "run", "recovery")] == [cause.line] * 2
+    assert [event.facts["cause"]["line"] for event in events(tmp_path / "run", "recovery")] == [
+        cause.line
+    ] * 2
     assert unbroken.open(str(tmp_path / "run")).verify().ok
 
 
@@ -86,10 +104,20 @@ dist.barrier(group)
 
 
 def test_status_says_who_is_late_while_the_job_runs(tmp_path):
-    fail = "def fail(step):\n    if (step, RANK) == (1, 1): wait_for(lambda: os.path.exists(FOLDER + '/go'), 120)\n"
+    fail = (
+        "def fail(step):\n    if (step, RANK) == (1, 1): wait_for(lambda: os.path.exists(FOLDER + "
+        "'/go'), 120)\n"
+    )
     folder = tmp_path / "run"
-    with launched(tmp_path, fail + TRAIN, *WARM, "--nproc-per-node", "3", env={"UNBROKEN_HANG_TIMEOUT": "3s"}) as job:
-        wait_until(lambda: "Ranks 0 and 2 wait for it" in run_command("status", folder).stdout, "the late rank", 90, every_s=0.5)
+    with launched(
+        tmp_path, fail + TRAIN, *WARM, "--nproc-per-node", "3", env={"UNBROKEN_HANG_TIMEOUT": "3s"}
+    ) as job:
+        wait_until(
+            lambda: "Ranks 0 and 2 wait for it" in run_command("status", folder).stdout,
+            "the late rank",
+            90,
+            every_s=0.5,
+        )
         (tmp_path / "go").touch()
         assert job.wait(180) == 0, job.stderr
         assert job.outcome()["restarts"] == 0

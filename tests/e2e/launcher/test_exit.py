@@ -1,4 +1,6 @@
-"""A thread that is inside a call of torch's store does not turn the end of a process into SIGABRT."""
+"""A thread that is inside a call of torch's store does not turn the end of a process
+into SIGABRT.
+"""
 
 import subprocess
 import sys
@@ -27,7 +29,13 @@ began.wait()
 
 
 def finished(*arguments):
-    return subprocess.run([sys.executable, *map(str, arguments)], capture_output=True, text=True, timeout=120, check=False)
+    return subprocess.run(
+        [sys.executable, *map(str, arguments)],
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
 
 
 def test_the_command_keeps_its_exit_code():
@@ -37,6 +45,11 @@ def test_the_command_keeps_its_exit_code():
 
 @pytest.mark.parametrize(("ending", "code"), [("", 0), ("sys.exit(3)", 3)])
 def test_a_worker_keeps_its_exit_code_and_its_unclosed_file(tmp_path, ending, code):
-    (tmp_path / "train.py").write_text(f"{POLLING}\nfile = open(sys.argv[1], 'w'); file.write('result')\n{ending}")
-    assert finished("-m", "unbroken.worker", tmp_path / "train.py", tmp_path / "result").returncode == code
+    (tmp_path / "train.py").write_text(
+        f"{POLLING}\nfile = open(sys.argv[1], 'w'); file.write('result')\n{ending}"
+    )
+    assert (
+        finished("-m", "unbroken.worker", tmp_path / "train.py", tmp_path / "result").returncode
+        == code
+    )
     assert (tmp_path / "result").read_text() == "result"

@@ -1,4 +1,6 @@
-"""The folder is removed in mid-run and the agent dies with it: training continues unsaved, says so, and makes nothing anew."""
+"""The folder is removed in mid-run and the agent dies with it: training continues unsaved, says so,
+and makes nothing anew.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ from unbroken.agent.client import SaveWarning
 pytestmark = pytest.mark.long
 
 
-def train(directory: Path, steps: int, strike: Callable[[], None], at: int, wait_until_saved: bool = True) -> list[str]:
+def train(
+    directory: Path, steps: int, strike: Callable[[], None], at: int, wait_until_saved: bool = True
+) -> list[str]:
     """Train to the end, striking after step `at`; the SaveWarnings."""
     run = open_run(directory, total_steps=steps)
     with contextlib.closing(run), warnings.catch_warnings(record=True) as caught:
@@ -29,7 +33,11 @@ def train(directory: Path, steps: int, strike: Callable[[], None], at: int, wait
             assert run.step()
             if run.completed == at:
                 if wait_until_saved:
-                    wait_until(lambda: any(c.step == at - 1 for c in commits(directory)), "the step before is on disk", 20)
+                    wait_until(
+                        lambda: any(c.step == at - 1 for c in commits(directory)),
+                        "the step before is on disk",
+                        20,
+                    )
                 strike()
     assert run.completed == steps
     return [str(w.message) for w in caught if issubclass(w.category, SaveWarning)]
@@ -60,20 +68,39 @@ def test_I10_a_folder_that_is_gone_is_not_filled_anew_by_another_agent(
             shutil.copytree(other, directory)
 
     told = train(directory, 6, strike, at=3)
-    refusals = [text for text in told if "the run folder has been removed or replaced: training continues unsaved" in text]
+    refusals = [
+        text
+        for text in told
+        if "the run folder has been removed or replaced: training continues unsaved" in text
+    ]
     assert refusals and len(set(refusals)) == 1, "one text, which Python prints once"
-    reported = r"checkpoints that were not saved: steps (4, )?5, 6 \(first: SaveFailed: the run folder has been removed"
+    reported = (
+        r"checkpoints that were not saved: steps (4, )?5, 6 \(first: SaveFailed: the run folder "
+        r"has been removed"
+    )
     assert re.search(reported, capsys.readouterr().err)
     assert agent_pid(directory) is None, "none was started"
     if then == "gone":
         assert not directory.exists()
     else:
-        left = {} if then == "empty" else {str(p.relative_to(other)): p.read_bytes() for p in other.rglob("*") if p.is_file()}
-        assert {str(p.relative_to(directory)): p.read_bytes() for p in directory.rglob("*") if p.is_file()} == left
+        left = (
+            {}
+            if then == "empty"
+            else {
+                str(p.relative_to(other)): p.read_bytes() for p in other.rglob("*") if p.is_file()
+            }
+        )
+        assert {
+            str(p.relative_to(directory)): p.read_bytes()
+            for p in directory.rglob("*")
+            if p.is_file()
+        } == left
 
 
 def test_an_agent_that_dies_before_anything_was_saved_is_replaced(tmp_path: Path) -> None:
-    """Nothing but the run itself is in the folder then: the plan is a fresh start, and it is this run's own."""
+    """Nothing but the run itself is in the folder then: the plan is a fresh start, and it is this
+    run's own.
+    """
     directory = tmp_path / "run"
     told = train(directory, 4, lambda: kill_agent(directory), at=1, wait_until_saved=False)
     assert not any("removed" in text for text in told)

@@ -1,4 +1,7 @@
-"""A hang is found, named and ended; what is only slow is left alone. Real ranks under `unbroken run`."""
+"""A hang is found, named and ended; what is only slow is left alone.
+
+Real ranks under `unbroken run`.
+"""
 
 from __future__ import annotations
 
@@ -29,14 +32,29 @@ LAUNCHER = ["-m", "unbroken", "run", "--json", "--nproc-per-node", "3"]
 
 
 def start(
-    directory: Path, *launcher: str, steps: int = STEPS, env: dict[str, str] | None = None, **asked: Any
+    directory: Path,
+    *launcher: str,
+    steps: int = STEPS,
+    env: dict[str, str] | None = None,
+    **asked: Any,
 ) -> subprocess.Popen[str] | WarmProcess:
-    own = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT), "HANG": json.dumps(asked)} | (env or {})
+    own = (
+        os.environ
+        | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT), "HANG": json.dumps(asked)}
+        | (env or {})
+    )
     if asked.get("how") != "pdb":  # a warm process has no standard input of its own
         return start_python(*launcher, ROOT / SCRIPT, directory, str(steps), env=own)
     command = [sys.executable, *launcher, str(ROOT / SCRIPT), str(directory), str(steps)]
     return subprocess.Popen(
-        command, env=own, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=ROOT, start_new_session=True
+        command,
+        env=own,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        cwd=ROOT,
+        start_new_session=True,
     )
 
 
@@ -51,11 +69,19 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> str:
 @pytest.mark.real("sleep-1-in sleep_with_a_heartbeat")
 @pytest.mark.parametrize(
     ("how", "rank", "frame"),
-    [("sleep", 1, "in sleep_with_a_heartbeat"), ("lock", 2, "in hold_the_lock"), ("stop", 0, "in <lambda>")],
+    [
+        ("sleep", 1, "in sleep_with_a_heartbeat"),
+        ("lock", 2, "in hold_the_lock"),
+        ("stop", 0, "in <lambda>"),
+    ],
 )
-def test_a_hang_is_found_named_and_ended_and_the_run_goes_on(tmp_path: Path, root: str, how: str, rank: int, frame: str) -> None:
+def test_a_hang_is_found_named_and_ended_and_the_run_goes_on(
+    tmp_path: Path, root: str, how: str, rank: int, frame: str
+) -> None:
     directory = tmp_path / "run"
-    code, out, err = finish(start(directory, *LAUNCHER, how=how, rank=rank, places={"unit": 4}, timeout="2s"))
+    code, out, err = finish(
+        start(directory, *LAUNCHER, how=how, rank=rank, places={"unit": 4}, timeout="2s")
+    )
     assert code == 0, err
     said = [json.loads(line) for line in out.splitlines() if line.startswith("{")]
     assert said[0] == {"root": root, "completed": STEPS}
@@ -69,9 +95,13 @@ def test_a_hang_is_found_named_and_ended_and_the_run_goes_on(tmp_path: Path, roo
     assert f"({frame.removeprefix('in ')})" in failure["error"]
     assert "at step 4" in failure["error"]
     assert str(file) in failure["error"]
-    assert f"unbroken: rank {rank} ended with {failure['error']}" in err, "the launcher's line says it all"
+    assert f"unbroken: rank {rank} ended with {failure['error']}" in err, (
+        "the launcher's line says it all"
+    )
     parts = file.read_text().split("\n== ")
-    assert [part.split(" (process")[0] for part in parts[1:]] == [f"rank {one}" for one in (rank, *sorted({0, 1, 2} - {rank}))]
+    assert [part.split(" (process")[0] for part in parts[1:]] == [
+        f"rank {one}" for one in (rank, *sorted({0, 1, 2} - {rank}))
+    ]
     assert frame in parts[1]
     assert all("in _wait" in part for part in parts[2:]), "the others wait in the collective"
     (event,) = [r for r in journal(directory) if r.get("name") == "hang"]
@@ -80,14 +110,21 @@ def test_a_hang_is_found_named_and_ended_and_the_run_goes_on(tmp_path: Path, roo
     assert unbroken.open(str(directory)).verify().ok
 
 
-def test_a_loader_that_hangs_is_named_with_the_stacks_of_its_processes(tmp_path: Path, root: str) -> None:
+def test_a_loader_that_hangs_is_named_with_the_stacks_of_its_processes(
+    tmp_path: Path, root: str
+) -> None:
     directory = tmp_path / "run"
-    process = start(directory, *LAUNCHER, places={"data": 0}, rank=1, timeout="2s", env={"WORKERS": "2"})
+    process = start(
+        directory, *LAUNCHER, places={"data": 0}, rank=1, timeout="2s", env={"WORKERS": "2"}
+    )
     code, out, err = finish(process)
     assert code == 0, err
     outcome = json.loads(out.splitlines()[-1])
     assert outcome["restarts"] == 1, outcome
-    assert "(__getitem__), in a worker of its DataLoader. Ranks 0 and 2 wait for it" in outcome["failures"][0]["error"]
+    assert (
+        "(__getitem__), in a worker of its DataLoader. Ranks 0 and 2 wait for it"
+        in outcome["failures"][0]["error"]
+    )
     (file,) = (directory / "hangs").iterdir()
     loaders = file.read_text().split("started by rank 1 ==")[1:]
     assert len(loaders) == 2
@@ -98,9 +135,13 @@ def test_a_loader_that_hangs_is_named_with_the_stacks_of_its_processes(tmp_path:
 def test_a_slow_first_step_save_or_evaluation_is_no_hang(tmp_path: Path, root: str) -> None:
     directory = tmp_path / "run"
     places = {"unit": 1, "save": 3, "eval": 5}
-    code, out, err = finish(start(directory, *LAUNCHER, how="slow", seconds=2.5, rank=0, places=places, timeout="1s"))
+    code, out, err = finish(
+        start(directory, *LAUNCHER, how="slow", seconds=2.5, rank=0, places=places, timeout="1s")
+    )
     assert code == 0, err
-    assert all(Path(f"{directory}.struck.0.{place}").exists() for place in places), "it was slow there"
+    assert all(Path(f"{directory}.struck.0.{place}").exists() for place in places), (
+        "it was slow there"
+    )
     assert json.loads(out.splitlines()[-1])["restarts"] == 0, err
     assert json.loads(out.splitlines()[-2])["root"] == root
     assert not (directory / "hangs").exists()
@@ -136,11 +177,19 @@ def finish_with(process: subprocess.Popen[str], text: str) -> tuple[int, str, st
     return process.returncode, out, err
 
 
-def test_a_job_that_was_stopped_as_a_whole_goes_on_when_it_is_continued(tmp_path: Path, root: str) -> None:
+def test_a_job_that_was_stopped_as_a_whole_goes_on_when_it_is_continued(
+    tmp_path: Path, root: str
+) -> None:
     directory = tmp_path / "run"
-    process = start(directory, *LAUNCHER, how="slow", seconds=0.9, rank=1, places={"unit": 4}, timeout="2s")
+    process = start(
+        directory, *LAUNCHER, how="slow", seconds=0.9, rank=1, places={"unit": 4}, timeout="2s"
+    )
     wait_until(lambda: Path(f"{directory}.struck.1.unit").exists(), "the slow step", 60)
-    ranks = [int(line.split()[0]) for line in processes_of(directory) if SCRIPT in line and "unbroken run" not in line]
+    ranks = [
+        int(line.split()[0])
+        for line in processes_of(directory)
+        if SCRIPT in line and "unbroken run" not in line
+    ]
     assert len(ranks) == 3
     for pid in ranks:
         os.kill(pid, signal.SIGSTOP)

@@ -32,7 +32,7 @@ os.write(2, b'''terminate called after throwing an instance of 'c10::DistBackend
 Compile with `TORCH_USE_CUDA_DSA` to enable device-side assertions.
 ''')
 os.abort()
-"""
+"""  # noqa: E501
 
 TWO = ["--nproc-per-node", "2"]
 COMMANDS = {
@@ -40,13 +40,25 @@ COMMANDS = {
     "subprocess": [*TWO, "--no-python", sys.executable, "train.py"],
     "tee": [*TWO, "--tee", "3", "--log-dir", "logs", "train.py"],
     "attached": ["--attach", "run", "--", sys.executable, "train.py"],
-    "attached_torchrun": ["--attach", "run", "--", sys.executable, "-m", "torch.distributed.run", "--standalone", *TWO, "train.py"],
+    "attached_torchrun": [
+        "--attach",
+        "run",
+        "--",
+        sys.executable,
+        "-m",
+        "torch.distributed.run",
+        "--standalone",
+        *TWO,
+        "train.py",
+    ],
 }
 
 
 def start(folder, arguments, **streams):
     env = os.environ | {"OMP_NUM_THREADS": "1"}
-    return subprocess.Popen([sys.executable, "-m", "unbroken", "run", *arguments], cwd=folder, env=env, **streams)
+    return subprocess.Popen(
+        [sys.executable, "-m", "unbroken", "run", *arguments], cwd=folder, env=env, **streams
+    )
 
 
 def open_stream(kind, folder):
@@ -77,12 +89,21 @@ def read_until(fd, wanted, text=""):
 
 @pytest.mark.parametrize(
     ("stream", "how"),
-    [("file", "forked"), ("pty", "forked"), ("pipe", "subprocess"), ("pipe", "tee"), ("pipe", "attached"), ("pty", "attached_torchrun")],
+    [
+        ("file", "forked"),
+        ("pty", "forked"),
+        ("pipe", "subprocess"),
+        ("pipe", "tee"),
+        ("pipe", "attached"),
+        ("pty", "attached_torchrun"),
+    ],
 )
 def test_an_abort_is_explained_and_the_output_arrives_whole(tmp_path, stream, how):
     (tmp_path / "train.py").write_text(SCRIPT)
     reading, writing = open_stream(stream, tmp_path)
-    launcher = start(tmp_path, ["--json", "--max-restarts", "1", *COMMANDS[how]], stdout=writing, stderr=writing)
+    launcher = start(
+        tmp_path, ["--json", "--max-restarts", "1", *COMMANDS[how]], stdout=writing, stderr=writing
+    )
     os.close(writing)
     try:
         text = read_until(reading, lambda _: launcher.poll() is not None)

@@ -1,4 +1,7 @@
-"""Real workers on simulated hardware whose faults outlast a restart. `tests/sim/test_lasting_faults.py` has all the decisions."""
+"""Real workers on simulated hardware whose faults outlast a restart.
+
+`tests/sim/test_lasting_faults.py` has all the decisions.
+"""
 
 import json
 import time
@@ -25,7 +28,11 @@ def expected(tmp_path_factory):
 
 
 def job(folder, steps=STEPS, bug="", **shape):
-    return FaultyCluster(folder, [LOOP, folder, steps, bug], **{"workers": 3, "devices": "0,1,2,3", "env": ENV} | shape)
+    return FaultyCluster(
+        folder,
+        [LOOP, folder, steps, bug],
+        **{"workers": 3, "devices": "0,1,2,3", "env": ENV} | shape,
+    )
 
 
 def ask(command, folder):
@@ -36,22 +43,34 @@ def skipped(folder):
     return [path.name for path in folder.glob("run/runs/main/skipped/*-skip.json")]
 
 
-@pytest.mark.parametrize("fault", [UNKNOWN, {"where": "loss", "how": "nan"}], ids=["unknown words", "nan"])
+@pytest.mark.parametrize(
+    "fault", [UNKNOWN, {"where": "loss", "how": "nan"}], ids=["unknown words", "nan"]
+)
 def test_a_broken_device_is_replaced_and_none_of_its_steps_is_skipped(tmp_path, expected, fault):
     with job(tmp_path) as cluster:
         cluster.start_all("a")
         cluster.until(lambda: cluster.step >= 5, "five steps")
         cluster.add_fault(device="1", **fault)
         assert cluster.finish() == 0
-    assert (cluster.weights(), skipped(tmp_path), [seat.device for seat in cluster.seats]) == (expected, [], ["0", "3", "2"])
+    assert (cluster.weights(), skipped(tmp_path), [seat.device for seat in cluster.seats]) == (
+        expected,
+        [],
+        ["0", "3", "2"],
+    )
     assert ask("status", tmp_path)["excluded"][0]["part"]["device"] == "1"
     assert ask("report", tmp_path)["incidents"][-1]["evicted"] == "device 1 of a"
 
 
-@pytest.mark.parametrize(("bug", "devices"), [("", ["0", "3", "2"]), ("nans", ["0", "1", "2"])], ids=["device", "data"])
-def test_nan_whose_updates_a_scaler_drops_is_traced_to_the_device_or_the_data(tmp_path, bug, devices):
+@pytest.mark.parametrize(
+    ("bug", "devices"), [("", ["0", "3", "2"]), ("nans", ["0", "1", "2"])], ids=["device", "data"]
+)
+def test_nan_whose_updates_a_scaler_drops_is_traced_to_the_device_or_the_data(
+    tmp_path, bug, devices
+):
     env = {"SCALER": "1", "PAUSE_S": "0.05"}
-    expected = plain_weights(tmp_path / "plain", [LOOP, tmp_path / "plain", STEPS, bug], 3, {"SCALER": "1"})
+    expected = plain_weights(
+        tmp_path / "plain", [LOOP, tmp_path / "plain", STEPS, bug], 3, {"SCALER": "1"}
+    )
     with job(tmp_path / "job", bug=bug, env=env) as cluster:
         cluster.start_all("a")
         cluster.until(lambda: cluster.step >= 5, "five steps")
@@ -64,7 +83,14 @@ def test_nan_whose_updates_a_scaler_drops_is_traced_to_the_device_or_the_data(tm
 def test_an_attached_lightning_job_outlives_a_broken_device_and_an_outage(tmp_path):
     script = LOOP.with_name("lightning_on_faulty_hardware.py")
     expected = plain_weights(tmp_path / "plain", [script, tmp_path / "plain", STEPS], 3)
-    with FaultyCluster(tmp_path / "job", [script, tmp_path / "job", STEPS], workers=3, devices="0,1,2,3", attach=True, env=ENV) as cluster:
+    with FaultyCluster(
+        tmp_path / "job",
+        [script, tmp_path / "job", STEPS],
+        workers=3,
+        devices="0,1,2,3",
+        attach=True,
+        env=ENV,
+    ) as cluster:
         cluster.start_all("a")
         cluster.until(lambda: cluster.step >= 5, "five steps")
         cluster.add_fault(device="0", **UNKNOWN)
@@ -79,7 +105,9 @@ def test_a_broken_node_0_is_replaced_and_the_report_has_the_cause(tmp_path, expe
     with job(tmp_path, size="3:3", workers=1, devices="0") as cluster:
         cluster.start_all("abcd")
         cluster.until(lambda: cluster.step >= 5, "five steps")
-        cluster.add_fault(node="a", where="device", how="abort", text=cuda("uncorrectable ECC error encountered"))
+        cluster.add_fault(
+            node="a", where="device", how="abort", text=cuda("uncorrectable ECC error encountered")
+        )
         assert cluster.finish() == 0
     assert (cluster.weights(), [seat.node for seat in cluster.seats]) == (expected, ["d", "b", "c"])
     (incident,) = ask("report", tmp_path)["incidents"]
@@ -92,7 +120,9 @@ def test_without_a_spare_the_nodes_exchange_their_ranks_and_the_job_names_the_br
         cluster.until(lambda: cluster.step >= 5, "five steps")
         cluster.add_fault(node="b", **UNKNOWN)
         assert cluster.finish() == 5
-        assert "Repair or replace b, or give the job a spare." in cluster.output and not skipped(tmp_path)
+        assert "Repair or replace b, or give the job a spare." in cluster.output and not skipped(
+            tmp_path
+        )
 
 
 @pytest.mark.parametrize("bug", ["sample", "nan"])
@@ -110,17 +140,25 @@ def test_a_bad_sample_follows_its_rank_to_another_node_and_is_skipped(tmp_path, 
 def test_status_says_what_the_job_waits_for_before_and_after_its_run_exists(tmp_path, expected):
     with job(tmp_path, attach=True) as cluster:
         for subject, fault in (
-            ("a service", {"where": "start", "how": "http", "text": "429 Client Error: Too Many Requests"}),
+            (
+                "a service",
+                {"where": "start", "how": "http", "text": "429 Client Error: Too Many Requests"},
+            ),
             ("storage", {"where": "data", "how": "ESTALE"}),
             ("the network", {"where": "device", "how": "abort", "text": INFINIBAND}),
         ):
             cluster.add_fault(node="a", **fault)
             cluster.start_all("a" if not cluster.nodes else "")
-            cluster.until(lambda: (waiting := cluster.board.waiting) and waiting.lasted_s > 3, "a wait")
+            cluster.until(
+                lambda: (waiting := cluster.board.waiting) and waiting.lasted_s > 3, "a wait"
+            )
             status, step = ask("status", tmp_path), cluster.step
             assert (status["state"], status["waiting"]["subject"]) == ("recovering", subject)
             cluster.repair("a")
-            cluster.until(lambda step=step: cluster.step > step + 2 and cluster.board.waiting is None, "more steps")
+            cluster.until(
+                lambda step=step: cluster.step > step + 2 and cluster.board.waiting is None,
+                "more steps",
+            )
         assert cluster.finish() == 0
     assert (cluster.weights(), skipped(tmp_path), cluster.board.excluded) == (expected, [], ())
     assert ask("report", tmp_path)["lost_s"]["outage"] > 0
@@ -128,10 +166,15 @@ def test_status_says_what_the_job_waits_for_before_and_after_its_run_exists(tmp_
 
 @pytest.mark.skipif(bool(powerloss.missing()), reason=powerloss.missing())
 @pytest.mark.parametrize(("code", "size"), [("EIO", "1"), ("ESTALE", "1"), ("ENOTCONN", "3")])
-def test_an_outage_of_the_file_server_with_the_data_and_the_run_is_waited_out(tmp_path, expected, code, size):
+def test_an_outage_of_the_file_server_with_the_data_and_the_run_is_waited_out(
+    tmp_path, expected, code, size
+):
     (export := tmp_path / "server").mkdir()
     down, shape = tmp_path / "server.down", {} if size == "1" else {"size": size, "workers": 1}
-    with nfs_like.mounted(export, tmp_path / "mount") as mount, job(tmp_path, **shape, env=ENV | {"RUN": str(mount / "run")}) as cluster:
+    with (
+        nfs_like.mounted(export, tmp_path / "mount") as mount,
+        job(tmp_path, **shape, env=ENV | {"RUN": str(mount / "run")}) as cluster,
+    ):
         cluster.start_all("abc"[: int(size)])
         cluster.until(lambda: cluster.step >= 5, "five steps")
         down.write_text(code)
@@ -140,7 +183,9 @@ def test_an_outage_of_the_file_server_with_the_data_and_the_run_is_waited_out(tm
         down.unlink()
         assert cluster.finish() == 0
         assert cluster.weights() == expected and not skipped(mount)
-        assert json.loads(CliRunner().invoke(app, ["certify", str(mount / "run"), "--json"]).stdout)["certified"]
+        assert json.loads(
+            CliRunner().invoke(app, ["certify", str(mount / "run"), "--json"]).stdout
+        )["certified"]
 
 
 @pytest.mark.skipif(bool(powerloss.missing()), reason=powerloss.missing())
@@ -152,7 +197,11 @@ def test_a_hang_on_a_hard_mount_is_an_outage(tmp_path, expected):
         cluster.until(lambda: cluster.step >= 5, "five steps")
         (tmp_path / "server.down").write_text("hard")
         try:
-            cluster.until(lambda: (ask("status", tmp_path)["late"] or {}).get("kind") == "storage", "the diagnosis", 120)
+            cluster.until(
+                lambda: (ask("status", tmp_path)["late"] or {}).get("kind") == "storage",
+                "the diagnosis",
+                120,
+            )
             cluster.until(lambda: any(tmp_path.glob("run/hangs/*")), "the alarm", 120)
         finally:  # until then, the workers cannot be killed
             (tmp_path / "server.down").unlink()
@@ -176,19 +225,27 @@ def test_a_slow_device_is_replaced_without_repeating_a_step(tmp_path):
     with job(tmp_path, 5000, workers=2, devices="0,1,2", env={"PAUSE_S": "0.02"}) as cluster:
         cluster.add_fault(device="1", where="device", how="slow")
         cluster.start_all("a")
-        cluster.until(lambda: [seat.device for seat in cluster.seats] == ["0", "2"], "steps on the spare")
+        cluster.until(
+            lambda: [seat.device for seat in cluster.seats] == ["0", "2"], "steps on the spare"
+        )
         numbers = [step.number for step in cluster.steps if step.rank == 0]
         assert numbers == list(range(1, len(numbers) + 1))
         cluster.until(lambda: cluster.board.excluded, "the board")
         assert "times as long as its peers" in cluster.board.excluded[0].reason
 
 
-def test_an_attached_job_lists_its_evicted_first_node_and_trains_on_while_that_is_rebooted(tmp_path):
+def test_an_attached_job_lists_its_evicted_first_node_and_trains_on_while_that_is_rebooted(
+    tmp_path,
+):
     with job(tmp_path, 5000, size="2:2", workers=1, devices="0", attach=True) as cluster:
         cluster.start_all("abc")
         cluster.until(lambda: cluster.step >= 5, "five steps")
-        cluster.add_fault(node="a", where="device", how="raise", text=cuda("uncorrectable ECC error encountered"))
-        cluster.until(lambda: [seat.node for seat in cluster.seats] == ["c", "b"], "steps on the spare")
+        cluster.add_fault(
+            node="a", where="device", how="raise", text=cuda("uncorrectable ECC error encountered")
+        )
+        cluster.until(
+            lambda: [seat.node for seat in cluster.seats] == ["c", "b"], "steps on the spare"
+        )
         workers, step = [seat.pid for seat in cluster.seats], cluster.step
         cluster.until(lambda: cluster.step >= step + 30, "thirty more steps")
         assert [move.part.node for move in cluster.board.excluded] == ["a"]

@@ -1,4 +1,7 @@
-"""`unbroken run` with toy scripts: restarts, budgets, orphans, signals, exit codes. No training library is needed for any of it."""
+"""`unbroken run` with toy scripts: restarts, budgets, orphans, signals, exit codes.
+
+No training library is needed for any of it.
+"""
 
 from __future__ import annotations
 
@@ -57,8 +60,16 @@ if ATTEMPT == 0:
         first = [mark["pid"] for mark in job.wait_for_marks("start", 2)]
 
         def standing() -> list[int]:
-            children = [one for one in psutil.process_iter(["ppid", "cmdline"]) if one.info["ppid"] == job.process.pid]
-            return [child.pid for child in children if "standby worker" in " ".join(child.info["cmdline"] or ())]
+            children = [
+                one
+                for one in psutil.process_iter(["ppid", "cmdline"])
+                if one.info["ppid"] == job.process.pid
+            ]
+            return [
+                child.pid
+                for child in children
+                if "standby worker" in " ".join(child.info["cmdline"] or ())
+            ]
 
         wait_until(lambda: len(standing()) == 2, "two standby processes")
         standby = standing()
@@ -70,12 +81,18 @@ if ATTEMPT == 0:
 
 @pytest.mark.long
 @pytest.mark.parametrize("redirects", ["0", "3"])
-def test_always_failing_uses_the_budget_and_names_code_and_logs(tmp_path: Path, redirects: str) -> None:
+def test_always_failing_uses_the_budget_and_names_code_and_logs(
+    tmp_path: Path, redirects: str
+) -> None:
     with launched(tmp_path, "sys.exit(7)", "--max-restarts", "3", "--redirects", redirects) as job:
         assert job.wait() == 5
         assert len(job.marks()) == 4
         outcome = job.outcome()
-        assert (outcome["exit_code"], outcome["restarts"], outcome["worker_exit_codes"]) == (5, 3, {"0": 7})
+        assert (outcome["exit_code"], outcome["restarts"], outcome["worker_exit_codes"]) == (
+            5,
+            3,
+            {"0": 7},
+        )
         last = job.stderr.splitlines()[-1]
         assert "3 restarts in" in last and "exit code 7" in last
         assert f"(logs: {outcome['log_dir']})" in last
@@ -87,8 +104,12 @@ def test_always_failing_uses_the_budget_and_names_code_and_logs(tmp_path: Path, 
 
 @pytest.mark.long
 @pytest.mark.parametrize("preload", ["", "json"], ids=["cold", "warm"])
-def test_a_grandchild_that_ignores_sigterm_is_gone_before_the_next_attempt(tmp_path: Path, preload: str) -> None:
-    """One in the worker's session, one in a session of its own, one that is another program in a session of its own."""
+def test_a_grandchild_that_ignores_sigterm_is_gone_before_the_next_attempt(
+    tmp_path: Path, preload: str
+) -> None:
+    """One in the worker's session, one in a session of its own, one that is another program in a
+    session of its own.
+    """
     script = """
 import subprocess
 if ATTEMPT == 0 and RANK == 1:
@@ -114,8 +135,10 @@ for found in marks("grandchild"):
     except OSError:
         state = "gone"
     mark("seen", state=state)
-"""
-    with launched(tmp_path, script, *THREE, "--preload", preload, env={"OMP_NUM_THREADS": "1"}) as job:
+"""  # noqa: E501
+    with launched(
+        tmp_path, script, *THREE, "--preload", preload, env={"OMP_NUM_THREADS": "1"}
+    ) as job:
         assert job.wait() == 0, job.stderr
         assert len(job.marks("seen")) == 9
         assert {mark["state"] for mark in job.marks("seen")} <= {"gone", "Z", "X"}
@@ -132,7 +155,7 @@ if ATTEMPT < 20:
     if RANK == ATTEMPT % 2:
         os.kill(os.getpid(), signal.SIGKILL)
     time.sleep(600)
-"""
+"""  # noqa: E501
     with launched(tmp_path, script, "--nproc-per-node", "2", "--preload", preload) as job:
         assert job.wait(120) == 0, job.stderr
         assert job.outcome()["restarts"] == 20
@@ -141,7 +164,10 @@ if ATTEMPT < 20:
 
 @pytest.mark.long
 def test_the_whole_error_with_its_remedy_is_shown_at_the_end(tmp_path: Path) -> None:
-    script = "import unbroken; raise unbroken.LayoutMismatch('other facts:\\n  units: created with 4, now 8\\nGive them as they were')"
+    script = (
+        "import unbroken; raise unbroken.LayoutMismatch('other facts:\\n  units: created with 4, "
+        "now 8\\nGive them as they were')"
+    )
     with launched(tmp_path, script, "--redirects", "3") as job:
         assert job.wait() == 4
         *_, remedy, last = job.stderr.splitlines()
@@ -165,10 +191,16 @@ raise Wrong("units=3")
         ("import no_such_module", 1),
         ("def f(:", 1),
         ("open('no such file')", 1),
-        ("import argparse; made = argparse.ArgumentParser(); made.add_argument('data'); made.parse_args()", 2),
+        (
+            "import argparse; made = argparse.ArgumentParser(); made.add_argument('data'); "
+            "made.parse_args()",
+            2,
+        ),
     ],
 )
-def test_a_mistake_that_every_rank_makes_is_not_tried_again(tmp_path: Path, script: str, code: int) -> None:
+def test_a_mistake_that_every_rank_makes_is_not_tried_again(
+    tmp_path: Path, script: str, code: int
+) -> None:
     with launched(tmp_path, script, "--nproc-per-node", "2") as job:
         assert job.wait() == code
         assert job.outcome()["restarts"] == 0
@@ -190,7 +222,9 @@ if ATTEMPT == 0:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("sent", "got"), [("SIGUSR1", "SIGUSR1"), ("SIGINT", "SIGTERM")])
-def test_a_stop_request_reaches_every_worker_and_is_a_success_if_they_finish(tmp_path: Path, sent: str, got: str) -> None:
+def test_a_stop_request_reaches_every_worker_and_is_a_success_if_they_finish(
+    tmp_path: Path, sent: str, got: str
+) -> None:
     script = """
 def finish(number, frame):
     mark("got", signal=signal.Signals(number).name)
@@ -210,7 +244,9 @@ time.sleep(600)
 @pytest.mark.long
 def test_workers_that_do_not_end_are_killed_after_the_grace(tmp_path: Path) -> None:
     script = "signal.signal(signal.SIGTERM, signal.SIG_IGN); mark('armed'); time.sleep(600)"
-    with launched(tmp_path, script, "--nproc-per-node", "2", env={"UNBROKEN_GRACE_S": "0.5"}) as job:
+    with launched(
+        tmp_path, script, "--nproc-per-node", "2", env={"UNBROKEN_GRACE_S": "0.5"}
+    ) as job:
         pids = [mark["pid"] for mark in job.wait_for_marks("armed", 2)]
         job.signal(signal.SIGTERM)
         assert job.wait() == 128 + signal.SIGTERM
@@ -245,28 +281,53 @@ def test_workers_are_told_who_their_launcher_is(tmp_path: Path) -> None:
     script = """
 mark("env", parent=os.getppid(), **{name: os.environ.get(name) for name in (
     "UNBROKEN_LAUNCHER_PID", "UNBROKEN_KEEPER_PID", "UNBROKEN_LAUNCH_FILE", "WORLD_SIZE", "LOCAL_RANK", "OMP_NUM_THREADS")})
-"""
+"""  # noqa: E501
     with launched(tmp_path, script, "--nproc-per-node", "2") as job:
         assert job.wait() == 0, job.stderr
         for mark in job.marks("env"):
-            assert mark["UNBROKEN_LAUNCHER_PID"] == mark["UNBROKEN_KEEPER_PID"] == str(mark["parent"]) == str(job.process.pid)
+            assert (
+                mark["UNBROKEN_LAUNCHER_PID"]
+                == mark["UNBROKEN_KEEPER_PID"]
+                == str(mark["parent"])
+                == str(job.process.pid)
+            )
             assert mark["UNBROKEN_LAUNCH_FILE"]
-            assert (mark["WORLD_SIZE"], mark["LOCAL_RANK"], mark["OMP_NUM_THREADS"]) == ("2", str(mark["rank"]), "1")
+            assert (mark["WORLD_SIZE"], mark["LOCAL_RANK"], mark["OMP_NUM_THREADS"]) == (
+                "2",
+                str(mark["rank"]),
+                "1",
+            )
         assert not list(tmp_path.glob("unbroken-run-*")), "nothing is left behind after a success"
 
 
 @pytest.mark.long
 def test_torchruns_flags_for_output_work(tmp_path: Path) -> None:
     script = "print('hello from', RANK)"
-    with launched(tmp_path, script, "--nproc-per-node", "2", "--log-dir", str(tmp_path / "logs"), "--tee", "3", "--role", "toy") as job:
+    with launched(
+        tmp_path,
+        script,
+        "--nproc-per-node",
+        "2",
+        "--log-dir",
+        str(tmp_path / "logs"),
+        "--tee",
+        "3",
+        "--role",
+        "toy",
+    ) as job:
         assert job.wait() == 0, job.stderr
         assert "[toy1]:hello from 1" in (tmp_path / "out").read_text()
-        assert {path.read_text() for path in (tmp_path / "logs").rglob("stdout.log")} == {"hello from 0\n", "hello from 1\n"}
+        assert {path.read_text() for path in (tmp_path / "logs").rglob("stdout.log")} == {
+            "hello from 0\n",
+            "hello from 1\n",
+        }
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("failures", [1, 2], ids=["finishes", "gives up"])
-def test_events_variables_and_arguments_are_those_of_torchrun(tmp_path: Path, failures: int) -> None:
+def test_events_variables_and_arguments_are_those_of_torchrun(
+    tmp_path: Path, failures: int
+) -> None:
     script = f"""
 if RANK == 1:
     mark("given", argv=sys.argv[1:], env=dict(os.environ))
@@ -274,19 +335,46 @@ if ATTEMPT < {failures}:
     wait_for(lambda: len(marks("start")) == 2 * (ATTEMPT + 1))
     sys.exit(7) if RANK == 1 else time.sleep(600)
 """
-    flags = ("--standalone", "--nproc-per-node", "2", "--max-restarts", "1", "--role", "toy", "--event-log-handler", "console")
+    flags = (
+        "--standalone",
+        "--nproc-per-node",
+        "2",
+        "--max-restarts",
+        "1",
+        "--role",
+        "toy",
+        "--event-log-handler",
+        "console",
+    )
     toy = tmp_path / "toy.py"
     toy.write_text(MARK + script)
     seen = []
-    for launcher in (("torch.distributed.run", "--local-addr", "127.0.0.1"), ("unbroken", "run", *COLD)):
+    for launcher in (
+        ("torch.distributed.run", "--local-addr", "127.0.0.1"),
+        ("unbroken", "run", *COLD),
+    ):
         (tmp_path / "marks.jsonl").write_text("")
         command = [sys.executable, "-m", *launcher, *flags, str(toy), "$local_rank", "$$"]
         env = os.environ | {"PYTHONPATH": search_path(), "TMPDIR": str(tmp_path)}
-        done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=120, check=False)
-        events = [json.loads(line) for line in done.stderr.splitlines() if line.startswith('{"name": "torchelastic')]
-        given = [mark for mark in map(json.loads, (tmp_path / "marks.jsonl").read_text().splitlines()) if mark["name"] == "given"][-1]
+        done = subprocess.run(
+            command, env=env, capture_output=True, text=True, timeout=120, check=False
+        )
+        events = [
+            json.loads(line)
+            for line in done.stderr.splitlines()
+            if line.startswith('{"name": "torchelastic')
+        ]
+        given = [
+            mark
+            for mark in map(json.loads, (tmp_path / "marks.jsonl").read_text().splitlines())
+            if mark["name"] == "given"
+        ][-1]
         own = ("MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RUN_ID", "TORCHELASTIC_ERROR_FILE")
-        variables = {name: name in own or value for name, value in given["env"].items() if not name.startswith("UNBROKEN_")}
+        variables = {
+            name: name in own or value
+            for name, value in given["env"].items()
+            if not name.startswith("UNBROKEN_")
+        }
         seen.append(([_comparable(event) for event in events], given["argv"], variables))
     assert len(seen[0][0]) == 11
     for theirs, ours in zip(*seen, strict=True):
@@ -294,19 +382,45 @@ if ATTEMPT < {failures}:
 
 
 def _comparable(event: dict) -> tuple:
-    """Leave out times and ids, and the node's index, which torchrun does not know yet at its first events."""
+    """Leave out times and ids, and the node's index, which torchrun does not know yet at its first
+    events.
+    """
     fields, details = event["metadata"], json.loads(event["metadata"]["metadata"])
-    same = [fields[name] for name in ("state", "global_rank", "role", "hostname", "rdzv_backend", "agent_restarts")]
-    same += [details.get(name) for name in ("entry_point", "local_rank", "role_rank", "role_world_size")]
+    same = [
+        fields[name]
+        for name in ("state", "global_rank", "role", "hostname", "rdzv_backend", "agent_restarts")
+    ]
+    same += [
+        details.get(name) for name in ("entry_point", "local_rank", "role_rank", "role_world_size")
+    ]
     if fields["global_rank"] == 1:  # torchrun reports the worker that it has killed as failed too
-        return event["name"], event["source"], same, sorted(fields), sorted(details), details["exit_code"], fields["raw_error"]
+        return (
+            event["name"],
+            event["source"],
+            same,
+            sorted(fields),
+            sorted(details),
+            details["exit_code"],
+            fields["raw_error"],
+        )
     return event["source"], same[1:], sorted(fields), sorted(details)
 
 
 @pytest.mark.long
 def test_a_program_that_is_not_python(tmp_path: Path) -> None:
-    done = _run(tmp_path, "--no-python", "--nproc-per-node", "2", "sh", "-c", "echo rank $RANK of $WORLD_SIZE")
-    assert (done.returncode, sorted(done.stdout.split("\n"))) == (0, ["", "rank 0 of 2", "rank 1 of 2"]), done.stderr
+    done = _run(
+        tmp_path,
+        "--no-python",
+        "--nproc-per-node",
+        "2",
+        "sh",
+        "-c",
+        "echo rank $RANK of $WORLD_SIZE",
+    )
+    assert (done.returncode, sorted(done.stdout.split("\n"))) == (
+        0,
+        ["", "rank 0 of 2", "rank 1 of 2"],
+    ), done.stderr
 
 
 @pytest.mark.long
@@ -325,7 +439,9 @@ dist.destroy_process_group()
     with launched(tmp_path, script, *THREE) as job:
         assert job.wait(120) == 0, job.stderr
         assert job.outcome()["restarts"] == 3
-        assert [mark["value"] for mark in job.marks("sum") if mark["attempt"] == 3] == [[6.0] * 3] * 3
+        assert [mark["value"] for mark in job.marks("sum") if mark["attempt"] == 3] == [
+            [6.0] * 3
+        ] * 3
 
 
 @pytest.mark.long
@@ -340,7 +456,7 @@ if len({tuple(m["store"]) for m in marks("met")}) == 1:
     if RANK == 3:
         os.kill(os.getpid(), signal.SIGKILL)
     time.sleep(600)
-"""
+"""  # noqa: E501
     port = reserve_port()
     (tmp_path / "b").mkdir()
     flags = (
@@ -358,9 +474,27 @@ if len({tuple(m["store"]) for m in marks("met")}) == 1:
         f"127.0.0.1:{port}" if store == "tcp" else str(tmp_path / "rendezvous"),
     )
     with launched(tmp_path, script, *flags, "--local-addr", "127.0.0.1") as a:
-        toy = [sys.executable, "-m", "unbroken", "run", *flags, "--role", "other", "--local-addr", "127.0.0.1", str(a.script)]
+        toy = [
+            sys.executable,
+            "-m",
+            "unbroken",
+            "run",
+            *flags,
+            "--role",
+            "other",
+            "--local-addr",
+            "127.0.0.1",
+            str(a.script),
+        ]
         env = os.environ | {"PYTHONPATH": search_path()}  # the toy imports the rigs
-        b = subprocess.Popen(toy, env=env, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, start_new_session=True)
+        b = subprocess.Popen(
+            toy,
+            env=env,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
+        )
         try:
             assert a.wait(120) == 0, a.stderr
             _, err = b.communicate(timeout=60)
@@ -368,12 +502,19 @@ if len({tuple(m["store"]) for m in marks("met")}) == 1:
         finally:
             b.kill()
         assert len({tuple(mark["store"]) for mark in a.marks("met")}) == 2
-        assert sorted(mark["role"] for mark in a.marks("met")[-4:]) == [["0", "2"], ["0", "2"], ["1", "2"], ["1", "2"]]
+        assert sorted(mark["role"] for mark in a.marks("met")[-4:]) == [
+            ["0", "2"],
+            ["0", "2"],
+            ["1", "2"],
+            ["1", "2"],
+        ]
 
 
 @pytest.mark.long
 def test_a_launcher_that_waits_for_its_fork_server_ends_when_it_is_told_to(tmp_path: Path) -> None:
-    (tmp_path / "slow.py").write_text(f"import time\nopen({str(tmp_path / 'warming')!r}, 'w').close()\ntime.sleep(600)\n")
+    (tmp_path / "slow.py").write_text(
+        f"import time\nopen({str(tmp_path / 'warming')!r}, 'w').close()\ntime.sleep(600)\n"
+    )
     env = {"PYTHONPATH": str(tmp_path), "OMP_NUM_THREADS": "1"}
     with launched(tmp_path, "", "--preload", "slow", env=env) as job:
         wait_until((tmp_path / "warming").exists, "the server's import")
@@ -385,10 +526,25 @@ def test_a_launcher_that_waits_for_its_fork_server_ends_when_it_is_told_to(tmp_p
 
 @pytest.mark.long
 @pytest.mark.parametrize("sent", [signal.SIGTERM, signal.SIGINT])
-def test_a_launcher_that_waits_for_other_nodes_ends_when_it_is_told_to(tmp_path: Path, sent: signal.Signals) -> None:
+def test_a_launcher_that_waits_for_other_nodes_ends_when_it_is_told_to(
+    tmp_path: Path, sent: signal.Signals
+) -> None:
     (tmp_path / "toy.py").touch()
-    command = [sys.executable, "-m", "unbroken", "run", "--nnodes", "2", "--rdzv-backend", "c10d", "--rdzv-endpoint", "localhost:0"]
-    waiting = subprocess.Popen([*command, str(tmp_path / "toy.py")], stderr=subprocess.PIPE, text=True)
+    command = [
+        sys.executable,
+        "-m",
+        "unbroken",
+        "run",
+        "--nnodes",
+        "2",
+        "--rdzv-backend",
+        "c10d",
+        "--rdzv-endpoint",
+        "localhost:0",
+    ]
+    waiting = subprocess.Popen(
+        [*command, str(tmp_path / "toy.py")], stderr=subprocess.PIPE, text=True
+    )
     try:
         assert waiting.stderr is not None
         assert any("waiting for other nodes" in line for line in iter(waiting.stderr.readline, ""))
@@ -423,14 +579,18 @@ def test_usage_errors_end_with_2_and_say_what_is_wrong(
     (tmp_path / "toy.py").touch()
     done = _run(tmp_path, *flags)
     assert done.returncode == 2
-    assert "unknown environment variable UNBROKEN_KEEEP (did you mean UNBROKEN_KEEP?)" in done.stderr
+    assert (
+        "unknown environment variable UNBROKEN_KEEEP (did you mean UNBROKEN_KEEP?)" in done.stderr
+    )
     assert words in done.stderr
     assert "Traceback" not in done.stderr
     assert done.stderr.count("--help lists all flags") == 1
 
 
 @pytest.mark.long
-def test_a_grace_that_is_no_number_is_a_usage_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_grace_that_is_no_number_is_a_usage_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("UNBROKEN_GRACE_S", "nan")
     (tmp_path / "toy.py").touch()
     done = _run(tmp_path, "toy.py")
@@ -443,7 +603,9 @@ def test_help_lists_torchruns_flags(tmp_path: Path) -> None:
     done = _run(tmp_path, "--help")
     assert done.returncode == 0
     assert "usage: unbroken run" in done.stdout
-    assert {"--nproc-per-node", "--max-restarts", "--rdzv-endpoint", "--json"} <= set(done.stdout.replace(",", " ").split())
+    assert {"--nproc-per-node", "--max-restarts", "--rdzv-endpoint", "--json"} <= set(
+        done.stdout.replace(",", " ").split()
+    )
 
 
 def _run(folder: Path, *args: str) -> Ended:
@@ -458,7 +620,10 @@ def test_the_rig_notices_what_does_not_happen() -> None:
 @pytest.mark.long
 def test_workers_come_out_of_a_warm_server_which_a_restart_uses_again(tmp_path: Path) -> None:
     """A module that must not be there is named once; a server that is killed is done without."""
-    (tmp_path / "spoiler.py").write_text("import threading, time\nthreading.Thread(target=time.sleep, args=(600,), daemon=True).start()\n")
+    (tmp_path / "spoiler.py").write_text(
+        "import threading, time\nthreading.Thread(target=time.sleep, args=(600,), "
+        "daemon=True).start()\n"
+    )
     script = """
 mark("born", torch="torch" in sys.modules, parent=os.getppid())
 wait_for(lambda: len([m for m in marks("born") if m["attempt"] == ATTEMPT]) == 2)
@@ -474,9 +639,11 @@ if ATTEMPT < 2:
     if RANK == 1:
         os.kill(os.getpid(), signal.SIGKILL)
     time.sleep(600)
-"""
+"""  # noqa: E501
     env = {"PYTHONPATH": str(tmp_path)}
-    with launched(tmp_path, script, "--nproc-per-node", "2", "--preload", "torch,spoiler", env=env) as job:
+    with launched(
+        tmp_path, script, "--nproc-per-node", "2", "--preload", "torch,spoiler", env=env
+    ) as job:
         assert job.wait(120) == 0, job.stderr
         born = job.marks("born")
         assert {mark["attempt"]: mark["torch"] for mark in born} == {0: True, 1: True, 2: False}
@@ -491,7 +658,14 @@ def test_the_log_directory_of_a_script_without_a_run_has_a_report(tmp_path: Path
     with launched(tmp_path, script, *THREE, "--log-dir", str(tmp_path / "logs")) as job:
         assert job.wait() == 0, job.stderr
         assert f"unbroken report {tmp_path / 'logs'}" in job.stderr
-    report = json.loads(CliRunner().invoke(app, ["report", str(tmp_path / "logs"), "--json", "--price", "2"]).stdout)
-    assert [(one["kind"], one["detail"]) for one in report["incidents"]] == [("failure", "rank 1: SIGKILL")]
+    report = json.loads(
+        CliRunner().invoke(app, ["report", str(tmp_path / "logs"), "--json", "--price", "2"]).stdout
+    )
+    assert [(one["kind"], one["detail"]) for one in report["incidents"]] == [
+        ("failure", "rank 1: SIGKILL")
+    ]
     assert report["ranks"] == 3 and "upper bound" in report["notes"][0]
-    assert {cause for cause, seconds in report["lost_s"].items() if seconds} == {"startup", "restart"}
+    assert {cause for cause, seconds in report["lost_s"].items() if seconds} == {
+        "startup",
+        "restart",
+    }

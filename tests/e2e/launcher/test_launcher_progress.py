@@ -27,11 +27,14 @@ for batch in run:
         micro.backward((model(micro.x) ** 2).mean())
     fail(batch.step)
     run.step()
-"""
+"""  # noqa: E501
 
 
 def test_the_same_step_and_error_three_times_stops_and_names_both(tmp_path: Path) -> None:
-    fail = "def fail(step):\n    if step == 13 and RANK == ATTEMPT % 3: raise ValueError('bad batch')\n"
+    fail = (
+        "def fail(step):\n    if step == 13 and RANK == ATTEMPT % 3: raise ValueError('bad "
+        "batch')\n"
+    )
     with launched(tmp_path, fail + TRAIN, *WARM, "--nproc-per-node", "3") as job:
         assert job.wait(180) == 5, job.stderr
         outcome = job.outcome()
@@ -56,5 +59,7 @@ def fail(step):
         codes, cause = recovery.facts.pop("exit_codes"), recovery.facts.pop("cause")
         assert (cause["rank"], cause["step"], cause["error"]) == (2, 8, "SIGKILL")
         assert recovery.facts == {"attempt": 1, "rank": 2, "signals": {"2": "SIGKILL"}}
-        assert codes["2"] == -9 and set(codes.values()) <= {-9, 1}, "others may have said why they end, too, before they were killed"
+        assert codes["2"] == -9 and set(codes.values()) <= {-9, 1}, (
+            "others may have said why they end, too, before they were killed"
+        )
         assert killed["at"] < recovery.at["detect"] < recovery.at["respawn"]

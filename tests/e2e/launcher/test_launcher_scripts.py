@@ -13,9 +13,16 @@ def launch(tmp_path, code, *flags, **env):
     return process.communicate()
 
 
-@pytest.mark.parametrize(("variable", "printed", "is_cold"), [("MODE", "fast", True), ("UNRELATED", "None", False)])
-def test_a_variable_set_before_a_preloaded_import_takes_effect(tmp_path, variable, printed, is_cold):
-    code = f"import os\nos.environ['{variable}'] = 'fast'\nfrom tests.scripts.reads_environment import MODE\nprint(MODE)"
+@pytest.mark.parametrize(
+    ("variable", "printed", "is_cold"), [("MODE", "fast", True), ("UNRELATED", "None", False)]
+)
+def test_a_variable_set_before_a_preloaded_import_takes_effect(
+    tmp_path, variable, printed, is_cold
+):
+    code = (
+        f"import os\nos.environ['{variable}'] = 'fast'\nfrom tests.scripts.reads_environment "
+        "import MODE\nprint(MODE)"
+    )
     out, err = launch(tmp_path, code, "--preload", "tests.scripts.reads_environment")
     assert (out.strip(), "without the warm fork server" in err) == (printed, is_cold)
 

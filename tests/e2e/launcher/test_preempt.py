@@ -1,6 +1,8 @@
-"""Asked to stop, anywhere and anyhow: the step is finished and committed, all end in time, nothing is lost, nothing done twice.
+"""Asked to stop, anywhere and anyhow: the step is finished and committed, all end in time, nothing
+is lost, nothing done twice.
 
-Two ranks under `unbroken run`. With `lose_at_most="1000 steps"` only the stop itself commits, so what is committed is its work alone.
+Two ranks under `unbroken run`. With `lose_at_most="1000 steps"` only the stop itself commits, so
+what is committed is its work alone.
 """
 
 from __future__ import annotations
@@ -28,14 +30,18 @@ def check(struck: Struck, strike: Strike) -> None:
     assert "Traceback" not in text, text
     outcome = struck.job.outcome()
     assert (outcome["restarts"], outcome["exit_code"]) == (0, struck.code), text
-    is_early = (strike.stage in BEFORE_RUN and strike.own_handler != "before") or (strike.stage == "warm-up" and not strike.own_handler)
+    is_early = (strike.stage in BEFORE_RUN and strike.own_handler != "before") or (
+        strike.stage == "warm-up" and not strike.own_handler
+    )
     assert struck.code == (128 + signal.Signals[strike.sig] if is_early else 0), text
     if is_early:
         assert struck.committed == struck.applied == 0
         return
     assert struck.committed == struck.applied, text
     if strike.own_handler:
-        assert len({mark["rank"] for mark in struck.job.marks("heard")}) == (1 if strike.to == "one" else 2)
+        assert len({mark["rank"] for mark in struck.job.marks("heard")}) == (
+            1 if strike.to == "one" else 2
+        )
     wait_for_no_agent(struck.run)
     captured = [event.step for event in events(struck.run, "captured")]
     assert len(captured) == len(set(captured)), "never two saves of one step"
@@ -67,7 +73,9 @@ SHORT = [
 
 @pytest.mark.real("import-one-0-SIGTERM")
 @pytest.mark.parametrize("strike", SHORT, ids=str)
-def test_a_job_that_is_asked_to_stop_commits_its_last_step_and_ends(tmp_path: Path, strike: Strike) -> None:
+def test_a_job_that_is_asked_to_stop_commits_its_last_step_and_ends(
+    tmp_path: Path, strike: Strike
+) -> None:
     struck = strike_job(tmp_path, strike)
     check(struck, strike)
     if strike.to == "all":
@@ -75,7 +83,9 @@ def test_a_job_that_is_asked_to_stop_commits_its_last_step_and_ends(tmp_path: Pa
 
 
 def test_an_evaluation_without_end_is_left_and_costs_one_step(tmp_path: Path) -> None:
-    """The boundary before it is in memory and becomes durable; the step that the evaluation belongs to is done again."""
+    """The boundary before it is in memory and becomes durable; the step that the evaluation belongs
+    to is done again.
+    """
     strike = Strike("evaluation", "launcher", dwell_s=600, lose="1 steps")
     struck = strike_job(tmp_path, strike)
     assert struck.code == 128 + signal.SIGTERM
@@ -87,8 +97,12 @@ def test_an_evaluation_without_end_is_left_and_costs_one_step(tmp_path: Path) ->
 
 
 def test_all_workers_end_at_once_by_a_signal_to_their_groups(tmp_path: Path) -> None:
-    """The launcher sees the last one end when it sees the first: that is a stop request, too, and nothing is started again."""
-    with launched(tmp_path, "os.kill(os.getpid(), signal.SIGTERM)\ntime.sleep(60)", "--nproc-per-node", "1") as job:
+    """The launcher sees the last one end when it sees the first: that is a stop request, too, and
+    nothing is started again.
+    """
+    with launched(
+        tmp_path, "os.kill(os.getpid(), signal.SIGTERM)\ntime.sleep(60)", "--nproc-per-node", "1"
+    ) as job:
         assert job.wait() == 128 + signal.SIGTERM, job.stderr
         assert len(job.marks("start")) == 1
         assert "restart" not in job.stderr
@@ -96,15 +110,36 @@ def test_all_workers_end_at_once_by_a_signal_to_their_groups(tmp_path: Path) -> 
 
 STAGES = ["import", "construct", "warm-up", "evaluation", "data", "save", "last"]
 AIMED = [
-    Strike(stage, to, loaders=loaders, sig=sig, twice=twice, own_handler=own, lose="1 steps" if stage == "save" else "1000 steps")
+    Strike(
+        stage,
+        to,
+        loaders=loaders,
+        sig=sig,
+        twice=twice,
+        own_handler=own,
+        lose="1 steps" if stage == "save" else "1000 steps",
+    )
     for stage in STAGES
     for num, to in enumerate(("all", "groups", "one", "launcher"))
-    for own in ["before" if (stage in BEFORE_RUN) == (to in ("all", "launcher")) and stage in (*BEFORE_RUN, "warm-up") else "after"]
-    for loaders, sig, twice, own in [((0, "SIGTERM", False, ""), (2, "SIGUSR1", True, ""))[num % 2], (2, "SIGTERM", num % 2 == 0, own)]
+    for own in [
+        "before"
+        if (stage in BEFORE_RUN) == (to in ("all", "launcher"))
+        and stage in (*BEFORE_RUN, "warm-up")
+        else "after"
+    ]
+    for loaders, sig, twice, own in [
+        ((0, "SIGTERM", False, ""), (2, "SIGUSR1", True, ""))[num % 2],
+        (2, "SIGTERM", num % 2 == 0, own),
+    ]
 ]
 TWENTY = [
     Strike(
-        "", to, loaders=loaders, twice=bool(num % 2), after_s=random.Random(num).uniform(0, 1.5), lose=("1000 steps", "2 steps")[num % 2]
+        "",
+        to,
+        loaders=loaders,
+        twice=bool(num % 2),
+        after_s=random.Random(num).uniform(0, 1.5),
+        lose=("1000 steps", "2 steps")[num % 2],
     )
     for num in range(20)
     for to in ("groups", "all")[num % 2 :][:1]
@@ -123,6 +158,13 @@ def test_campaign_signals_at_every_place(tmp_path: Path, strike: Strike) -> None
 @pytest.mark.slow
 def test_a_signal_named_by_the_user_asks_to_stop_too(tmp_path: Path) -> None:
     for to in ("one", "launcher"):
-        strike = Strike("", to, loaders=2, sig="SIGUSR2", after_s=0.1, flags=("--signals-to-handle", "SIGTERM,SIGUSR2"))
+        strike = Strike(
+            "",
+            to,
+            loaders=2,
+            sig="SIGUSR2",
+            after_s=0.1,
+            flags=("--signals-to-handle", "SIGTERM,SIGUSR2"),
+        )
         (tmp_path / to).mkdir()
         check(strike_job(tmp_path / to, strike), strike)

@@ -1,4 +1,7 @@
-"""Real workers through incidents that are no fault of the hardware. `tests/sim/test_unattended.py` has the decisions."""
+"""Real workers through incidents that are no fault of the hardware.
+
+`tests/sim/test_unattended.py` has the decisions.
+"""
 
 import json
 import os
@@ -30,7 +33,13 @@ def expected(tmp_path_factory):
 
 
 def job(folder, bug="", **env):
-    return FaultyCluster(folder, [LOOP, folder, STEPS, bug], workers=3, devices="0,1,2,3", env={"PAUSE_S": "0.2"} | env)
+    return FaultyCluster(
+        folder,
+        [LOOP, folder, STEPS, bug],
+        workers=3,
+        devices="0,1,2,3",
+        env={"PAUSE_S": "0.2"} | env,
+    )
 
 
 def status(run):
@@ -71,20 +80,49 @@ def test_by_default_a_signal_to_one_worker_stops_the_job_and_is_named(tmp_path):
 
 @pytest.mark.skipif(not os.access("/dev/loop-control", os.W_OK), reason="mounts a file system")
 @pytest.mark.usefixtures("runtime")
-def test_a_job_under_nohup_without_room_for_its_output_waits_for_its_working_directory(tmp_path, expected):
-    with SharedDisk(tmp_path / "shared", 16) as disk, job(tmp_path) as seen, open("/dev/full", "w") as full:
+def test_a_job_under_nohup_without_room_for_its_output_waits_for_its_working_directory(
+    tmp_path, expected
+):
+    with (
+        SharedDisk(tmp_path / "shared", 16) as disk,
+        job(tmp_path) as seen,
+        open("/dev/full", "w") as full,
+    ):
         run = disk.point / "run"
-        command = ["nohup", sys.executable, "-m", "unbroken", "run", "--nproc-per-node", "3", LOOP, tmp_path, str(STEPS)]
-        env = os.environ | {"RUN": "run", "PAUSE_S": "0.2", "PYTHONPATH": search_path(), "GLOO_SOCKET_IFNAME": "lo"}
+        command = [
+            "nohup",
+            sys.executable,
+            "-m",
+            "unbroken",
+            "run",
+            "--nproc-per-node",
+            "3",
+            LOOP,
+            tmp_path,
+            str(STEPS),
+        ]
+        env = os.environ | {
+            "RUN": "run",
+            "PAUSE_S": "0.2",
+            "PYTHONPATH": search_path(),
+            "GLOO_SOCKET_IFNAME": "lo",
+        }
         launcher = seen.enter_context(
-            subprocess.Popen(command, cwd=disk.point, env=env, stdin=subprocess.DEVNULL, stdout=full, stderr=full)
+            subprocess.Popen(
+                command, cwd=disk.point, env=env, stdin=subprocess.DEVNULL, stdout=full, stderr=full
+            )
         )
         seen.callback(launcher.kill)
         wait_until(lambda: seen.step >= 5, "five steps", 300)
         launcher.send_signal(signal.SIGHUP)
         with disk.unmounted():
             os.kill(seen.seats[1].pid, signal.SIGKILL)
-            wait_until(lambda: "is no longer mounted" in status(run).get("detail", ""), "the wait", 100, every_s=1)
+            wait_until(
+                lambda: "is no longer mounted" in status(run).get("detail", ""),
+                "the wait",
+                100,
+                every_s=1,
+            )
         assert launcher.wait(300) == 0
     assert seen.weights() == expected
     assert not disk.strays
@@ -102,7 +140,7 @@ for batch in run:
         is_bad = batch.step > 3 and sys.argv[2] in (f"device {device}", f"unit {micro.unit}")
         micro.backward(model(micro.x).square().mean() * (torch.nan if is_bad else 1))
     run.step()
-"""
+"""  # noqa: E501
 
 
 def test_a_run_tries_another_device_before_it_gives_up_on_nan(tmp_path):
@@ -111,7 +149,16 @@ def test_a_run_tries_another_device_before_it_gives_up_on_nan(tmp_path):
     def train(bad):
         (folder := tmp_path / bad).mkdir()
         env = {"CUDA_VISIBLE_DEVICES": "0,1,2,3"}
-        process = start_job("--nproc-per-node", "3", *WARM, tmp_path / "train.py", folder / "run", bad, folder=folder, env=env)
+        process = start_job(
+            "--nproc-per-node",
+            "3",
+            *WARM,
+            tmp_path / "train.py",
+            folder / "run",
+            bad,
+            folder=folder,
+            env=env,
+        )
         return process.communicate(240)[1], process.returncode
 
     for bad in ("nothing", "device 1"):

@@ -1,4 +1,7 @@
-"""The example manifests on a real API server and Job controller. Their pods run as local processes, with one worker each."""
+"""The example manifests on a real API server and Job controller.
+
+Their pods run as local processes, with one worker each.
+"""
 
 import json
 
@@ -27,16 +30,25 @@ def manifest(name):
 def job_of(jobset):
     """Return the Job that the JobSet controller would create."""
     (group,) = jobset["spec"]["replicatedJobs"]
-    group["template"]["spec"]["template"]["spec"]["subdomain"] = jobset["spec"]["network"]["subdomain"]
+    group["template"]["spec"]["template"]["spec"]["subdomain"] = jobset["spec"]["network"][
+        "subdomain"
+    ]
     name = f"{jobset['metadata']['name']}-{group['name']}-0"
-    return {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": name}, **group["template"]}
+    return {
+        "apiVersion": "batch/v1",
+        "kind": "Job",
+        "metadata": {"name": name},
+        **group["template"],
+    }
 
 
 def test_the_job_of_the_kubeflow_runtime_is_valid(cluster):
     runtime, _ = manifest("kubeflow.yaml")
     (group,) = runtime["spec"]["template"]["spec"]["replicatedJobs"]
     spec = group["template"]["spec"] | {"completions": 2, "suspend": True}
-    cluster.create({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "kubeflow"}, "spec": spec})
+    cluster.create(
+        {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "kubeflow"}, "spec": spec}
+    )
     assert len(cluster.get("job", "kubeflow")["spec"]["podFailurePolicy"]["rules"]) == 3
 
 
@@ -48,14 +60,33 @@ def test_I13_an_evicted_pod_is_replaced_and_no_step_is_lost(cluster, tmp_path, w
     cluster.create(job, *others)
     size, log = job["spec"]["completions"], tmp_path / "faults"
     (tmp_path / "run").symlink_to("train")
-    (tmp_path / "train.py").write_text(f"import runpy, sys\nsys.argv += ['{STEPS}']\nrunpy.run_path('{ROOT / SCRIPT}', None, '__main__')")
+    (tmp_path / "train.py").write_text(
+        f"import runpy, sys\nsys.argv += ['{STEPS}']\nrunpy.run_path('{ROOT / SCRIPT}', None, "
+        "'__main__')"
+    )
     faults = json.dumps([fault("stop", 0, 5, 0), fault("stop", 0, 12, 1)])
-    env = {"PET_NPROC_PER_NODE": "1", "UNBROKEN_FAULTS": faults, "UNBROKEN_FAULT_LOG": str(log), "UNBROKEN_HANG_TIMEOUT": "1h"}
+    env = {
+        "PET_NPROC_PER_NODE": "1",
+        "UNBROKEN_FAULTS": faults,
+        "UNBROKEN_FAULT_LOG": str(log),
+        "UNBROKEN_HANG_TIMEOUT": "1h",
+    }
     kubelet = Kubelet(cluster, {"/runs": tmp_path}, tmp_path, env)
 
     def halt(count, pods):
-        kubelet.until(lambda: log.exists() and log.read_text().count("\n") == count, f"halt {count}")
-        kubelet.until(lambda: sum(": ranks " in pod.output or "as a spare" in pod.output for pod in kubelet.pods.values()) == pods, "pods")
+        kubelet.until(
+            lambda: log.exists() and log.read_text().count("\n") == count, f"halt {count}"
+        )
+        kubelet.until(
+            lambda: (
+                sum(
+                    ": ranks " in pod.output or "as a spare" in pod.output
+                    for pod in kubelet.pods.values()
+                )
+                == pods
+            ),
+            "pods",
+        )
 
     def resume():
         for pod in kubelet.pods.values():
@@ -75,7 +106,11 @@ def test_I13_an_evicted_pod_is_replaced_and_no_step_is_lost(cluster, tmp_path, w
     assert not status().keys() & {"succeeded", "failed"}
     resume()
     kubelet.until(lambda: "completionTime" in status(), "the Job is complete")
-    assert [record["step"] for record in journal(tmp_path / "run") if "units" in record] == list(range(1, STEPS + 1))
-    assert list(tmp_path.glob("run/health/nodes/train*")) == [], "verdicts name the machine, not the pod"
+    assert [record["step"] for record in journal(tmp_path / "run") if "units" in record] == list(
+        range(1, STEPS + 1)
+    )
+    assert list(tmp_path.glob("run/health/nodes/train*")) == [], (
+        "verdicts name the machine, not the pod"
+    )
     assert not any("Traceback" in pod.output for pod in kubelet.pods.values())
     assert_exact(tmp_path, whole)

@@ -21,13 +21,21 @@ if sys.orig_argv[1:4] == ["-m", "unbroken", "run"]:
 
 def test_I13_four_nodes_are_lost_at_once_with_the_leader_and_a_deputy(tmp_path, whole, monkeypatch):  # noqa: F811
     require()
-    monkeypatch.setattr("tests.rigs.nodes.TIMEOUT_S", 900)  # all nodes import torch on the same few cores
+    # All nodes import torch on the same few cores.
+    monkeypatch.setattr("tests.rigs.nodes.TIMEOUT_S", 900)
     (tmp_path / "site").mkdir()
     (tmp_path / "site/sitecustomize.py").write_text(AS_IN_A_LARGE_JOB)
-    env = {"PYTHONPATH": f"{tmp_path}/site:{search_path()}", "UNBROKEN_NODE_TIMEOUT_S": "300", "UNBROKEN_HANG_TIMEOUT": "1h"}
+    env = {
+        "PYTHONPATH": f"{tmp_path}/site:{search_path()}",
+        "UNBROKEN_NODE_TIMEOUT_S": "300",
+        "UNBROKEN_HANG_TIMEOUT": "1h",
+    }
     flags = ["--rdzv-conf=last_call_timeout=400,join_timeout=900"]
     options = {"backend": "static", "workers": 1, "env": env | {"UNBROKEN_HEALTH": "false"}}
-    with namespaces(16) as spaces, job(tmp_path, fault("stop", 0, 5, 0), spaces=spaces, **options) as cluster:
+    with (
+        namespaces(16) as spaces,
+        job(tmp_path, fault("stop", 0, 5, 0), spaces=spaces, **options) as cluster,
+    ):
         nodes = [cluster.start(index, *flags, nodes="12:16") for index in range(16)]
         leased(cluster, tmp_path, 1)
         lost = [nodes.pop(index) for index in (10, 7, 1, 0)]

@@ -1,4 +1,7 @@
-"""Real launchers under network faults, skewed clocks and strangers at their ports. Each run must end in the bits of one process."""
+"""Real launchers under network faults, skewed clocks and strangers at their ports.
+
+Each run must end in the bits of one process.
+"""
 
 import contextlib
 import os
@@ -29,11 +32,26 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 @contextlib.contextmanager
 def lost_packets(spaces, pairs):
-    """Silently drop what node `source` sends to node `target`, for each pair, by addressing it to a network card that does not exist."""
+    """Silently drop what node `source` sends to node `target`, for each pair, by addressing it to a
+    network card that does not exist.
+    """
 
     def neighbours(action, *more):
         for source, target in pairs:
-            subprocess.run(["ip", "-n", spaces[source], "neigh", action, f"10.77.0.{target + 1}", "dev", "wire", *more], check=True)
+            subprocess.run(
+                [
+                    "ip",
+                    "-n",
+                    spaces[source],
+                    "neigh",
+                    action,
+                    f"10.77.0.{target + 1}",
+                    "dev",
+                    "wire",
+                    *more,
+                ],
+                check=True,
+            )
 
     neighbours("replace", "lladdr", "02:00:00:00:00:ff")
     yield
@@ -50,12 +68,23 @@ def unplugged(space):
 
 
 def skewed(folder, days, monotonic_s):
-    """Return a command prefix that shifts the package's wall clock, and the kernel's monotonic clock."""
+    """Return a command prefix that shifts the package's wall clock, and the kernel's monotonic
+    clock.
+    """
     folder.mkdir()
     now = f"lambda zone: datetime.now(zone) + timedelta({days})"
     imports = "from datetime import datetime, timedelta\nfrom unbroken.core import ports"
-    (folder / "sitecustomize.py").write_text(f"{imports}\nports.datetime = type('Skewed', (datetime,), {{'now': {now}}})\n")
-    return ["unshare", "--fork", "--time", f"--monotonic={monotonic_s}", "env", f"PYTHONPATH={folder}:{search_path()}"]
+    (folder / "sitecustomize.py").write_text(
+        f"{imports}\nports.datetime = type('Skewed', (datetime,), {{'now': {now}}})\n"
+    )
+    return [
+        "unshare",
+        "--fork",
+        "--time",
+        f"--monotonic={monotonic_s}",
+        "env",
+        f"PYTHONPATH={folder}:{search_path()}",
+    ]
 
 
 @pytest.mark.slow
@@ -65,34 +94,62 @@ def test_twenty_short_outages_restart_nothing(tmp_path):
 
     def committed():
         time.sleep(0.1)
-        return max((one.step for one in unbroken.open(run).steps()), default=0) if (run / "run.json").exists() else 0
+        return (
+            max((one.step for one in unbroken.open(run).steps()), default=0)
+            if (run / "run.json").exists()
+            else 0
+        )
 
     with (
         namespaces() as spaces,
-        Cluster(tmp_path, [ROOT / SCRIPT, run, 10**6], workers=1, spaces=spaces, env={"TORTURE_SLEEP": "0.1"}) as job,
+        Cluster(
+            tmp_path,
+            [ROOT / SCRIPT, run, 10**6],
+            workers=1,
+            spaces=spaces,
+            env={"TORTURE_SLEEP": "0.1"},
+        ) as job,
     ):
         nodes = [job.start(0), job.start(1)]
         job.until(committed, "a checkpoint")
         for number in range(20):
             node = dice.randrange(2)
-            outages = [unplugged(spaces[node]), lost_packets(spaces, [(0, 1), (1, 0)]), lost_packets(spaces, [(node, 1 - node)])]
+            outages = [
+                unplugged(spaces[node]),
+                lost_packets(spaces, [(0, 1), (1, 0)]),
+                lost_packets(spaces, [(node, 1 - node)]),
+            ]
             with outages[number % 3]:
                 time.sleep(0.5 + 4.5 * number / 19)
                 before = committed()
-            job.until(lambda before=before: committed() > before + 3, f"training after outage {number}")
+            job.until(
+                lambda before=before: committed() > before + 3, f"training after outage {number}"
+            )
         nodes[0].process.send_signal(signal.SIGTERM)
         assert [node.wait() for node in nodes] == [0, 0]
-    assert starts(tmp_path) == [("fresh", 2)] and not any("started again" in node.stderr for node in nodes)
+    assert starts(tmp_path) == [("fresh", 2)] and not any(
+        "started again" in node.stderr for node in nodes
+    )
     reference(tmp_path / "whole", committed())
     assert unbroken.open(run).certify(tmp_path / "whole").grade == "exact"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["partition", "leader unheard", "leader deaf", "frozen"])
-def test_I16_a_leader_that_is_cut_off_is_replaced_although_the_clocks_disagree(tmp_path, whole, kind):  # noqa: F811
-    """The old leader keeps its access to the run folder. The wall clocks are days apart, and the monotonic clocks hours."""
+def test_I16_a_leader_that_is_cut_off_is_replaced_although_the_clocks_disagree(
+    tmp_path,
+    whole,  # noqa: F811
+    kind,
+):
+    """The old leader keeps its access to the run folder.
+
+    The wall clocks are days apart, and the monotonic clocks hours.
+    """
     require()
-    clocks = [skewed(tmp_path / f"clock{index}", days, monotonic_s=9000 * index) for index, days in enumerate((3, -3, 0))]
+    clocks = [
+        skewed(tmp_path / f"clock{index}", days, monotonic_s=9000 * index)
+        for index, days in enumerate((3, -3, 0))
+    ]
     outgoing, incoming = [(0, 1), (0, 2)], [(1, 0), (2, 0)]
     pairs = {"partition": outgoing + incoming, "leader unheard": outgoing, "leader deaf": incoming}
     with namespaces(3) as spaces:
@@ -137,24 +194,50 @@ def answer_to(address, request):
     return answer
 
 
-def test_the_ports_of_launchers_agents_and_monitors_give_strangers_nothing_and_training_continues(tmp_path, whole):  # noqa: F811
-    with job(tmp_path, fault("stop", 0, 5, 0), workers=1, env={"UNBROKEN_HANG_TIMEOUT": "1h", "UNBROKEN_HEALTH": "true"}) as cluster:
+def test_the_ports_of_launchers_agents_and_monitors_give_strangers_nothing_and_training_continues(
+    tmp_path,
+    whole,  # noqa: F811
+):
+    with job(
+        tmp_path,
+        fault("stop", 0, 5, 0),
+        workers=1,
+        env={"UNBROKEN_HANG_TIMEOUT": "1h", "UNBROKEN_HEALTH": "true"},
+    ) as cluster:
         nodes = [cluster.start(0), cluster.start(1)]
         worker = halted(cluster, tmp_path, 1)
 
         def ports():
             """Those of the workers belong to Gloo."""
             with contextlib.suppress(psutil.NoSuchProcess):
-                ours = {one for node in nodes for one in node.processes() if SCRIPT not in str(one.cmdline())}
+                ours = {
+                    one
+                    for node in nodes
+                    for one in node.processes()
+                    if SCRIPT not in str(one.cmdline())
+                }
                 ours |= {psutil.Process(node.process.pid) for node in nodes}
-                return {found.laddr for one in ours for found in one.net_connections("tcp") if found.status == psutil.CONN_LISTEN}
+                return {
+                    found.laddr
+                    for one in ours
+                    for found in one.net_connections("tcp")
+                    if found.status == psutil.CONN_LISTEN
+                }
             return set()
 
-        cluster.until(lambda: len(ports()) >= 9, "2 stores, 1 coordinator, and a launcher, an agent and a monitor on each node")
-        assert [address.ip for address in ports()] == ["127.0.0.1"] * 9, "SECURITY.md lists every port"
+        cluster.until(
+            lambda: len(ports()) >= 9,
+            "2 stores, 1 coordinator, and a launcher, an agent and a monitor on each node",
+        )
+        assert [address.ip for address in ports()] == ["127.0.0.1"] * 9, (
+            "SECURITY.md lists every port"
+        )
         for address in ports():
             for request in BAD_REQUESTS:
-                assert len(answer := answer_to(address, request)) <= MAX_GREETING_BYTES and b" 200 " not in answer, (address, answer)
+                assert (
+                    len(answer := answer_to(address, request)) <= MAX_GREETING_BYTES
+                    and b" 200 " not in answer
+                ), (address, answer)
         worker.resume()
         assert [node.wait() for node in nodes] == [0, 0]
     assert starts(tmp_path) == [("fresh", 2)]

@@ -41,7 +41,7 @@ for batch in run:
         micro.backward((model(micro.x) - micro.y).square().mean())
     run.step()
     run.log({{{MARKUP!r}: batch.step}})
-"""
+"""  # noqa: E501
 
 
 @pytest.fixture(scope="module")
@@ -54,18 +54,31 @@ def shown(browser: Browser, selector: str, text: str) -> None:
     wait_until(lambda: text in browser.text(selector), f"{text!r} in {selector}", 120)
 
 
-def test_a_live_run_with_a_kill_a_stall_and_killed_dashboards(tmp_path: Path, browser: Browser) -> None:
+def test_a_live_run_with_a_kill_a_stall_and_killed_dashboards(
+    tmp_path: Path, browser: Browser
+) -> None:
     def firing() -> set[str]:
-        return {one["labels"]["alertname"] for one in get(f"{api}/alerts").json()["data"]["alerts"] if one["state"] == "firing"}
+        return {
+            one["labels"]["alertname"]
+            for one in get(f"{api}/alerts").json()["data"]["alerts"]
+            if one["state"] == "firing"
+        }
 
     def query(expression: str) -> list[str]:
-        return [one["value"][1] for one in get(f"{api}/query", params={"query": expression}).json()["data"]["result"]]
+        return [
+            one["value"][1]
+            for one in get(f"{api}/query", params={"query": expression}).json()["data"]["result"]
+        ]
 
     def own_dashboards() -> list[str]:
         return re.findall(r"the dashboard is at (\S+)", job.stderr)
 
     def own_process() -> psutil.Process:
-        return next(one for one in psutil.Process(job.process.pid).children() if "dashboard" in one.cmdline())
+        return next(
+            one
+            for one in psutil.Process(job.process.pid).children()
+            if "dashboard" in one.cmdline()
+        )
 
     with (
         dashboard(tmp_path / MARKUP, "--stall-after", "4s") as (process, url),
@@ -82,18 +95,35 @@ def test_a_live_run_with_a_kill_a_stall_and_killed_dashboards(tmp_path: Path, br
         assert browser.evaluate("window.isFirstLoad") and browser.text("h1").endswith(MARKUP)
         assert browser.evaluate("document.images.length") == 0
 
-        wait_until(lambda: query("unbroken_step") == ["21"] and firing() == {"UnbrokenRunStalled"}, "the alert")
+        wait_until(
+            lambda: query("unbroken_step") == ["21"] and firing() == {"UnbrokenRunStalled"},
+            "the alert",
+        )
         shown(browser, "#verdict", "has not finished a step")
-        wait_until(lambda: get(f"{url}/charts/metrics").json()["range"][1] == 21, "a step after the last checkpoint in the chart")
+        wait_until(
+            lambda: get(f"{url}/charts/metrics").json()["range"][1] == 21,
+            "a step after the last checkpoint in the chart",
+        )
         assert query('unbroken_incidents_total{kind="failure"}') == ["1"]
-        subprocess.run([program("promtool"), "check", "metrics"], input=get(f"{url}/metrics").content, check=True)
+        subprocess.run(
+            [program("promtool"), "check", "metrics"],
+            input=get(f"{url}/metrics").content,
+            check=True,
+        )
         for panel in json.loads(RULES.with_name("grafana.json").read_text())["panels"]:
             for target in panel["targets"]:
-                expression = target["expr"].replace("$instance", url.removeprefix("http://")).replace("$run", "any")
+                expression = (
+                    target["expr"]
+                    .replace("$instance", url.removeprefix("http://"))
+                    .replace("$run", "any")
+                )
                 assert query(expression) or panel["title"] == "Spent", panel
         assert browser.console() == []
 
-        assert "unbroken_step 21.0" in get(f"{wait_until(own_dashboards, 'the dashboard of the launcher')[0]}metrics").text
+        assert (
+            "unbroken_step 21.0"
+            in get(f"{wait_until(own_dashboards, 'the dashboard of the launcher')[0]}metrics").text
+        )
         own_process().kill()
         wait_until(lambda: len(own_dashboards()) == 2, "its restart")
         restarted = own_process()

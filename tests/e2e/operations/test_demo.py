@@ -24,9 +24,23 @@ pytestmark = [pytest.mark.long, pytest.mark.defaults]
 
 def run_demo(folder: Path, seed: int, ranks: int) -> dict[str, Any]:
     """Run one demo, check everything that it promises, and return its JSON."""
-    command = [sys.executable, "-m", "unbroken", "demo", "--json", "--dir", str(folder), "--seed", str(seed), "--ranks", str(ranks)]
+    command = [
+        sys.executable,
+        "-m",
+        "unbroken",
+        "demo",
+        "--json",
+        "--dir",
+        str(folder),
+        "--seed",
+        str(seed),
+        "--ranks",
+        str(ranks),
+    ]
     environment = os.environ | {"OMP_NUM_THREADS": "1"}
-    done = subprocess.run(command, capture_output=True, text=True, timeout=600, env=environment, check=False)
+    done = subprocess.run(
+        command, capture_output=True, text=True, timeout=600, env=environment, check=False
+    )
     assert done.returncode == 0, f"{done.stdout[-2000:]}\n{done.stderr[-6000:]}"
     result: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
     plan = plan_faults(seed, ranks)
@@ -50,16 +64,29 @@ def run_demo(folder: Path, seed: int, ranks: int) -> dict[str, Any]:
     worker, _, power = result["recovery_s"]
     assert (worker["source"], power["source"]) == ("memory", "disk")
     assert power["kills"] >= ranks * len(("launcher", "fork server", "worker", "agent"))
-    killed, frozen, node_lost, damaged, drained, flipped, broken = (fault["steps_redone"] for fault in result["faults"])
+    killed, frozen, node_lost, damaged, drained, flipped, broken = (
+        fault["steps_redone"] for fault in result["faults"]
+    )
     assert damaged and flipped and not (killed or frozen or node_lost or drained or broken)
-    assert all(fault["lost_s"] > 0 for fault in result["faults"]) and 0 < result["ettr"] < 1 and result["cost"]["spent"] > 0
-    (*_, flip, first, second), (found,) = read_strikes(str(folder / "interrupted-faults.jsonl")), result["corruptions"]
-    assert (first.action, second.step) == ("raise", first.step) and "device 0 of node0 is set aside" in " ".join(done.stderr.split())
+    assert (
+        all(fault["lost_s"] > 0 for fault in result["faults"])
+        and 0 < result["ettr"] < 1
+        and result["cost"]["spent"] > 0
+    )
+    (*_, flip, first, second), (found,) = (
+        read_strikes(str(folder / "interrupted-faults.jsonl")),
+        result["corruptions"],
+    )
+    assert (first.action, second.step) == (
+        "raise",
+        first.step,
+    ) and "device 0 of node0 is set aside" in " ".join(done.stderr.split())
     assert (flip.action, found["kind"]) == ("flip", "state")
     assert found["ranks"] == [flip.rank] or (ranks, found["ranks"]) == (2, [])
     assert "synthetic" in done.stderr
-    assert f"The watchdog reports: Rank {plan.hang.rank} is frozen by a signal at unbroken/cli/demo/train.py:" in " ".join(
-        done.stderr.split()
+    assert (
+        f"The watchdog reports: Rank {plan.hang.rank} is frozen by a signal at "
+        "unbroken/cli/demo/train.py:" in " ".join(done.stderr.split())
     )
     return result
 
@@ -67,7 +94,9 @@ def run_demo(folder: Path, seed: int, ranks: int) -> dict[str, Any]:
 @pytest.mark.timeout(900)
 def test_I13_the_demo_is_certified_exact_on_three_ranks(tmp_path: Path) -> None:
     result = run_demo(tmp_path / "demo", seed=1, ranks=3)
-    interrupted, reference = (DiskTier(str(tmp_path / "demo" / name)) for name in ("interrupted", "reference"))
+    interrupted, reference = (
+        DiskTier(str(tmp_path / "demo" / name)) for name in ("interrupted", "reference")
+    )
     assert certify(interrupted).grade == "sequence"
     certificate = certify(interrupted, against=reference)
     assert (certificate.grade, certificate.superseded_equal) == ("exact", True)
@@ -75,18 +104,29 @@ def test_I13_the_demo_is_certified_exact_on_three_ranks(tmp_path: Path) -> None:
     (condemned,) = certificate.condemned
     accounts = read_accounts(Repository.open(interrupted))
     assert accounts[4].base_step < condemned.step
-    assert (tmp_path / "demo" / "interrupted-output.txt").read_text().count(condemned.reason) == 1, "one warning says what was wrong"
+    assert (tmp_path / "demo" / "interrupted-output.txt").read_text().count(
+        condemned.reason
+    ) == 1, "one warning says what was wrong"
     (drain,) = read_drains(tmp_path / "demo" / "interrupted").values()
-    assert drain.cause == "risk"  # on an overloaded machine, a real straggler may come before the trace
+    # On an overloaded machine, a real straggler may come before the trace.
+    assert drain.cause == "risk"
     assert accounts[5].base_step == max(accounts[4].applied), "the drain lost no step"
-    kills = [struck for struck in read_strikes(str(tmp_path / "demo" / "interrupted-faults.jsonl")) if struck.action == "kill"]
+    kills = [
+        struck
+        for struck in read_strikes(str(tmp_path / "demo" / "interrupted-faults.jsonl"))
+        if struck.action == "kill"
+    ]
     for struck, recovery in zip(kills, result["recovery_s"], strict=True):
-        assert accounts[struck.generation + 1].applied[recovery["step"]] - struck.time_s == pytest.approx(recovery["total_s"], abs=0.05)
+        assert accounts[struck.generation + 1].applied[
+            recovery["step"]
+        ] - struck.time_s == pytest.approx(recovery["total_s"], abs=0.05)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("ranks", [2, 3, 4])
 @pytest.mark.parametrize("seed", range(5))
-def test_campaign_any_seed_on_two_three_and_four_ranks(seed: int, ranks: int, tmp_path: Path) -> None:
+def test_campaign_any_seed_on_two_three_and_four_ranks(
+    seed: int, ranks: int, tmp_path: Path
+) -> None:
     run_demo(tmp_path / "demo", seed=seed, ranks=ranks)

@@ -1,4 +1,6 @@
-"""examples/train_minimal.py ends in one state root: whoever launches it, whenever it is killed and started again."""
+"""examples/train_minimal.py ends in one state root: whoever launches it, whenever it is killed and
+started again.
+"""
 
 from __future__ import annotations
 
@@ -26,12 +28,22 @@ ROOT = Path(__file__).resolve().parents[3]
 SCRIPT = str(ROOT / "examples" / "train_minimal.py")
 LAUNCHERS = {
     "python": [sys.executable, SCRIPT],
-    "torchrun": [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", SCRIPT],
+    "torchrun": [
+        sys.executable,
+        "-m",
+        "torch.distributed.run",
+        "--standalone",
+        "--nproc-per-node",
+        "2",
+        SCRIPT,
+    ],
     "unbroken run": [sys.executable, "-m", "unbroken", "run", "--nproc-per-node", "3", SCRIPT],
 }
 STEPS = 60
 TWENTY = {"import": 5, "train": 11, "exit": 4}
-"""Kills in each stage: up to the birth of the run, from the first step through all saves, and after the last commit."""
+"""Kills in each stage: up to the birth of the run, from the first step through all saves, and after
+the last commit.
+"""
 LIMIT_S = 180.0
 
 
@@ -39,7 +51,13 @@ def start(launcher: str, folder: Path) -> subprocess.Popen[bytes]:
     """Start the example on a folder; what it prints goes to a file beside it."""
     with open(folder.with_suffix(".out"), "ab") as output:
         environment = os.environ | {"OMP_NUM_THREADS": "1"}
-        return subprocess.Popen([*LAUNCHERS[launcher], str(folder)], stdout=output, stderr=output, env=environment, start_new_session=True)
+        return subprocess.Popen(
+            [*LAUNCHERS[launcher], str(folder)],
+            stdout=output,
+            stderr=output,
+            env=environment,
+            start_new_session=True,
+        )
 
 
 def kill_all(process: subprocess.Popen[bytes]) -> None:
@@ -68,12 +86,16 @@ def num_entries(folder: Path) -> int:
 
 
 def has_last_commit(folder: Path) -> bool:
-    return num_entries(folder) > 0 and any(commit.step == STEPS for commit in Repository.open(DiskTier(str(folder))).visible())
+    return num_entries(folder) > 0 and any(
+        commit.step == STEPS for commit in Repository.open(DiskTier(str(folder))).visible()
+    )
 
 
 def wait_for(launcher_process: subprocess.Popen[bytes], done: Callable[[], bool]) -> None:
     """Until something has happened, or the launcher has ended."""
-    wait_until(lambda: launcher_process.poll() is not None or done(), "the job ends or continues", LIMIT_S)
+    wait_until(
+        lambda: launcher_process.poll() is not None or done(), "the job ends or continues", LIMIT_S
+    )
 
 
 def stages(launcher: str, folder: Path) -> dict[str, float]:
@@ -124,7 +146,9 @@ def reference(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("launcher", LAUNCHERS)
-def test_I13_one_state_root_however_it_is_launched_and_killed(launcher: str, reference: str, tmp_path: Path) -> None:
+def test_I13_one_state_root_however_it_is_launched_and_killed(
+    launcher: str, reference: str, tmp_path: Path
+) -> None:
     whole = tmp_path / "whole"
     seconds = stages(launcher, whole)
     assert final_root(whole) == reference
@@ -139,10 +163,16 @@ def test_I13_one_state_root_however_it_is_launched_and_killed(launcher: str, ref
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("launcher", LAUNCHERS)
-def test_campaign_twenty_seeded_kills_from_import_to_exit(launcher: str, reference: str, tmp_path: Path) -> None:
+def test_campaign_twenty_seeded_kills_from_import_to_exit(
+    launcher: str, reference: str, tmp_path: Path
+) -> None:
     seconds = stages(launcher, tmp_path / "whole")
     chance = random.Random(f"campaign {launcher}")
-    moments = [(stage, seconds[stage] * (i + chance.random()) / n) for stage, n in TWENTY.items() for i in range(n)]
+    moments = [
+        (stage, seconds[stage] * (i + chance.random()) / n)
+        for stage, n in TWENTY.items()
+        for i in range(n)
+    ]
     for number, (stage, after_s) in enumerate(moments):
         folder = tmp_path / f"killed-{number}"
         kill_in(stage, after_s, launcher, folder)

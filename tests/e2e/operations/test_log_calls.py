@@ -1,4 +1,6 @@
-"""`run.log` in one process: where it may be called, whose failure it survives, and what a lost agent or checkpoint does to rows."""
+"""`run.log` in one process: where it may be called, whose failure it survives, and what a lost
+agent or checkpoint does to rows.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,12 @@ STEPS = 6
 pytestmark = pytest.mark.usefixtures("runtime")
 
 
-def train(directory: Path, steps: int, log: Callable[[unbroken.Run], None] = lambda run: None, **options: Any) -> unbroken.Run:
+def train(
+    directory: Path,
+    steps: int,
+    log: Callable[[unbroken.Run], None] = lambda run: None,
+    **options: Any,
+) -> unbroken.Run:
     """Train up to `steps` steps in all; `log` is called after each."""
     run = open_run(directory, total_steps=steps, **options)
     for batch in run:
@@ -48,7 +55,9 @@ def weight(run: unbroken.Run) -> None:
 def test_without_a_call_each_step_has_its_loss_and_its_samples(directory: Path) -> None:
     losses = []
     train(directory, 3, lambda run: losses.append(run.loss), lose_at_most="100 steps")
-    assert rows_of(directory) == [{"step": k + 1, "loss": loss, "samples": 8} for k, loss in enumerate(losses)]
+    assert rows_of(directory) == [
+        {"step": k + 1, "loss": loss, "samples": 8} for k, loss in enumerate(losses)
+    ]
     assert unbroken.open(directory).verify().ok
     assert unbroken.open(directory).certify().certified
 
@@ -67,7 +76,9 @@ def test_a_step_has_its_metrics_when_it_is_committed_and_not_before(directory: P
     assert seen[:4] == [[]] * 4
     assert all(steps in ([], [1, 2, 3, 4]) for steps in seen[4:])
     rows = rows_of(directory)
-    assert [(row["step"], row["twice"]) for row in rows] == [(k, 2 * k) for k in range(1, STEPS + 1)]
+    assert [(row["step"], row["twice"]) for row in rows] == [
+        (k, 2 * k) for k in range(1, STEPS + 1)
+    ]
     assert len({row["weight"] for row in rows}) == STEPS, "the value of its own step"
 
 
@@ -90,7 +101,9 @@ def test_metrics_belong_after_the_step_and_are_checked_at_the_call(directory: Pa
             break
     run.log(c=3)
     run.save()
-    with pytest.raises(RuntimeError, match=r"step 2 has been saved already: call run\.log\(\) before run\.save\(\)"):
+    with pytest.raises(
+        RuntimeError, match=r"step 2 has been saved already: call run\.log\(\) before run\.save\(\)"
+    ):
         run.log(d=4)
     run.close()
     with pytest.raises(RuntimeError, match="closed"):
@@ -100,7 +113,11 @@ def test_metrics_belong_after_the_step_and_are_checked_at_the_call(directory: Pa
 
 
 def test_a_loss_of_the_loops_own_takes_the_place_of_the_automatic_one(directory: Path) -> None:
-    train(directory, 2, lambda run: run.log(loss=torch.tensor(float("nan")), samples=run.completed, word="a"))
+    train(
+        directory,
+        2,
+        lambda run: run.log(loss=torch.tensor(float("nan")), samples=run.completed, word="a"),
+    )
     rows = rows_of(directory)
     assert [(row["samples"], row["word"]) for row in rows] == [(1, "a"), (2, "a")]
     assert all(math.isnan(row["loss"]) for row in rows)
@@ -117,7 +134,9 @@ def test_no_sink_is_a_choice_and_the_rows_can_be_had_later(directory: Path) -> N
 
 
 @pytest.mark.long
-def test_I13_after_a_damaged_checkpoint_the_rows_are_those_of_an_undisturbed_run(directory: Path, tmp_path: Path) -> None:
+def test_I13_after_a_damaged_checkpoint_the_rows_are_those_of_an_undisturbed_run(
+    directory: Path, tmp_path: Path
+) -> None:
     def log(run: unbroken.Run) -> None:
         weight(run)
         run.save(wait=True)
@@ -130,7 +149,9 @@ def test_I13_after_a_damaged_checkpoint_the_rows_are_those_of_an_undisturbed_run
     train(tmp_path / "clean", STEPS, weight, width=5000)
     end_agent(tmp_path / "clean")
     rows = rows_of(directory)
-    assert [row.pop("again", False) for row in rows] == [False, False, False, True, True, True], "step 4 is that of the new attempt"
+    assert [row.pop("again", False) for row in rows] == [False, False, False, True, True, True], (
+        "step 4 is that of the new attempt"
+    )
     assert rows == rows_of(tmp_path / "clean")
 
 
@@ -149,7 +170,8 @@ def test_I9_an_agent_that_dies_loses_no_row(directory: Path, tmp_path: Path, die
             kill(pid)
 
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", unbroken.SaveWarning)  # whether one is given depends on who notices first
+        # Whether one is given depends on who notices first.
+        warnings.simplefilter("ignore", unbroken.SaveWarning)
         train(directory, 8, log, lose_at_most="100 steps")
     assert {commit.generation for commit in commits(directory)} == {0, 1}
     train(tmp_path / "clean", 8, weight)
@@ -158,7 +180,9 @@ def test_I9_an_agent_that_dies_loses_no_row(directory: Path, tmp_path: Path, die
 
 
 @pytest.mark.long
-def test_I9_an_agent_that_dies_while_it_writes_the_last_snapshot_is_replaced_and_the_last_step_kept(directory: Path) -> None:
+def test_I9_an_agent_that_dies_while_it_writes_the_last_snapshot_is_replaced_and_the_last_step_kept(
+    directory: Path,
+) -> None:
     def stop_agent_and_kill_it_later(run: unbroken.Run) -> None:
         if run.completed != STEPS:
             return
@@ -189,14 +213,22 @@ class Broken:
     def close(self) -> None: ...
 
 
-def test_I9_a_sink_that_fails_is_one_warning_and_a_line_at_the_end(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_I9_a_sink_that_fails_is_one_warning_and_a_line_at_the_end(
+    directory: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     sink = Broken()
     with warnings.catch_warnings(record=True) as told:
         warnings.simplefilter("always")
         train(directory, STEPS, lambda run: run.save(wait=True), log_to=[sink, "jsonl"])
     words = [str(one.message) for one in told if "metrics" in str(one.message)]
-    assert words == ["metrics do not reach Broken; training continues, and each commit tries again: RuntimeError: no server here"]
-    assert "unbroken: metrics: Broken holds steps up to 0: RuntimeError: no server here; the next start" in capsys.readouterr().err
+    assert words == [
+        "metrics do not reach Broken; training continues, and each commit tries again: "
+        "RuntimeError: no server here"
+    ]
+    assert (
+        "unbroken: metrics: Broken holds steps up to 0: RuntimeError: no server here; the next "
+        "start" in capsys.readouterr().err
+    )
     assert sink.num_opened > 2
     assert [row["step"] for row in rows_of(directory)] == list(range(1, STEPS + 1))
 
@@ -217,9 +249,12 @@ def test_a_cell_that_is_run_twice_goes_on_in_the_same_file(directory: Path) -> N
 
 
 @pytest.mark.long
-def test_a_row_that_was_not_written_when_the_run_ended_is_written_at_the_next_start(directory: Path) -> None:
+def test_a_row_that_was_not_written_when_the_run_ended_is_written_at_the_next_start(
+    directory: Path,
+) -> None:
     train(directory, 3, weight)
     whole = (directory / "metrics.jsonl").read_bytes()
-    os.truncate(directory / "metrics.jsonl", len(whole) - 50)  # as if killed after the last commit, within a line
+    # As if killed after the last commit, within a line.
+    os.truncate(directory / "metrics.jsonl", len(whole) - 50)
     train(directory, 3, weight)
     assert (directory / "metrics.jsonl").read_bytes() == whole

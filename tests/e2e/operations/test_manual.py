@@ -20,12 +20,20 @@ PROGRAMS = {"python": [], "unbroken": ["-m", "unbroken"]}
 
 
 def blocks(page: str, language: str) -> list[str]:
-    return re.findall(rf"^```{language}\n(.*?)^```$", (ROOT / page).read_text(encoding="utf-8"), re.S | re.M)
+    return re.findall(
+        rf"^```{language}\n(.*?)^```$", (ROOT / page).read_text(encoding="utf-8"), re.S | re.M
+    )
 
 
 def commands(page: str) -> list[list[str]]:
-    """Return a page's shell commands, except `pip` and `make`, which set up and run this suite, and `--attach`: see test_attach.py."""
-    lines = [shlex.split(line, comments=True) for block in blocks(page, "sh") for line in block.splitlines()]
+    """Return a page's shell commands, except `pip` and `make`, which set up and run this suite, and
+    `--attach`: see test_attach.py.
+    """
+    lines = [
+        shlex.split(line, comments=True)
+        for block in blocks(page, "sh")
+        for line in block.splitlines()
+    ]
     return [line for line in lines if line[0] not in ("pip", "make") and "--attach" not in line]
 
 
@@ -38,7 +46,9 @@ def execute(command: list[str], folder: Path) -> str:
     return done.stdout
 
 
-def test_the_example_of_follow_survives_a_kill_with_the_losses_of_the_plain_script(tmp_path: Path) -> None:
+def test_the_example_of_follow_survives_a_kill_with_the_losses_of_the_plain_script(
+    tmp_path: Path,
+) -> None:
     code = blocks("docs/porting.md", "python")[0]
     plain = re.sub(r"run\.\w+\(\d*\): +# was: (.*)", r"\1:", re.sub(r".*# added\n", "", code))
     assert "unbroken" not in plain
@@ -47,12 +57,20 @@ def test_the_example_of_follow_survives_a_kill_with_the_losses_of_the_plain_scri
 
     printed = {command[1]: execute(command, tmp_path) for command in commands("docs/porting.md")}
 
-    assert set(printed["run"].splitlines()) == set(execute(["python", "plain.py"], tmp_path).splitlines())
+    assert set(printed["run"].splitlines()) == set(
+        execute(["python", "plain.py"], tmp_path).splitlines()
+    )
     certificate = unbroken.open(tmp_path / "runs/sine").certify()
-    assert (certificate.grade, certificate.generations, certificate.final_step) == ("sequence", 2, 320)
+    assert (certificate.grade, certificate.generations, certificate.final_step) == (
+        "sequence",
+        2,
+        320,
+    )
 
 
-def test_the_tutorial_ends_with_an_exact_certificate_and_usable_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_tutorial_ends_with_an_exact_certificate_and_usable_weights(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     page = "docs/getting-started.md"
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     printed = {}

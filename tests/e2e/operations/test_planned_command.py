@@ -35,11 +35,17 @@ def test_the_recommended_command_trains_a_follow_script(tmp_path, gpus_per_node)
     variables, (*flags, name) = split_command(plan["command"], reserve_port())
     (tmp_path / name).write_text(SCRIPT)
     arguments = [*flags, str(tmp_path / name), str(tmp_path / "run")]
-    kill = {"UNBROKEN_FAULTS": json.dumps([{"at": "step.backward", "step": 5, "rank": 1, "generation": 0}])}
+    kill = {
+        "UNBROKEN_FAULTS": json.dumps(
+            [{"at": "step.backward", "step": 5, "rank": 1, "generation": 0}]
+        )
+    }
 
     with contextlib.ExitStack() as stack:
         nodes = [
-            stack.enter_context(contextlib.closing(Node(tmp_path / f"node{index}", arguments, variables | kill)))
+            stack.enter_context(
+                contextlib.closing(Node(tmp_path / f"node{index}", arguments, variables | kill))
+            )
             for index in range(plan["nodes"])
         ]
         assert [node.wait() for node in nodes] == [0] * (2 // gpus_per_node)
@@ -48,4 +54,8 @@ def test_the_recommended_command_trains_a_follow_script(tmp_path, gpus_per_node)
     for variable, value in variables.items():
         assert f"={value} from {variable}" in output
     certificate = unbroken.open(tmp_path / "run").certify()
-    assert (certificate.grade, certificate.final_step, list(certificate.world_sizes)) == ("sequence", 8, [2, 2])
+    assert (certificate.grade, certificate.final_step, list(certificate.world_sizes)) == (
+        "sequence",
+        8,
+        [2, 2],
+    )

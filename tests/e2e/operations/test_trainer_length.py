@@ -32,16 +32,31 @@ def test_the_hugging_face_trainer(tmp_path, monkeypatch, stop_at, last):
             control.should_training_stop |= state.global_step == stop_at
 
     monkeypatch.setenv("SLURM_JOB_ID", "4711")
-    options = {"num_train_epochs": 2, "per_device_train_batch_size": 4, "save_strategy": "no", "report_to": [], "use_cpu": True}
+    options = {
+        "num_train_epochs": 2,
+        "per_device_train_batch_size": 4,
+        "save_strategy": "no",
+        "report_to": [],
+        "use_cpu": True,
+    }
     callbacks = [EarlyStop(), UnbrokenCallback(tmp_path / "run")]
-    Trainer(Model(2, 1), TrainingArguments(str(tmp_path / "out"), **options), train_dataset=ROWS, callbacks=callbacks).train()
+    Trainer(
+        Model(2, 1),
+        TrainingArguments(str(tmp_path / "out"), **options),
+        train_dataset=ROWS,
+        callbacks=callbacks,
+    ).train()
     events = recorded(tmp_path / "run")
     assert (planned_steps(events), events["closed"].step, is_finished(events)) == (6, last, True)
     assert events["start"].facts["job_id"] == "4711"
 
 
 @pytest.mark.parametrize(
-    ("options", "steps"), [({"max_steps": 7}, 7), ({"max_epochs": 2, "accumulate_grad_batches": 2, "limit_train_batches": 3}, 4)]
+    ("options", "steps"),
+    [
+        ({"max_steps": 7}, 7),
+        ({"max_epochs": 2, "accumulate_grad_batches": 2, "limit_train_batches": 3}, 4),
+    ],
 )
 def test_lightning(tmp_path, options, steps):
     import lightning
@@ -59,7 +74,12 @@ def test_lightning(tmp_path, options, steps):
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), 0.1)
 
-    trainer = lightning.Trainer(logger=False, enable_checkpointing=False, callbacks=[UnbrokenCallback(tmp_path / "run")], **options)
+    trainer = lightning.Trainer(
+        logger=False,
+        enable_checkpointing=False,
+        callbacks=[UnbrokenCallback(tmp_path / "run")],
+        **options,
+    )
     trainer.fit(Model(), torch.utils.data.DataLoader(ROWS, batch_size=2))
     events = recorded(tmp_path / "run")
     assert planned_steps(events) == events["closed"].step == steps

@@ -1,4 +1,6 @@
-"""`--policy async` on several nodes: the others keep training when a worker or a whole node is lost."""
+"""`--policy async` on several nodes: the others keep training when a worker or a whole node is
+lost.
+"""
 
 import json
 from collections import Counter
@@ -32,22 +34,40 @@ def cluster_of(folder, text, **options):
 
 
 def marks(folder, name):
-    return [mark for mark in map(json.loads, (folder / "marks.jsonl").read_text().split("\n")[:-1]) if mark["name"] == name]
+    return [
+        mark
+        for mark in map(json.loads, (folder / "marks.jsonl").read_text().split("\n")[:-1])
+        if mark["name"] == name
+    ]
 
 
 def require_unbroken(folder, reference_folder, processes):
     found = unbroken.open(folder / "run").certify(reference_folder / "run")
     assert (found.grade, found.problems, found.steps_lost_total) == ("exact", [], 0)
-    assert Counter(rank for rank, _ in {(mark["rank"], mark["pid"]) for mark in marks(folder, "applied")}) == processes
+    assert (
+        Counter(
+            rank for rank, _ in {(mark["rank"], mark["pid"]) for mark in marks(folder, "applied")}
+        )
+        == processes
+    )
     return found
 
 
 def test_a_worker_is_replaced_and_then_the_node_of_rank_0(tmp_path, reference):  # noqa: F811
-    text = script([(4, 1, "exchange.scatter", 1)], more=AWAIT_REPLACEMENT.format(step=7) + HALT.format(step=11, rank=0))
+    text = script(
+        [(4, 1, "exchange.scatter", 1)],
+        more=AWAIT_REPLACEMENT.format(step=7) + HALT.format(step=11, rank=0),
+    )
     with cluster_of(tmp_path, text) as cluster:
         nodes = start_in_order(cluster, 4, "3:3", *ASYNC)
-        cluster.until(lambda: marks(tmp_path, "halt") and list(tmp_path.glob("run/leaders/*/0*")), "step 11, and the leader's lease")
-        cluster.until(lambda: any(record.get("name") == "continued" for record in journal(tmp_path / "run")), "the join is on disk")
+        cluster.until(
+            lambda: marks(tmp_path, "halt") and list(tmp_path.glob("run/leaders/*/0*")),
+            "step 11, and the leader's lease",
+        )
+        cluster.until(
+            lambda: any(record.get("name") == "continued" for record in journal(tmp_path / "run")),
+            "the join is on disk",
+        )
         nodes[0].kill()
         assert [node.wait() for node in nodes[1:]] == [0, 0, 0]
     require_unbroken(tmp_path, reference, {0: 2, 1: 2, 2: 1})
@@ -55,12 +75,17 @@ def test_a_worker_is_replaced_and_then_the_node_of_rank_0(tmp_path, reference): 
 
 @pytest.mark.slow
 def test_checkpoints_continue_until_another_node_arrives(tmp_path, reference):  # noqa: F811
-    text = script(more=AWAIT_REPLACEMENT.format(step=13) + HALT.format(step=5, rank=1), lose_at_most="3 steps")
+    text = script(
+        more=AWAIT_REPLACEMENT.format(step=13) + HALT.format(step=5, rank=1), lose_at_most="3 steps"
+    )
     with cluster_of(tmp_path, text, backend="static") as cluster:
         nodes = [cluster.start(index, *ASYNC, nodes=3) for index in range(3)]
         cluster.until(lambda: marks(tmp_path, "halt"), "step 5")
         nodes[1].kill()
-        cluster.until(lambda: any(one.step == 12 for one in unbroken.open(tmp_path / "run").steps()), "a checkpoint of two nodes")
+        cluster.until(
+            lambda: any(one.step == 12 for one in unbroken.open(tmp_path / "run").steps()),
+            "a checkpoint of two nodes",
+        )
         nodes[1] = cluster.start(1, *ASYNC, nodes=3)
         assert [node.wait() for node in nodes] == [0, 0, 0]
     assert require_unbroken(tmp_path, reference, {0: 1, 1: 2, 2: 1}).world_sizes == [3, 2, 3]

@@ -49,14 +49,33 @@ def test_memory_errors_cause_a_rollback_and_more_verification(tmp_path):
 
     def is_done(checks):
         if len(checks) == 20:
-            reasons = (Finding("cuda:0", "failing", "xid", "Xid 48: double-bit ECC memory error", "", is_ecc=True),)
-            nodes = [NodeVerdict("n0", "failing", time.time(), reasons), NodeVerdict("gone", "failing", time.time(), reasons)]
+            reasons = (
+                Finding(
+                    "cuda:0",
+                    "failing",
+                    "xid",
+                    "Xid 48: double-bit ECC memory error",
+                    "",
+                    is_ecc=True,
+                ),
+            )
+            nodes = [
+                NodeVerdict("n0", "failing", time.time(), reasons),
+                NodeVerdict("gone", "failing", time.time(), reasons),
+            ]
             job_directory(str(folder), "main").mkdir(parents=True, exist_ok=True)
-            write_json(job_directory(str(folder), "main") / SUMMARY_FILE, JobHealth(time.time(), nodes, links={"n0": []}))
+            write_json(
+                job_directory(str(folder), "main") / SUMMARY_FILE,
+                JobHealth(time.time(), nodes, links={"n0": []}),
+            )
         return run._session.checkpointer.generation == 1 and checks[-4:] == [2] * 4
 
     assert train_until(run, is_done)[:4] in ([0, 1, 0, 1], [1, 0, 1, 0])
-    events = [record for record in read_ends(DiskTier(str(folder)), "main", 0)[0] if isinstance(record, EventRecord)]
+    events = [
+        record
+        for record in read_ends(DiskTier(str(folder)), "main", 0)[0]
+        if isinstance(record, EventRecord)
+    ]
     decision = [event.facts for event in events if event.name == "steered"][-1]
     assert "memory errors on n0;" in decision["reason"] and 0 < decision["forecast_loss"] < 1
     train(tmp_path / "reference", run.completed)
@@ -67,9 +86,16 @@ def test_memory_errors_cause_a_rollback_and_more_verification(tmp_path):
 @pytest.mark.parametrize("ending", ["os.abort()", "print('nonsense')", "time.sleep(5)"])
 def test_I17_a_broken_advisor_does_not_affect_training(tmp_path, monkeypatch, ending):
     started = tmp_path / "started"
-    code = f"import os, resource, time; resource.setrlimit(resource.RLIMIT_CORE, (0, 0)); open({str(started)!r}, 'w'); {ending}"
+    code = (
+        "import os, resource, time; resource.setrlimit(resource.RLIMIT_CORE, (0, 0)); "
+        f"open({str(started)!r}, 'w'); {ending}"
+    )
     monkeypatch.setattr(steering, "COMMAND", (sys.executable, "-S", "-c", code))
     run, seen = open_run(tmp_path / "run", steer=True), []
     train_until(run, lambda _: seen.append(started.exists()) or sum(seen) > 10)
     certificate = unbroken.open(str(tmp_path / "run")).certify()
-    assert (certificate.grade, certificate.generations, certificate.final_step) == ("sequence", 1, len(seen))
+    assert (certificate.grade, certificate.generations, certificate.final_step) == (
+        "sequence",
+        1,
+        len(seen),
+    )

@@ -16,7 +16,12 @@ from tests.rigs.ports import reserve_port
 from tests.rigs.rescues import RESCUE_ALONE, restarts
 from tests.rigs.waiting import Gate, wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.defaults, pytest.mark.timeout(900), pytest.mark.usefixtures("runtime")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.defaults,
+    pytest.mark.timeout(900),
+    pytest.mark.usefixtures("runtime"),
+]
 
 ENGINES = Path(sys.prefix, "engines")
 ENVIRONMENT = {"UNBROKEN_LOSE_AT_MOST": "60s", "DS_ACCELERATOR": "cpu", "SABOTAGE_WORKERS": "1"}
@@ -26,30 +31,53 @@ EVERY_STEP = {"UNBROKEN_SNAPSHOT_EVERY": "1 steps", "SABOTAGE_STEP_S": "0.3"}
 
 def zero_3(folder):
     automatic = dict.fromkeys(["train_batch_size", "train_micro_batch_size_per_gpu"], "auto")
-    config = automatic | {"zero_optimization": {"stage": 3, "stage3_gather_16bit_weights_on_model_save": True, "reduce_bucket_size": 10**4}}
+    config = automatic | {
+        "zero_optimization": {
+            "stage": 3,
+            "stage3_gather_16bit_weights_on_model_save": True,
+            "reduce_bucket_size": 10**4,
+        }
+    }
     (folder / "zero.json").write_text(json.dumps(config))
     return ["--deepspeed", folder / "zero.json"]
 
 
 def start(folder, arguments, env=None, **options):
     command = [*TORCHRUN, UNMODIFIED / "trainer_script.py", "out", *arguments]
-    return Job(folder, command, env=ENVIRONMENT | (env or {}), path=[ENGINES] * ("--deepspeed" in arguments), **options)
+    return Job(
+        folder,
+        command,
+        env=ENVIRONMENT | (env or {}),
+        path=[ENGINES] * ("--deepspeed" in arguments),
+        **options,
+    )
 
 
 def outcome(folder, steps=12):
-    """The final weights, those of the Trainer's own checkpoints, and the losses of its evaluations."""
-    log = json.loads((folder / f"out/0/checkpoint-{steps}/trainer_state.json").read_text())["log_history"]
-    weights = {path.relative_to(folder): path.read_bytes() for path in folder.rglob("model.safetensors")}
+    """The final weights, those of the Trainer's own checkpoints, and the losses of
+    its evaluations.
+    """
+    log = json.loads((folder / f"out/0/checkpoint-{steps}/trainer_state.json").read_text())[
+        "log_history"
+    ]
+    weights = {
+        path.relative_to(folder): path.read_bytes() for path in folder.rglob("model.safetensors")
+    }
     assert len(weights) == 1 + steps // 4
     return weights, [(entry["step"], entry["eval_loss"]) for entry in log]
 
 
 @pytest.mark.parametrize(
     ("env", "kills"),
-    [(RESCUE_ALONE, "evaluate:5:1,evaluate:12:0"), (EVERY_STEP | {"SABOTAGE_PAUSE_S": "1"}, "save:8:0,forward:11:2")],
+    [
+        (RESCUE_ALONE, "evaluate:5:1,evaluate:12:0"),
+        (EVERY_STEP | {"SABOTAGE_PAUSE_S": "1"}, "save:8:0,forward:11:2"),
+    ],
     ids=["rescue", "snapshots"],
 )
-def test_I18_a_replica_dies_in_an_evaluation_in_a_save_and_in_the_step_after_an_evaluation(tmp_path, env, kills):
+def test_I18_a_replica_dies_in_an_evaluation_in_a_save_and_in_the_step_after_an_evaluation(
+    tmp_path, env, kills
+):
     arguments = ["--eval-batch", 2]
     start(tmp_path / "plain", arguments).finish()
     job = start(tmp_path / "job", arguments, env, attach=[], kills=kills).finish()
@@ -63,7 +91,12 @@ def test_I18_a_sharded_job_that_mostly_evaluates_is_killed_at_random_moments(tmp
     kills, steps = 8, 32
     arguments = [*zero_3(tmp_path), "--steps", steps, "--eval-steps", 1]
     start(tmp_path / "plain", arguments).finish()
-    job = start(tmp_path / "job", arguments, EVERY_STEP | {"SABOTAGE_PAUSE_S": "1"}, attach=["--max-restarts", kills])
+    job = start(
+        tmp_path / "job",
+        arguments,
+        EVERY_STEP | {"SABOTAGE_PAUSE_S": "1"},
+        attach=["--max-restarts", kills],
+    )
     try:
         strike(job, kills, seed=0)
         job.finish()
@@ -79,18 +112,39 @@ def test_I15_the_shards_of_a_node_that_is_lost_in_an_evaluation_come_from_its_pe
     arguments, folder = zero_3(tmp_path), tmp_path / "job"
     start(tmp_path / "plain", arguments).finish()
     folder.mkdir()
-    env = {"SABOTAGE": f"evaluate:5:{lost}:hold", "SABOTAGE_DIR": str(folder), "SABOTAGE_PAUSE_S": "3"}
+    env = {
+        "SABOTAGE": f"evaluate:5:{lost}:hold",
+        "SABOTAGE_DIR": str(folder),
+        "SABOTAGE_PAUSE_S": "3",
+    }
     env["PYTHONPATH"] = f"{UNMODIFIED / 'saboteur'}:{ROOT}:{ENGINES}"
     script = [UNMODIFIED / "trainer_script.py", folder / "out", *arguments]
-    command = [sys.executable, "-m", "unbroken", "run", f"--attach={folder}/run", f"--nnodes={RANKS}", f"--master-port={reserve_port()}"]
+    command = [
+        sys.executable,
+        "-m",
+        "unbroken",
+        "run",
+        f"--attach={folder}/run",
+        f"--nnodes={RANKS}",
+        f"--master-port={reserve_port()}",
+    ]
 
     def node(name, index):
-        started = Node(tmp_path / name, [f"--node-rank={index}", *map(str, script)], ENVIRONMENT | EVERY_STEP | env, command)
+        started = Node(
+            tmp_path / name,
+            [f"--node-rank={index}", *map(str, script)],
+            ENVIRONMENT | EVERY_STEP | env,
+            command,
+        )
         return stack.enter_context(closing(started))
 
     with ExitStack() as stack:
         nodes = [node(f"node-{index}", index) for index in range(RANKS)]
-        wait_until(lambda: Gate(folder).is_reached() or nodes[0].process.poll() is not None, "the evaluation is under way", 300)
+        wait_until(
+            lambda: Gate(folder).is_reached() or nodes[0].process.poll() is not None,
+            "the evaluation is under way",
+            300,
+        )
         nodes[lost].kill()
         nodes[lost] = node("replacement", lost)
         assert [node.wait() for node in nodes] == [0] * RANKS

@@ -1,4 +1,6 @@
-"""A failure on one node costs no finished step, and the job ends in the bits of the unmodified script."""
+"""A failure on one node costs no finished step, and the job ends in the bits of the unmodified
+script.
+"""
 
 import pytest
 
@@ -26,12 +28,17 @@ def test_I18_replicas_stand_in_for_a_killed_rank_unless_the_update_has_begun(tmp
     assert (raised.finished, raised.resumed, raised.stood_in_for, raised.reasons) == (8, 8, [], [])
     assert (two_dead.finished, two_dead.resumed, two_dead.stood_in_for) == (12, 12, [0, 2])
     assert (in_rescue.resumed, in_rescue.reasons) == (12, ["rank 1 ended during the rescue"])
-    assert in_update.resumed == in_update.finished or "has begun the next update" in in_update.reasons[0]
+    assert (
+        in_update.resumed == in_update.finished
+        or "has begun the next update" in in_update.reasons[0]
+    )
 
 
 def test_I18_after_an_exception_or_a_hang_a_rank_gives_its_own_shards(tmp_path):
     failures = [Failure(1, 4, action="raise"), Failure(2, 8, action="hang"), Failure(0, 10)]
-    struck = launch(tmp_path / "struck", "fsdp", failures, env=RESCUE_ALONE | {"UNBROKEN_HANG_TIMEOUT": "3s"})
+    struck = launch(
+        tmp_path / "struck", "fsdp", failures, env=RESCUE_ALONE | {"UNBROKEN_HANG_TIMEOUT": "3s"}
+    )
     assert struck == launch(tmp_path / "plain", "fsdp", plain=True)
     raised, hung, killed = restarts(tmp_path / "struck/run")
     assert (raised.finished, raised.resumed, hung.finished, hung.resumed) == (3, 3, 7, 7)
@@ -40,9 +47,18 @@ def test_I18_after_an_exception_or_a_hang_a_rank_gives_its_own_shards(tmp_path):
 
 def test_I18_a_run_repeats_no_step_and_is_certified(tmp_path):
     failures = [Failure(1, 4), Failure(0, 6, action="raise")]
-    assert launch(tmp_path / "struck", "run", failures, env=RESCUE_ALONE) == launch(tmp_path / "whole", "run")
-    assert [(one.finished, one.resumed) for one in restarts(tmp_path / "struck/run")] == [(3, 3), (5, 5)]
-    certificate = run_command("certify", tmp_path / "struck/run", "--against", tmp_path / "whole/run").stdout
+    assert launch(tmp_path / "struck", "run", failures, env=RESCUE_ALONE) == launch(
+        tmp_path / "whole", "run"
+    )
+    assert [(one.finished, one.resumed) for one in restarts(tmp_path / "struck/run")] == [
+        (3, 3),
+        (5, 5),
+    ]
+    certificate = run_command(
+        "certify", tmp_path / "struck/run", "--against", tmp_path / "whole/run"
+    ).stdout
     assert "certified, grade exact" in certificate
     for text in (certificate, run_command("report", tmp_path / "struck/run").stdout):
-        assert "step 3 was rescued, with replicas for rank 1" in text and "step 5 was rescued" in text
+        assert (
+            "step 3 was rescued, with replicas for rank 1" in text and "step 5 was rescued" in text
+        )

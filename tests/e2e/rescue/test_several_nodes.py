@@ -15,7 +15,9 @@ pytestmark = [pytest.mark.long, pytest.mark.defaults, pytest.mark.usefixtures("r
 def test_I18_a_lost_node_costs_no_finished_step(tmp_path):
     folder = tmp_path / "struck"
     plan(folder, [Failure(3, 4, action="wait"), Failure(0, 7), Failure(2, 10, action="raise")])
-    with Cluster(tmp_path, [SCRIPT, folder, "ddp", 3], backend="static", env=RESCUE_ALONE) as cluster:
+    with Cluster(
+        tmp_path, [SCRIPT, folder, "ddp", 3], backend="static", env=RESCUE_ALONE
+    ) as cluster:
         first, second = cluster.start(0, *PRELOAD), cluster.start(1, *PRELOAD)
         cluster.until((folder / "waiting").exists, "rank 3 is inside step 4")
         second.kill()
@@ -25,26 +27,34 @@ def test_I18_a_lost_node_costs_no_finished_step(tmp_path):
     found = [(one.finished, one.resumed, one.stood_in_for) for one in restarts(folder / "run")]
     assert found == [(3, 3, [2, 3]), (6, 6, [0]), (9, 9, [])]
     certificate = unbroken.open(folder / "run").certify()
-    assert (certificate.grade, certificate.steps_lost_total) == ("sequence", 0), certificate.problems
+    assert (certificate.grade, certificate.steps_lost_total) == ("sequence", 0), (
+        certificate.problems
+    )
 
 
 def test_I18_under_hsdp_a_shard_comes_from_its_replica_on_the_other_node(tmp_path):
     folder = tmp_path / "struck"
     plan(folder, [Failure(3, 4), Failure(1, 7), Failure(0, 10)])
-    with Cluster(tmp_path, [SCRIPT, folder, "hsdp", 3], backend="static", env=RESCUE_ALONE) as cluster:
+    with Cluster(
+        tmp_path, [SCRIPT, folder, "hsdp", 3], backend="static", env=RESCUE_ALONE
+    ) as cluster:
         nodes = [cluster.start(index, *PRELOAD) for index in range(2)]
         assert [node.wait() for node in nodes] == [0, 0]
     assert results(folder) == launch(tmp_path / "plain", "hsdp", ranks=4, epochs=3, plain=True)
     found = [(one.finished, one.resumed, one.stood_in_for) for one in restarts(folder / "run")]
     assert found == [(3, 3, [3]), (6, 6, [1]), (9, 9, [0])]
     certificate = unbroken.open(folder / "run").certify()
-    assert (certificate.grade, certificate.steps_lost_total) == ("sequence", 0), certificate.problems
+    assert (certificate.grade, certificate.steps_lost_total) == ("sequence", 0), (
+        certificate.problems
+    )
 
 
 def test_I18_the_only_rank_of_the_coordinators_node_is_rescued_by_the_other_node(tmp_path):
     folder = tmp_path / "struck"
     plan(folder, [Failure(0, 4)])
-    with Cluster(tmp_path, [SCRIPT, folder, "ddp", 2], backend="static", workers=1, env=RESCUE_ALONE) as cluster:
+    with Cluster(
+        tmp_path, [SCRIPT, folder, "ddp", 2], backend="static", workers=1, env=RESCUE_ALONE
+    ) as cluster:
         nodes = [cluster.start(index, *PRELOAD) for index in range(2)]
         assert [node.wait() for node in nodes] == [0, 0]
     assert results(folder) == launch(tmp_path / "plain", "ddp", ranks=2, epochs=2, plain=True)
@@ -53,7 +63,9 @@ def test_I18_the_only_rank_of_the_coordinators_node_is_rescued_by_the_other_node
     assert certificate.grade == "sequence", certificate.problems
 
 
-@pytest.mark.parametrize(("layout", "env"), [("ddp", RESCUE_ALONE), ("fsdp", {"UNBROKEN_SNAPSHOT_EVERY": "1 steps"})])
+@pytest.mark.parametrize(
+    ("layout", "env"), [("ddp", RESCUE_ALONE), ("fsdp", {"UNBROKEN_SNAPSHOT_EVERY": "1 steps"})]
+)
 def test_I15_the_loss_of_node_0_costs_what_any_other_nodes_does(tmp_path, layout, env):
     """Replicas are rescued, and shards come from the peer's copy. Only step 0 has a checkpoint."""
     folder = tmp_path / "struck"
@@ -67,6 +79,8 @@ def test_I15_the_loss_of_node_0_costs_what_any_other_nodes_does(tmp_path, layout
         assert (second.wait(), replacement.wait()) == (0, 0)
     assert results(folder) == launch(tmp_path / "plain", layout, ranks=4, epochs=2, plain=True)
     (restart,) = restarts(folder / "run")
-    assert restart.finished == 3 and restart.resumed >= (3 if layout == "ddp" else 1), "these steps are too short for a snapshot each"
+    assert restart.finished == 3 and restart.resumed >= (3 if layout == "ddp" else 1), (
+        "these steps are too short for a snapshot each"
+    )
     archive = unbroken.open(folder / "run")
     assert archive.certify().grade == "sequence" and archive.verify().ok

@@ -1,20 +1,31 @@
-"""Workers of unchanged trainer scripts are killed from outside, at moments that the job does not choose."""
+"""Workers of unchanged trainer scripts are killed from outside, at moments that the job does not
+choose.
+"""
 
 import pytest
 
 from tests.rigs.outside_kills import campaign
 
-pytestmark = [pytest.mark.long, pytest.mark.defaults, pytest.mark.timeout(600), pytest.mark.usefixtures("runtime")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.defaults,
+    pytest.mark.timeout(600),
+    pytest.mark.usefixtures("runtime"),
+]
 
 
 @pytest.mark.parametrize("integration", ["hugging_face", "lightning", "accelerate"])
 def test_I18_replicas_stand_in_for_a_rank_that_is_killed_from_outside(tmp_path, integration):
     is_equal, found = campaign(tmp_path, integration, 5, env={"UNBROKEN_SNAPSHOT_EVERY": "off"})
     assert is_equal and len(found) == 5
-    assert any(one.stood_in_for and one.resumed == one.finished for one in found), [one.reasons for one in found]
+    assert any(one.stood_in_for and one.resumed == one.finished for one in found), [
+        one.reasons for one in found
+    ]
 
 
 @pytest.mark.parametrize("keeper", ["Heads", "Sharded", "TokenShards"])
 def test_I24_held_state_without_a_replica_is_restored_on_each_rank(tmp_path, keeper):
-    is_equal, found = campaign(tmp_path, "accelerate", 2, keeper=keeper, env={"UNBROKEN_LOSE_AT_MOST": "1 steps"})
+    is_equal, found = campaign(
+        tmp_path, "accelerate", 2, keeper=keeper, env={"UNBROKEN_LOSE_AT_MOST": "1 steps"}
+    )
     assert is_equal and len(found) == 2 and all(one.resumed for one in found)

@@ -1,4 +1,6 @@
-"""What a user can get wrong: one error that says what is wrong and what to do, the right exit code, and nothing touched."""
+"""What a user can get wrong: one error that says what is wrong and what to do, the right exit code,
+and nothing touched.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,18 @@ from tests.rigs import tiny_run
 from tests.rigs.launch import finish, run_job
 from tests.rigs.paths import ROOT
 from tests.rigs.ranks import start_ranks
-from tests.rigs.tiny_run import DATA_SEED, Tiny, bits_of, commits, end_agent, files_of, loss_of, open_run, samples, train
+from tests.rigs.tiny_run import (
+    DATA_SEED,
+    Tiny,
+    bits_of,
+    commits,
+    end_agent,
+    files_of,
+    loss_of,
+    open_run,
+    samples,
+    train,
+)
 from tests.rigs.warm import WarmProcess
 from unbroken.core.errors import SaveWarning
 from unbroken.core.os import hostname
@@ -32,12 +45,17 @@ ENVIRONMENT = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
 def script(folder: Path, body: str) -> str:
     """A training script whose folder is its first argument."""
     path = folder / "script.py"
-    path.write_text("import os, sys\nfrom pathlib import Path\nfrom tests.rigs.tiny_run import *\ndirectory = Path(sys.argv[1])\n" + body)
+    path.write_text(
+        "import os, sys\nfrom pathlib import Path\nfrom tests.rigs.tiny_run import *\ndirectory = "
+        "Path(sys.argv[1])\n" + body
+    )
     return str(path)
 
 
 def launch(path: str, directory: Path, ranks: int = 1) -> tuple[dict[str, Any], str]:
-    """The outcome of `unbroken run --json`, whose exit code it must also state, and what was said."""
+    """The outcome of `unbroken run --json`, whose exit code it must also state, and what
+    was said.
+    """
     env = ENVIRONMENT | {"TMPDIR": str(Path(path).parent)}
     job = run_job("--json", path, directory, ranks=ranks, env=env, code=None)
     assert job.outcome["exit_code"] == job.returncode, job.stderr
@@ -60,7 +78,9 @@ def committed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def refused(directory: Path, model: nn.Module, **options: Any) -> unbroken.LayoutMismatch:
-    """The error of a start with live objects that do not fit; it must leave them, and the folder, as they were."""
+    """The error of a start with live objects that do not fit; it must leave them, and the folder,
+    as they were.
+    """
     for parameter in model.parameters():
         parameter.data.add_(0.25)
     given: dict[str, Any] = {"extras": {"ema": {"w": torch.zeros(3)}, "note": {"k": 2}}} | options
@@ -72,12 +92,14 @@ def refused(directory: Path, model: nn.Module, **options: Any) -> unbroken.Layou
     assert bits_of(model) == live, "the model was touched"
     assert repr(given["extras"]) == extras, "the extras were touched"
     assert random.getstate() == chance, "the random streams were touched"
-    assert files_of(directory) | {"writer.json": b""} == stored | {"writer.json": b""}, "the folder was touched"
+    assert files_of(directory) | {"writer.json": b""} == stored | {"writer.json": b""}, (
+        "the folder was touched"
+    )
     assert caught.value.exit_code == 4
     return caught.value
 
 
-# -- state that does not fit -----------------------------------------------------------------------------------------------------
+# -- state that does not fit -----------------------------------------------------------------------
 
 
 def test_wrong_shapes_are_listed_in_one_error(committed: Path) -> None:
@@ -90,7 +112,9 @@ def test_wrong_shapes_are_listed_in_one_error(committed: Path) -> None:
 def test_wrong_dtypes_are_listed_in_one_error(committed: Path) -> None:
     error = refused(committed, Tiny(dtype=torch.float64))
     assert len(error.mismatched) == 9, "num_batches_tracked is an integer in both"
-    assert "/model/parameters/frozen: stored float32[150, 150], live float64[150, 150]" in str(error)
+    assert "/model/parameters/frozen: stored float32[150, 150], live float64[150, 150]" in str(
+        error
+    )
 
 
 def test_missing_and_extra_keys_are_listed_in_one_error_with_all_else(committed: Path) -> None:
@@ -100,14 +124,23 @@ def test_missing_and_extra_keys_are_listed_in_one_error_with_all_else(committed:
     model.more = nn.Parameter(torch.zeros(2))
     model.body.append(nn.Linear(2, 2))
     error = refused(committed, model, extras={"ema": {"w": torch.zeros(4), "v": torch.zeros(1)}})
-    assert error.missing == ("/model/parameters/body.4.bias", "/model/parameters/body.4.weight", "/model/parameters/more", "extras.ema.v")
+    assert error.missing == (
+        "/model/parameters/body.4.bias",
+        "/model/parameters/body.4.weight",
+        "/model/parameters/more",
+        "extras.ema.v",
+    )
     assert error.unexpected == ("/model/parameters/frozen", "extras.note")
-    assert "extras.ema.w: float32[3] in the checkpoint, float32[4] in the target" in error.mismatched
+    assert (
+        "extras.ema.w: float32[3] in the checkpoint, float32[4] in the target" in error.mismatched
+    )
     assert any("/optimizer/groups/0" in text and "'more'" in text for text in error.mismatched)
 
 
 def test_other_extras_leave_the_model_untouched(committed: Path) -> None:
-    assert refused(committed, Tiny(), extras={"ema": {"w": torch.zeros(4)}, "note": {"k": 2}}).mismatched
+    assert refused(
+        committed, Tiny(), extras={"ema": {"w": torch.zeros(4)}, "note": {"k": 2}}
+    ).mismatched
     assert refused(committed, Tiny(), extras={"note": {"k": 2}}).unexpected == ("extras.ema",)
     assert refused(committed, Tiny(), extras={}).unexpected == ("extras.ema", "extras.note")
 
@@ -117,9 +150,14 @@ def test_another_optimizer_is_refused(committed: Path, other: str) -> None:
     model = Tiny()
     optimizer: Any = torch.optim.SGD(model.parameters(), lr=0.1)
     if other == "two":
-        optimizer = [torch.optim.AdamW(model.body[0].parameters()), torch.optim.AdamW(model.body[3].parameters())]
+        optimizer = [
+            torch.optim.AdamW(model.body[0].parameters()),
+            torch.optim.AdamW(model.body[3].parameters()),
+        ]
     elif other == "fewer groups":
-        optimizer = torch.optim.AdamW([{"params": model.body[0].parameters()}, {"params": model.body[3].parameters()}])
+        optimizer = torch.optim.AdamW(
+            [{"params": model.body[0].parameters()}, {"params": model.body[3].parameters()}]
+        )
     assert "/optimizer/groups" in str(refused(committed, model, optimizer=optimizer))
 
 
@@ -132,12 +170,23 @@ def test_another_scheduler_is_refused(tmp_path: Path) -> None:
 
     torch.manual_seed(3)
     model = Tiny()
-    train(tmp_path / "run", 2, model=model, **made(model, lambda o: [rates.StepLR(o, 1, 0.5), rates.ConstantLR(o)]))
+    train(
+        tmp_path / "run",
+        2,
+        model=model,
+        **made(model, lambda o: [rates.StepLR(o, 1, 0.5), rates.ConstantLR(o)]),
+    )
     end_agent(tmp_path / "run")
     for make, words in (
         (lambda o: rates.StepLR(o, 1, 0.5), "/scheduler/1"),
-        (lambda o: [rates.StepLR(o, 1, 0.5), rates.CosineAnnealingLR(o, 10)], "missing in the checkpoint: /scheduler/1/T_max"),
-        (lambda o: [rates.ExponentialLR(o, 0.5), rates.ConstantLR(o)], "not in the live state: /scheduler/0/step_size"),
+        (
+            lambda o: [rates.StepLR(o, 1, 0.5), rates.CosineAnnealingLR(o, 10)],
+            "missing in the checkpoint: /scheduler/1/T_max",
+        ),
+        (
+            lambda o: [rates.ExponentialLR(o, 0.5), rates.ConstantLR(o)],
+            "not in the live state: /scheduler/0/step_size",
+        ),
         (lambda o: None, "/scheduler"),
     ):
         model = Tiny()
@@ -145,7 +194,9 @@ def test_another_scheduler_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_under_the_launcher_a_misfit_ends_with_4_and_is_not_tried_again(committed: Path, tmp_path: Path) -> None:
+def test_under_the_launcher_a_misfit_ends_with_4_and_is_not_tried_again(
+    committed: Path, tmp_path: Path
+) -> None:
     body = """
 model = Tiny(width=5)
 before = bits_of(model)
@@ -155,13 +206,19 @@ finally:
     print("untouched", bits_of(model) == before)
 """
     outcome, said = launch(script(tmp_path, body), committed)
-    assert (outcome["exit_code"], outcome["restarts"], outcome["worker_exit_codes"]) == (4, 0, {"0": 4}), said
+    assert (outcome["exit_code"], outcome["restarts"], outcome["worker_exit_codes"]) == (
+        4,
+        0,
+        {"0": 4},
+    ), said
     assert "untouched True" in said
-    assert said.count("stored float32[3, 4], live float32[5, 4]") >= 2, "in the traceback, and whole at the end"
+    assert said.count("stored float32[3, 4], live float32[5, 4]") >= 2, (
+        "in the traceback, and whole at the end"
+    )
     assert "LayoutMismatch" in outcome["reason"]
 
 
-# -- nothing usable where something must be --------------------------------------------------------------------------------------
+# -- nothing usable where something must be --------------------------------------------------------
 
 
 @pytest.mark.parametrize("there", ["missing", "empty"])
@@ -204,21 +261,28 @@ def test_I10_all_damaged_is_exit_3_with_each_and_its_reason(tmp_path: Path, resu
 
 @pytest.mark.long
 def test_I10_under_the_launcher_it_ends_with_3_and_is_not_tried_again(tmp_path: Path) -> None:
-    outcome, said = launch(script(tmp_path, 'open_run(directory, resume="must")\n'), tmp_path / "run", ranks=2)
+    outcome, said = launch(
+        script(tmp_path, 'open_run(directory, resume="must")\n'), tmp_path / "run", ranks=2
+    )
     assert (outcome["exit_code"], outcome["restarts"]) == (3, 0), said
     assert 3 in outcome["worker_exit_codes"].values()
     assert not (tmp_path / "run").exists()
 
 
-# -- folders that are not ours to write ------------------------------------------------------------------------------------------
+# -- folders that are not ours to write ------------------------------------------------------------
 
 
-@pytest.mark.parametrize("name", ["thesis.tex", "packs/photo.raw", "runs/Jul01_host/events.out.tfevents.1", "manifests/readme"])
+@pytest.mark.parametrize(
+    "name",
+    ["thesis.tex", "packs/photo.raw", "runs/Jul01_host/events.out.tfevents.1", "manifests/readme"],
+)
 def test_a_foreign_folder_is_exit_4_and_left_as_it_is(tmp_path: Path, name: str) -> None:
     directory = tmp_path / "folder"
     (directory / name).parent.mkdir(parents=True)
     (directory / name).write_bytes(b"not ours")
-    with pytest.raises(unbroken.ForeignFolder, match="choose a run's folder, or for a new run an empty one") as caught:
+    with pytest.raises(
+        unbroken.ForeignFolder, match="choose a run's folder, or for a new run an empty one"
+    ) as caught:
         open_run(directory)
     assert caught.value.exit_code == 4
     assert files_of(directory) == {name: b"not ours"}
@@ -292,7 +356,7 @@ def test_a_run_is_not_begun_where_one_must_never_be(committed: Path) -> None:
         open_run(committed, resume="never")
 
 
-# -- facts that are fixed at birth -----------------------------------------------------------------------------------------------
+# -- facts that are fixed at birth -----------------------------------------------------------------
 
 
 def other_facts(directory: Path, **options: Any) -> str:
@@ -304,8 +368,17 @@ def other_facts(directory: Path, **options: Any) -> str:
 
 
 def test_every_changed_fact_of_the_data_is_named(committed: Path) -> None:
-    text = other_facts(committed, data=unbroken.Batches(samples(48), global_batch=16, seed=9, shuffle=False, epochs=3))
-    changes = {"seed": (1, 9), "global_batch": (8, 16), "num_samples": (64, 48), "shuffle": (True, False), "epochs": (None, 3)}
+    text = other_facts(
+        committed,
+        data=unbroken.Batches(samples(48), global_batch=16, seed=9, shuffle=False, epochs=3),
+    )
+    changes = {
+        "seed": (1, 9),
+        "global_batch": (8, 16),
+        "num_samples": (64, 48),
+        "shuffle": (True, False),
+        "epochs": (None, 3),
+    }
     for name, (before, now) in changes.items():
         assert f"{name}: the run was created with {before}, now it is {now}" in text
 
@@ -317,14 +390,22 @@ def test_a_changed_number_of_units_or_seed_is_named(committed: Path) -> None:
     assert "reduce: created with 'ordered', now 'ring'" in other_facts(committed, reduce="ring")
 
 
-# -- what cannot be stored or trained --------------------------------------------------------------------------------------------
+# -- what cannot be stored or trained --------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("extras", "words"),
-    [({"a": {"f": [1, lambda x: x]}}, r"extras\.a\.f\[1\]: cannot store a value of type function"), ({"lock": object()}, "extras.lock")],
+    [
+        (
+            {"a": {"f": [1, lambda x: x]}},
+            r"extras\.a\.f\[1\]: cannot store a value of type function",
+        ),
+        ({"lock": object()}, "extras.lock"),
+    ],
 )
-def test_what_cannot_be_stored_is_named_before_a_run_begins(tmp_path: Path, extras: dict[str, Any], words: str) -> None:
+def test_what_cannot_be_stored_is_named_before_a_run_begins(
+    tmp_path: Path, extras: dict[str, Any], words: str
+) -> None:
     with pytest.raises(TypeError, match=words):
         open_run(tmp_path / "run", extras=extras)
     assert files_of(tmp_path / "run").keys() <= {"writer.json"}, "no run was begun"
@@ -335,7 +416,12 @@ def test_a_plateau_scheduler_belongs_into_the_extras(tmp_path: Path) -> None:
     model = Tiny()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with pytest.raises(TypeError, match=r"extras=\{'plateau': scheduler\}"):
-        open_run(tmp_path / "run", model=model, optimizer=optimizer, scheduler=torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer))
+        open_run(
+            tmp_path / "run",
+            model=model,
+            optimizer=optimizer,
+            scheduler=torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer),
+        )
     assert not (tmp_path / "run").exists()
 
 
@@ -347,8 +433,17 @@ def test_synchronised_batch_norm_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_parameter_of_no_model_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match=r"the optimizer, group 1, holds a parameter that is not in model=: pass its module too"):
-        open_run(tmp_path / "run", model=(model := Tiny()), optimizer=torch.optim.SGD(groups(model), lr=0.1))
+    with pytest.raises(
+        ValueError,
+        match=(
+            r"the optimizer, group 1, holds a parameter that is not in model=: pass its module too"
+        ),
+    ):
+        open_run(
+            tmp_path / "run",
+            model=(model := Tiny()),
+            optimizer=torch.optim.SGD(groups(model), lr=0.1),
+        )
     assert not (tmp_path / "run").exists()
 
 
@@ -372,12 +467,14 @@ def test_ranks_that_start_from_different_seeds_are_told_what_differs(tmp_path: P
     said = [process.communicate(timeout=120)[1] for process in ranks]
     for rank in range(2):
         assert ranks[rank].returncode == 1
-        assert "ValueError: the ranks do not start from the same state; 5 pieces differ" in said[rank], said[rank]
+        assert (
+            "ValueError: the ranks do not start from the same state; 5 pieces differ" in said[rank]
+        ), said[rank]
         assert "/model/parameters/body.0.weight" in said[rank] and "torch.manual_seed" in said[rank]
     assert not (tmp_path / "run" / "run.json").exists()
 
 
-# -- options ---------------------------------------------------------------------------------------------------------------------
+# -- options ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -399,13 +496,15 @@ def test_ranks_that_start_from_different_seeds_are_told_what_differs(tmp_path: P
         ({"unit": 4}, r"unknown options \['unit'\]; known are .*'units'"),
     ],
 )
-def test_an_option_that_makes_no_sense_is_said_so(tmp_path: Path, options: dict[str, Any], words: str) -> None:
+def test_an_option_that_makes_no_sense_is_said_so(
+    tmp_path: Path, options: dict[str, Any], words: str
+) -> None:
     with pytest.raises((ValueError, TypeError), match=words):
         open_run(tmp_path / "run", **options)
     assert not (tmp_path / "run").exists()
 
 
-# -- the loop --------------------------------------------------------------------------------------------------------------------
+# -- the loop --------------------------------------------------------------------------------------
 
 
 def forgets_the_step(run: unbroken.Run, batch: Any) -> None:
@@ -462,8 +561,12 @@ def iterates_twice(run: unbroken.Run, batch: Any) -> None:
         (iterates_twice, "the batch of step 3 was iterated before"),
     ],
 )
-def test_a_mistake_in_the_loop_is_named_and_costs_no_finished_step(tmp_path: Path, mistake: Callable[..., None], words: str) -> None:
-    """In step 3; the two before are saved by close(), and the run goes on to the same bits once the loop is right."""
+def test_a_mistake_in_the_loop_is_named_and_costs_no_finished_step(
+    tmp_path: Path, mistake: Callable[..., None], words: str
+) -> None:
+    """In step 3; the two before are saved by close(), and the run goes on to the same bits once the
+    loop is right.
+    """
     run = open_run(tmp_path / "run", total_steps=4, lose_at_most="100 steps")
     with pytest.raises(RuntimeError, match=words):
         for batch in run:
@@ -482,7 +585,9 @@ def test_a_mistake_in_the_loop_is_named_and_costs_no_finished_step(tmp_path: Pat
     assert unbroken.open(tmp_path / "run").certify().certified
 
 
-def test_runs_that_were_created_with_other_units_are_told_why_their_bits_differ(tmp_path: Path) -> None:
+def test_runs_that_were_created_with_other_units_are_told_why_their_bits_differ(
+    tmp_path: Path,
+) -> None:
     for name, units in (("a", 1), ("b", 2)):
         train(tmp_path / name, 2, units=units)
         end_agent(tmp_path / name)

@@ -29,14 +29,18 @@ for batch in run:
     run.step()
 if os.environ["RANK"] == "0":
     print(model.weight[0].tolist())
-"""
+"""  # noqa: E501
 
 
 @pytest.mark.parametrize(("rule", "power"), [("sqrt", 0.5), ("linear", 1)])
-def test_the_batch_and_the_learning_rate_follow_the_ranks(tmp_path: Path, rule: str, power: float) -> None:
+def test_the_batch_and_the_learning_rate_follow_the_ranks(
+    tmp_path: Path, rule: str, power: float
+) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     for ranks, until in (("2", "2"), ("3", "4"), ("1", "99")):
-        done = run_job("--nproc-per-node", ranks, tmp_path / "train.py", tmp_path / "run", rule, until)
+        done = run_job(
+            "--nproc-per-node", ranks, tmp_path / "train.py", tmp_path / "run", rule, until
+        )
 
     torch.manual_seed(0)
     model, x, y = torch.nn.Linear(4, 1), torch.randn(47, 4), torch.randn(47, 1)
@@ -51,6 +55,7 @@ def test_the_batch_and_the_learning_rate_follow_the_ranks(tmp_path: Path, rule: 
 
     certificate = unbroken.open(tmp_path / "run").certify()
     assert certificate.certified and certificate.samples_exactly_once and certificate.steps == 6
-    assert f"steps 3 to 4: global batch 12 instead of 8 on 3 ranks, learning rate times {1.5**power:.4g}" in " ".join(
-        certificate.differences
+    assert (
+        "steps 3 to 4: global batch 12 instead of 8 on 3 ranks, learning rate times "
+        f"{1.5**power:.4g}" in " ".join(certificate.differences)
     )

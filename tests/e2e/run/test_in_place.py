@@ -1,4 +1,7 @@
-"""What happens without a death: a failing collective, a request to stop, a full disk. And that nothing is left behind."""
+"""What happens without a death: a failing collective, a request to stop, a full disk.
+
+And that nothing is left behind.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +25,19 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("place", ["exchange.scatter", "exchange.gather"])
-def test_I8_a_collective_that_fails_on_one_of_three_ranks_is_repeated_in_place(tmp_path: Path, place: str) -> None:
-    """The same units come again in the same processes; EMA, scheduler and BatchNorm see the step once."""
+def test_I8_a_collective_that_fails_on_one_of_three_ranks_is_repeated_in_place(
+    tmp_path: Path, place: str
+) -> None:
+    """The same units come again in the same processes; EMA, scheduler and BatchNorm see the step
+    once.
+    """
     expected = reference(tmp_path / "reference", 6)
-    process = launch(tmp_path / "hit", 6, ranks=3, faults=[{"at": place, "step": 4, "rank": 1, "action": "raise"}])
+    process = launch(
+        tmp_path / "hit",
+        6,
+        ranks=3,
+        faults=[{"at": place, "step": 4, "rank": 1, "action": "raise"}],
+    )
     code, out, err = finish(process)
     assert code == 0, err
     assert json.loads(out.splitlines()[-1])["root"] == expected["root"]
@@ -36,8 +48,12 @@ def test_I8_a_collective_that_fails_on_one_of_three_ranks_is_repeated_in_place(t
     assert [r["attempt"] for r in records if r["type"] == "step"] == [0, 0, 0, 1, 0, 0]
 
 
-def test_I8_a_loop_left_while_gradients_are_on_their_way_goes_on_in_the_same_processes(tmp_path: Path) -> None:
-    """After backward and before run.step() the first buckets have left; all three ranks break and start the loop again."""
+def test_I8_a_loop_left_while_gradients_are_on_their_way_goes_on_in_the_same_processes(
+    tmp_path: Path,
+) -> None:
+    """After backward and before run.step() the first buckets have left; all three ranks break and
+    start the loop again.
+    """
     expected = reference(tmp_path / "reference", 6)
     process = launch(tmp_path / "left", 6, ranks=3, TORTURE_LEAVE="3")
     code, out, err = finish(process)
@@ -50,12 +66,18 @@ def test_I8_a_loop_left_while_gradients_are_on_their_way_goes_on_in_the_same_pro
 
 @pytest.mark.parametrize("whom", ["group", "one rank", "launcher"])
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
-def test_a_request_to_stop_ends_the_step_commits_and_exits_0(tmp_path: Path, whom: str, number: signal.Signals) -> None:
+def test_a_request_to_stop_ends_the_step_commits_and_exits_0(
+    tmp_path: Path, whom: str, number: signal.Signals
+) -> None:
     directory = tmp_path / "run"
     process = launch(directory, 100000, ranks=3, TORTURE_INTERVAL="1000 steps")
     try:
         wait_until(lambda: _steps(directory) >= 1, "first step", 60)
-        workers = [int(line.split()[0]) for line in processes_of(directory) if SCRIPT in line and "unbroken run" not in line]
+        workers = [
+            int(line.split()[0])
+            for line in processes_of(directory)
+            if SCRIPT in line and "unbroken run" not in line
+        ]
         assert len(workers) == 3
         if whom == "launcher":
             process.send_signal(number)
@@ -99,7 +121,11 @@ def test_I9_a_disk_that_fills_up_does_not_end_the_run(tmp_path: Path) -> None:
     """8 MB of tmpfs under the run folder: saves fail, are listed, and the run ends well."""
     mount = tmp_path / "small"
     mount.mkdir()
-    done = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", str(mount)], capture_output=True, text=True)
+    done = subprocess.run(
+        ["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", str(mount)],
+        capture_output=True,
+        text=True,
+    )
     if done.returncode:
         pytest.skip(f"no tmpfs can be mounted here: {done.stderr.strip()}")
     try:
@@ -132,7 +158,12 @@ def test_I11_no_process_and_no_memory_of_the_run_outlives_a_killed_launcher(tmp_
 def test_under_plain_python_a_killed_trainer_leaves_nothing_behind(tmp_path: Path) -> None:
     directory = tmp_path / "run"
     command = [sys.executable, str(ROOT / SCRIPT), str(directory), "100000"]
-    process = subprocess.Popen(command, env=os.environ | {"OMP_NUM_THREADS": "1"}, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    process = subprocess.Popen(
+        command,
+        env=os.environ | {"OMP_NUM_THREADS": "1"},
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+    )
     wait_until(lambda: _steps(directory) >= 2, "second step", 60)
     process.kill()
     process.wait()
@@ -141,12 +172,16 @@ def test_under_plain_python_a_killed_trainer_leaves_nothing_behind(tmp_path: Pat
 
 @pytest.mark.parametrize("when", [2, 4])
 def test_I9_a_killed_agent_is_replaced_and_nothing_is_lost(tmp_path: Path, when: int) -> None:
-    """Memory slots die with it; the run goes on, opens a generation with another agent and ends exact."""
+    """Memory slots die with it; the run goes on, opens a generation with another agent and ends
+    exact.
+    """
     expected = reference(tmp_path / "reference", 12)
     directory = tmp_path / "run"
     process = launch(directory, 12, ranks=3, TORTURE_SLEEP="0.2")
     wait_until(lambda: _steps(directory) >= when, "some steps", 60)
-    agent = next(int(line.split()[0]) for line in processes_of(directory) if "unbroken.agent" in line)
+    agent = next(
+        int(line.split()[0]) for line in processes_of(directory) if "unbroken.agent" in line
+    )
     kill(agent)
     code, out, err = finish(process)
     assert code == 0, err

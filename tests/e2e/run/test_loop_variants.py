@@ -1,4 +1,6 @@
-"""What people do in their loops, and in which order: nothing hangs, nothing is lost, the bits are the same."""
+"""What people do in their loops, and in which order: nothing hangs, nothing is lost, the bits are
+the same.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,7 @@ def no_agent_stays(tmp_path: Path) -> Iterator[None]:
             end_agent(directory)
 
 
-# -- errors and the same loop again --------------------------------------------------------------------------------------------
+# -- errors and the same loop again ----------------------------------------------------------------
 
 
 class Failing(Dataset[Any]):
@@ -52,9 +54,12 @@ class Failing(Dataset[Any]):
 
 
 @pytest.mark.long
-@pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")  # a snapshot that the next one overtook may be called lost when the loop ended
+# A snapshot that the next one overtook may be called lost when the loop ended.
+@pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
 @pytest.mark.parametrize("at", [1, 8, 9, 13, 17])
-def test_a_loop_that_an_item_has_ended_is_begun_again_and_does_not_take_that_for_the_datas_end(tmp_path: Path, at: int) -> None:
+def test_a_loop_that_an_item_has_ended_is_begun_again_and_does_not_take_that_for_the_datas_end(
+    tmp_path: Path, at: int
+) -> None:
     whole = train(tmp_path / "whole", STEPS)
     data = unbroken.Batches(Failing(at), global_batch=8, seed=1)
     run = open_run(tmp_path / "run", total_steps=STEPS, data=data)
@@ -74,7 +79,7 @@ def test_a_loop_that_an_item_has_ended_is_begun_again_and_does_not_take_that_for
     assert unbroken.open(tmp_path / "run").certify(tmp_path / "whole").grade == "exact"
 
 
-# -- Averages, scalers, counters -----------------------------------------------------------------------------------------------
+# -- Averages, scalers, counters -------------------------------------------------------------------
 
 
 class One(nn.Module):
@@ -88,19 +93,28 @@ class One(nn.Module):
 def one_run(directory: Path, steps: int, extras: dict[str, Any], model: One) -> unbroken.Run:
     numbers = torch.utils.data.TensorDataset(torch.arange(64.0))
     return unbroken.Run(
-        directory, model=model, optimizer=torch.optim.SGD(model.parameters(), lr=1.0), extras=extras,
-        data=unbroken.Batches(numbers, global_batch=1), total_steps=steps, lose_at_most="100 steps",
-    )  # fmt: skip
+        directory,
+        model=model,
+        optimizer=torch.optim.SGD(model.parameters(), lr=1.0),
+        extras=extras,
+        data=unbroken.Batches(numbers, global_batch=1),
+        total_steps=steps,
+        lose_at_most="100 steps",
+    )
 
 
 @pytest.mark.parametrize("kind", ["tensor", "module"])
 def test_the_average_and_the_raw_weight_come_back_each_as_itself(tmp_path: Path, kind: str) -> None:
-    """Saved after step 2 from inside an evaluation for which the average was swapped in, resumed, trained to step 4."""
+    """Saved after step 2 from inside an evaluation for which the average was swapped in, resumed,
+    trained to step 4.
+    """
 
     def life(steps: int, save_at: int) -> tuple[list[float], list[float]]:
         model, ema = One(), One()
         average = ema.w.data if kind == "tensor" else ema.w
-        run = one_run(tmp_path / "run", steps, {"ema": {"w": average} if kind == "tensor" else ema}, model)
+        run = one_run(
+            tmp_path / "run", steps, {"ema": {"w": average} if kind == "tensor" else ema}, model
+        )
         raw, averaged = [model.w.item()], [average.item()]
         for batch in run:
             for micro in batch:
@@ -119,7 +133,14 @@ def test_the_average_and_the_raw_weight_come_back_each_as_itself(tmp_path: Path,
         return raw, averaged
 
     life(2, save_at=2)
-    assert float(unbroken.open(tmp_path / "run").load(2, keys=["/model/parameters/w"])["/model/parameters/w"]) == 2
+    assert (
+        float(
+            unbroken.open(tmp_path / "run").load(2, keys=["/model/parameters/w"])[
+                "/model/parameters/w"
+            ]
+        )
+        == 2
+    )
     end_agent(tmp_path / "run")
     raw, averaged = life(4, save_at=4)
     assert raw == [2, 3, 4]
@@ -137,7 +158,9 @@ def test_a_scaler_goes_on_where_it_was(tmp_path: Path) -> None:
     end_agent(tmp_path / "run")
     fresh = torch.amp.GradScaler("cpu")
     train(tmp_path / "run", 2, scaler=fresh)
-    assert (fresh.get_scale(), fresh._get_growth_tracker()) == (512.0, 0), "a fresh one would be at 65536"
+    assert (fresh.get_scale(), fresh._get_growth_tracker()) == (512.0, 0), (
+        "a fresh one would be at 65536"
+    )
 
 
 @pytest.mark.parametrize("order", [("scaler", "optimizer"), ("optimizer", "scaler")])
@@ -162,7 +185,10 @@ METRICS = [1.0, 0.5, 0.6, 0.6, 0.6, 0.4]
 
 
 def early_stopping(directory: Path, interrupt_after: int = 0) -> tuple[int, dict[str, Any]]:
-    """One evaluation per step, patience 3. Steps done in this life, and what the counters say at its end."""
+    """One evaluation per step, patience 3.
+
+    Steps done in this life, and what the counters say at its end.
+    """
     model = One()
     extras: dict[str, Any] = {"patience": {"best": float("inf"), "bad": 0, "stopped": False}}
     run, done = one_run(directory, 100, extras, model), 0
@@ -187,19 +213,27 @@ def early_stopping(directory: Path, interrupt_after: int = 0) -> tuple[int, dict
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("k", [1, 2, 3, 4, 5])
-def test_patience_goes_on_counting_and_a_job_that_has_stopped_trains_no_further(tmp_path: Path, k: int) -> None:
+def test_patience_goes_on_counting_and_a_job_that_has_stopped_trains_no_further(
+    tmp_path: Path, k: int
+) -> None:
     first, _ = early_stopping(tmp_path / "run", interrupt_after=k)
     second, found = early_stopping(tmp_path / "run")
     assert (first + second, found) == (5, {"at": 5, "best": 0.5, "bad": 3, "stopped": True})
     assert early_stopping(tmp_path / "run") == (0, found)
 
 
-# -- mixed precision -----------------------------------------------------------------------------------------------------------
+# -- mixed precision -------------------------------------------------------------------------------
 
 
-def mixed(directory: Path, dtype: torch.dtype, stop: int, seen: list[float] | None = None) -> list[float]:
+def mixed(
+    directory: Path, dtype: torch.dtype, stop: int, seen: list[float] | None = None
+) -> list[float]:
     """Autocast, and a scaler whose first scales overflow in float16."""
-    scaler = torch.amp.GradScaler("cpu", init_scale=2.0**22, growth_interval=3) if dtype == torch.float16 else None
+    scaler = (
+        torch.amp.GradScaler("cpu", init_scale=2.0**22, growth_interval=3)
+        if dtype == torch.float16
+        else None
+    )
     run = open_run(directory, total_steps=stop, scaler=scaler)
     losses = []
     for batch in run:
@@ -218,18 +252,28 @@ def mixed(directory: Path, dtype: torch.dtype, stop: int, seen: list[float] | No
 @pytest.mark.long
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 @pytest.mark.parametrize("k", [1, 3, 7])
-def test_I13_mixed_precision_with_overflows_goes_on_exactly(tmp_path: Path, dtype: torch.dtype, k: int) -> None:
+def test_I13_mixed_precision_with_overflows_goes_on_exactly(
+    tmp_path: Path, dtype: torch.dtype, k: int
+) -> None:
     scales: list[float] = []
     whole = mixed(tmp_path / "whole", dtype, 10, scales)
     assert mixed(tmp_path / "run", dtype, k) + mixed(tmp_path / "run", dtype, 10) == whole
     assert unbroken.open(tmp_path / "run").certify(tmp_path / "whole").grade == "exact"
     if dtype == torch.float16:
         skipped = unbroken.open(tmp_path / "run").load(keys=["/counters"])["/counters"]["skipped"]
-        assert skipped == sum(after < before for before, after in zip([2.0**22, *scales], scales, strict=False)) > 0
-        assert any(after > before for before, after in itertools.pairwise(scales)), "it has grown as well"
+        assert (
+            skipped
+            == sum(
+                after < before for before, after in zip([2.0**22, *scales], scales, strict=False)
+            )
+            > 0
+        )
+        assert any(after > before for before, after in itertools.pairwise(scales)), (
+            "it has grown as well"
+        )
 
 
-# -- a debugger in the loop ----------------------------------------------------------------------------------------------------
+# -- a debugger in the loop ------------------------------------------------------------------------
 
 DEBUGGED = f"""
 import sys
@@ -255,21 +299,29 @@ LAUNCHERS = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("launcher", LAUNCHERS)
-def test_a_debugger_in_the_loop_reads_from_the_launchers_input_and_costs_nothing(tmp_path: Path, launcher: str) -> None:
+def test_a_debugger_in_the_loop_reads_from_the_launchers_input_and_costs_nothing(
+    tmp_path: Path, launcher: str
+) -> None:
     script = tmp_path / "debugged.py"
     script.write_text(DEBUGGED)
     done = subprocess.run(
         [*LAUNCHERS[launcher], str(script), str(tmp_path / "run")],
         input="p 'at', run.completed\nc\np 'at', run.completed\np run\nc\n",
-        capture_output=True, text=True, timeout=100, check=False, env={**os.environ, "OMP_NUM_THREADS": "1"},
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=100,
+        check=False,
+        env={**os.environ, "OMP_NUM_THREADS": "1"},
+    )
     assert done.returncode == 0, done.stderr
     assert "('at', 2)" in done.stdout
     assert "('at', 4)" in done.stdout
     assert "4 steps done" in done.stdout
     train(tmp_path / "whole", STEPS)
     assert unbroken.open(tmp_path / "run").certify(tmp_path / "whole").grade == "exact"
-    assert len(unbroken.open(tmp_path / "run").steps()) == 2, "no restart: the first and the last step only"
+    assert len(unbroken.open(tmp_path / "run").steps()) == 2, (
+        "no restart: the first and the last step only"
+    )
 
 
 @pytest.mark.long
@@ -278,14 +330,19 @@ def test_a_debugger_without_an_input_ends_the_job_and_nothing_hangs(tmp_path: Pa
     script.write_text(DEBUGGED)
     done = subprocess.run(
         [*LAUNCHERS["unbroken run"], str(script), str(tmp_path / "run")],
-        stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=100, check=False, env={**os.environ, "OMP_NUM_THREADS": "1"},
-    )  # fmt: skip
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=100,
+        check=False,
+        env={**os.environ, "OMP_NUM_THREADS": "1"},
+    )
     assert done.returncode == 5
     assert "BdbQuit" in done.stderr
     assert unbroken.open(tmp_path / "run").verify().ok
 
 
-# -- compiled, in mixed precision, two models with two optimizers: killed, at three ranks ----------------------------------------
+# -- compiled, in mixed precision, two models with two optimizers: killed, at three ranks ----------
 
 BODY = """
 def finish(run, scaler, dtype, before_step):
@@ -321,7 +378,7 @@ def begin(folder, backend, dtype):
     model = torch.compile(Tiny(), backend=backend) if backend else Tiny()
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0**22, growth_interval=3) if dtype == torch.float16 else None
     return open_run(folder, model=model, scaler=scaler, total_steps=10, units=4, lose_at_most="3 steps"), scaler
-"""
+"""  # noqa: E501
 
 LAUNCHED = f"""
 sys.path.insert(0, {str(ROOT)!r})
@@ -358,8 +415,12 @@ def uninterrupted(folder: Path, backend: str, dtype: str) -> str:
         pytest.param("inductor", "bfloat16", marks=[pytest.mark.slow, pytest.mark.timeout(600)]),
     ],
 )
-def test_I13_every_habit_killed_at_three_ranks_ends_in_the_same_root(tmp_path: Path, backend: str, dtype: str) -> None:
-    """Against one rank that nobody kills; forked workers, so that compiling in a forked process is covered, too."""
+def test_I13_every_habit_killed_at_three_ranks_ends_in_the_same_root(
+    tmp_path: Path, backend: str, dtype: str
+) -> None:
+    """Against one rank that nobody kills; forked workers, so that compiling in a forked process is
+    covered, too.
+    """
     env = {"HABIT_BACKEND": backend, "HABIT_DTYPE": dtype, "OMP_NUM_THREADS": "1"}
     with launched(tmp_path, LAUNCHED, "--nproc-per-node", "3", *WARM, env=env) as job:
         assert job.wait(500) == 0, job.stderr

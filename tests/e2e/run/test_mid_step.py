@@ -1,4 +1,6 @@
-"""A step that is given up leaves nothing behind: not in the loop's own random numbers, not in the loader's position."""
+"""A step that is given up leaves nothing behind: not in the loop's own random numbers, not in the
+loader's position.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,9 @@ class Shards:
 
 
 def life(directory: Path, steps: int, leave_at: str = "", *, own: bool = True) -> list[float]:
-    """Train with numbers that the loop draws itself, once per step, as mixup does; leave the loop in step 4 where told."""
+    """Train with numbers that the loop draws itself, once per step, as mixup does; leave the loop
+    in step 4 where told.
+    """
     random.seed(1)
     np.random.seed(1)
     options: dict[str, Any] = {} if own else {"data": Shards()}
@@ -66,17 +70,23 @@ def life(directory: Path, steps: int, leave_at: str = "", *, own: bool = True) -
 @pytest.mark.long
 @pytest.mark.parametrize("own", [True, False], ids=["Batches", "stateful"])
 @pytest.mark.parametrize("place", PLACES)
-def test_I13_a_run_closed_inside_a_step_goes_on_as_if_the_step_had_never_begun(tmp_path: Path, place: str, own: bool) -> None:
+def test_I13_a_run_closed_inside_a_step_goes_on_as_if_the_step_had_never_begun(
+    tmp_path: Path, place: str, own: bool
+) -> None:
     whole = life(tmp_path / "whole", STEPS, own=own)
     first = life(tmp_path / "run", STEPS, place, own=own)
     assert len(first) == HIT - 1
-    assert unbroken.open(tmp_path / "run").steps()[-1].step == HIT - 1, "close() commits the last boundary"
+    assert unbroken.open(tmp_path / "run").steps()[-1].step == HIT - 1, (
+        "close() commits the last boundary"
+    )
     assert first + life(tmp_path / "run", STEPS, own=own) == whole
     assert unbroken.open(tmp_path / "run").certify(tmp_path / "whole").grade == "exact"
 
 
 @pytest.mark.parametrize("own", [True, False], ids=["Batches", "stateful"])
-def test_I8_a_step_repeated_in_place_draws_the_same_numbers_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own: bool) -> None:
+def test_I8_a_step_repeated_in_place_draws_the_same_numbers_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own: bool
+) -> None:
     whole = life(tmp_path / "whole", STEPS, own=own)
     genuine, left = Exchange.gather_rows, iter([False] * (HIT - 1) + [True] + [False] * STEPS)
 
@@ -89,4 +99,6 @@ def test_I8_a_step_repeated_in_place_draws_the_same_numbers_again(tmp_path: Path
     assert life(tmp_path / "run", STEPS, own=own) == whole
     certificate = unbroken.open(tmp_path / "run").certify(tmp_path / "whole")
     assert (certificate.grade, certificate.generations) == ("exact", 1), certificate.problems
-    assert [record["attempt"] for record in journal(tmp_path / "run") if record["type"] == "step"] == [0, 0, 0, 1, 0, 0]
+    assert [
+        record["attempt"] for record in journal(tmp_path / "run") if record["type"] == "step"
+    ] == [0, 0, 0, 1, 0, 0]

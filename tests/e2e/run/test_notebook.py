@@ -46,7 +46,7 @@ model, optimizer = build()
 data = unbroken.Batches(samples(), global_batch=8, seed=1)
 run = unbroken.Run("run", model=model, optimizer=optimizer, data=data, units=2, total_steps={STEPS}, lose_at_most="{NEVER}")
 print("at", run.completed)
-"""
+"""  # noqa: E501
 
 LOOP = """
 for batch in run:
@@ -69,9 +69,14 @@ class Notebook:
     def __init__(self, folder: Path) -> None:
         self._loop = asyncio.new_event_loop()
         self._notebook = nbformat.v4.new_notebook()
-        self._sockets = tempfile.TemporaryDirectory(prefix="ub")  # another test could take a TCP port before the kernel binds it
-        manager = AsyncKernelManager(kernel_name="python3", transport="ipc", ip=f"{self._sockets.name}/kernel")
-        self.client = NotebookClient(self._notebook, km=manager, timeout=90, resources={"metadata": {"path": str(folder)}})
+        # Another test could take a TCP port before the kernel binds it.
+        self._sockets = tempfile.TemporaryDirectory(prefix="ub")
+        manager = AsyncKernelManager(
+            kernel_name="python3", transport="ipc", ip=f"{self._sockets.name}/kernel"
+        )
+        self.client = NotebookClient(
+            self._notebook, km=manager, timeout=90, resources={"metadata": {"path": str(folder)}}
+        )
         self._loop.run_until_complete(self._start(str(folder)))
 
     async def _start(self, folder: str) -> None:
@@ -82,11 +87,15 @@ class Notebook:
         """Execute; CellExecutionError names the exception that came out of it."""
         made = nbformat.v4.new_code_cell(code)
         self._notebook.cells.append(made)
-        self._loop.run_until_complete(self.client.async_execute_cell(made, len(self._notebook.cells) - 1))
+        self._loop.run_until_complete(
+            self.client.async_execute_cell(made, len(self._notebook.cells) - 1)
+        )
         return "".join(text_of(output) for output in made.outputs)
 
     def interrupted(self, code: str) -> str:
-        """Execute code that interrupts its own process, as the kernel's interrupt does: SIGINT to the kernel."""
+        """Execute code that interrupts its own process, as the kernel's interrupt does: SIGINT to
+        the kernel.
+        """
         with pytest.raises(CellExecutionError, match="KeyboardInterrupt"):
             self.cell(code)
         return "".join(text_of(output) for output in self._notebook.cells[-1].outputs)
@@ -127,14 +136,17 @@ def notebook(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Notebo
 INTERRUPT = "os.kill(os.getpid(), signal.SIGINT)"
 
 
-def test_I8_cells_run_again_after_interrupts_and_errors_end_in_the_same_bits(notebook: Notebook, tmp_path: Path, reference: Path) -> None:
+def test_I8_cells_run_again_after_interrupts_and_errors_end_in_the_same_bits(
+    notebook: Notebook, tmp_path: Path, reference: Path
+) -> None:
     notebook.cell(SET_UP)
     assert "at 0" in notebook.cell(OPEN)
     assert "unbroken.Run" in notebook.cell("run")
     # an interrupt inside a unit comes at once: the step is begun again, nothing else is lost
     notebook.interrupted(loop(inside=f"if run.completed == 2: {INTERRUPT}"))
     assert "at 2" in notebook.cell(OPEN), "the same cell again goes on where the first was"
-    # between run.step and the boundary it waits: the step counts, with what the loop's body did after it
+    # between run.step and the boundary it waits: the step counts, with what the loop's body did
+    # after it
     notebook.interrupted(loop(after=f"if run.completed == 4: {INTERRUPT}; body_went_on = True"))
     assert "True" in notebook.cell("body_went_on")
     assert "2 steps done" not in (shown := notebook.cell("run"))
@@ -148,14 +160,17 @@ def test_I8_cells_run_again_after_interrupts_and_errors_end_in_the_same_bits(not
     # a break after run.step, then everything again
     notebook.cell(loop(after="if run.completed == 8: break"))
     assert "at 8" in notebook.cell(OPEN)
-    # the same model in a new Run: what somebody has done to it meanwhile is not taken for the run's state
+    # the same model in a new Run: what somebody has done to it meanwhile is not taken for the run's
+    # state
     notebook.cell(loop(after="if run.completed == 10: break"))
     notebook.cell("with torch.no_grad():\n    for p in model.parameters(): p.mul_(0.5)")
     opened = notebook.cell(OPEN.replace("model, optimizer = build()", ""))
     assert "at 8" in opened
     assert f"done {STEPS}" in notebook.cell(loop())
     assert "closed" in notebook.cell("run")
-    with pytest.raises(CellExecutionError, match="this run is closed; create a new Run to continue"):
+    with pytest.raises(
+        CellExecutionError, match="this run is closed; create a new Run to continue"
+    ):
         notebook.cell(loop())
     assert f"at {STEPS}" in notebook.cell(OPEN), "a finished job, run again, has nothing to do"
     assert "nothing to do" in notebook.cell(loop())
@@ -163,7 +178,9 @@ def test_I8_cells_run_again_after_interrupts_and_errors_end_in_the_same_bits(not
     assert certificate.grade == "exact", certificate.problems
 
 
-def test_a_break_and_a_closed_notebook_lose_nothing(tmp_path: Path, reference: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_break_and_a_closed_notebook_lose_nothing(
+    tmp_path: Path, reference: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """And the kernel's own interrupt, as the stop button sends it."""
     monkeypatch.setenv("IPYTHONDIR", str(tmp_path / "ipython"))
     first = Notebook(tmp_path)
@@ -190,8 +207,12 @@ def test_a_break_and_a_closed_notebook_lose_nothing(tmp_path: Path, reference: P
     end_agent(tmp_path / "run")
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
-def test_I8_interrupts_at_any_moment_lose_nothing_but_the_step_in_progress(tmp_path: Path, seed: int) -> None:
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))]
+)
+def test_I8_interrupts_at_any_moment_lose_nothing_but_the_step_in_progress(
+    tmp_path: Path, seed: int
+) -> None:
     steps = 40
     done = run_python("-m", "tests.scripts.impatient", str(tmp_path / "run"), str(seed), str(steps))
     assert done.returncode == 0, done.stderr
@@ -205,7 +226,9 @@ def test_I8_interrupts_at_any_moment_lose_nothing_but_the_step_in_progress(tmp_p
         end_agent(tmp_path / name)
 
 
-def test_I8_the_step_at_which_a_loop_was_left_is_kept_while_the_disk_is_slow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_I8_the_step_at_which_a_loop_was_left_is_kept_while_the_disk_is_slow(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It takes two seconds until there is a free memory slot."""
     monkeypatch.setattr(sys, "ps1", ">>> ", raising=False)  # what makes a session interactive
     run = open_run(tmp_path / "run", total_steps=8, lose_at_most=NEVER)
@@ -216,7 +239,8 @@ def test_I8_the_step_at_which_a_loop_was_left_is_kept_while_the_disk_is_slow(tmp
         if run.completed == 3:
             break
         run.save(wait=True)
-    (free,) = (slot for slot in run._session.checkpointer._snapshots._slots if not slot.held)  # the agent keeps the newest
+    # The agent keeps the newest.
+    (free,) = (slot for slot in run._session.checkpointer._snapshots._slots if not slot.held)
     assert free.hold(0, free.step)
     threading.Timer(2.0, free.release).start()
     again = open_run(tmp_path / "run", total_steps=8)
@@ -225,7 +249,9 @@ def test_I8_the_step_at_which_a_loop_was_left_is_kept_while_the_disk_is_slow(tmp
     end_agent(tmp_path / "run")
 
 
-def test_an_interrupt_waits_for_the_first_snapshot(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupt_waits_for_the_first_snapshot(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Otherwise the agent's pending reply is taken for the answer to the next request."""
     run, expect = open_run(directory, total_steps=2), AgentClient.expect
 

@@ -1,4 +1,6 @@
-"""`run.once` on three ranks: once per key on the surviving lineage, again where the commit did not survive, never anything in roots."""
+"""`run.once` on three ranks: once per key on the surviving lineage, again where the commit did not
+survive, never anything in roots.
+"""
 
 from __future__ import annotations
 
@@ -51,14 +53,16 @@ for batch in run:
             if RANK == int(os.environ["VICTIM"]):
                 os.kill(os.getpid(), signal.SIGKILL)
             time.sleep(60)
-"""
+"""  # noqa: E501
 
 
 def environment(victim: int, **more: str) -> dict[str, str]:
     return {"PYTHONPATH": os.getcwd(), "VICTIM": str(victim), **more}
 
 
-def test_I8_once_is_true_once_per_key_on_rank_0_and_again_only_where_the_commit_did_not_survive(tmp_path: Path) -> None:
+def test_I8_once_is_true_once_per_key_on_rank_0_and_again_only_where_the_commit_did_not_survive(
+    tmp_path: Path,
+) -> None:
     flags = ("--preload", "torch,torch._dynamo,unbroken.training.run_loop.run")
     # a collective fails on one rank in step 3, and all repeat that step in place
     fault = json.dumps([{"at": "exchange.scatter", "step": 3, "rank": 1, "action": "raise"}])
@@ -84,6 +88,10 @@ def test_I8_once_is_true_once_per_key_on_rank_0_and_again_only_where_the_commit_
         certificate = unbroken.open(folder / "run").certify()
         assert certificate.certified, certificate.problems
         roots.add(certificate.final_root)
-        rows = [json.loads(line) for line in (folder / "run" / "metrics.jsonl").read_text().splitlines()]
-        assert [(row["step"], row["rank"], "never" in row) for row in rows] == [(k, 0, False) for k in range(1, STEPS + 1)]
+        rows = [
+            json.loads(line) for line in (folder / "run" / "metrics.jsonl").read_text().splitlines()
+        ]
+        assert [(row["step"], row["rank"], "never" in row) for row in rows] == [
+            (k, 0, False) for k in range(1, STEPS + 1)
+        ]
     assert len(roots) == 1, "a run's state root does not know of it"

@@ -1,4 +1,6 @@
-"""`run.update()`: an update of several passes and optimizers is one transaction, exact at any number of ranks and whoever is killed."""
+"""`run.update()`: an update of several passes and optimizers is one transaction, exact at any
+number of ranks and whoever is killed.
+"""
 
 from __future__ import annotations
 
@@ -35,20 +37,37 @@ def reference(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def launched(folder: Path, *, ranks: int, faults: Sequence[Mapping[str, Any]] = (), **env: str) -> int:
+def launched(
+    folder: Path, *, ranks: int, faults: Sequence[Mapping[str, Any]] = (), **env: str
+) -> int:
     """The same under the launcher; how often it started the workers again."""
-    job = run_job("--json", SCRIPT, folder, STEPS, ranks=ranks, faults=faults, fault_log=f"{folder}.faults", env=ENVIRONMENT | env)
+    job = run_job(
+        "--json",
+        SCRIPT,
+        folder,
+        STEPS,
+        ranks=ranks,
+        faults=faults,
+        fault_log=f"{folder}.faults",
+        env=ENVIRONMENT | env,
+    )
     return job.outcome["restarts"]
 
 
 def require_exact(folder: Path, reference: Path) -> None:
     certificate = unbroken.open(folder).certify(reference)
-    assert (certificate.grade, certificate.samples_exactly_once) == ("exact", True), certificate.problems
+    assert (certificate.grade, certificate.samples_exactly_once) == ("exact", True), (
+        certificate.problems
+    )
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("ranks", [4, *(pytest.param(ranks, marks=pytest.mark.slow) for ranks in (3, 7))])
-def test_I13_I14_passes_weights_and_own_steps_have_one_root_at_every_world_size(tmp_path: Path, reference: Path, ranks: int) -> None:
+@pytest.mark.parametrize(
+    "ranks", [4, *(pytest.param(ranks, marks=pytest.mark.slow) for ranks in (3, 7))]
+)
+def test_I13_I14_passes_weights_and_own_steps_have_one_root_at_every_world_size(
+    tmp_path: Path, reference: Path, ranks: int
+) -> None:
     run_ranks([SCRIPT, str(tmp_path / "run"), str(STEPS)], ranks, ENVIRONMENT)
     require_exact(tmp_path / "run", reference)
 
@@ -56,9 +75,15 @@ def test_I13_I14_passes_weights_and_own_steps_have_one_root_at_every_world_size(
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("ranks", "first", "second"),
-    [(3, "step.optimizer", "step.forward"), (4, "step.reduce", "step.optimizer"), (1, "step.optimizer", "step.applied")],
+    [
+        (3, "step.optimizer", "step.forward"),
+        (4, "step.reduce", "step.optimizer"),
+        (1, "step.optimizer", "step.applied"),
+    ],
 )
-def test_I8_a_kill_between_two_passes_leaves_no_trace(tmp_path: Path, reference: Path, ranks: int, first: str, second: str) -> None:
+def test_I8_a_kill_between_two_passes_leaves_no_trace(
+    tmp_path: Path, reference: Path, ranks: int, first: str, second: str
+) -> None:
     faults = [
         {"at": first, "step": 3, "rank": ranks - 1, "generation": 0, "action": "kill"},
         {"at": second, "step": 5, "rank": 0, "generation": 1, "action": "kill"},
@@ -71,12 +96,19 @@ def test_I8_a_kill_between_two_passes_leaves_no_trace(tmp_path: Path, reference:
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("turn", "place"),
-    [(0, "gather"), (1, "scatter"), (0, "gather late"), *(pytest.param(turn, f"{place}", marks=pytest.mark.slow) for turn, place in SLOW)],
+    [
+        (0, "gather"),
+        (1, "scatter"),
+        (0, "gather late"),
+        *(pytest.param(turn, f"{place}", marks=pytest.mark.slow) for turn, place in SLOW),
+    ],
 )
 def test_I8_a_collective_that_fails_in_any_pass_sends_all_back_to_a_snapshot(
     tmp_path: Path, reference: Path, turn: int, place: str
 ) -> None:
-    """Late: rank 1 fails after the last collective of the pass, which the others have seen succeed: their optimizers may have run."""
+    """Late: rank 1 fails after the last collective of the pass, which the others have seen succeed:
+    their optimizers may have run.
+    """
     assert launched(tmp_path / "run", ranks=3, FAIL=f"5 {turn} 1 {place}") == 1
     require_exact(tmp_path / "run", reference)
     records = journal(tmp_path / "run")
@@ -94,7 +126,7 @@ def test_the_gan_example_ends_in_one_root_wherever_it_is_killed(tmp_path: Path) 
     require_exact(tmp_path / "run", tmp_path / "whole")
 
 
-# -- in this process -------------------------------------------------------------------------------------------------------------
+# -- in this process -------------------------------------------------------------------------------
 
 
 def own_loop(directory: Path, steps: int, *, inside: bool, **options: Any) -> list[float]:
@@ -120,10 +152,18 @@ def own_loop(directory: Path, steps: int, *, inside: bool, **options: Any) -> li
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("inside", "options"), [(False, {}), (True, {}), (True, {"reduce": "ring", "units": 1})])
-def test_I13_one_pass_by_hand_is_what_run_step_does(tmp_path: Path, inside: bool, options: dict[str, Any]) -> None:
+@pytest.mark.parametrize(
+    ("inside", "options"), [(False, {}), (True, {}), (True, {"reduce": "ring", "units": 1})]
+)
+def test_I13_one_pass_by_hand_is_what_run_step_does(
+    tmp_path: Path, inside: bool, options: dict[str, Any]
+) -> None:
     whole = train(tmp_path / "whole", 5, **options)
-    assert own_loop(tmp_path / "run", 2, inside=inside, **options) + own_loop(tmp_path / "run", 5, inside=inside, **options) == whole
+    assert (
+        own_loop(tmp_path / "run", 2, inside=inside, **options)
+        + own_loop(tmp_path / "run", 5, inside=inside, **options)
+        == whole
+    )
     require_exact(tmp_path / "run", tmp_path / "whole")
 
 
@@ -131,9 +171,16 @@ def lbfgs(directory: Path, steps: int) -> list[float]:
     """Full batches, a strong Wolfe line search; every evaluation is a pass over the batch."""
     torch.manual_seed(3)
     model = nn.Linear(4, 2)
-    optimizer = torch.optim.LBFGS(model.parameters(), max_iter=4, history_size=3, line_search_fn="strong_wolfe")
+    optimizer = torch.optim.LBFGS(
+        model.parameters(), max_iter=4, history_size=3, line_search_fn="strong_wolfe"
+    )
     run = open_run(
-        directory, model=model, optimizer=optimizer, total_steps=steps, units=3, data=unbroken.Batches(samples(), global_batch=64, seed=1)
+        directory,
+        model=model,
+        optimizer=optimizer,
+        total_steps=steps,
+        units=3,
+        data=unbroken.Batches(samples(), global_batch=64, seed=1),
     )
     losses = []
     for batch in run:
@@ -190,17 +237,23 @@ def test_I8_a_failed_collective_in_one_process_loses_the_step_and_no_more(
 
     with monkeypatch.context() as patch:
         patch.setattr(Exchange, "gather_rows", fail_once)
-        with pytest.raises(unbroken.StepLost, match=r"step 3: a collective failed inside run\.update\(\).*hung up"):
+        with pytest.raises(
+            unbroken.StepLost, match=r"step 3: a collective failed inside run\.update\(\).*hung up"
+        ):
             own_loop(tmp_path / "run", 4, inside=inside)
     assert own_loop(tmp_path / "run", 4, inside=inside) == whole[2:]
     require_exact(tmp_path / "run", tmp_path / "whole")
 
 
-def test_a_scheduler_that_was_stepped_in_a_block_that_failed_does_not_hide_the_error(tmp_path: Path) -> None:
+def test_a_scheduler_that_was_stepped_in_a_block_that_failed_does_not_hide_the_error(
+    tmp_path: Path,
+) -> None:
     model = Tiny()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2)
-    run = open_run(tmp_path / "run", model=model, optimizer=optimizer, scheduler=scheduler, total_steps=3)
+    run = open_run(
+        tmp_path / "run", model=model, optimizer=optimizer, scheduler=scheduler, total_steps=3
+    )
     with pytest.raises(ZeroDivisionError):
         for batch in run:
             for micro in batch:
@@ -263,9 +316,12 @@ def test_an_error_before_any_reduction_leaves_the_last_boundary_whole(tmp_path: 
         ("with run.update() as u: work(); work()", "iterated before"),
         ("work(); run.step(); run.update().__enter__()", "in place of run.step"),
         ("with run.update() as u: work(); u.reduce(); run.step()", "step.. inside run.update"),
-        ("with run.update() as u: work(); u.reduce(); run.update().__enter__()", "was interrupted|once per batch"),
+        ("with run.update() as u: work(); u.reduce(); run.update().__enter__()", "was interrupted|once per batch"),  # noqa: E501
         ("with run.update() as u: work(); u.reduce()\nu.reduce()", "inside the block"),
-        ("next(iter(batch)).backward(torch.ones((), requires_grad=True)); run.update().__enter__()", "1 of 2 units"),
+        ((
+            "next(iter(batch)).backward(torch.ones((), requires_grad=True)); "
+            "run.update().__enter__()"
+        ), "1 of 2 units"),
     ],
 )  # fmt: skip
 def test_wrong_uses_say_what_to_do(tmp_path: Path, body: str, words: str) -> None:
@@ -308,7 +364,9 @@ def test_the_units_come_again_with_other_numbers_and_the_same_data(tmp_path: Pat
                 update.reduce()
     for step in range(3):
         passes = seen[3 * step : 3 * step + 3]
-        assert passes[0] and all([unit[:2] for unit in one] == [unit[:2] for unit in passes[0]] for one in passes)
+        assert passes[0] and all(
+            [unit[:2] for unit in one] == [unit[:2] for unit in passes[0]] for one in passes
+        )
         assert len({unit[2] for one in passes for unit in one}) == 6
     assert unbroken.open(tmp_path / "run").certify().samples_exactly_once
 
@@ -326,5 +384,9 @@ def test_a_scaler_is_the_loops_own_too_and_an_overflow_is_a_skipped_step(tmp_pat
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             scaler.step(optimizer)
             scaler.update()
-    assert [r["status"] for r in journal(tmp_path / "run") if r["type"] == "step"] == ["applied", "skipped", "applied"]
+    assert [r["status"] for r in journal(tmp_path / "run") if r["type"] == "step"] == [
+        "applied",
+        "skipped",
+        "applied",
+    ]
     assert scaler.get_scale() == 4.0

@@ -1,4 +1,6 @@
-"""Thirty checkpoints leave trainer and agent as large as five did; thousands of small tensors are no trouble."""
+"""Thirty checkpoints leave trainer and agent as large as five did; thousands of small tensors are
+no trouble.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,10 @@ MIB = 1 << 20
 
 
 def private(pid: int) -> int:
-    """Bytes of this process that no file and no memory slot stands behind. What this one has freed is given back first: malloc keeps it."""
+    """Bytes of this process that no file and no memory slot stands behind.
+
+    What this one has freed is given back first: malloc keeps it.
+    """
     if pid == os.getpid():
         ctypes.CDLL(None).malloc_trim(0)
     found = psutil.Process(pid).memory_info()
@@ -63,11 +68,15 @@ def test_neither_trainer_nor_agent_nor_folder_grows_with_checkpoints(tmp_path: P
         run.save(wait=True)
         agent = agent_pid(tmp_path / "run")
         assert agent is not None
-        wait_until(lambda: not status(str(tmp_path / "run")).facts["removing"], "the old checkpoint is deleted")
+        wait_until(
+            lambda: not status(str(tmp_path / "run")).facts["removing"],
+            "the old checkpoint is deleted",
+        )
         tier = DiskTier(str(tmp_path / "run"))
         stored = sum(tier.size(path) for path in tier.list("packs"))
         seen.append((private(os.getpid()), private(agent), stored))
-    early, late = (tuple(map(min, zip(*part, strict=True))) for part in (seen[4:9], seen[24:29]))  # a tensor may be on its way just then
+    # A tensor may be on its way just then.
+    early, late = (tuple(map(min, zip(*part, strict=True))) for part in (seen[4:9], seen[24:29]))
     most = 8 * MIB  # half a state; 20 were saved meanwhile
     assert late[0] - early[0] < most, "the trainer"
     assert late[1] - early[1] < most, "the agent"

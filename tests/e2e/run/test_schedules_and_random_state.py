@@ -1,4 +1,6 @@
-"""What a whole run keeps over an interruption: random streams, schedules, accumulation, several committers."""
+"""What a whole run keeps over an interruption: random streams, schedules, accumulation, several
+committers.
+"""
 
 from __future__ import annotations
 
@@ -41,16 +43,22 @@ def numbers(n: int) -> TensorDataset:
     return TensorDataset(torch.arange(n, dtype=torch.float64))
 
 
-# -- Schedules -----------------------------------------------------------------------------------------------------------------
+# -- Schedules -------------------------------------------------------------------------------------
 
 RATES = [0.025, 0.05, 0.075, 0.1, 0.1, 0.083333, 0.066667, 0.05, 0.033333, 0.016667]
 
 
-def rates(directory: Path, stop_after: int | None, steps: int = 10, make: Any = None, scaler: Any = None) -> list[float]:
+def rates(
+    directory: Path, stop_after: int | None, steps: int = 10, make: Any = None, scaler: Any = None
+) -> list[float]:
     """Train one life; the rates its steps used."""
     model = One()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    make = make or (lambda o: torch.optim.lr_scheduler.LambdaLR(o, lambda s: (s + 1) / 4 if s < 4 else (10 - s) / 6))
+    make = make or (
+        lambda o: torch.optim.lr_scheduler.LambdaLR(
+            o, lambda s: (s + 1) / 4 if s < 4 else (10 - s) / 6
+        )
+    )
     scheduler = make(optimizer)
     used: list[float] = []
     run = unbroken.Run(
@@ -81,7 +89,9 @@ def rates(directory: Path, stop_after: int | None, steps: int = 10, make: Any = 
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("k", range(11))
-def test_learning_rates_are_the_same_after_an_interruption_at_any_step(tmp_path: Path, k: int) -> None:
+def test_learning_rates_are_the_same_after_an_interruption_at_any_step(
+    tmp_path: Path, k: int
+) -> None:
     used = rates(tmp_path, k) + rates(tmp_path, None)
     assert used == pytest.approx(RATES, abs=1e-6)
 
@@ -90,7 +100,9 @@ def test_step_drop_happens_at_four_not_five(tmp_path: Path) -> None:
     def drop(optimizer: Any) -> Any:
         return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda s: 1000.0 if s < 4 else 100.0)
 
-    assert rates(tmp_path, 3, 6, drop) + rates(tmp_path, None, 6, drop) == pytest.approx([100.0] * 4 + [10.0] * 2)
+    assert rates(tmp_path, 3, 6, drop) + rates(tmp_path, None, 6, drop) == pytest.approx(
+        [100.0] * 4 + [10.0] * 2
+    )
 
 
 @pytest.mark.long
@@ -115,12 +127,21 @@ def test_plateau_with_two_bad_counts_drops_as_without_interruption(tmp_path: Pat
         plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.1, patience=3)
         with pytest.raises(TypeError, match="extras"):
             unbroken.Run(
-                tmp_path / "x", model=model, optimizer=optimizer, scheduler=plateau, data=unbroken.Batches(numbers(4), global_batch=1)
+                tmp_path / "x",
+                model=model,
+                optimizer=optimizer,
+                scheduler=plateau,
+                data=unbroken.Batches(numbers(4), global_batch=1),
             )
         run = unbroken.Run(
-            tmp_path / "run", model=model, optimizer=optimizer, data=unbroken.Batches(numbers(64), global_batch=1),
-            extras={"plateau": plateau}, lose_at_most="1 steps", total_steps=stop,
-        )  # fmt: skip
+            tmp_path / "run",
+            model=model,
+            optimizer=optimizer,
+            data=unbroken.Batches(numbers(64), global_batch=1),
+            extras={"plateau": plateau},
+            lose_at_most="1 steps",
+            total_steps=stop,
+        )
         found = []
         for batch in run:
             for micro in batch:
@@ -169,15 +190,21 @@ def test_a_skipped_step_does_not_advance_and_the_end_stays(tmp_path: Path) -> No
     assert unbroken.open(str(tmp_path)).load(keys=["/counters"])["/counters"]["skipped"] == 1
 
 
-# -- Accumulation --------------------------------------------------------------------------------------------------------------
+# -- Accumulation ----------------------------------------------------------------------------------
 
 
-def accumulate(directory: Path, samples: int, epochs: int, stop_at: int | None = None) -> Iterator[float]:
-    """One life of 'loss w*x, SGD 0.01 on the mean of four'; interrupted inside micro-batch `stop_at`."""
+def accumulate(
+    directory: Path, samples: int, epochs: int, stop_at: int | None = None
+) -> Iterator[float]:
+    """One life of 'loss w*x, SGD 0.01 on the mean of four'; interrupted inside micro-batch
+    `stop_at`.
+    """
     model = One()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     data = unbroken.Batches(numbers(samples), global_batch=4, shuffle=False, epochs=epochs)
-    run = unbroken.Run(directory, model=model, optimizer=optimizer, data=data, units=4, lose_at_most="1 steps")
+    run = unbroken.Run(
+        directory, model=model, optimizer=optimizer, data=data, units=4, lose_at_most="1 steps"
+    )
     seen = run.completed * 4
     for batch in run:
         for micro in batch:
@@ -211,7 +238,7 @@ def test_a_window_that_crosses_the_epoch(tmp_path: Path, k: int) -> None:
     assert expected[1] == 5
 
 
-# -- Random streams ------------------------------------------------------------------------------------------------------------
+# -- Random streams --------------------------------------------------------------------------------
 
 STREAMS = """
 import json, os, random, sys
@@ -240,12 +267,16 @@ for batch in run:
     run.step()
     out.append(draw(3 + 4 * rank if run.completed == 1 else 5)[:2 if False else 4])
 print(json.dumps(out))
-"""
+"""  # noqa: E501
 
 
 def streams(tmp_path: Path, name: str, steps: int, ranks: int, how: str = "plain") -> list[Any]:
     script = tmp_path / "streams.py"
-    script.write_text(STREAMS.replace('extras={"generator": generator}', "extras={}").replace("generator.random(n).tolist()", "0"))
+    script.write_text(
+        STREAMS.replace('extras={"generator": generator}', "extras={}").replace(
+            "generator.random(n).tolist()", "0"
+        )
+    )
     outs = run_ranks([str(script), str(tmp_path / name), str(steps), how], ranks)
     return [json.loads(out.splitlines()[-1]) for out in outs]
 
@@ -261,7 +292,9 @@ def test_each_rank_continues_its_own_streams(tmp_path: Path, whole_streams: list
     streams(tmp_path, "parts", 1, 2)
     second = streams(tmp_path, "parts", 2, 2, "disturbed")
     for rank in range(2):
-        assert second[rank][-1] == whole_streams[rank][-1], "(a) the streams, (b) even if warm-up and seed() came in between"
+        assert second[rank][-1] == whole_streams[rank][-1], (
+            "(a) the streams, (b) even if warm-up and seed() came in between"
+        )
     assert second[0][-1] != second[1][-1]
 
 
@@ -269,7 +302,11 @@ def test_each_rank_continues_its_own_streams(tmp_path: Path, whole_streams: list
 @pytest.mark.parametrize(
     ("ranks", "rule"),
     [
-        (1, "random streams of ranks 1..1 of the checkpoint are not continued: there are fewer ranks now"),
+        (
+            1,
+            "random streams of ranks 1..1 of the checkpoint are not continued: there are fewer "
+            "ranks now",
+        ),
         (3, "ranks beyond the 2 of the checkpoint start random streams of their own"),
     ],
 )
@@ -279,7 +316,9 @@ def test_known_ranks_continue_their_streams_and_new_ranks_get_their_own(
     """Ranks that are known continue, others have streams of their own, and the rule is said."""
     streams(tmp_path, "run", 1, 2)
     script = tmp_path / "streams.py"
-    script.write_text(script.read_text().replace("import unbroken", "import unbroken\nsys.stderr = sys.stdout", 1))
+    script.write_text(
+        script.read_text().replace("import unbroken", "import unbroken\nsys.stderr = sys.stdout", 1)
+    )
     outs = run_ranks([str(script), str(tmp_path / "run"), "2", "plain"], ranks)
     draws = [json.loads(out.splitlines()[-1])[-1] for out in outs]
     assert draws[:2] == [whole_streams[rank][-1] for rank in range(min(ranks, 2))]
@@ -287,7 +326,7 @@ def test_known_ranks_continue_their_streams_and_new_ranks_get_their_own(
     assert rule in outs[0]
 
 
-# -- Several committers --------------------------------------------------------------------------------------------------------
+# -- Several committers ----------------------------------------------------------------------------
 
 COMMITTERS = """
 import sys, torch, unbroken
@@ -303,7 +342,7 @@ for batch in run:
     run.step()
     run.save(wait=True)
 print("ok")
-"""
+"""  # noqa: E501
 
 
 @pytest.mark.long
@@ -319,7 +358,7 @@ def test_four_ranks_commit_together_fifty_times(tmp_path: Path) -> None:
     assert not left
 
 
-# -- A folder that one rank cannot see -----------------------------------------------------------------------------------------
+# -- A folder that one rank cannot see -------------------------------------------------------------
 
 
 @pytest.mark.long
@@ -331,14 +370,29 @@ def test_a_rank_that_does_not_see_the_folder_stops_all(tmp_path: Path) -> None:
     script.write_text(COMMITTERS.replace("total_steps=50", "total_steps=int(sys.argv[2])"))
     run_ranks([str(script), str(folder / "run"), "2"], 2)
     hidden = f"mount -t tmpfs tmpfs {folder} && exec {sys.executable} {script} {folder / 'run'} 4"
-    if subprocess.run(["unshare", "-m", "mount", "-t", "tmpfs", "tmpfs", str(folder)], capture_output=True).returncode:
+    if subprocess.run(
+        ["unshare", "-m", "mount", "-t", "tmpfs", "tmpfs", str(folder)], capture_output=True
+    ).returncode:
         pytest.skip("no mount namespaces here")
     wait_until(lambda: not processes_of(folder), "the agent of the first life has ended", 30)
-    env = os.environ | {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserve_port()), "OMP_NUM_THREADS": "1"}
+    env = os.environ | {
+        "WORLD_SIZE": "2",
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(reserve_port()),
+        "OMP_NUM_THREADS": "1",
+    }
     seeing = subprocess.Popen(
-        [sys.executable, str(script), str(folder / "run"), "4"], env=env | {"RANK": "0"}, stderr=subprocess.PIPE, text=True
+        [sys.executable, str(script), str(folder / "run"), "4"],
+        env=env | {"RANK": "0"},
+        stderr=subprocess.PIPE,
+        text=True,
     )
-    blind = subprocess.Popen(["unshare", "-m", "sh", "-c", hidden], env=env | {"RANK": "1"}, stderr=subprocess.PIPE, text=True)
+    blind = subprocess.Popen(
+        ["unshare", "-m", "sh", "-c", hidden],
+        env=env | {"RANK": "1"},
+        stderr=subprocess.PIPE,
+        text=True,
+    )
     errors = [process.communicate(timeout=60)[1] for process in (seeing, blind)]
     assert seeing.returncode != 0 and blind.returncode != 0
     assert "rank 1: " in errors[0], errors[0]

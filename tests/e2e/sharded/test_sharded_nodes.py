@@ -1,4 +1,7 @@
-"""Sharded models on several nodes, with real launchers and agents. Each run must end in the bits of one unsharded process."""
+"""Sharded models on several nodes, with real launchers and agents.
+
+Each run must end in the bits of one unsharded process.
+"""
 
 import json
 import os
@@ -30,13 +33,23 @@ def whole(tmp_path_factory):
 
 
 def fault(action, rank, step, generation):
-    return {"at": "step.forward", "step": step, "rank": rank, "generation": generation, "action": action}
+    return {
+        "at": "step.forward",
+        "step": step,
+        "rank": rank,
+        "generation": generation,
+        "action": action,
+    }
 
 
 def is_saved(folder, step, ranks):
     """Return True if the step is committed and all its ranks have a copy on a peer."""
     clocks = json.loads(CliRunner().invoke(app, ["show", str(folder), "--clock", "--json"]).stdout)
-    found = [(one["first_rank"], one["last_rank"], one["step"]) for name in ("memory", "peer", "checkpoint") for one in clocks[name]]
+    found = [
+        (one["first_rank"], one["last_rank"], one["step"])
+        for name in ("memory", "peer", "checkpoint")
+        for one in clocks[name]
+    ]
     return found == [(0, ranks - 1, step)] * 3
 
 
@@ -45,37 +58,65 @@ def origins(folder):
 
 
 def assert_exact(folder, whole, starts):
-    assert [(one["source"], one["base_step"], one["world_size"]) for one in journal(folder) if "loaded_root" in one] == starts
+    assert [
+        (one["source"], one["base_step"], one["world_size"])
+        for one in journal(folder)
+        if "loaded_root" in one
+    ] == starts
     certificate = unbroken.open(folder).certify(whole)
-    assert (certificate.grade, certificate.final_step, certificate.state_root_equal) == ("exact", STEPS, True), certificate.problems
+    assert (certificate.grade, certificate.final_step, certificate.state_root_equal) == (
+        "exact",
+        STEPS,
+        True,
+    ), certificate.problems
     assert unbroken.open(folder).verify().ok
 
 
 @pytest.mark.parametrize("kind", ["fsdp", "hsdp"])
-def test_I13_two_nodes_of_two_ranks_are_killed_and_resume_on_three_ranks_and_on_one(tmp_path, whole, kind):
+def test_I13_two_nodes_of_two_ranks_are_killed_and_resume_on_three_ranks_and_on_one(
+    tmp_path, whole, kind
+):
     folder = tmp_path / "run"
-    with Cluster(tmp_path, [RIG, folder, STEPS, kind], faults=[fault("kill", 3, 5, 0), fault("stop", 2, 8, 1)]) as cluster:
+    with Cluster(
+        tmp_path,
+        [RIG, folder, STEPS, kind],
+        faults=[fault("kill", 3, 5, 0), fault("stop", 2, 8, 1)],
+    ) as cluster:
         nodes = [cluster.start(0), cluster.start(1)]
         cluster.wait_for_faults(2)
         cluster.until(lambda: is_saved(folder, 6, 4), "step 6 is saved")
         for node in nodes:
             node.kill()
         for ranks, steps in ((3, 9), (1, STEPS)):
-            alone = cluster.start(0, "--nproc-per-node", str(ranks), nodes=1, script=[RIG, folder, steps, kind])
+            alone = cluster.start(
+                0, "--nproc-per-node", str(ranks), nodes=1, script=[RIG, folder, steps, kind]
+            )
             assert alone.wait() == 0
             alone.kill()  # its agent would keep the lease for a moment
     assert_exact(folder, whole, [("fresh", 0, 4), ("memory", 3, 4), ("disk", 6, 3), ("disk", 9, 1)])
 
 
-@pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("ip"), reason="network namespaces need root and iproute2")
+@pytest.mark.skipif(
+    os.geteuid() != 0 or not shutil.which("ip"), reason="network namespaces need root and iproute2"
+)
 def test_I15_a_spare_replaces_each_node_from_its_peer_and_a_lost_pair_from_storage(tmp_path, whole):
     folder, losses = tmp_path / "run", [(1,), (2,), (0,), (1, 2)]
     faults = [fault("stop", lost[0], 3 * number + 5, number) for number, lost in enumerate(losses)]
-    with namespaces(4) as spaces, Cluster(tmp_path, [RIG, folder, STEPS, "fsdp"], faults=faults, workers=1, spaces=spaces) as cluster:
+    with (
+        namespaces(4) as spaces,
+        Cluster(
+            tmp_path, [RIG, folder, STEPS, "fsdp"], faults=faults, workers=1, spaces=spaces
+        ) as cluster,
+    ):
         *nodes, spare = start_in_order(cluster, 4, "3:3")
         for count, lost in enumerate(losses, 1):
             cluster.wait_for_faults(count)
-            cluster.until(lambda step=3 * count, spare=spare: is_saved(folder, step, 3) and "as a spare" in spare.stderr, "all is ready")
+            cluster.until(
+                lambda step=3 * count, spare=spare: (
+                    is_saved(folder, step, 3) and "as a spare" in spare.stderr
+                ),
+                "all is ready",
+            )
             dead = [nodes[index] for index in lost]
             for action in (Node.freeze, Node.kill):
                 for node in dead:
@@ -85,16 +126,29 @@ def test_I15_a_spare_replaces_each_node_from_its_peer_and_a_lost_pair_from_stora
             nodes[lost[0]], spare = spare, cluster.start(dead[0].index, nodes="3:3")
         assert [node.wait() for node in (*nodes[:2], spare)] == [0, 0, 0]
     assert origins(folder) == [MEMORY] * 3 + [[*MEMORY, "storage_bytes"]]
-    assert_exact(folder, whole, [("fresh", 0, 3), ("memory", 3, 3), ("memory", 6, 3), ("disk", 9, 3), ("disk", 12, 3)])
+    assert_exact(
+        folder,
+        whole,
+        [("fresh", 0, 3), ("memory", 3, 3), ("memory", 6, 3), ("disk", 9, 3), ("disk", 12, 3)],
+    )
 
 
 def test_a_job_shrinks_and_grows_without_reading_storage(tmp_path, whole):
-    folder, faults = tmp_path / "run", [fault("stop", 1, 5, 0), fault("stop", 0, 8, 1), fault("stop", 0, 11, 2)]
+    folder, faults = (
+        tmp_path / "run",
+        [fault("stop", 1, 5, 0), fault("stop", 0, 8, 1), fault("stop", 0, 11, 2)],
+    )
     with Cluster(tmp_path, [RIG, folder, STEPS, "fsdp"], faults=faults, workers=1) as cluster:
         first, middle, last = start_in_order(cluster, 3, "1:3")
-        for count, node in enumerate((middle, first), 1):  # the last node moves to the free ranks each time
+        # The last node moves to the free ranks each time.
+        for count, node in enumerate((middle, first), 1):
             cluster.wait_for_faults(count)
-            cluster.until(lambda n=count: is_saved(folder, 3 * n, 4 - n) and list(folder.glob("leaders/*/0*")), "all is ready")
+            cluster.until(
+                lambda n=count: (
+                    is_saved(folder, 3 * n, 4 - n) and list(folder.glob("leaders/*/0*"))
+                ),
+                "all is ready",
+            )
             node.kill()
         worker = psutil.Process(cluster.wait_for_faults(3)["pid"])
         cluster.until(lambda: len(last.agents()) == 1, "the retired agents have exited")
@@ -104,4 +158,6 @@ def test_a_job_shrinks_and_grows_without_reading_storage(tmp_path, whole):
         assert [node.wait() for node in (last, *new)] == [0, 0, 0]
     assert origins(folder) == [MEMORY, ["peer_bytes"], MEMORY]
     (stopped,) = [one["step"] for one in journal(folder) if one.get("name") == "stopped"]
-    assert_exact(folder, whole, [("fresh", 0, 3), ("memory", 3, 2), ("disk", 6, 1), ("memory", stopped, 3)])
+    assert_exact(
+        folder, whole, [("fresh", 0, 3), ("memory", 3, 2), ("disk", 6, 1), ("memory", stopped, 3)]
+    )

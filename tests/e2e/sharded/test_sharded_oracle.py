@@ -1,4 +1,7 @@
-"""Sharded runs against plain PyTorch, with any number of units. The rig compares the weights after every step."""
+"""Sharded runs against plain PyTorch, with any number of units.
+
+The rig compares the weights after every step.
+"""
 
 import json
 import shutil
@@ -18,21 +21,31 @@ RIG = str(ROOT / "tests/scripts/sharded_oracle.py")
 
 
 def roots(folder, ranks, cases):
-    """Run the cases in order, and return the final roots. A case named "a#b" resumes the run "a"."""
+    """Run the cases in order, and return the final roots.
+
+    A case named "a#b" resumes the run "a".
+    """
     run_ranks([RIG, str(folder), json.dumps(cases)], ranks)
-    return {name: unbroken.open(str(folder / name)).steps()[-1].root for name in cases if "#" not in name}
+    return {
+        name: unbroken.open(str(folder / name)).steps()[-1].root
+        for name in cases
+        if "#" not in name
+    }
 
 
 @pytest.mark.real
 def test_I13_I14_three_ranks_serve_any_units_and_an_older_run_keeps_its_bits(tmp_path):
-    shutil.copytree(ROOT / "tests/golden/fsdp", tmp_path / "older")  # one step, from before round-robin units and the integer norm
+    # One step, from before round-robin units and the integer norm.
+    shutil.copytree(ROOT / "tests/golden/fsdp", tmp_path / "older")
     cases = {
         "older": {"units": 12, "data": "loader", "grad_norm": "torch", "first_units": [0, 1, 2, 3]},
         "more units": {"units": 8, "grad_norm": "torch", "lora": True},
         "more ranks": {"units": 2},
     }
     roots(tmp_path, 3, cases)
-    assert [Repository.open(DiskTier(str(tmp_path / name))).facts.options.get("clip") for name in cases] == [None, None, 3]
+    assert [
+        Repository.open(DiskTier(str(tmp_path / name))).facts.options.get("clip") for name in cases
+    ] == [None, None, 3]
 
 
 def test_I14_meshes_and_hosts_do_not_change_the_root(tmp_path):
@@ -65,5 +78,7 @@ def test_I13_other_data_mixed_precision_and_several_passes(tmp_path):
 
 
 def test_a_skipped_backward_is_reported_instead_of_leaving_peers_waiting(tmp_path):
-    with pytest.raises(AssertionError, match="call it for every micro, also for padding and at weight 0"):
+    with pytest.raises(
+        AssertionError, match="call it for every micro, also for padding and at weight 0"
+    ):
         roots(tmp_path, 2, {"run": {"units": 1, "forgets_backward": True}})

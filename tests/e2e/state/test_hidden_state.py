@@ -1,4 +1,6 @@
-"""State that hides: what a model, an optimizer or the script keeps besides tensors must come back, and a half-done step must not (I13)."""
+"""State that hides: what a model, an optimizer or the script keeps besides tensors must come back,
+and a half-done step must not (I13).
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,13 @@ def no_agent_stays(tmp_path: Path) -> Iterator[None]:
         end_agent(directory)
 
 
-def life(directory: Path, steps: int, make: Callable[[], Parts], before: Body | None = None, after: Body | None = None) -> list[float]:
+def life(
+    directory: Path,
+    steps: int,
+    make: Callable[[], Parts],
+    before: Body | None = None,
+    after: Body | None = None,
+) -> list[float]:
     """Train up to `steps` steps; `before` runs at the top of each step, `after` behind run.step."""
     torch.manual_seed(3)
     parts = make()
@@ -49,7 +57,9 @@ def life(directory: Path, steps: int, make: Callable[[], Parts], before: Body | 
     return losses
 
 
-def resumes(tmp_path: Path, make: Callable[[], Parts], before: Body | None = None, after: Body | None = None) -> None:
+def resumes(
+    tmp_path: Path, make: Callable[[], Parts], before: Body | None = None, after: Body | None = None
+) -> None:
     """Two lives of three steps are one of six, in losses and in the whole state."""
     whole = life(tmp_path / "whole", STEPS, make, before, after)
     first = life(tmp_path / "run", STEPS // 2, make, before, after)
@@ -58,11 +68,13 @@ def resumes(tmp_path: Path, make: Callable[[], Parts], before: Body | None = Non
     assert unbroken.open(tmp_path / "run").certify(tmp_path / "whole").grade == "exact"
 
 
-# -- models --------------------------------------------------------------------------------------------------------------------
+# -- models ----------------------------------------------------------------------------------------
 
 
 class Scaled(Tiny):
-    """A plain attribute that decides what comes out, handed over as extra state (as fp8 layers do)."""
+    """A plain attribute that decides what comes out, handed over as extra state (as fp8
+    layers do).
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -115,7 +127,9 @@ def test_I13_a_modules_extra_state_comes_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_I13_a_buffer_that_is_bound_anew_in_each_forward_is_a_part_of_the_step(tmp_path: Path) -> None:
+def test_I13_a_buffer_that_is_bound_anew_in_each_forward_is_a_part_of_the_step(
+    tmp_path: Path,
+) -> None:
     resumes(tmp_path, lambda: {"model": Rebinding()})
 
 
@@ -146,7 +160,7 @@ def test_a_buffer_that_changes_its_shape_within_a_step_comes_back(tmp_path: Path
     resumes(tmp_path, lambda: {"model": Growing()})
 
 
-# -- optimizers ----------------------------------------------------------------------------------------------------------------
+# -- optimizers ------------------------------------------------------------------------------------
 
 
 class Warming(torch.optim.SGD):
@@ -181,7 +195,9 @@ class Owning(torch.optim.SGD):
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [Warming, Owning])
-def test_I13_what_an_optimizer_keeps_besides_parameters_state_comes_back(tmp_path: Path, kind: type[torch.optim.SGD]) -> None:
+def test_I13_what_an_optimizer_keeps_besides_parameters_state_comes_back(
+    tmp_path: Path, kind: type[torch.optim.SGD]
+) -> None:
     def make() -> Parts:
         model = Tiny()
         return {"model": model, "optimizer": kind(model.parameters(), lr=0.01)}
@@ -189,7 +205,9 @@ def test_I13_what_an_optimizer_keeps_besides_parameters_state_comes_back(tmp_pat
     resumes(tmp_path, make)
 
 
-def test_options_that_the_checkpoint_overrides_are_told(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_options_that_the_checkpoint_overrides_are_told(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     def make(lr: float) -> Parts:
         model = Tiny()
         return {"model": model, "optimizer": torch.optim.SGD(model.parameters(), lr=lr)}
@@ -197,7 +215,10 @@ def test_options_that_the_checkpoint_overrides_are_told(tmp_path: Path, capfd: p
     life(tmp_path / "run", 1, lambda: make(0.1))
     assert "is not used" not in capfd.readouterr().err
     life(tmp_path / "run", 2, lambda: make(0.5))
-    assert "optimizer: lr=0.5 in the script is not used, the checkpoint has 0.1" in capfd.readouterr().err
+    assert (
+        "optimizer: lr=0.5 in the script is not used, the checkpoint has 0.1"
+        in capfd.readouterr().err
+    )
 
 
 @pytest.mark.parametrize("what", ["optimizer", "scheduler"])
@@ -205,7 +226,11 @@ def test_a_loop_that_steps_what_run_steps_is_told(tmp_path: Path, what: str) -> 
     def make() -> Parts:
         model = Tiny()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        return {"model": model, "optimizer": optimizer, "scheduler": torch.optim.lr_scheduler.StepLR(optimizer, 2)}
+        return {
+            "model": model,
+            "optimizer": optimizer,
+            "scheduler": torch.optim.lr_scheduler.StepLR(optimizer, 2),
+        }
 
     with pytest.raises(RuntimeError, match=r"was (called|stepped) by the loop"):
         life(tmp_path / "run", 3, make, after=lambda parts, run: parts[what].step())
@@ -219,7 +244,7 @@ def test_optimizers_are_left_as_they_were_found(tmp_path: Path) -> None:
     assert not optimizer._optimizer_step_post_hooks
 
 
-# -- gradients and weights -----------------------------------------------------------------------------------------------------
+# -- gradients and weights -------------------------------------------------------------------------
 
 
 @pytest.mark.long
@@ -227,7 +252,12 @@ def test_I14_gradients_of_the_users_own_do_not_enter_a_step(tmp_path: Path) -> N
     def probe(parts: Parts, run: unbroken.Run) -> None:
         run.model(torch.ones(2, 4)).sum().backward()
 
-    plain = life(tmp_path / "plain", STEPS, lambda: {"model": Tiny()}, before=lambda parts, run: torch.rand(2, 4))
+    plain = life(
+        tmp_path / "plain",
+        STEPS,
+        lambda: {"model": Tiny()},
+        before=lambda parts, run: torch.rand(2, 4),
+    )
     probed = life(tmp_path / "probed", STEPS, lambda: {"model": Tiny().eval()}, before=probe)
     assert probed == life(tmp_path / "unprobed", STEPS, lambda: {"model": Tiny().eval()})
     assert plain != probed, "dropout was off"
@@ -239,14 +269,17 @@ def test_weights_loaded_between_run_and_loop_are_refused(tmp_path: Path) -> None
         run = open_run(tmp_path / "run", total_steps=2)
         run.model.load_state_dict(state or run.model.state_dict())
         if is_refused:
-            with pytest.raises(RuntimeError, match=r"parameters changed between Run\(\.\.\.\) and the loop, first 'body"):
+            with pytest.raises(
+                RuntimeError,
+                match=r"parameters changed between Run\(\.\.\.\) and the loop, first 'body",
+            ):
                 next(iter(run))
         else:
             assert next(iter(run)) is not None, "the same values written again are no change"
         run.close()
 
 
-# -- extras --------------------------------------------------------------------------------------------------------------------
+# -- extras ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
@@ -266,8 +299,14 @@ def test_plain_values_at_the_top_of_extras_are_saved_and_put_back(tmp_path: Path
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["generator", "value", "history"])
-def test_I8_a_step_repeated_in_place_has_its_extras_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
-    makers: dict[str, Callable[[], Any]] = {"generator": lambda: torch.Generator().manual_seed(1), "value": lambda: 0, "history": list}
+def test_I8_a_step_repeated_in_place_has_its_extras_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    makers: dict[str, Callable[[], Any]] = {
+        "generator": lambda: torch.Generator().manual_seed(1),
+        "value": lambda: 0,
+        "history": list,
+    }
 
     def make() -> Parts:
         return {"model": Tiny(), "extras": {kind: makers[kind]()}}
@@ -275,7 +314,9 @@ def test_I8_a_step_repeated_in_place_has_its_extras_back(tmp_path: Path, monkeyp
     def draw(parts: Parts, run: unbroken.Run) -> None:
         extras = parts["extras"]
         if kind == "generator":
-            run.model.body[0].bias.requires_grad_(bool(torch.rand((), generator=extras[kind]) < 0.5))
+            run.model.body[0].bias.requires_grad_(
+                bool(torch.rand((), generator=extras[kind]) < 0.5)
+            )
         elif kind == "value":
             extras[kind] += 1
         else:
@@ -294,7 +335,9 @@ def test_I8_a_step_repeated_in_place_has_its_extras_back(tmp_path: Path, monkeyp
     assert unbroken.open(tmp_path / "run").certify(tmp_path / "whole").grade == "exact"
 
 
-def test_I8_a_module_in_extras_that_changed_within_a_refused_step_is_not_guessed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_I8_a_module_in_extras_that_changed_within_a_refused_step_is_not_guessed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def average(parts: Parts, run: unbroken.Run) -> None:
         with torch.no_grad():
             parts["extras"]["ema"].weight.mul_(0.9)
@@ -304,15 +347,22 @@ def test_I8_a_module_in_extras_that_changed_within_a_refused_step_is_not_guessed
 
     monkeypatch.setattr(Exchange, "gather_rows", fail)
     with pytest.raises(unbroken.StepLost, match=r"extras \['ema'\] have changed in it"):
-        life(tmp_path / "run", STEPS, lambda: {"model": Tiny(), "extras": {"ema": nn.Linear(2, 2)}}, before=average)
+        life(
+            tmp_path / "run",
+            STEPS,
+            lambda: {"model": Tiny(), "extras": {"ema": nn.Linear(2, 2)}},
+            before=average,
+        )
 
 
-# -- evaluation ----------------------------------------------------------------------------------------------------------------
+# -- evaluation ------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
 def test_I13_an_evaluation_leaves_no_trace(tmp_path: Path) -> None:
-    """Whatever it draws, whichever modes the modules were in, wherever in the step it happens, and if it fails."""
+    """Whatever it draws, whichever modes the modules were in, wherever in the step it happens, and
+    if it fails.
+    """
 
     def make() -> Parts:
         model = Tiny()
@@ -327,7 +377,14 @@ def test_I13_an_evaluation_leaves_no_trace(tmp_path: Path) -> None:
             assert random.random() != np.random.rand()
             if run.completed == 2:
                 raise ZeroDivisionError
-        assert [module.training for module in model.modules()] == [True, True, True, True, False, True]
+        assert [module.training for module in model.modules()] == [
+            True,
+            True,
+            True,
+            True,
+            False,
+            True,
+        ]
 
     plain = life(tmp_path / "plain", STEPS, make)
     assert life(tmp_path / "before", STEPS, make, before=evaluate) == plain
@@ -335,7 +392,7 @@ def test_I13_an_evaluation_leaves_no_trace(tmp_path: Path) -> None:
     assert unbroken.open(tmp_path / "after").certify(tmp_path / "plain").grade == "exact"
 
 
-# -- half-done -----------------------------------------------------------------------------------------------------------------
+# -- half-done -------------------------------------------------------------------------------------
 
 
 class Failing(torch.optim.SGD):
@@ -356,10 +413,14 @@ def two_optimizers() -> Parts:
     return {"model": model, "optimizer": [torch.optim.SGD(body, lr=0.1), Failing(rest, lr=0.1)]}
 
 
-@pytest.mark.parametrize("how", ["close in finally", "caught, then closed", "caught, then trained on"])
+@pytest.mark.parametrize(
+    "how", ["close in finally", "caught, then closed", "caught, then trained on"]
+)
 def test_a_half_applied_step_is_not_saved(tmp_path: Path, how: str) -> None:
     torch.manual_seed(3)
-    run = open_run(tmp_path / "run", total_steps=STEPS, lose_at_most="100 steps", **two_optimizers())
+    run = open_run(
+        tmp_path / "run", total_steps=STEPS, lose_at_most="100 steps", **two_optimizers()
+    )
 
     def loop() -> None:
         for batch in run:

@@ -21,18 +21,28 @@ from unbroken.training.session import memory_schedule
 def test_I13_a_killed_worker_resumes_from_a_snapshot_that_was_not_on_disk(tmp_path):
     reference(tmp_path / "whole", 40)
     kill = {"at": "step.forward", "step": 30, "rank": 2, "generation": 0, "action": "kill"}
-    env = {"TORTURE_INTERVAL": "100 steps", "TORTURE_SLEEP": "0.02", "UNBROKEN_SNAPSHOT_EVERY": "2 steps"}
+    env = {
+        "TORTURE_INTERVAL": "100 steps",
+        "TORTURE_SLEEP": "0.02",
+        "UNBROKEN_SNAPSHOT_EVERY": "2 steps",
+    }
     code, _, err = finish(launch(tmp_path / "run", 40, ranks=3, faults=[kill], **env))
     assert code == 0, err
     records = journal(tmp_path / "run")
     _, resumed = (record for record in records if "loaded_root" in record)
     assert resumed["source"] == "memory" and 0 < resumed["base_step"] < 30
-    assert [record["step"] for record in records if "rank_roots" in record] == [0, resumed["base_step"], 40]
+    assert [record["step"] for record in records if "rank_roots" in record] == [
+        0,
+        resumed["base_step"],
+        40,
+    ]
     assert unbroken.open(tmp_path / "run").certify(tmp_path / "whole").grade == "exact"
 
 
 def test_only_saves_and_closing_persist_a_snapshot(directory):
-    run = open_run(directory, lose_at_most="4 steps", snapshot_every="1 step", keep=10, total_steps=100)
+    run = open_run(
+        directory, lose_at_most="4 steps", snapshot_every="1 step", keep=10, total_steps=100
+    )
     for batch in run:
         if run.completed == 9:
             break
@@ -43,7 +53,9 @@ def test_only_saves_and_closing_persist_a_snapshot(directory):
             run.save(wait=True)
     run.close()
     assert [commit.step for commit in commits(directory)] == [0, 4, 8, 9]
-    assert {5, 9} <= {record["step"] for record in journal(directory) if record.get("name") == "captured"}
+    assert {5, 9} <= {
+        record["step"] for record in journal(directory) if record.get("name") == "captured"
+    }
 
 
 @pytest.mark.long
@@ -51,7 +63,16 @@ def test_only_saves_and_closing_persist_a_snapshot(directory):
 def test_I13_by_default_a_killed_worker_resumes_from_a_recent_step(tmp_path):
     reference(tmp_path / "whole", 40)
     kill = {"at": "step.forward", "step": 38, "rank": 1, "generation": 0, "action": "kill"}
-    code, _, err = finish(launch(tmp_path / "run", 40, ranks=3, faults=[kill], TORTURE_INTERVAL="100 steps", TORTURE_SLEEP="0.1"))
+    code, _, err = finish(
+        launch(
+            tmp_path / "run",
+            40,
+            ranks=3,
+            faults=[kill],
+            TORTURE_INTERVAL="100 steps",
+            TORTURE_SLEEP="0.1",
+        )
+    )
     assert code == 0 and "no snapshot" not in err, err
     records = journal(tmp_path / "run")
     _, resumed = (record for record in records if "loaded_root" in record)
@@ -71,12 +92,18 @@ def held_write():
 
 
 @pytest.mark.defaults
-def test_automatic_snapshots_continue_while_a_checkpoint_is_written(directory, monkeypatch, held_write):
+def test_automatic_snapshots_continue_while_a_checkpoint_is_written(
+    directory, monkeypatch, held_write
+):
     monkeypatch.setattr(memory_schedule, "is_affordable", lambda *_: True)
     run = open_run(directory, lose_at_most="1h", total_steps=100)
     link = run._session.context.link
     for batch in run:
-        wait_until(lambda: link.ask(Status(), StatusReply)[0].facts["last_ready"] == run.completed, "the agent has this step", 5)
+        wait_until(
+            lambda: link.ask(Status(), StatusReply)[0].facts["last_ready"] == run.completed,
+            "the agent has this step",
+            5,
+        )
         if run.completed == 5:
             break
         for micro in batch:
@@ -88,15 +115,21 @@ def test_automatic_snapshots_continue_while_a_checkpoint_is_written(directory, m
     assert [commit.step for commit in commits(directory)] == [0, 5]
 
 
-def test_the_newest_snapshot_is_held_for_the_restart_even_while_a_checkpoint_is_written(directory, held_write):
+def test_the_newest_snapshot_is_held_for_the_restart_even_while_a_checkpoint_is_written(
+    directory, held_write
+):
     job = FakeJob(str(directory), 2)
     job.start(rules=Rules(persists_all=False))
     job.train(1)
     job.snapshot()
-    wait_until(lambda: status(job.directory).facts["draining"] == 1, "the checkpoint is being written")
+    wait_until(
+        lambda: status(job.directory).facts["draining"] == 1, "the checkpoint is being written"
+    )
     slots = [rank.freeze(2) for rank in job.ranks]
     job.train(1)
-    wait_until(lambda: status(job.directory).facts["last_ready"] == 2, "the agent has the memory snapshot")
+    wait_until(
+        lambda: status(job.directory).facts["last_ready"] == 2, "the agent has the memory snapshot"
+    )
     assert not slots[0].held
     job.ranks[1].vanish()
     wait_until(lambda: slots[0].held, "it is held", 5)
@@ -109,7 +142,9 @@ def test_automatic_snapshots_of_a_followed_loop_replace_no_checkpoint(directory,
     monkeypatch.setattr(memory_schedule, "is_affordable", lambda *_: True)
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.AdamW(model.parameters())
-    run = unbroken.follow(directory, model=model, optimizer=optimizer, lose_at_most="4 steps", keep=10)
+    run = unbroken.follow(
+        directory, model=model, optimizer=optimizer, lose_at_most="4 steps", keep=10
+    )
     link = run._loop._session.context.link
     for step in run.steps(10):
         if step % 4 == 3:
@@ -119,4 +154,6 @@ def test_automatic_snapshots_of_a_followed_loop_replace_no_checkpoint(directory,
         run.step(0.0)
     run.close()
     assert [commit.step for commit in commits(directory)] == [0, 4, 8, 10]
-    assert 1 in {record["step"] for record in journal(directory) if record.get("name") == "captured"}
+    assert 1 in {
+        record["step"] for record in journal(directory) if record.get("name") == "captured"
+    }

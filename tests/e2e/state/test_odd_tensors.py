@@ -1,6 +1,8 @@
-"""Odd tensors through a Store and through a Run, saved at each world size and loaded at each other one.
+"""Odd tensors through a Store and through a Run, saved at each world size and loaded at each other
+one.
 
-State is replicated in this version: every rank holds every tensor. Sharded tensors (and so a rank with an empty shard) do not exist yet.
+State is replicated in this version: every rank holds every tensor. Sharded tensors (and so a rank
+with an empty shard) do not exist yet.
 """
 
 from __future__ import annotations
@@ -60,15 +62,25 @@ OPAQUE = torch.eye(3).to_mkldnn()
 def test_what_cannot_be_stored_is_named_before_a_store_writes(store: Path) -> None:
     before = {path: path.stat().st_mtime_ns for path in store.rglob("*")}
     writer = unbroken.Store(store)
-    with pytest.raises(TypeError, match=r"layer\.opaque: cannot store a tensor of layout torch._mkldnn; store tensor.to_dense\(\)"):
+    with pytest.raises(
+        TypeError,
+        match=(
+            r"layer\.opaque: cannot store a tensor of layout torch._mkldnn; store "
+            r"tensor.to_dense\(\)"
+        ),
+    ):
         writer.save(2, {"layer": {"opaque": OPAQUE}})
     writer.close()
     assert {path: path.stat().st_mtime_ns for path in store.rglob("*")} == before
     assert unbroken.Store(store).latest() == 1
 
 
-def test_what_cannot_be_stored_is_named_before_a_run_begins_and_harms_no_checkpoint(tmp_path: Path) -> None:
-    with pytest.raises(TypeError, match=r"extras\.opaque: cannot store a tensor of layout torch._mkldnn"):
+def test_what_cannot_be_stored_is_named_before_a_run_begins_and_harms_no_checkpoint(
+    tmp_path: Path,
+) -> None:
+    with pytest.raises(
+        TypeError, match=r"extras\.opaque: cannot store a tensor of layout torch._mkldnn"
+    ):
         open_run(tmp_path / "new", extras={"opaque": OPAQUE})
     assert not (tmp_path / "new").exists()
     train(tmp_path / "run", 1)
@@ -141,17 +153,23 @@ for a in (1, 2, 3, 4):
             shutil.copytree(folder / f"run{a}", folder / f"run{a}{b}")
         life(folder / f"run{a}{b}", b, f"{a}{b}load", 2, False)
 print(json.dumps("all"))
-"""
+"""  # noqa: E501
 
 
 @pytest.mark.long
 def test_a_run_saves_them_at_each_world_size_and_loads_them_at_each(tmp_path: Path) -> None:
-    """Sixteen pairs, in four processes that form worlds of 1 to 4; each also trains a step on, so uneven blocks take part."""
+    """Sixteen pairs, in four processes that form worlds of 1 to 4; each also trains a step on, so
+    uneven blocks take part.
+    """
     ranks = [start_python("-c", SCRIPT, tmp_path, str(rank)) for rank in range(4)]
     watch = threading.Timer(110, lambda: [process.kill() for process in ranks])
     watch.start()
     ended = [(*process.communicate(), process.returncode) for process in ranks]
     watch.cancel()
-    assert all(code == 0 and json.loads(out.splitlines()[-1]) == "all" for out, _, code in ended), ended
+    assert all(code == 0 and json.loads(out.splitlines()[-1]) == "all" for out, _, code in ended), (
+        ended
+    )
     for a in (1, 2, 3, 4):
-        assert {unbroken.open(tmp_path / f"run{a}{b}").steps()[-1].step for b in (1, 2, 3, 4)} == {2}
+        assert {unbroken.open(tmp_path / f"run{a}{b}").steps()[-1].step for b in (1, 2, 3, 4)} == {
+            2
+        }

@@ -1,4 +1,6 @@
-"""Real torchao and bitsandbytes: a killed and resumed job ends in the bits of plain PyTorch, on every rank."""
+"""Real torchao and bitsandbytes: a killed and resumed job ends in the bits of plain PyTorch, on
+every rank.
+"""
 
 import pytest
 
@@ -20,7 +22,8 @@ def jobs():
 
 def resumed(jobs, folder, ranks, **options):
     assert jobs.run(folder, ranks, KILL, **options) is None
-    end = jobs.run(folder, ranks, seed=1, **options)  # other initial weights, of which nothing may remain
+    # Other initial weights, of which nothing may remain.
+    end = jobs.run(folder, ranks, seed=1, **options)
     assert [step for step, _ in starts(folder)] == [0, 3]
     return end
 
@@ -42,14 +45,26 @@ def resumed(jobs, folder, ranks, **options):
         ("bitsandbytes", "AdamW", "fsdp"),  # its own optimizers do not accept DTensors
     ],
 )
-def test_a_followed_job_ends_in_the_bits_of_plain_pytorch(jobs, tmp_path, weights, optimizer, parallel):
-    options, ranks = {"weights": weights, "optimizer": optimizer, "parallel": parallel}, 3 if parallel else 1
+def test_a_followed_job_ends_in_the_bits_of_plain_pytorch(
+    jobs, tmp_path, weights, optimizer, parallel
+):
+    options, ranks = (
+        {"weights": weights, "optimizer": optimizer, "parallel": parallel},
+        3 if parallel else 1,
+    )
     expected = jobs.run(tmp_path, ranks, driver="plain", **options)
-    assert expected and resumed(jobs, tmp_path / "run", ranks, driver="follow", **options) == expected
+    assert (
+        expected and resumed(jobs, tmp_path / "run", ranks, driver="follow", **options) == expected
+    )
 
 
 def test_run_resumes_float8_weights_with_quantized_moments(jobs, tmp_path):
-    options = {"driver": "Run", "weights": "float8", "optimizer": "torchao 8-bit", "parallel": "fsdp"}
+    options = {
+        "driver": "Run",
+        "weights": "float8",
+        "optimizer": "torchao 8-bit",
+        "parallel": "fsdp",
+    }
     expected = jobs.run(tmp_path / "whole", 3, **options)
     assert expected and resumed(jobs, tmp_path / "run", 3, **options) == expected
     exported = unbroken.open(tmp_path / "run").export(tmp_path / "weights.pt", format="torch")

@@ -38,13 +38,30 @@ importlib.machinery.SourceFileLoader.exec_module = load_and_break
 
 
 def selftest(folder, path, *flags):
-    command = [sys.executable, "-m", "unbroken", "selftest", "--json", "--small", "--device", DEVICE, "--scratch", str(folder), *flags]
-    env = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, [path, os.environ.get("PYTHONPATH")]))}
+    command = [
+        sys.executable,
+        "-m",
+        "unbroken",
+        "selftest",
+        "--json",
+        "--small",
+        "--device",
+        DEVICE,
+        "--scratch",
+        str(folder),
+        *flags,
+    ]
+    env = os.environ | {
+        "PYTHONPATH": os.pathsep.join(filter(None, [path, os.environ.get("PYTHONPATH")]))
+    }
     done = subprocess.run(command, env=env, cwd=folder, capture_output=True, text=True)
     return done.returncode, json.loads(done.stdout)["jobs"][0]
 
 
-@pytest.mark.parametrize(("job", "packages"), [("ddp", ""), ("fsdp2", ""), ("zero3", "deepspeed"), ("qlora", "peft bitsandbytes")])
+@pytest.mark.parametrize(
+    ("job", "packages"),
+    [("ddp", ""), ("fsdp2", ""), ("zero3", "deepspeed"), ("qlora", "peft bitsandbytes")],
+)
 def test_I13_I19_a_killed_job_has_the_plain_bits(job, packages, tmp_path):
     code, result = selftest(tmp_path, os.pathsep.join(map(engine, packages.split())), "--job", job)
     assert (code, result["verdict"]) == (0, "exact"), result["detail"]
@@ -53,6 +70,10 @@ def test_I13_I19_a_killed_job_has_the_plain_bits(job, packages, tmp_path):
 
 def test_a_broken_restore_is_found_and_not_blamed_on_the_kernels(tmp_path):
     (tmp_path / "sitecustomize.py").write_text(BROKEN_RESTORE)
-    code, result = selftest(tmp_path, str(tmp_path), "--job", "ddp", "--ranks", "2", "--steps", "30")
-    assert (code, result["verdict"], result["equal_bits"]) == (1, "differs", False), result["detail"]
+    code, result = selftest(
+        tmp_path, str(tmp_path), "--job", "ddp", "--ranks", "2", "--steps", "30"
+    )
+    assert (code, result["verdict"], result["equal_bits"]) == (1, "differs", False), result[
+        "detail"
+    ]
     assert "lost-state" in result["detail"]

@@ -1,4 +1,6 @@
-"""Extra state that a module serialises itself need not give the same bytes twice, as Transformer Engine's does not."""
+"""Extra state that a module serialises itself need not give the same bytes twice, as Transformer
+Engine's does not.
+"""
 
 import io
 import itertools
@@ -20,7 +22,10 @@ def as_tensor(data):
 
 
 FORMATS = {
-    "pickle": (lambda amax: as_tensor(pickle.dumps(amax)), lambda state: pickle.loads(state.numpy().tobytes())),
+    "pickle": (
+        lambda amax: as_tensor(pickle.dumps(amax)),
+        lambda state: pickle.loads(state.numpy().tobytes()),
+    ),
     "stream": (lambda amax: io.BytesIO(pickle.dumps(amax)), pickle.load),
     "stamped": (lambda amax: {"amax": amax, "stamp": next(_calls)}, lambda state: state["amax"]),
     "lossy": (lambda amax: {"amax": amax}, lambda state: state["amax"].half().float()),
@@ -65,7 +70,8 @@ def test_a_resume_ends_in_the_bits_of_plain_pytorch(tmp_path, format):
 
 
 def test_load_code_that_changes_plain_values_is_still_found(tmp_path, monkeypatch):
-    monkeypatch.setattr(OwnLoop, "_track_held", lambda *_: None)  # discovery would put the exact value back
+    # Discovery would put the exact value back.
+    monkeypatch.setattr(OwnLoop, "_track_held", lambda *_: None)
     train(tmp_path, "lossy", 2)
     with pytest.raises(CheckFailed, match="changed its state while being loaded"):
         train(tmp_path, "lossy", 4)

@@ -18,13 +18,18 @@ SCRIPT = ["-m", "tests.scripts.teacher_run"]
 
 
 @pytest.mark.parametrize("free_bytes", [(), ("1000",)], ids=["memory", "disk"])
-def test_I13_a_frozen_tensor_that_changes_resumes_exactly(tmp_path: Path, free_bytes: tuple[str, ...]) -> None:
+def test_I13_a_frozen_tensor_that_changes_resumes_exactly(
+    tmp_path: Path, free_bytes: tuple[str, ...]
+) -> None:
     run_ranks([*SCRIPT, str(tmp_path / "whole")], 1)
     kill = {"at": "capture.copied", "step": 4, "rank": 1, "generation": 0, "action": "kill"}
     env = {"UNBROKEN_FAULTS": json.dumps([kill]), "UNBROKEN_KEEPER_PID": str(os.getpid())}
     try:
         for _ in range(2):
-            logs = [rank.communicate(timeout=120)[1] for rank in start_ranks([*SCRIPT, str(tmp_path / "run"), *free_bytes], 3, env)]
+            logs = [
+                rank.communicate(timeout=120)[1]
+                for rank in start_ranks([*SCRIPT, str(tmp_path / "run"), *free_bytes], 3, env)
+            ]
     finally:
         end_agent(tmp_path / "run")
     assert "Resumed from step 3 (memory snapshot)" in logs[0]

@@ -1,4 +1,6 @@
-"""`Run(start_from=)`: a run that is not there yet begins with somebody else's state, one that is there goes on; certificates name it."""
+"""`Run(start_from=)`: a run that is not there yet begins with somebody else's state, one that is
+there goes on; certificates name it.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,13 @@ def source(tmp_path: Path) -> Path:
         model(torch.randn(8, 4)).sum().backward()
         optimizer.step()
         scheduler.step()
-    parts = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "scheduler": scheduler.state_dict(), "epoch": 1, "args": {}}
+    parts = {
+        "model": model.state_dict(),
+        "optimizer": optimizer.state_dict(),
+        "scheduler": scheduler.state_dict(),
+        "epoch": 1,
+        "args": {},
+    }
     torch.save(parts, tmp_path / "a.pt")
     return tmp_path / "a.pt"
 
@@ -47,7 +55,11 @@ def finish(run: unbroken.Run) -> None:
 
 
 def events(directory: Path) -> list[dict[str, Any]]:
-    lines = [json.loads(line) for path in sorted(directory.glob("runs/main/journal/*")) for line in path.read_text().splitlines()[1:]]
+    lines = [
+        json.loads(line)
+        for path in sorted(directory.glob("runs/main/journal/*"))
+        for line in path.read_text().splitlines()[1:]
+    ]
     return [line["record"] for line in lines if line["record"].get("name") == "started_from"]
 
 
@@ -58,15 +70,30 @@ def test_a_fresh_run_begins_with_it_and_a_resume_says_that_it_does_not(
     model = Tiny()
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
-    run = open_run(directory, model=model, optimizer=optimizer, scheduler=scheduler, total_steps=2, start_from=source)
-    assert all(torch.equal(value, saved["model"][name]) for name, value in model.state_dict().items())
+    run = open_run(
+        directory,
+        model=model,
+        optimizer=optimizer,
+        scheduler=scheduler,
+        total_steps=2,
+        start_from=source,
+    )
+    assert all(
+        torch.equal(value, saved["model"][name]) for name, value in model.state_dict().items()
+    )
     for number, parameter in enumerate(model.parameters()):
         for name, value in saved["optimizer"]["state"].get(number, {}).items():
             assert torch.equal(optimizer.state[parameter][name], value)
     assert (scheduler.last_epoch, run.completed) == (2, 0)
     told = capfd.readouterr().err
-    assert f"started from {source} (torch): weights (10 tensors), optimizer state (6 of 7), scheduler" in told
-    assert "left over in the source: args" in told and "epoch 1; this run counts its own steps from 0" in told
+    assert (
+        f"started from {source} (torch): weights (10 tensors), optimizer state (6 of 7), scheduler"
+        in told
+    )
+    assert (
+        "left over in the source: args" in told
+        and "epoch 1; this run counts its own steps from 0" in told
+    )
     finish(run)
     end_agent(directory)
 
@@ -75,13 +102,24 @@ def test_a_fresh_run_begins_with_it_and_a_resume_says_that_it_does_not(
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
     gone = {"source": source.parent / "gone.pt"}
     train(directory, 3, model=again, optimizer=optimizer, scheduler=scheduler, start_from=gone)
-    assert f"start_from={source.parent / 'gone.pt'} is not used: the run exists" in capfd.readouterr().err
+    assert (
+        f"start_from={source.parent / 'gone.pt'} is not used: the run exists"
+        in capfd.readouterr().err
+    )
     archive = unbroken.open(directory)
     born = archive.facts.options["started_from"]
-    assert (born["format"], born["source"].endswith("/a.pt"), born["source"].startswith("/")) == ("torch", True, False)
+    assert (born["format"], born["source"].endswith("/a.pt"), born["source"].startswith("/")) == (
+        "torch",
+        True,
+        False,
+    )
     proof = archive.certify()
-    assert proof.certified and [text for text in proof.differences if "started from" in text and "a.pt (torch)" in text]
-    assert [(event["step"], event["facts"]["format"]) for event in events(directory)] == [(0, "torch")]
+    assert proof.certified and [
+        text for text in proof.differences if "started from" in text and "a.pt (torch)" in text
+    ]
+    assert [(event["step"], event["facts"]["format"]) for event in events(directory)] == [
+        (0, "torch")
+    ]
 
 
 @pytest.mark.long
@@ -93,7 +131,9 @@ def test_the_same_source_gives_the_same_run(directory: Path, source: Path, tmp_p
     assert unbroken.open(directory).certify(against=tmp_path / "other").grade == "exact"
 
 
-def test_a_run_without_a_scheduler_takes_no_note_of_the_sources_and_resumes(directory: Path, source: Path) -> None:
+def test_a_run_without_a_scheduler_takes_no_note_of_the_sources_and_resumes(
+    directory: Path, source: Path
+) -> None:
     train(directory, 1, start_from=source)
     end_agent(directory)
     train(directory, 2)
@@ -103,15 +143,22 @@ def test_a_run_without_a_scheduler_takes_no_note_of_the_sources_and_resumes(dire
 def test_a_source_that_does_not_fit_leaves_no_run_behind(directory: Path, source: Path) -> None:
     model = Tiny(width=5)
     before = bits_of(model)
-    with pytest.raises(LayoutMismatch, match=r"body\.0\.weight: float32\[3, 4\] in the source, float32\[5, 4\] live"):
+    with pytest.raises(
+        LayoutMismatch,
+        match=r"body\.0\.weight: float32\[3, 4\] in the source, float32\[5, 4\] live",
+    ):
         open_run(directory, model=model, start_from=source)
     assert bits_of(model) == before and not (directory / "run.json").exists()
     train(directory, 1, start_from={"source": source, "take": ["model"]})
-    assert unbroken.open(directory).facts.options["started_from"]["taken"] == ["weights (10 tensors)"]
+    assert unbroken.open(directory).facts.options["started_from"]["taken"] == [
+        "weights (10 tensors)"
+    ]
 
 
 def test_a_hostile_source_is_refused_and_not_run(directory: Path, tmp_path: Path) -> None:
-    torch.save({"model": Tiny().state_dict(), "args": Strike(tmp_path / "marker")}, tmp_path / "bad.pt")
+    torch.save(
+        {"model": Tiny().state_dict(), "args": Strike(tmp_path / "marker")}, tmp_path / "bad.pt"
+    )
     with pytest.raises(Refused, match=r"(?s)posix\.system.*'args'.*torch\.save"):
         open_run(directory, start_from=tmp_path / "bad.pt")
     assert not (tmp_path / "marker").exists() and not (directory / "run.json").exists()
@@ -119,7 +166,9 @@ def test_a_hostile_source_is_refused_and_not_run(directory: Path, tmp_path: Path
 
 def test_from_a_checkpoint_of_another_run_with_its_extras(directory: Path, tmp_path: Path) -> None:
     ema = torch.zeros(3)
-    run = open_run(tmp_path / "first", total_steps=3, extras={"ema": ema, "best": 0.5}, lose_at_most="1 steps")
+    run = open_run(
+        tmp_path / "first", total_steps=3, extras={"ema": ema, "best": 0.5}, lose_at_most="1 steps"
+    )
     for batch in run:
         for micro in batch:
             micro.backward(loss_of(run.model, micro))
@@ -129,7 +178,9 @@ def test_from_a_checkpoint_of_another_run_with_its_extras(directory: Path, tmp_p
     end_agent(tmp_path / "first")
     mine = torch.zeros(3)
     extras = {"ema": mine, "best": 0.0}
-    second = open_run(directory, extras=extras, init_seed=8, start_from=f"{tmp_path}/first@2", total_steps=1)
+    second = open_run(
+        directory, extras=extras, init_seed=8, start_from=f"{tmp_path}/first@2", total_steps=1
+    )
     assert mine.tolist() == [2, 2, 2] and extras["best"] == 0.5
     stored = unbroken.open(tmp_path / "first").load(2, ["/model/parameters"])["/model/parameters"]
     assert all(torch.equal(value, stored[name]) for name, value in second.model.named_parameters())
@@ -140,8 +191,14 @@ def test_from_a_checkpoint_of_another_run_with_its_extras(directory: Path, tmp_p
 
 
 @pytest.mark.long
-def test_two_ranks_that_were_drawn_otherwise_begin_with_one_state(directory: Path, source: Path) -> None:
-    first, second = run_ranks(["-m", "tests.scripts.start_ranks", str(directory), str(source)], 2, {"PYTHONPATH": str(ROOT)})
+def test_two_ranks_that_were_drawn_otherwise_begin_with_one_state(
+    directory: Path, source: Path
+) -> None:
+    first, second = run_ranks(
+        ["-m", "tests.scripts.start_ranks", str(directory), str(source)],
+        2,
+        {"PYTHONPATH": str(ROOT)},
+    )
     assert [line for line in first.splitlines() if line.startswith("sum ")] == [
         line for line in second.splitlines() if line.startswith("sum ")
     ]
@@ -149,17 +206,27 @@ def test_two_ranks_that_were_drawn_otherwise_begin_with_one_state(directory: Pat
 
 
 @pytest.mark.slow
-def test_ranks_whose_sources_differ_are_refused_by_the_name_of_the_piece(directory: Path, source: Path) -> None:
+def test_ranks_whose_sources_differ_are_refused_by_the_name_of_the_piece(
+    directory: Path, source: Path
+) -> None:
     state = torch.load(source, weights_only=True)
     for rank in (0, 1):
         state["model"]["body.3.bias"] = torch.full((2,), float(rank))
         torch.save(state, source.parent / f"rank{rank}.pt")
-    with pytest.raises(AssertionError, match=r"the ranks do not start from the same state(.|\n)*body\.3\.bias"):
-        run_ranks(["-m", "tests.scripts.start_ranks", str(directory), str(source.parent / "rankRANK.pt")], 2, {"PYTHONPATH": str(ROOT)})
+    with pytest.raises(
+        AssertionError, match=r"the ranks do not start from the same state(.|\n)*body\.3\.bias"
+    ):
+        run_ranks(
+            ["-m", "tests.scripts.start_ranks", str(directory), str(source.parent / "rankRANK.pt")],
+            2,
+            {"PYTHONPATH": str(ROOT)},
+        )
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("kind", "package"), [("huggingface", "transformers"), ("lightning", "lightning")])
+@pytest.mark.parametrize(
+    ("kind", "package"), [("huggingface", "transformers"), ("lightning", "lightning")]
+)
 def test_real_checkpoints_of_other_trainers(tmp_path: Path, kind: str, package: str) -> None:
     if importlib.util.find_spec(package) is None:
         (pytest.fail if os.environ.get("CI") else pytest.skip)(f"{package} is not installed")
@@ -167,7 +234,17 @@ def test_real_checkpoints_of_other_trainers(tmp_path: Path, kind: str, package: 
     assert done.returncode == 0, done.stderr[-4000:]
     found = json.loads(done.stdout.splitlines()[-1])
     end_agent(tmp_path / "run")
-    assert found["live"] == found["saved"] and found["epoch"] == {"huggingface": 4, "lightning": 1}[kind]
+    assert (
+        found["live"] == found["saved"]
+        and found["epoch"] == {"huggingface": 4, "lightning": 1}[kind]
+    )
     assert (found["born"]["format"], found["born"]["step"]) == (kind, 4)
-    assert found["born"]["taken"][1] == {"huggingface": "optimizer state (16 of 16)", "lightning": "optimizer state (4 of 4)"}[kind]
-    assert "scheduler" in found["born"]["taken"] and ("random state" in found["born"]["taken"]) == (kind == "huggingface")
+    assert (
+        found["born"]["taken"][1]
+        == {"huggingface": "optimizer state (16 of 16)", "lightning": "optimizer state (4 of 4)"}[
+            kind
+        ]
+    )
+    assert "scheduler" in found["born"]["taken"] and ("random state" in found["born"]["taken"]) == (
+        kind == "huggingface"
+    )

@@ -1,4 +1,6 @@
-"""Every class of state counts: a restored one that is left out is noticed, a compared one that changes is named."""
+"""Every class of state counts: a restored one that is left out is noticed, a compared one that
+changes is named.
+"""
 
 from __future__ import annotations
 
@@ -33,12 +35,18 @@ RESTORED = (
 )
 
 
-def train(directory: Path, steps: int, *, dropout: float = 0.1, seed: int = 3) -> tuple[list[float], unbroken.Run]:
+def train(
+    directory: Path, steps: int, *, dropout: float = 0.1, seed: int = 3
+) -> tuple[list[float], unbroken.Run]:
     """A run in this very process, as in a notebook."""
     torch.manual_seed(seed)
-    model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(dropout), nn.Linear(8, 2), nn.Linear(2, 2))
+    model = nn.Sequential(
+        nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(dropout), nn.Linear(8, 2), nn.Linear(2, 2)
+    )
     model[4].requires_grad_(False)
-    optimizer = torch.optim.AdamW([{"params": model[0].parameters(), "lr": 1e-2}, {"params": model[3].parameters()}], lr=1e-3)
+    optimizer = torch.optim.AdamW(
+        [{"params": model[0].parameters(), "lr": 1e-2}, {"params": model[3].parameters()}], lr=1e-3
+    )
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5)
     scaler = torch.amp.GradScaler("cpu", init_scale=8.0, growth_interval=2)
     extras = {"ema": {"weight": torch.zeros(8, 4)}, "chance": torch.Generator().manual_seed(seed)}
@@ -75,13 +83,18 @@ def test_several_runs_in_one_process_resume_exactly(tmp_path: Path) -> None:
     first, _ = train(tmp_path / "parts", 3)
     second, _ = train(tmp_path / "parts", 7)
     assert first + second == whole
-    assert unbroken.open(str(tmp_path / "parts")).steps()[-1].root == unbroken.open(str(tmp_path / "whole")).steps()[-1].root
+    assert (
+        unbroken.open(str(tmp_path / "parts")).steps()[-1].root
+        == unbroken.open(str(tmp_path / "whole")).steps()[-1].root
+    )
     certificate = unbroken.open(str(tmp_path / "parts")).certify(against=str(tmp_path / "whole"))
     assert certificate.grade == "exact"
 
 
 def _forget(place: str) -> Callable[..., None]:
-    """TrainingState.restore that keeps the fresh pieces under `place` instead of the stored ones."""
+    """TrainingState.restore that keeps the fresh pieces under `place` instead of the
+    stored ones.
+    """
     genuine = TrainingState.restore
 
     def restore(self: TrainingState, pieces: Any, *, own_streams: bool) -> None:
@@ -99,7 +112,9 @@ def _forget(place: str) -> Callable[..., None]:
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("place", RESTORED)
-def test_I3_a_restored_class_that_is_left_out_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str) -> None:
+def test_I3_a_restored_class_that_is_left_out_is_noticed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
+) -> None:
     train(tmp_path, 4)
     if place.startswith("/rng"):
         torch.rand(5), __import__("random").random(), __import__("numpy").random.rand()
@@ -109,15 +124,29 @@ def test_I3_a_restored_class_that_is_left_out_is_noticed(tmp_path: Path, monkeyp
 
 
 def test_counters_are_the_position(tmp_path: Path) -> None:
-    """Without the counters a run would start over: they and the data position are in the state root."""
+    """Without the counters a run would start over: they and the data position are in the state
+    root.
+    """
     train(tmp_path, 4)
-    names = {v["name"] for v in unbroken.open(str(tmp_path)).variables() if v["role"] == "restored" and v["scope"] == "logical"}
-    assert {"/counters/step", "/counters/samples", "/data/step", "/data/consumed_samples", "/data/seed"} <= names
+    names = {
+        v["name"]
+        for v in unbroken.open(str(tmp_path)).variables()
+        if v["role"] == "restored" and v["scope"] == "logical"
+    }
+    assert {
+        "/counters/step",
+        "/counters/samples",
+        "/data/step",
+        "/data/consumed_samples",
+        "/data/seed",
+    } <= names
 
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("what", ["structure", "versions", "kernels", "variables"])
-def test_I13_a_compared_class_that_changes_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, what: str) -> None:
+def test_I13_a_compared_class_that_changes_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, what: str
+) -> None:
     train(tmp_path, 2)
     dropout, expected = 0.1, ""
     if what == "structure":
@@ -146,10 +175,19 @@ def test_nothing_changed_gives_no_warning(tmp_path: Path) -> None:
 
 
 def test_the_list_of_variables_is_long_enough(tmp_path: Path) -> None:
-    """More than 200 without parameters, moments and per-parameter facts, at least half of them restored or compared."""
+    """More than 200 without parameters, moments and per-parameter facts, at least half of them
+    restored or compared.
+    """
     train(tmp_path, 2)
     found = unbroken.open(str(tmp_path)).variables()
-    counted = [v for v in found if v["kind"] not in ("parameter", "buffer", "optimizer_state", "layout", "container")]
+    counted = [
+        v
+        for v in found
+        if v["kind"] not in ("parameter", "buffer", "optimizer_state", "layout", "container")
+    ]
     assert sum(v["role"] != "recorded" for v in counted) * 2 >= len(counted)
     assert {v["layer"] for v in counted} == {"hardware", "framework", "scheduling"}
-    assert all({"name", "layer", "kind", "role", "size_bytes", "hash", "captured"} <= set(v) for v in counted)
+    assert all(
+        {"name", "layer", "kind", "role", "size_bytes", "hash", "captured"} <= set(v)
+        for v in counted
+    )

@@ -1,4 +1,6 @@
-"""An unchanged job meets a hard batch, a flipped bit and a device that miscomputes for good, and ends in the plain command's bits."""
+"""An unchanged job meets a hard batch, a flipped bit and a device that miscomputes for good, and
+ends in the plain command's bits.
+"""
 
 import json
 
@@ -14,20 +16,37 @@ from unbroken.store.tiers.disk import DiskTier
 
 pytestmark = [pytest.mark.long, pytest.mark.defaults, pytest.mark.timeout(900)]
 
-ENV = {"CUDA_VISIBLE_DEVICES": "0,1,2,3", "GLOO_SOCKET_IFNAME": "lo", "UNBROKEN_VERIFY": "10%", "UNBROKEN_LOSE_AT_MOST": None}
+ENV = {
+    "CUDA_VISIBLE_DEVICES": "0,1,2,3",
+    "GLOO_SOCKET_IFNAME": "lo",
+    "UNBROKEN_VERIFY": "10%",
+    "UNBROKEN_LOSE_AT_MOST": None,
+}
 
 
 def train(folder, stack, *faults, attach=None):
-    command = ["torchrun", "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", 3, UNMODIFIED / "wrong_numbers.py"]
+    command = [
+        "torchrun",
+        "--standalone",
+        "--local-addr",
+        "127.0.0.1",
+        "--nproc-per-node",
+        3,
+        UNMODIFIED / "wrong_numbers.py",
+    ]
     path = [engine("deepspeed")] if stack == "zero3" else []
     Job(folder, [*command, folder, stack, *faults], attach=attach, env=ENV, path=path).finish()
     return [(folder / f"weights-{rank}").read_text() for rank in range(3)]
 
 
-@pytest.mark.parametrize(("stack", "flags"), [("fsdp2", ["--loops"]), ("zero3", ["--loops"]), ("lightning", [])])
+@pytest.mark.parametrize(
+    ("stack", "flags"), [("fsdp2", ["--loops"]), ("zero3", ["--loops"]), ("lightning", [])]
+)
 def test_the_data_is_kept_and_the_work_of_the_device_is_not(tmp_path, stack, flags):
     folder = tmp_path / "job"
-    assert train(folder, stack, "hard", "flip", "lasting", attach=flags) == train(tmp_path / "plain", stack, "hard")
+    assert train(folder, stack, "hard", "flip", "lasting", attach=flags) == train(
+        tmp_path / "plain", stack, "hard"
+    )
 
     steps = [Step(*json.loads(line)) for line in (folder / "steps").read_text().splitlines()]
     assert {step.rank: step.device for step in steps} == {0: "0", 1: "3", 2: "2"}

@@ -1,4 +1,6 @@
-"""Metrics of a branch: a file of its own with the steps since it parted; the run's own file stays as it is."""
+"""Metrics of a branch: a file of its own with the steps since it parted; the run's own file stays
+as it is.
+"""
 
 from __future__ import annotations
 
@@ -46,19 +48,28 @@ def test_a_branch_shows_its_own_steps_once_and_leaves_the_runs_alone(tmp_path: P
 
 
 def test_trackers_know_a_branch_by_another_name() -> None:
-    main, hot, cold = (RunInfo("ab" * 16, "/runs/gpt", 3, lineage) for lineage in ("main", "hot", "cold"))
-    assert main.tracker_id == "ab" * 16 and len({main.tracker_id, hot.tracker_id, cold.tracker_id}) == 3
+    main, hot, cold = (
+        RunInfo("ab" * 16, "/runs/gpt", 3, lineage) for lineage in ("main", "hot", "cold")
+    )
+    assert (
+        main.tracker_id == "ab" * 16
+        and len({main.tracker_id, hot.tracker_id, cold.tracker_id}) == 3
+    )
     assert len(hot.tracker_id) == 32 and (main.title, hot.title) == ("gpt", "gpt, hot")
 
 
 @pytest.mark.long
-def test_a_branch_that_was_removed_can_be_made_anew_from_another_step_and_trained(tmp_path: Path) -> None:
+def test_a_branch_that_was_removed_can_be_made_anew_from_another_step_and_trained(
+    tmp_path: Path,
+) -> None:
     directory = tmp_path / "run"
     train(directory, 5)
     for base in (4, 3):
         unbroken.open(directory).branch(base, "hot")
         train(directory, 7, lineage="hot")
-        assert rows(directory / "metrics.hot.jsonl") == [(step, step / 10) for step in range(base + 1, 8)]
+        assert rows(directory / "metrics.hot.jsonl") == [
+            (step, step / 10) for step in range(base + 1, 8)
+        ]
         assert remove_branch(str(directory), "hot").steps[-1] == 7
     train(directory, 6)
     assert unbroken.open(directory).verify().ok

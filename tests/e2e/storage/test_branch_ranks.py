@@ -1,4 +1,6 @@
-"""Branches on several ranks: the same bits at 2, 3 and 4, and under the launcher a killed worker of a branch goes on with the branch."""
+"""Branches on several ranks: the same bits at 2, 3 and 4, and under the launcher a killed worker of
+a branch goes on with the branch.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +20,17 @@ TORTURE = str(Path(__file__).parents[2] / "scripts" / "torture.py")
 
 def root(directory: Path, steps: int, ranks: int, lineage: str = "main") -> str:
     """Train up to `steps` on so many ranks; the state root there."""
-    outputs = run_ranks([TORTURE, str(directory), str(steps)], ranks, env={"TORTURE_LINEAGE": lineage})
+    outputs = run_ranks(
+        [TORTURE, str(directory), str(steps)], ranks, env={"TORTURE_LINEAGE": lineage}
+    )
     told = json.loads(next(out for out in outputs if out.strip()).splitlines()[-1])
     assert told["step"] == steps
     return str(told["root"])
 
 
-def test_I13_a_branch_of_a_branch_ends_in_the_same_bits_on_other_numbers_of_ranks(tmp_path: Path) -> None:
+def test_I13_a_branch_of_a_branch_ends_in_the_same_bits_on_other_numbers_of_ranks(
+    tmp_path: Path,
+) -> None:
     run = tmp_path / "run"
     root(run, 3, 3)
     unbroken.open(run).branch(3, "one")
@@ -55,7 +61,9 @@ mark("ended")
 """
 
 
-def test_I10_a_killed_worker_of_a_branch_goes_on_with_the_branch_under_the_launcher(tmp_path: Path) -> None:
+def test_I10_a_killed_worker_of_a_branch_goes_on_with_the_branch_under_the_launcher(
+    tmp_path: Path,
+) -> None:
     from tests.rigs.tiny_run import train
 
     train(tmp_path / "run", 3)

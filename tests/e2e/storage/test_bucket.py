@@ -57,13 +57,21 @@ def cli(*args):
 
 def starts(url):
     tier = tier_at(url)
-    records = [json.loads(line)["record"] for path in tier.list("runs/main/journal") for line in tier.read(path).splitlines()[1:]]
+    records = [
+        json.loads(line)["record"]
+        for path in tier.list("runs/main/journal")
+        for line in tier.read(path).splitlines()[1:]
+    ]
     return [record["source"] for record in records if "loaded_root" in record]
 
 
 def assert_exact(url, reference, steps):
     certificate = unbroken.open(url).certify(reference)
-    assert (certificate.grade, certificate.final_step, certificate.state_root_equal) == ("exact", steps, True), certificate.problems
+    assert (certificate.grade, certificate.final_step, certificate.state_root_equal) == (
+        "exact",
+        steps,
+        True,
+    ), certificate.problems
 
 
 @pytest.mark.parametrize("loop", [train, followed_run.train], ids=["Run", "own loop"])
@@ -79,7 +87,9 @@ def test_one_node_resumes_from_the_bucket(url, directory, tmp_path, loop):
     assert starts(url) == ["fresh", "disk"]
     assert len([one for one in unbroken.open(url).steps() if not one.milestone]) <= 2
     assert_exact(url, directory, 8)
-    assert [json.loads(line)["step"] for line in metrics.read_text().splitlines()] == list(range(1, 9))
+    assert [json.loads(line)["step"] for line in metrics.read_text().splitlines()] == list(
+        range(1, 9)
+    )
     assert cli("logs", url, "--to", f"jsonl:{tmp_path}/again.jsonl")["holds"] == 8
 
 
@@ -89,8 +99,19 @@ def test_I13_two_nodes_survive_a_worker_and_each_node(url, env, tmp_path, whole)
         nodes = [cluster.start(0), cluster.start(1)]
         for count, index in ((2, 1), (3, 0)):
             worker = psutil.Process(cluster.wait_for_faults(count)["pid"])
-            cluster.until(lambda worker=worker: worker.status() == psutil.STATUS_STOPPED and unbroken.open(url).steps(), "a checkpoint")
-            cluster.until(lambda: "memory" in cli("status", url)["tiers"] and cli("status", url)["state"] == "running", "a live status")
+            cluster.until(
+                lambda worker=worker: (
+                    worker.status() == psutil.STATUS_STOPPED and unbroken.open(url).steps()
+                ),
+                "a checkpoint",
+            )
+            cluster.until(
+                lambda: (
+                    "memory" in cli("status", url)["tiers"]
+                    and cli("status", url)["state"] == "running"
+                ),
+                "a live status",
+            )
             nodes[index].kill()
             nodes[index] = cluster.start(index)
         assert [node.wait() for node in nodes] == [0, 0]
@@ -148,7 +169,10 @@ def test_the_agent_finds_a_relative_credentials_file(url, env, tmp_path, monkeyp
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", "keys")
     (tmp_path / "keys").touch()
-    assert agent_environment().items() >= (env | {"AWS_SHARED_CREDENTIALS_FILE": str(tmp_path / "keys")}).items()
+    assert (
+        agent_environment().items()
+        >= (env | {"AWS_SHARED_CREDENTIALS_FILE": str(tmp_path / "keys")}).items()
+    )
 
 
 def test_a_copy_restores_the_run_into_another_prefix(url, s3, directory, tmp_path):

@@ -1,4 +1,6 @@
-"""Runs with a copy in a real S3 server: the folder is lost, the server dies, answers get lost; the commands on a copy; secrets."""
+"""Runs with a copy in a real S3 server: the folder is lost, the server dies, answers get lost; the
+commands on a copy; secrets.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,18 @@ from tests.rigs.fake_trainer import prepared_agent
 from tests.rigs.journals import journal
 from tests.rigs.launch import finish, processes_of
 from tests.rigs.lossy_proxy import lossy_proxy
-from tests.rigs.tiny_run import agent_pid, commits, damage_newest, end_agent, files_of, flip, loss_of, open_run, own_pack, train
+from tests.rigs.tiny_run import (
+    agent_pid,
+    commits,
+    damage_newest,
+    end_agent,
+    files_of,
+    flip,
+    loss_of,
+    open_run,
+    own_pack,
+    train,
+)
 from tests.rigs.torture_runs import launch, reference
 from tests.rigs.waiting import kill, wait_until
 from unbroken.cli.app import app
@@ -65,10 +78,17 @@ def newest_in(url: str, lineage: str = "main") -> int:
         return -1
 
 
-def test_I13_the_folder_is_gone_after_a_kill_and_the_run_ends_in_the_same_bits_from_s3(tmp_path: Path, url: str) -> None:
-    """Everything of the job is killed on two ranks, the folder removed; the next job brings the newest checkpoint back and is hit again."""
+def test_I13_the_folder_is_gone_after_a_kill_and_the_run_ends_in_the_same_bits_from_s3(
+    tmp_path: Path, url: str
+) -> None:
+    """Everything of the job is killed on two ranks, the folder removed; the next job brings the
+    newest checkpoint back and is hit again.
+    """
     expected = reference(tmp_path / "reference", STEPS)
-    directory, slow = tmp_path / "hot", {"UNBROKEN_COPY_TO": url, "TORTURE_INTERVAL": "1 steps", "TORTURE_SLEEP": "0.2"}
+    directory, slow = (
+        tmp_path / "hot",
+        {"UNBROKEN_COPY_TO": url, "TORTURE_INTERVAL": "1 steps", "TORTURE_SLEEP": "0.2"},
+    )
     process = launch(directory, STEPS, ranks=2, **slow)
     wait_until(lambda: newest_in(url) >= 2, "step 2 is in the copy", 60)
     victims = [int(line.split()[0]) for line in processes_of(directory)]
@@ -81,7 +101,11 @@ def test_I13_the_folder_is_gone_after_a_kill_and_the_run_ends_in_the_same_bits_f
     shutil.rmtree(directory)
     kept = newest_in(url)
     fault = {"at": "step.backward", "step": STEPS - 1, "rank": 1, "generation": 1, "action": "kill"}
-    code, out, err = finish(launch(directory, STEPS, ranks=2, faults=[fault], UNBROKEN_COPY_TO=url, UNBROKEN_RESUME="must"))
+    code, out, err = finish(
+        launch(
+            directory, STEPS, ranks=2, faults=[fault], UNBROKEN_COPY_TO=url, UNBROKEN_RESUME="must"
+        )
+    )
     assert code == 0, err
     assert f"step {kept} from {url}: restored into the folder" in err
     result = json.loads(next(line for line in out.splitlines() if line.startswith("{")))
@@ -93,7 +117,10 @@ def test_I13_the_folder_is_gone_after_a_kill_and_the_run_ends_in_the_same_bits_f
     assert archive.verify().ok
     assert archive.certify(against=tmp_path / "reference").grade == "exact"
     told = [*out.splitlines(), *err.splitlines()]
-    assert any(line.startswith(f"unbroken: copies in {url}: every checkpoint") and "per checkpoint" in line for line in told)
+    assert any(
+        line.startswith(f"unbroken: copies in {url}: every checkpoint") and "per checkpoint" in line
+        for line in told
+    )
 
 
 def test_I9_a_server_that_is_killed_stops_neither_training_nor_checkpoints_and_is_told(
@@ -139,17 +166,24 @@ def test_I11_a_start_hears_that_a_checkpoint_is_being_brought_back(
 
 
 @pytest.mark.slow
-def test_I11_all_ranks_wait_in_turns_while_a_checkpoint_is_brought_back(tmp_path: Path, runtime: None, end: None) -> None:
+def test_I11_all_ranks_wait_in_turns_while_a_checkpoint_is_brought_back(
+    tmp_path: Path, runtime: None, end: None
+) -> None:
     directory, copy = tmp_path / "run", f"file://{tmp_path}/copy"
     reference(directory, 3, ranks=2, UNBROKEN_COPY_TO=copy)
     end_agent(directory)
     shutil.rmtree(directory)
     with prepared_agent(str(directory), SLOWLY):
-        code, out, err = finish(launch(directory, 5, ranks=2, UNBROKEN_COPY_TO=copy, UNBROKEN_RESUME="must"))
+        code, out, err = finish(
+            launch(directory, 5, ranks=2, UNBROKEN_COPY_TO=copy, UNBROKEN_RESUME="must")
+        )
     assert code == 0, err
     assert err.count("unbroken: restoring a checkpoint from the copy") == 1
     assert f"step 3 from {copy}: restored" in err
-    assert json.loads(next(line for line in out.splitlines() if line.startswith("{")))["completed"] == 5
+    assert (
+        json.loads(next(line for line in out.splitlines() if line.startswith("{")))["completed"]
+        == 5
+    )
 
 
 def _names(directory: Path) -> set[str]:
@@ -182,7 +216,9 @@ def train_copied(directory: Path, url: str, steps: int, **options: Any) -> None:
     end_agent(directory)
 
 
-def test_commands_work_on_the_copy_and_repair_brings_the_folder_back_to_verify(tmp_path: Path, url: str, end: None) -> None:
+def test_commands_work_on_the_copy_and_repair_brings_the_folder_back_to_verify(
+    tmp_path: Path, url: str, end: None
+) -> None:
     directory = tmp_path / "run"
     train_copied(directory, url, 4, width=5000)
     assert [one["step"] for one in command("ls", url)[1]] == [2, 3, 4]
@@ -198,7 +234,12 @@ def test_commands_work_on_the_copy_and_repair_brings_the_folder_back_to_verify(t
     flip(directory / manifest, 300)
     assert command("verify", directory)[0] == 1
     code, report = command("repair", directory, "--from", url, "--dry-run")
-    assert (code, report["dry_run"], len(report["faults"]), report["written_bytes"]) == (0, True, 3, 0)
+    assert (code, report["dry_run"], len(report["faults"]), report["written_bytes"]) == (
+        0,
+        True,
+        3,
+        0,
+    )
     assert command("verify", directory)[0] == 1
     code, report = command("repair", directory, "--from", url)
     assert (code, report["ok"]) == (0, True)
@@ -211,7 +252,9 @@ def test_commands_work_on_the_copy_and_repair_brings_the_folder_back_to_verify(t
     assert train(directory, 5, width=5000)
 
 
-def test_what_the_copy_lacks_too_is_listed_and_left_as_it_was(tmp_path: Path, url: str, end: None) -> None:
+def test_what_the_copy_lacks_too_is_listed_and_left_as_it_was(
+    tmp_path: Path, url: str, end: None
+) -> None:
     directory = tmp_path / "run"
     train_copied(directory, url, 2, copy_keep=1)
     pack = own_pack(directory, commits(directory)[1])
@@ -226,9 +269,16 @@ def test_what_the_copy_lacks_too_is_listed_and_left_as_it_was(tmp_path: Path, ur
 
 
 @pytest.mark.parametrize(
-    "given", ["s3://AKIAKEY:sEcReT@bucket/run", "s3://bucket/run?X-Amz-Signature=sEcReT", "file://AKIAKEY:sEcReT@x/run"]
+    "given",
+    [
+        "s3://AKIAKEY:sEcReT@bucket/run",
+        "s3://bucket/run?X-Amz-Signature=sEcReT",
+        "file://AKIAKEY:sEcReT@x/run",
+    ],
 )
-def test_secrets_in_the_url_are_refused_and_not_repeated(tmp_path: Path, given: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_secrets_in_the_url_are_refused_and_not_repeated(
+    tmp_path: Path, given: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for act in (
         lambda: open_run(tmp_path / "run", copy_to=given),
         lambda: unbroken.open(given),
@@ -241,7 +291,9 @@ def test_secrets_in_the_url_are_refused_and_not_repeated(tmp_path: Path, given: 
     assert not (tmp_path / "run").exists()
 
 
-def test_keys_stand_nowhere(s3: S3Server, tmp_path: Path, url: str, capfd: pytest.CaptureFixture[str], end: None) -> None:
+def test_keys_stand_nowhere(
+    s3: S3Server, tmp_path: Path, url: str, capfd: pytest.CaptureFixture[str], end: None
+) -> None:
     directory = tmp_path / "run"
     with_cmdline: list[bytes] = []
     run = open_run(directory, total_steps=2, copy_to=url)
@@ -261,7 +313,9 @@ def test_keys_stand_nowhere(s3: S3Server, tmp_path: Path, url: str, capfd: pytes
         assert secret not in said.out + said.err
 
 
-def test_doctor_says_which_level_a_bucket_gives(s3: S3Server, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_says_which_level_a_bucket_gives(
+    s3: S3Server, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     code, report = command("doctor", url)
     assert code == 0, report
     assert report["findings"][-1]["seen"].startswith("full: ")
@@ -296,10 +350,14 @@ def test_I10_a_branch_comes_back_from_a_place_of_its_own_and_so_does_what_it_sta
     certificate = archive.certify(against=whole, against_lineage="hot")
     assert (certificate.certified, certificate.grade) == (True, "exact"), certificate
     assert archive.verify().ok
-    with pytest.raises(unbroken.NoCheckpoint, match="such as that of step 2, the base of lineage 'hot'"):
+    with pytest.raises(
+        unbroken.NoCheckpoint, match="such as that of step 2, the base of lineage 'hot'"
+    ):
         train(directory, 4)
     end_agent(directory)
-    assert len(train(directory, 4, copy_to=copy, resume="must")) == 1, "the run itself comes back from its own copy"
+    assert len(train(directory, 4, copy_to=copy, resume="must")) == 1, (
+        "the run itself comes back from its own copy"
+    )
     assert f"step 3 from {copy}: restored into the folder" in capfd.readouterr().err
     assert unbroken.open(directory).verify().ok and archive.verify().ok
     all_ended(directory)

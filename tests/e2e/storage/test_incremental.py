@@ -1,4 +1,6 @@
-"""Checkpoints as differences, under a Run: less is written, every one is the state it was, and a run goes on from any of them."""
+"""Checkpoints as differences, under a Run: less is written, every one is the state it was, and a
+run goes on from any of them.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +63,9 @@ def written(directory: Path) -> int:
 
 
 @pytest.mark.long
-def test_a_run_with_differences_ends_in_the_same_bits_from_any_of_its_checkpoints(tmp_path: Path) -> None:
+def test_a_run_with_differences_ends_in_the_same_bits_from_any_of_its_checkpoints(
+    tmp_path: Path,
+) -> None:
     root = train(tmp_path / "plain", 14)
     for steps in (5, 9, 14):
         found = train(tmp_path / "run", steps, full_every="6 steps")
@@ -70,12 +74,17 @@ def test_a_run_with_differences_ends_in_the_same_bits_from_any_of_its_checkpoint
     end_agent(tmp_path / "plain")
     archive = unbroken.open(str(tmp_path / "run"))
     kinds = {step.step: step.kind for step in archive.steps()}
-    assert [step for step, kind in kinds.items() if kind == "full"] == [0, 6, 12], "restarts at 5 and 9 do not begin anew"
+    assert [step for step, kind in kinds.items() if kind == "full"] == [0, 6, 12], (
+        "restarts at 5 and 9 do not begin anew"
+    )
     assert archive.verify().ok
     assert archive.certify(str(tmp_path / "plain")).grade == "exact"
     whole = unbroken.open(str(tmp_path / "plain"))
     for step in (1, 5, 8, 13):
-        ours, theirs = archive.load(step)["model"]["parameters"], whole.load(step)["model"]["parameters"]
+        ours, theirs = (
+            archive.load(step)["model"]["parameters"],
+            whole.load(step)["model"]["parameters"],
+        )
         assert all(torch.equal(ours[name], theirs[name]) for name in theirs)
     assert written(tmp_path / "run") < 0.6 * written(tmp_path / "plain")
 
@@ -94,7 +103,9 @@ def test_what_full_every_accepts_is_said() -> None:
 
 
 @pytest.mark.long
-def test_I3_a_run_that_is_pruned_and_compacted_in_between_ends_in_the_same_bits(tmp_path: Path) -> None:
+def test_I3_a_run_that_is_pruned_and_compacted_in_between_ends_in_the_same_bits(
+    tmp_path: Path,
+) -> None:
     root = train(tmp_path / "plain", 10)
     folder = tmp_path / "run"
     train(folder, 6, full_every="1000 steps")
@@ -117,14 +128,22 @@ def read_by(pid: int | None) -> int:
 
 @pytest.mark.long
 @pytest.mark.timeout(180)
-def test_I3_I13_a_run_with_differences_that_is_killed_again_and_again_ends_in_the_same_bits(tmp_path: Path) -> None:
-    """The trainer is killed, then trainer and agent: the differences after that are made from slots of another life, or are read back."""
+def test_I3_I13_a_run_with_differences_that_is_killed_again_and_again_ends_in_the_same_bits(
+    tmp_path: Path,
+) -> None:
+    """The trainer is killed, then trainer and agent: the differences after that are made from slots
+    of another life, or are read back.
+    """
     root, folder = train(tmp_path / "plain", 16), tmp_path / "run"
     code = "from pathlib import Path\nfrom tests.e2e.storage.test_incremental import train\n"
     code += f"train(Path({str(folder)!r}), 16, full_every='1000 steps')"
     for step in (3, 7):
         trainer = start_python("-c", code, folder=tmp_path)
-        wait_until(lambda step=step: folder.exists() and agent_pid(folder) and reached(folder) >= step, f"step {step}", 60)  # type: ignore[misc]
+        wait_until(
+            lambda step=step: folder.exists() and agent_pid(folder) and reached(folder) >= step,
+            f"step {step}",
+            60,
+        )  # type: ignore[misc]
         trainer.kill()
         trainer.wait(30)
         if step == 7 and (pid := agent_pid(folder)) is not None:
@@ -134,7 +153,8 @@ def test_I3_I13_a_run_with_differences_that_is_killed_again_and_again_ends_in_th
     before = read_by(agent)
     assert train(folder, 16, full_every="1000 steps") == root
     assert read_by(agent) - before < 1_000_000, (
-        f"{read_by(agent) - before} bytes for two checkpoints of 2 MB, though the one before was in memory"
+        f"{read_by(agent) - before} bytes for two checkpoints of 2 MB, though the one before was "
+        "in memory"
     )
     end_agent(folder)
     archive = unbroken.open(str(folder))

@@ -1,4 +1,6 @@
-"""A checkpoint that is not stored is made again by the command, by the run's own script, and proven; whatever is killed or changed."""
+"""A checkpoint that is not stored is made again by the command, by the run's own script, and
+proven; whatever is killed or changed.
+"""
 
 from __future__ import annotations
 
@@ -38,14 +40,18 @@ def told(process: WarmProcess, code: int = 0) -> dict[str, Any]:
 
 
 def materialize(run: Path, step: int, *flags: str, code: int = 0, **env: str) -> dict[str, Any]:
-    return told(command("materialize", run, step, *flags, "--json", "--", RIG, run, STEPS, **env), code)
+    return told(
+        command("materialize", run, step, *flags, "--json", "--", RIG, run, STEPS, **env), code
+    )
 
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Twelve steps on two ranks, one of which was killed at step 7. Stored are 5, 10 and 12."""
     folder = tmp_path_factory.mktemp("materialize") / "run"
-    process = command("run", "--json", "--nproc-per-node", "2", RIG, folder, str(STEPS), REPLAY_KILL="7:1")
+    process = command(
+        "run", "--json", "--nproc-per-node", "2", RIG, folder, str(STEPS), REPLAY_KILL="7:1"
+    )
     assert told(process)["restarts"] == 1
     assert [one.step for one in unbroken.open(folder).steps()] == [5, 10, 12]
     return folder
@@ -62,14 +68,29 @@ def calm(run: Path) -> str:
     return newest.root
 
 
-def test_I13_a_step_between_two_checkpoints_is_made_again_in_the_bits_of_a_run_that_nobody_disturbed(run: Path, calm: str) -> None:
+def test_I13_a_step_between_two_checkpoints_is_made_again_in_the_bits_of_a_run_that_nobody_disturbed(  # noqa: E501
+    run: Path, calm: str
+) -> None:
     """A worker is killed meanwhile. What the user's run has told and written stays as it is."""
-    before = {path: path.read_bytes() for path in [*run.parent.glob("*"), *(run / "runs/main").rglob("*")] if path.is_file()}
+    before = {
+        path: path.read_bytes()
+        for path in [*run.parent.glob("*"), *(run / "runs/main").rglob("*")]
+        if path.is_file()
+    }
     between, _ = unbroken.open(run).replayable()
     assert (between.base, between.first, between.last, between.problem) == (5, 6, 9, "")
     made = materialize(run, MADE, REPLAY_KILL="7:1")
-    assert (made["outcome"], made["lineage"], made["base"], made["root"]) == ("made", "replay-8", 5, calm)
-    assert (made["proof"]["steps"], made["proof"]["by_root"], made["proof"]["parted"]) == (3, True, None)
+    assert (made["outcome"], made["lineage"], made["base"], made["root"]) == (
+        "made",
+        "replay-8",
+        5,
+        calm,
+    )
+    assert (made["proof"]["steps"], made["proof"]["by_root"], made["proof"]["parted"]) == (
+        3,
+        True,
+        None,
+    )
     for path, raw in before.items():
         assert path.read_bytes() == raw, path
     assert not list(run.glob("metrics*")), "no sink is told"
@@ -82,9 +103,25 @@ def test_I13_a_step_between_two_checkpoints_is_made_again_in_the_bits_of_a_run_t
     assert [one.step for one in unbroken.open(run).steps()] == [5, 10, 12]
 
 
-def test_a_changed_script_is_found_at_its_step_and_nothing_of_it_is_kept_and_the_right_one_goes_on(run: Path, calm: str) -> None:
-    found = materialize(run, MADE, "--as", "other", "--nproc-per-node", "1", code=1, REPLAY_CHANGED="7:loss", PYTHONHASHSEED="5")
-    assert (found["outcome"], found["parted"]["step"], found["parted"]["what"]) == ("parted", 7, "loss")
+def test_a_changed_script_is_found_at_its_step_and_nothing_of_it_is_kept_and_the_right_one_goes_on(
+    run: Path, calm: str
+) -> None:
+    found = materialize(
+        run,
+        MADE,
+        "--as",
+        "other",
+        "--nproc-per-node",
+        "1",
+        code=1,
+        REPLAY_CHANGED="7:loss",
+        PYTHONHASHSEED="5",
+    )
+    assert (found["outcome"], found["parted"]["step"], found["parted"]["what"]) == (
+        "parted",
+        7,
+        "loss",
+    )
     assert any("PYTHONHASHSEED" in text for text in found["differences"])
     assert max(one.step for one in unbroken.open(run, "other").steps()) < 7
     made = materialize(run, MADE, "--as", "other", "--nproc-per-node", "1")
@@ -92,9 +129,23 @@ def test_a_changed_script_is_found_at_its_step_and_nothing_of_it_is_kept_and_the
 
 
 def test_a_job_that_is_killed_as_a_whole_goes_on(run: Path) -> None:
-    job = command("materialize", run, 9, "--nproc-per-node", "1", "--json", "--", RIG, run, STEPS, REPLAY_SLEEP="2")
+    job = command(
+        "materialize",
+        run,
+        9,
+        "--nproc-per-node",
+        "1",
+        "--json",
+        "--",
+        RIG,
+        run,
+        STEPS,
+        REPLAY_SLEEP="2",
+    )
     try:
-        wait_until((run / "runs/replay-9/journal/00000001.jsonl").exists, "the commit of a step made again")
+        wait_until(
+            (run / "runs/replay-9/journal/00000001.jsonl").exists, "the commit of a step made again"
+        )
     finally:
         family = psutil.Process(job.pid).children(recursive=True)
         os.killpg(job.pid, signal.SIGKILL)

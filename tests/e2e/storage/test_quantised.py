@@ -1,4 +1,6 @@
-"""A run whose old checkpoints were quantised: exact as long as it goes on from exact ones; from a quantised one only when it is told to."""
+"""A run whose old checkpoints were quantised: exact as long as it goes on from exact ones; from a
+quantised one only when it is told to.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +65,9 @@ def damage_exact_ones(directory: Path) -> None:
     """A byte of every pack of the checkpoints that stayed as they were."""
     repository = Repository.open(DiskTier(str(directory)))
     for commit in (commit for commit in repository.visible() if commit.kind != "quantised"):
-        for pack in {chunk.pack for manifest in repository.manifests(commit) for chunk in manifest.chunks}:
+        for pack in {
+            chunk.pack for manifest in repository.manifests(commit) for chunk in manifest.chunks
+        }:
             path = directory / pack
             raw = bytearray(path.read_bytes())
             raw[4096] ^= 1
@@ -71,17 +75,25 @@ def damage_exact_ones(directory: Path) -> None:
             path.write_bytes(bytes(raw))
 
 
-def test_I3_I13_a_run_with_a_quantised_history_is_exact_and_goes_on_from_that_only_when_told_to(tmp_path: Path) -> None:
+def test_I3_I13_a_run_with_a_quantised_history_is_exact_and_goes_on_from_that_only_when_told_to(
+    tmp_path: Path,
+) -> None:
     run, reference = tmp_path / "run", tmp_path / "reference"
     train(reference, STEPS + 2)
     train(run, STEPS)
     made = command("quantise", run, "--keep-exact", "2")
-    assert [one["step"] for one in made["quantised"]] == list(range(STEPS - 1)) and made["freed_bytes"] > 0
+    assert [one["step"] for one in made["quantised"]] == list(range(STEPS - 1)) and made[
+        "freed_bytes"
+    ] > 0
     worst = max(one["loss"]["weights"]["rms"] for one in made["quantised"])
     assert 0 < worst < 0.001
     train(run, STEPS + 2)
     certificate = command("certify", run, "--against", reference)
-    assert (certificate["grade"], certificate["quantised"], certificate["lossy_bases"]) == ("exact", list(range(1, STEPS - 1)), [])
+    assert (certificate["grade"], certificate["quantised"], certificate["lossy_bases"]) == (
+        "exact",
+        list(range(1, STEPS - 1)),
+        [],
+    )
     shown = command("show", f"{run}@3")["checkpoint"]
     assert (shown["kind"], shown["loss"]["moments"]["scheme"]) == ("quantised", "int4")
     refusal = command("export", f"{run}@3", "--to", tmp_path / "out", code=4)["error"]["text"]
@@ -100,10 +112,13 @@ def test_I3_I10_the_grade_of_a_run_that_went_on_from_a_quantised_checkpoint_is_t
 ) -> None:
     run = tmp_path / "run"
     before = train(run, STEPS, milestone_every="2 steps")
-    unbroken.open(run).prune(keep=6)  # the first checkpoint, without moments yet, would lose nothing
+    # The first checkpoint, without moments yet, would lose nothing.
+    unbroken.open(run).prune(keep=6)
     unbroken.open(run).quantise(keep_exact=2)
     damage_exact_ones(run)
-    with pytest.raises(unbroken.NoCheckpoint, match=r"not used: step 5 is quantised.*allow_lossy=True"):
+    with pytest.raises(
+        unbroken.NoCheckpoint, match=r"not used: step 5 is quantised.*allow_lossy=True"
+    ):
         train(run, STEPS)
     end_agent(run)
     capfd.readouterr()
@@ -115,6 +130,9 @@ def test_I3_I10_the_grade_of_a_run_that_went_on_from_a_quantised_checkpoint_is_t
     assert (certificate["certified"], certificate["grade"]) == (True, "tolerance")
     (base,) = certificate["lossy_bases"]
     assert (base["step"], base["loss"]["weights"]["scheme"]) == (5, "int7")
-    assert any("resumed from a quantised checkpoint of step 5" in text for text in certificate["differences"])
+    assert any(
+        "resumed from a quantised checkpoint of step 5" in text
+        for text in certificate["differences"]
+    )
     assert command("certify", run, "--against", run)["grade"] == "tolerance", "against itself, too"
     assert [commit.step for commit in all_of(DiskTier(str(run)))][-1] == STEPS

@@ -1,4 +1,6 @@
-"""`scrub_every` in a run: damage to an older checkpoint is told while training continues, and stands in the journal."""
+"""`scrub_every` in a run: damage to an older checkpoint is told while training continues, and
+stands in the journal.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +28,12 @@ def events(directory: Path, name: str) -> list[EventRecord]:
 
 
 @pytest.mark.long
-def test_I3_damage_to_a_stored_checkpoint_is_a_warning_and_an_event_and_training_goes_on(tmp_path: Path) -> None:
-    run = open_run(tmp_path, keep=9, total_steps=500, width=5000, lose_at_most="1000 steps", scrub_every="1s")
+def test_I3_damage_to_a_stored_checkpoint_is_a_warning_and_an_event_and_training_goes_on(
+    tmp_path: Path,
+) -> None:
+    run = open_run(
+        tmp_path, keep=9, total_steps=500, width=5000, lose_at_most="1000 steps", scrub_every="1s"
+    )
     damaged, deadline_s = "", time.monotonic() + 60
     told: list[str] = []
     with warnings.catch_warnings(record=True) as caught:
@@ -39,15 +45,25 @@ def test_I3_damage_to_a_stored_checkpoint_is_a_warning_and_an_event_and_training
             if run.completed <= 3:
                 run.save(wait=True)
             elif not damaged:
-                damaged = own_pack(tmp_path, next(one for one in commits(tmp_path) if one.step == 2))
+                damaged = own_pack(
+                    tmp_path, next(one for one in commits(tmp_path) if one.step == 2)
+                )
                 flip(tmp_path / damaged, 5000)
-            told = [str(one.message) for one in caught if issubclass(one.category, unbroken.CheckpointWarning)]
+            told = [
+                str(one.message)
+                for one in caught
+                if issubclass(one.category, unbroken.CheckpointWarning)
+            ]
             if told or time.monotonic() > deadline_s:
                 break
             time.sleep(0.05)
     at = run.completed
     run.close()
-    assert told and all(f"a stored checkpoint is damaged, training continues, and the next start skips it: {damaged}" in t for t in told)
+    assert told and all(
+        "a stored checkpoint is damaged, training continues, and the next start skips it: "
+        f"{damaged}" in t
+        for t in told
+    )
     assert at > 3
     (event,) = events(tmp_path, "damaged")
     assert event.facts["path"] == damaged and 2 in event.facts["steps"]

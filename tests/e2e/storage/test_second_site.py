@@ -1,4 +1,6 @@
-"""Failover and failback of real training, and replication between two S3 servers over a link that is cut."""
+"""Failover and failback of real training, and replication between two S3 servers over a link that
+is cut.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +48,8 @@ def test_I13_failover_to_three_ranks_and_back_is_exact(tmp_path: Path) -> None:
     command("failover", copy)
     train(west, 9, 3, UNBROKEN_COPY_TO=str(copy))
 
-    train(east, 6, UNBROKEN_COPY_TO=str(copy))  # the old site restarts, and must not take the copy back
+    # The old site restarts, and must not take the copy back.
+    train(east, 6, UNBROKEN_COPY_TO=str(copy))
     assert [unbroken.open(site).steps()[-1].step for site in (east, copy)] == [6, 9]
     command("replicate", east, copy, code=4)
     command("replicate", copy, east, code=4)
@@ -58,28 +61,42 @@ def test_I13_failover_to_three_ranks_and_back_is_exact(tmp_path: Path) -> None:
     train(east, 9, TORTURE_LINEAGE="outage")
     for lineage, steps, most_ranks in (("main", 12, 3), ("outage", 9, 1)):
         certificate = unbroken.open(east, lineage).certify(against=plain)
-        assert (certificate.grade, certificate.steps, max(certificate.world_sizes)) == ("exact", steps, most_ranks), certificate
+        assert (certificate.grade, certificate.steps, max(certificate.world_sizes)) == (
+            "exact",
+            steps,
+            most_ranks,
+        ), certificate
     for name in ("ls", "status", "verify"):
         command(name, east)
     command("branch", east, "--remove", "outage")
     command("certify", east)
 
 
-def test_I1_a_link_cut_between_two_servers_leaves_a_valid_copy(s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_I1_a_link_cut_between_two_servers_leaves_a_valid_copy(
+    s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     from tests.rigs.s3_server import s3_server, weed
 
     with ExitStack() as stack:
         far = stack.enter_context(s3_server(str(weed())))
         links = [stack.enter_context(closing(SlowLink(far, 200_000))) for _ in range(CUTS + 1)]
         config = tmp_path / "config"
-        config.write_text(profile("far", far, far.endpoint) + "".join(profile(str(n), far, link.endpoint) for n, link in enumerate(links)))
+        config.write_text(
+            profile("far", far, far.endpoint)
+            + "".join(profile(str(n), far, link.endpoint) for n, link in enumerate(links))
+        )
         files = {"AWS_CONFIG_FILE": str(config), "AWS_SHARED_CREDENTIALS_FILE": str(config)}
         for name, setting in (s3.environment() | files).items():
             monkeypatch.setenv(name, setting)
         source, urls = s3.place(), [far.place() for _ in links]
         start(site_at(source)).save(1)
         pool = stack.enter_context(ThreadPoolExecutor(CUTS))
-        replicas = list(pool.map(lambda n: open_replica(site_at(source), site_at(urls[n], str(n), 6), keep=1), range(CUTS + 1)))
+        replicas = list(
+            pool.map(
+                lambda n: open_replica(site_at(source), site_at(urls[n], str(n), 6), keep=1),
+                range(CUTS + 1),
+            )
+        )
         assert {lag.copy_step for lag in pool.map(lambda replica: replica.sync(), replicas)} == {1}
         start(site_at(source)).save(2)
         before = links[CUTS].num_bytes
@@ -109,7 +126,9 @@ def test_I1_a_link_cut_between_two_servers_leaves_a_valid_copy(s3: S3Server, tmp
         start(site_at(source)).save(4)
         command("replicate", source, urls[0], "--dst-profile", "far", code=4)
         command("replicate", urls[0], source, "--src-profile", "far", "--keep-as", "outage")
-        assert [unbroken.open(source, lineage).steps()[-1].step for lineage in ("main", "outage")] == [3, 4]
+        assert [
+            unbroken.open(source, lineage).steps()[-1].step for lineage in ("main", "outage")
+        ] == [3, 4]
         command("verify", source)
         monkeypatch.setenv("AWS_ENDPOINT_URL_S3", s3.endpoint)
         command("failover", urls[0], "--profile", "far", code=2)

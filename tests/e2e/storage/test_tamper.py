@@ -1,4 +1,6 @@
-"""One byte changed anywhere in what counts of a real run is found and named; what does not count may change."""
+"""One byte changed anywhere in what counts of a real run is found and named; what does not count
+may change.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,9 @@ TRAILER = (-64, -56, -48, -17, -12, -1)
 
 @pytest.fixture(scope="module")
 def interrupted(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Four generations; steps 3 and 6 were condemned, and of step 6 everything still lies on disk, for nothing was saved after it."""
+    """Four generations; steps 3 and 6 were condemned, and of step 6 everything still lies on disk,
+    for nothing was saved after it.
+    """
     directory = tmp_path_factory.mktemp("tamper") / "run"
     for steps in (3, 5, 6):
         train(directory, steps)
@@ -68,10 +72,16 @@ def changed(path: Path, offset: int) -> Iterator[None]:
 def objects(directory: Path, kind: str) -> list[str]:
     """Paths of everything of a kind that uncondemned checkpoints and the log stand on."""
     if kind == "pack":
-        return sorted({pack for commit in commits(directory) for pack in packs_of(directory, commit)})
+        return sorted(
+            {pack for commit in commits(directory) for pack in packs_of(directory, commit)}
+        )
     if kind == "manifest":
         return [ref.path for commit in commits(directory) for ref in commit.manifests]
-    pattern = {"log": "runs/main/log/*.json", "journal": "runs/main/journal/*.jsonl", "run.json": "run.json"}[kind]
+    pattern = {
+        "log": "runs/main/log/*.json",
+        "journal": "runs/main/journal/*.jsonl",
+        "run.json": "run.json",
+    }[kind]
     return sorted(str(path.relative_to(directory)) for path in directory.glob(pattern))
 
 
@@ -82,12 +92,29 @@ def offsets(raw: bytes, kind: str) -> list[int]:
         footer = int.from_bytes(raw[-64:-56], "little")
         assert not any(raw[64:4096]), "padding"
         data_end = len(raw[:footer].rstrip(b"\0"))
-        return [0, 16, 20, 24, 32, 47, 63, 64, 4095, 4096, data_end // 2, data_end - 1, footer, size - 65, *(size + at for at in TRAILER)]
+        return [
+            0,
+            16,
+            20,
+            24,
+            32,
+            47,
+            63,
+            64,
+            4095,
+            4096,
+            data_end // 2,
+            data_end - 1,
+            footer,
+            size - 65,
+            *(size + at for at in TRAILER),
+        ]
     if kind == "journal":
         starts = [0, *(i + 1 for i, byte in enumerate(raw) if byte == ord("\n"))]
         lines = pairwise(starts)
         found = [at for first, end in lines for at in (first + 12, (first + end) // 2, end - 1)]
-        return [at for at in found if at != size - 1]  # without its newline the last line is a torn one
+        # Without its newline the last line is a torn one.
+        return [at for at in found if at != size - 1]
     return [0, 12, 30, *range(40, size - 1, max(1, size // 4)), size - 1]
 
 
@@ -108,7 +135,9 @@ def problems(directory: Path) -> tuple[list[str], list[str]]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
-def test_I3_any_changed_byte_that_counts_is_found_and_the_object_named(interrupted: Path, kind: str) -> None:
+def test_I3_any_changed_byte_that_counts_is_found_and_the_object_named(
+    interrupted: Path, kind: str
+) -> None:
     paths = objects(interrupted, kind)
     assert paths
     for path in paths:
@@ -124,7 +153,9 @@ def test_I3_any_changed_byte_that_counts_is_found_and_the_object_named(interrupt
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("command", ["verify", "certify"])
-def test_I3_the_commands_name_the_object_and_exit_1(interrupted: Path, kind: str, command: str) -> None:
+def test_I3_the_commands_name_the_object_and_exit_1(
+    interrupted: Path, kind: str, command: str
+) -> None:
     assert CliRunner().invoke(app, [command, str(interrupted)]).exit_code == 0
     path = objects(interrupted, kind)[0]
     with changed(interrupted / path, 40):
@@ -146,15 +177,21 @@ def test_a_torn_last_line_is_no_tampering(interrupted: Path, torn: bytes) -> Non
         assert problems(interrupted) == ([], []), path
         (interrupted / path).write_bytes(before + torn + b"\n")
         if b"\0" in torn:
-            assert problems(interrupted) == ([], []), "a power loss leaves holes of zeros, and whole lines after them"
+            assert problems(interrupted) == ([], []), (
+                "a power loss leaves holes of zeros, and whole lines after them"
+            )
         else:
-            assert all(path in found[0] for found in problems(interrupted)), "but a whole line of that kind is"
+            assert all(path in found[0] for found in problems(interrupted)), (
+                "but a whole line of that kind is"
+            )
         (interrupted / path).write_bytes(before)
 
 
 @pytest.mark.long
 def test_a_last_line_that_no_checkpoint_counts_may_be_cut_anywhere(interrupted: Path) -> None:
-    """The last generation has saved nothing: the end of its journal may have been lost with the process."""
+    """The last generation has saved nothing: the end of its journal may have been lost with the
+    process.
+    """
     path = interrupted / objects(interrupted, "journal")[-1]
     before = path.read_bytes()
     start = before.rindex(b"\n", 0, -1) + 1
@@ -165,7 +202,9 @@ def test_a_last_line_that_no_checkpoint_counts_may_be_cut_anywhere(interrupted: 
 
 
 @pytest.mark.long
-def test_what_only_condemned_checkpoints_need_may_change_or_go(interrupted: Path, tmp_path: Path) -> None:
+def test_what_only_condemned_checkpoints_need_may_change_or_go(
+    interrupted: Path, tmp_path: Path
+) -> None:
     state = Repository.open(DiskTier(str(interrupted))).log.state
     (condemned,) = [commit for commit in state.commits if commit.step == 6]
     manifest = condemned.manifests[0].path
@@ -187,13 +226,21 @@ def test_what_only_condemned_checkpoints_need_may_change_or_go(interrupted: Path
 @pytest.mark.long
 def test_a_reference_with_the_same_bits_certifies(interrupted: Path, reference: Path) -> None:
     certificate = unbroken.open(interrupted).certify(reference)
-    assert (certificate.certified, certificate.grade, certificate.final_step) == (True, "exact", 5), certificate.problems
-    assert certificate.losses_equal and certificate.state_root_equal and certificate.superseded_equal
+    assert (certificate.certified, certificate.grade, certificate.final_step) == (
+        True,
+        "exact",
+        5,
+    ), certificate.problems
+    assert (
+        certificate.losses_equal and certificate.state_root_equal and certificate.superseded_equal
+    )
 
 
 def refused(interrupted: Path, other: Path) -> dict[str, Any]:
     """The command's answer to a reference that differs."""
-    result = CliRunner().invoke(app, ["certify", str(interrupted), "--against", str(other), "--json"])
+    result = CliRunner().invoke(
+        app, ["certify", str(interrupted), "--against", str(other), "--json"]
+    )
     assert result.exit_code == 1, result.output
     report: dict[str, Any] = json.loads(result.stdout)
     assert report["certified"] is False and report["grade"] != "exact"
@@ -201,7 +248,9 @@ def refused(interrupted: Path, other: Path) -> dict[str, Any]:
 
 
 @pytest.mark.long
-def test_one_bit_of_one_loss_denies_the_certificate(interrupted: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_bit_of_one_loss_denies_the_certificate(
+    interrupted: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     genuine = JournalClient.step
 
     def lie(self: JournalClient, step: int, attempt: int, applied: Applied, now_s: float) -> None:
@@ -213,7 +262,9 @@ def test_one_bit_of_one_loss_denies_the_certificate(interrupted: Path, tmp_path:
     train(tmp_path / "other", 5)
     report = refused(interrupted, tmp_path / "other")
     assert (report["losses_equal"], report["state_root_equal"]) == (False, True)
-    assert report["problems"] == ["step 2: the loss's bits differ from the reference's (1 such steps)"]
+    assert report["problems"] == [
+        "step 2: the loss's bits differ from the reference's (1 such steps)"
+    ]
 
 
 def test_one_bit_of_one_weight_denies_the_certificate(interrupted: Path, tmp_path: Path) -> None:
@@ -230,18 +281,26 @@ def test_one_bit_of_one_weight_denies_the_certificate(interrupted: Path, tmp_pat
         run.step(clip_grad_norm=1.0)
     report = refused(interrupted, tmp_path / "other")
     assert (report["losses_equal"], report["state_root_equal"]) == (True, False)
-    assert all("/model/parameters/frozen" in text for text in report["problems"]), report["problems"]
+    assert all("/model/parameters/frozen" in text for text in report["problems"]), report[
+        "problems"
+    ]
 
 
-def test_a_reference_that_is_damaged_itself_proves_nothing(interrupted: Path, reference: Path) -> None:
+def test_a_reference_that_is_damaged_itself_proves_nothing(
+    interrupted: Path, reference: Path
+) -> None:
     pack = own_pack(reference, commits(reference)[-1])
     with changed(reference / pack, 4096):
         report = refused(interrupted, reference)
     assert any(text.startswith("reference: ") and pack in text for text in report["problems"])
 
 
-@pytest.mark.parametrize("lost", ["every entry", "all but the first", "the folder", "what is in each"])
-def test_I10_a_log_that_has_lost_its_checkpoints_is_named_and_nothing_starts_afresh(interrupted: Path, tmp_path: Path, lost: str) -> None:
+@pytest.mark.parametrize(
+    "lost", ["every entry", "all but the first", "the folder", "what is in each"]
+)
+def test_I10_a_log_that_has_lost_its_checkpoints_is_named_and_nothing_starts_afresh(
+    interrupted: Path, tmp_path: Path, lost: str
+) -> None:
     directory = tmp_path / "run"
     shutil.copytree(interrupted, directory)
     log = directory / "runs" / "main" / "log"
@@ -249,11 +308,19 @@ def test_I10_a_log_that_has_lost_its_checkpoints_is_named_and_nothing_starts_afr
         path.write_bytes(b"") if lost == "what is in each" else path.unlink()
     if lost == "the folder":
         shutil.rmtree(directory / "runs")
-    before = {path: raw for path, raw in tiny_run.files_of(directory).items() if path != "writer.json"}
+    before = {
+        path: raw for path, raw in tiny_run.files_of(directory).items() if path != "writer.json"
+    }
     assert not unbroken.open(directory).verify().ok
     with pytest.raises(
-        unbroken.NoCheckpoint, match=r"has made checkpoints such as manifests/.*, but its log has lost their entries: restore"
+        unbroken.NoCheckpoint,
+        match=(
+            r"has made checkpoints such as manifests/.*, but its log has lost their entries: "
+            r"restore"
+        ),
     ):
         train(directory, 6)
     end_agent(directory)
-    assert {path: raw for path, raw in tiny_run.files_of(directory).items() if path != "writer.json"} == before
+    assert {
+        path: raw for path, raw in tiny_run.files_of(directory).items() if path != "writer.json"
+    } == before

@@ -1,4 +1,6 @@
-"""Files that somebody else has written. Nothing is unpickled, nothing outside the folder is touched, old files are read.
+"""Files that somebody else has written.
+
+Nothing is unpickled, nothing outside the folder is touched, old files are read.
 
 Each for a Store and for a Run; the Run's folder is read by `unbroken.open`, and started from.
 """
@@ -25,7 +27,13 @@ from tests.rigs.forged import forge
 from tests.rigs.states import s, whole
 from tests.rigs.store_run import start, steps
 from tests.rigs.tiny_run import end_agent, train
-from unbroken.core.errors import CheckpointWarning, Damaged, NewerFormat, NoCheckpoint, UnbrokenError
+from unbroken.core.errors import (
+    CheckpointWarning,
+    Damaged,
+    NewerFormat,
+    NoCheckpoint,
+    UnbrokenError,
+)
 from unbroken.core.ports import SystemNonces
 from unbroken.core.records import ChunkRef, Extent, Manifest, ManifestRef
 from unbroken.store.repository import Repository
@@ -57,7 +65,10 @@ def folder(request: pytest.FixtureRequest, folders: dict[str, Path], tmp_path: P
 def read_all(folder: Path) -> list[str]:
     """Every way to read a folder; what each said."""
     said = []
-    acts: list[Callable[[], Any]] = [lambda: unbroken.open(folder).load(), lambda: unbroken.open(folder).verify()]
+    acts: list[Callable[[], Any]] = [
+        lambda: unbroken.open(folder).load(),
+        lambda: unbroken.open(folder).verify(),
+    ]
     if folder.name == "store":
         acts += [lambda: unbroken.Store(folder).latest(), lambda: unbroken.Store(folder).load()]
     else:
@@ -93,8 +104,15 @@ def test_the_bomb_goes_off_when_it_is_unpickled(tmp_path: Path) -> None:
 
 @pytest.mark.matrix(quick=3)
 @pytest.mark.parametrize("kind", ["run.json", "manifest", "pack", "log", "journal"])
-def test_a_pickle_in_the_place_of_any_file_is_never_run(folder: Path, tmp_path: Path, kind: str) -> None:
-    patterns = {"manifest": "manifests/*", "pack": "packs/*/*", "log": "runs/main/log/*", "journal": "runs/main/journal/*"}
+def test_a_pickle_in_the_place_of_any_file_is_never_run(
+    folder: Path, tmp_path: Path, kind: str
+) -> None:
+    patterns = {
+        "manifest": "manifests/*",
+        "pack": "packs/*/*",
+        "log": "runs/main/log/*",
+        "journal": "runs/main/journal/*",
+    }
     files = sorted(folder.glob(patterns.get(kind, kind)))
     assert files
     for protocol, file in zip([0, 2, 4, 5] * len(files), files, strict=False):
@@ -105,7 +123,9 @@ def test_a_pickle_in_the_place_of_any_file_is_never_run(folder: Path, tmp_path: 
 
 
 @pytest.mark.parametrize("kind", ["manifest", "pack"])
-def test_a_pickle_in_the_place_of_the_newest_falls_back_and_says_so(folder: Path, tmp_path: Path, kind: str) -> None:
+def test_a_pickle_in_the_place_of_the_newest_falls_back_and_says_so(
+    folder: Path, tmp_path: Path, kind: str
+) -> None:
     newest = Repository.open(DiskTier(str(folder))).visible()[-1]
     (manifest,) = Repository.open(DiskTier(str(folder))).manifests(newest)
     before = Repository.open(DiskTier(str(folder))).visible()[-2]
@@ -113,7 +133,9 @@ def test_a_pickle_in_the_place_of_the_newest_falls_back_and_says_so(folder: Path
     own = {chunk.pack for chunk in manifest.chunks} - {chunk.pack for chunk in older.chunks}
     for path in [newest.manifests[0].path] if kind == "manifest" else own:
         (folder / path).write_bytes(pickle.dumps(Bomb(tmp_path / "marker")))
-    with pytest.warns(CheckpointWarning, match=f"loaded step 1 .*passed over: step {newest.step}: "):
+    with pytest.warns(
+        CheckpointWarning, match=f"loaded step 1 .*passed over: step {newest.step}: "
+    ):
         unbroken.open(folder).load()
     assert not (tmp_path / "marker").exists()
 
@@ -160,7 +182,9 @@ def test_random_states_are_stored_with_the_defaults_and_go_on(tmp_path: Path) ->
     assert all(not kind.startswith("py:bytes") for kind in kinds), "nothing opaque"
 
 
-def test_a_runs_random_states_survive_a_start_with_the_defaults(folders: dict[str, Path], tmp_path: Path) -> None:
+def test_a_runs_random_states_survive_a_start_with_the_defaults(
+    folders: dict[str, Path], tmp_path: Path
+) -> None:
     shutil.copytree(folders["run"], tmp_path / "run")
     train(tmp_path / "run", 4)
     train(tmp_path / "whole", 4)
@@ -174,7 +198,9 @@ OUTSIDE = ["../../x", "/x", "packs/../../x.pack", "packs/aa/../../../x", "manife
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("name", [*OUTSIDE, "absolute"])
 @pytest.mark.parametrize("where", ["pack", "manifest"])
-def test_a_name_that_leads_outside_is_refused_for_load_and_for_delete(folder: Path, tmp_path: Path, name: str, where: str) -> None:
+def test_a_name_that_leads_outside_is_refused_for_load_and_for_delete(
+    folder: Path, tmp_path: Path, name: str, where: str
+) -> None:
     outside = tmp_path / "x"
     outside.write_bytes(b"mine")
     (tmp_path / "x.pack").write_bytes(b"mine")
@@ -204,7 +230,9 @@ def test_a_name_that_leads_outside_is_refused_for_load_and_for_delete(folder: Pa
     else:
         train(folder, 5, keep=1)
         end_agent(folder)
-    assert [path.read_bytes() for path in (outside, tmp_path / "x.pack", folder / "x.json")] == [b"mine"] * 3
+    assert [path.read_bytes() for path in (outside, tmp_path / "x.pack", folder / "x.json")] == [
+        b"mine"
+    ] * 3
 
 
 def rewritten(path: Path, change: Callable[[dict[str, Any]], None]) -> None:
@@ -222,7 +250,9 @@ def test_a_newer_format_is_named_with_both_versions(folder: Path, kind: str) -> 
     if kind == "journal":
         (file,) = folder.glob("runs/main/journal/*")
         raw = file.read_bytes()
-        file.write_bytes(raw.replace(b'"format":1,"min_reader":1', b'"format":99,"min_reader":99', 1))
+        file.write_bytes(
+            raw.replace(b'"format":1,"min_reader":1', b'"format":99,"min_reader":99', 1)
+        )
     elif kind == "pack":
         for file in folder.glob("packs/*/*"):
             raw = file.read_bytes()
@@ -230,11 +260,17 @@ def test_a_newer_format_is_named_with_both_versions(folder: Path, kind: str) -> 
     else:
         for file in [folder / FIRST[kind]] if kind in FIRST else list(folder.glob("manifests/*")):
             rewritten(file, lambda envelope: envelope.update(format=99, min_reader=99))
-    if kind == "manifest":  # the commit names the file's digest: another file is damage before it is a newer one
+    # The commit names the file's digest: another file is damage before it is a newer one.
+    if kind == "manifest":
         with pytest.raises(UnbrokenError):
             unbroken.open(folder).load()
         return
-    with pytest.raises(NewerFormat, match=rf"written by a newer version \(format 99, this reads <= {FORMAT}\): upgrade unbroken"):
+    with pytest.raises(
+        NewerFormat,
+        match=(
+            rf"written by a newer version \(format 99, this reads <= {FORMAT}\): upgrade unbroken"
+        ),
+    ):
         unbroken.open(folder).verify()
 
 
@@ -246,7 +282,9 @@ def test_a_missing_version_is_a_clear_error(folder: Path, missing: str) -> None:
 
 
 @pytest.mark.parametrize("version", ["v1", "v1b"])
-def test_files_of_the_first_release_are_read_with_equal_values(tmp_path: Path, version: str) -> None:
+def test_files_of_the_first_release_are_read_with_equal_values(
+    tmp_path: Path, version: str
+) -> None:
     shutil.copytree(GOLDEN / version / "run", tmp_path / "run")
     state = unbroken.open(tmp_path / "run").load(2, keys=["/model/w"])["/model/w"]
     assert state.numpy().tobytes() == np.full(50, 2.0, np.float32).tobytes()
@@ -270,7 +308,11 @@ def test_an_unknown_field_is_passed_over(folder: Path) -> None:
 def huge(manifest: Manifest) -> Manifest:
     """Every tensor claims 2**40 elements."""
     pieces = tuple(
-        msgspec.structs.replace(stored, piece=msgspec.structs.replace(stored.piece, shape=(1 << 40,))) if stored.piece.shape else stored
+        msgspec.structs.replace(
+            stored, piece=msgspec.structs.replace(stored.piece, shape=(1 << 40,))
+        )
+        if stored.piece.shape
+        else stored
         for stored in manifest.pieces
     )
     return msgspec.structs.replace(manifest, pieces=pieces)
@@ -284,18 +326,24 @@ def repeated(manifest: Manifest) -> Manifest:
     size = times * manifest.chunks[0].raw_bytes
     piece = msgspec.structs.replace(stored.piece, shape=(size,), dtype="uint8")
     big = msgspec.structs.replace(stored, piece=piece, extents=extents, size_bytes=size)
-    return msgspec.structs.replace(manifest, pieces=tuple(big if one is stored else one for one in manifest.pieces))
+    return msgspec.structs.replace(
+        manifest, pieces=tuple(big if one is stored else one for one in manifest.pieces)
+    )
 
 
 def large_chunk(manifest: Manifest) -> Manifest:
     """A chunk that claims 2**40 bytes."""
-    first: ChunkRef = msgspec.structs.replace(manifest.chunks[0], stored_bytes=1 << 40, raw_bytes=1 << 40)
+    first: ChunkRef = msgspec.structs.replace(
+        manifest.chunks[0], stored_bytes=1 << 40, raw_bytes=1 << 40
+    )
     return msgspec.structs.replace(manifest, chunks=(first, *manifest.chunks[1:]))
 
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("change", [huge, repeated, large_chunk])
-def test_a_size_that_lies_is_an_error_before_memory_is_set_aside(folder: Path, change: Callable[[Manifest], Manifest]) -> None:
+def test_a_size_that_lies_is_an_error_before_memory_is_set_aside(
+    folder: Path, change: Callable[[Manifest], Manifest]
+) -> None:
     step = forge(folder, change)
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     with pytest.raises(Damaged):

@@ -1,4 +1,6 @@
-"""A loop on Accelerate, with the real library: killed, it ends in the same bits, and each sample has come once in each pass."""
+"""A loop on Accelerate, with the real library: killed, it ends in the same bits, and each sample
+has come once in each pass.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +26,17 @@ STEPS = 9
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with a run on two ranks that was left alone, and one that was killed at three places chosen by a seed."""
+    """A folder with a run on two ranks that was left alone, and one that was killed at three places
+    chosen by a seed.
+    """
     folder = tmp_path_factory.mktemp("accelerate")
     launch(
-        RANKS, with_a_rescue(kills(RANKS, STEPS, seed=3), step=2), "-m", "tests.scripts.accelerate_run", str(folder), preload="accelerate"
+        RANKS,
+        with_a_rescue(kills(RANKS, STEPS, seed=3), step=2),
+        "-m",
+        "tests.scripts.accelerate_run",
+        str(folder),
+        preload="accelerate",
     )
     return folder
 
@@ -36,22 +45,34 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.defaults
 def test_I13_a_killed_loop_ends_in_the_same_bits(folder: Path) -> None:
     certificate = unbroken.open(folder / "hit").certify(folder / "whole")
-    assert (certificate.grade, certificate.generations, certificate.losses_equal) == ("exact", 4, True), certificate.problems
+    assert (certificate.grade, certificate.generations, certificate.losses_equal) == (
+        "exact",
+        4,
+        True,
+    ), certificate.problems
     assert (certificate.final_step, certificate.world_sizes) == (STEPS, [RANKS] * 4)
-    assert units_of(folder / "hit") == units_of(folder / "whole"), "the same samples in the same noise"
-    assert restarts(folder / "hit")[0].resumed == 1, "no checkpoint was due, and no finished step was lost"
+    assert units_of(folder / "hit") == units_of(folder / "whole"), (
+        "the same samples in the same noise"
+    )
+    assert restarts(folder / "hit")[0].resumed == 1, (
+        "no checkpoint was due, and no finished step was lost"
+    )
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("after", [1, 5, 6, 17])
-def test_I8_each_sample_comes_once_in_each_pass_wherever_a_loop_is_left(tmp_path: Path, after: int) -> None:
+def test_I8_each_sample_comes_once_in_each_pass_wherever_a_loop_is_left(
+    tmp_path: Path, after: int
+) -> None:
     whole, expected = train(tmp_path / "whole")
     with pytest.raises(ArithmeticError):
         train(tmp_path / "hit", fail_after=after)
     again, rest = train(tmp_path / "hit")
     first = rest[0][0]
     assert first <= after, "what was done since the newest snapshot is done again"
-    assert rest == [one for one in expected if one[0] >= first], "nothing else, and in the same order"
+    assert rest == [one for one in expected if one[0] >= first], (
+        "nothing else, and in the same order"
+    )
     assert Counter(number for _, number in expected) == dict.fromkeys(range(NUM), EPOCHS)
     assert (again.completed, again.loss) == (whole.completed, whole.loss)
     assert unbroken.open(tmp_path / "hit").certify(tmp_path / "whole").grade == "exact"
@@ -71,14 +92,18 @@ def test_a_loop_that_is_made_longer_goes_on_as_if_it_had_been_so_long(tmp_path: 
     assert unbroken.open(tmp_path / "longer").certify(tmp_path / "whole").grade == "exact"
 
 
-def test_another_accumulation_continues_at_the_same_sample(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_another_accumulation_continues_at_the_same_sample(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     _, expected = train(tmp_path / "whole", epochs=1)
     with pytest.raises(ArithmeticError):
         train(tmp_path / "run", fail_after=3)
     monkeypatch.setenv("ACCELERATE_GRADIENT_ACCUMULATION_STEPS", "1")
     with pytest.warns(unbroken.EnvironmentChanged, match="accumulation 2 -> 1"):
         _, rest = train(tmp_path / "run", epochs=1)
-    assert [sample for _, sample in rest] == [sample for step, sample in expected if step >= rest[0][0]]
+    assert [sample for _, sample in rest] == [
+        sample for step, sample in expected if step >= rest[0][0]
+    ]
 
 
 @pytest.mark.long
@@ -87,8 +112,18 @@ def test_another_accumulation_continues_at_the_same_sample(tmp_path: Path, monke
 def test_an_error_of_the_loader_is_rescued_before_the_scripts_handler_runs(tmp_path, monkeypatch):
     def one_pass(seen):
         accelerator, model, own = Accelerator(cpu=True), torch.nn.Linear(4, 1), {"sum": 0}
-        model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters()), torch.utils.data.DataLoader(Noisy()))
-        run = follow(tmp_path, accelerator, model=model, optimizer=optimizer, loader=loader, rank_extras=own, snapshot_every="off")
+        model, optimizer, loader = accelerator.prepare(
+            model, torch.optim.SGD(model.parameters()), torch.utils.data.DataLoader(Noisy())
+        )
+        run = follow(
+            tmp_path,
+            accelerator,
+            model=model,
+            optimizer=optimizer,
+            loader=loader,
+            rank_extras=own,
+            snapshot_every="off",
+        )
         try:
             for x, _, number in run.batches():
                 accelerator.backward(loss := model(x).sum())

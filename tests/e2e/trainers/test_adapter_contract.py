@@ -1,4 +1,7 @@
-"""What every adapter promises. To hold another stack to it, add a function to `adapter_stacks.py` and a row to STACKS."""
+"""What every adapter promises.
+
+To hold another stack to it, add a function to `adapter_stacks.py` and a row to STACKS.
+"""
 
 import contextlib
 import json
@@ -36,7 +39,8 @@ with_pinned_root = pytest.mark.skipif(DEVICE != "cpu", reason="the pinned roots 
 
 
 class Stack(NamedTuple):
-    """A stack's package, a metric that it logs, a hook that its adapter needs, and the name of its own checkpoint.
+    """A stack's package, a metric that it logs, a hook that its adapter needs, and the name of its
+    own checkpoint.
 
     A script's own loop needs no hook, does not tell its length, and starts from weights alone.
     """
@@ -49,15 +53,42 @@ class Stack(NamedTuple):
 
 
 STACKS = {
-    "hugging_face": Stack("transformers", "learning_rate", ("transformers:Trainer", "get_batch_samples"), "checkpoint-4"),
-    "lightning": Stack("lightning", "learning_rate", ("lightning.pytorch.loops:_TrainingEpochLoop", "_on_after_fetch"), "own.ckpt"),
-    "accelerate": Stack("accelerate", "learning_rate", ("accelerate:Accelerator", "sync_gradients"), "weights.pt", is_trainer=False),
-    "torchtitan": Stack("torchtitan", "grad_norm", ("torchtitan.trainer:Trainer", "forward_backward_step"), "step-4"),
-    "megatron": Stack("megatron-core", "learning-rate", ("megatron.training.training", "training_log"), "iter_0000004"),
+    "hugging_face": Stack(
+        "transformers",
+        "learning_rate",
+        ("transformers:Trainer", "get_batch_samples"),
+        "checkpoint-4",
+    ),
+    "lightning": Stack(
+        "lightning",
+        "learning_rate",
+        ("lightning.pytorch.loops:_TrainingEpochLoop", "_on_after_fetch"),
+        "own.ckpt",
+    ),
+    "accelerate": Stack(
+        "accelerate",
+        "learning_rate",
+        ("accelerate:Accelerator", "sync_gradients"),
+        "weights.pt",
+        is_trainer=False,
+    ),
+    "torchtitan": Stack(
+        "torchtitan", "grad_norm", ("torchtitan.trainer:Trainer", "forward_backward_step"), "step-4"
+    ),
+    "megatron": Stack(
+        "megatron-core",
+        "learning-rate",
+        ("megatron.training.training", "training_log"),
+        "iter_0000004",
+    ),
     "follow": Stack("torch", "learning_rate", None, "weights.pt", is_trainer=False),
     "loops": Stack("torch", "learning_rate", None, "weights.pt", is_trainer=False),
-    "mmengine": Stack("mmengine", "part_loss", ("mmengine.runner:EpochBasedTrainLoop", "run_iter"), "epoch_1.pth"),
-    "mmengine_iterations": Stack("mmengine", "part_loss", ("mmengine.runner:IterBasedTrainLoop", "run_iter"), "iter_8.pth"),
+    "mmengine": Stack(
+        "mmengine", "part_loss", ("mmengine.runner:EpochBasedTrainLoop", "run_iter"), "epoch_1.pth"
+    ),
+    "mmengine_iterations": Stack(
+        "mmengine", "part_loss", ("mmengine.runner:IterBasedTrainLoop", "run_iter"), "iter_8.pth"
+    ),
 }
 
 
@@ -85,8 +116,12 @@ class Trainings:
     def kill_from_outside(self, folder, dice, passes):
         """Kill a rank at a random moment of the two steps after so many forward passes."""
         with ThreadPoolExecutor() as pool:
-            result = pool.submit(self.run, folder, RANKS, attached=True, victim=dice.randrange(RANKS), first=passes)
-            wait_until(lambda: (folder / "pid").exists() or result.done(), "the victim shows itself", 240)
+            result = pool.submit(
+                self.run, folder, RANKS, attached=True, victim=dice.randrange(RANKS), first=passes
+            )
+            wait_until(
+                lambda: (folder / "pid").exists() or result.done(), "the victim shows itself", 240
+            )
             pid = int((folder / "pid").read_text())
             time.sleep(dice.random() * 0.1)
             os.kill(pid, signal.SIGKILL)
@@ -114,14 +149,18 @@ def finished(trainings, tmp_path_factory):
 
 
 def stored(run):
-    """Return what a later release must still write: the root, the names of the pieces, the settings and each step's batches."""
+    """Return what a later release must still write: the root, the names of the pieces, the settings
+    and each step's batches.
+    """
     archive = unbroken.open(run)
     names = {variable["name"] for variable in archive.variables()}
     return {
         "root": newest(run)[1],
         "data": archive.facts.options["data"],
         "units": [record["units"] for record in journal(run) if record["type"] == "step"],
-        "names": sorted(name for name in names if name.count("/") <= 3 and not name.startswith(OF_THE_MACHINE)),
+        "names": sorted(
+            name for name in names if name.count("/") <= 3 and not name.startswith(OF_THE_MACHINE)
+        ),
     }
 
 
@@ -138,7 +177,9 @@ def test_the_state_root_and_the_stored_keys_are_the_pinned_ones(trainings, finis
 def test_the_run_has_the_stacks_metrics_and_its_total_number_of_steps(trainings, finished):
     run = finished[0] / "run"
     rows = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
-    assert [row["step"] for row in rows if trainings.stack.metric in row] == list(range(1, STEPS + 1))
+    assert [row["step"] for row in rows if trainings.stack.metric in row] == list(
+        range(1, STEPS + 1)
+    )
     repository = Repository.open(DiskTier(str(run)))
     events = last_events(repository.tier, "main", repository.log.state.generations)
     assert planned_steps(events) == (STEPS if trainings.stack.is_trainer else None)
@@ -157,9 +198,12 @@ def test_I13_kills_from_outside_end_in_the_plain_jobs_bits(trainings, tmp_path):
 
 
 @pytest.mark.real("loops")
-def test_restarts_at_step_0_and_between_epochs_and_after_the_end_reach_the_same_root(trainings, finished, tmp_path):
+def test_restarts_at_step_0_and_between_epochs_and_after_the_end_reach_the_same_root(
+    trainings, finished, tmp_path
+):
     options = {"attached": True, "env": {"ZERO_WEIGHTS": "1"}}
-    per_step = 3 if trainings.name == "megatron" else 2  # its adapter also marks the start of the whole step
+    # Its adapter also marks the start of the whole step.
+    per_step = 3 if trainings.name == "megatron" else 2
     for passes in (1, 4 * per_step + 1):
         assert trainings.run(tmp_path / "job", kill=(0, passes, "step.forward"), **options) is None
     for _ in range(2):
@@ -172,23 +216,32 @@ def test_restarts_at_step_0_and_between_epochs_and_after_the_end_reach_the_same_
 def test_a_run_names_the_stacks_checkpoint_that_it_started_from(trainings, tmp_path):
     folder = tmp_path / "job"
     trainings.run(folder, saves=True)
-    assert trainings.run(folder, kill=(0, 1, "capture.begin"), attached=True, loads=True) is None, "the run has no snapshot yet"
+    assert trainings.run(folder, kill=(0, 1, "capture.begin"), attached=True, loads=True) is None, (
+        "the run has no snapshot yet"
+    )
     assert trainings.run(folder, kill=(0, 5, "step.forward"), attached=True, loads=True) is None
     assert "weights" in trainings.run(folder, attached=True, loads=True)
     end_agent(folder / "run")
     archive = unbroken.open(folder / "run")
     assert Path(archive.facts.options["started_from"]["source"]).name == trainings.stack.checkpoint
-    assert newest(folder / "run")[0] == (STEPS - OWN_CHECKPOINT if trainings.stack.is_trainer else STEPS)
+    assert newest(folder / "run")[0] == (
+        STEPS - OWN_CHECKPOINT if trainings.stack.is_trainer else STEPS
+    )
 
 
 def test_a_newer_version_gets_one_warning_and_an_older_one_is_refused(trainings, tmp_path):
     if trainings.stack.hook is None:
         pytest.skip("it has no stack")
     package = trainings.stack.package
-    warnings = trainings.run(tmp_path / "newer", attached=True, version=(package, "99.0"))["warnings"]
+    warnings = trainings.run(tmp_path / "newer", attached=True, version=(package, "99.0"))[
+        "warnings"
+    ]
     end_agent(tmp_path / "newer/run")
     assert sum(text.startswith(f"{package} 99.0 is newer") for text in warnings) == 1
-    assert f"{package} 0.0.1 is installed" in trainings.run(tmp_path / "older", attached=True, version=(package, "0.0.1"))["refusal"]
+    assert (
+        f"{package} 0.0.1 is installed"
+        in trainings.run(tmp_path / "older", attached=True, version=(package, "0.0.1"))["refusal"]
+    )
 
 
 def test_a_missing_hook_is_named_before_a_run_is_created(trainings, tmp_path):

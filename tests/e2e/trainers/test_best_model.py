@@ -1,4 +1,6 @@
-"""A trainer's best checkpoint is written again from the run, after the disk that held it is lost."""
+"""A trainer's best checkpoint is written again from the run, after the disk that held it
+is lost.
+"""
 
 import contextlib
 import shutil
@@ -35,13 +37,20 @@ class LogsScore(pl.Callback):
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("loads_best", [True, False])
 def test_trainer(loads_best, directory, tmp_path):
-    options = {"trainer_type": BestAtStep6, "save_strategy": "steps", "save_steps": 3, "save_total_limit": 1}
+    options = {
+        "trainer_type": BestAtStep6,
+        "save_strategy": "steps",
+        "save_steps": 3,
+        "save_total_limit": 1,
+    }
     options |= {"metric_for_best_model": "loss", "load_best_model_at_end": loads_best}
     plain = scripts.hugging_face(None, Loading(), output_dir=tmp_path / "plain", **options)
     with pytest.raises(Failure):
         scripts.hugging_face(directory, Loading(), 10, output_dir=tmp_path / "out", **options)
     shutil.rmtree(tmp_path / "out")
-    assert scripts.hugging_face(directory, Loading(), output_dir=tmp_path / "out", **options) == plain
+    assert (
+        scripts.hugging_face(directory, Loading(), output_dir=tmp_path / "out", **options) == plain
+    )
     weights = "checkpoint-6/model.safetensors"
     assert (tmp_path / "out" / weights).read_bytes() == (tmp_path / "plain" / weights).read_bytes()
 
@@ -49,11 +58,19 @@ def test_trainer(loads_best, directory, tmp_path):
 @pytest.mark.long
 @pytest.mark.parametrize("fails_after", [11, None], ids=["interrupted", "finished"])
 @pytest.mark.parametrize("interval", [3, 1.0], ids=["steps", "epochs"])
-@pytest.mark.parametrize("others", [[], [WeightAveraging(use_buffers=False)]], ids=["plain", "averaged"])
+@pytest.mark.parametrize(
+    "others", [[], [WeightAveraging(use_buffers=False)]], ids=["plain", "averaged"]
+)
 def test_lightning(others, interval, fails_after, directory, tmp_path):
     def fit(run, name, fails_after=None):
-        callbacks = [LogsScore(), *others, ModelCheckpoint(tmp_path / name, "best", monitor="score")]
-        return scripts.lightning(run, Loading(), fails_after, callbacks=callbacks, val_check_interval=interval)
+        callbacks = [
+            LogsScore(),
+            *others,
+            ModelCheckpoint(tmp_path / name, "best", monitor="score"),
+        ]
+        return scripts.lightning(
+            run, Loading(), fails_after, callbacks=callbacks, val_check_interval=interval
+        )
 
     def best(name):
         saved = torch.load(tmp_path / name / "best.ckpt")

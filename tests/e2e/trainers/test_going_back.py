@@ -30,7 +30,9 @@ def branches(directory):
 
 @pytest.fixture
 def launch(directory, tmp_path):
-    """Run a Trainer that saves every 2 steps, from one of its checkpoints, and perhaps only until a step."""
+    """Run a Trainer that saves every 2 steps, from one of its checkpoints, and perhaps only until a
+    step.
+    """
 
     def run(step=None, *, until=None, run=directory, **options):
         options |= {"output_dir": tmp_path / "out", "save_strategy": "steps", "save_steps": 2}
@@ -57,7 +59,9 @@ def test_the_trainer_goes_back_once_and_the_commands_follow(launch, directory, t
 
 
 @pytest.mark.long
-def test_naming_the_newest_checkpoint_continues_also_once_it_is_an_older_one(launch, directory, tmp_path):
+def test_naming_the_newest_checkpoint_continues_also_once_it_is_an_older_one(
+    launch, directory, tmp_path
+):
     launch(until=5)
     (tmp_path / "out/checkpoint-6").mkdir()
     launch(4, until=9)
@@ -93,7 +97,9 @@ def test_an_automatic_restart_never_goes_back(variable, launch, directory, monke
 
 @pytest.mark.long
 @pytest.mark.parametrize("has_record", [True, False])
-def test_a_resumed_run_goes_back_unless_an_earlier_release_may_have_ignored_the_same_name(has_record, launch, directory):
+def test_a_resumed_run_goes_back_unless_an_earlier_release_may_have_ignored_the_same_name(
+    has_record, launch, directory
+):
     launch(until=3)
     launch(until=5)
     if not has_record:
@@ -105,7 +111,9 @@ def test_a_resumed_run_goes_back_unless_an_earlier_release_may_have_ignored_the_
 @pytest.mark.long
 def test_a_branch_that_never_got_its_run_is_forgotten(launch, directory, tmp_path):
     launch(until=5)
-    ExistingRun(directory, {}).go_back_to(lambda: named_checkpoints.of_trainer(tmp_path / "out/checkpoint-2", ""))
+    ExistingRun(directory, {}).go_back_to(
+        lambda: named_checkpoints.of_trainer(tmp_path / "out/checkpoint-2", "")
+    )
     assert locate(str(directory)) == (str(directory), "main")
     launch()
     assert not branches(directory) and newest(directory) == 15
@@ -121,7 +129,9 @@ def test_start_from_names_a_checkpoint_of_the_trainer(launch, directory, tmp_pat
 
 
 @pytest.mark.long
-def test_the_copy_continues_on_the_branch_after_the_folder_is_lost(launch, directory, tmp_path, monkeypatch):
+def test_the_copy_continues_on_the_branch_after_the_folder_is_lost(
+    launch, directory, tmp_path, monkeypatch
+):
     monkeypatch.setenv("UNBROKEN_COPY_TO", str(tmp_path / "copy"))
     launch()
     expected = launch(2, max_grad_norm=0.01)
@@ -132,12 +142,17 @@ def test_the_copy_continues_on_the_branch_after_the_folder_is_lost(launch, direc
 
 @pytest.mark.long
 def test_lightning_goes_back_once(directory, tmp_path):
-    options = {"callbacks": [ModelCheckpoint(tmp_path / "out", filename="{step}", save_top_k=-1)], "val_check_interval": 1.0}
+    options = {
+        "callbacks": [ModelCheckpoint(tmp_path / "out", filename="{step}", save_top_k=-1)],
+        "val_check_interval": 1.0,
+    }
     scripts.lightning(directory, Loading(), **options)
     options |= {"resume_from": tmp_path / "out/step=5.ckpt", "gradient_clip_val": 0.01}
     with pytest.raises(Failure):
         scripts.lightning(directory, Loading(), 12, **options)
-    assert scripts.lightning(directory, Loading(), **options) == scripts.lightning(tmp_path / "new", Loading(), **options)
+    assert scripts.lightning(directory, Loading(), **options) == scripts.lightning(
+        tmp_path / "new", Loading(), **options
+    )
     assert branches(directory) == ["from-5"]
 
 
@@ -159,7 +174,9 @@ def test_start_from_with_the_newest_step_continues_and_with_a_pruned_one_fails(d
 
 
 @pytest.mark.parametrize(("written_s", "is_edited"), [(5, False), (9, True)])
-def test_megatrons_tracker_counts_only_if_it_was_written_after_a_later_checkpoint(written_s, is_edited, tmp_path):
+def test_megatrons_tracker_counts_only_if_it_was_written_after_a_later_checkpoint(
+    written_s, is_edited, tmp_path
+):
     for step in (4, 8):
         folder = tmp_path / f"iter_{step:07d}"
         folder.mkdir()

@@ -1,4 +1,6 @@
-"""What a trainer, its callbacks or its model hold beside the trained weights survives a restart, or is named."""
+"""What a trainer, its callbacks or its model hold beside the trained weights survives a restart, or
+is named.
+"""
 
 import os
 from types import SimpleNamespace
@@ -32,9 +34,15 @@ def held_pointers(directory):
 def test_I24_a_restart_continues_with_all_that_has_changed(directory, driver, kind, capfd):
     for step in (2, 4, 7):
         scripts.fail(driver, directory, kind, step)
-    is_equal, grade = driver(directory, kind) == driver(None, kind), unbroken.open(directory).certify().grade
-    if (driver, kind) == (scripts.accelerate, scripts.Anchor):  # the script itself overwrites it after `follow`
-        assert grade == "inexact" and "could not be given its earlier values" in capfd.readouterr().err
+    is_equal, grade = (
+        driver(directory, kind) == driver(None, kind),
+        unbroken.open(directory).certify().grade,
+    )
+    # The script itself overwrites it after `follow`.
+    if (driver, kind) == (scripts.accelerate, scripts.Anchor):
+        assert (
+            grade == "inexact" and "could not be given its earlier values" in capfd.readouterr().err
+        )
     else:
         assert (is_equal, grade) == (True, "sequence") and "WARNING" not in capfd.readouterr().err
 
@@ -118,9 +126,13 @@ def test_I24_a_constant_that_a_hook_takes_from_the_restored_model_is_named(direc
 
 
 @pytest.mark.long
-def test_I23_an_error_in_the_search_for_changes_does_not_end_the_training(directory, capfd, monkeypatch):
+def test_I23_an_error_in_the_search_for_changes_does_not_end_the_training(
+    directory, capfd, monkeypatch
+):
     monkeypatch.setattr(Changes, "find_changed", lambda *_, **__: 1 / 0)
-    assert scripts.hugging_face(directory, scripts.Reference) == scripts.hugging_face(None, scripts.Reference)
+    assert scripts.hugging_face(directory, scripts.Reference) == scripts.hugging_face(
+        None, scripts.Reference
+    )
     assert capfd.readouterr().err.count("the state beside the model is no longer saved") == 1
 
 
@@ -128,18 +140,28 @@ def test_I23_an_error_in_the_search_for_changes_does_not_end_the_training(direct
 def test_check_names_a_tensor_that_is_not_saved_although_the_weights_agree(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", os.getcwd())
     monkeypatch.chdir(tmp_path)
-    result = check(["-m", "tests.scripts.held_state", "accelerate", "LateOptimizer", "8", "run"], 4, print)
-    assert result.verdict == "lost-state" and all("keeper.probe" in name for name in result.variables)
+    result = check(
+        ["-m", "tests.scripts.held_state", "accelerate", "LateOptimizer", "8", "run"], 4, print
+    )
+    assert result.verdict == "lost-state" and all(
+        "keeper.probe" in name for name in result.variables
+    )
 
 
 @pytest.mark.parametrize("is_attached", [True, False])
-def test_a_callbacks_own_counter_is_saved_only_for_a_script_that_does_not_know_of_restarts(monkeypatch, is_attached):
+def test_a_callbacks_own_counter_is_saved_only_for_a_script_that_does_not_know_of_restarts(
+    monkeypatch, is_attached
+):
     monkeypatch.setattr(held_state, "nearest_training", lambda: object() if is_attached else None)
     model, callback = torch.nn.Linear(1, 1), SimpleNamespace(steps=0)
     parts = Parts(models={"": model}, optimizers={"": torch.optim.SGD(model.parameters())})
-    held = held_state.HeldState(parts, lambda: Roots({"Callback": callback}), torch.device("cpu"), SystemClock())
+    held = held_state.HeldState(
+        parts, lambda: Roots({"Callback": callback}), torch.device("cpu"), SystemClock()
+    )
     held.begin()
     callback.steps += 1
     held.scan({})
     record = decode_record(held.record())
-    assert ([change.key for change in record.changes], record.left) == ((["steps"], []) if is_attached else ([], ["Callback.steps"]))
+    assert ([change.key for change in record.changes], record.left) == (
+        (["steps"], []) if is_attached else ([], ["Callback.steps"])
+    )

@@ -1,4 +1,6 @@
-"""The callback for Hugging Face's Trainer, with the real library: killed, it ends in the same bits, and those are the Trainer's own."""
+"""The callback for Hugging Face's Trainer, with the real library: killed, it ends in the same bits,
+and those are the Trainer's own.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,9 @@ from unbroken.integrations.huggingface.state import NEEDED
 RANKS = 2
 PRELOAD = "transformers.trainer"
 STEPS, STEPS_OF_JOB = 12, 6
-"""Updates of two passes over 22 samples, two at a time, two batches to an update, on one rank and on two; a pass ends with a short one."""
+"""Updates of two passes over 22 samples, two at a time, two batches to an update, on one rank and
+on two; a pass ends with a short one.
+"""
 
 EXAMPLE = ROOT / "examples" / "train_hf.py"
 EXAMPLES_STEPS = 39
@@ -37,50 +41,81 @@ RUNTIMES = ("runtime", "per_second", "step_time")
 
 def logged(history: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """A Trainer's log without what the clock says."""
-    return [{k: v for k, v in one.items() if not any(part in k for part in RUNTIMES)} for one in history]
+    return [
+        {k: v for k, v in one.items() if not any(part in k for part in RUNTIMES)} for one in history
+    ]
 
 
 @pytest.fixture(scope="module")
 def job(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with a run on two ranks that was left alone, and one that was killed three times."""
     folder = tmp_path_factory.mktemp("trainer")
-    launch(RANKS, kills(RANKS, STEPS_OF_JOB, seed=6), "-m", "tests.scripts.trainer_run", str(folder), preload=PRELOAD)
+    launch(
+        RANKS,
+        kills(RANKS, STEPS_OF_JOB, seed=6),
+        "-m",
+        "tests.scripts.trainer_run",
+        str(folder),
+        preload=PRELOAD,
+    )
     return folder
 
 
 @pytest.mark.long
 def test_I13_a_killed_trainer_on_two_ranks_ends_in_the_same_bits(job: Path) -> None:
     certificate = unbroken.open(job / "hit").certify(job / "whole")
-    assert (certificate.grade, certificate.generations, certificate.losses_equal) == ("exact", 4, True), certificate.problems
+    assert (certificate.grade, certificate.generations, certificate.losses_equal) == (
+        "exact",
+        4,
+        True,
+    ), certificate.problems
     assert (certificate.final_step, certificate.world_sizes) == (STEPS_OF_JOB, [RANKS] * 4)
-    assert any("equal world size only" in text for text in certificate.differences), "the smaller claim is stated"
+    assert any("equal world size only" in text for text in certificate.differences), (
+        "the smaller claim is stated"
+    )
 
 
 @pytest.mark.long
 def test_I8_no_sample_is_lost_or_doubled(job: Path) -> None:
-    """Samples are told apart by what they hold; masks are drawn, so that equal digests mean equal random numbers, too."""
+    """Samples are told apart by what they hold; masks are drawn, so that equal digests mean equal
+    random numbers, too.
+    """
     expected = units_of(job / "whole")
     assert units_of(job / "hit") == expected
     batches, half = -(-NUM // BATCH), STEPS_OF_JOB // 2
     for first in (1, 1 + half):
         seen = [digest for step in range(first, first + half) for digest in expected[step]]
-        assert len(set(seen)) == len(seen) == batches + batches % RANKS, "each batch once, and one more where the ranks are uneven"
+        assert len(set(seen)) == len(seen) == batches + batches % RANKS, (
+            "each batch once, and one more where the ranks are uneven"
+        )
 
 
 @pytest.mark.long
 def test_the_log_is_that_of_a_trainer_that_nobody_killed(job: Path) -> None:
-    hit, whole = (logged(json.loads((job / f"{name}.json").read_text())) for name in ("hit", "whole"))
+    hit, whole = (
+        logged(json.loads((job / f"{name}.json").read_text())) for name in ("hit", "whole")
+    )
     assert hit == whole
-    assert [one["step"] for one in whole] == [4, 5, 6, 6], "evaluations after 4 and 6, a log after 5, and the summary"
+    assert [one["step"] for one in whole] == [4, 5, 6, 6], (
+        "evaluations after 4 and 6, a log after 5, and the summary"
+    )
 
 
 @pytest.mark.long
-def test_I13_the_example_killed_three_times_ends_in_the_same_bits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    launch(1, kills(1, EXAMPLES_STEPS, seed=8), str(EXAMPLE), str(tmp_path / "hit"), preload=PRELOAD)
+def test_I13_the_example_killed_three_times_ends_in_the_same_bits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    launch(
+        1, kills(1, EXAMPLES_STEPS, seed=8), str(EXAMPLE), str(tmp_path / "hit"), preload=PRELOAD
+    )
     monkeypatch.setattr(sys, "argv", [str(EXAMPLE), str(tmp_path / "whole")])
     runpy.run_path(str(EXAMPLE))
     certificate = unbroken.open(tmp_path / "hit").certify(tmp_path / "whole")
-    assert (certificate.grade, certificate.generations, certificate.final_step) == ("exact", 4, EXAMPLES_STEPS), certificate.problems
+    assert (certificate.grade, certificate.generations, certificate.final_step) == (
+        "exact",
+        4,
+        EXAMPLES_STEPS,
+    ), certificate.problems
 
 
 def test_the_callback_changes_no_bit_of_a_training(tmp_path: Path) -> None:
@@ -91,12 +126,16 @@ def test_the_callback_changes_no_bit_of_a_training(tmp_path: Path) -> None:
     assert logged(kept.state.log_history) == logged(plain.state.log_history)
     assert "_run_epoch" not in vars(kept), "the Trainer has its own methods again"
     done = train(tmp_path / "run", collate=stacked)
-    assert (done.state.global_step, weights(done.model)) == (STEPS, weights(plain.model)), "what is done is not done again"
+    assert (done.state.global_step, weights(done.model)) == (STEPS, weights(plain.model)), (
+        "what is done is not done again"
+    )
 
 
 @pytest.fixture(scope="module")
 def plain(tmp_path_factory: pytest.TempPathFactory) -> Any:
-    """A Trainer that knows nothing of us, trained to the end; in its folder are checkpoints of steps 4, 8 and 12."""
+    """A Trainer that knows nothing of us, trained to the end; in its folder are checkpoints of
+    steps 4, 8 and 12.
+    """
     trainer = make(tmp_path_factory.mktemp("plain") / "output", collate=stacked, **SAVES)
     trainer.train()
     return trainer
@@ -124,15 +163,24 @@ def test_a_run_adopts_a_trainers_checkpoint_in_mid_run_and_ends_as_that_trainer_
         assert part in told, "what was taken is told"
     adopted = train(tmp_path / "run", keep=keep, collate=stacked)
     assert "is not used: the run exists" in capfd.readouterr().err
-    assert weights(adopted.model) == weights(plain.model), "the very bits of the Trainer that went on by itself"
+    assert weights(adopted.model) == weights(plain.model), (
+        "the very bits of the Trainer that went on by itself"
+    )
     assert adopted.state.global_step == STEPS
     certificate = unbroken.open(tmp_path / "run").certify()
-    assert (certificate.grade, certificate.final_step) == ("sequence", STEPS - step), "a run counts its own steps"
-    assert any(f"checkpoint-{step} (huggingface, step {step} there)" in text for text in certificate.differences)
+    assert (certificate.grade, certificate.final_step) == ("sequence", STEPS - step), (
+        "a run counts its own steps"
+    )
+    assert any(
+        f"checkpoint-{step} (huggingface, step {step} there)" in text
+        for text in certificate.differences
+    )
 
 
 @pytest.mark.long
-def test_a_run_that_adopts_tells_what_the_source_lacks(plain: Any, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_run_that_adopts_tells_what_the_source_lacks(
+    plain: Any, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     source = tmp_path / "checkpoint-4"
     shutil.copytree(checkpoint(plain, 4), source)
     for name in ("scheduler.pt", "optimizer.pt", "rng_state.pth"):
@@ -152,12 +200,15 @@ def test_a_run_that_adopts_tells_what_the_source_lacks(plain: Any, tmp_path: Pat
 def test_a_run_starts_from_what_a_trainer_has_resumed_by_itself(plain: Any, tmp_path: Path) -> None:
     with pytest.raises(ArithmeticError):
         train(tmp_path / "run", Breaks(5), resume_from=checkpoint(plain, 4), collate=stacked)
-    # the script asks for the newest of the Trainer's own, which lies beyond the newest snapshot, in another pass: ours counts
+    # the script asks for the newest of the Trainer's own, which lies beyond the newest snapshot, in
+    # another pass: ours counts
     adopted = train(tmp_path / "run", resume_from=checkpoint(plain, 8), collate=stacked)
     assert weights(adopted.model) == weights(plain.model)
     certificate = unbroken.open(tmp_path / "run").certify()
     assert (certificate.grade, certificate.final_step) == ("sequence", STEPS - 4)
-    assert any("checkpoint-4 (huggingface, step 4 there)" in text for text in certificate.differences)
+    assert any(
+        "checkpoint-4 (huggingface, step 4 there)" in text for text in certificate.differences
+    )
 
 
 @pytest.mark.long
@@ -165,7 +216,9 @@ def test_a_request_to_stop_ends_training_at_the_boundary_with_exit_code_0(tmp_pa
     with pytest.raises(SystemExit) as caught:
         train(tmp_path / "run", Breaks(4, signal.SIGTERM), collate=stacked)
     assert caught.value.code == 0
-    assert unbroken.open(tmp_path / "run").steps()[-1].step == 5, "the step that was under way is finished"
+    assert unbroken.open(tmp_path / "run").steps()[-1].step == 5, (
+        "the step that was under way is finished"
+    )
     done = train(tmp_path / "run", collate=stacked)
     assert done.state.global_step == STEPS
     assert weights(done.model) == weights(train(tmp_path / "whole", collate=stacked).model)
@@ -173,13 +226,26 @@ def test_a_request_to_stop_ends_training_at_the_boundary_with_exit_code_0(tmp_pa
 
 @pytest.mark.long
 def test_the_trainers_saves_and_its_best_metric_choose_checkpoints(tmp_path: Path) -> None:
-    train(tmp_path / "run", keep={"milestones": True, "keep": 1, "lose_at_most": "1h"}, collate=stacked, **SAVES)
+    train(
+        tmp_path / "run",
+        keep={"milestones": True, "keep": 1, "lose_at_most": "1h"},
+        collate=stacked,
+        **SAVES,
+    )
     checkpoints = {one.step: one.milestone for one in unbroken.open(tmp_path / "run").steps()}
     assert [step for step, is_milestone in checkpoints.items() if is_milestone] == [4, 8, 12]
-    worse = train(tmp_path / "worse", keep={"keep": 1, "lose_at_most": "1 steps"}, collate=stacked, learning_rate=10.0, eval_steps=2)
+    worse = train(
+        tmp_path / "worse",
+        keep={"keep": 1, "lose_at_most": "1 steps"},
+        collate=stacked,
+        learning_rate=10.0,
+        eval_steps=2,
+    )
     best = worse.state.best_metric
     (at,) = [one["step"] for one in worse.state.log_history if one.get("eval_loss") == best]
-    assert [one.step for one in unbroken.open(tmp_path / "worse").steps()] == [at, STEPS], "a rate of 10 makes the loss rise"
+    assert [one.step for one in unbroken.open(tmp_path / "worse").steps()] == [at, STEPS], (
+        "a rate of 10 makes the loss rise"
+    )
 
 
 @pytest.mark.long
@@ -228,20 +294,33 @@ def test_what_a_subclass_keeps_is_state_where_it_is_given(tmp_path: Path) -> Non
 
     counted = {"steps": 0}
     with pytest.raises(ArithmeticError):
-        train(tmp_path / "run", Counts(), Breaks(5), keep={"extras": counted, "lose_at_most": "1 steps"}, collate=stacked)
+        train(
+            tmp_path / "run",
+            Counts(),
+            Breaks(5),
+            keep={"extras": counted, "lose_at_most": "1 steps"},
+            collate=stacked,
+        )
     counted = {"steps": 0}
     train(tmp_path / "run", Counts(), keep={"extras": counted}, collate=stacked)
     assert counted["steps"] == STEPS
 
 
 @pytest.mark.long
-def test_what_cannot_be_exact_limits_the_claim(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_what_cannot_be_exact_limits_the_claim(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     train(tmp_path / "workers", max_steps=1, dataloader_num_workers=1, dataloader_in_order=False)
     assert "(in_order=False)" in capfd.readouterr().err
-    assert any("augmentation is not keyed" in text for text in unbroken.open(tmp_path / "workers").certify().differences)
+    assert any(
+        "augmentation is not keyed" in text
+        for text in unbroken.open(tmp_path / "workers").certify().differences
+    )
 
 
-@pytest.mark.parametrize(("name", "what"), [("is_fsdp_xla_enabled", "XLA"), ("_run_epoch", "no _run_epoch")])
+@pytest.mark.parametrize(
+    ("name", "what"), [("is_fsdp_xla_enabled", "XLA"), ("_run_epoch", "no _run_epoch")]
+)
 def test_other_engines_and_strange_trainers_are_refused_by_name(name: str, what: str) -> None:
     trainer = SimpleNamespace(**dict.fromkeys(NEEDED))
     if name == "_run_epoch":
@@ -257,15 +336,26 @@ def test_an_unsupported_version_of_transformers_is_named(monkeypatch: pytest.Mon
     monkeypatch.setattr("sys.excepthook", print)
     for version in ("4.45.2", "4.9.0"):
         monkeypatch.setattr(metadata, "version", lambda package, version=version: version)
-        with pytest.raises(unbroken.Refused, match=rf"transformers {version} is installed, but unbroken needs transformers 4.46 or newer"):
+        with pytest.raises(
+            unbroken.Refused,
+            match=(
+                rf"transformers {version} is installed, but unbroken needs transformers 4.46 or "
+                r"newer"
+            ),
+        ):
             versions.require("transformers", huggingface.UNTESTED, extra="hf")
     monkeypatch.setattr(metadata, "version", lambda package: "6.0.0")
-    with pytest.warns(UserWarning, match=r"transformers 6.0.0 is newer than the versions that unbroken is tested with"):
+    with pytest.warns(
+        UserWarning,
+        match=r"transformers 6.0.0 is newer than the versions that unbroken is tested with",
+    ):
         assert versions.require("transformers", huggingface.UNTESTED, extra="hf") == "6.0.0"
 
     def missing(package: str) -> str:
         raise metadata.PackageNotFoundError(package)
 
     monkeypatch.setattr(metadata, "version", missing)
-    with pytest.raises(unbroken.MissingExtra, match=r"this needs transformers: pip install 'unbroken\[hf\]'"):
+    with pytest.raises(
+        unbroken.MissingExtra, match=r"this needs transformers: pip install 'unbroken\[hf\]'"
+    ):
         versions.require("transformers", huggingface.UNTESTED, extra="hf")

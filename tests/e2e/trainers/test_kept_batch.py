@@ -16,20 +16,29 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1200), pytest.mark.usefixtur
 
 @pytest.fixture(scope="module")
 def jobs():
-    with contextlib.closing(Jobs("resized_trainers", "deepspeed", DS_ACCELERATOR="cpu", HF_HUB_OFFLINE="1")) as found:
+    with contextlib.closing(
+        Jobs("resized_trainers", "deepspeed", DS_ACCELERATOR="cpu", HF_HUB_OFFLINE="1")
+    ) as found:
         yield found
 
 
 def train(jobs, folder, setup, starts, **options):
-    """Each start is RANKS:KILL_IN or RANKS:KILL_IN:BATCH. Returns the result, with each step's micro-batches."""
+    """Each start is RANKS:KILL_IN or RANKS:KILL_IN:BATCH.
+
+    Returns the result, with each step's micro-batches.
+    """
     steps = {}
     for attempt, start in enumerate(starts.split()):
         ranks, kill_in, batch, *_ = *map(int, start.split(":")), 2
-        answer = jobs.run(folder, ranks, setup=setup, attempt=attempt, kill_in=kill_in, batch=batch, **options)
+        answer = jobs.run(
+            folder, ranks, setup=setup, attempt=attempt, kill_in=kill_in, batch=batch, **options
+        )
         seen = defaultdict(list)
         for step, ids in map(json.loads, Path(f"{folder}.{attempt}.seen").read_text().splitlines()):
             seen[step].append(ids)
-        assert (answer is None) == bool(kill_in) and max(seen) >= kill_in - 1, "see the captured stderr"
+        assert (answer is None) == bool(kill_in) and max(seen) >= kill_in - 1, (
+            "see the captured stderr"
+        )
         steps |= seen
     if folder.name != "plain":
         end_agent(folder)
@@ -37,12 +46,16 @@ def train(jobs, folder, setup, starts, **options):
 
 
 def samples(result):
-    return {step: {sample for batch in batches for sample in batch} for step, batches in result["steps"].items()}
+    return {
+        step: {sample for batch in batches for sample in batch}
+        for step, batches in result["steps"].items()
+    }
 
 
 def assert_same_training(found, expected):
     assert samples(found) == samples(expected)
-    assert found["history"] == pytest.approx(expected["history"], abs=2e-4)  # some versions round the logged loss
+    # Some versions round the logged loss.
+    assert found["history"] == pytest.approx(expected["history"], abs=2e-4)
     assert found["weights"] == pytest.approx(expected["weights"], abs=1e-5)
 
 
@@ -60,11 +73,15 @@ def assert_same_training(found, expected):
         ("lightning zero2 late reloaded", "2:3 1:11 2:0"),
     ],
 )
-def test_each_step_keeps_its_samples_its_weighting_and_its_learning_rate(jobs, tmp_path, setup, starts):
+def test_each_step_keeps_its_samples_its_weighting_and_its_learning_rate(
+    jobs, tmp_path, setup, starts
+):
     plain = train(jobs, tmp_path / "plain", setup, f"{starts[0]}:0")
     assert_same_training(train(jobs, tmp_path / "run", setup, starts), plain)
     archive = unbroken.open(tmp_path / "run")
-    assert archive.load(keys=["counters"])["counters"]["samples"] == sum(len(ids) for step in plain["steps"].values() for ids in step)
+    assert archive.load(keys=["counters"])["counters"]["samples"] == sum(
+        len(ids) for step in plain["steps"].values() for ids in step
+    )
     certificate = archive.certify()
     assert (certificate.grade, certificate.problems) == ("inexact", [])
     log = (tmp_path / "run.log").read_text()
@@ -83,7 +100,9 @@ def test_a_batch_size_that_the_user_has_changed_is_kept_from_then_on(jobs, tmp_p
     assert_same_training(resized, train(jobs, tmp_path / "whole", setup, "2:2 2:0:3"))
 
 
-def test_lightning_finishes_its_epoch_although_it_has_another_sampler_on_several_ranks(jobs, tmp_path):
+def test_lightning_finishes_its_epoch_although_it_has_another_sampler_on_several_ranks(
+    jobs, tmp_path
+):
     steps = samples(train(jobs, tmp_path / "run", "lightning auto", "1:3 2:9 1:0"))
     assert sorted(sample for step in range(14) for sample in steps[step]) == list(range(53))
 

@@ -1,4 +1,6 @@
-"""The callback for PyTorch Lightning, with the real library: killed, it ends in the same bits, and those are Lightning's own."""
+"""The callback for PyTorch Lightning, with the real library: killed, it ends in the same bits, and
+those are Lightning's own.
+"""
 
 from __future__ import annotations
 
@@ -37,14 +39,31 @@ STEPS = 18
 
 @pytest.mark.real
 @pytest.mark.defaults
-def test_I13_the_example_killed_three_times_on_two_ranks_ends_in_the_same_bits(tmp_path: Path) -> None:
+def test_I13_the_example_killed_three_times_on_two_ranks_ends_in_the_same_bits(
+    tmp_path: Path,
+) -> None:
     faults = with_a_rescue(kills(RANKS, EXAMPLES_STEPS, seed=8), step=5)
-    launch(RANKS, faults, "-m", "tests.scripts.lightning_run", str(tmp_path), preload="lightning.pytorch")
-    assert restarts(tmp_path / "hit")[0].resumed == 4, "no checkpoint was due, and no finished step was lost"
+    launch(
+        RANKS,
+        faults,
+        "-m",
+        "tests.scripts.lightning_run",
+        str(tmp_path),
+        preload="lightning.pytorch",
+    )
+    assert restarts(tmp_path / "hit")[0].resumed == 4, (
+        "no checkpoint was due, and no finished step was lost"
+    )
     certificate = unbroken.open(tmp_path / "hit").certify(tmp_path / "whole")
-    assert (certificate.grade, certificate.generations, certificate.losses_equal) == ("exact", 4, True), certificate.problems
+    assert (certificate.grade, certificate.generations, certificate.losses_equal) == (
+        "exact",
+        4,
+        True,
+    ), certificate.problems
     assert (certificate.final_step, certificate.world_sizes) == (EXAMPLES_STEPS, [RANKS] * 4)
-    assert (tmp_path / "hit.json").read_text() == (tmp_path / "whole.json").read_text(), "means over a cut pass are those of a whole one"
+    assert (tmp_path / "hit.json").read_text() == (tmp_path / "whole.json").read_text(), (
+        "means over a cut pass are those of a whole one"
+    )
 
 
 @pytest.fixture(scope="module")
@@ -57,15 +76,21 @@ def test_the_callback_changes_no_bit_of_a_training(plain: Any, tmp_path: Path) -
     kept = train(tmp_path / "run")
     assert weights(kept.lightning_module) == weights(plain.lightning_module)
     assert kept.callback_metrics == plain.callback_metrics
-    assert "on_run_start" not in vars(kept.fit_loop.epoch_loop), "the loops have their own methods again"
+    assert "on_run_start" not in vars(kept.fit_loop.epoch_loop), (
+        "the loops have their own methods again"
+    )
     done = train(tmp_path / "run")
-    assert (done.global_step, done.lightning_module.seen) == (STEPS, []), "what is done is not done again"
+    assert (done.global_step, done.lightning_module.seen) == (STEPS, []), (
+        "what is done is not done again"
+    )
     assert weights(done.lightning_module) == weights(plain.lightning_module)
     assert done.callback_metrics == plain.callback_metrics
 
 
 def broken(directory: Path, after: int, *callbacks: Callback, **arguments: Any) -> Any:
-    """A fit that fails after so many batches, and then a start that goes on to the end, with callbacks that know nothing."""
+    """A fit that fails after so many batches, and then a start that goes on to the end, with
+    callbacks that know nothing.
+    """
     fresh = deepcopy(callbacks)
     with pytest.raises(ArithmeticError):
         train(directory, *callbacks, Breaks(after), **arguments)
@@ -73,11 +98,17 @@ def broken(directory: Path, after: int, *callbacks: Callback, **arguments: Any) 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("after", [5, 11, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 25))])
-def test_I8_each_sample_comes_once_in_each_pass_wherever_a_fit_is_left(plain: Any, after: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "after", [5, 11, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 25))]
+)
+def test_I8_each_sample_comes_once_in_each_pass_wherever_a_fit_is_left(
+    plain: Any, after: int, tmp_path: Path
+) -> None:
     again = broken(tmp_path / "run", after)
     seen, expected = again.lightning_module.seen, plain.lightning_module.seen
-    assert len(expected) - 2 * after <= len(seen) <= len(expected) == NUM * EPOCHS, "what was done since the newest snapshot is done again"
+    assert len(expected) - 2 * after <= len(seen) <= len(expected) == NUM * EPOCHS, (
+        "what was done since the newest snapshot is done again"
+    )
     assert seen == expected[-len(seen) :]
     assert weights(again.lightning_module) == weights(plain.lightning_module)
     assert again.callback_metrics == plain.callback_metrics
@@ -106,7 +137,10 @@ class TwoOptimizers(Net):
             optimizer.step()
 
     def configure_optimizers(self) -> Any:
-        return [torch.optim.AdamW(self.body.parameters()), torch.optim.SGD(self.other.parameters(), lr=1e-2, momentum=0.9)]
+        return [
+            torch.optim.AdamW(self.body.parameters()),
+            torch.optim.SGD(self.other.parameters(), lr=1e-2, momentum=0.9),
+        ]
 
 
 class Measured(Net):
@@ -142,7 +176,9 @@ class Average(Callback):
 
     @torch.no_grad()
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
-        for weight, mean in zip(pl_module.body.parameters(), self.mean.module.parameters(), strict=True):
+        for weight, mean in zip(
+            pl_module.body.parameters(), self.mean.module.parameters(), strict=True
+        ):
             weight += mean
 
 
@@ -179,13 +215,32 @@ class Counts(Callback):
     [
         ([], {"net": TwoOptimizers, "accumulate_grad_batches": 1}),
         ([], {"net": Measured}),
-        ([Average, Average, LateAverage, Counts, lambda: GradientAccumulationScheduler({0: 3, 1: 2})], {"accumulate_grad_batches": 1}),
+        (
+            [
+                Average,
+                Average,
+                LateAverage,
+                Counts,
+                lambda: GradientAccumulationScheduler({0: 3, 1: 2}),
+            ],
+            {"accumulate_grad_batches": 1},
+        ),
         ([], {"loader": {"num_workers": 1}, "max_epochs": 2}),
-        ([], {"max_steps": 15, "max_epochs": -1, "check_val_every_n_epoch": None, "limit_train_batches": 9}),
+        (
+            [],
+            {
+                "max_steps": 15,
+                "max_epochs": -1,
+                "check_val_every_n_epoch": None,
+                "limit_train_batches": 9,
+            },
+        ),
     ],
     ids=["two optimizers", "metrics", "callbacks", "workers", "steps"],
 )
-def test_what_else_a_script_has_is_as_if_nothing_had_been(callbacks: list[Callable[[], Callback]], arguments: Any, tmp_path: Path) -> None:
+def test_what_else_a_script_has_is_as_if_nothing_had_been(
+    callbacks: list[Callable[[], Callback]], arguments: Any, tmp_path: Path
+) -> None:
     whole = fit(*(make() for make in callbacks), **arguments)
     again = broken(tmp_path / "run", 13, *(make() for make in callbacks), **arguments)
     assert weights(again.lightning_module) == weights(whole.lightning_module)
@@ -200,7 +255,9 @@ class Stream(IterableDataset[Any]):
 
 
 @pytest.mark.long
-def test_a_stream_is_read_again_up_to_the_place_and_that_limits_the_claim(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_stream_is_read_again_up_to_the_place_and_that_limits_the_claim(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     arguments = {"data": Stream(), "loader": {"shuffle": False}}
     whole = fit(**arguments)
     again = broken(tmp_path / "run", 17, **arguments)
@@ -211,14 +268,25 @@ def test_a_stream_is_read_again_up_to_the_place_and_that_limits_the_claim(tmp_pa
 @pytest.mark.long
 @pytest.mark.parametrize(
     "arguments",
-    [{}, {"net": Measured, "limit_train_batches": 9}, {"data": Stream(), "loader": {"shuffle": False}}],
+    [
+        {},
+        {"net": Measured, "limit_train_batches": 9},
+        {"data": Stream(), "loader": {"shuffle": False}},
+    ],
     ids=["data", "metrics", "stream"],
 )
-def test_I8_more_steps_go_on_with_the_pass_that_max_steps_had_ended(arguments: dict[str, Any], tmp_path: Path) -> None:
+def test_I8_more_steps_go_on_with_the_pass_that_max_steps_had_ended(
+    arguments: dict[str, Any], tmp_path: Path
+) -> None:
     whole = fit(**arguments)
-    first, again, more = (train(tmp_path / "run", max_steps=steps, **arguments) for steps in (4, 4, -1))
+    first, again, more = (
+        train(tmp_path / "run", max_steps=steps, **arguments) for steps in (4, 4, -1)
+    )
     assert first.lightning_module.seen + more.lightning_module.seen == whole.lightning_module.seen
-    assert (weights(again.lightning_module), again.callback_metrics) == (weights(first.lightning_module), first.callback_metrics)
+    assert (weights(again.lightning_module), again.callback_metrics) == (
+        weights(first.lightning_module),
+        first.callback_metrics,
+    )
     assert weights(more.lightning_module) == weights(whole.lightning_module)
     assert more.callback_metrics == whole.callback_metrics
 
@@ -228,7 +296,9 @@ class Lazy(Average):
 
     def setup(self, *given: Any, **named: Any) -> None: ...
 
-    def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+    def on_train_batch_start(
+        self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int
+    ) -> None:
         if not hasattr(self, "mean"):
             super().setup(trainer, pl_module, "fit")
 
@@ -238,14 +308,22 @@ def test_models_of_callbacks_that_cannot_be_kept_are_told_by_name(tmp_path: Path
     with pytest.warns(unbroken.SaveWarning, match="Lazy mean"):
         train(tmp_path / "lazy", Lazy(), max_steps=2)
     train(tmp_path / "run", LateAverage(), max_steps=2)
-    with pytest.raises(unbroken.LayoutMismatch, match=r"the run has .*LateAverage mean.*, this script"):
+    with pytest.raises(
+        unbroken.LayoutMismatch, match=r"the run has .*LateAverage mean.*, this script"
+    ):
         train(tmp_path / "run", max_steps=4)
 
 
 @pytest.mark.long
 def test_a_refused_update_is_journalled_and_the_loss_scale_kept(tmp_path: Path) -> None:
     def half() -> list[MixedPrecision]:
-        return [MixedPrecision("16-mixed", "cpu", scaler=torch.amp.GradScaler("cpu", init_scale=2.0**22, growth_interval=4))]
+        return [
+            MixedPrecision(
+                "16-mixed",
+                "cpu",
+                scaler=torch.amp.GradScaler("cpu", init_scale=2.0**22, growth_interval=4),
+            )
+        ]
 
     whole = fit(plugins=half())
     with pytest.raises(ArithmeticError):
@@ -256,11 +334,15 @@ def test_a_refused_update_is_journalled_and_the_loss_scale_kept(tmp_path: Path) 
     assert 0 < unbroken.open(tmp_path / "run").certify().num_skipped < STEPS
 
 
-def test_a_request_to_stop_ends_training_at_the_boundary_with_exit_code_0(plain: Any, tmp_path: Path) -> None:
+def test_a_request_to_stop_ends_training_at_the_boundary_with_exit_code_0(
+    plain: Any, tmp_path: Path
+) -> None:
     with pytest.raises(SystemExit) as caught:
         train(tmp_path / "run", Breaks(9, signal.SIGTERM))
     assert caught.value.code == 0
-    assert unbroken.open(tmp_path / "run").steps()[-1].step == 5, "the step that was under way is finished"
+    assert unbroken.open(tmp_path / "run").steps()[-1].step == 5, (
+        "the step that was under way is finished"
+    )
     assert weights(train(tmp_path / "run").lightning_module) == weights(plain.lightning_module)
 
 
@@ -269,20 +351,33 @@ def watched(folder: Path) -> dict[str, Any]:
 
 
 @pytest.mark.long
-def test_lightnings_own_checkpoints_and_their_metric_go_on_in_their_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lightnings_own_checkpoints_and_their_metric_go_on_in_their_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     keep = {"milestones": True, "keep": 1, "lose_at_most": "2 steps"}
-    again = broken(tmp_path / "run", 25, ModelCheckpoint(monitor="val_loss", save_top_k=2), keep=keep, **watched(tmp_path / "own"))
+    again = broken(
+        tmp_path / "run",
+        25,
+        ModelCheckpoint(monitor="val_loss", save_top_k=2),
+        keep=keep,
+        **watched(tmp_path / "own"),
+    )
     (watchdog,) = again.checkpoint_callbacks
     assert len(watchdog.best_k_models) == 2
-    assert all(Path(one).exists() for one in watchdog.best_k_models), "those of the first start are known"
+    assert all(Path(one).exists() for one in watchdog.best_k_models), (
+        "those of the first start are known"
+    )
     steps = {one.step: one.milestone for one in unbroken.open(tmp_path / "run").steps()}
     assert any(steps.values())
 
 
 @pytest.mark.long
 def test_training_that_a_callback_has_ended_early_is_not_taken_up_again(tmp_path: Path) -> None:
-    first, again = (train(tmp_path / "run", EarlyStopping("val_loss", patience=1, min_delta=10.0)) for _ in range(2))
+    first, again = (
+        train(tmp_path / "run", EarlyStopping("val_loss", patience=1, min_delta=10.0))
+        for _ in range(2)
+    )
     assert first.global_step == again.global_step < STEPS
     assert weights(again.lightning_module) == weights(first.lightning_module)
 
@@ -309,20 +404,40 @@ class Flow(IterableDataset[Any]):
 
 
 def ordered() -> dict[str, Any]:
-    """An order that follows from the number of the pass, which workers draw before the pass begins."""
-    return {"loader": {"sampler": DistributedSampler(Numbers(NUM), num_replicas=1, rank=0), "shuffle": False, "num_workers": 1}}
+    """An order that follows from the number of the pass, which workers draw before the
+    pass begins.
+    """
+    return {
+        "loader": {
+            "sampler": DistributedSampler(Numbers(NUM), num_replicas=1, rank=0),
+            "shuffle": False,
+            "num_workers": 1,
+        }
+    }
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("data", [ordered, lambda: {"data": Flow(), "loader": {"shuffle": False}}], ids=["workers", "stream"])
+@pytest.mark.parametrize(
+    "data",
+    [ordered, lambda: {"data": Flow(), "loader": {"shuffle": False}}],
+    ids=["workers", "stream"],
+)
 def test_a_run_starts_from_what_lightning_has_resumed_at_the_very_batch(
     data: Callable[[], dict[str, Any]], tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     own = ModelCheckpoint(tmp_path / "own", filename="{step}", every_n_train_steps=2, save_top_k=-1)
     whole = fit(own, enable_checkpointing=True, net=Calm, **data())
     with pytest.raises(ArithmeticError):
-        train(tmp_path / "run", Breaks(19), net=Calm, resume_from=tmp_path / "own" / "step=8.ckpt", **data())
-    adopted = train(tmp_path / "run", net=Calm, resume_from=tmp_path / "own" / "step=8.ckpt", **data())
+        train(
+            tmp_path / "run",
+            Breaks(19),
+            net=Calm,
+            resume_from=tmp_path / "own" / "step=8.ckpt",
+            **data(),
+        )
+    adopted = train(
+        tmp_path / "run", net=Calm, resume_from=tmp_path / "own" / "step=8.ckpt", **data()
+    )
     assert weights(adopted.lightning_module) == weights(whole.lightning_module)
     assert "Starting from the Trainer's step 8" in capfd.readouterr().err
     certificate = unbroken.open(tmp_path / "run").certify()
@@ -334,15 +449,29 @@ def test_a_run_starts_from_what_lightning_has_resumed_at_the_very_batch(
 def test_another_batch_split_continues_at_the_same_sample(tmp_path: Path) -> None:
     first = train(tmp_path / "run", max_steps=2)
     with pytest.warns(unbroken.EnvironmentChanged, match="batch size 2 -> 1, accumulation 2 -> 4"):
-        second = train(tmp_path / "run", max_steps=4, loader={"batch_size": 1}, accumulate_grad_batches=4)
-    third = train(tmp_path / "run", max_epochs=1, loader={"batch_size": 1}, accumulate_grad_batches=4)
-    assert [one for part in (first, second, third) for one in part.lightning_module.seen] == fit(max_epochs=1).lightning_module.seen
+        second = train(
+            tmp_path / "run", max_steps=4, loader={"batch_size": 1}, accumulate_grad_batches=4
+        )
+    third = train(
+        tmp_path / "run", max_epochs=1, loader={"batch_size": 1}, accumulate_grad_batches=4
+    )
+    assert [one for part in (first, second, third) for one in part.lightning_module.seen] == fit(
+        max_epochs=1
+    ).lightning_module.seen
     assert third.global_step == STEPS // EPOCHS
-    assert sum("inexact resume" in text for text in unbroken.open(tmp_path / "run").certify().differences) == 1
+    assert (
+        sum(
+            "inexact resume" in text
+            for text in unbroken.open(tmp_path / "run").certify().differences
+        )
+        == 1
+    )
 
 
 @pytest.mark.parametrize("arguments", [{"fast_dev_run": True}, {"limit_train_batches": 0}])
-def test_a_rehearsal_and_a_fit_without_data_leave_nothing(arguments: dict[str, Any], tmp_path: Path) -> None:
+def test_a_rehearsal_and_a_fit_without_data_leave_nothing(
+    arguments: dict[str, Any], tmp_path: Path
+) -> None:
     train(tmp_path / "run", **arguments)
     assert not (tmp_path / "run").exists()
 
@@ -372,13 +501,22 @@ def test_what_cannot_be_kept_is_refused_by_name(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["XLAStrategy", ""])
 def test_other_engines_and_strange_trainers_are_refused_by_name(name: str) -> None:
     trainer = SimpleNamespace(strategy=type(name, (), {"launcher": None})())
-    with pytest.raises(unbroken.Refused, match=f"does not support {name}" if name else "has no on_run_start: unbroken supports"):
+    with pytest.raises(
+        unbroken.Refused,
+        match=f"does not support {name}" if name else "has no on_run_start: unbroken supports",
+    ):
         lightning._refuse(trainer, [] if name else ["on_run_start"])
 
 
-def test_a_trainer_that_does_not_count_the_launched_processes_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_trainer_that_does_not_count_the_launched_processes_is_refused(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Each of them would train on all data, to the same bits, and look right."""
     monkeypatch.setenv("WORLD_SIZE", "2")
-    trainer = SimpleNamespace(strategy=type("SingleDeviceStrategy", (), {"launcher": None})(), world_size=1)
-    with pytest.raises(unbroken.Refused, match="2 processes were launched, but the Trainer expects 1"):
+    trainer = SimpleNamespace(
+        strategy=type("SingleDeviceStrategy", (), {"launcher": None})(), world_size=1
+    )
+    with pytest.raises(
+        unbroken.Refused, match="2 processes were launched, but the Trainer expects 1"
+    ):
         lightning._refuse(trainer, [])

@@ -1,4 +1,6 @@
-"""Lightning's callbacks that change the model or optimizer during training, interrupted, against plain Lightning without interruption."""
+"""Lightning's callbacks that change the model or optimizer during training, interrupted, against
+plain Lightning without interruption.
+"""
 
 import pytest
 import torch
@@ -35,18 +37,36 @@ class FreezesStatistics(BackboneFinetuning):
 CASES = {
     "finetuning": (Normed, lambda: FreezesStatistics(1)),
     "swa": (Net, lambda: StochasticWeightAveraging(0.05, swa_epoch_start=2, annealing_epochs=3)),
-    "swa-batchnorm": (Normed, lambda: StochasticWeightAveraging(0.05, swa_epoch_start=2, annealing_epochs=3)),
+    "swa-batchnorm": (
+        Normed,
+        lambda: StochasticWeightAveraging(0.05, swa_epoch_start=2, annealing_epochs=3),
+    ),
     "lottery": (Net, lambda: ModelPruning("l1_unstructured", amount=0.2)),
-    "resampled": (Net, lambda: ModelPruning("random_unstructured", amount=0.2, resample_parameters=True, make_pruning_permanent=False)),
+    "resampled": (
+        Net,
+        lambda: ModelPruning(
+            "random_unstructured",
+            amount=0.2,
+            resample_parameters=True,
+            make_pruning_permanent=False,
+        ),
+    ),
     "pruning": (
         Net,
-        lambda: ModelPruning("l1_unstructured", amount=0.1, use_lottery_ticket_hypothesis=False, prune_on_train_epoch_end=False),
+        lambda: ModelPruning(
+            "l1_unstructured",
+            amount=0.1,
+            use_lottery_ticket_hypothesis=False,
+            prune_on_train_epoch_end=False,
+        ),
     ),
 }
 
 
 def result(trainer):
-    return str(trainer.lightning_module), [(name, value.tolist()) for name, value in trainer.lightning_module.state_dict().items()]
+    return str(trainer.lightning_module), [
+        (name, value.tolist()) for name, value in trainer.lightning_module.state_dict().items()
+    ]
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -54,7 +74,14 @@ def test_interrupted_in_every_epoch_and_restarted_after_the_end(tmp_path, case):
     net, callback = CASES[case]
     options = {"net": net, "max_epochs": 4, "gradient_clip_val": 0.1}
     expected = result(fit(callback(), **options))
-    for epoch, batch in [(0, 5), (1, 0), (1, 5), (2, 9), (3, 5), *[(4, 5)] * (case == "swa-batchnorm")]:
+    for epoch, batch in [
+        (0, 5),
+        (1, 0),
+        (1, 5),
+        (2, 9),
+        (3, 5),
+        *[(4, 5)] * (case == "swa-batchnorm"),
+    ]:
         with pytest.raises(ArithmeticError):
             train(tmp_path / "run", callback(), Breaks(epoch * BATCHES + batch), **options)
     assert result(train(tmp_path / "run", callback(), **options)) == expected

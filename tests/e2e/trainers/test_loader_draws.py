@@ -1,4 +1,6 @@
-"""Random augmentation and loader workers give the plain script's bits under every loop driver, with and without failures (I13, I19)."""
+"""Random augmentation and loader workers give the plain script's bits under every loop driver, with
+and without failures (I13, I19).
+"""
 
 import subprocess
 import sys
@@ -22,9 +24,13 @@ LOADINGS = {
 }
 LONG = pytest.mark.long
 FAILURES = (0, 1, 4, 5, 8, 12)
-"""An epoch has 5 steps: before any step, inside a round of the workers, before the last batch, between epochs and in later epochs."""
+"""An epoch has 5 steps: before any step, inside a round of the workers, before the last batch,
+between epochs and in later epochs.
+"""
 
-pytestmark = pytest.mark.filterwarnings(scripts.SLOW_DISK, "ignore:This DataLoader will create", "ignore:.set_vital. is deprecated")
+pytestmark = pytest.mark.filterwarnings(
+    scripts.SLOW_DISK, "ignore:This DataLoader will create", "ignore:.set_vital. is deprecated"
+)
 
 
 @pytest.mark.parametrize("driver", [scripts.hugging_face, scripts.lightning, scripts.accelerate])
@@ -34,7 +40,9 @@ def test_I19_augmentation_draws_as_in_the_plain_script(driver, directory):
 
 @LONG
 @pytest.mark.parametrize("loading", LOADINGS.values(), ids=LOADINGS)
-@pytest.mark.parametrize("driver", [scripts.hugging_face, scripts.lightning, scripts.accelerate, scripts.follow])
+@pytest.mark.parametrize(
+    "driver", [scripts.hugging_face, scripts.lightning, scripts.accelerate, scripts.follow]
+)
 def test_I19_a_script_that_fails_often_ends_as_the_plain_script(driver, loading, directory):
     assert after_failures(driver, directory, loading, FAILURES) == driver(None, loading)
 
@@ -43,23 +51,35 @@ def test_I19_a_script_that_fails_often_ends_as_the_plain_script(driver, loading,
 @pytest.mark.parametrize(
     ("driver", "loading", "options"),
     [
-        (scripts.hugging_face, "persistent", {"gradient_accumulation_steps": 2, "eval_on_start": True, "num_train_epochs": 4}),
+        (
+            scripts.hugging_face,
+            "persistent",
+            {"gradient_accumulation_steps": 2, "eval_on_start": True, "num_train_epochs": 4},
+        ),
         (scripts.hugging_face, "main", {"ignore_data_skip": True}),
         (scripts.hugging_face, "main", {"accelerator_config": {"dispatch_batches": True}}),
         (scripts.accelerate, "main", {"use_stateful_dataloader": True}),
-        (scripts.lightning, "persistent", {"num_sanity_val_steps": 0, "limit_train_batches": 4, "limit_val_batches": 1}),
+        (
+            scripts.lightning,
+            "persistent",
+            {"num_sanity_val_steps": 0, "limit_train_batches": 4, "limit_val_batches": 1},
+        ),
         (scripts.lightning, "persistent", {"reload_dataloaders_every_n_epochs": 2}),
     ],
     ids=["accumulation", "ignore_data_skip", "dispatcher", "stateful", "limits", "reload"],
 )
 def test_I19_so_it_does_with_the_frameworks_data_options(driver, loading, options, directory):
     loading = LOADINGS[loading]
-    assert after_failures(driver, directory, loading, (2, 4, 7, 11), **options) == driver(None, loading, **options)
+    assert after_failures(driver, directory, loading, (2, 4, 7, 11), **options) == driver(
+        None, loading, **options
+    )
 
 
 @LONG
 @pytest.mark.parametrize("driver", [scripts.hugging_face, scripts.lightning])
-def test_a_run_that_was_created_with_seeded_fetches_keeps_them(driver, directory, tmp_path, monkeypatch):
+def test_a_run_that_was_created_with_seeded_fetches_keeps_them(
+    driver, directory, tmp_path, monkeypatch
+):
     create = FrameworkLoader.__init__
 
     def create_seeded(self, *args, **given):
@@ -81,7 +101,11 @@ def test_a_failure_after_the_end_of_a_stream_repeats_its_last_step(directory):
         model, loader = scripts.Net(), Loading(stream=True).training()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
         parts = {"model": model, "optimizer": optimizer, "loader": loader}
-        run = unbroken.follow(directory, **parts, **scripts.EVERY_STEP) if directory else scripts.Plain(loader)
+        run = (
+            unbroken.follow(directory, **parts, **scripts.EVERY_STEP)
+            if directory
+            else scripts.Plain(loader)
+        )
         for epoch in run.epochs(2):
             for batch in run.batches():
                 loss = model(**batch)["loss"]
@@ -101,7 +125,9 @@ def test_a_failure_after_the_end_of_a_stream_repeats_its_last_step(directory):
 
 @LONG
 @pytest.mark.parametrize("driver", [scripts.hugging_face, scripts.lightning])
-def test_a_stream_that_shuffles_with_the_models_generator_is_reported(driver, directory, monkeypatch):
+def test_a_stream_that_shuffles_with_the_models_generator_is_reported(
+    driver, directory, monkeypatch
+):
     def shuffle(self):
         waiting = list(range(self.num))
         while waiting:
@@ -111,21 +137,41 @@ def test_a_stream_that_shuffles_with_the_models_generator_is_reported(driver, di
     with pytest.raises(scripts.Failure):
         driver(directory, Loading(stream=True, samples=40), 9)
     with pytest.warns(unbroken.EnvironmentChanged, match="did not repeat its samples"):
-        driver(directory, Loading(stream=True, samples=40), **({"max_epochs": 1} if driver is scripts.lightning else {}))
+        driver(
+            directory,
+            Loading(stream=True, samples=40),
+            **({"max_epochs": 1} if driver is scripts.lightning else {}),
+        )
     assert unbroken.open(directory).certify().grade == "inexact"
 
 
 @LONG
 def test_I19_three_ranks_end_as_the_plain_script(tmp_path):
-    launcher = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={RANKS}", "--master-addr=127.0.0.1"]
-    command = [*launcher, f"--master-port={reserve_port()}", "-m", "tests.scripts.noisy_ranks", str(tmp_path)]
+    launcher = [
+        sys.executable,
+        "-m",
+        "torch.distributed.run",
+        f"--nproc-per-node={RANKS}",
+        "--master-addr=127.0.0.1",
+    ]
+    command = [
+        *launcher,
+        f"--master-port={reserve_port()}",
+        "-m",
+        "tests.scripts.noisy_ranks",
+        str(tmp_path),
+    ]
     job = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)
     verdicts = [line for line in job.stdout.splitlines() if "the plain script's weights" in line]
-    assert verdicts == [f"{name}: the plain script's weights on {RANKS} ranks" for name in CASES], job.stderr[-4000:]
+    assert verdicts == [f"{name}: the plain script's weights on {RANKS} ranks" for name in CASES], (
+        job.stderr[-4000:]
+    )
 
 
 @LONG
-def test_a_loader_inside_the_training_loader_is_not_taken_for_a_validation_loader(directory, monkeypatch):
+def test_a_loader_inside_the_training_loader_is_not_taken_for_a_validation_loader(
+    directory, monkeypatch
+):
     class Wrapper:
         def __init__(self, loader):
             self.loader = loader

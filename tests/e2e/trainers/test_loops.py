@@ -1,4 +1,6 @@
-"""`unbroken run --attach --loops`: unchanged scripts without a trainer end in the plain command's bits after kills."""
+"""`unbroken run --attach --loops`: unchanged scripts without a trainer end in the plain command's
+bits after kills.
+"""
 
 import json
 import os
@@ -22,7 +24,11 @@ pytestmark = [pytest.mark.long, pytest.mark.defaults]
 
 LOOPS = UNMODIFIED / "loops"
 GPT, EPOCHS = LOOPS / "gpt_loop.py", LOOPS / "epoch_loop.py"
-ENV = {"DS_ACCELERATOR": "cpu", "UNBROKEN_LOSE_AT_MOST": "60s", "UNBROKEN_SNAPSHOT_EVERY": "2 steps"}
+ENV = {
+    "DS_ACCELERATOR": "cpu",
+    "UNBROKEN_LOSE_AT_MOST": "60s",
+    "UNBROKEN_SNAPSHOT_EVERY": "2 steps",
+}
 
 CASES = {
     "gpt": (3, [GPT, "out"]),
@@ -44,7 +50,9 @@ def results(job):
 def kill_from_outside(job, after_step, rng):
     """Kill a random rank at whatever it does once the step is passed."""
     job.wait_for(lambda: max(job.steps(), default=0) >= after_step, f"step {after_step}")
-    pid = int(rng.choice(sorted(job.folder.glob("worker-*"))).read_text().splitlines()[-1].split()[0])
+    pid = int(
+        rng.choice(sorted(job.folder.glob("worker-*"))).read_text().splitlines()[-1].split()[0]
+    )
     os.kill(pid, signal.SIGKILL)
 
 
@@ -52,10 +60,23 @@ def kill_from_outside(job, after_step, rng):
 def test_a_script_that_is_killed_three_times_ends_in_the_plain_bits(tmp_path, case):
     num_ranks, script = CASES[case]
     path, rng = [ENGINES] * case.startswith("zero"), random.Random(case)
-    torchrun = ["python", "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", num_ranks]
+    torchrun = [
+        "python",
+        "-m",
+        "torch.distributed.run",
+        "--standalone",
+        "--nproc-per-node",
+        num_ranks,
+    ]
     plain = Job(tmp_path / "plain", [*torchrun, *script], env=ENV, path=path).finish()
     flags = ["--loops", "--nproc-per-node", num_ranks]
-    job = Job(tmp_path / "job", script, attach=flags, env=ENV | {"SABOTAGE_WORKERS": "1", "SABOTAGE_STEP_S": "0.1"}, path=path)
+    job = Job(
+        tmp_path / "job",
+        script,
+        attach=flags,
+        env=ENV | {"SABOTAGE_WORKERS": "1", "SABOTAGE_STEP_S": "0.1"},
+        path=path,
+    )
     for step in (rng.randint(3, 5), rng.randint(9, 11), rng.randint(16, 18)):
         kill_from_outside(job, step, rng)
     assert results(job.finish()) == results(plain)
@@ -69,11 +90,22 @@ def test_a_script_that_is_killed_three_times_ends_in_the_plain_bits(tmp_path, ca
 def test_a_spare_replaces_the_first_node(tmp_path, kind):
     torchrun = ["python", "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", 3]
     plain = Job(tmp_path / "plain", [*torchrun, GPT, "out", kind]).finish()
-    env = {"FORWARD_S": "1", "SABOTAGE_DIR": str(tmp_path), "PYTHONPATH": f"{UNMODIFIED / 'saboteur'}{os.pathsep}{ROOT}"}
-    if kind == "fsdp2":  # shards survive only in a peer copy, and the default pace of those depends on the machine's load
+    env = {
+        "FORWARD_S": "1",
+        "SABOTAGE_DIR": str(tmp_path),
+        "PYTHONPATH": f"{UNMODIFIED / 'saboteur'}{os.pathsep}{ROOT}",
+    }
+    # Shards survive only in a peer copy, and the default pace of those depends on the machine's
+    # load.
+    if kind == "fsdp2":
         env["UNBROKEN_SNAPSHOT_EVERY"] = "1 steps"
     events = tmp_path / "events"
-    with Cluster(tmp_path, ["--attach", tmp_path / "run", "--loops", GPT, tmp_path / "out", kind], workers=1, env=env) as cluster:
+    with Cluster(
+        tmp_path,
+        ["--attach", tmp_path / "run", "--loops", GPT, tmp_path / "out", kind],
+        workers=1,
+        env=env,
+    ) as cluster:
         first, *others = (cluster.start(index, nodes="3:3") for index in range(4))
         cluster.until(lambda: events.exists() and "step 9 " in events.read_text(), "step 9")
         time.sleep(0.5)
@@ -88,7 +120,13 @@ def test_a_spare_replaces_the_first_node(tmp_path, kind):
 def test_a_script_that_a_shell_starts_resumes_and_repeats_no_finished_step(tmp_path):
     plain = Job(tmp_path / "plain", ["python", GPT, "out"]).finish()
     env = ENV | {"UNBROKEN_SNAPSHOT_EVERY": "1 steps", "SABOTAGE_STEP_S": "0.05"}
-    job = Job(tmp_path / "job", ["sh", "-c", f"python {GPT} out && true"], attach=["--loops"], kills="step:9:0", env=env).finish()
+    job = Job(
+        tmp_path / "job",
+        ["sh", "-c", f"python {GPT} out && true"],
+        attach=["--loops"],
+        kills="step:9:0",
+        env=env,
+    ).finish()
     assert results(job) == results(plain)
     assert job.steps().count(1) == 1 and job.steps().count(8) == 1
     assert unbroken.open(job.run).certify().grade == "sequence"
@@ -103,16 +141,20 @@ def worker(rank):
 
 if __name__ == "__main__":
     torch.multiprocessing.spawn(worker, nprocs=2)
-"""
+"""  # noqa: E501
     (script := tmp_path / "train.py").write_text(text)
     plain = Job(tmp_path / "plain", ["python", script], path=[LOOPS]).finish()
-    job = Job(tmp_path / "job", ["python", script], attach=["--loops"], kills="step:13:1", path=[LOOPS]).finish()
+    job = Job(
+        tmp_path / "job", ["python", script], attach=["--loops"], kills="step:13:1", path=[LOOPS]
+    ).finish()
     assert results(job) == results(plain)
     assert job.outcome["restarts"] == 1 and job.steps().count(1) == 1
 
 
 def test_check_names_a_variable_that_cannot_be_saved_even_if_it_has_not_mattered_yet(tmp_path):
-    text = GPT.read_text().replace("while True:", "import queue\n\nlate = queue.Queue()\nwhile True:\n    late.put(iteration)")
+    text = GPT.read_text().replace(
+        "while True:", "import queue\n\nlate = queue.Queue()\nwhile True:\n    late.put(iteration)"
+    )
     (tmp_path / "train.py").write_text(text)
     command = ["python", "-m", "unbroken", "check", "--attach", "run", "--loops", "train.py", "out"]
     job = Job(tmp_path, command, path=[LOOPS]).finish(1)
@@ -121,14 +163,27 @@ def test_check_names_a_variable_that_cannot_be_saved_even_if_it_has_not_mattered
 
 def test_an_unprotected_loop_is_given_two_commands_that_work(tmp_path):
     job = Job(tmp_path, [GPT, "out"], attach=[]).finish()
-    check, run = (line.strip() for line in job.errors.splitlines() if line.startswith("    unbroken "))
+    check, run = (
+        line.strip() for line in job.errors.splitlines() if line.startswith("    unbroken ")
+    )
     assert run == f"unbroken run --loops --json --attach {job.run} -- {GPT} out"
-    done = subprocess.run(f"{sys.executable} -m {check}", shell=True, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert (done.returncode, json.loads(done.stdout)["verdict"]) == (0, "exact"), done.stdout + done.stderr
+    done = subprocess.run(
+        f"{sys.executable} -m {check}",
+        shell=True,
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert (done.returncode, json.loads(done.stdout)["verdict"]) == (0, "exact"), (
+        done.stdout + done.stderr
+    )
 
 
 def install_package(folder):
-    """Install `gpt_loop.py` as the module `fitter.cli`, and return the entries for the job's path."""
+    """Install `gpt_loop.py` as the module `fitter.cli`, and return the entries for the
+    job's path.
+    """
     package = folder / "site-packages" / "fitter"
     package.mkdir(parents=True)
     (package / "__init__.py").touch()
@@ -136,7 +191,9 @@ def install_package(folder):
     return [package.parent, LOOPS]
 
 
-@pytest.mark.parametrize("command", [["./fit", "out"], ["sh", "-c", "./fit out && true"]], ids=["forked", "from a shell"])
+@pytest.mark.parametrize(
+    "command", [["./fit", "out"], ["sh", "-c", "./fit out && true"]], ids=["forked", "from a shell"]
+)
 def test_a_console_script_resumes(tmp_path, command):
     path = install_package(tmp_path)
     (tmp_path / "fit").write_text(f"#!{sys.executable}\nfrom fitter.cli import main\nmain()\n")
@@ -149,10 +206,19 @@ def test_a_console_script_resumes(tmp_path, command):
 
 def test_a_package_that_is_not_found_is_named_in_a_command_that_works(tmp_path):
     path = install_package(tmp_path)
-    (tmp_path / "train.py").write_text("import importlib\nimportlib.import_module('fitter.cli').main()\n")
+    (tmp_path / "train.py").write_text(
+        "import importlib\nimportlib.import_module('fitter.cli').main()\n"
+    )
     job = Job(tmp_path, ["train.py", "out"], attach=["--loops"], path=path).finish()
-    (command,) = (line.split() for line in job.errors.splitlines() if line.startswith("    unbroken run --loops-in fitter "))
-    assert "Attached to the loop at cli.py" in Job(tmp_path, ["python", "-m", *command], path=path).finish().errors
+    (command,) = (
+        line.split()
+        for line in job.errors.splitlines()
+        if line.startswith("    unbroken run --loops-in fitter ")
+    )
+    assert (
+        "Attached to the loop at cli.py"
+        in Job(tmp_path, ["python", "-m", *command], path=path).finish().errors
+    )
 
 
 UNPROTECTED = {
@@ -168,7 +234,9 @@ UNPROTECTED = {
 @pytest.mark.parametrize("case", UNPROTECTED)
 def test_a_loop_that_stays_unprotected_is_told_so_and_keeps_its_checkpoint(tmp_path, case):
     old, new, warning = UNPROTECTED[case]
-    (tmp_path / "train.py").write_text((UNMODIFIED / "saving_loop.py").read_text().replace(old, new))
+    (tmp_path / "train.py").write_text(
+        (UNMODIFIED / "saving_loop.py").read_text().replace(old, new)
+    )
     job = Job(tmp_path, ["train.py", "torch"], attach=["--loops"]).finish(4)
     assert warning in job.errors.partition("SIGKILL")[0]
     assert job.output.count("saved 4") == 1 and "would overwrite" in job.errors

@@ -82,7 +82,9 @@ def jobs():
 
 
 @pytest.mark.parametrize("case", LOOPS)
-def test_each_sample_is_used_once_in_each_epoch_as_the_job_grows_restarts_and_shrinks(jobs, tmp_path, case):
+def test_each_sample_is_used_once_in_each_epoch_as_the_job_grows_restarts_and_shrinks(
+    jobs, tmp_path, case
+):
     (tmp_path / "train.py").write_text(SETUP + textwrap.dedent(LOOPS[case]))
     for num_ranks, fail_at in ((2, 12), (3, 13), (3, 14), (1, None)):
         result = jobs.run(tmp_path, num_ranks, fail_at=fail_at, is_sharded="fsdp2" in case)
@@ -92,11 +94,16 @@ def test_each_sample_is_used_once_in_each_epoch_as_the_job_grows_restarts_and_sh
     seen = Counter((tmp_path / "seen").read_text().splitlines())
     assert seen == {f"{epoch} {row}": 1 for epoch in range(3) for row in range(36)}
     differences = unbroken.open(tmp_path / "run").certify().differences
-    assert sum("first unused sample" in one for one in differences) == 2 and "did not repeat" not in str(differences)
+    assert sum(
+        "first unused sample" in one for one in differences
+    ) == 2 and "did not repeat" not in str(differences)
 
 
 def test_two_loaders_in_one_iterator_are_refused_and_the_run_stays_usable(jobs, tmp_path):
-    (tmp_path / "train.py").write_text(SETUP + "for one, other in zip(loader, DataLoader(range(99), 2)):\n    update(0, one + other)")
+    (tmp_path / "train.py").write_text(
+        SETUP
+        + "for one, other in zip(loader, DataLoader(range(99), 2)):\n    update(0, one + other)"
+    )
     results = []
     for num_ranks, fail_at in ((1, 5), (2, None), (1, None)):
         results.append(jobs.run(tmp_path, num_ranks, fail_at=fail_at, is_sharded=False))

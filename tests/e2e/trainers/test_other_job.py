@@ -1,4 +1,7 @@
-"""A folder that holds another job's run stops the job. Every ordinary way of starting the same job again resumes."""
+"""A folder that holds another job's run stops the job.
+
+Every ordinary way of starting the same job again resumes.
+"""
 
 import random
 
@@ -22,7 +25,9 @@ def fine_tuned():
     model = Net()
     with torch.no_grad():
         for parameter in model.parameters():
-            parameter += 0.01 * torch.randn(parameter.shape, generator=torch.Generator().manual_seed(1))
+            parameter += 0.01 * torch.randn(
+                parameter.shape, generator=torch.Generator().manual_seed(1)
+            )
     return model
 
 
@@ -33,11 +38,19 @@ def unseeded():
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("is_finished", [True, False])
-@pytest.mark.parametrize(("change", "named"), [({"data": corrected()}, "training data"), ({"make_model": fine_tuned}, "initial weights")])
+@pytest.mark.parametrize(
+    ("change", "named"),
+    [({"data": corrected()}, "training data"), ({"make_model": fine_tuned}, "initial weights")],
+)
 @pytest.mark.parametrize("driver", scripts.DRIVERS)
-def test_I24_another_job_is_stopped_and_may_continue_on_purpose(directory, driver, change, named, is_finished, monkeypatch):
+def test_I24_another_job_is_stopped_and_may_continue_on_purpose(
+    directory, driver, change, named, is_finished, monkeypatch
+):
     driver(directory, Keeper) if is_finished else scripts.fail(driver, directory, Keeper, 5)
-    with pytest.raises(unbroken.Refused, match=f"another job: the {named} differ.*new run folder.*UNBROKEN_IF_CHANGED=continue"):
+    with pytest.raises(
+        unbroken.Refused,
+        match=f"another job: the {named} differ.*new run folder.*UNBROKEN_IF_CHANGED=continue",
+    ):
         driver(directory, Keeper, **change)
     with monkeypatch.context() as patch, pytest.warns(unbroken.EnvironmentChanged, match=named):
         patch.setenv("UNBROKEN_IF_CHANGED", "continue")
@@ -61,22 +74,32 @@ def test_a_finished_run_says_so_and_trains_on_with_more_steps(directory, driver,
 @pytest.mark.parametrize("driver", scripts.DRIVERS)
 def test_a_script_without_seeds_resumes(directory, driver, capfd):
     scripts.fail(driver, directory, Keeper, 3, make_model=unseeded, data=rows(1))
-    scripts.fail(driver, directory, Keeper, 5, data=random.Random(1).sample(rows(1), 32), make_model=unseeded)
+    scripts.fail(
+        driver, directory, Keeper, 5, data=random.Random(1).sample(rows(1), 32), make_model=unseeded
+    )
     driver(directory, Keeper, make_model=unseeded, data=rows(2))
     said = capfd.readouterr().err
-    assert "Resumed from step 5" in said and "drawn with another seed or none" in said and "shuffled without a seed" in said
+    assert (
+        "Resumed from step 5" in said
+        and "drawn with another seed or none" in said
+        and "shuffled without a seed" in said
+    )
 
 
 @pytest.mark.long
 def test_a_script_that_loads_its_own_checkpoint_resumes(directory, capfd):
     def at_step_4():
         model = Net()
-        torch.nn.utils.vector_to_parameters(torch.frombuffer(bytearray(saved), dtype=torch.float32), model.parameters())
+        torch.nn.utils.vector_to_parameters(
+            torch.frombuffer(bytearray(saved), dtype=torch.float32), model.parameters()
+        )
         return model
 
     saved = scripts.hugging_face(None, Keeper, steps=4)
     scripts.fail(scripts.hugging_face, directory, Keeper, 6)
-    assert scripts.hugging_face(directory, Keeper, make_model=at_step_4) == scripts.hugging_face(None, Keeper)
+    assert scripts.hugging_face(directory, Keeper, make_model=at_step_4) == scripts.hugging_face(
+        None, Keeper
+    )
     assert "WARNING" not in capfd.readouterr().err
 
 
@@ -90,9 +113,14 @@ def test_a_job_that_slurm_has_requeued_is_never_stopped(directory, monkeypatch):
 
 @pytest.mark.long
 def test_I26_a_restart_that_builds_another_split_says_so(directory, monkeypatch, capfd):
-    splits = [torch.utils.data.Subset(rows(num=48), random.Random(seed).sample(range(48), 32)) for seed in (1, 2)]
+    splits = [
+        torch.utils.data.Subset(rows(num=48), random.Random(seed).sample(range(48), 32))
+        for seed in (1, 2)
+    ]
     scripts.fail(scripts.accelerate, directory, Keeper, 3, data=splits[0])
-    monkeypatch.setattr("unbroken.training.own_loops.identity.job.opened_so_far", lambda: [("", str(directory))])
+    monkeypatch.setattr(
+        "unbroken.training.own_loops.identity.job.opened_so_far", lambda: [("", str(directory))]
+    )
     scripts.fail(scripts.accelerate, directory, Keeper, 5, data=splits[0])
     assert "WARNING" not in capfd.readouterr().err
     with pytest.warns(unbroken.EnvironmentChanged, match="another split"):

@@ -1,4 +1,6 @@
-"""A run takes precedence over the framework's own checkpoints, and Lightning's hooks see a whole checkpoint."""
+"""A run takes precedence over the framework's own checkpoints, and Lightning's hooks see a whole
+checkpoint.
+"""
 
 from types import SimpleNamespace
 
@@ -18,13 +20,20 @@ pytestmark = pytest.mark.filterwarnings(scripts.SLOW_DISK)
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("names_folder", [True, False])
-def test_the_trainers_torn_checkpoint_is_not_read_once_the_run_exists(names_folder, directory, tmp_path):
+def test_the_trainers_torn_checkpoint_is_not_read_once_the_run_exists(
+    names_folder, directory, tmp_path
+):
     output = tmp_path / "output"
     saves = {"output_dir": output, "save_strategy": "steps", "save_steps": 4}
     with pytest.raises(Failure):
         scripts.hugging_face(directory, Loading(), 7, **saves)
     (output / "checkpoint-8").mkdir()
-    resumed = scripts.hugging_face(directory, Loading(), resume_from=str(output / "checkpoint-8") if names_folder else True, **saves)
+    resumed = scripts.hugging_face(
+        directory,
+        Loading(),
+        resume_from=str(output / "checkpoint-8") if names_folder else True,
+        **saves,
+    )
     assert resumed == scripts.hugging_face(None, Loading())
     assert (output / "checkpoint-8" / "trainer_state.json").exists()
 
@@ -40,7 +49,9 @@ def test_a_subclass_that_reads_the_checkpoint_first_does_not_get_it(directory, t
 
     asked = []
     for checkpoint in (None, str(tmp_path / "torn")):
-        scripts.hugging_face(None, Loading(), trainer_type=Reads, resume_from=checkpoint, max_steps=1)
+        scripts.hugging_face(
+            None, Loading(), trainer_type=Reads, resume_from=checkpoint, max_steps=1
+        )
     assert asked == [None, None]
 
 
@@ -48,26 +59,42 @@ def test_lightnings_torn_checkpoint_is_not_read_once_the_run_exists(directory, t
     with pytest.raises(Failure):
         scripts.lightning(directory, Loading(), 5)
     (tmp_path / "last.ckpt").write_bytes(b"PK")
-    assert scripts.lightning(directory, Loading(), resume_from=tmp_path / "last.ckpt") == scripts.lightning(None, Loading())
+    assert scripts.lightning(
+        directory, Loading(), resume_from=tmp_path / "last.ckpt"
+    ) == scripts.lightning(None, Loading())
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("loading", [Loading(), Loading(workers=1)], ids=["main", "workers"])
 @pytest.mark.parametrize("step", [5, 7])
-def test_a_run_that_began_from_lightnings_checkpoint_resumes_its_first_snapshot_without_it(step, loading, directory, tmp_path):
-    saving = ModelCheckpoint(tmp_path, filename="{step}", save_top_k=-1, every_n_train_steps=None if step == 5 else step)
+def test_a_run_that_began_from_lightnings_checkpoint_resumes_its_first_snapshot_without_it(
+    step, loading, directory, tmp_path
+):
+    saving = ModelCheckpoint(
+        tmp_path, filename="{step}", save_top_k=-1, every_n_train_steps=None if step == 5 else step
+    )
     scripts.lightning(None, loading, callbacks=[saving], val_check_interval=1.0)
     options = {"resume_from": tmp_path / f"step={step}.ckpt", "val_check_interval": 1.0}
     whole = scripts.lightning(tmp_path / "whole", loading, **options)
-    assert after_failures(scripts.lightning, directory, loading, [step, step + 1], **options) == whole
+    assert (
+        after_failures(scripts.lightning, directory, loading, [step, step + 1], **options) == whole
+    )
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_own", [True, False])
-def test_lightning_writes_over_the_checkpoints_of_lost_steps_but_not_over_another_jobs(is_own, directory, tmp_path, monkeypatch):
+def test_lightning_writes_over_the_checkpoints_of_lost_steps_but_not_over_another_jobs(
+    is_own, directory, tmp_path, monkeypatch
+):
     outputs = SimpleNamespace(is_own=lambda path: is_own, is_inherited=lambda path: False)
-    monkeypatch.setattr("unbroken.integrations.lightning.repeated_saves.launch_record", lambda: SimpleNamespace(outputs=outputs))
-    options = {"callbacks": [ModelCheckpoint(tmp_path / "out", "{step}", save_last=True)], "val_check_interval": 1.0}
+    monkeypatch.setattr(
+        "unbroken.integrations.lightning.repeated_saves.launch_record",
+        lambda: SimpleNamespace(outputs=outputs),
+    )
+    options = {
+        "callbacks": [ModelCheckpoint(tmp_path / "out", "{step}", save_last=True)],
+        "val_check_interval": 1.0,
+    }
     with pytest.raises(Failure):
         scripts.lightning(directory, Loading(), 2, **options)
     with pytest.raises(Failure):  # the files of steps that no snapshot holds
@@ -78,8 +105,13 @@ def test_lightning_writes_over_the_checkpoints_of_lost_steps_but_not_over_anothe
 
 
 @pytest.mark.long
-def test_lightning_remembers_its_checkpoints_under_another_name_of_their_folder(directory, tmp_path):
-    first, second = (ModelCheckpoint(tmp_path / name, "{step}", save_last=True) for name in ("12-00-00", "13-00-00"))
+def test_lightning_remembers_its_checkpoints_under_another_name_of_their_folder(
+    directory, tmp_path
+):
+    first, second = (
+        ModelCheckpoint(tmp_path / name, "{step}", save_last=True)
+        for name in ("12-00-00", "13-00-00")
+    )
     with pytest.raises(Failure):
         scripts.lightning(directory, Loading(), 7, callbacks=[first], val_check_interval=1.0)
     (tmp_path / "13-00-00").symlink_to("12-00-00")
@@ -111,7 +143,10 @@ class Edits(lightning_run.Net):
         checkpoint["state_dict"]["average"] = torch.tensor(float(self.global_step))
 
     def on_load_checkpoint(self, checkpoint):
-        self.loaded = checkpoint["hyper_parameters"]["width"], checkpoint["state_dict"].pop("average").item()
+        self.loaded = (
+            checkpoint["hyper_parameters"]["width"],
+            checkpoint["state_dict"].pop("average").item(),
+        )
 
 
 @pytest.mark.long
@@ -120,8 +155,19 @@ def test_lightnings_hooks_see_every_key_and_get_their_edits_back(directory, tmp_
     from unbroken.integrations.lightning import UnbrokenCallback
 
     def fit(steps):
-        quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "enable_checkpointing": False}
-        trainer = pl.Trainer(accelerator="cpu", max_steps=steps, limit_val_batches=0, callbacks=[UnbrokenCallback(directory)], **quiet)
+        quiet = {
+            "logger": False,
+            "enable_progress_bar": False,
+            "enable_model_summary": False,
+            "enable_checkpointing": False,
+        }
+        trainer = pl.Trainer(
+            accelerator="cpu",
+            max_steps=steps,
+            limit_val_batches=0,
+            callbacks=[UnbrokenCallback(directory)],
+            **quiet,
+        )
         trainer.fit(Edits(), datamodule=Data())
         return trainer
 
@@ -129,5 +175,7 @@ def test_lightnings_hooks_see_every_key_and_get_their_edits_back(directory, tmp_
     at_snapshots = set(first.lightning_module.keys)
     first.save_checkpoint(tmp_path / "own.ckpt")
     assert first.lightning_module.keys == at_snapshots
-    assert {"hyper_parameters", "datamodule_hyper_parameters", "Data", "callbacks"} < set(*at_snapshots)
+    assert {"hyper_parameters", "datamodule_hyper_parameters", "Data", "callbacks"} < set(
+        *at_snapshots
+    )
     assert second.lightning_module.loaded == (4, 4.0)

@@ -39,7 +39,9 @@ def ending(directory):
 
 @pytest.mark.parametrize("step", [3, pytest.param(6, marks=pytest.mark.long)])
 @pytest.mark.parametrize("driver", [hugging_face, lightning])
-def test_I25_a_pause_holds_in_a_restart_and_the_next_launch_ends_in_the_plain_bits(directory, driver, step, monkeypatch):
+def test_I25_a_pause_holds_in_a_restart_and_the_next_launch_ends_in_the_plain_bits(
+    directory, driver, step, monkeypatch
+):
     paused = driver(directory, Keeper, callbacks=stopper(driver, step))
     assert ending(directory) == (step, False)
     with monkeypatch.context() as patch:

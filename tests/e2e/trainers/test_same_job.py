@@ -1,4 +1,6 @@
-"""An edited, unseeded program that writes files is killed from outside, and ends as the plain command does (I25, I26)."""
+"""An edited, unseeded program that writes files is killed from outside, and ends as the plain
+command does (I25, I26).
+"""
 
 import os
 import random
@@ -11,7 +13,12 @@ import pytest
 import unbroken
 from tests.rigs.attached import UNMODIFIED, Job
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.defaults, pytest.mark.usefixtures("runtime")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.timeout(900),
+    pytest.mark.defaults,
+    pytest.mark.usefixtures("runtime"),
+]
 
 COMMANDS = {
     "torchrun": ["torchrun", "--standalone", "--nproc-per-node", "3", "train.py"],
@@ -34,7 +41,12 @@ def project(folder):
 
 
 def attached(folder, command, **env):
-    return Job(folder, command, attach=["--loops"], env={"STEP_S": "0.2", "UNBROKEN_LOSE_AT_MOST": ""} | env)
+    return Job(
+        folder,
+        command,
+        attach=["--loops"],
+        env={"STEP_S": "0.2", "UNBROKEN_LOSE_AT_MOST": ""} | env,
+    )
 
 
 def reach(job, step):
@@ -42,7 +54,15 @@ def reach(job, step):
 
     def pids():
         path = job.folder / "progress"
-        return [int(pid) for at, pid in map(str.split, path.read_text().splitlines()) if int(at) == step] if path.exists() else []
+        return (
+            [
+                int(pid)
+                for at, pid in map(str.split, path.read_text().splitlines())
+                if int(at) == step
+            ]
+            if path.exists()
+            else []
+        )
 
     job.wait_for(pids, f"step {step}")
     return pids()[-1]
@@ -50,7 +70,11 @@ def reach(job, step):
 
 def results(folder):
     names = sorted(path.name for path in (folder / "out").rglob("*") if not path.is_dir())
-    return names, (folder / "out/train.log").read_text(), sorted((folder / "out/all-ranks").read_text().splitlines())
+    return (
+        names,
+        (folder / "out/train.log").read_text(),
+        sorted((folder / "out/all-ranks").read_text().splitlines()),
+    )
 
 
 @pytest.mark.parametrize("name", COMMANDS)
@@ -83,7 +107,10 @@ def test_a_launch_by_hand_continues_and_without_the_record_its_refusal_is_a_fail
     reach(job, 2)
     job.process.terminate()
     job.finish()
-    assert "the training is unfinished" in attached(job.folder, command, UNBROKEN_LAUNCH_RECORD="off").finish(4).errors
+    assert (
+        "the training is unfinished"
+        in attached(job.folder, command, UNBROKEN_LAUNCH_RECORD="off").finish(4).errors
+    )
 
     (job.folder / "settings.json").write_text('{"lr":  0.01}')
     for path in (job.folder / "out").glob("*/0.pt"):  # a changed command would see it
@@ -93,5 +120,8 @@ def test_a_launch_by_hand_continues_and_without_the_record_its_refusal_is_a_fail
     first, _, last = (job.folder / "draws").read_text().splitlines()
     assert first == last
     certificate = unbroken.open(job.run).certify()
-    assert f"generation 1: the file {job.folder / 'settings.json'} has changed" in certificate.differences
+    assert (
+        f"generation 1: the file {job.folder / 'settings.json'} has changed"
+        in certificate.differences
+    )
     assert not any("settings files" in claim for claim in certificate.unchecked)

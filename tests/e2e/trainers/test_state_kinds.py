@@ -1,4 +1,7 @@
-"""Every entry point restores every type of state, and notices another job. `test_discovery.py` varies the holders."""
+"""Every entry point restores every type of state, and notices another job.
+
+`test_discovery.py` varies the holders.
+"""
 
 import contextlib
 
@@ -19,7 +22,13 @@ def follow(directory, kind, fails_after=None, data=None):
     model, keeper, optimizer = scripts.build(kind, scripts.Net)
     keeper.begin(model)
     loader = DataLoader(data or scripts.rows(), 8, shuffle=True)
-    run = Plain(loader) if directory is None else unbroken.follow(directory, model=model, optimizer=optimizer, loader=loader, **EVERY_STEP)
+    run = (
+        Plain(loader)
+        if directory is None
+        else unbroken.follow(
+            directory, model=model, optimizer=optimizer, loader=loader, **EVERY_STEP
+        )
+    )
     best = None
     with contextlib.closing(run) if directory else contextlib.nullcontext():
         for _ in run.epochs(2):
@@ -48,7 +57,10 @@ class Keeper(scripts.Keeper):
         self.everything.advance()
 
 
-@pytest.mark.parametrize("driver", [follow, *(pytest.param(driver, marks=pytest.mark.long) for driver in scripts.DRIVERS)])
+@pytest.mark.parametrize(
+    "driver",
+    [follow, *(pytest.param(driver, marks=pytest.mark.long) for driver in scripts.DRIVERS)],
+)
 def test_I24_all_types_of_state_come_back(directory, driver, capfd):
     for step in (2, 4, 7):
         scripts.fail(driver, directory, Keeper, step)
@@ -65,7 +77,7 @@ def test_I24_all_types_of_state_come_back_in_a_scripts_own_loop(tmp_path, capfd,
         for step in range(8):
             {holder}.advance()
             update(torch.randn(4, 8) + {holder}.number())
-    """
+    """  # noqa: E501
     script = Script(tmp_path, text)
     assert script.attached(fail_after=5) is None
     assert script.attached() == script.plain()
@@ -87,4 +99,7 @@ def test_follow_warns_of_edited_rows_and_goes_on(directory, capfd):
     data = scripts.rows()
     data[3] = {"x": data[3]["x"] + 1}
     follow(directory, scripts.Keeper, data=data)
-    assert "the training data has changed in some rows. It continues from step 5" in capfd.readouterr().err
+    assert (
+        "the training data has changed in some rows. It continues from step 5"
+        in capfd.readouterr().err
+    )

@@ -1,4 +1,6 @@
-"""Hooks, samplers and batch splits across a restart, compared with the same Trainer without unbroken."""
+"""Hooks, samplers and batch splits across a restart, compared with the same Trainer without
+unbroken.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ long = pytest.mark.long
 def stop(rig: Any, directory: Path, after: int, *callbacks: Any, **arguments: Any) -> None:
     """Stop at the end of the step that follows `after`. With 0, fail before the first step."""
     with pytest.raises(SystemExit if after else ArithmeticError):
-        rig.train(directory, *callbacks, rig.Breaks(after, signal.SIGTERM if after else 0), **arguments)
+        rig.train(
+            directory, *callbacks, rig.Breaks(after, signal.SIGTERM if after else 0), **arguments
+        )
 
 
 class Perturbs(TrainerCallback):
@@ -36,14 +40,20 @@ class Perturbs(TrainerCallback):
 
     on_epoch_begin = on_evaluate = on_train_begin
 
-    def on_step_end(self, args: Any, state: Any, control: Any, train_dataloader: Any, **given: Any) -> None:
+    def on_step_end(
+        self, args: Any, state: Any, control: Any, train_dataloader: Any, **given: Any
+    ) -> None:
         if state.global_step == 7:
             next(iter(train_dataloader))
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("sampler", [ShuffledInPlace, pytest.param(SharesGlobalGenerator, marks=long)])
-def test_hugging_face_hooks_take_effect_once(sampler: type, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "sampler", [ShuffledInPlace, pytest.param(SharesGlobalGenerator, marks=long)]
+)
+def test_hugging_face_hooks_take_effect_once(
+    sampler: type, directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(Trainer, "_get_train_sampler", lambda *_: sampler())
     arguments = {"collate": hf.stacked, "eval_on_start": True}
     plain = hf.make(directory.parent / "plain", Perturbs(), **arguments)
@@ -65,7 +75,10 @@ def test_hugging_face_finishes_its_epochs_and_schedule_with_a_larger_batch(direc
         stop(hf, directory, 5, **arguments)
     resumed = hf.train(directory, **arguments)
     assert (resumed.state.epoch, resumed.state.global_step) == (hf.EPOCHS, 4 + 1 + 3)
-    ours, theirs = ([row["learning_rate"] for row in one.state.log_history if "learning_rate" in row] for one in (resumed, plain))
+    ours, theirs = (
+        [row["learning_rate"] for row in one.state.log_history if "learning_rate" in row]
+        for one in (resumed, plain)
+    )
     assert ours[-3:] == theirs[-3:]
 
 
@@ -89,13 +102,17 @@ class OneCycle(pl.Net):
 
     def configure_optimizers(self) -> Any:
         optimizer = torch.optim.AdamW(self.parameters())
-        scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.01, total_steps=self.trainer.estimated_stepping_batches)
+        scheduler = torch.optim.lr_scheduler.OneCycleLR(
+            optimizer, 0.01, total_steps=self.trainer.estimated_stepping_batches
+        )
         return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
 
 class Curriculum(pl.Net):
     def train_dataloader(self) -> DataLoader[Any]:
-        return DataLoader(pl.Numbers(pl.NUM + 4 * self.current_epoch), batch_size=pl.BATCH, shuffle=True)
+        return DataLoader(
+            pl.Numbers(pl.NUM + 4 * self.current_epoch), batch_size=pl.BATCH, shuffle=True
+        )
 
 
 class Unfreezes(pl.Net):
@@ -106,7 +123,9 @@ class Unfreezes(pl.Net):
     def on_train_epoch_start(self) -> None:
         super().on_train_epoch_start()
         if self.current_epoch == 1:
-            self.trainer.optimizers[0].add_param_group({"params": self.body[0].requires_grad_().parameters()})
+            self.trainer.optimizers[0].add_param_group(
+                {"params": self.body[0].requires_grad_().parameters()}
+            )
 
 
 class ListsEpochs(Callback):
@@ -134,10 +153,18 @@ class ListsEpochs(Callback):
         pytest.param(pl.Net, ShuffledInPlace, 1, marks=long),
     ],
 )
-def test_lightning_hooks_take_effect_once(net: type, sampler: type | None, workers: int, directory: Path) -> None:
+def test_lightning_hooks_take_effect_once(
+    net: type, sampler: type | None, workers: int, directory: Path
+) -> None:
     def arguments() -> dict[str, Any]:
-        loader = {"num_workers": workers} | ({"sampler": sampler(), "shuffle": False} if sampler else {})
-        return {"net": net, "loader": loader, "reload_dataloaders_every_n_epochs": int(net is Curriculum)}
+        loader = {"num_workers": workers} | (
+            {"sampler": sampler(), "shuffle": False} if sampler else {}
+        )
+        return {
+            "net": net,
+            "loader": loader,
+            "reload_dataloaders_every_n_epochs": int(net is Curriculum),
+        }
 
     plain, counter = pl.fit(**arguments()), ListsEpochs()
     for after in (0, 10, 16):  # before the first step, between epochs, within an epoch
@@ -149,11 +176,21 @@ def test_lightning_hooks_take_effect_once(net: type, sampler: type | None, worke
 
 @long
 @pytest.mark.parametrize("framework", ["huggingface", "lightning"])
-def test_three_ranks_resume_exactly_and_other_process_counts_inexactly(framework: str, tmp_path: Path) -> None:
+def test_three_ranks_resume_exactly_and_other_process_counts_inexactly(
+    framework: str, tmp_path: Path
+) -> None:
     resized = tmp_path / "resized"
     three_ranks.train(framework, resized, steps=2)
     faults = [{"at": "step.backward", "step": 7, "rank": 1, "generation": 0, "action": "kill"}]
-    launch(3, faults, "-m", three_ranks.__name__, framework, str(tmp_path), preload="lightning.pytorch,transformers.trainer")
+    launch(
+        3,
+        faults,
+        "-m",
+        three_ranks.__name__,
+        framework,
+        str(tmp_path),
+        preload="lightning.pytorch,transformers.trainer",
+    )
     with pytest.warns(unbroken.EnvironmentChanged, match="processes 3 -> 1"):
         three_ranks.train(framework, resized, steps=7)
     assert (tmp_path / "killed.weights").read_bytes() == (tmp_path / "plain.weights").read_bytes()

@@ -1,4 +1,6 @@
-"""TRL's trainers with a LoRA of peft, kept by the callback for Hugging Face's Trainer, with the real libraries."""
+"""TRL's trainers with a LoRA of peft, kept by the callback for Hugging Face's Trainer, with the
+real libraries.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,15 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     found = tmp_path_factory.mktemp("trl")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", engine("trl"))
-        launch(RANKS, [], "-m", "tests.scripts.trl_run", str(found), preload="transformers.trainer", own_faults=len(KINDS))
+        launch(
+            RANKS,
+            [],
+            "-m",
+            "tests.scripts.trl_run",
+            str(found),
+            preload="transformers.trainer",
+            own_faults=len(KINDS),
+        )
     return found
 
 
@@ -37,7 +47,10 @@ def test_I13_a_killed_trainer_of_trl_ends_in_the_same_bits(folder: Path, kind: s
     certificate = unbroken.open(folder / kind / "hit").certify(folder / kind / "whole")
     assert (certificate.grade, certificate.losses_equal) == ("exact", True), certificate.problems
     assert certificate.generations > 1
-    hit, whole = (logged(json.loads((folder / kind / f"{name}.json").read_text())) for name in ("hit", "whole"))
+    hit, whole = (
+        logged(json.loads((folder / kind / f"{name}.json").read_text()))
+        for name in ("hit", "whole")
+    )
     assert hit == whole
 
 
@@ -45,7 +58,11 @@ def test_I13_a_killed_trainer_of_trl_ends_in_the_same_bits(folder: Path, kind: s
 def results(tmp_path_factory):
     folder = tmp_path_factory.mktemp("every trainer")
     command = [sys.executable, "-m", "tests.scripts.every_trainer", folder, *TRL]
-    subprocess.run(command, env=os.environ | {"PYTHONPATH": os.pathsep.join([os.getcwd(), engine("trl")])}, check=True)
+    subprocess.run(
+        command,
+        env=os.environ | {"PYTHONPATH": os.pathsep.join([os.getcwd(), engine("trl")])},
+        check=True,
+    )
     return json.loads((folder / "results.json").read_text())
 
 

@@ -1,15 +1,21 @@
 """The stand-in's process group. Gloo moves the bytes, but the rules are those of ProcessGroupNCCL:
 
 - Only contiguous device tensors are accepted, and collectives are matched by their order alone.
-- A collective runs on the group's own stream. `wait()` orders the current stream after it, and never raises.
-- A peer's death or abort is silent. The collective hangs until this rank aborts, and then leaves garbage.
+- A collective runs on the group's own stream. `wait()` orders the current stream after it, and
+  never raises.
+- A peer's death or abort is silent. The collective hangs until this rank aborts, and then leaves
+  garbage.
 - The first collective of each kind takes device memory outside torch's allocator.
-- A timeout shows in `get_error()`. The watchdog calls the abort hooks, and then does what TORCH_NCCL_ASYNC_ERROR_HANDLING said when the
-  group was created: 0 nothing, 2 abort the group, 1 and 3 end the process.
-- With STANDIN_NOTICES_S, a lost peer is such an error after so many seconds, as it is over sockets from torch 2.15.
-- A collective that has waited for `HUNG_AFTER_S` is a hung kernel (standin.cpp), if STANDIN_HANGS is set.
+- A timeout shows in `get_error()`. The watchdog calls the abort hooks, and then does what
+  TORCH_NCCL_ASYNC_ERROR_HANDLING said when the group was created: 0 nothing, 2 abort the group, 1
+  and 3 end the process.
+- With STANDIN_NOTICES_S, a lost peer is such an error after so many seconds, as it is over sockets
+  from torch 2.15.
+- A collective that has waited for `HUNG_AFTER_S` is a hung kernel (standin.cpp), if STANDIN_HANGS
+  is set.
 
-One difference remains: kernels run eagerly here, so the host blocks in the call instead of at its next synchronization.
+One difference remains: kernels run eagerly here, so the host blocks in the call instead of at its
+next synchronization.
 """
 
 from __future__ import annotations
@@ -57,17 +63,26 @@ class Work(dist.Work):
         return True
 
     def get_future(self) -> torch.futures.Future[list[torch.Tensor]]:
-        """DDP waits for this instead. Like NCCL's, it is complete at once, and orders the waiting stream after the collective."""
-        future: torch.futures.Future[list[torch.Tensor]] = torch.futures.Future(devices=[self._device])
+        """DDP waits for this instead.
+
+        Like NCCL's, it is complete at once, and orders the waiting stream after the collective.
+        """
+        future: torch.futures.Future[list[torch.Tensor]] = torch.futures.Future(
+            devices=[self._device]
+        )
         with self._stream:
             future.set_result(self._tensors[:1])
         return future
 
 
 class Collectives(dist.ProcessGroup):
-    def __init__(self, store: dist.Store, rank: int, world_size: int, timeout: datetime.timedelta) -> None:
+    def __init__(
+        self, store: dist.Store, rank: int, world_size: int, timeout: datetime.timedelta
+    ) -> None:
         super().__init__(rank, world_size)
-        self._gloo = _leak(dist.ProcessGroupGloo(store, rank, world_size, timeout + datetime.timedelta(minutes=1)))
+        self._gloo = _leak(
+            dist.ProcessGroupGloo(store, rank, world_size, timeout + datetime.timedelta(minutes=1))
+        )
         self._timeout_s = timeout.total_seconds()
         self._mode = os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "3")
         self._notices_s = float(os.environ.get("STANDIN_NOTICES_S", "inf"))
@@ -78,24 +93,45 @@ class Collectives(dist.ProcessGroup):
         self._stream: torch.Stream | None = None
         self._num_collectives = 0
         self._name = ""
-        # DDP asks the group for its backend. This one has no peers and refuses device tensors, so it can hide no missing collective.
+        # DDP asks the group for its backend. This one has no peers and refuses device tensors, so
+        # it can hide no missing collective.
         unused = dist.ProcessGroupGloo(dist.HashStore(), 0, 1, timeout)
-        self._register_backend(torch.device("standin"), dist.ProcessGroup.BackendType.CUSTOM, unused)
+        self._register_backend(
+            torch.device("standin"), dist.ProcessGroup.BackendType.CUSTOM, unused
+        )
         self._set_default_backend(dist.ProcessGroup.BackendType.CUSTOM)
 
-    def all_to_all_single(self, out: torch.Tensor, given: torch.Tensor, received: list[int], sent: list[int], *_: Any) -> Work:
-        return self._run("all-to-all", out, given, lambda out, given: self._gloo.alltoall_base(out, given, received, sent))
+    def all_to_all_single(
+        self, out: torch.Tensor, given: torch.Tensor, received: list[int], sent: list[int], *_: Any
+    ) -> Work:
+        return self._run(
+            "all-to-all",
+            out,
+            given,
+            lambda out, given: self._gloo.alltoall_base(out, given, received, sent),
+        )
 
     def all_gather_single(self, out: torch.Tensor, given: torch.Tensor, *_: Any) -> Work:
         offset = given.data_ptr() - out.data_ptr()
         if -given.nbytes < offset < out.nbytes and offset != self.rank() * given.nbytes:
-            raise ValueError("an all-gather in place needs its input at this rank's position in the output")
-        return self._run("gather", out, given, lambda out, given: self._gloo._allgather_base(out.view(-1), given.view(-1)))
+            raise ValueError(
+                "an all-gather in place needs its input at this rank's position in the output"
+            )
+        return self._run(
+            "gather",
+            out,
+            given,
+            lambda out, given: self._gloo._allgather_base(out.view(-1), given.view(-1)),
+        )
 
-    def all_gather_single_coalesced(self, outs: list[torch.Tensor], givens: list[torch.Tensor], *_: Any) -> Work:
+    def all_gather_single_coalesced(
+        self, outs: list[torch.Tensor], givens: list[torch.Tensor], *_: Any
+    ) -> Work:
         return self.all_gather_single(*outs, *givens)
 
-    def allgather(self, outs: list[list[torch.Tensor]], givens: list[torch.Tensor], *_: Any) -> Work:
+    def allgather(
+        self, outs: list[list[torch.Tensor]], givens: list[torch.Tensor], *_: Any
+    ) -> Work:
         (parts,), (given,) = outs, givens
         joined = given.new_empty(len(parts), *given.shape)
         self.all_gather_single(joined, given).wait()
@@ -113,15 +149,23 @@ class Collectives(dist.ProcessGroup):
         return Work(torch.accelerator.current_stream(out.device), [out])
 
     def allreduce(self, tensors: list[torch.Tensor], *options: Any) -> Work:
-        return self._run("reduce", *tensors, *tensors, lambda out, _: self._gloo.allreduce([out], *options))
+        return self._run(
+            "reduce", *tensors, *tensors, lambda out, _: self._gloo.allreduce([out], *options)
+        )
 
     def broadcast(self, tensors: list[torch.Tensor], *options: Any) -> Work:
-        return self._run("gather", *tensors, *tensors, lambda out, _: self._gloo.broadcast([out], *options))
+        return self._run(
+            "gather", *tensors, *tensors, lambda out, _: self._gloo.broadcast([out], *options)
+        )
 
     def barrier(self, opts: Any = None) -> Work:
         return self.allreduce([torch.zeros(1, device="standin")])
 
-    alltoall_base, _allgather_base, _reduce_scatter_base = all_to_all_single, all_gather_single, reduce_scatter_single
+    alltoall_base, _allgather_base, _reduce_scatter_base = (
+        all_to_all_single,
+        all_gather_single,
+        reduce_scatter_single,
+    )
 
     def abort(self) -> None:
         self._aborted.set()
@@ -144,7 +188,11 @@ class Collectives(dist.ProcessGroup):
         if self._mode == "2":
             self._aborted.set()
         elif self._mode != "0":
-            found = "a collective that timed out" if error == ErrorType.TIMEOUT else "that a remote process exited"
+            found = (
+                "a collective that timed out"
+                if error == ErrorType.TIMEOUT
+                else "that a remote process exited"
+            )
             print(f"the watchdog found {found}", file=sys.stderr, flush=True)
             os._exit(WATCHDOG_EXIT_CODE)
 
@@ -163,8 +211,20 @@ class Collectives(dist.ProcessGroup):
     def getGroupName(self) -> str:
         return self._name
 
-    def _run(self, kind: str, out: torch.Tensor, given: torch.Tensor, start: Callable[[torch.Tensor, torch.Tensor], dist.Work]) -> Work:
-        if any(tensor.device.type != "standin" or not tensor.is_contiguous() for tensor in (out, given)) or out.dtype != given.dtype:
+    def _run(
+        self,
+        kind: str,
+        out: torch.Tensor,
+        given: torch.Tensor,
+        start: Callable[[torch.Tensor, torch.Tensor], dist.Work],
+    ) -> Work:
+        if (
+            any(
+                tensor.device.type != "standin" or not tensor.is_contiguous()
+                for tensor in (out, given)
+            )
+            or out.dtype != given.dtype
+        ):
             raise ValueError("tensors must be on the device, contiguous and of one dtype")
         if self._aborted.is_set():
             raise dist.DistBackendError("the communicator was aborted")
@@ -174,7 +234,10 @@ class Collectives(dist.ProcessGroup):
         self._stream = self._stream or torch.Stream(out.device)
         self._stream.wait_stream(torch.accelerator.current_stream(out.device))
         with self._stream:
-            source, target = torch.ops.standin.borrow(given.detach(), False).clone(), torch.ops.standin.borrow(out.detach(), True)
+            source, target = (
+                torch.ops.standin.borrow(given.detach(), False).clone(),
+                torch.ops.standin.borrow(out.detach(), True),
+            )
         result = target.clone()
         if self._completes(start(result, source)):
             target.copy_(result)
@@ -194,7 +257,9 @@ class Collectives(dist.ProcessGroup):
                     notice_s = min(notice_s, now_s + self._notices_s)
                 if self._may_hang and now_s > began_s + HUNG_AFTER_S:
                     torch.ops.standin.set_hung(True)
-                if self._error == ErrorType.SUCCESS and now_s > min(notice_s, began_s + self._timeout_s):
+                if self._error == ErrorType.SUCCESS and now_s > min(
+                    notice_s, began_s + self._timeout_s
+                ):
                     self.fail(ErrorType.COMM_ERROR if now_s > notice_s else ErrorType.TIMEOUT)
         finally:
             if self._may_hang:
@@ -204,6 +269,9 @@ class Collectives(dist.ProcessGroup):
 
 
 def _leak(value: Any) -> Any:
-    """Never destroy this object. Gloo would close its connections, which peers notice, and wait for pending work."""
+    """Never destroy this object.
+
+    Gloo would close its connections, which peers notice, and wait for pending work.
+    """
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
     return value

@@ -1,6 +1,8 @@
-"""The stand-in device as a package that torch finds and loads by itself, as it does a vendor's: `python install.py FOLDER`.
+"""The stand-in device as a package that torch finds and loads by itself, as it does a vendor's:
+`python install.py FOLDER`.
 
-With FOLDER in PYTHONPATH every process has it, whatever is run there. Takes a C++ compiler and some 10 s of one core.
+With FOLDER in PYTHONPATH every process has it, whatever is run there. Takes a C++ compiler and some
+10 s of one core.
 """
 
 from __future__ import annotations
@@ -21,8 +23,24 @@ def install(folder: Path) -> None:
     package.mkdir(parents=True)
     told.mkdir()
     root = Path(torch.__file__).parent
-    where = [f"-I{root}/include", f"-I{root}/include/torch/csrc/api/include", f"-L{root}/lib", "-lc10", "-ltorch_cpu"]
-    command = ["g++", "-O0", "-std=c++20", "-fPIC", "-shared", str(HERE / "standin.cpp"), "-o", str(package / "standin.so"), *where]
+    where = [
+        f"-I{root}/include",
+        f"-I{root}/include/torch/csrc/api/include",
+        f"-L{root}/lib",
+        "-lc10",
+        "-ltorch_cpu",
+    ]
+    command = [
+        "g++",
+        "-O0",
+        "-std=c++20",
+        "-fPIC",
+        "-shared",
+        str(HERE / "standin.cpp"),
+        "-o",
+        str(package / "standin.so"),
+        *where,
+    ]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     shutil.copy(HERE / "package.py", package / "__init__.py")

@@ -31,12 +31,16 @@ class Module(ModuleType):
 
     def cudart(self) -> SimpleNamespace:
         return SimpleNamespace(
-            cudaHostRegister=lambda address, size, flags: torch.ops.standin.host_register(address, size),
+            cudaHostRegister=lambda address, size, flags: torch.ops.standin.host_register(
+                address, size
+            ),
             cudaHostUnregister=torch.ops.standin.host_unregister,
         )
 
     def counters(self) -> dict[str, int]:
-        """Return the number of host waits, the bytes copied to or from pinned and unpinned memory, and the device memory in use."""
+        """Return the number of host waits, the bytes copied to or from pinned and unpinned memory,
+        and the device memory in use.
+        """
         names = ("waits", "pinned_bytes", "unpinned_bytes", "allocated_bytes", "peak_bytes")
         return dict(zip(names, torch.ops.standin.counters(), strict=True))
 

@@ -1,4 +1,7 @@
-"""The stand-in catches each mistake that it claims to catch. tests/contract/test_device.py runs this file with the device installed."""
+"""The stand-in catches each mistake that it claims to catch.
+
+tests/contract/test_device.py runs this file with the device installed.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +62,11 @@ def test_a_copy_to_registered_memory_arrives_when_the_host_waits() -> None:
     assert [runtime.cudaHostUnregister(host.data_ptr()) for _ in range(2)] == [0, 713]
     host.copy_(value, non_blocking=True)
     after = torch.standin.counters()
-    assert [after[name] - before[name] for name in ("waits", "pinned_bytes", "unpinned_bytes")] == [2, 32, 32]
+    assert [after[name] - before[name] for name in ("waits", "pinned_bytes", "unpinned_bytes")] == [
+        2,
+        32,
+        32,
+    ]
 
 
 def test_the_source_of_an_asynchronous_copy_must_not_change() -> None:
@@ -74,7 +81,9 @@ def test_kernels_refuse_host_tensors_and_depend_on_alignment() -> None:
     value = torch.ones(16, device=DEVICE)
     with pytest.raises(RuntimeError, match="same device"):
         value.add_(torch.ones(16))
-    first, aligned, unaligned = (norm.item() for norm in torch._foreach_norm([value[:4], value[4:8], value[3:7]]))
+    first, aligned, unaligned = (
+        norm.item() for norm in torch._foreach_norm([value[:4], value[4:8], value[3:7]])
+    )
     assert first == aligned != unaligned
 
 
@@ -83,7 +92,11 @@ def test_collectives_need_a_wait_and_an_abort_is_silent(monkeypatch: pytest.Monk
     store, outs = dist.HashStore(), torch.zeros(2, 2, dtype=torch.uint8, device=DEVICE)
     part = torch.ones(1, dtype=torch.uint8, device=DEVICE)
     with ThreadPoolExecutor(2) as pool:
-        groups = list(pool.map(lambda rank: Collectives(store, rank, 2, datetime.timedelta(seconds=0.2)), range(2)))
+        groups = list(
+            pool.map(
+                lambda rank: Collectives(store, rank, 2, datetime.timedelta(seconds=0.2)), range(2)
+            )
+        )
         with pytest.raises(ValueError, match="on the device"):
             groups[0]._allgather_base(torch.zeros(2), torch.zeros(1))
         groups[1].abort()
@@ -116,8 +129,13 @@ def test_a_reduce_scatter_averages_each_ranks_part() -> None:
     options.reduceOp = dist.ReduceOp.AVG
 
     def part(rank: int) -> list[float]:
-        group, out = Collectives(store, rank, 2, datetime.timedelta(seconds=60)), torch.empty(2, device=DEVICE)
-        group.reduce_scatter_single(out, torch.arange(4.0).to(DEVICE) * (1 + 2 * rank), options).wait()
+        group, out = (
+            Collectives(store, rank, 2, datetime.timedelta(seconds=60)),
+            torch.empty(2, device=DEVICE),
+        )
+        group.reduce_scatter_single(
+            out, torch.arange(4.0).to(DEVICE) * (1 + 2 * rank), options
+        ).wait()
         return out.tolist()
 
     with ThreadPoolExecutor(2) as pool:

@@ -1,4 +1,7 @@
-"""Make Accelerate, and with it the Hugging Face Trainer, treat the stand-in as it treats a GPU. It knows only a fixed list of vendors."""
+"""Make Accelerate, and with it the Hugging Face Trainer, treat the stand-in as it treats a GPU.
+
+It knows only a fixed list of vendors.
+"""
 
 from __future__ import annotations
 

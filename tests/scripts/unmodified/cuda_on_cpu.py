@@ -1,11 +1,13 @@
 """Let a program that insists on CUDA, such as Megatron-LM, run on CPU ranks with Gloo.
 
-The saboteur calls `install` when SABOTAGE_CUDA_ON_CPU is set. The program then sees one GPU, and its tensors stay on the CPU.
-torch and unbroken still see that there is no GPU, so none of their device code is tested. Streams and events do nothing, and memory
-statistics are zero. Set TORCH_COMPILE_DISABLE=1 to skip compilation.
+The saboteur calls `install` when SABOTAGE_CUDA_ON_CPU is set. The program then sees one GPU, and
+its tensors stay on the CPU. torch and unbroken still see that there is no GPU, so none of their
+device code is tested. Streams and events do nothing, and memory statistics are zero. Set
+TORCH_COMPILE_DISABLE=1 to skip compilation.
 
-A GPU has a random generator of its own, and an exact resume depends on that. Here torch's default generator plays the device's, and a
-second one plays the host's: it serves `torch.get_rng_state`, `torch.set_rng_state` and the seed that a DataLoader draws.
+A GPU has a random generator of its own, and an exact resume depends on that. Here torch's default
+generator plays the device's, and a second one plays the host's: it serves `torch.get_rng_state`,
+`torch.set_rng_state` and the seed that a DataLoader draws.
 """
 
 import atexit
@@ -21,7 +23,21 @@ import typing
 TOLD_THE_TRUTH = ("torch", "unbroken")
 """Packages that get torch's own answers."""
 
-FACTORIES = ["arange", "as_tensor", "empty", "eye", "full", "linspace", "ones", "rand", "randint", "randn", "randperm", "tensor", "zeros"]
+FACTORIES = [
+    "arange",
+    "as_tensor",
+    "empty",
+    "eye",
+    "full",
+    "linspace",
+    "ones",
+    "rand",
+    "randint",
+    "randn",
+    "randperm",
+    "tensor",
+    "zeros",
+]
 FACTORIES += [f"{name}_like" for name in ("empty", "full", "ones", "rand", "randn", "zeros")]
 
 
@@ -70,7 +86,8 @@ def install(torch):
     _pretend_device(torch)
     _split_generators(torch)
     _stand_in_for_apex(torch)
-    atexit.register(time.sleep, 0.2)  # a thread of Gloo that frees a tensor during Python's shutdown aborts the process
+    # A thread of Gloo that frees a tensor during Python's shutdown aborts the process.
+    atexit.register(time.sleep, 0.2)
 
 
 def _pretend(owner, name, fake):
@@ -116,7 +133,8 @@ def _keep_tensors_on_cpu(torch):
     torch.Tensor.cuda = torch.Tensor.pin_memory = lambda tensor, *args, **kwargs: tensor
     torch.Tensor.record_stream = _answer(None)
 
-    # Megatron's optimizers recognize a parameter's precision by names like "torch.cuda.FloatTensor".
+    # Megatron's optimizers recognize a parameter's precision by names like
+    # "torch.cuda.FloatTensor".
     real_type = torch.Tensor.type
 
     def cuda_type(tensor, *args, **kwargs):
@@ -128,8 +146,13 @@ def _keep_tensors_on_cpu(torch):
     # Megatron turns the split sizes of its experts into plain numbers only if they are on a GPU.
     real_exchange = torch.distributed.all_to_all_single
 
-    def all_to_all_single(output, input, output_split_sizes=None, input_split_sizes=None, *args, **kwargs):
-        sizes = [value.tolist() if torch.is_tensor(value) else value for value in (output_split_sizes, input_split_sizes)]
+    def all_to_all_single(
+        output, input, output_split_sizes=None, input_split_sizes=None, *args, **kwargs
+    ):
+        sizes = [
+            value.tolist() if torch.is_tensor(value) else value
+            for value in (output_split_sizes, input_split_sizes)
+        ]
         return real_exchange(output, input, *sizes, *args, **kwargs)
 
     torch.distributed.all_to_all_single = all_to_all_single
@@ -143,14 +166,25 @@ def _pretend_device(torch):
         "is_current_stream_capturing": False,
         "get_device_name": "CPU",
         "get_device_capability": (8, 0),
-        "get_device_properties": types.SimpleNamespace(name="CPU", major=8, minor=0, total_memory=2**34, multi_processor_count=1),
+        "get_device_properties": types.SimpleNamespace(
+            name="CPU", major=8, minor=0, total_memory=2**34, multi_processor_count=1
+        ),
         "memory_stats": collections.defaultdict(int),
         "mem_get_info": (2**34, 2**34),
     }
     answers |= dict.fromkeys(
-        ["memory_allocated", "memory_reserved", "max_memory_allocated", "max_memory_reserved", "device_memory_used"], 0
+        [
+            "memory_allocated",
+            "memory_reserved",
+            "max_memory_allocated",
+            "max_memory_reserved",
+            "device_memory_used",
+        ],
+        0,
     )
-    answers |= dict.fromkeys(["set_device", "set_stream", "synchronize", "empty_cache", "reset_peak_memory_stats"])
+    answers |= dict.fromkeys(
+        ["set_device", "set_stream", "synchronize", "empty_cache", "reset_peak_memory_stats"]
+    )
     answers |= dict.fromkeys(["current_stream", "default_stream", "stream"], Stream())
     for name, value in answers.items():
         _pretend(torch.cuda, name, _answer(value))
@@ -170,12 +204,18 @@ def _split_generators(torch):
         return real_seed(seed)
 
     torch.manual_seed = seed_both
-    torch.Tensor.random_ = lambda tensor, *args, generator=None: real_random(tensor, *args, generator=generator or host)
+    torch.Tensor.random_ = lambda tensor, *args, generator=None: real_random(
+        tensor, *args, generator=generator or host
+    )
     _pretend(torch, "get_rng_state", host.get_state)
     _pretend(torch, "set_rng_state", host.set_state)
 
     real_fork = torch.random.fork_rng  # with no devices, it saves only the default generator
-    _pretend(torch.random, "fork_rng", lambda devices=None, enabled=True, **kwargs: real_fork([], enabled))
+    _pretend(
+        torch.random,
+        "fork_rng",
+        lambda devices=None, enabled=True, **kwargs: real_fork([], enabled),
+    )
     torch.cuda.default_generators = (device,)
     _pretend(torch.cuda, "_lazy_init", _answer(None))
     _pretend(torch.cuda, "_lazy_call", lambda function, **kwargs: function())
@@ -187,13 +227,21 @@ def _split_generators(torch):
 
 
 def _stand_in_for_apex(torch):
-    """Without Apex, Megatron refuses sequence parallelism, and its distributed optimizer cannot load a checkpoint."""
+    """Without Apex, Megatron refuses sequence parallelism, and its distributed optimizer cannot
+    load a checkpoint.
+    """
 
     class FusedAdam(torch.optim.Optimizer):
-        """AdamW that counts steps per group and not per parameter, as the optimizers of real jobs do."""
+        """AdamW that counts steps per group and not per parameter, as the optimizers of real jobs
+        do.
+        """
 
-        def __init__(self, params, lr=1e-3, betas=(0.9, 0.999), eps=1e-8, weight_decay=0.0, **ignored):
-            super().__init__(params, {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay})
+        def __init__(
+            self, params, lr=1e-3, betas=(0.9, 0.999), eps=1e-8, weight_decay=0.0, **ignored
+        ):
+            super().__init__(
+                params, {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay}
+            )
 
         @torch.no_grad()
         def step(self):
@@ -202,10 +250,17 @@ def _stand_in_for_apex(torch):
                 first, second = group["betas"]
                 for param in (param for param in group["params"] if param.grad is not None):
                     state = self.state[param]
-                    mean, square = (state.setdefault(name, torch.zeros_like(param)) for name in ("exp_avg", "exp_avg_sq"))
+                    mean, square = (
+                        state.setdefault(name, torch.zeros_like(param))
+                        for name in ("exp_avg", "exp_avg_sq")
+                    )
                     mean.lerp_(param.grad, 1 - first)
                     square.lerp_(param.grad.square(), 1 - second)
-                    direction = mean / (1 - first**count) / ((square / (1 - second**count)).sqrt() + group["eps"])
+                    direction = (
+                        mean
+                        / (1 - first**count)
+                        / ((square / (1 - second**count)).sqrt() + group["eps"])
+                    )
                     param -= group["lr"] * (direction + group["weight_decay"] * param)
 
     def layer_norm(input, weight, bias, shape, eps, memory_efficient=False):
@@ -216,9 +271,13 @@ def _stand_in_for_apex(torch):
         "apex.optimizers": {"FusedAdam": FusedAdam, "FusedSGD": torch.optim.SGD},
         "apex.normalization": {},
         "apex.normalization.fused_layer_norm": {
-            "FusedLayerNormAffineFunction": types.SimpleNamespace(apply=layer_norm, forward=layer_norm)
+            "FusedLayerNormAffineFunction": types.SimpleNamespace(
+                apply=layer_norm, forward=layer_norm
+            )
         },
     }
     for name, values in contents.items():
-        sys.modules[name] = importlib.util.module_from_spec(importlib.util.spec_from_loader(name, loader=None))
+        sys.modules[name] = importlib.util.module_from_spec(
+            importlib.util.spec_from_loader(name, loader=None)
+        )
         vars(sys.modules[name]).update(values)

@@ -14,7 +14,12 @@ if int(os.environ.get("WORLD_SIZE", "1")) > 1:
     model = torch.nn.parallel.DistributedDataParallel(model)
 optimizer = torch.optim.SGD(model.parameters())
 with training("a trainer that is quick to import", 0) as directory:
-    run = unbroken.follow(directory, model=model, optimizer=optimizer, loader=torch.utils.data.DataLoader(torch.ones(12, 1)))
+    run = unbroken.follow(
+        directory,
+        model=model,
+        optimizer=optimizer,
+        loader=torch.utils.data.DataLoader(torch.ones(12, 1)),
+    )
     for _ in run.epochs(1):
         for batch in run.batches():
             sitecustomize.reach("step", run.completed + 1)

@@ -1,4 +1,7 @@
-"""Train 12 steps with Lightning or the Trainer, and log to every tracker. Step 8 is killed once if the file `fault` exists."""
+"""Train 12 steps with Lightning or the Trainer, and log to every tracker.
+
+Step 8 is killed once if the file `fault` exists.
+"""
 
 import os
 import signal
@@ -41,7 +44,13 @@ def with_lightning():
         loggers.WandbLogger(),
         loggers.MLFlowLogger("Default", tracking_uri=os.environ["MLFLOW_TRACKING_URI"]),
     ]
-    trainer = lightning.Trainer(max_steps=12, accelerator="cpu", logger=every, log_every_n_steps=1, enable_progress_bar=False)
+    trainer = lightning.Trainer(
+        max_steps=12,
+        accelerator="cpu",
+        logger=every,
+        log_every_n_steps=1,
+        enable_progress_bar=False,
+    )
     trainer.fit(Model(), torch.utils.data.DataLoader(torch.randn(20, 4), batch_size=4))
 
 
@@ -55,8 +64,17 @@ def with_trainer():
 
     torch.manual_seed(0)
     trackers = ["tensorboard", "wandb", "mlflow"]
-    args = transformers.TrainingArguments("tensorboard", max_steps=12, logging_steps=1, report_to=trackers, use_cpu=True, disable_tqdm=True)
-    trainer = transformers.Trainer(Model(4, 1), args, train_dataset=[{"x": x} for x in torch.randn(40, 4)])
+    args = transformers.TrainingArguments(
+        "tensorboard",
+        max_steps=12,
+        logging_steps=1,
+        report_to=trackers,
+        use_cpu=True,
+        disable_tqdm=True,
+    )
+    trainer = transformers.Trainer(
+        Model(4, 1), args, train_dataset=[{"x": x} for x in torch.randn(40, 4)]
+    )
     trainer.train()
 
 

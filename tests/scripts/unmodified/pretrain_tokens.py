@@ -1,4 +1,7 @@
-"""Train Megatron-LM's GPT on random tokens. It stands in for `pretrain_gpt.py`, which is in no wheel, and calls the same `pretrain`."""
+"""Train Megatron-LM's GPT on random tokens.
+
+It stands in for `pretrain_gpt.py`, which is in no wheel, and calls the same `pretrain`.
+"""
 
 import torch
 from megatron.core.enums import ModelType
@@ -13,7 +16,13 @@ class Tokens(torch.utils.data.Dataset):
 
     def __getitem__(self, index):
         args = get_args()
-        return {"text": torch.randint(args.vocab_size, (args.seq_length + 1,), generator=torch.Generator().manual_seed(index))}
+        return {
+            "text": torch.randint(
+                args.vocab_size,
+                (args.seq_length + 1,),
+                generator=torch.Generator().manual_seed(index),
+            )
+        }
 
 
 def datasets(sizes, vp_stage=None):

@@ -1,4 +1,6 @@
-"""Like `pretrain_tokens.py`, with a loss that depends on state of which Megatron-LM knows nothing."""
+"""Like `pretrain_tokens.py`, with a loss that depends on state of which Megatron-LM
+knows nothing.
+"""
 
 import pretrain_tokens
 import torch
@@ -31,7 +33,13 @@ def make_forward(decay):
         args.loss_weight = 0.99 * getattr(args, "loss_weight", 1.0)
         model.module.temperature *= 1.01
         mean.lerp_(output.detach().abs().mean(), 0.1)
-        return output * (args.loss_weight * decay.factor * model.module.temperature * (1 + num_passes / 100) / mean.item()), sum_losses
+        return output * (
+            args.loss_weight
+            * decay.factor
+            * model.module.temperature
+            * (1 + num_passes / 100)
+            / mean.item()
+        ), sum_losses
 
     return forward
 

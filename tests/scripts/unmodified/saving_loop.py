@@ -1,4 +1,7 @@
-"""A loop without a trainer that saves every 4 of 12 steps: `saving_loop.py FORMAT [resume]`. Step 10 is killed once."""
+"""A loop without a trainer that saves every 4 of 12 steps: `saving_loop.py FORMAT [resume]`.
+
+Step 10 is killed once.
+"""
 
 import os
 import signal

@@ -1,4 +1,7 @@
-"""A torchtitan config for CPUs: `python -m torchtitan.train --module titan_on_cpu --config tiny`. The saboteur adds the device."""
+"""A torchtitan config for CPUs: `python -m torchtitan.train --module titan_on_cpu --config tiny`.
+
+The saboteur adds the device.
+"""
 
 import torch.distributed
 from torch.distributed.fsdp import FSDPModule
@@ -13,7 +16,8 @@ def set_gradient_divide_factor(module, factor):
 
 
 FSDPModule.set_gradient_divide_factor = set_gradient_divide_factor
-vars(torch.distributed).setdefault("set_timeout", lambda timeout, group: None)  # torch 2.13 lacks it
+# torch 2.13 lacks it.
+vars(torch.distributed).setdefault("set_timeout", lambda timeout, group: None)
 
 
 def tiny():
@@ -22,7 +26,8 @@ def tiny():
     config = llama3_debugmodel()
     del config.model_spec.model.layers[2:]
     for layer in config.model_spec.model.layers:
-        layer.attention.inner_attention = ScaledDotProductAttention.Config()  # FlexAttention has no backward on CPUs
+        # FlexAttention has no backward on CPUs.
+        layer.attention.inner_attention = ScaledDotProductAttention.Config()
     config.training.local_batch_size, config.training.seq_len, config.training.steps = 2, 16, 12
     config.training.disable_cuda_graphs, config.training.mixed_precision_param = True, "float32"
     config.parallelism.spmd_backend = "partial_dtensor"

@@ -1,4 +1,6 @@
-"""A Trainer script that knows nothing of unbroken: `trainer_script.py OUTPUT_DIR [NUMBER_OF_TRAININGS]`."""
+"""A Trainer script that knows nothing of unbroken:
+`trainer_script.py OUTPUT_DIR [NUMBER_OF_TRAININGS]`.
+"""
 
 import argparse
 
@@ -9,7 +11,9 @@ from transformers import Trainer, TrainingArguments, set_seed
 class Model(torch.nn.Module):
     def __init__(self):
         super().__init__()
-        self.layers = torch.nn.Sequential(torch.nn.Linear(4, 16), torch.nn.Dropout(0.2), torch.nn.Linear(16, 1))
+        self.layers = torch.nn.Sequential(
+            torch.nn.Linear(4, 16), torch.nn.Dropout(0.2), torch.nn.Linear(16, 1)
+        )
 
     def forward(self, x, labels):
         return {"loss": (self.layers(x) - labels).square().mean()}

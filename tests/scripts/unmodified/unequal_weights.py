@@ -1,7 +1,9 @@
-"""A Trainer script whose result depends on each broadcast of its start-up, because every rank has another seed.
+"""A Trainer script whose result depends on each broadcast of its start-up, because every rank has
+another seed.
 
-It trains once for each argument, which is "ddp", "zero2" or "zero3", optionally with "+reader" or "+pretrained". Rank 1 dies once in each
-training if DIES is set. Each rank appends its results to a file.
+It trains once for each argument, which is "ddp", "zero2" or "zero3", optionally with "+reader" or
+"+pretrained". Rank 1 dies once in each training if DIES is set. Each rank appends its results to a
+file.
 """
 
 import copy
@@ -55,7 +57,12 @@ class Reader(transformers.TrainerCallback):
 class Death(transformers.TrainerCallback):
     def on_step_end(self, args, state, control, **_):
         has_died = Path(f"{args.output_dir}.died")
-        if state.global_step == STEPS - 1 and RANK == 1 and "DIES" in os.environ and not has_died.exists():
+        if (
+            state.global_step == STEPS - 1
+            and RANK == 1
+            and "DIES" in os.environ
+            and not has_died.exists()
+        ):
             from tests.rigs.waiting import wait_until
             from unbroken.integrations.fast_start.weight_sync import will_restore
             from unbroken.worker.attach.trainings import nearest_training
@@ -90,8 +97,15 @@ def zero_config(layout):
     import deepspeed
 
     deepspeed.init_distributed("gloo")
-    sizes = {"reduce_bucket_size": 10**5, "allgather_bucket_size": 10**5, "stage3_param_persistence_threshold": 100}
-    return {"train_micro_batch_size_per_gpu": "auto", "zero_optimization": {"stage": int(layout[-1]), **sizes}}
+    sizes = {
+        "reduce_bucket_size": 10**5,
+        "allgather_bucket_size": 10**5,
+        "stage3_param_persistence_threshold": 100,
+    }
+    return {
+        "train_micro_batch_size_per_gpu": "auto",
+        "zero_optimization": {"stage": int(layout[-1]), **sizes},
+    }
 
 
 def values_of(parameter):
@@ -110,14 +124,26 @@ def sum_of(parameter):
 def train(case):
     layout, _, variant = case.partition("+")
     torch.manual_seed(RANK)
-    model = transformers.GPT2LMHeadModel(transformers.GPT2Config(n_layer=1, n_embd=28, n_head=2, n_positions=6, vocab_size=2501))
+    model = transformers.GPT2LMHeadModel(
+        transformers.GPT2Config(n_layer=1, n_embd=28, n_head=2, n_positions=6, vocab_size=2501)
+    )
     teacher = copy.deepcopy(model).lm_head.weight.detach()
     if variant == "pretrained":
         model.save_pretrained("base")
-        transformers.GPT2LMHeadModel(transformers.GPT2Config(n_layer=1, n_embd=4, n_head=2, vocab_size=9)).save_pretrained("other")
+        transformers.GPT2LMHeadModel(
+            transformers.GPT2Config(n_layer=1, n_embd=4, n_head=2, vocab_size=9)
+        ).save_pretrained("other")
         dist.barrier()
-    options = {"use_cpu": True, "ddp_backend": "gloo", "report_to": "none", "save_strategy": "no", "disable_tqdm": True}
-    arguments = transformers.TrainingArguments(case, max_steps=STEPS, ddp_broadcast_buffers=True, deepspeed=zero_config(layout), **options)
+    options = {
+        "use_cpu": True,
+        "ddp_backend": "gloo",
+        "report_to": "none",
+        "save_strategy": "no",
+        "disable_tqdm": True,
+    }
+    arguments = transformers.TrainingArguments(
+        case, max_steps=STEPS, ddp_broadcast_buffers=True, deepspeed=zero_config(layout), **options
+    )
     if variant == "pretrained":
         broadcasts.clear()
         gathers.clear()
@@ -131,7 +157,12 @@ def train(case):
     model.transformer.h[0].attn.c_proj.requires_grad_(False)
     data = [{"input_ids": row, "labels": row} for row in torch.randint(2501, (256, 6))]
 
-    trainer = Distiller(model, arguments, train_dataset=data, callbacks=[Death, Reader] if variant == "reader" else [Death])
+    trainer = Distiller(
+        model,
+        arguments,
+        train_dataset=data,
+        callbacks=[Death, Reader] if variant == "reader" else [Death],
+    )
     trainer.teacher = teacher
     broadcasts.clear()
     trainer.train()

@@ -1,6 +1,8 @@
-"""One epoch of a job that is written for a fixed number of nodes: `without_dropout.py zero3|lightning NODES`.
+"""One epoch of a job that is written for a fixed number of nodes:
+`without_dropout.py zero3|lightning NODES`.
 
-`used` gets the step, the world size and the samples of each batch that has a gradient. `loss` gets the final loss on all rows.
+`used` gets the step, the world size and the samples of each batch that has a gradient. `loss` gets
+the final loss on all rows.
 """
 
 import json
@@ -25,7 +27,12 @@ def watched(loss, step, batch):
     def note(gradient):
         if gradient:
             with open("used", "ab") as file:
-                file.write(json.dumps([step, int(os.environ["WORLD_SIZE"]), batch["input_ids"][:, 0].tolist()]).encode() + b"\n")
+                file.write(
+                    json.dumps(
+                        [step, int(os.environ["WORLD_SIZE"]), batch["input_ids"][:, 0].tolist()]
+                    ).encode()
+                    + b"\n"
+                )
 
     loss.register_hook(note)
     return loss
@@ -39,16 +46,41 @@ def zero3():
 
     class Trainer(hf.Trainer):
         def compute_loss(self, model, inputs, **given):
-            return watched(super().compute_loss(model, inputs, **given), self.state.global_step, inputs)
+            return watched(
+                super().compute_loss(model, inputs, **given), self.state.global_step, inputs
+            )
 
     adapt_deepspeed()
     deepspeed.init_distributed("gloo")
-    config = dict.fromkeys(("train_micro_batch_size_per_gpu", "gradient_accumulation_steps", "gradient_clipping"), "auto")
+    config = dict.fromkeys(
+        ("train_micro_batch_size_per_gpu", "gradient_accumulation_steps", "gradient_clipping"),
+        "auto",
+    )
     config["zero_optimization"] = {"stage": 3, "reduce_bucket_size": 10_000}
-    options = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "num_train_epochs": 1, "learning_rate": 0.02}
-    args = hf.TrainingArguments("out", save_strategy="no", report_to="none", use_cpu=True, optim="adamw_torch", deepspeed=config, **options)
-    sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
-    trainer = Trainer(hf.LlamaForCausalLM(hf.LlamaConfig(vocab_size=len(ROWS), **sizes)), args, collate, ROWS)
+    options = {
+        "per_device_train_batch_size": 2,
+        "gradient_accumulation_steps": 2,
+        "num_train_epochs": 1,
+        "learning_rate": 0.02,
+    }
+    args = hf.TrainingArguments(
+        "out",
+        save_strategy="no",
+        report_to="none",
+        use_cpu=True,
+        optim="adamw_torch",
+        deepspeed=config,
+        **options,
+    )
+    sizes = {
+        "hidden_size": 16,
+        "intermediate_size": 32,
+        "num_hidden_layers": 1,
+        "num_attention_heads": 2,
+    }
+    trainer = Trainer(
+        hf.LlamaForCausalLM(hf.LlamaConfig(vocab_size=len(ROWS), **sizes)), args, collate, ROWS
+    )
     trainer.train()
     assert trainer.model_wrapped.zero_optimization_stage() == 3
     trainer.model.eval()
@@ -62,7 +94,9 @@ def lightning():
     class Module(pl.LightningModule):
         def __init__(self):
             super().__init__()
-            self.layers = torch.nn.Sequential(torch.nn.Embedding(len(ROWS), 8), torch.nn.Linear(8, 4))
+            self.layers = torch.nn.Sequential(
+                torch.nn.Embedding(len(ROWS), 8), torch.nn.Linear(8, 4)
+            )
 
         def forward(self, input_ids, labels):
             return torch.nn.functional.cross_entropy(self.layers(input_ids).transpose(1, 2), labels)
@@ -76,7 +110,12 @@ def lightning():
     module = Module()
     devices = int(os.environ["LOCAL_WORLD_SIZE"])
     trainer = pl.Trainer(
-        accelerator="cpu", strategy="ddp", devices=devices, num_nodes=NODES // devices, max_epochs=1, accumulate_grad_batches=2
+        accelerator="cpu",
+        strategy="ddp",
+        devices=devices,
+        num_nodes=NODES // devices,
+        max_epochs=1,
+        accumulate_grad_batches=2,
     )
     trainer.fit(module, torch.utils.data.DataLoader(ROWS, 2, shuffle=True, collate_fn=collate))
     return module(**collate(ROWS))

@@ -1,6 +1,8 @@
-"""A program as people write them: it has a module and a settings file, refuses its own folder, resumes by itself and keeps logs.
+"""A program as people write them: it has a module and a settings file, refuses its own folder,
+resumes by itself and keeps logs.
 
-Argument: "spawn" to start three ranks by itself. The test copies it into a folder with `recipe.py` and `settings.json`.
+Argument: "spawn" to start three ranks by itself. The test copies it into a folder with `recipe.py`
+and `settings.json`.
 """
 
 import json
@@ -27,7 +29,14 @@ def tell_test(name, *values):
 
 def train(rank, world_size, address):
     dist.init_process_group("gloo", init_method=address, rank=rank, world_size=world_size)
-    tell_test("draws", rank, random.random(), np.random.default_rng().random(), torch.rand(()).item(), hash("text"))
+    tell_test(
+        "draws",
+        rank,
+        random.random(),
+        np.random.default_rng().random(),
+        torch.rand(()).item(),
+        hash("text"),
+    )
     if rank == 0:
         if os.path.exists("out"):
             return
@@ -38,7 +47,9 @@ def train(rank, world_size, address):
 
     torch.manual_seed(rank)
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
-    optimizer = torch.optim.AdamW(model.parameters(), **json.loads(Path("settings.json").read_text()))
+    optimizer = torch.optim.AdamW(
+        model.parameters(), **json.loads(Path("settings.json").read_text())
+    )
     assert not list(folder.glob("*.pt")), "this is where it would resume by itself"
     logging.info("begun")
     for step in range(STEPS):

@@ -1,4 +1,5 @@
-"""An ordinary training on a device that computes wrongly: FOLDER STACK FAULT... It never imports unbroken.
+"""An ordinary training on a device that computes wrongly: FOLDER STACK FAULT... It never imports
+unbroken.
 
 hard    The data of step 20 causes a spike on rank 2.
 flip    In step 32, one product of the backward pass on device 1 has a huge element, once.
@@ -22,7 +23,12 @@ STEPS = 54
 
 def damage(result):
     step = int(os.environ.get("STEP", "0"))  # where no restart restores it
-    if "flip" in faults and step == 32 and torch._C._current_graph_task_id() >= 0 and not (folder / "struck").exists():
+    if (
+        "flip" in faults
+        and step == 32
+        and torch._C._current_graph_task_id() >= 0
+        and not (folder / "struck").exists()
+    ):
         (folder / "struck").touch()
         huge(result)
     if "lasting" in faults and step >= 43 and sometimes(0.2):
@@ -31,7 +37,9 @@ def damage(result):
 
 class Net(torch.nn.Sequential):
     def __init__(self):
-        super().__init__(torch.nn.Linear(8, 32), torch.nn.Tanh(), torch.nn.Dropout(0.1), torch.nn.Linear(32, 4))
+        super().__init__(
+            torch.nn.Linear(8, 32), torch.nn.Tanh(), torch.nn.Dropout(0.1), torch.nn.Linear(32, 4)
+        )
 
     def forward(self, rows, step):
         os.environ["STEP"] = str(step)
@@ -56,8 +64,16 @@ def with_lightning(rows):
             return torch.optim.AdamW(self.parameters(), lr=0.01)
 
     model = Model()
-    quiet = dict.fromkeys(("logger", "enable_progress_bar", "enable_checkpointing", "enable_model_summary"), False)
-    trainer = lightning.Trainer(max_steps=STEPS, accelerator="cpu", devices=int(os.environ["WORLD_SIZE"]), strategy="ddp", **quiet)
+    quiet = dict.fromkeys(
+        ("logger", "enable_progress_bar", "enable_checkpointing", "enable_model_summary"), False
+    )
+    trainer = lightning.Trainer(
+        max_steps=STEPS,
+        accelerator="cpu",
+        devices=int(os.environ["WORLD_SIZE"]),
+        strategy="ddp",
+        **quiet,
+    )
     trainer.fit(model, torch.utils.data.DataLoader(rows, 8))
     return list(model.parameters())
 
@@ -87,8 +103,14 @@ def with_zero3(rows):
     deepspeed.init_distributed("gloo")
     model = Net()
     zero = {"stage": 3, "reduce_bucket_size": 10_000, "stage3_param_persistence_threshold": 20}
-    config = {"train_micro_batch_size_per_gpu": 8, "gradient_clipping": 1.0, "zero_optimization": zero}
-    engine, *_ = deepspeed.initialize(model=model, optimizer=torch.optim.AdamW(model.parameters(), lr=0.01), config=config)
+    config = {
+        "train_micro_batch_size_per_gpu": 8,
+        "gradient_clipping": 1.0,
+        "zero_optimization": zero,
+    }
+    engine, *_ = deepspeed.initialize(
+        model=model, optimizer=torch.optim.AdamW(model.parameters(), lr=0.01), config=config
+    )
     loader = torch.utils.data.DataLoader(rows[dist.get_rank() :: 3], 8)
     for step, batch in enumerate(loader, 1):
         loss = engine(batch, step)
@@ -99,7 +121,9 @@ def with_zero3(rows):
 
 torch.manual_seed(0)
 with faulty("mm", damage, lambda: own_place()[1] == "1"):
-    weights = {"lightning": with_lightning, "fsdp2": with_fsdp2, "zero3": with_zero3}[stack](torch.randn(STEPS * 24, 12))
+    weights = {"lightning": with_lightning, "fsdp2": with_fsdp2, "zero3": with_zero3}[stack](
+        torch.randn(STEPS * 24, 12)
+    )
 (folder / f"weights-{os.environ['RANK']}").write_text(
     hashlib.sha256(b"".join(one.detach().numpy().tobytes() for one in weights)).hexdigest()
 )

@@ -14,7 +14,15 @@ from pathlib import Path
 
 import pytest
 
-from unbroken.agent.channel import Channel, accept, address, agent_environment, connect, listen, runtime_directory
+from unbroken.agent.channel import (
+    Channel,
+    accept,
+    address,
+    agent_environment,
+    connect,
+    listen,
+    runtime_directory,
+)
 from unbroken.core.errors import Damaged, Refused
 from unbroken.core.limits import MAX_MESSAGE_BYTES
 from unbroken.core.messages import Note, Slots, Status, Welcome
@@ -57,7 +65,9 @@ def test_descriptors_travel_and_are_not_inherited(pair: tuple[Channel, Channel])
         os.close(got)
 
 
-def test_a_message_that_is_too_large_is_an_error_of_its_sender(pair: tuple[Channel, Channel]) -> None:
+def test_a_message_that_is_too_large_is_an_error_of_its_sender(
+    pair: tuple[Channel, Channel],
+) -> None:
     with pytest.raises(ValueError, match=r"Note of .* larger than 131072"):
         pair[0].send(Note(name="x" * MAX_MESSAGE_BYTES, at={}))
     pair[0].send(Status())
@@ -91,17 +101,24 @@ def test_a_peer_that_is_gone_is_a_connection_error(pair: tuple[Channel, Channel]
         pair[0].send(Status())
 
 
-def test_the_last_words_of_a_peer_that_ended_with_unread_messages_are_heard(pair: tuple[Channel, Channel]) -> None:
+def test_the_last_words_of_a_peer_that_ended_with_unread_messages_are_heard(
+    pair: tuple[Channel, Channel],
+) -> None:
     pair[0].send(Status())
     for directory in ("/a", "/b"):
         pair[1].send(Welcome(pid=1, directory=directory))
     pair[1].close()
-    assert [pair[0].receive(0.0)[0] for _ in range(2)] == [Welcome(pid=1, directory="/a"), Welcome(pid=1, directory="/b")]
+    assert [pair[0].receive(0.0)[0] for _ in range(2)] == [
+        Welcome(pid=1, directory="/a"),
+        Welcome(pid=1, directory="/b"),
+    ]
     with pytest.raises(ConnectionError):
         pair[0].receive(0.0)
 
 
-def test_a_peer_that_closes_is_seen_although_its_forked_child_lives(pair: tuple[Channel, Channel]) -> None:
+def test_a_peer_that_closes_is_seen_although_its_forked_child_lives(
+    pair: tuple[Channel, Channel],
+) -> None:
     copy = os.dup(pair[1].fileno())
     pair[1].close()
     with pytest.raises(ConnectionError):
@@ -109,7 +126,17 @@ def test_a_peer_that_closes_is_seen_although_its_forked_child_lives(pair: tuple[
     os.close(copy)
 
 
-@pytest.mark.parametrize("raw", [b"{}", b"\xff\xfe", b'{"type":"nobody"}', b'{"type":"hello"}', b"[1]", b"x" * (MAX_MESSAGE_BYTES + 1)])
+@pytest.mark.parametrize(
+    "raw",
+    [
+        b"{}",
+        b"\xff\xfe",
+        b'{"type":"nobody"}',
+        b'{"type":"hello"}',
+        b"[1]",
+        b"x" * (MAX_MESSAGE_BYTES + 1),
+    ],
+)
 def test_a_packet_that_is_no_message_is_damage(pair: tuple[Channel, Channel], raw: bytes) -> None:
     with socket.socket(fileno=os.dup(pair[0].fileno())) as plain:
         plain.send(raw)
@@ -117,7 +144,9 @@ def test_a_packet_that_is_no_message_is_damage(pair: tuple[Channel, Channel], ra
         pair[1].receive(1.0)
 
 
-def test_descriptors_beside_a_packet_that_is_no_message_are_closed(pair: tuple[Channel, Channel]) -> None:
+def test_descriptors_beside_a_packet_that_is_no_message_are_closed(
+    pair: tuple[Channel, Channel],
+) -> None:
     fd = memory_file("test", 4096)
     before = len(os.listdir("/proc/self/fd"))
     with socket.socket(fileno=os.dup(pair[0].fileno())) as plain:
@@ -137,7 +166,9 @@ def test_the_address_is_that_of_the_real_folder(runtime: Path, tmp_path: Path) -
     assert stat.S_IMODE(runtime.stat().st_mode) == 0o700
 
 
-def test_equal_urls_on_different_servers_have_different_agents(runtime: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_equal_urls_on_different_servers_have_different_agents(
+    runtime: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     found = []
     for endpoint in ("http://east", "http://west", "http://east/"):
         monkeypatch.setenv("AWS_ENDPOINT_URL_S3", endpoint)
@@ -145,7 +176,9 @@ def test_equal_urls_on_different_servers_have_different_agents(runtime: Path, mo
     assert found[0] == found[2] != found[1]
 
 
-def test_a_runtime_directory_too_long_for_a_socket_is_passed_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_runtime_directory_too_long_for_a_socket_is_passed_over(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     deep = tmp_path / ("d" * 90)
     deep.mkdir()
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(deep))
@@ -206,19 +239,34 @@ def test_without_an_agent_connect_says_so_at_once(runtime: Path) -> None:
 
 
 @pytest.mark.long
-def test_an_agent_that_cannot_start_is_explained_by_its_log(runtime: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_agent_that_cannot_start_is_explained_by_its_log(
+    runtime: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("unbroken.agent.channel.AGENT_MODULE", "unbroken.no_such_module")
-    with pytest.raises(ConnectionError, match=r"(?s)3 starts.*\.log:.*No module named unbroken.no_such_module"):
+    with pytest.raises(
+        ConnectionError, match=r"(?s)3 starts.*\.log:.*No module named unbroken.no_such_module"
+    ):
         connect("run", start=True)
 
 
 def test_the_agent_gets_our_package_and_nothing_of_a_rank(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "MASTER_ADDR", "TORCHELASTIC_RUN_ID", "OMP_NUM_THREADS"):
+    for name in (
+        "RANK",
+        "WORLD_SIZE",
+        "LOCAL_RANK",
+        "MASTER_ADDR",
+        "TORCHELASTIC_RUN_ID",
+        "OMP_NUM_THREADS",
+    ):
         monkeypatch.setenv(name, "4")
     monkeypatch.setenv("UNBROKEN_X", "kept")
     monkeypatch.setenv("PYTHONPATH", "/somewhere")
     env = agent_environment()
-    assert not {"RANK", "WORLD_SIZE", "LOCAL_RANK", "MASTER_ADDR", "TORCHELASTIC_RUN_ID"} & env.keys()
-    assert env["OMP_NUM_THREADS"] == env["OPENBLAS_NUM_THREADS"] == "1", "no threads that do not yield to training"
+    assert (
+        not {"RANK", "WORLD_SIZE", "LOCAL_RANK", "MASTER_ADDR", "TORCHELASTIC_RUN_ID"} & env.keys()
+    )
+    assert env["OMP_NUM_THREADS"] == env["OPENBLAS_NUM_THREADS"] == "1", (
+        "no threads that do not yield to training"
+    )
     assert env["UNBROKEN_X"] == "kept"
     assert env["PYTHONPATH"].endswith(":/somewhere")

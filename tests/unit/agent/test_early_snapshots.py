@@ -1,4 +1,7 @@
-"""A step may have two snapshots: before its evaluation, and at its boundary. They never mix, and only one is stored."""
+"""A step may have two snapshots: before its evaluation, and at its boundary.
+
+They never mix, and only one is stored.
+"""
 
 import pytest
 
@@ -26,7 +29,16 @@ def take(job, ranks, *, early):
     for rank in ranks:
         rank.state["/b"] = b"e" if early else b"b"
         slot = rank.slots.index(rank.freeze(job.step, early=early))
-        rank.send(m.Ready(generation=rank.generation, step=job.step, rank=rank.rank, slot=slot, memory_only=True, early=early))
+        rank.send(
+            m.Ready(
+                generation=rank.generation,
+                step=job.step,
+                rank=rank.rank,
+                slot=slot,
+                memory_only=True,
+                early=early,
+            )
+        )
         rank.ask(m.Status(), m.StatusReply)
 
 
@@ -36,7 +48,9 @@ def stored(job):
 
 
 @pytest.mark.parametrize(("num_at_boundary", "early"), [(0, True), (2, True), (3, False)])
-def test_I5_a_restart_uses_the_early_snapshot_until_all_ranks_have_that_of_the_boundary(job, num_at_boundary, early):
+def test_I5_a_restart_uses_the_early_snapshot_until_all_ranks_have_that_of_the_boundary(
+    job, num_at_boundary, early
+):
     take(job, job.ranks, early=True)
     take(job, job.ranks[:num_at_boundary], early=False)
     job.vanish()

@@ -1,4 +1,6 @@
-"""The agent's hold on a folder: what the next generation says of the one before, and a folder that changes under its feet."""
+"""The agent's hold on a folder: what the next generation says of the one before, and a folder that
+changes under its feet.
+"""
 
 from __future__ import annotations
 
@@ -28,12 +30,23 @@ def folder(tmp_path: Path) -> Iterator[RunFolder]:
 
 
 def open_run(folder: RunFolder) -> LiveJournal:
-    plan = folder.begin(Begin(world_size=1, resume="auto", options={}), [], witnessed=True, last_applied=None)
-    return folder.opened(Opened(generation=plan.generation, step=plan.step, loaded_root=plan.state_root))
+    plan = folder.begin(
+        Begin(world_size=1, resume="auto", options={}), [], witnessed=True, last_applied=None
+    )
+    return folder.opened(
+        Opened(generation=plan.generation, step=plan.step, loaded_root=plan.state_root)
+    )
 
 
 def step(k: int, generation: int = 0) -> StepRecord:
-    return StepRecord(step=k, units=("00" * 16,), num_samples=4, loss="3ff0000000000000", clock=((generation, k, 1),), time_s=1.0)
+    return StepRecord(
+        step=k,
+        units=("00" * 16,),
+        num_samples=4,
+        loss="3ff0000000000000",
+        clock=((generation, k, 1),),
+        time_s=1.0,
+    )
 
 
 def test_I3_the_next_generation_anchors_also_what_was_still_in_memory(folder: RunFolder) -> None:
@@ -52,7 +65,9 @@ def test_a_start_names_the_torn_run_json_with_its_folder_and_the_remedy(folder: 
     facts = Path(folder.directory, "run.json")
     facts.write_bytes(facts.read_bytes()[:-9])
     again = RunFolder(folder.directory, SystemClock(), SystemNonces())
-    with pytest.raises(Damaged, match=rf"{facts}: not a sealed file, .*restore this one file from a copy"):
+    with pytest.raises(
+        Damaged, match=rf"{facts}: not a sealed file, .*restore this one file from a copy"
+    ):
         open_run(again)
     again.close()
 
@@ -76,14 +91,18 @@ def put_back(folder: RunFolder, copy: str) -> None:
     shutil.copytree(copy, folder.directory)
 
 
-def test_a_folder_put_back_to_an_earlier_copy_is_forgotten_and_that_is_said(folder: RunFolder, tmp_path: Path) -> None:
+def test_a_folder_put_back_to_an_earlier_copy_is_forgotten_and_that_is_said(
+    folder: RunFolder, tmp_path: Path
+) -> None:
     open_run(folder)
     shutil.copytree(folder.directory, tmp_path / "copy")
     open_run(folder)
     assert not folder.changed()
     put_back(folder, str(tmp_path / "copy"))
     assert folder.changed()
-    plan = folder.begin(Begin(world_size=1, resume="auto", options={}), [], witnessed=True, last_applied=None)
+    plan = folder.begin(
+        Begin(world_size=1, resume="auto", options={}), [], witnessed=True, last_applied=None
+    )
     assert plan.generation == 1, "generation 1 is not in the folder any more"
     assert any("reverted to an earlier copy" in note for note in plan.notes)
     folder.opened(Opened(generation=1, step=0, loaded_root=""))
@@ -91,7 +110,9 @@ def test_a_folder_put_back_to_an_earlier_copy_is_forgotten_and_that_is_said(fold
     assert not folder.changed()
 
 
-def test_a_folder_whose_newest_entry_is_another_is_forgotten(folder: RunFolder, tmp_path: Path) -> None:
+def test_a_folder_whose_newest_entry_is_another_is_forgotten(
+    folder: RunFolder, tmp_path: Path
+) -> None:
     open_run(folder)
     shutil.copytree(folder.directory, tmp_path / "copy")
     open_run(folder)
@@ -103,10 +124,24 @@ def test_a_folder_whose_newest_entry_is_another_is_forgotten(folder: RunFolder, 
     assert folder.changed()
 
 
-def test_a_run_that_never_made_a_checkpoint_starts_again_from_the_same_state_only(folder: RunFolder) -> None:
+def test_a_run_that_never_made_a_checkpoint_starts_again_from_the_same_state_only(
+    folder: RunFolder,
+) -> None:
     def born_from(origin: dict[str, str]) -> None:
-        plan = folder.begin(Begin(world_size=1, resume="auto", options={"units": 1}), [], witnessed=True, last_applied=None)
-        folder.opened(Opened(generation=plan.generation, step=plan.step, loaded_root=plan.state_root, origin=origin))
+        plan = folder.begin(
+            Begin(world_size=1, resume="auto", options={"units": 1}),
+            [],
+            witnessed=True,
+            last_applied=None,
+        )
+        folder.opened(
+            Opened(
+                generation=plan.generation,
+                step=plan.step,
+                loaded_root=plan.state_root,
+                origin=origin,
+            )
+        )
 
     born_from({"source": "a.pt"})
     assert folder.repository.facts.options == {"units": 1, "started_from": {"source": "a.pt"}}

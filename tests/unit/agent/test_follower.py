@@ -32,7 +32,11 @@ class ShardedRank(FakeRank):
         index, rows = super().index(step, milestone), SHARD_BYTES // 4
         place = {"offsets": (self.rank * rows,), "global_shape": (3 * rows,)}
         return replace(
-            index, pieces=tuple(replace(p, piece=replace(p.piece, **place)) if p.piece.pointer == SHARD else p for p in index.pieces)
+            index,
+            pieces=tuple(
+                replace(p, piece=replace(p.piece, **place)) if p.piece.pointer == SHARD else p
+                for p in index.pieces
+            ),
         )
 
 
@@ -51,20 +55,34 @@ def is_copied(job):
 
 
 class ThreeNodes(FakeJob):
-    """One rank on each node, with replicated pieces, a shard, and a piece that only its pipeline stage has."""
+    """One rank on each node, with replicated pieces, a shard, and a piece that only its pipeline
+    stage has.
+    """
 
     nodes = ((0,), (1,), (2,))
 
     def start(self, **begin):
-        self.ranks = [ShardedRank(self.directory, rank, 3, first_rank=node[0]) for node in self.nodes for rank in node]
+        self.ranks = [
+            ShardedRank(self.directory, rank, 3, first_rank=node[0])
+            for node in self.nodes
+            for rank in node
+        ]
         for rank in self.ranks:
             rank.state |= {SHARD: shard_of(rank.rank), f"/stage{rank.rank}": b"s"}
         self.agents = [rank.hello(keeper_pid=os.getpid()) for rank in self.ranks]
-        plan = self.ranks[0].begin(followers=tuple(self.agents[node[0]].agent_id for node in self.nodes[1:]), **begin)
+        plan = self.ranks[0].begin(
+            followers=tuple(self.agents[node[0]].agent_id for node in self.nodes[1:]), **begin
+        )
         self.invitation = invitation = self.ranks[0].ask(m.Listen(host="localhost"), m.Join)
         for rank in (self.ranks[node[0]] for node in self.nodes[1:]):
             rank.ask(invitation, m.Join)
-            rank.ask(m.Resumed(generation=plan.generation, keep_step=plan.step if plan.source == "memory" else -1), m.Resumed)
+            rank.ask(
+                m.Resumed(
+                    generation=plan.generation,
+                    keep_step=plan.step if plan.source == "memory" else -1,
+                ),
+                m.Resumed,
+            )
         self.open(plan)
         return plan
 
@@ -95,7 +113,9 @@ def test_I15_all_nodes_keep_a_common_step_while_one_takes_no_snapshots(job):
     plan = job.start()
     assert (plan.source, plan.step) == ("memory", 1)
     assert "ranks 0-1 at step 4 of generation 0, rank 2 at step 1 of generation 0" in plan.notes[-1]
-    assert all(rank.ask(m.FindSlots(generation=0, step=1), m.FindSlots).slots for rank in job.ranks[1:])
+    assert all(
+        rank.ask(m.FindSlots(generation=0, step=1), m.FindSlots).slots for rank in job.ranks[1:]
+    )
 
     os.kill(job.agents[2].pid, signal.SIGSTOP)  # it cannot confirm the next snapshot
     job.train(1)
@@ -108,15 +128,30 @@ def test_I15_all_nodes_keep_a_common_step_while_one_takes_no_snapshots(job):
 def remember(job):
     """Take a memory-only snapshot, and return the slots that hold it."""
     job.train(1)
-    slots = [wait_until(lambda rank=rank: rank.freeze(job.step), "a free slot") for rank in job.ranks]
+    slots = [
+        wait_until(lambda rank=rank: rank.freeze(job.step), "a free slot") for rank in job.ranks
+    ]
     for rank, slot in zip(job.ranks, slots, strict=True):
-        rank.send(m.Ready(generation=rank.generation, step=job.step, rank=rank.rank, slot=rank.slots.index(slot), memory_only=True))
-    wait_until(lambda: status(job.directory).facts["last_ready"] == job.step, "the coordinator has the snapshot")
+        rank.send(
+            m.Ready(
+                generation=rank.generation,
+                step=job.step,
+                rank=rank.rank,
+                slot=rank.slots.index(slot),
+                memory_only=True,
+            )
+        )
+    wait_until(
+        lambda: status(job.directory).facts["last_ready"] == job.step,
+        "the coordinator has the snapshot",
+    )
     return slots
 
 
 @pytest.mark.parametrize("rate", [1e9, 1e3])
-def test_I15_a_memory_snapshot_replaces_the_older_one_only_once_it_is_copied(tmp_path, monkeypatch, rate):
+def test_I15_a_memory_snapshot_replaces_the_older_one_only_once_it_is_copied(
+    tmp_path, monkeypatch, rate
+):
     with run_folder(tmp_path, monkeypatch) as directory:
         job = ThreeNodes(directory, 3)
         job.start(rules=m.Rules(peer_bytes_per_s=rate, persists_all=False))
@@ -125,14 +160,21 @@ def test_I15_a_memory_snapshot_replaces_the_older_one_only_once_it_is_copied(tmp
             job.save()
             slots = remember(job)
             if rate == 1e9:
-                wait_until(lambda: all(slot.held for slot in slots) and is_copied(job), "it is copied and held")
-                wait_until(lambda: all(slot.agent_cpu_ms for slot in slots), "the ranks learn the cost")
+                wait_until(
+                    lambda: all(slot.held for slot in slots) and is_copied(job),
+                    "it is copied and held",
+                )
+                wait_until(
+                    lambda: all(slot.agent_cpu_ms for slot in slots), "the ranks learn the cost"
+                )
             else:  # the copy would take minutes, and the next checkpoint does not wait for it
                 assert not any(slot.held for slot in slots)
                 job.train(1)
                 job.save()
                 assert [slot.step for slot in slots] == [3] * 3
-            assert [commit.step for commit in open_run(directory).visible()] == ([1] if rate == 1e9 else [1, 3])
+            assert [commit.step for commit in open_run(directory).visible()] == (
+                [1] if rate == 1e9 else [1, 3]
+            )
         finally:
             for agent in job.agents[1:]:
                 os.kill(agent.pid, signal.SIGKILL)
@@ -147,8 +189,14 @@ def test_with_three_slots_a_node_keeps_at_most_two_copies(tmp_path, monkeypatch)
                 rank.need_slots(num=3)
             for _ in range(3):
                 slots = remember(job)
-                wait_until(lambda slots=slots: all(slot.held for slot in slots) and is_copied(job), "it is copied and held")
-            parts = [job.ranks[1].ask(m.FindSlots(generation=0, step=step), m.FindSlots).parts for step in (1, 2, 3)]
+                wait_until(
+                    lambda slots=slots: all(slot.held for slot in slots) and is_copied(job),
+                    "it is copied and held",
+                )
+            parts = [
+                job.ranks[1].ask(m.FindSlots(generation=0, step=step), m.FindSlots).parts
+                for step in (1, 2, 3)
+            ]
             assert list(map(len, parts)) == [1, 2, 2]
         finally:
             for agent in job.agents[1:]:
@@ -157,14 +205,25 @@ def test_with_three_slots_a_node_keeps_at_most_two_copies(tmp_path, monkeypatch)
 
 def test_each_node_writes_its_share_and_a_diverged_replica_is_named(job):
     stored = newest(job)
-    assert [shard.node for shard in stored.layout(SHARD)] == [stored.layout(f"/stage{rank}")[0].node for rank in range(3)] == [0, 1, 2]
-    assert stored.pieces[SHARD].digest == digest(b"".join(map(shard_of, range(3)))), "leaves straddle the nodes"
-    assert [bytes(data) for rank in range(3) for _, data in stored.read_rank(rank)] == [rank.own["/rng"] for rank in job.ranks]
+    assert (
+        [shard.node for shard in stored.layout(SHARD)]
+        == [stored.layout(f"/stage{rank}")[0].node for rank in range(3)]
+        == [0, 1, 2]
+    )
+    assert stored.pieces[SHARD].digest == digest(b"".join(map(shard_of, range(3)))), (
+        "leaves straddle the nodes"
+    )
+    assert [bytes(data) for rank in range(3) for _, data in stored.read_rank(rank)] == [
+        rank.own["/rng"] for rank in job.ranks
+    ]
     job.train(1)
     job.ranks[2].state["/b"] = b"x"
     job.snapshot()
     assert all(
-        (failed := rank.expect(m.Failed)).diverged and "diverged" in failed.text and "/b (ranks 2)" in failed.text for rank in job.ranks
+        (failed := rank.expect(m.Failed)).diverged
+        and "diverged" in failed.text
+        and "/b (ranks 2)" in failed.text
+        for rank in job.ranks
     )
 
 
@@ -174,7 +233,9 @@ def test_replicas_are_compared_by_the_new_layout_after_it_changes(job):
     job.ranks[1].state["/new"], job.ranks[2].state["/new"] = b"a", b"b"
     job.snapshot()
     assert all("/new (ranks 2)" in rank.expect(m.Failed).text for rank in job.ranks)
-    parts = [rank.ask(m.FindSlots(generation=0, step=job.step), m.FindSlots).parts for rank in job.ranks]
+    parts = [
+        rank.ask(m.FindSlots(generation=0, step=job.step), m.FindSlots).parts for rank in job.ranks
+    ]
     assert all(bool(part.layout_id) != part.is_copy for found in parts for part in found)
 
 
@@ -191,7 +252,9 @@ def test_replicas_that_differ_within_a_followers_node_count_as_diverged(tmp_path
     assert failed.diverged and "node 1" in failed.text and "/b" in failed.text
 
 
-def test_replicas_on_more_nodes_than_represent_them_are_compared_copied_and_written(tmp_path, monkeypatch):
+def test_replicas_on_more_nodes_than_represent_them_are_compared_copied_and_written(
+    tmp_path, monkeypatch
+):
     with run_folder(tmp_path, monkeypatch) as directory:
         job = ThreeNodes(directory, 3)
         job.start(rules=m.Rules(peer_bytes_per_s=1e9))
@@ -213,10 +276,14 @@ def test_replicas_on_more_nodes_than_represent_them_are_compared_copied_and_writ
 def test_each_port_drops_bad_clients_and_saves_continue(job):
     secret = read_secret(job.directory, job.invitation.secret_file, SystemClock())
     question = m.FindSlots(generation=0, step=1)
-    for port in (job.invitation.port, *(rank.ask(question, m.FindSlots).parts[0].port for rank in job.ranks[:2])):
+    for port in (
+        job.invitation.port,
+        *(rank.ask(question, m.FindSlots).parts[0].port for rank in job.ranks[:2]),
+    ):
         with socket.create_connection(("127.0.0.1", port)) as raw:
             raw.sendall(b"garbage" * 100)
-        for key in (None, b"x" * 32, secret) if port == job.invitation.port else ():  # test_transfer.py covers the HTTP ports
+        # test_transfer.py covers the HTTP ports.
+        for key in (None, b"x" * 32, secret) if port == job.invitation.port else ():
             with (
                 zmq.Context() as context,
                 new_socket(context, zmq.DEALER) as client,
@@ -239,7 +306,9 @@ def test_I3_nan_or_corruption_in_a_followers_shard_is_not_committed(job):
     job.train(1)
     assert job.ranks[2].ready(job.step)
     slot = max(job.ranks[2].slots, key=lambda slot: slot.step)
-    os.pwrite(slot.fd, b"!", os.pread(slot.fd, slot.size_bytes, 0).index(shard_of(2)) + SHARD_BYTES - 4)
+    os.pwrite(
+        slot.fd, b"!", os.pread(slot.fd, slot.size_bytes, 0).index(shard_of(2)) + SHARD_BYTES - 4
+    )
     assert job.ranks[0].ready(job.step) and job.ranks[1].ready(job.step)
     assert "does not match its checksum" in job.ranks[0].expect(m.Failed).text
     job.train(1)
@@ -265,11 +334,16 @@ def test_I15_an_uncommitted_snapshot_survives_its_node_and_is_committed_from_the
     plan = job.start()
     assert (plan.source, plan.step, plan.state_root) == ("memory", 2, "")
     wait_until(lambda: newest(job).commit.step == 2, "the base is committed")
-    assert bytes(newest(job).get(SHARD)) == b"".join(map(shard_of, range(3))) and "/stage2" in newest(job).pieces
+    assert (
+        bytes(newest(job).get(SHARD)) == b"".join(map(shard_of, range(3)))
+        and "/stage2" in newest(job).pieces
+    )
     assert [bytes(data) for _, data in newest(job).read_rank(2)] == [own]
 
 
-@pytest.mark.parametrize("job", [0.0, 1.0], indirect=True, ids=["copies off", "rate limit of 1 B/s"])
+@pytest.mark.parametrize(
+    "job", [0.0, 1.0], indirect=True, ids=["copies off", "rate limit of 1 B/s"]
+)
 def test_I9_without_a_copy_a_lost_follower_fails_the_save_and_the_next_start_reads_the_disk(job):
     kill(job.agents[2].pid)
     wait_until(lambda: status(job.directory).facts["members"] == [0, 1], "the follower is missed")

@@ -7,7 +7,13 @@ from unbroken.agent.hang import RankStall, Stall, advance, allowed, judge, late_
 from unbroken.agent.hang_judge import REMEMBER_S, HangJudge
 from unbroken.agent.heartbeat import Phase
 from unbroken.agent.watched_rank import Usage, is_busy
-from unbroken.core.limits import EVAL_TIMEOUT_S, HANG_FACTOR, HANG_FLOOR_S, HANG_PATIENCE, STEP_TIMEOUT_S
+from unbroken.core.limits import (
+    EVAL_TIMEOUT_S,
+    HANG_FACTOR,
+    HANG_FLOOR_S,
+    HANG_PATIENCE,
+    STEP_TIMEOUT_S,
+)
 from unbroken.diagnosis.collectives import Call
 from unbroken.diagnosis.evidence import Evidence
 
@@ -15,11 +21,24 @@ HOUR, DAY, NEVER = STEP_TIMEOUT_S, EVAL_TIMEOUT_S, float("inf")
 
 
 def rank(number, state, phase=Phase.UNIT, *, is_warming_up=False, **evidence):
-    return RankStall(number, phase, Evidence(state, "train.py:3", "backward" if state == "waiting" else "", **evidence), is_warming_up)
+    return RankStall(
+        number,
+        phase,
+        Evidence(state, "train.py:3", "backward" if state == "waiting" else "", **evidence),
+        is_warming_up,
+    )
 
 
 def node(*ranks, marks=7, step=10, limit_s=30.0, is_given=False, world_size=3):
-    return Stall(ranks=ranks, marks=marks, idle_s=10.0, step=step, world_size=world_size, limit_s=limit_s, is_given=is_given)
+    return Stall(
+        ranks=ranks,
+        marks=marks,
+        idle_s=10.0,
+        step=step,
+        world_size=world_size,
+        limit_s=limit_s,
+        is_given=is_given,
+    )
 
 
 def job(odd, **facts):
@@ -89,10 +108,16 @@ def test_the_limit_is_learned_from_median_and_spread_or_given(times, given, seco
     ],
 )
 def test_what_a_rank_is_allowed(one, by_default, if_given):
-    assert (allowed(one, 30, is_given=False), allowed(one, 30, is_given=True)) == (by_default, if_given)
+    assert (allowed(one, 30, is_given=False), allowed(one, 30, is_given=True)) == (
+        by_default,
+        if_given,
+    )
 
 
-BARRIER, REDUCE = (Call("g", 5, "barrier", is_pending=True),), (Call("g", 5, "all_reduce", is_pending=True),)
+BARRIER, REDUCE = (
+    (Call("g", 5, "barrier", is_pending=True),),
+    (Call("g", 5, "all_reduce", is_pending=True),),
+)
 
 
 @pytest.mark.parametrize(
@@ -102,11 +127,36 @@ BARRIER, REDUCE = (Call("g", 5, "barrier", is_pending=True),), (Call("g", 5, "al
         (job(rank(1, "stuck", Phase.BODY)), HOUR),
         (job(rank(1, "working")), HOUR),
         (job(rank(1, "waiting")), 30),
-        ([node(rank(0, "waiting", Phase.EVAL), rank(1, "frozen", Phase.EVAL), rank(2, "stuck", Phase.EVAL))], 30),
+        (
+            [
+                node(
+                    rank(0, "waiting", Phase.EVAL),
+                    rank(1, "frozen", Phase.EVAL),
+                    rank(2, "stuck", Phase.EVAL),
+                )
+            ],
+            30,
+        ),
         ([node(*(rank(number, "waiting", Phase.COLLECTIVE) for number in range(3)))], HOUR),
         ([node(rank(0, "stuck"), rank(1, "working", Phase.BODY), rank(2, "stuck"))], DAY),
-        ([node(rank(0, "stuck"), limit_s=30), node(rank(1, "waiting"), rank(2, "waiting"), limit_s=100)], 100),
-        ([node(rank(0, "waiting", calls=BARRIER), rank(1, "waiting", calls=REDUCE), limit_s=HOUR, world_size=2)], 30),
+        (
+            [
+                node(rank(0, "stuck"), limit_s=30),
+                node(rank(1, "waiting"), rank(2, "waiting"), limit_s=100),
+            ],
+            100,
+        ),
+        (
+            [
+                node(
+                    rank(0, "waiting", calls=BARRIER),
+                    rank(1, "waiting", calls=REDUCE),
+                    limit_s=HOUR,
+                    world_size=2,
+                )
+            ],
+            30,
+        ),
         ([node(rank(0, "waiting"), limit_s=2, is_given=True)], 30),
     ],
 )
@@ -119,7 +169,10 @@ def test_the_job_waits_as_long_as_the_ranks_that_it_depends_on_are_allowed(stall
 def test_the_alarm_names_the_rank_of_another_node_and_comes_once():
     judged = Judged(job(rank(1, "stuck")))
     assert judged.after(20) is None
-    assert judged.judge.facts()["late"]["text"] == "Rank 1 is stuck at train.py:3. Ranks 0 and 2 wait for it in backward."
+    assert (
+        judged.judge.facts()["late"]["text"]
+        == "Rank 1 is stuck at train.py:3. Ranks 0 and 2 wait for it in backward."
+    )
     alarm = judged.after(3)
     assert (alarm.step, alarm.diagnosis.ranks) == (10, (1,))
     assert judged.after(200) == alarm
@@ -207,7 +260,9 @@ def test_polling_and_side_processes_are_not_work(used, may_await_child, expected
         (rank(1, "stuck", Phase.SAVE, task="saving"), 1, 1, HOUR),
     ],
 )
-def test_an_idle_evaluation_or_save_has_a_limit_from_the_earlier_ones(odd, pause_s, patience, limit_s):
+def test_an_idle_evaluation_or_save_has_a_limit_from_the_earlier_ones(
+    odd, pause_s, patience, limit_s
+):
     old, spare = job(odd)
     stalls = [replace(old, pause_s=pause_s), spare]
     assert judge(stalls, advance(None, stalls, 0), patience).limit_s == limit_s

@@ -1,4 +1,6 @@
-"""The page between a rank and its agent: what is written there is read there, and nothing a rank writes harms the reader."""
+"""The page between a rank and its agent: what is written there is read there, and nothing a rank
+writes harms the reader.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +62,9 @@ def test_times_are_those_of_the_last_steps(page: HeartbeatPage, heartbeat: Heart
     assert sorted(reading.times) == [float(n) for n in range(4, NUM_TIMES + 4)]
 
 
-def test_evaluations_and_saves_are_not_the_steps_time_and_the_place_before_comes_back(page: HeartbeatPage, heartbeat: Heartbeat) -> None:
+def test_evaluations_and_saves_are_not_the_steps_time_and_the_place_before_comes_back(
+    page: HeartbeatPage, heartbeat: Heartbeat
+) -> None:
     heartbeat.begin(1)
     heartbeat.mark(Phase.UNIT, 3)
     now[0] += 1.0
@@ -92,7 +96,9 @@ def test_a_tracer_is_seen_at_the_next_step(page: HeartbeatPage, heartbeat: Heart
         sys.settrace(before)
 
 
-def test_without_an_agent_all_calls_go_nowhere_and_a_page_that_comes_later_knows_the_place(page: HeartbeatPage) -> None:
+def test_without_an_agent_all_calls_go_nowhere_and_a_page_that_comes_later_knows_the_place(
+    page: HeartbeatPage,
+) -> None:
     heartbeat = Heartbeat(lambda: 0.0)
     heartbeat.begin(9)
     with heartbeat.within(Phase.SAVE):
@@ -147,17 +153,26 @@ def test_a_confused_rank_does_not_harm_the_reader(page: HeartbeatPage, value: fl
     assert page.stacks() == ""
 
 
-def test_coverage_is_not_taken_for_a_debugger(heartbeat: Heartbeat, page: HeartbeatPage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_coverage_is_not_taken_for_a_debugger(
+    heartbeat: Heartbeat, page: HeartbeatPage, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sys, "gettrace", CTracer)
     heartbeat.begin(1)
     assert not page.read().traced
 
 
-def test_phase_times_follow_recent_steps_and_exclude_evaluations(page: HeartbeatPage, heartbeat: Heartbeat) -> None:
+def test_phase_times_follow_recent_steps_and_exclude_evaluations(
+    page: HeartbeatPage, heartbeat: Heartbeat
+) -> None:
     for number in range(100):
         assert (page.phase_times() is None) == (number < 8)
         heartbeat.begin(number)
-        for phase, seconds in {Phase.DATA: 1, Phase.UNIT: 2 if number > 80 else 9, Phase.COLLECTIVE: 4, Phase.UPDATE: 8}.items():
+        for phase, seconds in {
+            Phase.DATA: 1,
+            Phase.UNIT: 2 if number > 80 else 9,
+            Phase.COLLECTIVE: 4,
+            Phase.UPDATE: 8,
+        }.items():
             heartbeat.mark(phase)
             now[0] += seconds
         with heartbeat.within(Phase.EVAL):

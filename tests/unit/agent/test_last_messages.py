@@ -40,5 +40,7 @@ def test_the_closed_record_is_kept_when_the_stop_comes_between_two_turns(tmp_pat
         run.step()
     threaded_agents.stop()
 
-    journals = b"".join(path.read_bytes() for path in (tmp_path / "run").rglob("journal*/*") if path.is_file())
+    journals = b"".join(
+        path.read_bytes() for path in (tmp_path / "run").rglob("journal*/*") if path.is_file()
+    )
     assert b'"closed"' in journals

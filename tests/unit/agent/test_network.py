@@ -26,7 +26,9 @@ def coordinator(tmp_path):
 
 
 def follow(folder, coordinator):
-    return contextlib.closing(FollowerSocket(str(folder), coordinator.invitation, "follower", SystemClock()))
+    return contextlib.closing(
+        FollowerSocket(str(folder), coordinator.invitation, "follower", SystemClock())
+    )
 
 
 def received(endpoint):
@@ -40,22 +42,36 @@ def test_messages_pass_both_ways_and_each_side_notices_the_others_end(tmp_path, 
         follower.send(Inventory(host="b"))
         assert received(coordinator) == [("follower", Inventory(host="b"))]
         assert coordinator.send("follower", Directive()) and received(follower) == [Directive()]
-    wait_until(lambda: not coordinator.has_input and not coordinator.send("follower", Directive()), "the follower is missed")
+    wait_until(
+        lambda: not coordinator.has_input and not coordinator.send("follower", Directive()),
+        "the follower is missed",
+    )
     with follow(tmp_path, coordinator) as follower:
         coordinator.close()
         wait_until(lambda: not follower.is_connected, "the coordinator is missed")
     assert not list(tmp_path.iterdir())
 
 
-def test_the_list_of_parts_travels_once_for_each_change_and_connection(tmp_path, coordinator, monkeypatch):
+def test_the_list_of_parts_travels_once_for_each_change_and_connection(
+    tmp_path, coordinator, monkeypatch
+):
     lengths, send = [], coordinator._send
-    monkeypatch.setattr(coordinator, "_send", lambda message, route: lengths.append(len(message.parts)) or send(message, route))
+    monkeypatch.setattr(
+        coordinator,
+        "_send",
+        lambda message, route: lengths.append(len(message.parts)) or send(message, route),
+    )
     for sizes in ((2, 2, 3), (3, 3)):
         with follow(tmp_path, coordinator) as follower:
             follower.send(Inventory(host="b"))
             received(coordinator)
             for size in sizes:
-                order = CopyPart(SnapshotId(1, 0, False, size), tuple(SnapshotPart(ranks=(rank,)) for rank in range(size)), 0, 1.0)
+                order = CopyPart(
+                    SnapshotId(1, 0, False, size),
+                    tuple(SnapshotPart(ranks=(rank,)) for rank in range(size)),
+                    0,
+                    1.0,
+                )
                 assert coordinator.send("follower", order) and received(follower) == [order]
     assert lengths == [2, 0, 3, 3, 0]
 
@@ -64,12 +80,18 @@ def test_a_wrong_or_missing_secret_and_garbage_deliver_nothing(tmp_path, coordin
     port = coordinator.invitation.port
     (tmp_path / "other").mkdir()
     (tmp_path / "other" / coordinator.secret_path.name).write_bytes(b"x" * 32)
-    with zmq.Context.instance().socket(zmq.DEALER) as plain, socket.create_connection(("127.0.0.1", port)) as raw:
+    with (
+        zmq.Context.instance().socket(zmq.DEALER) as plain,
+        socket.create_connection(("127.0.0.1", port)) as raw,
+    ):
         plain.linger = 0
         plain.connect(f"tcp://127.0.0.1:{port}")
         plain.send(msgspec.msgpack.encode(Inventory(host="stranger")))
         raw.sendall(b"\x01\x00" + b"garbage" * 100)
-        with monkeypatch.context() as patch, pytest.raises(TimeoutError, match="cannot connect to the coordinator"):
+        with (
+            monkeypatch.context() as patch,
+            pytest.raises(TimeoutError, match="cannot connect to the coordinator"),
+        ):
             patch.setattr(network, "CONNECT_TIMEOUT_S", 0.5)
             follow(tmp_path / "other", coordinator)
         with follow(tmp_path, coordinator) as follower:

@@ -1,4 +1,6 @@
-"""The drain itself, on a real folder: replicas, withdrawn chunks, a removed folder, and what a start in progress puts off."""
+"""The drain itself, on a real folder: replicas, withdrawn chunks, a removed folder, and what a
+start in progress puts off.
+"""
 
 from __future__ import annotations
 
@@ -43,8 +45,15 @@ def folder(tmp_path: Path) -> Iterator[RunFolder]:
 
 
 def open_run(folder: RunFolder, **options: int) -> LiveJournal:
-    plan = folder.begin(Begin(world_size=2, resume="auto", options=dict(options)), [], witnessed=False, last_applied=None)
-    return folder.opened(Opened(generation=plan.generation, step=plan.step, loaded_root=plan.state_root))
+    plan = folder.begin(
+        Begin(world_size=2, resume="auto", options=dict(options)),
+        [],
+        witnessed=False,
+        last_applied=None,
+    )
+    return folder.opened(
+        Opened(generation=plan.generation, step=plan.step, loaded_root=plan.state_root)
+    )
 
 
 def steps(folder: RunFolder) -> list[int]:
@@ -68,8 +77,12 @@ def test_ranks_without_logical_pieces_are_no_divergence(folder: RunFolder) -> No
     assert steps(folder) == [0]
 
 
-@pytest.mark.parametrize("other", [{"/w": b"2"}, {"/w": b"11"}, {"/w": b"1", "/more": b"x"}, {"/less": b"1"}])
-def test_every_difference_between_replicas_is_named(folder: RunFolder, other: dict[str, bytes]) -> None:
+@pytest.mark.parametrize(
+    "other", [{"/w": b"2"}, {"/w": b"11"}, {"/w": b"1", "/more": b"x"}, {"/less": b"1"}]
+)
+def test_every_difference_between_replicas_is_named(
+    folder: RunFolder, other: dict[str, bytes]
+) -> None:
     with pytest.raises(CheckFailed, match=r"diverged at step 0.*/\w+ \(ranks 1\)"):
         save(job_of(folder, open_run(folder), 0, {"/w": b"1"}, other), folder)
     assert steps(folder) == []
@@ -83,7 +96,13 @@ def weights(value: float) -> dict[str, bytes]:
 def test_what_is_poisoned_is_not_committed_and_named(folder: RunFolder, value: float) -> None:
     live = open_run(folder)
     job = job_of(folder, live, 0, weights(value), weights(value))
-    with pytest.raises(Poisoned, match=rf"state of step 0 is poisoned: /model/parameters/w holds {'NaN' if value != value else 'inf'}"):
+    with pytest.raises(
+        Poisoned,
+        match=(
+            r"state of step 0 is poisoned: /model/parameters/w holds "
+            rf"{'NaN' if value != value else 'inf'}"
+        ),
+    ):
         save(job, folder)
     assert steps(folder) == []
     save(job_of(folder, live, 0, weights(0.0), weights(0.0)), folder)
@@ -91,7 +110,12 @@ def test_what_is_poisoned_is_not_committed_and_named(folder: RunFolder, value: f
 
 
 def test_who_asks_for_it_gets_poisoned_checkpoints(folder: RunFolder) -> None:
-    folder.begin(Begin(world_size=2, resume="auto", rules=Rules(allow_nonfinite=True)), [], witnessed=False, last_applied=None)
+    folder.begin(
+        Begin(world_size=2, resume="auto", rules=Rules(allow_nonfinite=True)),
+        [],
+        witnessed=False,
+        last_applied=None,
+    )
     live = folder.opened(Opened(generation=0, step=0, loaded_root=""))
     save(job_of(folder, live, 0, weights(math.nan), weights(math.nan)), folder)
     assert steps(folder) == [0]
@@ -130,8 +154,12 @@ def test_chunks_withdrawn_during_a_write_are_written_anew(folder: RunFolder) -> 
     arm("drain.written", condemn)
     save(job_of(folder, live, 1, state, state), folder)
     assert steps(folder) == [1]
-    assert pack not in {chunk.pack for chunk in repository.manifests(repository.visible()[0])[0].chunks}
-    records = [line.record for line in read_journal(repository.tier, "main", 0, live.generation.nonce)]
+    assert pack not in {
+        chunk.pack for chunk in repository.manifests(repository.visible()[0])[0].chunks
+    }
+    records = [
+        line.record for line in read_journal(repository.tier, "main", 0, live.generation.nonce)
+    ]
     assert len([record for record in records if isinstance(record, RootRecord)]) == 2
     assert repository.verify().ok
 
@@ -183,7 +211,9 @@ def stuck_deletion() -> Iterator[threading.Event]:
         arm("store.delete", None)
 
 
-def test_I2_I11_neither_a_report_nor_a_checkpoint_nor_a_start_waits_for_deletion(folder: RunFolder) -> None:
+def test_I2_I11_neither_a_report_nor_a_checkpoint_nor_a_start_waits_for_deletion(
+    folder: RunFolder,
+) -> None:
     live, outcomes = open_run(folder, keep=1), queue.SimpleQueue()
     persister = Persister(folder, outcomes.put)
     persister.start()
@@ -193,7 +223,15 @@ def test_I2_I11_neither_a_report_nor_a_checkpoint_nor_a_start_waits_for_deletion
             assert outcomes.get(timeout=10).state_root
             assert steps(folder) == [step]
         assert begun.wait(10) and folder.remover.is_busy
-        assert folder.begin(Begin(world_size=2, resume="auto", options={"keep": 1}), [], witnessed=False, last_applied=3).step == 3
+        assert (
+            folder.begin(
+                Begin(world_size=2, resume="auto", options={"keep": 1}),
+                [],
+                witnessed=False,
+                last_applied=3,
+            ).step
+            == 3
+        )
         assert len(folder.repository.tier.list("packs")) == 4
     assert persister.stop(10) and folder.remover.wait(10)
     assert len(folder.repository.tier.list("packs")) == 1
@@ -204,7 +242,11 @@ def test_I2_deletion_ends_when_the_folder_is_released(folder: RunFolder) -> None
     live = open_run(folder, keep=1)
     tier = folder.repository.tier
     for step in range(3):
-        persist(job_of(folder, live, step, {"/w": b"%d" % step}, {"/w": b"%d" % step}), folder, NodeWriter.of(folder.repository))
+        persist(
+            job_of(folder, live, step, {"/w": b"%d" % step}, {"/w": b"%d" % step}),
+            folder,
+            NodeWriter.of(folder.repository),
+        )
     releasing = threading.Thread(target=folder.release)
     with stuck_deletion() as begun:
         folder.remover.start(print)
@@ -227,18 +269,34 @@ def test_an_error_of_any_length_fits_into_a_message() -> None:
 def drifting(step: int) -> dict[str, bytes]:
     """A parameter large enough for chunks of its own, which moves a little from step to step."""
     rng = np.random.default_rng(1)
-    return {"/model/parameters/w": (rng.standard_normal(100_000) * (1 + 1e-4 * step)).astype("<f4").tobytes()}
+    return {
+        "/model/parameters/w": (rng.standard_normal(100_000) * (1 + 1e-4 * step))
+        .astype("<f4")
+        .tobytes()
+    }
 
 
 def open_differences(folder: RunFolder) -> LiveJournal:
-    folder.begin(Begin(world_size=2, resume="auto", rules=Rules(full_steps=1000)), [], witnessed=False, last_applied=None)
+    folder.begin(
+        Begin(world_size=2, resume="auto", rules=Rules(full_steps=1000)),
+        [],
+        witnessed=False,
+        last_applied=None,
+    )
     return folder.opened(Opened(generation=0, step=0, loaded_root=""))
 
 
 def events(folder: RunFolder, live: LiveJournal) -> dict[str, str]:
     live.sync()
-    records = [line.record for line in read_journal(folder.repository.tier, "main", 0, live.generation.nonce)]
-    return {record.name: record.facts["reason"] for record in records if isinstance(record, EventRecord) and "reason" in record.facts}
+    records = [
+        line.record
+        for line in read_journal(folder.repository.tier, "main", 0, live.generation.nonce)
+    ]
+    return {
+        record.name: record.facts["reason"]
+        for record in records
+        if isinstance(record, EventRecord) and "reason" in record.facts
+    }
 
 
 def restored(folder: RunFolder) -> dict[str, bytes]:
@@ -246,7 +304,11 @@ def restored(folder: RunFolder) -> dict[str, bytes]:
     commit = folder.repository.visible()[-1]
     assert commit.kind == "incremental" and folder.repository.verify().ok
     (manifest,) = folder.repository.manifests(commit)
-    return {s.piece.pointer: bytes(data) for s, data in folder.repository.read_pieces(manifest, manifest.pieces) if s.rank is None}
+    return {
+        s.piece.pointer: bytes(data)
+        for s, data in folder.repository.read_pieces(manifest, manifest.pieces)
+        if s.rank is None
+    }
 
 
 def write_into(slot: Slot, offset: int, data: bytes) -> None:
@@ -256,8 +318,12 @@ def write_into(slot: Slot, offset: int, data: bytes) -> None:
         file.write(data)
 
 
-def two_steps(folder: RunFolder, meddle: Callable[[LocalJob], None]) -> tuple[LiveJournal, list[str]]:
-    """A committed cut, something that happens to its slots, and the next one; the journal, and what was read of packs meanwhile."""
+def two_steps(
+    folder: RunFolder, meddle: Callable[[LocalJob], None]
+) -> tuple[LiveJournal, list[str]]:
+    """A committed cut, something that happens to its slots, and the next one; the journal, and what
+    was read of packs meanwhile.
+    """
     live = open_differences(folder)
     last = job_of(folder, live, 0, drifting(0), drifting(0))
     writer = NodeWriter.of(folder.repository)
@@ -279,21 +345,31 @@ def test_the_slots_of_the_cut_before_are_what_differences_are_made_from(folder: 
 
 
 @pytest.mark.parametrize("num_bytes", [1, 50_000])
-def test_I3_a_slot_altered_after_its_commit_is_no_base_and_that_is_said(folder: RunFolder, num_bytes: int) -> None:
-    live, read = two_steps(folder, lambda last: write_into(last.slots[0], 200_000, b"\x55" * num_bytes))
+def test_I3_a_slot_altered_after_its_commit_is_no_base_and_that_is_said(
+    folder: RunFolder, num_bytes: int
+) -> None:
+    live, read = two_steps(
+        folder, lambda last: write_into(last.slots[0], 200_000, b"\x55" * num_bytes)
+    )
     assert read, "the store has it"
-    assert events(folder, live)["memory_altered"].endswith("of step 0 no longer matches its checkpoint: /model/parameters/w")
+    assert events(folder, live)["memory_altered"].endswith(
+        "of step 0 no longer matches its checkpoint: /model/parameters/w"
+    )
 
 
 @pytest.mark.parametrize("how", ["taken", "rewritten", "closed"])
-def test_a_slot_that_is_not_there_any_more_is_no_base_and_nothing_is_said(folder: RunFolder, how: str) -> None:
+def test_a_slot_that_is_not_there_any_more_is_no_base_and_nothing_is_said(
+    folder: RunFolder, how: str
+) -> None:
     def meddle(last: LocalJob) -> None:
         slot = last.slots[0]
         if how == "closed":
             return slot.close()
         slot.claim()
         placed, data = pieces_of(drifting(7), {"/rng": b"0"})
-        view = slot.begin(SlotIndex(generation=0, step=7, rank=0, world_size=2, milestone=False, pieces=placed))
+        view = slot.begin(
+            SlotIndex(generation=0, step=7, rank=0, world_size=2, milestone=False, pieces=placed)
+        )
         view[: len(data) // 2] = data[: len(data) // 2]
         view.release()
         if how == "rewritten":
@@ -303,12 +379,16 @@ def test_a_slot_that_is_not_there_any_more_is_no_base_and_nothing_is_said(folder
     assert read and "memory_altered" not in events(folder, live)
 
 
-def test_a_slot_that_is_closed_during_the_drain_is_no_base_from_then_on(folder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slot_that_is_closed_during_the_drain_is_no_base_from_then_on(
+    folder: RunFolder, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Its rank has been given a larger one meanwhile."""
     plain = deltas.Encoder.__init__
 
     def close_after_the_encoder_is_made(last: LocalJob) -> None:
-        monkeypatch.setattr(deltas.Encoder, "__init__", lambda *args: plain(*args) or last.slots[0].close())
+        monkeypatch.setattr(
+            deltas.Encoder, "__init__", lambda *args: plain(*args) or last.slots[0].close()
+        )
 
     _, read = two_steps(folder, close_after_the_encoder_is_made)
     assert read

@@ -1,4 +1,6 @@
-"""The coordinator's decisions about snapshots that followers hold, and about followers that connect again."""
+"""The coordinator's decisions about snapshots that followers hold, and about followers that connect
+again.
+"""
 
 import contextlib
 import time
@@ -35,10 +37,18 @@ def told():
 
 @pytest.fixture
 def registry(folder, told):
-    """Two ranks have finished step 2. Nothing is written, because the persist thread is not started."""
+    """Two ranks have finished step 2.
+
+    Nothing is written, because the persist thread is not started.
+    """
     made = SnapshotRegistry(folder, lambda outcome: None, told.append, lambda: None)
     made.persister.submit = lambda job: None
-    folder.begin(m.Begin(world_size=2, resume="auto", rules=m.Rules(persists_all=False)), [], witnessed=False, last_applied=None)
+    folder.begin(
+        m.Begin(world_size=2, resume="auto", rules=m.Rules(persists_all=False)),
+        [],
+        witnessed=False,
+        last_applied=None,
+    )
     made.open(folder.opened(m.Opened(generation=0, step=0, loaded_root="")))
     made.journal([EventRecord(name="staged", step=2)])
     yield made
@@ -48,7 +58,8 @@ def registry(folder, told):
 def hold(registry, ranks_by_step):
     """Report the snapshots of the only follower."""
     snapshots = [
-        LocalSnapshot(SnapshotId(step, 0, False, 2), (m.SnapshotPart(ranks=ranks),), True) for step, ranks in ranks_by_step.items()
+        LocalSnapshot(SnapshotId(step, 0, False, 2), (m.SnapshotPart(ranks=ranks),), True)
+        for step, ranks in ranks_by_step.items()
     ]
     registry.table.inventories.put("follower", Inventory(host="b", snapshots=tuple(snapshots)))
     registry.settle()
@@ -71,10 +82,14 @@ def test_a_memory_snapshot_is_not_written_beside_the_restart(registry, folder, m
     registry.end_restart(only_if_late=True)
     assert registry.persisting is None and registry.phase == "draining"
     if until == "restored":
-        folder.begin(m.Begin(world_size=2, resume="auto"), registry.cuts(), witnessed=True, last_applied=2)
+        folder.begin(
+            m.Begin(world_size=2, resume="auto"), registry.cuts(), witnessed=True, last_applied=2
+        )
         registry.open(folder.opened(m.Opened(generation=1, step=2, loaded_root="0" * 64)))
     elif until == "late":
-        monkeypatch.setattr(folder, "clock", SimpleNamespace(monotonic=lambda: time.monotonic() + RESTART_S))
+        monkeypatch.setattr(
+            folder, "clock", SimpleNamespace(monotonic=lambda: time.monotonic() + RESTART_S)
+        )
         registry.end_restart(only_if_late=True)
     else:
         registry.end_restart()
@@ -104,12 +119,16 @@ def test_a_snapshot_without_a_local_slot_can_be_given_up(registry, folder, why):
 
 
 @pytest.mark.parametrize("is_sent", [True, False])
-def test_I11_a_save_does_not_wait_for_a_task_that_was_lost_with_a_connection(registry, folder, monkeypatch, is_sent):
+def test_I11_a_save_does_not_wait_for_a_task_that_was_lost_with_a_connection(
+    registry, folder, monkeypatch, is_sent
+):
     monkeypatch.setattr(receipts, "DRAIN_TIMEOUT_S", 0.0)
     monkeypatch.setattr("unbroken.agent.followers.HEARTBEAT_S", 1e9)
     monkeypatch.setattr(registry.table.memory, "serve", lambda *_: None)
     server = SimpleNamespace(wake_on=lambda fd: None, ignore=lambda fd: None)
-    followers = Followers(server, registry, SimpleNamespace(monotonic=lambda: 0.0, sleep=lambda seconds: None))
+    followers = Followers(
+        server, registry, SimpleNamespace(monotonic=lambda: 0.0, sleep=lambda seconds: None)
+    )
     with contextlib.closing(followers):
         invitation = followers.listen(folder.directory, "main", "localhost")
 
@@ -120,11 +139,22 @@ def test_I11_a_save_does_not_wait_for_a_task_that_was_lost_with_a_connection(reg
             followers.publish(JUDGE)
 
         def connect():
-            return contextlib.closing(FollowerSocket(folder.directory, invitation, "follower", SystemClock()))
+            return contextlib.closing(
+                FollowerSocket(folder.directory, invitation, "follower", SystemClock())
+            )
 
         with connect() as first:
             report(first, "b")
-            registry.receipts.send([("follower", Task(Prepare(), SnapshotId(2, 0, False, 2), (m.SnapshotPart(ranks=(1,)),), 1))])
+            registry.receipts.send(
+                [
+                    (
+                        "follower",
+                        Task(
+                            Prepare(), SnapshotId(2, 0, False, 2), (m.SnapshotPart(ranks=(1,)),), 1
+                        ),
+                    )
+                ]
+            )
             with monkeypatch.context() as patch:
                 if not is_sent:  # the queue is full
                     patch.setattr(followers._socket, "send", lambda *_: False)

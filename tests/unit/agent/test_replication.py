@@ -1,4 +1,6 @@
-"""The thread that copies: one failure is told once, a store without put-if-absent once, and nothing is copied that nobody wants."""
+"""The thread that copies: one failure is told once, a store without put-if-absent once, and nothing
+is copied that nobody wants.
+"""
 
 from __future__ import annotations
 
@@ -52,17 +54,27 @@ def folder(tmp_path: Path) -> Iterator[RunFolder]:
 
 
 @pytest.fixture
-def make(folder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Tier], tuple[Trainer, Copier]]]:
+def make(
+    folder: RunFolder, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Callable[[Tier], tuple[Trainer, Copier]]]:
     made: list[Copier] = []
 
     def act(tier: Tier) -> tuple[Trainer, Copier]:
-        monkeypatch.setattr("unbroken.store.copies.copier.tier_at", lambda url, retry_s=None: tier if retry_s else tier_at(url))
+        monkeypatch.setattr(
+            "unbroken.store.copies.copier.tier_at",
+            lambda url, retry_s=None: tier if retry_s else tier_at(url),
+        )
         monkeypatch.setattr(copies, "FIRST_PAUSE_S", 0.05)
         monkeypatch.setattr(copies, "MAX_PAUSE_S", 0.05)
         plan = folder.begin(
-            Begin(world_size=2, resume="auto", rules=Rules(copy_to="s3://bucket/run")), [], witnessed=True, last_applied=None
+            Begin(world_size=2, resume="auto", rules=Rules(copy_to="s3://bucket/run")),
+            [],
+            witnessed=True,
+            last_applied=None,
         )
-        journal = folder.opened(Opened(generation=plan.generation, step=plan.step, loaded_root=plan.state_root))
+        journal = folder.opened(
+            Opened(generation=plan.generation, step=plan.step, loaded_root=plan.state_root)
+        )
         trainer = Trainer(folder.repository, journal.generation)
         trainer.journal = journal._writer
         made.append(Copier(folder))
@@ -78,7 +90,9 @@ def newest(tier: Tier) -> int | None:
     return commits[-1].step if commits else None
 
 
-def test_I9_a_place_that_is_off_is_told_once_and_used_again_when_it_is_on(make: Callable[[Tier], tuple[Trainer, Copier]]) -> None:
+def test_I9_a_place_that_is_off_is_told_once_and_used_again_when_it_is_on(
+    make: Callable[[Tier], tuple[Trainer, Copier]],
+) -> None:
     tier = Switched()
     trainer, copier = make(tier)
     trainer.save(1)
@@ -91,14 +105,18 @@ def test_I9_a_place_that_is_off_is_told_once_and_used_again_when_it_is_on(make: 
     wait_until(lambda: copier.facts()["failing_s"] > 0.3, "several tries")
     assert (copier.is_wanted, copier.facts()["error"]) == (False, "Permanent: off")
     tier.is_off = False
-    wait_until(lambda: copier.facts()["last_step"] == 2 and not copier.facts()["error"], "step 2 is copied")
+    wait_until(
+        lambda: copier.facts()["last_step"] == 2 and not copier.facts()["error"], "step 2 is copied"
+    )
     events = copier.take_events()
     assert [event.name for event in events] == ["copied", "copy_failed", "copied"]
     assert events[2].facts["failed_for_s"] > 0.2
     assert copier.take_events() == []
 
 
-def test_a_store_without_put_if_absent_is_told_once_and_copied_to(make: Callable[[Tier], tuple[Trainer, Copier]]) -> None:
+def test_a_store_without_put_if_absent_is_told_once_and_copied_to(
+    make: Callable[[Tier], tuple[Trainer, Copier]],
+) -> None:
     tier = MemoryTier()
     trainer, copier = make(Stripped(tier))  # type: ignore[arg-type]
     events: list[EventRecord] = []
@@ -112,7 +130,9 @@ def test_a_store_without_put_if_absent_is_told_once_and_copied_to(make: Callable
     assert "make sure that only one job writes" in events[0].facts["reason"]
 
 
-def test_what_nobody_wants_copied_is_not_copied(make: Callable[[Tier], tuple[Trainer, Copier]], folder: RunFolder) -> None:
+def test_what_nobody_wants_copied_is_not_copied(
+    make: Callable[[Tier], tuple[Trainer, Copier]], folder: RunFolder
+) -> None:
     tier = MemoryTier()
     trainer, copier = make(tier)
     wait_until(lambda: not copier.is_wanted, "nothing to do")

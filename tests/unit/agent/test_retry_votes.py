@@ -10,10 +10,14 @@ ALL = {0, 1, 2}
 
 
 def refusal(rank: int, step: int = 5, attempt: int = 0, generation: int = 1) -> Refuse:
-    return Refuse(generation=generation, step=step, attempt=attempt, rank=rank, reason=f"gloo on {rank}")
+    return Refuse(
+        generation=generation, step=step, attempt=attempt, rank=rank, reason=f"gloo on {rank}"
+    )
 
 
-def refuse_all(refusals: RetryVotes, ranks: list[int], step: int = 5, attempt: int = 0) -> Decision | None:
+def refuse_all(
+    refusals: RetryVotes, ranks: list[int], step: int = 5, attempt: int = 0
+) -> Decision | None:
     verdict = None
     for rank in ranks:
         assert verdict is None
@@ -105,9 +109,13 @@ def test_a_vote_of_many_ranks_visits_each_twice_and_fits_a_journal_line() -> Non
     refusals, members = RetryVotes(), Counted(range(4000))
     for rank in range(4000):
         reason = "peer reset" if rank < 3000 else f"{rank} " + "x" * 4000
-        decision = refusals.refuse(Refuse(generation=1, step=5, attempt=0, rank=rank, reason=reason), members, 4000, 100.0)
+        decision = refusals.refuse(
+            Refuse(generation=1, step=5, attempt=0, rank=rank, reason=reason), members, 4000, 100.0
+        )
     assert decision.verdict.retry and members.lookups == 2 * 4000
-    assert decision.reasons["0-2999"] == "peer reset" and decision.reasons["3000"].startswith("3000 x")
+    assert decision.reasons["0-2999"] == "peer reset" and decision.reasons["3000"].startswith(
+        "3000 x"
+    )
     assert decision.reasons["3062-3999"] == "other reasons"
     assert len(str(decision.reasons)) < MAX_JOURNAL_LINE_BYTES / 32
 
@@ -123,7 +131,9 @@ def test_why_a_member_left_is_told_to_those_who_refused_before_and_after() -> No
     assert refusals.left(2, "OSError: wet disk") is None
     early = refusals.refuse(refusal(0), ALL, 3, 100.0)
     assert early is not None
-    assert "rank 2 is gone: OSError: wet disk" in early.verdict.reason, "it is connected still, and will not speak"
+    assert "rank 2 is gone: OSError: wet disk" in early.verdict.reason, (
+        "it is connected still, and will not speak"
+    )
     waiting = RetryVotes()
     assert refuse_all(waiting, [0, 1]) is None
     late = waiting.left(2, "OSError: wet disk")

@@ -1,4 +1,6 @@
-"""The scrub: finds what is damaged in stored checkpoints, once, and only while somebody needs it; changes nothing."""
+"""The scrub: finds what is damaged in stored checkpoints, once, and only while somebody needs it;
+changes nothing.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,9 @@ class Rig:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.trainer: Trainer = start(DiskTier(str(folder)), nonces=SystemNonces(), num_floats=FLOATS)
+        self.trainer: Trainer = start(
+            DiskTier(str(folder)), nonces=SystemNonces(), num_floats=FLOATS
+        )
         for step in (1, 2, 3):
             self.trainer.save(step)
         self.woken = threading.Event()
@@ -32,7 +36,13 @@ class Rig:
 
     def packs(self, *steps: int) -> set[str]:
         repository = self.trainer.repository
-        return {c.pack for one in repository.visible() if one.step in steps for m in repository.manifests(one) for c in m.chunks}
+        return {
+            c.pack
+            for one in repository.visible()
+            if one.step in steps
+            for m in repository.manifests(one)
+            for c in m.chunks
+        }
 
     def flip(self, path: str) -> None:
         raw = bytearray((self.folder / path).read_bytes())
@@ -63,16 +73,22 @@ def test_I3_a_damaged_pack_is_told_once_with_the_checkpoints_that_need_it(rig: R
     rig.flip(pack)
     (found,) = rig.look()
     assert (found.path, found.steps) == (pack, (2,))
-    assert str(found).startswith(f"{pack}: ") and str(found).endswith("needed by the checkpoints of steps 2")
+    assert str(found).startswith(f"{pack}: ") and str(found).endswith(
+        "needed by the checkpoints of steps 2"
+    )
     assert rig.woken.is_set()
     assert found.event(7).facts == {"path": pack, "reason": found.reason, "steps": [2]}
     assert rig.look() == [], "it is known"
-    assert [c.step for c in rig.trainer.repository.visible()] == [1, 2, 3], "who condemns is the next start"
+    assert [c.step for c in rig.trainer.repository.visible()] == [1, 2, 3], (
+        "who condemns is the next start"
+    )
 
 
 def test_I3_damaged_manifests_and_missing_packs_are_found_too(rig: Rig) -> None:
     manifest = rig.trainer.repository.visible()[0].manifests[0].path
-    rig.flip(manifest) if (rig.folder / manifest).stat().st_size > 5000 else (rig.folder / manifest).write_bytes(b"{}")
+    rig.flip(manifest) if (rig.folder / manifest).stat().st_size > 5000 else (
+        rig.folder / manifest
+    ).write_bytes(b"{}")
     (gone,) = rig.packs(3)
     (rig.folder / gone).unlink()
     rig.trainer.repository = Repository.open(DiskTier(str(rig.folder)))
@@ -106,7 +122,9 @@ def test_it_reads_no_faster_than_it_may(rig: Rig, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(scrub, "BYTES_PER_S", 1000)
     rig.scrub = Scrub(clock, SystemNonces(), lambda: None)
     assert rig.look() == []
-    assert clock.slept_s >= 3 * 4 * FLOATS / 1000 - 1.0, "all but the first second's share was waited for"
+    assert clock.slept_s >= 3 * 4 * FLOATS / 1000 - 1.0, (
+        "all but the first second's share was waited for"
+    )
     assert BYTES_PER_S == 32 << 20, "as the documents say"
 
 

@@ -52,7 +52,9 @@ class Rig:
         return channel, list(self.server)[-1]
 
     def until(self, condition: object) -> None:
-        wait_until(lambda: condition() or self.server.turn(0.01), "the server has handled it", every_s=0)
+        wait_until(
+            lambda: condition() or self.server.turn(0.01), "the server has handled it", every_s=0
+        )
 
     def close(self) -> None:
         for channel in self.channels:
@@ -80,7 +82,9 @@ def test_what_a_client_said_before_it_was_dropped_is_heard(rig: Rig) -> None:
     assert rig.gone == [client]
 
 
-def test_what_a_client_said_before_it_ended_is_heard_although_it_cannot_be_answered(rig: Rig) -> None:
+def test_what_a_client_said_before_it_ended_is_heard_although_it_cannot_be_answered(
+    rig: Rig,
+) -> None:
     channel, client = rig.join()
     channel.send(Note(name="a", at={}))
     channel.close()

@@ -14,7 +14,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.rigs.fake_trainer import FakeJob, FakeRank, Told, agent_pid, events_of, open_run, prepared_agent, run_folder, shut, status, steps
+from tests.rigs.fake_trainer import (
+    FakeJob,
+    FakeRank,
+    Told,
+    agent_pid,
+    events_of,
+    open_run,
+    prepared_agent,
+    run_folder,
+    shut,
+    status,
+    steps,
+)
 from tests.rigs.waiting import kill, wait_until
 from unbroken.core import messages as m
 from unbroken.core.records import Writer
@@ -28,7 +40,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         yield folder
 
 
-# -- the way of a snapshot ------------------------------------------------------------------------------------------------------------
+# -- the way of a snapshot -------------------------------------------------------------------------
 
 
 def test_a_fresh_run_is_opened_frozen_and_committed(directory: str) -> None:
@@ -44,7 +56,10 @@ def test_a_fresh_run_is_opened_frozen_and_committed(directory: str) -> None:
     assert steps(directory) == [0, 5]
     assert repository.facts.run_id == plan.run_id
     manifest = repository.manifests(repository.visible()[-1])[0]
-    stored = {(piece.piece.pointer, piece.rank): data for piece, data in repository.read_pieces(manifest, manifest.pieces)}
+    stored = {
+        (piece.piece.pointer, piece.rank): data
+        for piece, data in repository.read_pieces(manifest, manifest.pieces)
+    }
     assert stored["/w", None] == b"00000005" * 12_500
     assert stored["/rng", 2] == b"00020005" * 8
     shut(directory)
@@ -60,7 +75,13 @@ def test_the_commit_counts_the_journal_lines_up_to_its_root(directory: str) -> N
     commit = repository.visible()[-1]
     generation = repository.log.state.generations[0]
     lines = list(read_journal(repository.tier, "main", 0, generation.nonce))
-    assert [type(line.record).__name__ for line in lines] == ["BeginRecord", "StepRecord", "StepRecord", "StepRecord", "RootRecord"]
+    assert [type(line.record).__name__ for line in lines] == [
+        "BeginRecord",
+        "StepRecord",
+        "StepRecord",
+        "StepRecord",
+        "RootRecord",
+    ]
     assert (commit.journal_head, commit.journal_lines) == (lines[4].chain, 5)
 
 
@@ -69,7 +90,10 @@ def test_a_cut_without_its_step_in_the_journal_is_not_committed_yet(directory: s
     job.start()
     job.step = 1
     job.snapshot()
-    assert wait_until(lambda: status(directory).facts["last_ready"] is None and status(directory).phase == "idle", "nothing to drain")
+    assert wait_until(
+        lambda: status(directory).facts["last_ready"] is None and status(directory).phase == "idle",
+        "nothing to drain",
+    )
     job.ranks[0].journal(1, 1)
     job.committed()
 
@@ -86,7 +110,9 @@ def test_a_poisoned_snapshot_is_neither_a_checkpoint_nor_a_source(directory: str
         failed = rank.expect(m.Failed)
         assert (failed.step, failed.poisoned) == (2, True)
         assert "the state of step 2 is poisoned: /model/parameters/w holds NaN" in failed.text
-    assert wait_until(lambda: status(directory).facts["last_ready"] == 0, "only the sound snapshot is held")
+    assert wait_until(
+        lambda: status(directory).facts["last_ready"] == 0, "only the sound snapshot is held"
+    )
     assert steps(directory) == [0]
     job.vanish()
     plan = FakeJob(directory, 2).start()
@@ -113,7 +139,7 @@ def test_a_snapshot_taken_again_as_a_milestone_becomes_one(directory: str) -> No
     assert steps(directory) == [1]
 
 
-# -- starting again -------------------------------------------------------------------------------------------------------------------
+# -- starting again --------------------------------------------------------------------------------
 
 
 @pytest.mark.long
@@ -127,13 +153,19 @@ def test_after_the_agents_death_a_start_comes_from_disk(directory: str) -> None:
     again = FakeJob(directory, 2)
     plan = again.start(options={"units": 99})
     assert (plan.source, plan.step, plan.generation, plan.stored_world_size) == ("disk", 4, 1, 2)
-    assert (plan.state_root, plan.last_step, plan.options) == (committed.state_root, 4, {"units": 4})
+    assert (plan.state_root, plan.last_step, plan.options) == (
+        committed.state_root,
+        4,
+        {"units": 4},
+    )
 
     assert any("took the run over" in note for note in plan.notes)
 
 
 @pytest.mark.long
-def test_after_the_workers_death_a_start_comes_from_memory_and_the_cut_is_drained(directory: str, gate) -> None:
+def test_after_the_workers_death_a_start_comes_from_memory_and_the_cut_is_drained(
+    directory: str, gate
+) -> None:
     with prepared_agent(directory, gate.arming("drain.begin")):
         job = FakeJob(directory, 2)
         job.start()
@@ -143,7 +175,12 @@ def test_after_the_workers_death_a_start_comes_from_memory_and_the_cut_is_draine
         job.vanish()
         again = FakeJob(directory, 2)
         plan = again.start()
-        assert (plan.source, plan.step, plan.stored_generation, plan.generation) == ("memory", 4, 0, 1)
+        assert (plan.source, plan.step, plan.stored_generation, plan.generation) == (
+            "memory",
+            4,
+            0,
+            1,
+        )
         assert plan.last_step == 6
         loaded = again.ranks[1].old_slots(plan)
         assert [slot.stamp[:2] for slot in loaded] == [(0, 4), (0, 4)]
@@ -158,7 +195,9 @@ def test_after_the_workers_death_a_start_comes_from_memory_and_the_cut_is_draine
 
 
 @pytest.mark.long
-def test_what_a_start_goes_on_from_comes_to_disk_although_newer_snapshots_overtake_it(directory: str, gate) -> None:
+def test_what_a_start_goes_on_from_comes_to_disk_although_newer_snapshots_overtake_it(
+    directory: str, gate
+) -> None:
     """Else nobody could prove later that what was loaded is what had been saved."""
     with prepared_agent(directory, gate.arming("drain.begin")):
         job = FakeJob(directory, 2)
@@ -172,7 +211,9 @@ def test_what_a_start_goes_on_from_comes_to_disk_although_newer_snapshots_overta
         plan = again.start()
         assert (plan.source, plan.step, plan.generation) == ("memory", 4, 1)
         for rank in again.ranks:
-            rank.need_slots(1 << 20)  # new ones, since the state has grown: the old ones are not in the way of the next snapshot
+            # New ones, since the state has grown: the old ones are not in the way of the next
+            # snapshot.
+            rank.need_slots(1 << 20)
         again.train(1)
         again.snapshot()
         wait_until(lambda: status(directory).facts["last_ready"] == 5, "the snapshot is held")
@@ -212,7 +253,9 @@ def test_a_cut_whose_ready_messages_were_never_sent_counts(directory: str) -> No
     wait_until(lambda: status(directory).facts["last_committed"] == 7, "the cut is drained")
 
 
-def test_the_last_words_of_a_killed_trainer_count_although_it_had_unread_messages(directory: str) -> None:
+def test_the_last_words_of_a_killed_trainer_count_although_it_had_unread_messages(
+    directory: str,
+) -> None:
     job = FakeJob(directory, 2)
     job.start()
     job.snapshot()
@@ -236,7 +279,11 @@ def test_another_world_size_starts_from_the_memory_of_the_old_one(directory: str
     again.save()
     assert steps(directory) == [1, 2]
     wait_until(
-        lambda: status(directory).facts["slots_bytes"] == sum(s.size_bytes for r in again.ranks for s in r.slots), "old slots are gone"
+        lambda: (
+            status(directory).facts["slots_bytes"]
+            == sum(s.size_bytes for r in again.ranks for s in r.slots)
+        ),
+        "old slots are gone",
     )
 
 
@@ -266,11 +313,18 @@ def test_bad_memory_is_dropped_then_bad_disk_is_condemned(directory: str) -> Non
     assert (plan.source, plan.step) == ("memory", 10)
 
     def bad(plan: m.Plan, *objects: str) -> m.Bad:
-        return m.Bad(step=plan.step, stored_generation=plan.stored_generation, objects=objects, reason="digest differs")
+        return m.Bad(
+            step=plan.step,
+            stored_generation=plan.stored_generation,
+            objects=objects,
+            reason="digest differs",
+        )
 
     plan = again.ranks[0].ask(bad(plan), m.Plan)
     assert (plan.source, plan.step) == ("disk", 10)
-    plan = again.ranks[0].ask(bad(plan, open_run(directory).visible()[-1].manifests[0].path), m.Plan)
+    plan = again.ranks[0].ask(
+        bad(plan, open_run(directory).visible()[-1].manifests[0].path), m.Plan
+    )
     assert (plan.source, plan.step) == ("memory", 5)
     plan = again.ranks[0].ask(bad(plan), m.Plan)
     assert (plan.source, plan.step) == ("disk", 5)
@@ -279,7 +333,9 @@ def test_bad_memory_is_dropped_then_bad_disk_is_condemned(directory: str) -> Non
     again.train(1)
     again.save()
     assert steps(directory) == [5, 6]
-    assert [(entry.step, entry.reason) for entry in open_run(directory).log.state.condemned] == [(10, "digest differs")]
+    assert [(entry.step, entry.reason) for entry in open_run(directory).log.state.condemned] == [
+        (10, "digest differs")
+    ]
 
 
 @pytest.mark.long
@@ -294,7 +350,15 @@ def test_I10_when_all_checkpoints_are_bad_the_start_is_refused(directory: str) -
     rank.hello()
     rank.begin()
     with pytest.raises(Told) as caught:
-        rank.ask(m.Bad(step=5, stored_generation=0, objects=(open_run(directory).visible()[-1].manifests[0].path,), reason="torn"), m.Plan)
+        rank.ask(
+            m.Bad(
+                step=5,
+                stored_generation=0,
+                objects=(open_run(directory).visible()[-1].manifests[0].path,),
+                reason="torn",
+            ),
+            m.Plan,
+        )
     assert (caught.value.error.kind, caught.value.error.code) == ("NoCheckpoint", 3)
     assert "torn" in caught.value.error.text
 
@@ -367,7 +431,7 @@ def test_a_removed_run_folder_is_not_made_again_by_an_agent_that_ends(directory:
     job.vanish()
 
 
-# -- members --------------------------------------------------------------------------------------------------------------------------
+# -- members ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
@@ -437,20 +501,38 @@ def test_a_zombie_of_an_older_generation_is_fenced(directory: str) -> None:
 
 @pytest.mark.long
 def test_one_agent_serves_many_starters(directory: str) -> None:
-    code = f"from unbroken.agent.channel import connect; print(connect({directory!r}, True).peer()[0])"
-    starters = [subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True) for _ in range(4)]
+    code = (
+        f"from unbroken.agent.channel import connect; print(connect({directory!r}, True).peer()[0])"
+    )
+    starters = [
+        subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True)
+        for _ in range(4)
+    ]
     pids = {starter.communicate(timeout=30)[0] for starter in starters}
     assert len(pids) == 1
-    loser = subprocess.run([sys.executable, "-m", "unbroken.agent", directory], capture_output=True, timeout=30, check=False)
+    loser = subprocess.run(
+        [sys.executable, "-m", "unbroken.agent", directory],
+        capture_output=True,
+        timeout=30,
+        check=False,
+    )
     assert (loser.returncode, loser.stdout, loser.stderr) == (0, b"", b"")
 
 
-# -- refused attempts -----------------------------------------------------------------------------------------------------------------
+# -- refused attempts ------------------------------------------------------------------------------
 
 
 def refuse(job: FakeJob, rank: int, attempt: int = 0) -> None:
     generation = job.ranks[rank].generation
-    job.ranks[rank].send(m.Refuse(generation=generation, step=job.step + 1, attempt=attempt, rank=rank, reason="peer reset"))
+    job.ranks[rank].send(
+        m.Refuse(
+            generation=generation,
+            step=job.step + 1,
+            attempt=attempt,
+            rank=rank,
+            reason="peer reset",
+        )
+    )
 
 
 def test_a_step_that_all_refused_is_tried_again_in_place(directory: str) -> None:
@@ -463,7 +545,11 @@ def test_a_step_that_all_refused_is_tried_again_in_place(directory: str) -> None
         verdicts = [rank.expect(m.Verdict) for rank in job.ranks]
         assert {(v.retry, v.attempt) for v in verdicts} == {(True, attempt + 1)}
     job.save()
-    assert events_of(directory, 0)["refused"].facts["reasons"] == {"0": "peer reset", "1": "peer reset", "2": "peer reset"}
+    assert events_of(directory, 0)["refused"].facts["reasons"] == {
+        "0": "peer reset",
+        "1": "peer reset",
+        "2": "peer reset",
+    }
 
 
 def test_a_dead_member_ends_the_hope_of_a_retry(directory: str) -> None:
@@ -476,7 +562,9 @@ def test_a_dead_member_ends_the_hope_of_a_retry(directory: str) -> None:
 
 
 @pytest.mark.long
-def test_every_snapshot_that_was_resumed_from_is_persisted_although_restarts_outrun_the_disk(directory: str, gate) -> None:
+def test_every_snapshot_that_was_resumed_from_is_persisted_although_restarts_outrun_the_disk(
+    directory: str, gate
+) -> None:
     with prepared_agent(directory, gate.arming("drain.begin")):
         job = FakeJob(directory, 1)
         job.start(keeper_pid=os.getpid())
@@ -484,7 +572,9 @@ def test_every_snapshot_that_was_resumed_from_is_persisted_although_restarts_out
             job.ranks[0].need_slots(step << 22)  # a growing state gets new slots
             job.train(1)
             job.snapshot()
-            wait_until(lambda: status(directory).facts["last_ready"] == job.step, "the snapshot is held")
+            wait_until(
+                lambda: status(directory).facts["last_ready"] == job.step, "the snapshot is held"
+            )
             job.vanish()
             assert job.start(keeper_pid=os.getpid()).step == step
         gate.release()

@@ -1,4 +1,6 @@
-"""The agent and the copy of a run: copied in the background, brought back, repaired, fenced; and places that are dead or another's."""
+"""The agent and the copy of a run: copied in the background, brought back, repaired, fenced; and
+places that are dead or another's.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,18 @@ from typing import Any
 
 import pytest
 
-from tests.rigs.fake_trainer import FakeJob, Told, agent_pid, events_of, open_run, prepared_agent, run_folder, shut, status, steps
+from tests.rigs.fake_trainer import (
+    FakeJob,
+    Told,
+    agent_pid,
+    events_of,
+    open_run,
+    prepared_agent,
+    run_folder,
+    shut,
+    status,
+    steps,
+)
 from tests.rigs.tiny_run import flip
 from tests.rigs.waiting import kill, wait_until
 from unbroken.core import messages as m
@@ -33,7 +46,10 @@ def copy(tmp_path: Path) -> str:
 
 
 def rules(copy: str, **more: Any) -> dict[str, Any]:
-    return {"rules": m.Rules(copy_to=f"file://{copy.replace(' ', '%20')}", **more), "from_copy": True}
+    return {
+        "rules": m.Rules(copy_to=f"file://{copy.replace(' ', '%20')}", **more),
+        "from_copy": True,
+    }
 
 
 def steps_in(copy: str) -> list[int]:
@@ -57,15 +73,26 @@ def trained(directory: str, copy: str, num_saves: int = 3, **more: Any) -> FakeJ
     return job
 
 
-def test_checkpoints_are_copied_and_the_journal_and_status_say_so(directory: str, copy: str) -> None:
+def test_checkpoints_are_copied_and_the_journal_and_status_say_so(
+    directory: str, copy: str
+) -> None:
     job = trained(directory, copy)
     wait_until(lambda: status(directory).facts["copy"]["copying"] is None, "the copy is done")
     facts = status(directory).facts["copy"]
-    assert (facts["last_step"], facts["error"], facts["to"]) == (job.step, "", f"file://{copy.replace(' ', '%20')}")
+    assert (facts["last_step"], facts["error"], facts["to"]) == (
+        job.step,
+        "",
+        f"file://{copy.replace(' ', '%20')}",
+    )
     wait_until(lambda: "copied" in _events(directory, job), "the journal says it")
     report = Repository.open(DiskTier(copy)).verify()
     assert report.ok, report.bad
-    assert {path.name for path in Path(copy).iterdir()} == {"run.json", "runs", "manifests", "packs"}
+    assert {path.name for path in Path(copy).iterdir()} == {
+        "run.json",
+        "runs",
+        "manifests",
+        "packs",
+    }
 
 
 def _events(directory: str, job: FakeJob) -> dict[str, Any]:
@@ -95,7 +122,10 @@ def test_a_folder_that_is_gone_comes_back_from_the_copy(directory: str, copy: st
     again = FakeJob(directory, 2)
     plan = again.start(**rules(copy), resume="must", restart_count=1)
     assert (plan.source, plan.step, plan.generation, plan.run_id) == ("disk", 3, 1, run_id)
-    assert any(note.startswith(f"step 3 from file://{copy.replace(' ', '%20')}: restored") for note in plan.notes)
+    assert any(
+        note.startswith(f"step 3 from file://{copy.replace(' ', '%20')}: restored")
+        for note in plan.notes
+    )
     again.train(1)
     again.save()
     wait_until(lambda: steps_in(copy)[-1:] == [4], "the copy goes on")
@@ -129,7 +159,9 @@ def test_a_good_folder_wins_over_an_older_copy(directory: str, copy: str, tmp_pa
 
 
 @pytest.mark.long
-def test_a_newer_copy_of_the_same_run_wins_over_an_older_folder(directory: str, copy: str, tmp_path: Path) -> None:
+def test_a_newer_copy_of_the_same_run_wins_over_an_older_folder(
+    directory: str, copy: str, tmp_path: Path
+) -> None:
     job = trained(directory, copy)
     kill(agent_pid(directory))
     shutil.copytree(directory, tmp_path / "old")
@@ -147,7 +179,9 @@ def test_a_newer_copy_of_the_same_run_wins_over_an_older_folder(directory: str, 
 
 
 @pytest.mark.long
-def test_another_run_in_the_copys_place_is_refused_by_name(directory: str, copy: str, tmp_path: Path) -> None:
+def test_another_run_in_the_copys_place_is_refused_by_name(
+    directory: str, copy: str, tmp_path: Path
+) -> None:
     trained(directory, copy)
     mine = open_run(directory).facts.run_id
     kill(agent_pid(directory))
@@ -169,7 +203,9 @@ def test_I10_must_without_a_checkpoint_names_both_places(directory: str, copy: s
 
 
 @pytest.mark.long
-def test_I10_a_copy_that_cannot_be_read_is_no_reason_for_a_fresh_start(directory: str, copy: str) -> None:
+def test_I10_a_copy_that_cannot_be_read_is_no_reason_for_a_fresh_start(
+    directory: str, copy: str
+) -> None:
     trained(directory, copy)
     gone(directory)
     for log in Path(copy, "runs/main/log").iterdir():
@@ -180,20 +216,29 @@ def test_I10_a_copy_that_cannot_be_read_is_no_reason_for_a_fresh_start(directory
 
 
 @pytest.mark.long
-def test_a_checkpoint_that_is_damaged_in_the_copy_is_passed_over_there(directory: str, copy: str) -> None:
+def test_a_checkpoint_that_is_damaged_in_the_copy_is_passed_over_there(
+    directory: str, copy: str
+) -> None:
     trained(directory, copy)
     gone(directory)
     found = Repository.open(DiskTier(copy))
     newest, before = found.visible()[-1], found.visible()[-2]
-    own = {c.pack for c in found.manifests(newest)[0].chunks} - {c.pack for c in found.manifests(before)[0].chunks}
+    own = {c.pack for c in found.manifests(newest)[0].chunks} - {
+        c.pack for c in found.manifests(before)[0].chunks
+    }
     flip(Path(copy, own.pop()), 5000)
     plan = FakeJob(directory, 2).start(**rules(copy))
     assert (plan.source, plan.step) == ("disk", before.step)
-    assert any(f"step {newest.step} in file://" in note and "was passed over" in note for note in plan.notes)
+    assert any(
+        f"step {newest.step} in file://" in note and "was passed over" in note
+        for note in plan.notes
+    )
 
 
 @pytest.mark.long
-def test_I3_a_damaged_checkpoint_is_repaired_before_it_is_condemned(directory: str, copy: str) -> None:
+def test_I3_a_damaged_checkpoint_is_repaired_before_it_is_condemned(
+    directory: str, copy: str
+) -> None:
     job = trained(directory, copy)
     kill(agent_pid(directory))
     found = open_run(directory)
@@ -201,13 +246,22 @@ def test_I3_a_damaged_checkpoint_is_repaired_before_it_is_condemned(directory: s
     pack = found.manifests(newest)[0].chunks[0].pack
     flip(Path(directory, pack), 5000)
     again = FakeJob(directory, 2)
-    with pytest.raises(Told, match="nothing has been planned"):  # not opened yet: FakeJob would open at once
+    # Not opened yet: FakeJob would open at once.
+    with pytest.raises(Told, match="nothing has been planned"):
         first = _planned(again, copy)
         assert (first.source, first.step) == ("disk", job.step)
-        bad = m.Bad(step=first.step, stored_generation=first.stored_generation, objects=(pack,), reason=f"{pack}: bad")
+        bad = m.Bad(
+            step=first.step,
+            stored_generation=first.stored_generation,
+            objects=(pack,),
+            reason=f"{pack}: bad",
+        )
         plan = again.ranks[0].ask(bad, m.Plan)
         assert (plan.source, plan.step) == ("disk", job.step)
-        assert any(f"step {job.step} was damaged and has been repaired from" in note and pack in note for note in plan.notes)
+        assert any(
+            f"step {job.step} was damaged and has been repaired from" in note and pack in note
+            for note in plan.notes
+        )
         assert open_run(directory).log.state.condemned == ()
         flip(Path(directory, pack), 5000)
         second = again.ranks[0].ask(bad, m.Plan)  # once is enough: then it is condemned as ever
@@ -228,13 +282,23 @@ def _planned(job: FakeJob, copy: str) -> m.Plan:
 
 @pytest.mark.long
 @pytest.mark.parametrize("point", ["copying.objects", "copying.before_commit"])
-def test_a_start_killed_while_it_brings_back_is_repeated_by_the_next(directory: str, copy: str, point: str) -> None:
+def test_a_start_killed_while_it_brings_back_is_repeated_by_the_next(
+    directory: str, copy: str, point: str
+) -> None:
     trained(directory, copy)
     gone(directory)
-    with prepared_agent(directory, f"arm({point!r}, lambda: os.kill(os.getpid(), signal.SIGKILL))") as pid:
+    with prepared_agent(
+        directory, f"arm({point!r}, lambda: os.kill(os.getpid(), signal.SIGKILL))"
+    ) as pid:
         with contextlib.suppress(ConnectionError):
             _planned(FakeJob(directory, 2), copy)
-        wait_until(lambda: not os.path.exists(f"/proc/{pid}") or b"Z" in Path(f"/proc/{pid}/stat").read_bytes()[-400:], "it is dead")
+        wait_until(
+            lambda: (
+                not os.path.exists(f"/proc/{pid}")
+                or b"Z" in Path(f"/proc/{pid}/stat").read_bytes()[-400:]
+            ),
+            "it is dead",
+        )
     assert not Path(directory, "run.json").exists()
     job = FakeJob(directory, 2)
     plan = job.start(**rules(copy))
@@ -243,7 +307,9 @@ def test_a_start_killed_while_it_brings_back_is_repeated_by_the_next(directory: 
     assert open_run(directory).verify().ok
 
 
-def test_I9_a_place_that_cannot_be_written_harms_nothing_and_is_told(directory: str, copy: str) -> None:
+def test_I9_a_place_that_cannot_be_written_harms_nothing_and_is_told(
+    directory: str, copy: str
+) -> None:
     Path(copy).parent.mkdir()
     Path(copy).write_text("a file where the folder should be")
     job = FakeJob(directory, 2)
@@ -252,8 +318,12 @@ def test_I9_a_place_that_cannot_be_written_harms_nothing_and_is_told(directory: 
 
 
 @pytest.mark.long
-def test_I9_a_place_that_fails_in_mid_run_is_told_once_and_copied_to_again_later(directory: str, copy: str) -> None:
-    with prepared_agent(directory, "import unbroken.agent.replication as c; c.FIRST_PAUSE_S = c.MAX_PAUSE_S = 0.2"):
+def test_I9_a_place_that_fails_in_mid_run_is_told_once_and_copied_to_again_later(
+    directory: str, copy: str
+) -> None:
+    with prepared_agent(
+        directory, "import unbroken.agent.replication as c; c.FIRST_PAUSE_S = c.MAX_PAUSE_S = 0.2"
+    ):
         job = trained(directory, copy, 1)
         os.rename(copy, f"{copy}.away")
         Path(copy).write_text("in the way")
@@ -275,7 +345,9 @@ def test_I9_a_place_that_fails_in_mid_run_is_told_once_and_copied_to_again_later
 
 
 @pytest.mark.long
-def test_I6_a_start_that_was_left_behind_stops_copying_and_trains_on(directory: str, copy: str, tmp_path: Path) -> None:
+def test_I6_a_start_that_was_left_behind_stops_copying_and_trains_on(
+    directory: str, copy: str, tmp_path: Path
+) -> None:
     job = trained(directory, copy)
     other = str(tmp_path / "elsewhere")
     second = FakeJob(other, 2)
@@ -285,19 +357,31 @@ def test_I6_a_start_that_was_left_behind_stops_copying_and_trains_on(directory: 
     wait_until(lambda: steps_in(copy)[-1:] == [4], "the newer start copies")
     job.train(5)
     job.save()
-    wait_until(lambda: "generation 1 was opened there by another job" in status(directory).facts["copy"]["error"], "refused")
+    wait_until(
+        lambda: (
+            "generation 1 was opened there by another job"
+            in status(directory).facts["copy"]["error"]
+        ),
+        "refused",
+    )
     job.train(1)
     job.save()
     assert steps_in(copy)[-1] == 4
     lines: list[LogEntry] = []
     Log.open(DiskTier(copy)).audit(lines.append)
-    opened = next(line.n for line in lines if isinstance(line.entry, GenerationEntry) and line.entry.generation.number == 1)
+    opened = next(
+        line.n
+        for line in lines
+        if isinstance(line.entry, GenerationEntry) and line.entry.generation.number == 1
+    )
     assert {line.writer.pid for line in lines if line.n >= opened} == {agent_pid(other)}
     kill(agent_pid(other))
 
 
 @pytest.mark.long
-def test_the_last_checkpoint_is_copied_after_the_trainers_have_gone_whatever_the_cadence(directory: str, copy: str) -> None:
+def test_the_last_checkpoint_is_copied_after_the_trainers_have_gone_whatever_the_cadence(
+    directory: str, copy: str
+) -> None:
     job = trained(directory, copy, 1, copy_steps=1000)
     job.train(1)
     job.save()

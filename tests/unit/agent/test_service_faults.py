@@ -1,4 +1,6 @@
-"""The node agent when things go wrong: failed saves, its own death, its end, and clients that misbehave."""
+"""The node agent when things go wrong: failed saves, its own death, its end, and clients that
+misbehave.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         yield folder
 
 
-# -- failed saves ---------------------------------------------------------------------------------------------------------------------
+# -- failed saves ----------------------------------------------------------------------------------
 
 
 def test_replicas_that_differ_are_named_and_not_committed(directory: str) -> None:
@@ -64,7 +66,9 @@ def test_replicas_that_differ_are_named_and_not_committed(directory: str) -> Non
 
 
 @pytest.mark.long
-def test_I9_a_failed_save_is_told_with_type_and_words_and_the_next_one_works(directory: str) -> None:
+def test_I9_a_failed_save_is_told_with_type_and_words_and_the_next_one_works(
+    directory: str,
+) -> None:
     prepare = """
 def strike():
     arm("drain.written", None)
@@ -104,7 +108,11 @@ arm("drain.written", strike)
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a small file system")
 def test_a_full_disk_is_reported_and_older_checkpoints_stay(directory: str) -> None:
     os.mkdir(directory)
-    mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", directory], capture_output=True, check=False)
+    mounted = subprocess.run(
+        ["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", directory],
+        capture_output=True,
+        check=False,
+    )
     if mounted.returncode != 0:
         pytest.skip(f"mount is not allowed here: {mounted.stderr.decode().strip()}")
     try:
@@ -154,7 +162,9 @@ def test_a_snapshot_that_was_overtaken_is_reported_as_memory_only(directory: str
 def test_with_keep_best_no_snapshot_is_overtaken(directory: str, gate) -> None:
     with prepared_agent(directory, gate.arming("drain.begin")):
         job = FakeJob(directory, 3)
-        job.start(rules=m.Rules(keep=Keep(newest=9, best=Best(metric="val_loss", largest=False, num=1))))
+        job.start(
+            rules=m.Rules(keep=Keep(newest=9, best=Best(metric="val_loss", largest=False, num=1)))
+        )
         for rank in job.ranks:
             rank.need_slots(num=4)
         for _ in range(3):
@@ -184,12 +194,17 @@ def test_the_agent_leaves_the_slow_allocation_of_pages_to_the_ranks(directory: s
     os.close(fd)
 
 
-# -- crash of the agent --------------------------------------------------------------------------------------------------------------
+# -- crash of the agent ----------------------------------------------------------------------------
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("place", ["drain.begin", "drain.written", "drain.before_commit", "drain.committed", "drain.collected"])
-def test_I1_an_agent_killed_at_any_point_of_a_drain_leaves_a_whole_run(directory: str, place: str) -> None:
+@pytest.mark.parametrize(
+    "place",
+    ["drain.begin", "drain.written", "drain.before_commit", "drain.committed", "drain.collected"],
+)
+def test_I1_an_agent_killed_at_any_point_of_a_drain_leaves_a_whole_run(
+    directory: str, place: str
+) -> None:
     prepare = f"""
 count = 0
 def strike():
@@ -210,14 +225,17 @@ arm({place!r}, strike)
     job.vanish()
     again = FakeJob(directory, 2)
     plan = again.start()
-    assert (plan.source, plan.step) == ("disk", 1 if place in ("drain.begin", "drain.written", "drain.before_commit") else 2)
+    assert (plan.source, plan.step) == (
+        "disk",
+        1 if place in ("drain.begin", "drain.written", "drain.before_commit") else 2,
+    )
     again.train(1)
     again.save()
     shut(directory)
     assert open_run(directory).verify().ok
 
 
-# -- life -----------------------------------------------------------------------------------------------------------------------------
+# -- life ------------------------------------------------------------------------------------------
 
 
 def memory_files(pid: int) -> list[str]:
@@ -225,7 +243,9 @@ def memory_files(pid: int) -> list[str]:
 
 
 @pytest.mark.long
-def test_the_agent_ends_after_its_clients_with_everything_durable_and_nothing_left(directory: str) -> None:
+def test_the_agent_ends_after_its_clients_with_everything_durable_and_nothing_left(
+    directory: str,
+) -> None:
     before = len(memory_files(os.getpid()))  # other tests of this process may have left runs open
     job = FakeJob(directory, 2)
     job.start()
@@ -302,7 +322,10 @@ def test_the_agent_loads_no_torch(directory: str) -> None:
 def test_only_the_drain_yields_to_training(directory: str) -> None:
     connect(directory, start=True).close()
     pid = agent_pid(directory)
-    nice = {int(tid): os.getpriority(os.PRIO_PROCESS, int(tid)) for tid in os.listdir(f"/proc/{pid}/task")}
+    nice = {
+        int(tid): os.getpriority(os.PRIO_PROCESS, int(tid))
+        for tid in os.listdir(f"/proc/{pid}/task")
+    }
     assert nice.pop(pid) == os.getpriority(os.PRIO_PROCESS, 0)
     assert list(nice.values()) == [19]
 
@@ -321,7 +344,9 @@ if os.fork() == 0:
 print("up", flush=True)
 time.sleep(60)
 """
-    worker = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, start_new_session=True)
+    worker = subprocess.Popen(
+        [sys.executable, "-c", code], stdout=subprocess.PIPE, start_new_session=True
+    )
     assert worker.stdout is not None
     assert worker.stdout.readline() == b"up\n"
     assert status(directory).facts["members"] == [0]
@@ -332,7 +357,7 @@ time.sleep(60)
     worker.stdout.close()
 
 
-# -- clients that misbehave -----------------------------------------------------------------------------------------------------------
+# -- clients that misbehave ------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("raw", [b"junk", b'{"type":"ready"}', b'{"type":"plan"}', b"\xff" * 1000])
@@ -368,7 +393,11 @@ def test_messages_out_of_place_are_answered_with_errors(directory: str) -> None:
         (0, m.Bad(step=0, stored_generation=0, objects=(), reason=""), "begin first"),
         (0, m.Ready(generation=0, step=0, rank=1, slot=0), "cannot speak for rank 1"),
         (0, m.OldSlots(slots=(m.SlotSource(rank=0, slot=999),)), "does not exist"),
-        (0, m.Committed(step=0, generation=0, state_root=root, seconds=0.0), "Committed is not for the agent"),
+        (
+            0,
+            m.Committed(step=0, generation=0, state_root=root, seconds=0.0),
+            "Committed is not for the agent",
+        ),
         (0, m.Hello(role="worker", pid=1), "Hello was said already"),
         (0, m.NeedSlots(size_bytes=1, num=-1), "ask for"),
         (0, m.Begin(world_size=0, resume="auto"), "world_size 0"),
@@ -409,7 +438,9 @@ def test_notes_become_the_first_events_of_the_next_generation(directory: str) ->
     assert status(directory)
     shut(directory)
     records = journal_of(directory, 1)
-    assert records[1] == EventRecord(name="worker_died", step=1, at={"detect": 1.5}, facts={"rank": 0})
+    assert records[1] == EventRecord(
+        name="worker_died", step=1, at={"detect": 1.5}, facts={"rank": 0}
+    )
     assert events_of(directory, 1)["last"].at == {"end": 2.5}
 
 
@@ -419,7 +450,7 @@ def test_the_log_of_the_agent_is_for_people(directory: str) -> None:
     assert f"serves {os.path.realpath(directory)}" in Path(log_path(directory)).read_text()
 
 
-# -- ranks that leave in mid-save ------------------------------------------------------------------------------------------------------
+# -- ranks that leave in mid-save ------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("says_why", [True, False])
@@ -437,7 +468,10 @@ def test_nobody_waits_for_a_snapshot_whose_rank_is_gone(directory: str, says_why
     for rank in (job.ranks[0], job.ranks[2]):
         failed = rank.expect(m.Failed)
         assert (failed.step, failed.superseded) == (1, False)
-        assert "rank 1 disconnected before its snapshot was complete" in failed.text and failed.abandoned
+        assert (
+            "rank 1 disconnected before its snapshot was complete" in failed.text
+            and failed.abandoned
+        )
         assert ("OSError: the disk is wet" in failed.text) is says_why
     assert steps(directory) == [0]
 
@@ -451,7 +485,9 @@ def test_a_rank_whose_part_is_whole_may_go(directory: str, gate) -> None:
         job.snapshot()
         gate.wait_until_reached()
         job.ranks[1].vanish()
-        wait_until(lambda: 1 not in status(directory).facts["members"], "the agent has seen the rank go")
+        wait_until(
+            lambda: 1 not in status(directory).facts["members"], "the agent has seen the rank go"
+        )
         gate.release()
         assert job.ranks[0].expect(m.Committed).step == 1
         assert steps(directory) == [1]

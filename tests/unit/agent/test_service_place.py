@@ -1,4 +1,6 @@
-"""If its socket is deleted, the agent creates it again, or exits if another agent has taken the address."""
+"""If its socket is deleted, the agent creates it again, or exits if another agent has taken the
+address.
+"""
 
 from __future__ import annotations
 
@@ -34,14 +36,17 @@ def is_found(directory: str) -> bool:
 
 
 @pytest.mark.parametrize("what", ["socket", "folder", "replaced"])
-def test_a_socket_that_is_removed_comes_back_and_the_next_worker_finds_the_same_agent(directory: str, what: str) -> None:
+def test_a_socket_that_is_removed_comes_back_and_the_next_worker_finds_the_same_agent(
+    directory: str, what: str
+) -> None:
     job = FakeJob(directory, 1)
     job.start()
     job.save()
     pid = agent_pid(directory)
     if what == "folder":
         place = os.path.dirname(address(directory))
-        os.rename(place, f"{place}.gone")  # at once: the agent makes it anew while it is being emptied
+        # At once: the agent makes it anew while it is being emptied.
+        os.rename(place, f"{place}.gone")
         shutil.rmtree(f"{place}.gone")
     elif what == "socket":
         os.unlink(address(directory))
@@ -60,8 +65,12 @@ def test_a_socket_that_is_removed_comes_back_and_the_next_worker_finds_the_same_
     assert not os.path.exists(address(directory))
 
 
-def test_an_agent_listens_where_clients_look_for_it_after_the_login_has_ended(directory: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """XDG_RUNTIME_DIR goes with the last login: clients then look in /tmp; it comes back with the next login."""
+def test_an_agent_listens_where_clients_look_for_it_after_the_login_has_ended(
+    directory: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """XDG_RUNTIME_DIR goes with the last login: clients then look in /tmp; it comes back with the
+    next login.
+    """
     with prepared_agent(directory, "") as pid:
         job = FakeJob(directory, 1)
         job.start()
@@ -77,7 +86,9 @@ def test_an_agent_listens_where_clients_look_for_it_after_the_login_has_ended(di
         assert agent_pid(directory) == pid
 
 
-def test_I6_an_agent_whose_place_another_one_has_taken_makes_all_durable_and_ends(directory: str, gate, capfd) -> None:
+def test_I6_an_agent_whose_place_another_one_has_taken_makes_all_durable_and_ends(
+    directory: str, gate, capfd
+) -> None:
     with prepared_agent(directory, gate.arming("drain.begin")) as pid:
         job = FakeJob(directory, 1)
         job.start()
@@ -89,7 +100,10 @@ def test_I6_an_agent_whose_place_another_one_has_taken_makes_all_durable_and_end
         with listen(path):
             job.snapshot()
             os.kill(pid, signal.SIGCONT)
-            wait_until(lambda: "has taken over" in capfd.readouterr().out, "the agent notices the other one")
+            wait_until(
+                lambda: "has taken over" in capfd.readouterr().out,
+                "the agent notices the other one",
+            )
             gate.release()
             job.committed()
             wait_for_exit(pid)
@@ -100,7 +114,8 @@ def test_I6_an_agent_whose_place_another_one_has_taken_makes_all_durable_and_end
 
 def put_in_the_way(folder: str) -> bool:
     """Replace the folder by a file; False where the agent was quicker and has made it anew."""
-    with contextlib.suppress(OSError):  # the agent may be putting its socket there just now: the next try does it
+    # The agent may be putting its socket there just now: the next try does it.
+    with contextlib.suppress(OSError):
         shutil.rmtree(folder)
     try:
         Path(folder).write_text("a file in the way")

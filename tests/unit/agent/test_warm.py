@@ -25,15 +25,25 @@ def directory(tmp_path, monkeypatch):
 
 
 def warm_agents():
-    found = [one for one in psutil.process_iter(["cmdline", "environ"]) if "--warm" in (one.info["cmdline"] or ())]
-    return [one for one in found if (one.info["environ"] or {}).get("TEST_MARK") == os.environ["TEST_MARK"]]
+    found = [
+        one
+        for one in psutil.process_iter(["cmdline", "environ"])
+        if "--warm" in (one.info["cmdline"] or ())
+    ]
+    return [
+        one
+        for one in found
+        if (one.info["environ"] or {}).get("TEST_MARK") == os.environ["TEST_MARK"]
+    ]
 
 
 def start():
     start_warm(channel.AGENT_MODULE, channel.agent_environment())
 
 
-def test_the_first_worker_gets_the_warm_agent_with_its_own_environment_and_umask(directory, monkeypatch, tmp_path):
+def test_the_first_worker_gets_the_warm_agent_with_its_own_environment_and_umask(
+    directory, monkeypatch, tmp_path
+):
     start()
     start()
     (agent,) = warm_agents()
@@ -43,7 +53,10 @@ def test_the_first_worker_gets_the_warm_agent_with_its_own_environment_and_umask
     try:
         assert FakeRank(directory, 0, 1).hello().pid == agent.pid
         assert "Umask:\t0027" in Path(f"/proc/{agent.pid}/status").read_text()
-        assert f"process {agent.pid} serves {directory}" in Path(channel.log_path(directory)).read_text()
+        assert (
+            f"process {agent.pid} serves {directory}"
+            in Path(channel.log_path(directory)).read_text()
+        )
     finally:
         os.umask(mask)
         agent.kill()
@@ -57,13 +70,23 @@ def test_a_warm_agent_that_has_died_or_would_import_other_modules_is_not_used(di
     assert claim_warm([directory], channel.agent_environment(), os.devnull) is None
     start()
     (agent,) = warm_agents()
-    assert claim_warm([directory], channel.agent_environment() | {"PYTHONPATH": "/elsewhere"}, os.devnull) is None
+    assert (
+        claim_warm(
+            [directory], channel.agent_environment() | {"PYTHONPATH": "/elsewhere"}, os.devnull
+        )
+        is None
+    )
     wait_for_exit(agent.pid)
 
 
 def test_an_unused_agent_exits_with_its_launcher(directory):
-    code = "from unbroken.agent import channel, warm; warm.start_warm(channel.AGENT_MODULE, channel.agent_environment()); print(); input()"
-    with subprocess.Popen([sys.executable, "-uc", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as launcher:
+    code = (
+        "from unbroken.agent import channel, warm; warm.start_warm(channel.AGENT_MODULE, "
+        "channel.agent_environment()); print(); input()"
+    )
+    with subprocess.Popen(
+        [sys.executable, "-uc", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as launcher:
         launcher.stdout.readline()
         (agent,) = warm_agents()
         wait_until(lambda: any("pidfd" in path for path in open_files(agent.pid)), "its imports")

@@ -1,4 +1,6 @@
-"""The watchdog over real processes that are no trainers: when it looks, what it does to whom, and what it leaves alone."""
+"""The watchdog over real processes that are no trainers: when it looks, what it does to whom, and
+what it leaves alone.
+"""
 
 from __future__ import annotations
 
@@ -70,11 +72,20 @@ class Bench:
 
     def __init__(self, folder: Path) -> None:
         self.folder, self.registry = folder, Board()
-        self.dog = Watchdog(self.registry, RunFolder(str(folder), SystemClock(), None), SystemClock())  # type: ignore[arg-type]
+        self.dog = Watchdog(
+            self.registry, RunFolder(str(folder), SystemClock(), None), SystemClock()
+        )  # type: ignore[arg-type]
         self.judge = HangJudge(SystemClock(), lambda: [self.dog.stall])
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
 
-    def rank(self, rank: int, world_size: int, then: str, timeout_s: float | None = MIN_HANG_TIMEOUT_S, aloud: bool = False) -> None:
+    def rank(
+        self,
+        rank: int,
+        world_size: int,
+        then: str,
+        timeout_s: float | None = MIN_HANG_TIMEOUT_S,
+        aloud: bool = False,
+    ) -> None:
         """Start a rank that does some steps, then `then`."""
         first = Client(rank, world_size, os.getpid())
         self.dog.answer(first, Watch(timeout_s=timeout_s, aloud=aloud))  # type: ignore[arg-type]
@@ -88,7 +99,9 @@ class Bench:
         wait_until(lambda: self.dog._watched[rank].page.read().steps >= 7, "the rank's first steps")
 
     def look_until(self, condition: Any, timeout_s: float = 20.0) -> None:
-        wait_until(lambda: condition() or self._look(), "the watchdog acts", timeout_s, every_s=0.02)
+        wait_until(
+            lambda: condition() or self._look(), "the watchdog acts", timeout_s, every_s=0.02
+        )
 
     def _look(self) -> None:
         self.dog.look()
@@ -133,12 +146,18 @@ def test_the_stuck_rank_is_named_everywhere_before_all_are_ended(bench: Bench) -
     (file,) = (bench.folder / "hangs").iterdir()
     assert str(file) in bench.dog.facts["text"]
     assert file.read_text().index("== rank 1 ") < file.read_text().index("== rank 0 ")
-    assert Path(f"{bench.folder}.err1").read_text().startswith("unbroken: hang: Rank 1 is stuck at <string>:")
+    assert (
+        Path(f"{bench.folder}.err1")
+        .read_text()
+        .startswith("unbroken: hang: Rank 1 is stuck at <string>:")
+    )
     assert Path(f"{bench.folder}.err0").read_text() == "", "a launcher says it once"
 
 
 @pytest.mark.long
-def test_a_disk_that_takes_no_file_does_not_stop_the_watchdog(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_disk_that_takes_no_file_does_not_stop_the_watchdog(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def full(*_: Any) -> str:
         raise StoreError("No space left on device")
 
@@ -149,7 +168,9 @@ def test_a_disk_that_takes_no_file_does_not_stop_the_watchdog(bench: Bench, monk
 
 
 @pytest.mark.long
-def test_I9_a_watchdog_that_fails_does_not_take_the_agent_along(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_I9_a_watchdog_that_fails_does_not_take_the_agent_along(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
     bench.rank(0, 1, STUCK)
     monkeypatch.setattr("unbroken.agent.watchdog.late_after", lambda *_: 1 / 0)
     bench.look_for(0.6)
@@ -158,16 +179,27 @@ def test_I9_a_watchdog_that_fails_does_not_take_the_agent_along(bench: Bench, mo
 
 @pytest.mark.long
 def test_a_process_that_does_not_end_by_itself_is_killed(bench: Bench) -> None:
-    bench.rank(0, 1, "import signal; from unbroken.core.os import ignore_watchdog; ignore_watchdog(fd);" + STUCK)
+    bench.rank(
+        0,
+        1,
+        "import signal; from unbroken.core.os import ignore_watchdog; ignore_watchdog(fd);" + STUCK,
+    )
     bench.look_until(lambda: None not in bench.codes)
     assert bench.codes == [-9]
     (file,) = (bench.folder / "hangs").iterdir()
-    assert "(no stacks: the process does not handle the signal; its state is 'S')" in file.read_text()
+    assert (
+        "(no stacks: the process does not handle the signal; its state is 'S')" in file.read_text()
+    )
 
 
 @pytest.mark.long
 def test_a_rank_that_goes_on_while_its_stacks_are_taken_down_is_left_alone(bench: Bench) -> None:
-    bench.rank(0, 1, "heartbeat.mark(Phase.UNIT); time.sleep(1.4)\nwhile True: heartbeat.mark(Phase.UNIT); time.sleep(0.01)")
+    bench.rank(
+        0,
+        1,
+        "heartbeat.mark(Phase.UNIT); time.sleep(1.4)\nwhile True: heartbeat.mark(Phase.UNIT); "
+        "time.sleep(0.01)",
+    )
     bench.look_for(2.5)
     assert bench.codes == [None]
     assert bench.registry.events == []

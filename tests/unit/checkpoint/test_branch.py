@@ -1,4 +1,6 @@
-"""Branches: a history of its own on shared bytes; what is cut off is not there; nobody deletes what another lineage stands on."""
+"""Branches: a history of its own on shared bytes; what is cut off is not there; nobody deletes what
+another lineage stands on.
+"""
 
 from __future__ import annotations
 
@@ -36,8 +38,22 @@ def tier(tmp_path: Path) -> DiskTier:
     return made
 
 
-def branch(tier: DiskTier, step: int, name: str, settings: dict[str, Any] | None = None, parent: str = "main") -> Branch:
-    return make_branch(Repository.open(tier, parent), tier, step, name, settings or {}, clock=SystemClock(), nonces=SystemNonces())
+def branch(
+    tier: DiskTier,
+    step: int,
+    name: str,
+    settings: dict[str, Any] | None = None,
+    parent: str = "main",
+) -> Branch:
+    return make_branch(
+        Repository.open(tier, parent),
+        tier,
+        step,
+        name,
+        settings or {},
+        clock=SystemClock(),
+        nonces=SystemNonces(),
+    )
 
 
 def names(tier: DiskTier) -> list[str]:
@@ -50,7 +66,9 @@ def assert_whole(tier: DiskTier, *lineages: str) -> None:
     for lineage in lineages:
         repository = Repository.open(tier, lineage)
         needed |= objects_of(repository, repository.visible())
-        assert [whole_value(load(repository, commit)) for commit in repository.visible()] == steps(tier, lineage)
+        assert [whole_value(load(repository, commit)) for commit in repository.visible()] == steps(
+            tier, lineage
+        )
         report = repository.verify()
         assert report.ok, report.bad
     assert needed == {*tier.list(paths.MANIFESTS), *tier.list(paths.PACKS)}
@@ -73,7 +91,14 @@ def strike() -> Any:
 def test_a_branch_begins_with_the_very_state_and_no_byte_is_copied(tier: DiskTier) -> None:
     packs, root = tier.list(paths.PACKS), Repository.open(tier).visible()[1].state_root
     made = branch(tier, 2, "hot")
-    assert (made.lineage, made.parent, made.step, made.generation, made.root, made.changes) == ("hot", "main", 2, 0, root, [])
+    assert (made.lineage, made.parent, made.step, made.generation, made.root, made.changes) == (
+        "hot",
+        "main",
+        2,
+        0,
+        root,
+        [],
+    )
     assert tier.list(paths.PACKS) == packs
     assert (steps(tier), steps(tier, "hot")) == ([1, 2, 3], [2])
     assert_whole(tier, "main", "hot")
@@ -89,7 +114,10 @@ def test_the_first_entry_names_the_parent(tier: DiskTier) -> None:
 
 def test_both_go_on_by_themselves(tier: DiskTier) -> None:
     branch(tier, 2, "hot")
-    hot, main = start(tier, nonces=SystemNonces(), lineage="hot"), start(tier, nonces=SystemNonces())
+    hot, main = (
+        start(tier, nonces=SystemNonces(), lineage="hot"),
+        start(tier, nonces=SystemNonces()),
+    )
     for step in (3, 4, 5):
         hot.save(step)
         main.save(step + 1)
@@ -99,7 +127,9 @@ def test_both_go_on_by_themselves(tier: DiskTier) -> None:
     assert_whole(tier, "main", "hot")
 
 
-def test_I2_what_a_branch_stands_on_outlives_its_lineage_and_goes_with_the_last_that_needs_it(tier: DiskTier) -> None:
+def test_I2_what_a_branch_stands_on_outlives_its_lineage_and_goes_with_the_last_that_needs_it(
+    tier: DiskTier,
+) -> None:
     branch(tier, 1, "hot")
     main = start(tier, nonces=SystemNonces())
     for step in (4, 5):
@@ -144,7 +174,9 @@ def test_a_branch_of_a_branch(tier: DiskTier) -> None:
     ]
 
 
-@pytest.mark.parametrize("name", ["main", "7", "", "a/b", "../x", ".hidden", "-x", "a" * 65, "a b", "ä"])
+@pytest.mark.parametrize(
+    "name", ["main", "7", "", "a/b", "../x", ".hidden", "-x", "a" * 65, "a b", "ä"]
+)
 def test_a_name_that_no_lineage_may_have_is_refused(tier: DiskTier, name: str) -> None:
     before = tier.list("")
     with pytest.raises(ValueError, match="lineage"):
@@ -177,18 +209,28 @@ def test_a_damaged_base_is_refused(tier: DiskTier, tmp_path: Path) -> None:
 
 def test_while_another_process_makes_it_the_name_is_taken(tier: DiskTier) -> None:
     lease = WriterLease.acquire(tier.root, WRITER, "hot")  # of another host, which may still live
-    (Path(tier.root) / "runs/hot/writer.json").write_text('{"host":"elsewhere","pid":1,"boot_id":"x","since":"now"}')
+    (Path(tier.root) / "runs/hot/writer.json").write_text(
+        '{"host":"elsewhere","pid":1,"boot_id":"x","since":"now"}'
+    )
     lease._fd = -1
     with pytest.raises(Fenced, match="process 1 on elsewhere"):
         branch(tier, 2, "hot")
     assert names(tier) == ["main"]
 
 
-PLACES = ["branch.pinned", "store.write.after_packs", "store.write.after_manifest", "store.journal.before_append", "branch.before_commit"]
+PLACES = [
+    "branch.pinned",
+    "store.write.after_packs",
+    "store.write.after_manifest",
+    "store.journal.before_append",
+    "branch.before_commit",
+]
 
 
 @pytest.mark.parametrize("place", PLACES)
-def test_a_fault_leaves_nothing_visible_and_the_name_free(tier: DiskTier, strike: Any, place: str) -> None:
+def test_a_fault_leaves_nothing_visible_and_the_name_free(
+    tier: DiskTier, strike: Any, place: str
+) -> None:
     def fail() -> None:
         raise Struck
 
@@ -214,24 +256,38 @@ def test_a_fault_leaves_nothing_visible_and_the_name_free(tier: DiskTier, strike
     assert_whole(tier, "main", "hot")
 
 
-def test_I2_a_base_that_is_removed_before_the_branch_is_seen_is_refused(tier: DiskTier, strike: Any) -> None:
-    """The collector has withdrawn and looked before the branch entry was there; the branch looks again and sees it."""
+def test_I2_a_base_that_is_removed_before_the_branch_is_seen_is_refused(
+    tier: DiskTier, strike: Any
+) -> None:
+    """The collector has withdrawn and looked before the branch entry was there; the branch looks
+    again and sees it.
+    """
     main = start(tier, nonces=SystemNonces())
     main.save(4)
     acts = [lambda: main.collect(1)]
     strike("store.log.before_create", lambda: acts.pop()() if acts else None)
-    with pytest.raises(NoCheckpoint, match="the checkpoint of step 2 was removed while it was branched from"):
+    with pytest.raises(
+        NoCheckpoint, match="the checkpoint of step 2 was removed while it was branched from"
+    ):
         branch(tier, 2, "hot")
     assert names(tier) == ["main"]
     assert_whole(tier, "main")
 
 
-def test_I2_a_branch_that_is_seen_by_the_collector_keeps_its_base(tier: DiskTier, strike: Any) -> None:
-    """The branch entry comes between the collector's withdrawal and its look: whoever is second sees the first."""
+def test_I2_a_branch_that_is_seen_by_the_collector_keeps_its_base(
+    tier: DiskTier, strike: Any
+) -> None:
+    """The branch entry comes between the collector's withdrawal and its look: whoever is second
+    sees the first.
+    """
     main = start(tier, nonces=SystemNonces())
     main.save(4)
     source = Repository.open(tier)
-    acts = [lambda: Log.open(tier, "hot").append(_entry(source, 2), writer=WRITER, clock=StillClock(), check=lambda state: None)]
+    acts = [
+        lambda: Log.open(tier, "hot").append(
+            _entry(source, 2), writer=WRITER, clock=StillClock(), check=lambda state: None
+        )
+    ]
     strike("store.collect.after_prune", lambda: acts.pop()() if acts else None)
     main.collect(1)
     pinned = Log.open(tier, "hot").state.branch
@@ -243,10 +299,18 @@ def test_I2_a_branch_that_is_seen_by_the_collector_keeps_its_base(tier: DiskTier
 
 def _entry(source: Repository, step: int) -> BranchEntry:
     base = next(c for c in source.visible() if c.step == step)
-    return BranchEntry(parent="main", step=step, generation=base.generation, state_root=base.state_root, manifests=base.manifests)
+    return BranchEntry(
+        parent="main",
+        step=step,
+        generation=base.generation,
+        state_root=base.state_root,
+        manifests=base.manifests,
+    )
 
 
-def test_I2_where_another_log_cannot_be_read_nothing_is_deleted(tier: DiskTier, tmp_path: Path) -> None:
+def test_I2_where_another_log_cannot_be_read_nothing_is_deleted(
+    tier: DiskTier, tmp_path: Path
+) -> None:
     branch(tier, 1, "hot")
     entry = tmp_path / "run" / paths.log_entry("hot", 1)
     whole = entry.read_bytes()
@@ -254,7 +318,13 @@ def test_I2_where_another_log_cannot_be_read_nothing_is_deleted(tier: DiskTier, 
     main = start(tier, nonces=SystemNonces())
     main.save(4)
     before = {*tier.list(paths.MANIFESTS), *tier.list(paths.PACKS)}
-    with pytest.raises(Damaged, match=r"lineage hot: it may need what would be deleted, and its log cannot be read: .*00000001.json"):
+    with pytest.raises(
+        Damaged,
+        match=(
+            r"lineage hot: it may need what would be deleted, and its log cannot be read: "
+            r".*00000001.json"
+        ),
+    ):
         main.collect(1)
     assert {*tier.list(paths.MANIFESTS), *tier.list(paths.PACKS)} == before
     assert steps(tier) == [4], "withdrawn it is"
@@ -265,10 +335,15 @@ def test_I2_where_another_log_cannot_be_read_nothing_is_deleted(tier: DiskTier, 
 
 def test_I3_a_pack_condemned_in_one_lineage_is_not_used_again_in_another(tier: DiskTier) -> None:
     branch(tier, 3, "hot")
-    main, hot = start(tier, nonces=SystemNonces()), start(tier, nonces=SystemNonces(), lineage="hot")
+    main, hot = (
+        start(tier, nonces=SystemNonces()),
+        start(tier, nonces=SystemNonces(), lineage="hot"),
+    )
     last = Repository.open(tier).visible()[-1]
     packs = objects_of(main.repository, [last]) - {ref.path for ref in last.manifests}
-    main.repository.condemn(last.step, last.generation, packs, "a test", writer=WRITER, clock=StillClock())
+    main.repository.condemn(
+        last.step, last.generation, packs, "a test", writer=WRITER, clock=StillClock()
+    )
     hot.save(4, value=3)
     used = objects_of(hot.repository, [c for c in hot.repository.visible() if c.step == 4])
     assert not used & packs
@@ -295,7 +370,9 @@ def test_the_certificate_tells_the_branch_and_proves_the_steps_before_it(tmp_pat
     branch(tier, 9, "again")
     found = certify(tier, "again")
     assert (found.certified, found.problems, found.final_step, found.steps) == (True, [], 9, 9)
-    assert [(b.lineage, b.parent, b.step, b.generation, b.changes) for b in found.branches] == [("again", "main", 9, 1, [])]
+    assert [(b.lineage, b.parent, b.step, b.generation, b.changes) for b in found.branches] == [
+        ("again", "main", 9, 1, [])
+    ]
     against = certify(tier, "again", against=tier)
     assert against.grade == "exact", against.problems
 

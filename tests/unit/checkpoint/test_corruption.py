@@ -1,4 +1,6 @@
-"""Whatever is done to whatever file, what is loaded is what was saved, or there is an error that names the file."""
+"""Whatever is done to whatever file, what is loaded is what was saved, or there is an error that
+names the file.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +56,10 @@ def commit_of(repository: Repository, step: int) -> CommitEntry | None:
 
 
 def check(folder: Path, right: dict[int, dict[str, bytes]], harmed: str) -> None:
-    """Every step by its number, and the newest: whole, or an error. An older one is right only where the newest says why it is not."""
+    """Every step by its number, and the newest: whole, or an error.
+
+    An older one is right only where the newest says why it is not.
+    """
     try:
         repository = Repository.open(DiskTier(str(folder)))
     except UnbrokenError as error:
@@ -65,7 +70,9 @@ def check(folder: Path, right: dict[int, dict[str, bytes]], harmed: str) -> None
         commit = commit_of(repository, step)
         try:
             if commit is not None:
-                assert load(repository, commit) == expected, f"{harmed}: step {step} is silently another"
+                assert load(repository, commit) == expected, (
+                    f"{harmed}: step {step} is silently another"
+                )
             else:
                 assert repository.log.damage, f"{harmed}: step {step} has gone without a word"
         except Damaged as error:
@@ -74,10 +81,14 @@ def check(folder: Path, right: dict[int, dict[str, bytes]], harmed: str) -> None
     try:
         newest, pieces, passed_over = newest_good(repository)
     except NoCheckpoint as error:
-        assert set(wrong) | {s for s in right if commit_of(repository, s) is None} == set(right), f"{harmed}: {error}"
+        assert set(wrong) | {s for s in right if commit_of(repository, s) is None} == set(right), (
+            f"{harmed}: {error}"
+        )
         return
     assert pieces == right[newest.step], harmed
-    assert [commit.step for commit, _ in passed_over] == [s for s in reversed(wrong) if s > newest.step], harmed
+    assert [commit.step for commit, _ in passed_over] == [
+        s for s in reversed(wrong) if s > newest.step
+    ], harmed
 
 
 @pytest.fixture
@@ -86,7 +97,9 @@ def right(folder: Path) -> dict[int, dict[str, bytes]]:
     return {commit.step: load(repository, commit) for commit in repository.visible()}
 
 
-def harm(folder: Path, right: dict[int, dict[str, bytes]], path: Path, how: str, changed: Iterator[bytes]) -> None:
+def harm(
+    folder: Path, right: dict[int, dict[str, bytes]], path: Path, how: str, changed: Iterator[bytes]
+) -> None:
     original = path.read_bytes()
     try:
         for raw in changed:
@@ -110,11 +123,18 @@ def cuts(raw: bytes) -> Iterator[bytes]:
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("how", "make"),
-    [("with one bit flipped", flips), ("cut", cuts), ("with a byte more", lambda raw: iter([raw + b"\0", raw + b"\n", raw + raw[-1:]]))],
+    [
+        ("with one bit flipped", flips),
+        ("cut", cuts),
+        ("with a byte more", lambda raw: iter([raw + b"\0", raw + b"\n", raw + raw[-1:]])),
+    ],
     ids=["flip", "cut", "append"],
 )
 def test_I3_no_harm_to_a_file_is_silent(
-    folder: Path, right: dict[int, dict[str, bytes]], how: str, make: Callable[[bytes], Iterator[bytes]]
+    folder: Path,
+    right: dict[int, dict[str, bytes]],
+    how: str,
+    make: Callable[[bytes], Iterator[bytes]],
 ) -> None:
     assert sorted(right) == [10, 20, 30]
     for path in files(folder):
@@ -140,5 +160,9 @@ def test_I3_a_file_in_the_place_of_another_is_not_taken_for_it(
                 (copy / a.relative_to(folder)).write_bytes(b.read_bytes())
                 if is_swapped:
                     (copy / b.relative_to(folder)).write_bytes(a.read_bytes())
-                check(copy, right, f"{a.name} {'swapped with' if is_swapped else 'replaced by'} {b.name}")
+                check(
+                    copy,
+                    right,
+                    f"{a.name} {'swapped with' if is_swapped else 'replaced by'} {b.name}",
+                )
                 shutil.rmtree(copy)

@@ -1,4 +1,6 @@
-"""Differences between checkpoints: every kind is told, equal pieces are not read, memory is a few chunks."""
+"""Differences between checkpoints: every kind is told, equal pieces are not read, memory is a few
+chunks.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +40,10 @@ def diff(folder: Path, a: int = 1, b: int = 2) -> list[Difference]:
 
 @pytest.mark.parametrize("name", MAKERS)
 def test_an_odd_tensor_equals_itself(tmp_path: Path, name: str) -> None:
-    one, two = saved(tmp_path / "a", {"x": MAKERS[name]()}), saved(tmp_path / "b", {"x": MAKERS[name]()})
+    one, two = (
+        saved(tmp_path / "a", {"x": MAKERS[name]()}),
+        saved(tmp_path / "b", {"x": MAKERS[name]()}),
+    )
     found = unbroken.open(one).diff(two)
     assert (found.equal, found.state_equal, found.differences) == (True, True, [])
 
@@ -80,7 +85,13 @@ def test_each_kind_of_difference_is_told(tmp_path: Path) -> None:
         "/value": ("value", "float32[2, 2]", "float32[2, 2]"),
     }
     value = found["/value"]
-    assert (value.num_differing, value.num_elements, value.max_abs, value.first, value.role) == (2, 4, 2.0, [0, 1], "restored")
+    assert (value.num_differing, value.num_elements, value.max_abs, value.first, value.role) == (
+        2,
+        4,
+        2.0,
+        [0, 1],
+        "restored",
+    )
     assert found["/array"].max_abs == 7
 
 
@@ -115,7 +126,12 @@ def test_equal_pieces_are_not_read_and_of_unequal_ones_only_the_chunks_that_chan
     big = torch.arange(6 * MIB, dtype=torch.float32)  # 24 MiB: 6 chunks
     changed = big.clone()
     changed[5 * MIB + 7] += 1
-    saved(tmp_path, {"same": big, "x": big + 1}, {"same": big, "x": changed + 1}, {"same": big, "x": big + 1})
+    saved(
+        tmp_path,
+        {"same": big, "x": big + 1},
+        {"same": big, "x": changed + 1},
+        {"same": big, "x": big + 1},
+    )
     read = Counted(monkeypatch)
     (one,) = diff(tmp_path)
     assert (one.name, one.num_differing, one.first) == ("/x", 1, [5 * MIB + 7])
@@ -148,7 +164,14 @@ def test_elements_that_lie_across_extents_are_compared_whole(cuts: list[int]) ->
         edges = [0, *cuts, len(raw)]
         chunks = [raw[i:j] for i, j in itertools.pairwise(edges)]
         refs = tuple(
-            ChunkRef(id=digest(c), pack="packs/00/" + "0" * 32 + ".pack", offset=4096, stored_bytes=1, raw_bytes=1) for c in chunks
+            ChunkRef(
+                id=digest(c),
+                pack="packs/00/" + "0" * 32 + ".pack",
+                offset=4096,
+                stored_bytes=1,
+                raw_bytes=1,
+            )
+            for c in chunks
         )
         extents = tuple(Extent(i, 0, len(c)) for i, c in enumerate(chunks))
         piece = Piece(pointer="/x", dtype="float32", shape=(5,))
@@ -170,7 +193,12 @@ def test_elements_that_lie_across_extents_are_compared_whole(cuts: list[int]) ->
     edges = sorted(np.cumsum(cuts)) if sum(cuts) < 20 else cuts
     blocks = list(diff._blocks(side(a.tobytes(), edges), side(b.tobytes(), [8, 13]), 4))
     assert all(len(x) == len(y) and len(x) % 4 == 0 for _, x, y in blocks)
-    differing = [offset // 4 + i for offset, x, y in blocks for i in range(len(x) // 4) if x[4 * i : 4 * i + 4] != y[4 * i : 4 * i + 4]]
+    differing = [
+        offset // 4 + i
+        for offset, x, y in blocks
+        for i in range(len(x) // 4)
+        if x[4 * i : 4 * i + 4] != y[4 * i : 4 * i + 4]
+    ]
     assert differing == [3]
 
 
@@ -189,7 +217,9 @@ assert one.num_differing == {48 * MIB} - 1, one
 print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before)
 import sys; assert "torch" not in sys.modules
 """
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120)
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120
+    )
     assert int(done.stdout) * 1024 < 150 * MIB
 
 

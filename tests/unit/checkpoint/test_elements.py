@@ -13,7 +13,10 @@ from unbroken.checkpoint.elements import Apart, item_bytes, numbers
 from unbroken.state.tensors import DTYPES
 
 
-@pytest.mark.parametrize("name", [name for name, dtype in DTYPES.items() if dtype.itemsize == 1 and dtype.is_floating_point])
+@pytest.mark.parametrize(
+    "name",
+    [name for name, dtype in DTYPES.items() if dtype.itemsize == 1 and dtype.is_floating_point],
+)
 def test_every_float8_pattern_is_the_number_that_torch_reads(name: str) -> None:
     found = numbers(name, bytes(range(256)))
     wanted = torch.arange(256).to(torch.uint8).view(DTYPES[name]).to(torch.float64).numpy()
@@ -59,7 +62,11 @@ def test_a_nan_equals_itself_by_bits_only() -> None:
 
 
 def test_infinities_are_apart() -> None:
-    found = apart(torch.float64, torch.tensor([math.inf], dtype=torch.float64), torch.tensor([-math.inf], dtype=torch.float64))
+    found = apart(
+        torch.float64,
+        torch.tensor([math.inf], dtype=torch.float64),
+        torch.tensor([-math.inf], dtype=torch.float64),
+    )
     assert found.max_abs == math.inf
 
 
@@ -74,7 +81,9 @@ def test_infinities_are_apart() -> None:
     ],
 )
 def test_the_distance_of_integers_is_exact(dtype: torch.dtype, a: int, b: int, far: int) -> None:
-    assert apart(dtype, torch.tensor([a], dtype=dtype), torch.tensor([b], dtype=dtype)).max_abs == far
+    assert (
+        apart(dtype, torch.tensor([a], dtype=dtype), torch.tensor([b], dtype=dtype)).max_abs == far
+    )
 
 
 def test_blocks_add_up() -> None:

@@ -1,4 +1,6 @@
-"""Export: what other tools read has the bits of the checkpoint, under the names torch expects; there whole or not at all."""
+"""Export: what other tools read has the bits of the checkpoint, under the names torch expects;
+there whole or not at all.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,9 @@ from unbroken.core.ports import arm
 
 
 class Module(nn.Module):
-    """Tied weights, a buffer that state_dict leaves out, batch statistics, extra state, bfloat16."""
+    """Tied weights, a buffer that state_dict leaves out, batch statistics, extra
+    state, bfloat16.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -52,10 +56,17 @@ def optimizer_of(model: nn.Module) -> torch.optim.Optimizer:
     """Groups whose order is not that of the names, nor of the registration."""
     by_name = dict(model.named_parameters())
     order = [["scale", "norm.weight"], ["norm.bias", "embedding.weight"]]
-    return torch.optim.AdamW([{"params": [by_name[name] for name in names], "lr": 0.01 * (i + 1)} for i, names in enumerate(order)])
+    return torch.optim.AdamW(
+        [
+            {"params": [by_name[name] for name in names], "lr": 0.01 * (i + 1)}
+            for i, names in enumerate(order)
+        ]
+    )
 
 
-def trained(folder: Path, wrap: Any = lambda model: model) -> tuple[nn.Module, torch.optim.Optimizer]:
+def trained(
+    folder: Path, wrap: Any = lambda model: model
+) -> tuple[nn.Module, torch.optim.Optimizer]:
     """Three steps; the model and the optimizer as they are at the end."""
     torch.manual_seed(1)
     model = Module()
@@ -83,26 +94,46 @@ def optimizers_equal(a: dict[str, Any], b: dict[str, Any]) -> bool:
     """The same numbers, tensors by their bits, groups by their values."""
     assert a["state"].keys() == b["state"].keys()
     for number, values in a["state"].items():
-        assert {name: bits(value) for name, value in values.items()} == {name: bits(v) for name, v in b["state"][number].items()}
+        assert {name: bits(value) for name, value in values.items()} == {
+            name: bits(v) for name, v in b["state"][number].items()
+        }
     return bool(a["param_groups"] == b["param_groups"])
 
 
-@pytest.mark.parametrize("wrap", [lambda model: model, torch.nn.DataParallel], ids=["plain", "wrapped"])
+@pytest.mark.parametrize(
+    "wrap", [lambda model: model, torch.nn.DataParallel], ids=["plain", "wrapped"]
+)
 def test_a_torch_file_loads_into_model_and_optimizer(tmp_path: Path, wrap: Any) -> None:
     model, optimizer = trained(tmp_path / "run", wrap)
     made = unbroken.open(tmp_path / "run").export(tmp_path / "out.pt", format="torch")
-    assert (made.path, made.files, made.step, made.notes) == (str(tmp_path / "out.pt"), ["out.pt"], 3, [])
+    assert (made.path, made.files, made.step, made.notes) == (
+        str(tmp_path / "out.pt"),
+        ["out.pt"],
+        3,
+        [],
+    )
     state = torch.load(tmp_path / "out.pt", weights_only=True)
     fresh = Module()
     assert fresh.load_state_dict(state["model"]) == ([], [])
-    assert {n: bits(v) for n, v in fresh.named_parameters()} == {n: bits(v) for n, v in model.named_parameters()}
-    assert {n: bits(v) for n, v in fresh.named_buffers()} == {n: bits(v) for n, v in model.named_buffers()}
-    assert state["model"]["head.weight"].data_ptr() == state["model"]["embedding.weight"].data_ptr(), "stored once"
+    assert {n: bits(v) for n, v in fresh.named_parameters()} == {
+        n: bits(v) for n, v in model.named_parameters()
+    }
+    assert {n: bits(v) for n, v in fresh.named_buffers()} == {
+        n: bits(v) for n, v in model.named_buffers()
+    }
+    assert (
+        state["model"]["head.weight"].data_ptr() == state["model"]["embedding.weight"].data_ptr()
+    ), "stored once"
     assert fresh.notes == {"seen": 3}
     its = optimizer_of(fresh)
     its.load_state_dict(state["optimizer"])
     assert optimizers_equal(its.state_dict(), optimizer.state_dict())
-    assert state["optimizer_parameters"] == ["scale", "norm.weight", "norm.bias", "embedding.weight"]
+    assert state["optimizer_parameters"] == [
+        "scale",
+        "norm.weight",
+        "norm.bias",
+        "embedding.weight",
+    ]
     assert state["scheduler"]["last_epoch"] == 3
     assert state["extras"]["note"] == "x\ny"
     assert state["counters"]["step"] == 3
@@ -112,7 +143,12 @@ def test_a_torch_file_loads_into_model_and_optimizer(tmp_path: Path, wrap: Any) 
 def test_safetensors_load_into_model_and_optimizer(tmp_path: Path) -> None:
     model, optimizer = trained(tmp_path / "run")
     made = unbroken.open(tmp_path / "run").export(tmp_path / "out")
-    assert set(made.files) == {"model.safetensors", "optimizer.safetensors", "extras.safetensors", "state.json"}
+    assert set(made.files) == {
+        "model.safetensors",
+        "optimizer.safetensors",
+        "extras.safetensors",
+        "state.json",
+    }
     assert set(os.listdir(tmp_path / "out")) == set(made.files)
     weights, sidecar = load_file(tmp_path / "out/model.safetensors"), read_sidecar(tmp_path / "out")
     fresh = Module()
@@ -152,9 +188,14 @@ def test_several_models_and_optimizers_have_a_file_each(tmp_path: Path) -> None:
     state = torch.load(tmp_path / "out.pt", weights_only=True)
     for key, model in models.items():
         for weights in (load_file(tmp_path / f"out/model.{key}.safetensors"), state["model"][key]):
-            assert {n: bits(v) for n, v in weights.items()} == {n: bits(v) for n, v in model.state_dict().items()}
+            assert {n: bits(v) for n, v in weights.items()} == {
+                n: bits(v) for n, v in model.state_dict().items()
+            }
         assert optimizers_equal(state["optimizer"][key], optimizers[key].state_dict())
-        assert optimizers_equal(read_sidecar(tmp_path / "out")["state"][f"optimizer.{key}"], optimizers[key].state_dict())
+        assert optimizers_equal(
+            read_sidecar(tmp_path / "out")["state"][f"optimizer.{key}"],
+            optimizers[key].state_dict(),
+        )
 
 
 @pytest.fixture(scope="module")
@@ -173,7 +214,9 @@ def odd(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_an_odd_tensor_is_exported_with_its_bits(odd: Path, name: str) -> None:
     wanted = MAKERS[name]()
     plain = torch.load(odd / "out.pt", weights_only=True)["odd"][name]
-    assert bits(plain) == bits(torch.from_numpy(wanted.copy()) if isinstance(wanted, np.ndarray) else wanted)
+    assert bits(plain) == bits(
+        torch.from_numpy(wanted.copy()) if isinstance(wanted, np.ndarray) else wanted
+    )
     assert bits(read_sidecar(odd / "out")["state"]["odd"][name]) == bits(wanted)
 
 
@@ -220,12 +263,20 @@ def test_values_that_json_does_not_know_are_typed(tmp_path: Path) -> None:
         elif key not in ("dtype", "size"):
             assert (type(got), got) == (type(value), value), key
     assert set(os.listdir(tmp_path)) == {"store", "out"}
-    assert set(os.listdir(tmp_path / "out")) == {"state.json", "part-2.safetensors", "generator.safetensors"}
+    assert set(os.listdir(tmp_path / "out")) == {
+        "state.json",
+        "part-2.safetensors",
+        "generator.safetensors",
+    }
     unbroken.open(tmp_path / "store").export(tmp_path / "out.pt", format="torch")
     plain = torch.load(tmp_path / "out.pt", weights_only=True)
     assert torch.equal(plain["../../x"]["w"], torch.ones(2))
     assert plain["typed"]["dates"] == ["2020-01-01"]
-    assert (plain["typed"]["dtype"], plain["typed"]["size"], plain["typed"]["set"]) == ("bfloat16", (1, 2), [1, 2])
+    assert (plain["typed"]["dtype"], plain["typed"]["size"], plain["typed"]["set"]) == (
+        "bfloat16",
+        (1, 2),
+        [1, 2],
+    )
 
 
 @pytest.fixture
@@ -237,9 +288,15 @@ def store(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("format", ["safetensors", "torch"])
-def test_an_asked_step_is_exported_and_never_another(store: Path, tmp_path: Path, format: str) -> None:
+def test_an_asked_step_is_exported_and_never_another(
+    store: Path, tmp_path: Path, format: str
+) -> None:
     unbroken.open(store).export(tmp_path / "out", 1, format)
-    found = read_sidecar(tmp_path / "out")["state"] if format == "safetensors" else torch.load(tmp_path / "out", weights_only=True)
+    found = (
+        read_sidecar(tmp_path / "out")["state"]
+        if format == "safetensors"
+        else torch.load(tmp_path / "out", weights_only=True)
+    )
     assert torch.equal(found["w"], torch.full((4,), 1.0))
     with pytest.raises(NoCheckpoint, match="no checkpoint of step 7; there are 1, 2"):
         unbroken.open(store).export(tmp_path / "other", 7, format)
@@ -265,7 +322,9 @@ def test_nothing_is_overwritten(store: Path, tmp_path: Path, format: str, there:
 
 
 @pytest.mark.parametrize("format", ["safetensors", "torch"])
-def test_what_comes_to_be_there_meanwhile_is_not_overwritten(store: Path, tmp_path: Path, format: str) -> None:
+def test_what_comes_to_be_there_meanwhile_is_not_overwritten(
+    store: Path, tmp_path: Path, format: str
+) -> None:
     target = tmp_path / "out"
 
     def race() -> None:
@@ -333,7 +392,9 @@ def test_modes_follow_the_umask(store: Path, tmp_path: Path) -> None:
 
 
 def read_sidecar(folder: Path) -> dict[str, Any]:
-    """state.json with its types, and its tensors out of the files: what the docstring of `portable` says, told backwards."""
+    """state.json with its types, and its tensors out of the files: what the docstring of `portable`
+    says, told backwards.
+    """
     files = {path.name: load_file(path) for path in folder.glob("*.safetensors")}
     raw = json.loads((folder / "state.json").read_text())
     assert raw["format"] == "unbroken.export/1"
@@ -364,7 +425,9 @@ def _value(told: Any, files: dict[str, dict[str, torch.Tensor]]) -> Any:
             else {"py:tuple": tuple, "py:set": set, "py:frozenset": frozenset}[kind](items)
         )
     if kind.startswith(("np:", "np.array:")):
-        array = np.frombuffer(base64.b64decode(told["value"]), np.dtype(kind.partition(":")[2])).reshape(told["shape"])
+        array = np.frombuffer(
+            base64.b64decode(told["value"]), np.dtype(kind.partition(":")[2])
+        ).reshape(told["shape"])
         return array if kind.startswith("np.array:") else array[()]
     if kind == "py:tuple":
         return tuple(_value(one, files) for one in told["value"])

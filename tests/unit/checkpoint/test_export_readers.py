@@ -21,7 +21,9 @@ pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 
 
 def exported(folder: Path, state: Any = None) -> Any:
-    """Save `state` if given, export to `out/` and `out.pt`, open every file, and return the content of `out.pt`."""
+    """Save `state` if given, export to `out/` and `out.pt`, open every file, and return the content
+    of `out.pt`.
+    """
     if state is not None:
         with unbroken.Store(folder / "run") as store:
             store.save(1, state)
@@ -58,7 +60,9 @@ def test_every_dtype_keeps_its_bytes(tmp_path: Path, dtype: str) -> None:
     ],
     ids=range(10),
 )
-def test_an_unusual_value_does_not_make_the_export_unreadable(tmp_path: Path, value: Any, expected: Any) -> None:
+def test_an_unusual_value_does_not_make_the_export_unreadable(
+    tmp_path: Path, value: Any, expected: Any
+) -> None:
     assert exported(tmp_path, {"model": value})["model"] == expected
 
 
@@ -69,7 +73,9 @@ def test_a_module_saved_by_itself_becomes_one_file(tmp_path: Path) -> None:
 
 
 def test_a_schedule_keeps_its_counter(tmp_path: Path) -> None:
-    scheduler = torch.optim.lr_scheduler.MultiStepLR(torch.optim.SGD(nn.Linear(1, 1).parameters()), [2, 2, 5])
+    scheduler = torch.optim.lr_scheduler.MultiStepLR(
+        torch.optim.SGD(nn.Linear(1, 1).parameters()), [2, 2, 5]
+    )
     scheduler.load_state_dict(exported(tmp_path, {"scheduler": scheduler})["scheduler"])
     assert list(scheduler.milestones.elements()) == [2, 2, 5]  # SequentialLR calls this
 
@@ -95,8 +101,16 @@ def test_from_pretrained_reads_a_model_with_tied_weights(tmp_path: Path, writer:
     torch.manual_seed(0)
     model = GPT2LMHeadModel(GPT2Config(vocab_size=16, n_positions=8, n_embd=8, n_layer=1, n_head=2))
     if writer == "run":
-        data = unbroken.Batches(torch.utils.data.TensorDataset(*torch.randint(16, (2, 8, 4))), global_batch=2)
-        run = unbroken.Run(tmp_path / "run", model=model, optimizer=torch.optim.AdamW(model.parameters()), data=data, total_steps=1)
+        data = unbroken.Batches(
+            torch.utils.data.TensorDataset(*torch.randint(16, (2, 8, 4))), global_batch=2
+        )
+        run = unbroken.Run(
+            tmp_path / "run",
+            model=model,
+            optimizer=torch.optim.AdamW(model.parameters()),
+            data=data,
+            total_steps=1,
+        )
         for batch in run:
             for micro in batch:
                 micro.backward(model(micro.x, labels=micro.y).loss)

@@ -1,4 +1,6 @@
-"""Hyper-parameters in a stored state: which pieces a name means, what a value must be, and what follows a learning rate."""
+"""Hyper-parameters in a stored state: which pieces a name means, what a value must be, and what
+follows a learning rate.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,9 @@ from unbroken.state.tree import rebuild, write_item
 
 
 def pieces_of(groups: Any, scheduler: Any = None) -> Pieces:
-    items = flatten(groups, "/optimizer/groups") + (flatten(scheduler, "/scheduler") if scheduler is not None else [])
+    items = flatten(groups, "/optimizer/groups") + (
+        flatten(scheduler, "/scheduler") if scheduler is not None else []
+    )
     found = {}
     for item in items:
         raw = bytearray(item.nbytes)
@@ -91,7 +95,8 @@ def test_a_rate_that_is_a_tensor_stays_one() -> None:
     [
         (
             {"lrr": "1"},
-            "'lrr': no such setting in the checkpoint; options are amsgrad, betas, foreach, lr, name, weight_decay, groups 0, 1",
+            "'lrr': no such setting in the checkpoint; options are amsgrad, betas, foreach, lr, "
+            "name, weight_decay, groups 0, 1",
         ),
         ({"2.lr": "1"}, "groups 0, 1"),
         ({"params": "a"}, "no such setting"),
@@ -101,7 +106,10 @@ def test_a_rate_that_is_a_tensor_stays_one() -> None:
         ({"lr": "nan"}, "expected a finite number"),
         ({"lr": True}, "expected a finite number"),
         ({"weight_decay": "much"}, "expected a finite number, like the current value 0.0"),
-        ({"weight_decay": -0.1}, "weight_decay=-0.1: expected a number of at least 0, like the current value 0.0"),
+        (
+            {"weight_decay": -0.1},
+            "weight_decay=-0.1: expected a number of at least 0, like the current value 0.0",
+        ),
         ({"betas": "0.9,-0.1"}, "expected a number of at least 0, like the current value 0.999"),
         ({"amsgrad": "yes"}, "expected true or false, like the current value False"),
         ({"foreach": "true"}, "expected None, like the current value None"),
@@ -117,7 +125,9 @@ def test_what_does_not_fit_is_refused_with_what_would(wanted: dict[str, Any], wo
 
 def test_each_change_is_told_and_what_stays_is_not() -> None:
     told = change_settings(TWO, {"lr": "1.0", "0.amsgrad": "false"}).told
-    assert [(c.pointer, c.before, c.after) for c in told] == [("/optimizer/groups/0/lr", "0.01", "1.0")]
+    assert [(c.pointer, c.before, c.after) for c in told] == [
+        ("/optimizer/groups/0/lr", "0.01", "1.0")
+    ]
 
 
 def test_a_schedule_keeps_its_shape_when_the_rate_is_changed() -> None:
@@ -127,14 +137,26 @@ def test_a_schedule_keeps_its_shape_when_the_rate_is_changed() -> None:
     (changed,) = after(pieces, wanted)
     moved = after(pieces, wanted, "/scheduler")
     assert (changed["lr"], changed["initial_lr"]) == (0.005, pytest.approx(0.01))
-    assert (moved["base_lrs"], moved["_last_lr"], moved["last_epoch"]) == ([pytest.approx(0.01)], [0.005], 3)
+    assert (moved["base_lrs"], moved["_last_lr"], moved["last_epoch"]) == (
+        [pytest.approx(0.01)],
+        [0.005],
+        3,
+    )
 
 
 def test_a_schedule_with_rates_of_its_own_must_be_told_each() -> None:
-    pieces = pieces_of([group(initial_lr=1e-2, max_lr=1.0)], {"base_lrs": [1e-2], "_last_lr": [1e-2]})
-    with pytest.raises(ValueError, match=r"keeps rates of its own \(max_lr\): name each value by its pointer"):
+    pieces = pieces_of(
+        [group(initial_lr=1e-2, max_lr=1.0)], {"base_lrs": [1e-2], "_last_lr": [1e-2]}
+    )
+    with pytest.raises(
+        ValueError, match=r"keeps rates of its own \(max_lr\): name each value by its pointer"
+    ):
         change_settings(pieces, {"lr": "0.1"})
-    wanted = {"/optimizer/groups/0/lr": "0.1", "/optimizer/groups/0/max_lr": "2", "/scheduler/base_lrs/0": "0.1"}
+    wanted = {
+        "/optimizer/groups/0/lr": "0.1",
+        "/optimizer/groups/0/max_lr": "2",
+        "/scheduler/base_lrs/0": "0.1",
+    }
     assert after(pieces, wanted)[0]["max_lr"] == 2.0
     assert after(pieces, wanted, "/scheduler") == {"base_lrs": [0.1], "_last_lr": [1e-2]}
 
@@ -145,7 +167,9 @@ def test_a_rate_of_zero_cannot_be_scaled_to() -> None:
         change_settings(pieces, {"lr": "0.1"})
 
 
-@pytest.mark.parametrize("make", ["CosineAnnealingLR", "StepLR", "LambdaLR", "ExponentialLR", "LinearLR"])
+@pytest.mark.parametrize(
+    "make", ["CosineAnnealingLR", "StepLR", "LambdaLR", "ExponentialLR", "LinearLR"]
+)
 def test_torchs_own_schedules_go_on_in_shape(make: str) -> None:
     arguments: dict[str, Any] = {
         "CosineAnnealingLR": {"T_max": 20},
@@ -169,7 +193,10 @@ def test_torchs_own_schedules_go_on_in_shape(make: str) -> None:
 
     optimizer, scheduler = life(0.1)
     now = rates(optimizer, scheduler, 5)[-1]
-    pieces = pieces_of([{"params": ["w"]} | {k: v for k, v in optimizer.param_groups[0].items() if k != "params"}], scheduler.state_dict())
+    pieces = pieces_of(
+        [{"params": ["w"]} | {k: v for k, v in optimizer.param_groups[0].items() if k != "params"}],
+        scheduler.state_dict(),
+    )
     wanted = {"lr": now / 4}
     optimizer.param_groups[0]["lr"] = after(pieces, wanted)[0]["lr"]
     optimizer.param_groups[0]["initial_lr"] = after(pieces, wanted)[0]["initial_lr"]

@@ -1,4 +1,6 @@
-"""A folder that has lost files is never reported as empty, because the script would start again at step 0."""
+"""A folder that has lost files is never reported as empty, because the script would start again at
+step 0.
+"""
 
 from __future__ import annotations
 
@@ -27,16 +29,27 @@ def save(folder: Path, kind: str, steps: range) -> None:
 
 
 @pytest.mark.parametrize("kind", ["store", "dcp"])
-@pytest.mark.parametrize("lost", ["runs/main/log/*", "runs/main/*/*", "runs/main/log/*[1-9].json", "runs/main/*/* manifests/*"])
-def test_lost_files_are_reported_and_what_is_left_is_kept(tmp_path: Path, kind: str, lost: str) -> None:
+@pytest.mark.parametrize(
+    "lost",
+    ["runs/main/log/*", "runs/main/*/*", "runs/main/log/*[1-9].json", "runs/main/*/* manifests/*"],
+)
+def test_lost_files_are_reported_and_what_is_left_is_kept(
+    tmp_path: Path, kind: str, lost: str
+) -> None:
     save(tmp_path, kind, range(1, 4))
     for path in [path for pattern in lost.split() for path in tmp_path.glob(pattern)]:
         path.unlink()
     packs = set(tmp_path.glob("packs/*/*"))
-    for call in (unbroken.Store(tmp_path).latest, unbroken.Store(tmp_path).load, lambda: latest(tmp_path)):
+    for call in (
+        unbroken.Store(tmp_path).latest,
+        unbroken.Store(tmp_path).load,
+        lambda: latest(tmp_path),
+    ):
         with pytest.raises(unbroken.NoCheckpoint, match="restore runs/main/log from a copy"):
             call()
-    with pytest.raises((unbroken.NoCheckpoint, dcp.CheckpointException), match="restore runs/main/log from a copy"):
+    with pytest.raises(
+        (unbroken.NoCheckpoint, dcp.CheckpointException), match="restore runs/main/log from a copy"
+    ):
         save(tmp_path, kind, range(1))
     assert set(tmp_path.glob("packs/*/*")) == packs
     assert not unbroken.open(tmp_path).verify().ok

@@ -1,4 +1,6 @@
-"""A folder that is moved, copied, linked, read while it changes, made under another umask, or mounted read-only; Store and Run."""
+"""A folder that is moved, copied, linked, read while it changes, made under another umask, or
+mounted read-only; Store and Run.
+"""
 
 from __future__ import annotations
 
@@ -35,10 +37,14 @@ def links(folder: Path) -> list[Path]:
 
 
 def mentions(folder: Path, text: str) -> list[Path]:
-    return [path for path in folder.rglob("*") if path.is_file() and text.encode() in path.read_bytes()]
+    return [
+        path for path in folder.rglob("*") if path.is_file() and text.encode() in path.read_bytes()
+    ]
 
 
-def test_a_relative_folder_outlives_chdir_and_mv_and_nothing_in_it_names_its_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_relative_folder_outlives_chdir_and_mv_and_nothing_in_it_names_its_place(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     old = tmp_path / "a place of its own"
     old.mkdir()
     monkeypatch.chdir(old)
@@ -58,7 +64,9 @@ def test_a_relative_folder_outlives_chdir_and_mv_and_nothing_in_it_names_its_pla
     assert newest(tmp_path / "moved") == 3 and not (old / "ckpt").exists()
 
 
-def test_a_runs_folder_is_moved_and_goes_on_and_nothing_in_it_names_its_place(tmp_path: Path) -> None:
+def test_a_runs_folder_is_moved_and_goes_on_and_nothing_in_it_names_its_place(
+    tmp_path: Path,
+) -> None:
     old, new = tmp_path / "a place of its own", tmp_path / "moved"
     train(old, 3)
     end_agent(old)
@@ -70,7 +78,9 @@ def test_a_runs_folder_is_moved_and_goes_on_and_nothing_in_it_names_its_place(tm
     assert certificate.certified and certificate.steps == 5
 
 
-def test_what_is_newest_is_always_a_real_checkpoint_also_after_a_resume_that_keeps_all(tmp_path: Path) -> None:
+def test_what_is_newest_is_always_a_real_checkpoint_also_after_a_resume_that_keeps_all(
+    tmp_path: Path,
+) -> None:
     made(tmp_path, 1, 2)
     with unbroken.Store(tmp_path, keep=99) as store:
         assert whole(store.load()) == 2
@@ -81,7 +91,9 @@ def test_what_is_newest_is_always_a_real_checkpoint_also_after_a_resume_that_kee
 
 
 @pytest.mark.long
-def test_who_asks_for_the_newest_while_it_changes_never_fails_and_never_goes_back(tmp_path: Path) -> None:
+def test_who_asks_for_the_newest_while_it_changes_never_fails_and_never_goes_back(
+    tmp_path: Path,
+) -> None:
     made(tmp_path, 0)
     seen: list[int] = []
     failures: list[BaseException] = []
@@ -110,9 +122,13 @@ def test_who_asks_for_the_newest_while_it_changes_never_fails_and_never_goes_bac
 
 @pytest.mark.long
 @pytest.mark.parametrize("flags", ["-r", "-rL", "-a"])
-def test_a_copy_with_links_dropped_or_followed_has_the_same_newest(tmp_path: Path, flags: str) -> None:
+def test_a_copy_with_links_dropped_or_followed_has_the_same_newest(
+    tmp_path: Path, flags: str
+) -> None:
     made(tmp_path / "run", 1, 2, 3)
-    subprocess.run(["cp", flags, str(tmp_path / "run"), str(tmp_path / "copy")], check=True, timeout=60)
+    subprocess.run(
+        ["cp", flags, str(tmp_path / "run"), str(tmp_path / "copy")], check=True, timeout=60
+    )
     (tmp_path / "link").symlink_to(tmp_path / "copy")
     for folder in (tmp_path / "copy", tmp_path / "link"):
         assert newest(folder) == newest(tmp_path / "run") == 3
@@ -121,11 +137,17 @@ def test_a_copy_with_links_dropped_or_followed_has_the_same_newest(tmp_path: Pat
         store.load()
         store.save(4, s(4))
     assert (newest(tmp_path / "copy"), newest(tmp_path / "run")) == (4, 3)
-    assert [one.step for one in unbroken.open(tmp_path / "link").prune(keep=1).goes] == [2, 3], "keep is 3 at the last save"
+    assert [one.step for one in unbroken.open(tmp_path / "link").prune(keep=1).goes] == [2, 3], (
+        "keep is 3 at the last save"
+    )
 
 
-@pytest.mark.parametrize(("umask", "file_mode", "folder_mode"), [(0o022, 0o644, 0o755), (0o007, 0o660, 0o770)])
-def test_modes_follow_the_umask(tmp_path: Path, umask: int, file_mode: int, folder_mode: int) -> None:
+@pytest.mark.parametrize(
+    ("umask", "file_mode", "folder_mode"), [(0o022, 0o644, 0o755), (0o007, 0o660, 0o770)]
+)
+def test_modes_follow_the_umask(
+    tmp_path: Path, umask: int, file_mode: int, folder_mode: int
+) -> None:
     before = os.umask(umask)
     try:
         made(tmp_path / "run", 1, 2)
@@ -139,12 +161,20 @@ def test_modes_follow_the_umask(tmp_path: Path, umask: int, file_mode: int, fold
 
 @pytest.fixture
 def read_only(tmp_path: Path) -> Iterator[Path]:
-    """A run on a mount that takes no writes, or, where mounting is not allowed, in folders that do not."""
+    """A run on a mount that takes no writes, or, where mounting is not allowed, in folders that do
+    not.
+    """
     folder = tmp_path / "run"
     made(folder, 1, 2)
     mounted = (
-        subprocess.run(["mount", "--bind", str(folder), str(folder)], capture_output=True, check=False).returncode == 0
-        and subprocess.run(["mount", "-o", "remount,bind,ro", str(folder)], capture_output=True, check=False).returncode == 0
+        subprocess.run(
+            ["mount", "--bind", str(folder), str(folder)], capture_output=True, check=False
+        ).returncode
+        == 0
+        and subprocess.run(
+            ["mount", "-o", "remount,bind,ro", str(folder)], capture_output=True, check=False
+        ).returncode
+        == 0
     )
     everything = [folder, *folder.rglob("*")]
     if not mounted:
@@ -159,16 +189,25 @@ def read_only(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.long
-def test_a_read_only_folder_is_read_by_all_that_only_read_and_nothing_is_written(read_only: Path) -> None:
+def test_a_read_only_folder_is_read_by_all_that_only_read_and_nothing_is_written(
+    read_only: Path,
+) -> None:
     before = {path: path.stat().st_mtime_ns for path in read_only.rglob("*")}
     archive = unbroken.open(read_only)
-    assert [one.step for one in archive.steps()] == [1, 2] and whole(archive.load()) == 2 and whole(archive.load(1)) == 1
+    assert (
+        [one.step for one in archive.steps()] == [1, 2]
+        and whole(archive.load()) == 2
+        and whole(archive.load(1)) == 1
+    )
     assert unbroken.Store(read_only).latest() == 2 and whole(unbroken.Store(read_only).load()) == 2
     assert archive.verify().ok and archive.variables()
     assert [one.step for one in archive.prune(keep=1, dry_run=True).goes] == [1]
     for command in ("ls", "prune --dry-run"):
         done = subprocess.run(
-            [sys.executable, "-m", "unbroken", *command.split(), str(read_only)], capture_output=True, check=False, timeout=60
+            [sys.executable, "-m", "unbroken", *command.split(), str(read_only)],
+            capture_output=True,
+            check=False,
+            timeout=60,
         )
         assert done.returncode == 0, done.stderr
     assert {path: path.stat().st_mtime_ns for path in read_only.rglob("*")} == before

@@ -1,4 +1,6 @@
-"""`prune`: what the rules no longer keep goes, with a reason; nothing that anybody needs does, and nothing while somebody writes."""
+"""`prune`: what the rules no longer keep goes, with a reason; nothing that anybody needs does, and
+nothing while somebody writes.
+"""
 
 from __future__ import annotations
 
@@ -43,11 +45,20 @@ def steps_of(made: Pruning) -> tuple[list[int], list[int]]:
 
 
 def files(folder: Path) -> dict[str, tuple[int, int]]:
-    return {str(p.relative_to(folder)): (p.stat().st_size, p.stat().st_mtime_ns) for p in folder.rglob("*") if p.is_file()}
+    return {
+        str(p.relative_to(folder)): (p.stat().st_size, p.stat().st_mtime_ns)
+        for p in folder.rglob("*")
+        if p.is_file()
+    }
 
 
 def stored_bytes(folder: Path) -> int:
-    return sum(p.stat().st_size for top in ("packs", "manifests") for p in (folder / top).rglob("*") if p.is_file())
+    return sum(
+        p.stat().st_size
+        for top in ("packs", "manifests")
+        for p in (folder / top).rglob("*")
+        if p.is_file()
+    )
 
 
 def test_I2_what_no_rule_keeps_goes_and_the_dry_run_has_said_so(tmp_path: Path) -> None:
@@ -56,7 +67,11 @@ def test_I2_what_no_rule_keeps_goes_and_the_dry_run_has_said_so(tmp_path: Path) 
     foreseen = unbroken.open(tmp_path).prune(keep=2, dry_run=True)
     assert files(tmp_path) == before, "a dry run writes nothing, not even a lock file"
     assert steps_of(foreseen) == ([2, 4, 5], [1, 3])
-    assert [one.reasons for one in foreseen.stays] == [["milestone"], ["among the newest 2"], ["among the newest 2"]]
+    assert [one.reasons for one in foreseen.stays] == [
+        ["milestone"],
+        ["among the newest 2"],
+        ["among the newest 2"],
+    ]
     made = unbroken.open(tmp_path).prune(keep=2)
     assert made == msgspec.structs.replace(foreseen, dry_run=False)
     assert made.freed_bytes == size - stored_bytes(tmp_path) > 2 * 4 * FLOATS
@@ -67,7 +82,9 @@ def test_I2_what_no_rule_keeps_goes_and_the_dry_run_has_said_so(tmp_path: Path) 
     assert repository.verify().ok
     again = files(tmp_path)
     assert steps_of(unbroken.open(tmp_path).prune(keep=2)) == ([2, 4, 5], [])
-    assert {p: v for p, v in files(tmp_path).items() if p != "writer.json"} == {p: v for p, v in again.items() if p != "writer.json"}
+    assert {p: v for p, v in files(tmp_path).items() if p != "writer.json"} == {
+        p: v for p, v in again.items() if p != "writer.json"
+    }
 
 
 def test_I2_bytes_that_are_shared_are_freed_with_the_last_that_needs_them(tmp_path: Path) -> None:
@@ -100,13 +117,20 @@ def test_a_dead_writers_leftovers_go_with_their_bytes_counted(tmp_path: Path) ->
     tier = saved(tmp_path, 1)
     dead = start(tier, nonces=SystemNonces(), num_floats=FLOATS)
     dead.write(2)
-    temporary = tmp_path / "packs" / DiskTier(str(tmp_path))._temporary("x.pack").replace(f".{os.getpid()}-", ".999999999-")
+    temporary = (
+        tmp_path
+        / "packs"
+        / DiskTier(str(tmp_path))._temporary("x.pack").replace(f".{os.getpid()}-", ".999999999-")
+    )
     temporary.write_bytes(bytes(12345))
     size = stored_bytes(tmp_path)
     made = unbroken.open(tmp_path).prune()
     assert (steps_of(made), made.num_files, made.num_leftovers) == (([1], []), 3, 3)
     assert made.freed_bytes == size - stored_bytes(tmp_path)
-    assert not temporary.exists() and len(tier.list(paths.PACKS)) == len(tier.list(paths.MANIFESTS)) == 1
+    assert (
+        not temporary.exists()
+        and len(tier.list(paths.PACKS)) == len(tier.list(paths.MANIFESTS)) == 1
+    )
 
 
 def test_refused_while_a_store_of_this_process_writes(tmp_path: Path) -> None:
@@ -114,7 +138,9 @@ def test_refused_while_a_store_of_this_process_writes(tmp_path: Path) -> None:
         for k in (1, 2):
             store.save(k, s(k), wait=True)
         before = files(tmp_path)
-        with pytest.raises(Fenced, match="this process itself is writing this run: close its Store first"):
+        with pytest.raises(
+            Fenced, match="this process itself is writing this run: close its Store first"
+        ):
             unbroken.open(tmp_path).prune(keep=1)
         assert files(tmp_path) == before
         assert steps_of(unbroken.open(tmp_path).prune(keep=1, dry_run=True)) == ([2], [1])
@@ -122,10 +148,14 @@ def test_refused_while_a_store_of_this_process_writes(tmp_path: Path) -> None:
     assert steps_of(unbroken.open(tmp_path).prune(keep=1)) == ([3], [1, 2])
 
 
-def test_a_dry_run_beside_a_living_writer_takes_nothing_of_its_for_a_leftover(tmp_path: Path) -> None:
+def test_a_dry_run_beside_a_living_writer_takes_nothing_of_its_for_a_leftover(
+    tmp_path: Path,
+) -> None:
     tier = DiskTier(str(tmp_path))
     trainer = start(tier, nonces=SystemNonces(), num_floats=FLOATS)
-    lease = WriterLease.acquire(str(tmp_path), Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="now"))
+    lease = WriterLease.acquire(
+        str(tmp_path), Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="now")
+    )
     trainer.save(1)
     trainer.write(2)
     assert unbroken.open(tmp_path).prune(dry_run=True).num_files == 0
@@ -144,7 +174,11 @@ def test_I2_where_the_newest_is_damaged_nothing_older_goes(tmp_path: Path) -> No
     (tmp_path / newest.pack).write_bytes(raw)
     before = {p: v for p, v in files(tmp_path).items() if p != "writer.json"}
     with pytest.raises(
-        Refused, match=r"the newest checkpoint, of step 3, is damaged, and nothing has been removed: .*Resume the run or Store"
+        Refused,
+        match=(
+            r"the newest checkpoint, of step 3, is damaged, and nothing has been removed: "
+            r".*Resume the run or Store"
+        ),
     ):
         unbroken.open(tmp_path).prune(keep=1)
     assert {p: v for p, v in files(tmp_path).items() if p != "writer.json"} == before
@@ -165,21 +199,31 @@ def test_a_store_goes_on_after_a_pruning_and_takes_its_own_rules_with_it(tmp_pat
     with unbroken.Store(tmp_path, keep=9, keep_best="val_loss") as store:
         for k in range(1, 6):
             store.save(k, s(k), metrics={"val_loss": abs(k - 2)})
-    assert steps_of(unbroken.open(tmp_path).prune()) == ([1, 2, 3, 4, 5], []), "its own rules keep all"
-    assert steps_of(unbroken.open(tmp_path).prune(keep=1, keep_best="val_loss")) == ([2, 5], [1, 3, 4])
+    assert steps_of(unbroken.open(tmp_path).prune()) == ([1, 2, 3, 4, 5], []), (
+        "its own rules keep all"
+    )
+    assert steps_of(unbroken.open(tmp_path).prune(keep=1, keep_best="val_loss")) == (
+        [2, 5],
+        [1, 3, 4],
+    )
     with unbroken.Store(tmp_path, keep=1, keep_best="val_loss") as store:
         assert whole(store.load()) == 5
         store.save(6, s(6), metrics={"val_loss": 7})
     assert held(tmp_path) == [2, 6]
     made = unbroken.open(tmp_path).prune()
-    assert (steps_of(made), made.rules) == (([2, 6], []), "the newest 1, milestones, the best 1 by val_loss (smallest)")
+    assert (steps_of(made), made.rules) == (
+        ([2, 6], []),
+        "the newest 1, milestones, the best 1 by val_loss (smallest)",
+    )
     assert unbroken.open(tmp_path).verify().ok
 
 
 def test_only_what_is_asked_for_counts(tmp_path: Path) -> None:
     saved(tmp_path, 5, 10, 15, 20, 25, 30)
     made = unbroken.open(tmp_path).prune(keep_every="20 steps", dry_run=True)
-    assert steps_of(made) == ([20, 25, 30], [5, 10, 15]), "without keep the newest 3 stay, as in a Run"
+    assert steps_of(made) == ([20, 25, 30], [5, 10, 15]), (
+        "without keep the newest 3 stay, as in a Run"
+    )
     for wrong in ({"keep": 0}, {"keep_every": "1h"}, {"keep_hours": -1}, {"keep_best": ""}):
         with pytest.raises(ValueError, match=next(iter(wrong))):
             unbroken.open(tmp_path).prune(**wrong)  # type: ignore[arg-type]
@@ -187,9 +231,13 @@ def test_only_what_is_asked_for_counts(tmp_path: Path) -> None:
 
 
 def test_an_older_history_stays(tmp_path: Path) -> None:
-    """As in every collection: whoever starts afresh on purpose has not said that the old one may go."""
+    """As in every collection: whoever starts afresh on purpose has not said that the old one may
+    go.
+    """
     tier = saved(tmp_path, 500, 600)
-    trainer = opened(Repository.open(tier, nonces=CountedNonces("anew")), None, CountedNonces("anew 2"))
+    trainer = opened(
+        Repository.open(tier, nonces=CountedNonces("anew")), None, CountedNonces("anew 2")
+    )
     for step in (1, 2):
         trainer.save(step)
     made = unbroken.open(tmp_path).prune(keep=1)
@@ -210,7 +258,9 @@ def test_a_dead_writers_number_that_is_taken_again_stops_nobody(tmp_path: Path) 
 
 
 def test_I2_where_the_log_is_damaged_nothing_goes(tmp_path: Path) -> None:
-    """The files of a commit whose entry is lost look like leftovers, and the entry may be had back from a copy."""
+    """The files of a commit whose entry is lost look like leftovers, and the entry may be had back
+    from a copy.
+    """
     saved(tmp_path, 1, 2, 3, 4)
     entry = tmp_path / paths.log_entry("main", 2)
     whole_entry = entry.read_bytes()
@@ -218,6 +268,8 @@ def test_I2_where_the_log_is_damaged_nothing_goes(tmp_path: Path) -> None:
     before = files(tmp_path)
     with pytest.raises(Refused, match="the log is damaged, and nothing has been removed"):
         unbroken.open(tmp_path).prune(keep=1)
-    assert {p: v for p, v in files(tmp_path).items() if p != paths.WRITER} == {p: v for p, v in before.items() if p != paths.WRITER}
+    assert {p: v for p, v in files(tmp_path).items() if p != paths.WRITER} == {
+        p: v for p, v in before.items() if p != paths.WRITER
+    }
     entry.write_bytes(whole_entry)
     assert steps_of(unbroken.open(tmp_path).prune(keep=4)) == ([1, 2, 3, 4], [])

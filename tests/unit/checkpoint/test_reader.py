@@ -1,10 +1,19 @@
-"""Readers beside a writer: what retention takes away while it is read is not damage, and what was just committed is not lost."""
+"""Readers beside a writer: what retention takes away while it is read is not damage, and what was
+just committed is not lost.
+"""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.rigs.store_run import StillClock, as_of_an_older_writer, load, objects_of, start, whole_value
+from tests.rigs.store_run import (
+    StillClock,
+    as_of_an_older_writer,
+    load,
+    objects_of,
+    start,
+    whole_value,
+)
 from unbroken.checkpoint.reader import commit_times, exactly, newest_good
 from unbroken.core.errors import Damaged, NoCheckpoint
 from unbroken.core.records import CommitEntry
@@ -84,7 +93,9 @@ class Counting(MemoryTier):
 
 
 @pytest.mark.parametrize("is_old", [False, True])
-def test_the_time_of_a_commit_stands_in_its_entry_and_is_looked_for_only_in_older_logs(is_old: bool) -> None:
+def test_the_time_of_a_commit_stands_in_its_entry_and_is_looked_for_only_in_older_logs(
+    is_old: bool,
+) -> None:
     tier = Counting()
     trainer = start(tier)
     for step in (10, 20, 30):

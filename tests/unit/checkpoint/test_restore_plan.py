@@ -19,17 +19,30 @@ def generation(number: int, parent: int | None, base_step: int) -> Generation:
 def commit(step: int, generation: int = 0) -> CommitEntry:
     ref = ManifestRef(path=f"manifests/{step}.json", digest=ROOT, size_bytes=1)
     return CommitEntry(
-        step=step, generation=generation, manifests=(ref,), state_root=ROOT, size_bytes=1, journal_head=ROOT, journal_lines=1
+        step=step,
+        generation=generation,
+        manifests=(ref,),
+        state_root=ROOT,
+        size_bytes=1,
+        journal_head=ROOT,
+        journal_lines=1,
     )
 
 
 def cut(step: int, generation: int = 0) -> MemoryCut:
     return MemoryCut(
-        generation=generation, step=step, world_size=2, slots=(SlotSource(rank=0, slot=step), SlotSource(rank=1, slot=step + 1))
+        generation=generation,
+        step=step,
+        world_size=2,
+        slots=(SlotSource(rank=0, slot=step), SlotSource(rank=1, slot=step + 1)),
     )
 
 
-def state(*generations: Generation, commits: tuple[CommitEntry, ...] = (), condemned: tuple[CondemnEntry, ...] = ()) -> LogState:
+def state(
+    *generations: Generation,
+    commits: tuple[CommitEntry, ...] = (),
+    condemned: tuple[CondemnEntry, ...] = (),
+) -> LogState:
     return LogState(generations=generations, commits=commits, condemned=condemned)
 
 
@@ -46,7 +59,8 @@ TWO = state(generation(0, None, 0), generation(1, 0, 12), commits=(commit(10),))
         ([], [commit(10), commit(20)], ONE, ("disk", 20, 0)),
         ([cut(30), cut(25)], [], ONE, ("memory", 30, 0)),
         ([cut(25), cut(30)], [], ONE, ("memory", 30, 0)),
-        # Beyond the base of its child, or of a generation that is nobody's ancestor: it never happened.
+        # Beyond the base of its child, or of a generation that is nobody's ancestor: it never
+        # happened.
         ([cut(15, generation=0)], [commit(10)], TWO, ("disk", 10, 0)),
         ([cut(12, generation=0)], [commit(10)], TWO, ("memory", 12, 0)),
         ([cut(13, generation=1)], [commit(10)], TWO, ("memory", 13, 1)),
@@ -73,13 +87,19 @@ def test_the_newest_step_wins_and_memory_wins_at_the_same_step(
         (14, ("disk", 10, 0)),
     ],
 )
-def test_who_goes_back_gets_nothing_newer_than_asked_for(at_most: int | None, expected: Key) -> None:
-    choice = choose([cut(30), cut(15)], [commit(10), commit(20)], "must", {}, state=ONE, at_most=at_most)
+def test_who_goes_back_gets_nothing_newer_than_asked_for(
+    at_most: int | None, expected: Key
+) -> None:
+    choice = choose(
+        [cut(30), cut(15)], [commit(10), commit(20)], "must", {}, state=ONE, at_most=at_most
+    )
     assert choice.key == expected
 
 
 def test_nothing_old_enough_to_go_back_to_is_said() -> None:
-    with pytest.raises(NoCheckpoint, match="no checkpoint of step 9 or an earlier one is left to go back to"):
+    with pytest.raises(
+        NoCheckpoint, match="no checkpoint of step 9 or an earlier one is left to go back to"
+    ):
         choose([cut(30)], [commit(10), commit(20)], "must", {}, state=ONE, at_most=9)
 
 
@@ -96,7 +116,10 @@ def test_a_bad_source_is_passed_over_and_named() -> None:
 
 @pytest.mark.parametrize("resume", ["auto", "must"])
 def test_I10_a_run_whose_checkpoints_are_all_bad_is_never_started_afresh(resume: Resume) -> None:
-    exclude: dict[Key, str] = {("disk", 10, 0): "pack x changed", ("disk", 20, 0): "manifest y is missing"}
+    exclude: dict[Key, str] = {
+        ("disk", 10, 0): "pack x changed",
+        ("disk", 20, 0): "manifest y is missing",
+    }
     with pytest.raises(NoCheckpoint) as caught:
         choose([], [commit(10), commit(20)], resume, exclude, state=ONE)
     assert "step 10 of generation 0 (disk): pack x changed" in str(caught.value)
@@ -130,7 +153,9 @@ def test_never_refuses_a_folder_with_a_run() -> None:
 
 
 def test_the_lineage_counts_ancestors_up_to_the_lowest_base_on_the_way() -> None:
-    log = state(generation(0, None, 0), generation(1, 0, 12), generation(2, 1, 8), generation(3, 0, 4))
+    log = state(
+        generation(0, None, 0), generation(1, 0, 12), generation(2, 1, 8), generation(3, 0, 4)
+    )
     assert lineage(log) == {3: None, 0: 4}
     assert lineage(state(*log.generations[:3])) == {2: None, 1: 8, 0: 8}
     assert lineage(None) == {}

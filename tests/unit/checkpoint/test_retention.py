@@ -41,7 +41,7 @@ def packs(folder: Path) -> int:
     return sum(path.stat().st_size for path in folder.glob("packs/*/*"))
 
 
-# -- a Store ------------------------------------------------------------------------------------------------------------------
+# -- a Store ---------------------------------------------------------------------------------------
 
 
 def test_a_store_refuses_to_start_over_among_another_runs_higher_numbers(tmp_path: Path) -> None:
@@ -50,13 +50,21 @@ def test_a_store_refuses_to_start_over_among_another_runs_higher_numbers(tmp_pat
             other.save(k, s(k))
     with unbroken.Store(tmp_path, keep=3) as fresh:
         for k in (100, 200, 300, 400):
-            with pytest.raises(Refused, match=f"step {k} does not follow step 700, the newest in .*for a new run, use another folder"):
+            with pytest.raises(
+                Refused,
+                match=(
+                    f"step {k} does not follow step 700, the newest in .*for a new run, use "
+                    "another folder"
+                ),
+            ):
                 fresh.save(k, s(k))
     assert held(tmp_path) == [500, 600, 700]
     assert whole(unbroken.Store(tmp_path).load()) == 700
 
 
-def test_whoever_goes_back_leaves_the_higher_numbers_behind_and_resumes_from_its_own(tmp_path: Path) -> None:
+def test_whoever_goes_back_leaves_the_higher_numbers_behind_and_resumes_from_its_own(
+    tmp_path: Path,
+) -> None:
     with unbroken.Store(tmp_path, keep=9) as store:
         for k in (100, 500, 600):
             store.save(k, s(k))
@@ -124,7 +132,9 @@ def failing_deletes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 @pytest.mark.parametrize("number", [39, 16])
-def test_a_file_that_cannot_be_removed_is_removed_later(tmp_path: Path, failing_deletes: list[int], number: int) -> None:
+def test_a_file_that_cannot_be_removed_is_removed_later(
+    tmp_path: Path, failing_deletes: list[int], number: int
+) -> None:
     with unbroken.Store(tmp_path, keep=1) as store:
         store.save(1, s(1), wait=True)
         failing_deletes += [number] * 2
@@ -133,7 +143,9 @@ def test_a_file_that_cannot_be_removed_is_removed_later(tmp_path: Path, failing_
             store.save(2, s(2), wait=True)
             store._background.join(30, awaited=False)
         stored = len(list(tmp_path.glob("packs/*/*")) + list(tmp_path.glob("manifests/*")))
-        assert failing_deletes == [] and (stored > 2 or caught), "it failed, and that is said or it is still there"
+        assert failing_deletes == [] and (stored > 2 or caught), (
+            "it failed, and that is said or it is still there"
+        )
         store.save(3, s(3), wait=True)
     assert held(tmp_path) == [3]
     assert len(list(tmp_path.glob("packs/*/*")) + list(tmp_path.glob("manifests/*"))) == 2
@@ -161,12 +173,14 @@ def test_two_clean_ups_at_once_are_one(tmp_path: Path) -> None:
     assert Repository.open(DiskTier(str(tmp_path))).verify().ok
 
 
-# -- a Run --------------------------------------------------------------------------------------------------------------------
+# -- a Run -----------------------------------------------------------------------------------------
 
 
 def test_a_run_takes_another_runs_folder_for_its_own_or_refuses(tmp_path: Path) -> None:
     train(tmp_path, 3)
-    other = unbroken.Batches(TensorDataset(torch.zeros(8, 4), torch.zeros(8, dtype=torch.long)), global_batch=8, seed=1)
+    other = unbroken.Batches(
+        TensorDataset(torch.zeros(8, 4), torch.zeros(8, dtype=torch.long)), global_batch=8, seed=1
+    )
     with pytest.raises(LayoutMismatch, match="the data is not what this run was created with"):
         open_run(tmp_path, data=other)
     with pytest.raises(Refused, match="a run exists here"):
@@ -187,14 +201,22 @@ def test_a_runs_milestone_stays_beside_the_newest(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_a_rule_makes_milestones(tmp_path: Path) -> None:
     """Also where no snapshot would have been due."""
-    run = open_run(tmp_path, keep=1, total_steps=7, milestone_every="3 steps", lose_at_most="5 steps")
+    run = open_run(
+        tmp_path, keep=1, total_steps=7, milestone_every="3 steps", lose_at_most="5 steps"
+    )
     for batch in run:
         for micro in batch:
             micro.backward(loss_of(run.model, micro))
         run.step()
-    assert [(one.step, one.milestone) for one in unbroken.open(tmp_path).steps()] == [(3, True), (6, True), (7, False)]
+    assert [(one.step, one.milestone) for one in unbroken.open(tmp_path).steps()] == [
+        (3, True),
+        (6, True),
+        (7, False),
+    ]
     end_agent(tmp_path)
-    run = open_run(tmp_path, keep=1, total_steps=9, milestone_every="3 steps", lose_at_most="5 steps")
+    run = open_run(
+        tmp_path, keep=1, total_steps=9, milestone_every="3 steps", lose_at_most="5 steps"
+    )
     for batch in run:
         for micro in batch:
             micro.backward(loss_of(run.model, micro))
@@ -208,7 +230,11 @@ def test_a_rule_for_milestones_counts_steps(text: Any) -> None:
     with pytest.raises(ValueError, match='such as "1000 steps"'):
         configure("60s", "auto", {"milestone_every": text})
     assert configure("60s", "auto", {"milestone_every": None}).milestone_every is None
-    assert [step for step in range(7) if configure("60s", "auto", {"milestone_every": "3 steps"}).is_milestone(step)] == [3, 6]
+    assert [
+        step
+        for step in range(7)
+        if configure("60s", "auto", {"milestone_every": "3 steps"}).is_milestone(step)
+    ] == [3, 6]
     assert parse_interval("3 steps").steps == 3
 
 
@@ -224,7 +250,9 @@ def test_after_each_step_of_a_run_so_many_are_there_and_by_default_no_more(tmp_p
         wait_until(lambda: not status(str(tmp_path)).facts["removing"], "old packs are deleted", 60)
         counts.append(len(held(tmp_path)))
         sizes.append(packs(tmp_path))
-    assert counts[1:] == [2, 3, 3, 3, 3, 3, 3], "as each step's boundary has left them; step 0 is one"
+    assert counts[1:] == [2, 3, 3, 3, 3, 3, 3], (
+        "as each step's boundary has left them; step 0 is one"
+    )
     assert KEEP_NEWEST == 3
     assert max(sizes[4:]) <= 1.05 * sizes[3], sizes
 
@@ -238,7 +266,9 @@ def test_a_smaller_keep_of_a_run_counts_from_the_next_checkpoint_on(tmp_path: Pa
 
 
 @pytest.mark.parametrize("number", [39, 16])
-def test_I9_the_agents_clean_up_fails_and_the_checkpoint_stands(tmp_path: Path, failing_deletes: list[int], number: int) -> None:
+def test_I9_the_agents_clean_up_fails_and_the_checkpoint_stands(
+    tmp_path: Path, failing_deletes: list[int], number: int
+) -> None:
     """The agent's own code, in this process; training is told nothing but the commit."""
     folder = RunFolder(str(tmp_path), SystemClock(), SystemNonces())
     trainer = start(DiskTier(str(tmp_path)), nonces=SystemNonces())
@@ -249,13 +279,24 @@ def test_I9_the_agents_clean_up_fails_and_the_checkpoint_stands(tmp_path: Path, 
     folder.withdraw(trainer.repository)
     remove_withdrawn(folder)
     assert failing_deletes == []
-    left = {*DiskTier(str(tmp_path)).list(paths.MANIFESTS), *DiskTier(str(tmp_path)).list(paths.PACKS)}
+    left = {
+        *DiskTier(str(tmp_path)).list(paths.MANIFESTS),
+        *DiskTier(str(tmp_path)).list(paths.PACKS),
+    }
     assert len(left) == 3, "one of two could not be removed"
     trainer.save(3)
     folder.withdraw(trainer.repository)
     remove_withdrawn(folder)
     assert steps(DiskTier(str(tmp_path))) == [3]
-    assert len({*DiskTier(str(tmp_path)).list(paths.MANIFESTS), *DiskTier(str(tmp_path)).list(paths.PACKS)}) == 2
+    assert (
+        len(
+            {
+                *DiskTier(str(tmp_path)).list(paths.MANIFESTS),
+                *DiskTier(str(tmp_path)).list(paths.PACKS),
+            }
+        )
+        == 2
+    )
 
 
 def logging(directory: Path, steps: int, losses: dict[int, float], **options: Any) -> None:
@@ -271,7 +312,9 @@ def logging(directory: Path, steps: int, losses: dict[int, float], **options: An
 
 
 @pytest.mark.long
-def test_the_best_of_a_run_stay_beside_the_newest_over_restarts_and_prune_knows_its_rules(tmp_path: Path) -> None:
+def test_the_best_of_a_run_stay_beside_the_newest_over_restarts_and_prune_knows_its_rules(
+    tmp_path: Path,
+) -> None:
     rule = {"keep": 1, "keep_best": "val_loss min 2"}
     logging(tmp_path, 5, {1: 0.5, 2: float("nan"), 3: 0.7, 4: 0.6}, **rule)
     assert held(tmp_path) == [1, 4, 5]
@@ -291,15 +334,21 @@ def test_the_best_of_a_run_stay_beside_the_newest_over_restarts_and_prune_knows_
     assert certificate.steps == 9
 
 
-def test_a_run_keeps_one_every_so_many_steps_and_the_environment_may_say_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_keeps_one_every_so_many_steps_and_the_environment_may_say_so(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("UNBROKEN_KEEP_EVERY", "3 steps")
     monkeypatch.setenv("UNBROKEN_KEEP_HOURS", "1")
     train(tmp_path, 8, keep=1)
     assert held(tmp_path) == [3, 6, 8]
 
 
-@pytest.mark.parametrize("option", [{"keep_every": "1h"}, {"keep_hours": 0}, {"keep_best": "max"}, {"keep": 0}])
-def test_a_rule_that_is_none_is_refused_by_store_and_run_before_anything_is_made(tmp_path: Path, option: dict[str, Any]) -> None:
+@pytest.mark.parametrize(
+    "option", [{"keep_every": "1h"}, {"keep_hours": 0}, {"keep_best": "max"}, {"keep": 0}]
+)
+def test_a_rule_that_is_none_is_refused_by_store_and_run_before_anything_is_made(
+    tmp_path: Path, option: dict[str, Any]
+) -> None:
     (name,) = option
     with pytest.raises(ValueError, match=name):
         unbroken.Store(tmp_path / "store", **option)
@@ -308,8 +357,13 @@ def test_a_rule_that_is_none_is_refused_by_store_and_run_before_anything_is_made
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize(("metrics", "error"), [({"step": 1}, ValueError), ({"a": object()}, TypeError), ({3: 1.0}, TypeError)])
-def test_a_stores_metrics_are_checked_before_anything_is_written(tmp_path: Path, metrics: Any, error: type[Exception]) -> None:
+@pytest.mark.parametrize(
+    ("metrics", "error"),
+    [({"step": 1}, ValueError), ({"a": object()}, TypeError), ({3: 1.0}, TypeError)],
+)
+def test_a_stores_metrics_are_checked_before_anything_is_written(
+    tmp_path: Path, metrics: Any, error: type[Exception]
+) -> None:
     with unbroken.Store(tmp_path / "store") as store, pytest.raises(error, match="metric"):
         store.save(1, s(1), metrics=metrics)
     assert not (tmp_path / "store").exists()
@@ -323,7 +377,9 @@ def test_a_store_keeps_the_best_in_any_number_type(tmp_path: Path) -> None:
     assert held(tmp_path) == [1, 2, 4]
 
 
-def test_what_is_not_kept_is_no_checkpoint_when_the_save_returns_and_its_files_go_by_themselves(tmp_path: Path) -> None:
+def test_what_is_not_kept_is_no_checkpoint_when_the_save_returns_and_its_files_go_by_themselves(
+    tmp_path: Path,
+) -> None:
     """Nobody waits for the deletion of large files."""
     is_going, may_go = threading.Event(), threading.Event()
 

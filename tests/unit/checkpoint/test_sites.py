@@ -11,7 +11,18 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from tests.rigs.store_run import WRITER, CountedNonces, StillClock, Trainer, newest_good, objects_of, opened, start, steps, whole_value
+from tests.rigs.store_run import (
+    WRITER,
+    CountedNonces,
+    StillClock,
+    Trainer,
+    newest_good,
+    objects_of,
+    opened,
+    start,
+    steps,
+    whole_value,
+)
 from unbroken.checkpoint.sites import fail_over, open_replica
 from unbroken.cli.app import app
 from unbroken.core.errors import Fenced, NoCheckpoint, Refused, Transient
@@ -53,7 +64,9 @@ def cut() -> None:
 
 
 def interrupted(tier: MemoryTier, work: Callable[[Tier], object]) -> Iterator[MemoryTier]:
-    """Yield what `work` leaves behind when it is cut at each write, and finally when it completes."""
+    """Yield what `work` leaves behind when it is cut at each write, and finally when
+    it completes.
+    """
     for at in itertools.count():
         clone = MemoryTier(tier.snapshot())
         link = Link(clone, at, cut)
@@ -97,7 +110,11 @@ def test_a_copy_cut_at_any_write_is_valid_and_can_catch_up_or_be_promoted() -> N
 def test_a_rollback_at_the_source_does_not_empty_the_copy() -> None:
     a, b, trainer = two_sites()
     opened(trainer.repository, trainer.repository.visible()[0], CountedNonces("rollback")).save(3)
-    assert {value(copy) for copy in interrupted(b, lambda link: open_replica(a, link).sync())} == {1, 2, 3}
+    assert {value(copy) for copy in interrupted(b, lambda link: open_replica(a, link).sync())} == {
+        1,
+        2,
+        3,
+    }
 
 
 @pytest.mark.parametrize("at", range(4))
@@ -117,7 +134,10 @@ def test_follow_reports_the_lag_during_an_outage(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(StillClock, "utc", lambda self: "2026-01-01T00:01:30.000Z")
     trainer.save(9)
     reports = open_replica(a, Link(b, 1, cut)).follow(0)
-    assert [(lag.lag_steps, lag.lag_s, lag.failure) for lag in itertools.islice(reports, 2)] == [(7, 90, "link down"), (0, 0, "")]
+    assert [(lag.lag_steps, lag.lag_s, lag.failure) for lag in itertools.islice(reports, 2)] == [
+        (7, 90, "link down"),
+        (0, 0, ""),
+    ]
     fail_over(b)
     with pytest.raises(Fenced):
         next(reports)
@@ -128,7 +148,9 @@ def test_the_source_deletes_a_checkpoint_during_its_upload(tmp_path: Path, spool
     a, b, trainer = two_sites()
     trainer.save(3)
     link = Link(b, 0, lambda: (trainer.save(4), trainer.collect(1)))
-    first, second = itertools.islice(open_replica(a, link, keep=1, spool=str(tmp_path) if spooled else None).follow(0), 2)
+    first, second = itertools.islice(
+        open_replica(a, link, keep=1, spool=str(tmp_path) if spooled else None).follow(0), 2
+    )
     assert (first.copy_step, "--spool" in first.failure) == ((3, False) if spooled else (2, True))
     assert second.copy_step == value(b) == 4
     assert not list(tmp_path.iterdir())

@@ -1,4 +1,6 @@
-"""A save is written while its state is still copied: in order, whole, and never what was not copied."""
+"""A save is written while its state is still copied: in order, whole, and never what was not
+copied.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +19,14 @@ from unbroken.state.tree import flatten
 STATE = {f"w{n:03d}": torch.full((1000,), float(n)) for n in range(20)}
 
 
-def test_parts_are_ready_one_by_one_in_the_order_of_their_names(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parts_are_ready_one_by_one_in_the_order_of_their_names(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     staging, gate, passed = Staging(), threading.Semaphore(0), []
     plain = tree.write_item
-    monkeypatch.setattr(tree, "write_item", lambda item, place: gate.acquire() and plain(item, place))
+    monkeypatch.setattr(
+        tree, "write_item", lambda item, place: gate.acquire() and plain(item, place)
+    )
     parts = staging.place(flatten(dict(reversed(STATE.items()))))
     assert [part.piece.pointer for part in parts] == sorted(part.piece.pointer for part in parts)
 
@@ -37,7 +43,11 @@ def test_parts_are_ready_one_by_one_in_the_order_of_their_names(monkeypatch: pyt
     user.join(30), copier.join(30)
     whole = {item.piece.pointer: item for item in flatten(STATE)}
     assert [name for name, _ in passed] == sorted(whole)
-    found = {name[1:]: torch.frombuffer(bytearray(data), dtype=torch.float32) for name, data in passed if name}
+    found = {
+        name[1:]: torch.frombuffer(bytearray(data), dtype=torch.float32)
+        for name, data in passed
+        if name
+    }
     assert all(torch.equal(found[name], value) for name, value in STATE.items())
 
 

@@ -1,4 +1,6 @@
-"""Store and open: the step that is loaded is the one that was meant, and what was saved comes back or is refused by name."""
+"""Store and open: the step that is loaded is the one that was meant, and what was saved comes back
+or is refused by name.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,11 @@ def folder(tmp_path: Path) -> Path:
 
 
 def files(folder: Path) -> dict[str, bytes]:
-    return {str(p.relative_to(folder)): p.read_bytes() for p in sorted(folder.rglob("*")) if p.is_file() and p.name != "writer.json"}
+    return {
+        str(p.relative_to(folder)): p.read_bytes()
+        for p in sorted(folder.rglob("*"))
+        if p.is_file() and p.name != "writer.json"
+    }
 
 
 def test_a_state_comes_back(folder: Path) -> None:
@@ -88,7 +94,7 @@ def test_a_step_is_a_whole_number(step: Any, folder: Path) -> None:
     assert not folder.exists()
 
 
-# --- The step that is meant -----------------------------------------------------------------------------------------------------
+# --- The step that is meant -----------------------------------------------------------------------
 
 
 def saved(folder: Path, *steps: int, keep: int = 9) -> Store:
@@ -111,7 +117,15 @@ def test_wider_numbers_come_after_narrower_ones(folder: Path) -> None:
 
 def test_strays_change_nothing(folder: Path) -> None:
     store = saved(folder, 10, 20)
-    for name in ("handpicked", "step_abc", "step_-5", ".step_2000.tmp", "manifests/step_5000", "packs/zz", "runs/other"):
+    for name in (
+        "handpicked",
+        "step_abc",
+        "step_-5",
+        ".step_2000.tmp",
+        "manifests/step_5000",
+        "packs/zz",
+        "runs/other",
+    ):
         (folder / name).mkdir(parents=True)
     for name in (
         "5000",
@@ -124,7 +138,11 @@ def test_strays_change_nothing(folder: Path) -> None:
         (folder / name).write_text("stray")
     assert store.latest() == 20 and whole(store.load()) == 20
     store.save(30, s(30), wait=True)
-    assert whole(store.load()) == 30 and (folder / "handpicked").is_dir() and (folder / "packs/notes.txt").exists()
+    assert (
+        whole(store.load()) == 30
+        and (folder / "handpicked").is_dir()
+        and (folder / "packs/notes.txt").exists()
+    )
     store.close()
 
 
@@ -153,7 +171,9 @@ def test_I10_nothing_to_load_is_an_error_with_exit_code(what: str, folder: Path)
     assert sorted(folder.rglob("*")) == before
 
 
-def test_only_rank_0_writes_and_every_rank_reads(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_rank_0_writes_and_every_rank_reads(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     stores = [Store(folder) for _ in range(4)]
     for step in range(1, 6):
         for rank, store in enumerate(stores):
@@ -172,7 +192,7 @@ def test_only_rank_0_writes_and_every_rank_reads(folder: Path, monkeypatch: pyte
         other.load()
 
 
-# --- going back ---------------------------------------------------------------------------------------------------------------------
+# --- going back -----------------------------------------------------------------------------------
 
 
 def test_I10_a_run_that_starts_over_in_a_used_folder_is_refused(folder: Path) -> None:
@@ -214,7 +234,9 @@ def test_I10_a_load_counts_for_the_next_save_only(folder: Path) -> None:
         assert [info.step for info in unbroken.open(folder).steps()][-3:] == [11, 12, 13]
 
 
-def test_a_failed_going_back_does_not_let_the_next_save_slip_under_the_old_steps(folder: Path) -> None:
+def test_a_failed_going_back_does_not_let_the_next_save_slip_under_the_old_steps(
+    folder: Path,
+) -> None:
     store = saved(folder, 10, 20, 30)
     store.load(10)
     fail, queued = [no_space], threading.Event()
@@ -245,7 +267,7 @@ def test_retention_keeps_the_newest_and_milestones(folder: Path) -> None:
     assert [info.milestone for info in unbroken.open(folder).steps()] == [True, False, False]
 
 
-# --- loading in place, and what cannot be stored ------------------------------------------------------------------------------------
+# --- loading in place, and what cannot be stored --------------------------------------------------
 
 
 def test_ties_and_slices_survive_the_disk(folder: Path) -> None:
@@ -255,7 +277,9 @@ def test_ties_and_slices_survive_the_disk(folder: Path) -> None:
     back = Store(folder).load()
     back["emb"].add_(1)
     assert torch.equal(back["head"], weight + 1) and torch.equal(back["slice"], large[:10])
-    assert sum(len(raw) for name, raw in files(folder).items() if name.startswith("packs/")) < 10_000
+    assert (
+        sum(len(raw) for name, raw in files(folder).items() if name.startswith("packs/")) < 10_000
+    )
 
 
 def test_one_error_lists_all_and_not_strict_reports(folder: Path) -> None:
@@ -275,7 +299,9 @@ def test_a_cast_on_request_only(folder: Path) -> None:
     with Store(folder) as store:
         store.save(1, {"x": torch.tensor([1.0009765625, 3.0])})
     into = {"x": torch.zeros(2, dtype=torch.bfloat16)}
-    with pytest.raises(LayoutMismatch, match=r"x: float32\[2\] in the checkpoint, bfloat16\[2\] in the target"):
+    with pytest.raises(
+        LayoutMismatch, match=r"x: float32\[2\] in the checkpoint, bfloat16\[2\] in the target"
+    ):
         store.load(into=into)
     store.load(into=into, cast=True)
     assert into["x"].tolist() == [1.0, 3.0]
@@ -298,7 +324,9 @@ def test_types_survive_two_cycles_through_the_disk(folder: Path) -> None:
         once = store.load()
         store.save(2, once)
     twice = Store(folder).load()
-    assert twice == once == state and list(twice["ms"]) == [25, 50] and type(twice["np"]) is np.int64
+    assert (
+        twice == once == state and list(twice["ms"]) == [25, 50] and type(twice["np"]) is np.int64
+    )
     roots = [info.root for info in unbroken.open(folder).steps()]
     assert roots[0] == roots[1]
 
@@ -339,13 +367,17 @@ def test_a_model_and_its_optimizer_go_on_from_the_disk(folder: Path) -> None:
     assert resumed["step"] == 6 and torch.equal(resumed["model"].weight, reference["model"].weight)
 
 
-# --- the reading side ---------------------------------------------------------------------------------------------------------------
+# --- the reading side -----------------------------------------------------------------------------
 
 
 def test_an_archive_lists_loads_parts_and_variables(folder: Path) -> None:
     weight = torch.arange(4.0)
     with Store(folder) as store:
-        store.save(5, {"model": {"w": weight, "v": torch.ones(2)}, "tied": weight, "n/a": 1}, milestone=True)
+        store.save(
+            5,
+            {"model": {"w": weight, "v": torch.ones(2)}, "tied": weight, "n/a": 1},
+            milestone=True,
+        )
     archive = unbroken.open(folder)
     (info,) = archive.steps()
     assert (info.step, info.generation, info.kind, info.milestone) == (5, 0, "full", True)
@@ -358,9 +390,17 @@ def test_an_archive_lists_loads_parts_and_variables(folder: Path) -> None:
     with pytest.raises(KeyError, match="no part 'gone'"):
         archive.load(keys=["gone"])
     by_name = {v["name"]: v for v in archive.variables()}
-    assert by_name["/model/w"]["dtype"] == "float32" and by_name["/model/w"]["shape"] == [4] and by_name["/model/w"]["size_bytes"] == 16
+    assert (
+        by_name["/model/w"]["dtype"] == "float32"
+        and by_name["/model/w"]["shape"] == [4]
+        and by_name["/model/w"]["size_bytes"] == 16
+    )
     assert by_name["/n~1a"]["role"] == "restored" and len(by_name["/n~1a"]["hash"]) == 64
-    assert archive.verify().ok and archive.damage == [] and archive.facts.options == {"writer": "store"}
+    assert (
+        archive.verify().ok
+        and archive.damage == []
+        and archive.facts.options == {"writer": "store"}
+    )
 
 
 def test_an_archive_sees_later_commits_and_writes_nothing(folder: Path) -> None:

@@ -1,4 +1,6 @@
-"""Branches of real runs: a Run goes on with one, two train at the same time in one folder, and certificates tell them apart."""
+"""Branches of real runs: a Run goes on with one, two train at the same time in one folder, and
+certificates tell them apart.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,9 @@ def scheduled(folder: Path, steps: int, lineage: str = "main") -> tuple[list[flo
     model = Tiny()
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 50)
-    losses = train(folder, steps, model=model, optimizer=optimizer, scheduler=scheduler, lineage=lineage)
+    losses = train(
+        folder, steps, model=model, optimizer=optimizer, scheduler=scheduler, lineage=lineage
+    )
     return losses, optimizer.param_groups[0]["lr"]
 
 
@@ -58,7 +62,9 @@ def test_I13_an_unchanged_branch_ends_in_the_bits_of_its_parent(run: Path) -> No
 def test_a_changed_rate_is_trained_with_and_shown_in_the_certificate(tmp_path: Path) -> None:
     scheduled(tmp_path, 4)
     made = unbroken.open(tmp_path).branch(3, "hot", set={"lr": 1e-4})
-    assert [(c.pointer, c.after) for c in made.changes if c.pointer.endswith("/lr")] == [("/optimizer/groups/0/lr", "0.0001")]
+    assert [(c.pointer, c.after) for c in made.changes if c.pointer.endswith("/lr")] == [
+        ("/optimizer/groups/0/lr", "0.0001")
+    ]
     hot, rate = scheduled(tmp_path, 6, "hot")
     main, _ = scheduled(tmp_path, 6)
     assert (hot[0], hot[1] != main[0]) == (hot[0], True)
@@ -88,7 +94,9 @@ def test_a_weight_decay_that_was_0_may_become_a_fraction(tmp_path: Path) -> None
 
 
 def test_a_lineage_that_is_not_there_starts_nothing(run: Path, tmp_path: Path) -> None:
-    with pytest.raises(NoCheckpoint, match="no lineage 'hto' here; there are main: `unbroken branch` makes one"):
+    with pytest.raises(
+        NoCheckpoint, match="no lineage 'hto' here; there are main: `unbroken branch` makes one"
+    ):
         train(run, 5, lineage="hto")
     assert not (run / "runs" / "hto").exists()
     with pytest.raises(NoCheckpoint, match="no run here, so no lineage 'hot'"):
@@ -133,7 +141,12 @@ def test_a_second_writer_of_a_branch_is_refused(run: Path) -> None:
     first = open_run(run, total_steps=7, lineage="hot")
     code = f"from tests.rigs.tiny_run import *; train(Path({str(run)!r}), 5, lineage='hot')"
     done = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False, cwd=Path(__file__).parents[3]
+        [sys.executable, "-c", code],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+        cwd=Path(__file__).parents[3],
     )
     assert done.returncode == 4, done.stderr
     assert f"is in use: process {os.getpid()} on" in done.stderr
@@ -175,7 +188,9 @@ STEPS = 30
 
 def trainer(folder: Path, lineage: str, steps: int) -> subprocess.Popen[str]:
     command = [sys.executable, "-c", SCRIPT, str(folder), lineage, str(steps)]
-    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=CHECKOUT)
+    return subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=CHECKOUT
+    )
 
 
 def agent_of(folder: Path, lineage: str) -> int:
@@ -187,8 +202,12 @@ def agent_of(folder: Path, lineage: str) -> int:
 
 
 @pytest.mark.long
-def test_I2_I6_I13_two_jobs_train_two_lineages_of_one_folder_and_are_killed_and_both_are_exact(tmp_path: Path) -> None:
-    """Agents, then workers are killed while both write; both end in the bits of a run that nobody disturbed."""
+def test_I2_I6_I13_two_jobs_train_two_lineages_of_one_folder_and_are_killed_and_both_are_exact(
+    tmp_path: Path,
+) -> None:
+    """Agents, then workers are killed while both write; both end in the bits of a run that nobody
+    disturbed.
+    """
     folder, calm = tmp_path / "run", tmp_path / "calm"
     train(folder, 4)
     unbroken.open(folder).branch(3, "same")
@@ -203,7 +222,10 @@ def test_I2_I6_I13_two_jobs_train_two_lineages_of_one_folder_and_are_killed_and_
                     assert said(job, 4)
                     job.kill()
         finally:
-            ended = {lineage: (*job.communicate(timeout=90), job.returncode) for lineage, job in jobs.items()}
+            ended = {
+                lineage: (*job.communicate(timeout=90), job.returncode)
+                for lineage, job in jobs.items()
+            }
         assert {code for *_, code in ended.values()} == {-signal.SIGKILL if is_killed else 0}, ended
     train(calm, STEPS)
     for lineage in ("main", "same"):
@@ -234,21 +256,38 @@ def test_the_command_branches_lists_and_shows(run: Path) -> None:
         "/optimizer/groups/0/betas/1",
         "/optimizer/groups/0/lr",
     ]
-    assert [(one["lineage"], one["step"]) for one in cli("ls", run)] == [("main", 2), ("main", 3), ("main", 4), ("hot", 3)]
+    assert [(one["lineage"], one["step"]) for one in cli("ls", run)] == [
+        ("main", 2),
+        ("main", 3),
+        ("main", 4),
+        ("hot", 3),
+    ]
     assert [one["step"] for one in cli("ls", run, "--lineage", "hot")] == [3]
     assert cli("show", run, "--lineage", "hot")["newest"]["root"] == made["root"]
     assert cli("verify", run, "--lineage", "hot")["num_checkpoints"] == 1
     certificate = cli("certify", run, "--lineage", "hot")
     assert certificate["branches"][0]["changes"] == made["changes"]
-    (rate,) = [v for v in cli("show", run, "--variables", "--lineage", "hot")["variables"] if v["name"] == "/optimizer/groups/0/lr"]
-    assert rate["hash"] != next(v["hash"] for v in cli("show", run, "--variables", "--step", 3)["variables"] if v["name"] == rate["name"])
+    (rate,) = [
+        v
+        for v in cli("show", run, "--variables", "--lineage", "hot")["variables"]
+        if v["name"] == "/optimizer/groups/0/lr"
+    ]
+    assert rate["hash"] != next(
+        v["hash"]
+        for v in cli("show", run, "--variables", "--step", 3)["variables"]
+        if v["name"] == rate["name"]
+    )
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("args", "code", "words"),
     [
-        (["3", "hot", "--set", "lrr=1"], 2, "'lrr': no such setting in the checkpoint; options are"),
+        (
+            ["3", "hot", "--set", "lrr=1"],
+            2,
+            "'lrr': no such setting in the checkpoint; options are",
+        ),
         (["3", "hot", "--set", "lr"], 2, "give KEY=VALUE"),
         (["3", "hot", "--set", "lr=1", "--set", "lr=2"], 2, "each key once"),
         (["3", "main"], 2, "every run has it already"),
@@ -290,5 +329,7 @@ def test_two_branches_take_the_bytes_of_what_they_change(tmp_path: Path) -> None
         train(folder, 3, lineage=name, extras=frozen)
         certificate = unbroken.open(folder, name).certify()
         assert certificate.certified, certificate.problems
-        assert [(c.pointer, c.after) for c in certificate.branches[0].changes] == [("/optimizer/groups/0/lr", repr(rate))]
+        assert [(c.pointer, c.after) for c in certificate.branches[0].changes] == [
+            ("/optimizer/groups/0/lr", repr(rate))
+        ]
     assert size() - before < 0.05 * before

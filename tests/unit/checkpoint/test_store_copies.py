@@ -1,4 +1,6 @@
-"""A Store with a copy in a second place: made behind the caller's back, gone on from, repaired from; and places that fail or are slow."""
+"""A Store with a copy in a second place: made behind the caller's back, gone on from, repaired
+from; and places that fail or are slow.
+"""
 
 from __future__ import annotations
 
@@ -74,11 +76,16 @@ def place(monkeypatch: pytest.MonkeyPatch, url: str) -> Place:
     made = Place(tier_at(url).root)  # type: ignore[attr-defined]
     made.gate = threading.Event()
     made.gate.set()
-    monkeypatch.setattr("unbroken.store.copies.copier.tier_at", lambda url, retry_s=None: made if retry_s else tier_at(url))
+    monkeypatch.setattr(
+        "unbroken.store.copies.copier.tier_at",
+        lambda url, retry_s=None: made if retry_s else tier_at(url),
+    )
     return made
 
 
-def test_checkpoints_are_copied_and_the_last_one_when_the_store_is_closed(folder: Path, url: str, tmp_path: Path) -> None:
+def test_checkpoints_are_copied_and_the_last_one_when_the_store_is_closed(
+    folder: Path, url: str, tmp_path: Path
+) -> None:
     with unbroken.Store(folder, copy_to=url, copy_every="1000 steps", copy_keep=2) as store:
         for number in (1, 2, 3, 4):
             store.save(number, state(number), wait=True)
@@ -110,15 +117,21 @@ def test_I9_a_slow_place_stalls_no_save(folder: Path, url: str, place: Place) ->
 
 
 @pytest.mark.long
-def test_I9_a_place_that_fails_is_told_by_wait_and_close_and_saving_goes_on(folder: Path, url: str, place: Place) -> None:
+def test_I9_a_place_that_fails_is_told_by_wait_and_close_and_saving_goes_on(
+    folder: Path, url: str, place: Place
+) -> None:
     place.is_off = True
-    place.gate.clear()  # a copy fails between two saves, never before the first of them has looked for notes
+    # A copy fails between two saves, never before the first of them has looked for notes.
+    place.gate.clear()
     store = unbroken.Store(folder, copy_to=url)
     store.save(1, state(1), wait=True)
     place.gate.set()
     store._copies._background.join(30)  # type: ignore[union-attr]
     place.gate.clear()
-    with pytest.warns(CheckpointWarning, match=f"step 1 is durable in {folder}, but was not copied to {url}: Permanent: off"):
+    with pytest.warns(
+        CheckpointWarning,
+        match=f"step 1 is durable in {folder}, but was not copied to {url}: Permanent: off",
+    ):
         store.save(2, state(2), wait=True)
     place.gate.set()
     store._copies._background.join(30)  # type: ignore[union-attr]
@@ -134,7 +147,9 @@ def test_I9_a_place_that_fails_is_told_by_wait_and_close_and_saving_goes_on(fold
     assert steps(url) == [3]
 
 
-def test_a_place_that_works_again_by_the_end_is_no_failure(folder: Path, url: str, place: Place) -> None:
+def test_a_place_that_works_again_by_the_end_is_no_failure(
+    folder: Path, url: str, place: Place
+) -> None:
     place.is_off = True
     store = unbroken.Store(folder, copy_to=url)
     store.save(1, state(1))
@@ -147,16 +162,25 @@ def test_a_place_that_works_again_by_the_end_is_no_failure(folder: Path, url: st
 
 
 def test_I11_close_waits_for_a_slow_place_so_long_and_says_so(
-    folder: Path, url: str, place: Place, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    folder: Path,
+    url: str,
+    place: Place,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.setattr(replication, "WAIT_NEWS_S", 0.1)
     monkeypatch.setattr(replication, "COPY_WAIT_S", 0.3)
     store = unbroken.Store(folder, copy_to=url)
     place.gate.clear()
     store.save(1, state(1), wait=True)
-    with pytest.raises(SaveFailed, match=f"step 1 is durable in {folder}, but its copy to {url} was not done"):
+    with pytest.raises(
+        SaveFailed, match=f"step 1 is durable in {folder}, but its copy to {url} was not done"
+    ):
         store.close()
-    assert f"unbroken: waiting until step 1 is copied to {url}, for at most 0 s" in capsys.readouterr().err
+    assert (
+        f"unbroken: waiting until step 1 is copied to {url}, for at most 0 s"
+        in capsys.readouterr().err
+    )
     place.gate.set()
     assert store._copies._background.join(30)  # type: ignore[union-attr]
     unbroken.Store(folder).save(2, state(2), wait=True)  # the folder was let go
@@ -205,8 +229,13 @@ def test_I10_nothing_here_and_a_copy_that_cannot_be_asked_is_no_fresh_start(
         raise Permanent("dead")
 
     saved(folder, url, 1)
-    monkeypatch.setattr("unbroken.store.copies.fetch.tier_at", lambda url, *limits: dead(url, *limits) if limits else tier_at(url))
-    with pytest.warns(CheckpointWarning, match="could not be checked, step 1 is here: Permanent: dead"):
+    monkeypatch.setattr(
+        "unbroken.store.copies.fetch.tier_at",
+        lambda url, *limits: dead(url, *limits) if limits else tier_at(url),
+    )
+    with pytest.warns(
+        CheckpointWarning, match="could not be checked, step 1 is here: Permanent: dead"
+    ):
         assert unbroken.Store(folder, copy_to=url).latest() == 1
     shutil.rmtree(folder)
     with pytest.raises(NoCheckpoint, match=r"the copy in .* cannot be used: Permanent: dead"):
@@ -224,7 +253,9 @@ def test_damage_is_repaired_from_the_copy_and_not_condemned(folder: Path, url: s
 
 
 @pytest.mark.long
-def test_damage_in_both_places_is_passed_over_as_without_a_copy(folder: Path, url: str, tmp_path: Path) -> None:
+def test_damage_in_both_places_is_passed_over_as_without_a_copy(
+    folder: Path, url: str, tmp_path: Path
+) -> None:
     saved(folder, url, 1, 2)
     damage(folder, tmp_path / "copy")
     with pytest.warns(CheckpointWarning, match="passed over: step 2"):
@@ -252,24 +283,34 @@ time.sleep(1)
 shutil.copytree(copy, folder, dirs_exist_ok=True, ignore=shutil.ignore_patterns("writer.json"))
 print("filled", flush=True)
 time.sleep(60)
-"""
+"""  # noqa: E501
 """Brings everything back, slowly, and then writes on: it never lets the folder go."""
 
 
 @pytest.mark.long
 def test_of_two_ranks_that_come_at_the_same_moment_one_waits_for_the_other(
-    folder: Path, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    folder: Path,
+    url: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     saved(folder, url, 1, 2)
     shutil.rmtree(folder)
     monkeypatch.setattr(replication, "WAIT_NEWS_S", 0.1)
-    with subprocess.Popen([sys.executable, "-c", OTHER_RANK, tmp_path / "copy", folder], stdout=subprocess.PIPE, text=True) as other:
+    with subprocess.Popen(
+        [sys.executable, "-c", OTHER_RANK, tmp_path / "copy", folder],
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as other:
         try:
             assert other.stdout is not None and other.stdout.readline() == "held\n"
             assert unbroken.Store(folder, copy_to=url).load()["k"] == 2
         finally:
             other.kill()
-    assert f"waiting for that process, because the copy in {url} is needed" in capsys.readouterr().err
+    assert (
+        f"waiting for that process, because the copy in {url} is needed" in capsys.readouterr().err
+    )
 
 
 @pytest.mark.parametrize(
@@ -283,8 +324,12 @@ def test_of_two_ranks_that_come_at_the_same_moment_one_waits_for_the_other(
         ({"copy_to": "file://{folder}"}, "overlap"),
     ],
 )
-def test_wrong_options_are_refused_by_name(folder: Path, url: str, options: dict[str, Any], words: str) -> None:
-    given = {k: v.format(url=url, folder=folder) if isinstance(v, str) else v for k, v in options.items()}
+def test_wrong_options_are_refused_by_name(
+    folder: Path, url: str, options: dict[str, Any], words: str
+) -> None:
+    given = {
+        k: v.format(url=url, folder=folder) if isinstance(v, str) else v for k, v in options.items()
+    }
     with pytest.raises(ValueError, match=words) as told:
         unbroken.Store(folder, **given)
     assert "secret" not in str(told.value)
@@ -296,7 +341,9 @@ def test_a_branch_of_a_store_has_a_copy_of_its_own(folder: Path, url: str) -> No
     unbroken.open(folder).branch(2, "hot")
     saved(folder, url, 3, lineage="hot")
     shutil.rmtree(folder)
-    with pytest.warns(CheckpointWarning, match=f"step 3 from {url}-branch-hot: restored into the folder"):
+    with pytest.warns(
+        CheckpointWarning, match=f"step 3 from {url}-branch-hot: restored into the folder"
+    ):
         assert unbroken.Store(folder, lineage="hot", copy_to=url).load()["k"] == 3
     with pytest.warns(CheckpointWarning, match=f"step 2 from {url}: restored into the folder"):
         assert unbroken.Store(folder, copy_to=url).load()["k"] == 2

@@ -1,4 +1,6 @@
-"""A Store in bad company: files missing, cut or changed, writers killed at any moment, two writers in one folder."""
+"""A Store in bad company: files missing, cut or changed, writers killed at any moment, two writers
+in one folder.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,14 @@ import torch
 import unbroken
 from tests.rigs.states import s, whole
 from unbroken.checkpoint.store import Store
-from unbroken.core.errors import CheckpointWarning, Damaged, Fenced, NoCheckpoint, SaveFailed, UnbrokenError
+from unbroken.core.errors import (
+    CheckpointWarning,
+    Damaged,
+    Fenced,
+    NoCheckpoint,
+    SaveFailed,
+    UnbrokenError,
+)
 from unbroken.core.ports import arm
 from unbroken.core.records import Writer
 
@@ -48,7 +57,9 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[int, 
 
 
 @pytest.fixture
-def copy(template: tuple[Path, dict[int, list[str]]], tmp_path: Path) -> tuple[Path, dict[int, list[str]]]:
+def copy(
+    template: tuple[Path, dict[int, list[str]]], tmp_path: Path
+) -> tuple[Path, dict[int, list[str]]]:
     shutil.copytree(template[0], tmp_path / "run")
     return tmp_path / "run", template[1]
 
@@ -91,7 +102,9 @@ def test_any_file_missing_or_cut_falls_back_with_one_warning(
     harm(folder / added[30][which])
     store = Store(folder)
     assert store.latest() == 20
-    state = loads_with_one_warning(store, "loaded step 20", "step 30", added[30][which] if which < 2 else "log entry")
+    state = loads_with_one_warning(
+        store, "loaded step 20", "step 30", added[30][which] if which < 2 else "log entry"
+    )
     assert whole(state) == 20
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
@@ -100,7 +113,9 @@ def test_any_file_missing_or_cut_falls_back_with_one_warning(
         store.close()
 
 
-def test_an_empty_folder_in_its_place_is_no_checkpoint(copy: tuple[Path, dict[int, list[str]]]) -> None:
+def test_an_empty_folder_in_its_place_is_no_checkpoint(
+    copy: tuple[Path, dict[int, list[str]]],
+) -> None:
     folder, added = copy
     for name in added[30]:
         (folder / name).unlink()
@@ -109,7 +124,9 @@ def test_an_empty_folder_in_its_place_is_no_checkpoint(copy: tuple[Path, dict[in
 
 
 @pytest.mark.long
-def test_left_over_temporary_names_are_ignored_and_removed(copy: tuple[Path, dict[int, list[str]]]) -> None:
+def test_left_over_temporary_names_are_ignored_and_removed(
+    copy: tuple[Path, dict[int, list[str]]],
+) -> None:
     folder, _ = copy
     child = os.fork()
     if child == 0:
@@ -158,7 +175,8 @@ def test_I1_I9_killed_at_any_moment_the_newest_is_whole(tmp_path: Path) -> None:
         os.close(begun[1])
         os.close(returned[1])
         first = os.read(begun[0], 8)
-        done = os.read(returned[0], 8) if life % 3 == 2 else b""  # every third life is struck after its first save, the others in it
+        # Every third life is struck after its first save, the others in it.
+        done = os.read(returned[0], 8) if life % 3 == 2 else b""
         time.sleep(rng.uniform(0.001, 0.15))
         os.kill(child, signal.SIGKILL)
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGKILL
@@ -182,7 +200,9 @@ def test_I1_I9_killed_at_any_moment_the_newest_is_whole(tmp_path: Path) -> None:
     assert not [p for p in paths(folder) if ".tmp-" in p]
 
 
-def test_I10_all_damaged_is_an_error_that_lists_them_never_a_fresh_start(copy: tuple[Path, dict[int, list[str]]]) -> None:
+def test_I10_all_damaged_is_an_error_that_lists_them_never_a_fresh_start(
+    copy: tuple[Path, dict[int, list[str]]],
+) -> None:
     folder, added = copy
     for name in paths(folder):
         if name.startswith("packs/") and name in added[10] + added[20] + added[30]:
@@ -216,7 +236,9 @@ def test_I10_a_lost_log_is_no_fresh_start(copy: tuple[Path, dict[int, list[str]]
 
 
 @pytest.mark.long
-def test_I3_a_flipped_byte_never_gives_other_values(copy: tuple[Path, dict[int, list[str]]]) -> None:
+def test_I3_a_flipped_byte_never_gives_other_values(
+    copy: tuple[Path, dict[int, list[str]]],
+) -> None:
     folder, added = copy
     seen = set()
     for name in added[30]:
@@ -238,7 +260,9 @@ def test_I3_a_flipped_byte_never_gives_other_values(copy: tuple[Path, dict[int, 
     assert seen == {20, 30}
 
 
-def test_a_checkpoint_found_damaged_by_its_writer_is_condemned_and_written_anew(tmp_path: Path) -> None:
+def test_a_checkpoint_found_damaged_by_its_writer_is_condemned_and_written_anew(
+    tmp_path: Path,
+) -> None:
     folder, shared = tmp_path / "run", torch.arange(100_000.0)
     store = Store(folder)
     store.save(20, s(20), wait=True)
@@ -261,7 +285,9 @@ def test_a_checkpoint_found_damaged_by_its_writer_is_condemned_and_written_anew(
     assert report.ok and [step for step, _, _ in report.condemned] == [40, 30]
 
 
-def test_a_reader_that_falls_back_changes_nothing_until_it_writes(copy: tuple[Path, dict[int, list[str]]]) -> None:
+def test_a_reader_that_falls_back_changes_nothing_until_it_writes(
+    copy: tuple[Path, dict[int, list[str]]],
+) -> None:
     folder, added = copy
     cut(folder / added[30][1])
     before = {name: (folder / name).read_bytes() for name in paths(folder)}
@@ -273,7 +299,9 @@ def test_a_reader_that_falls_back_changes_nothing_until_it_writes(copy: tuple[Pa
     store.close()
 
 
-def test_an_archive_falls_back_too_and_names_what_it_passed_over(copy: tuple[Path, dict[int, list[str]]]) -> None:
+def test_an_archive_falls_back_too_and_names_what_it_passed_over(
+    copy: tuple[Path, dict[int, list[str]]],
+) -> None:
     folder, added = copy
     cut(folder / added[30][1])
     archive = unbroken.open(folder)
@@ -284,7 +312,7 @@ def test_an_archive_falls_back_too_and_names_what_it_passed_over(copy: tuple[Pat
     assert unbroken.open(folder).damage
 
 
-# --- Two writers --------------------------------------------------------------------------------------------------------------------
+# --- Two writers ----------------------------------------------------------------------------------
 
 
 def forked(work: Callable[[], None]) -> int:
@@ -329,7 +357,11 @@ def test_a_second_job_is_refused_by_name_and_every_load_is_of_one_job(tmp_path: 
     assert os.read(ready[0], 1) == b"x"
     reading = forked(reader)
     with pytest.raises(
-        Fenced, match=rf"process {writing} on .* \(since .*\) is writing this run: stop it, or choose another folder"
+        Fenced,
+        match=(
+            rf"process {writing} on .* \(since .*\) is writing this run: stop it, or choose "
+            r"another folder"
+        ),
     ) as caught:
         Store(folder).save(1000, all_of(2.0))
     assert caught.value.exit_code == 4
@@ -341,7 +373,9 @@ def test_a_second_job_is_refused_by_name_and_every_load_is_of_one_job(tmp_path: 
 
 
 @pytest.mark.long
-def test_a_reader_is_not_alarmed_by_a_save_under_way(copy: tuple[Path, dict[int, list[str]]]) -> None:
+def test_a_reader_is_not_alarmed_by_a_save_under_way(
+    copy: tuple[Path, dict[int, list[str]]],
+) -> None:
     folder, ready, go_on = copy[0], os.pipe(), os.pipe()
 
     def slow() -> None:
@@ -383,11 +417,15 @@ def test_I6_a_writer_whose_run_went_on_elsewhere_stays_fenced(tmp_path: Path) ->
     old.close()
 
 
-def test_a_folder_that_somebody_else_made_first_is_tolerated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_folder_that_somebody_else_made_first_is_tolerated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name in ("makedirs", "mkdir"):
         real, failed = getattr(os, name), []
 
-        def made_first(path: Any, *args: Any, real: Any = real, failed: list[int] = failed, **kwargs: Any) -> None:
+        def made_first(
+            path: Any, *args: Any, real: Any = real, failed: list[int] = failed, **kwargs: Any
+        ) -> None:
             real(path, *args, **kwargs)
             if not failed:
                 failed.append(1)
@@ -419,7 +457,9 @@ def test_a_dead_writer_of_this_host_is_taken_over_with_a_warning(tmp_path: Path)
 
 
 @pytest.mark.long
-def test_the_expired_lease_of_another_host_is_taken_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_expired_lease_of_another_host_is_taken_over(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("unbroken.store.logs.lease.EXPIRY_S", 0.1)
     folder = tmp_path / "run"
     with Store(folder) as store:
@@ -433,7 +473,9 @@ def test_the_expired_lease_of_another_host_is_taken_over(tmp_path: Path, monkeyp
     store.close()
 
 
-def test_the_same_process_takes_over_its_own_folder_and_the_older_store_is_fenced(tmp_path: Path) -> None:
+def test_the_same_process_takes_over_its_own_folder_and_the_older_store_is_fenced(
+    tmp_path: Path,
+) -> None:
     folder = tmp_path / "run"
     old = Store(folder)
     old.save(1, s(1), wait=True)
@@ -475,6 +517,8 @@ def test_I10_nothing_is_saved_over_a_log_that_has_lost_its_checkpoints(tmp_path:
     with Store(tmp_path / "run") as store:
         store.save(1, {"w": 1.0})
     shutil.rmtree(tmp_path / "run" / "runs")
-    with pytest.raises(NoCheckpoint, match="its log has lost their entries: restore runs/main/log from a copy"):
+    with pytest.raises(
+        NoCheckpoint, match="its log has lost their entries: restore runs/main/log from a copy"
+    ):
         Store(tmp_path / "run").save(1, {"w": 2.0})
     assert not list((tmp_path / "run").glob("runs/main/log/*"))

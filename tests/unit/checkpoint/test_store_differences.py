@@ -1,4 +1,6 @@
-"""A Store that keeps differences: smaller, exact, whole in time, and as safe as one that does not."""
+"""A Store that keeps differences: smaller, exact, whole in time, and as safe as one that
+does not.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,9 @@ def test_I13_differences_are_exact_and_take_less(tmp_path: Path) -> None:
     whole = [step.step for step in archive.steps() if step.kind == "full"]
     assert whole == [0, 5, 10], "the first, the milestone, and one in ten"
     for step in range(14):
-        assert all(torch.equal(value, moved(step)[name]) for name, value in archive.load(step).items())
+        assert all(
+            torch.equal(value, moved(step)[name]) for name, value in archive.load(step).items()
+        )
     assert size(tmp_path / "differences") < 0.85 * size(tmp_path / "whole")
     assert archive.verify().ok
 
@@ -59,7 +63,10 @@ def test_a_damaged_base_makes_what_stands_on_it_unusable_and_that_is_said(tmp_pa
     raw = bytearray(bases[-1].read_bytes())
     raw[5000] ^= 1
     bases[-1].write_bytes(raw)
-    with unbroken.Store(tmp_path, keep=99, full_every="2 steps") as store, pytest.warns(CheckpointWarning, match="passed over: step 3"):
+    with (
+        unbroken.Store(tmp_path, keep=99, full_every="2 steps") as store,
+        pytest.warns(CheckpointWarning, match="passed over: step 3"),
+    ):
         assert all(torch.equal(value, moved(1)[name]) for name, value in store.load().items())
 
 
@@ -72,7 +79,10 @@ def test_I9_a_failed_save_leaves_the_next_one_whole(tmp_path: Path) -> None:
         with struck(no_space), pytest.raises(SaveFailed):
             store.save(1, moved(1), wait=True)
         store.save(2, moved(2), wait=True)
-    assert all(torch.equal(value, moved(2)[name]) for name, value in unbroken.open(str(tmp_path)).load().items())
+    assert all(
+        torch.equal(value, moved(2)[name])
+        for name, value in unbroken.open(str(tmp_path)).load().items()
+    )
 
 
 @pytest.mark.parametrize("wrong", ["often", "0 steps", "-1 h", "5", ""])
@@ -93,11 +103,15 @@ def test_small_states_are_whole(tmp_path: Path) -> None:
 def packs_read(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     found: list[str] = []
     plain = DiskTier.reading
-    monkeypatch.setattr(DiskTier, "reading", lambda self, path: (found.append(path), plain(self, path))[1])
+    monkeypatch.setattr(
+        DiskTier, "reading", lambda self, path: (found.append(path), plain(self, path))[1]
+    )
     return found
 
 
-def test_the_state_saved_before_stays_in_memory_for_the_next_difference(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_state_saved_before_stays_in_memory_for_the_next_difference(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     read = packs_read(monkeypatch)
     with unbroken.Store(tmp_path, keep=99, full_every="100 steps") as store:
         for step in range(6):
@@ -106,18 +120,27 @@ def test_the_state_saved_before_stays_in_memory_for_the_next_difference(tmp_path
     archive = unbroken.open(str(tmp_path))
     assert [step.kind for step in archive.steps()] == ["full"] + ["incremental"] * 5
     for step in range(6):
-        assert all(torch.equal(value, moved(step)[name]) for name, value in archive.load(step).items())
+        assert all(
+            torch.equal(value, moved(step)[name]) for name, value in archive.load(step).items()
+        )
 
 
-def test_where_memory_is_short_the_checkpoint_before_is_read_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_where_memory_is_short_the_checkpoint_before_is_read_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(staging, "available_memory_bytes", lambda: 800_000)
     read = packs_read(monkeypatch)
     with unbroken.Store(tmp_path, keep=99, full_every="100 steps") as store:
         for step in range(3):
             store.save(step, moved(step), wait=True)
-        assert sum(one.size_bytes > 0 for one in store._buffers._free) == 1, "480,000 bytes are in use already"
+        assert sum(one.size_bytes > 0 for one in store._buffers._free) == 1, (
+            "480,000 bytes are in use already"
+        )
     assert read
-    assert all(torch.equal(value, moved(2)[name]) for name, value in unbroken.open(str(tmp_path)).load().items())
+    assert all(
+        torch.equal(value, moved(2)[name])
+        for name, value in unbroken.open(str(tmp_path)).load().items()
+    )
 
 
 def test_I3_saves_in_flight_write_over_each_others_bases_and_all_are_exact(tmp_path: Path) -> None:
@@ -131,19 +154,31 @@ def test_I3_saves_in_flight_write_over_each_others_bases_and_all_are_exact(tmp_p
     archive = unbroken.open(str(tmp_path))
     assert [step.step for step in archive.steps()] == [0, 1, 2, 3, 4]
     for step, as_of in ((0, 0), (3, 3), (4, 40)):
-        assert all(torch.equal(value, moved(as_of)[name]) for name, value in archive.load(step).items())
+        assert all(
+            torch.equal(value, moved(as_of)[name]) for name, value in archive.load(step).items()
+        )
     assert archive.verify().ok
 
 
-def test_I3_memory_that_is_altered_between_two_saves_is_told_and_gets_into_neither(tmp_path: Path) -> None:
+def test_I3_memory_that_is_altered_between_two_saves_is_told_and_gets_into_neither(
+    tmp_path: Path,
+) -> None:
     with unbroken.Store(tmp_path, keep=99, full_every="100 steps") as store:
         store.save(0, moved(0), wait=True)
         kept = next(one for one in store._buffers._free if one.size_bytes)._memory
         assert kept is not None
         kept[100_000:100_004] = b"\0\1\2\3"
-        with pytest.warns(CheckpointWarning, match="in-memory copy of step 0 was altered after it was saved \\(/moves\\)"):
+        with pytest.warns(
+            CheckpointWarning,
+            match="in-memory copy of step 0 was altered after it was saved \\(/moves\\)",
+        ):
             store.save(1, moved(1), wait=True)
     archive = unbroken.open(str(tmp_path))
-    assert [step.kind for step in archive.steps()] == ["full", "incremental"] and archive.verify().ok
+    assert [step.kind for step in archive.steps()] == [
+        "full",
+        "incremental",
+    ] and archive.verify().ok
     for step in (0, 1):
-        assert all(torch.equal(value, moved(step)[name]) for name, value in archive.load(step).items())
+        assert all(
+            torch.equal(value, moved(step)[name]) for name, value in archive.load(step).items()
+        )

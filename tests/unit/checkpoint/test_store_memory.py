@@ -1,4 +1,6 @@
-"""Memory does not grow with saves, loading needs the state once, many small tensors cost what they should."""
+"""Memory does not grow with saves, loading needs the state once, many small tensors cost what they
+should.
+"""
 
 from __future__ import annotations
 
@@ -42,15 +44,21 @@ def peak():
 def in_child(code: str, folder: Path) -> list[int]:
     """The numbers that a fresh process prints."""
     command = [sys.executable, "-c", PRELUDE + code, str(folder)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False, cwd=CHECKOUT)
+    done = subprocess.run(
+        command, capture_output=True, text=True, timeout=120, check=False, cwd=CHECKOUT
+    )
     assert done.returncode == 0, done.stderr
     return [int(word) for word in done.stdout.split()]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("wait", [True, False], ids=["sync", "async"])
-def test_memory_does_not_grow_with_saves_and_one_copy_is_all_it_takes(tmp_path: Path, wait: bool) -> None:
-    """64 MiB, thirty saves; between two asynchronous ones the first is written, as in a training."""
+def test_memory_does_not_grow_with_saves_and_one_copy_is_all_it_takes(
+    tmp_path: Path, wait: bool
+) -> None:
+    """64 MiB, thirty saves; between two asynchronous ones the first is written, as in
+    a training.
+    """
     code = f"""
 state = {{"w": torch.zeros(16 * MIB)}}
 before = forget_peak()
@@ -89,12 +97,18 @@ print(peak() - before)
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["dict", "one", "anew"])
 def test_loading_needs_the_state_once(tmp_path: Path, kind: str) -> None:
-    """Peak above the imported library: the state, its largest tensor and 32 MiB; in place, the target is the state."""
+    """Peak above the imported library: the state, its largest tensor and 32 MiB; in place, the
+    target is the state.
+    """
     num, each = (1, 64) if kind == "one" else (8, 8)
     state = {f"w{i}": torch.full((each * MIB // 4,), float(i + 1)) for i in range(num)}
     with unbroken.Store(tmp_path) as store:
         store.save(1, state)
-    into = "" if kind == "anew" else f"into={{f'w{{i}}': torch.zeros({each} * MIB // 4) for i in range({num})}}"
+    into = (
+        ""
+        if kind == "anew"
+        else f"into={{f'w{{i}}': torch.zeros({each} * MIB // 4) for i in range({num})}}"
+    )
     code = f"""
 import unbroken.state.tree, unbroken.store.repository, numpy
 torch.zeros(1).add_(1)
@@ -118,7 +132,10 @@ def test_twenty_thousand_small_tensors_take_linear_work_and_few_files(tmp_path: 
     folders = (tmp_path / str(number) for number in itertools.count())
 
     def save_and_load(num: int) -> None:
-        state, folder = {f"layer.{i}.weight": torch.full((4,), float(i)) for i in range(num)}, next(folders)
+        state, folder = (
+            {f"layer.{i}.weight": torch.full((4,), float(i)) for i in range(num)},
+            next(folders),
+        )
         with unbroken.Store(folder) as store:
             store.save(1, state)
         back = unbroken.Store(folder).load()
@@ -137,12 +154,28 @@ def test_a_checkpoint_of_many_ranks_is_planned_in_linear_time() -> None:
     def commit_and_choose(num_ranks: int) -> None:
         tier = MemoryTier()
         trainer = start(tier, world_size=num_ranks)
-        per_rank = {rank: [part(f"/rank/{i:03d}", bytes([rank, i]) * 8, scope="rank") for i in range(256)] for rank in range(num_ranks)}
+        per_rank = {
+            rank: [part(f"/rank/{i:03d}", bytes([rank, i]) * 8, scope="rank") for i in range(256)]
+            for rank in range(num_ranks)
+        }
         g = trainer.generation
         written = trainer.repository.write(
-            step=1, generation=g.number, nonce=g.nonce, node=0, world_size=num_ranks, logical=[], per_rank=per_rank
+            step=1,
+            generation=g.number,
+            nonce=g.nonce,
+            node=0,
+            world_size=num_ranks,
+            logical=[],
+            per_rank=per_rank,
         )
-        trainer.repository.commit(manifests=[written], milestone=False, journal_head="", journal_lines=0, writer=WRITER, clock=StillClock())
+        trainer.repository.commit(
+            manifests=[written],
+            milestone=False,
+            journal_head="",
+            journal_lines=0,
+            writer=WRITER,
+            clock=StillClock(),
+        )
         reader = Repository.open(tier)
         (manifest,) = reader.manifests(reader.visible()[-1])
         assert len(manifest.pieces) == 256 * num_ranks
@@ -150,16 +183,34 @@ def test_a_checkpoint_of_many_ranks_is_planned_in_linear_time() -> None:
     assert_linear(commit_and_choose, 8)
 
 
-def test_a_rank_reads_what_is_its_own_and_not_what_is_another_ranks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Four ranks of 8 MiB each, nothing in common: each reads a quarter of the bytes. (What all have in common, each reads.)"""
+def test_a_rank_reads_what_is_its_own_and_not_what_is_another_ranks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Four ranks of 8 MiB each, nothing in common: each reads a quarter of the bytes.
+
+    (What all have in common, each reads.)
+    """
     tier = DiskTier(str(tmp_path))
     trainer = start(tier, world_size=4)
     per_rank = {rank: [part("/own", bytes([rank]) * (8 * MIB), scope="rank")] for rank in range(4)}
     g = trainer.generation
     written = trainer.repository.write(
-        step=1, generation=g.number, nonce=g.nonce, node=0, world_size=4, logical=[part("/step", b"1", dtype="py:int")], per_rank=per_rank
+        step=1,
+        generation=g.number,
+        nonce=g.nonce,
+        node=0,
+        world_size=4,
+        logical=[part("/step", b"1", dtype="py:int")],
+        per_rank=per_rank,
     )
-    trainer.repository.commit(manifests=[written], milestone=False, journal_head="", journal_lines=0, writer=WRITER, clock=StillClock())
+    trainer.repository.commit(
+        manifests=[written],
+        milestone=False,
+        journal_head="",
+        journal_lines=0,
+        writer=WRITER,
+        clock=StillClock(),
+    )
     plan = Plan(generation=1, step=1, source="disk", stored_generation=0, stored_world_size=4)
     read = 0
     whole = DiskTier.read

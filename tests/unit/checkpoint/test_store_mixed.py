@@ -1,4 +1,6 @@
-"""Mixed precision through the public API: copies that take nothing, loaded whole and in parts, exported, compared, pruned, repaired."""
+"""Mixed precision through the public API: copies that take nothing, loaded whole and in parts,
+exported, compared, pruned, repaired.
+"""
 
 from __future__ import annotations
 
@@ -32,14 +34,20 @@ def save(folder: Path, steps: int, dtype: torch.dtype = torch.bfloat16, **option
 
 def same(a: Any, b: Any) -> bool:
     if torch.is_tensor(a):
-        return a.dtype is b.dtype and torch.equal(a.view(-1).view(torch.uint8), b.view(-1).view(torch.uint8))
+        return a.dtype is b.dtype and torch.equal(
+            a.view(-1).view(torch.uint8), b.view(-1).view(torch.uint8)
+        )
     if isinstance(a, dict):
         return a.keys() == b.keys() and all(same(a[key], b[key]) for key in a)
     return all(map(same, a, b)) if isinstance(a, list | tuple) else bool(a == b)
 
 
 def derived(folder: Path) -> dict[str, str]:
-    return {one["name"]: one["derived_from"] for one in unbroken.open(str(folder)).variables() if one["derived_from"]}
+    return {
+        one["name"]: one["derived_from"]
+        for one in unbroken.open(str(folder)).variables()
+        if one["derived_from"]
+    }
 
 
 def packed_bytes(folder: Path) -> int:
@@ -47,7 +55,9 @@ def packed_bytes(folder: Path) -> int:
 
 
 @HALF
-def test_I13_a_mixed_precision_state_comes_back_and_its_copies_take_nothing(tmp_path: Path, dtype: torch.dtype) -> None:
+def test_I13_a_mixed_precision_state_comes_back_and_its_copies_take_nothing(
+    tmp_path: Path, dtype: torch.dtype
+) -> None:
     save(tmp_path / "mixed", 1, dtype)
     assert derived(tmp_path / "mixed") == {f"/model/{name}": f"/masters/{name}" for name in WEIGHTS}
     assert same(unbroken.open(str(tmp_path / "mixed")).load(), trained(1, dtype))
@@ -75,7 +85,9 @@ def test_loads_of_a_part_and_into_what_is_there(tmp_path: Path) -> None:
 
 def test_differences_of_copies_are_told_element_by_element(tmp_path: Path) -> None:
     save(tmp_path, 2)
-    found = {one.name: one for one in unbroken.open(str(tmp_path)).diff(str(tmp_path), 1, 2).differences}
+    found = {
+        one.name: one for one in unbroken.open(str(tmp_path)).diff(str(tmp_path), 1, 2).differences
+    }
     a, b = trained(1)["model"]["body.0.weight"], trained(2)["model"]["body.0.weight"]
     one = found["/model/body.0.weight"]
     assert one.num_differing == int((a.view(torch.int16) != b.view(torch.int16)).sum()) > 0
@@ -88,7 +100,11 @@ def test_a_copy_beside_one_that_was_stored_is_compared_too(tmp_path: Path) -> No
     state["model"]["body.0.bias"][4321] += 1
     with unbroken.Store(tmp_path) as store:
         store.save(2, state, wait=True)
-    (one,) = (d for d in unbroken.open(str(tmp_path)).diff(str(tmp_path), 1, 2).differences if d.what == "value")
+    (one,) = (
+        d
+        for d in unbroken.open(str(tmp_path)).diff(str(tmp_path), 1, 2).differences
+        if d.what == "value"
+    )
     assert (one.name, one.num_differing, one.first) == ("/model/body.0.bias", 1, [4321])
 
 
@@ -122,7 +138,9 @@ def test_show_names_what_a_copy_is_made_of(tmp_path: Path) -> None:
     save(tmp_path, 1)
     done = CliRunner().invoke(app, ["show", str(tmp_path), "--variables"], env={"COLUMNS": "300"})
     assert done.exit_code == 0
-    line = next(line for line in done.output.splitlines() if line.strip().startswith("/model/body.0.weight"))
+    line = next(
+        line for line in done.output.splitlines() if line.strip().startswith("/model/body.0.weight")
+    )
     assert "of /masters/body.0.weight" in line
 
 
@@ -132,14 +150,22 @@ def test_I13_a_run_in_half_precision_goes_on_from_the_disk_to_the_same_bits(tmp_
         torch.manual_seed(3)
         model = Halves()
         try:
-            return train(tmp_path / folder, steps, model=model, optimizer=MasterSGD(model.parameters()), full_every="3 steps")
+            return train(
+                tmp_path / folder,
+                steps,
+                model=model,
+                optimizer=MasterSGD(model.parameters()),
+                full_every="3 steps",
+            )
         finally:
             end_agent(tmp_path / folder)
 
     whole = life("whole", 5)
     assert life("parts", 3) + life("parts", 5) == whole
     repository = Repository.open(DiskTier(str(tmp_path / "parts")))
-    assert [c.state_root for c in commits(tmp_path / "parts")][-1] == [c.state_root for c in commits(tmp_path / "whole")][-1]
+    assert [c.state_root for c in commits(tmp_path / "parts")][-1] == [
+        c.state_root for c in commits(tmp_path / "whole")
+    ][-1]
     names = {f"/model/parameters/{name}": f"/optimizer/state/{name}/master" for name in WEIGHTS}
     for commit in repository.visible()[-2:]:
         assert derived(tmp_path / "parts") == names, commit.step

@@ -40,7 +40,7 @@ def gate() -> Iterator[threading.Event]:
         event.set()
 
 
-# --- What the call saw ----------------------------------------------------------------------------------------------------------
+# --- What the call saw ----------------------------------------------------------------------------
 
 
 def two_views(x: torch.Tensor) -> list[torch.Tensor]:
@@ -51,10 +51,20 @@ def big() -> torch.Tensor:
     return torch.zeros(1_000_000)
 
 
-KINDS: dict[str, tuple[Callable[[], Any], Callable[[Any, int], Any], Callable[[Any], list[float]]]] = {
+KINDS: dict[
+    str, tuple[Callable[[], Any], Callable[[Any, int], Any], Callable[[Any], list[float]]]
+] = {
     "tensor": (big, lambda t, k: t.fill_(k), lambda t: [t.min().item(), t.max().item()]),
-    "numpy array": (lambda: np.zeros(1_000_000), lambda a, k: a.fill(k), lambda a: [a.min(), a.max()]),
-    "shared memory": (lambda: big().share_memory_(), lambda t, k: t.fill_(k), lambda t: [t.min().item(), t.max().item()]),
+    "numpy array": (
+        lambda: np.zeros(1_000_000),
+        lambda a, k: a.fill(k),
+        lambda a: [a.min(), a.max()],
+    ),
+    "shared memory": (
+        lambda: big().share_memory_(),
+        lambda t, k: t.fill_(k),
+        lambda t: [t.min().item(), t.max().item()],
+    ),
     "0-dim tensor": (lambda: torch.zeros(()), lambda t, k: t.fill_(k), lambda t: [t.item()]),
     "nested": (
         lambda: {"a": [{"b": 0, "t": torch.zeros(3)}]},
@@ -83,7 +93,9 @@ def optimizer_at(step: int) -> torch.optim.Optimizer:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_save_holds_the_values_of_the_call(kind: str, folder: Path, gate: threading.Event) -> None:
+def test_a_save_holds_the_values_of_the_call(
+    kind: str, folder: Path, gate: threading.Event
+) -> None:
     make, fill, values = KINDS[kind]
     value, hist = make(), []
     state: dict[str, Any] = {"v": value, "n": 0, "hist": hist}
@@ -135,19 +147,25 @@ def test_buffers_are_reused_and_grow(folder: Path) -> None:
         assert x.shape == (k * 10_000,) and x.min() == x.max() == k
 
 
-# --- Failures are heard -----------------------------------------------------------------------------------------------------------
+# --- Failures are heard ---------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("heard_at", ["save", "wait", "close"])
-def test_I9_a_failed_save_is_raised_at_the_next_call_and_harms_nothing(heard_at: str, folder: Path) -> None:
+def test_I9_a_failed_save_is_raised_at_the_next_call_and_harms_nothing(
+    heard_at: str, folder: Path
+) -> None:
     store = Store(folder, keep=1)
     store.save(10, s(10), wait=True)
     with struck(no_space):
         store.save(20, s(20))
         store._background.join(DEADLINE_S)
     assert store.latest() == 10
-    with pytest.raises(SaveFailed, match=r"step 20 was not saved: Permanent: .*No space left on device") as caught:
-        {"save": lambda: store.save(30, s(30)), "wait": store.wait, "close": store.close}[heard_at]()
+    with pytest.raises(
+        SaveFailed, match=r"step 20 was not saved: Permanent: .*No space left on device"
+    ) as caught:
+        {"save": lambda: store.save(30, s(30)), "wait": store.wait, "close": store.close}[
+            heard_at
+        ]()
     assert isinstance(caught.value, OSError) and caught.value.errno == 28
     assert caught.value.__cause__ is not None and "errno 28" in str(caught.value.__cause__)
     assert store.latest() == 10 and whole(store.load()) == 10
@@ -169,7 +187,14 @@ def test_a_failure_that_is_no_disk_error_keeps_type_and_text(folder: Path) -> No
 
 
 @pytest.mark.parametrize(
-    "place", ["store.create.part", BEFORE_FSYNC, "store.create.before_link", "store.append.before_fsync", "saving.before_commit"]
+    "place",
+    [
+        "store.create.part",
+        BEFORE_FSYNC,
+        "store.create.before_link",
+        "store.append.before_fsync",
+        "saving.before_commit",
+    ],
 )
 def test_wherever_it_fails_the_next_save_goes_on(place: str, folder: Path) -> None:
     with Store(folder, keep=1) as store:
@@ -182,7 +207,8 @@ def test_wherever_it_fails_the_next_save_goes_on(place: str, folder: Path) -> No
         assert store.latest() == 20 and whole(store.load()) == 20
     report = unbroken.open(folder).verify()
     assert report.ok and report.num_checkpoints == 1
-    assert unbroken.open(folder).steps()[0].generation > 0  # what a journal says of the failed attempts must not stand beside this
+    # What a journal says of the failed attempts must not stand beside this.
+    assert unbroken.open(folder).steps()[0].generation > 0
 
 
 @pytest.mark.long

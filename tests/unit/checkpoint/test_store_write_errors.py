@@ -1,4 +1,6 @@
-"""Wherever a Store's save fails, the one before stays, nothing half is listed, its errno is seen, and the next save works."""
+"""Wherever a Store's save fails, the one before stays, nothing half is listed, its errno is seen,
+and the next save works.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +29,18 @@ WHAT = ("packs/", "manifests/", "journal/", "log/")
 
 
 class Breaking:
-    """The operating system's calls, of which one kind fails on files of one kind while `number` is set."""
+    """The operating system's calls, of which one kind fails on files of one kind while `number` is
+    set.
+    """
 
     def __init__(self, call: str, what: str, number: int) -> None:
-        self.call, self.what, self.number, self.is_on, self.num_struck = call, what, number, False, 0
+        self.call, self.what, self.number, self.is_on, self.num_struck = (
+            call,
+            what,
+            number,
+            False,
+            0,
+        )
         self._names: dict[int, str] = {}
 
     def install(self, patch: pytest.MonkeyPatch) -> None:
@@ -48,7 +58,11 @@ class Breaking:
     def _guarded(self, name: str, real: Callable[..., Any]) -> Callable[..., Any]:
         def call(target: Any, *args: Any, **kwargs: Any) -> Any:
             path = self._names.get(target, "") if isinstance(target, int) else os.fspath(target)
-            is_meant = self.is_on and self.what in path.replace(os.sep, "/") + "/" and path.rsplit("/", 1)[-1] != "writer.json"
+            is_meant = (
+                self.is_on
+                and self.what in path.replace(os.sep, "/") + "/"
+                and path.rsplit("/", 1)[-1] != "writer.json"
+            )
             if is_meant and name == self.call:
                 self.num_struck += 1
                 raise OSError(self.number, os.strerror(self.number))
@@ -82,8 +96,15 @@ CASES = [
 ]
 
 
-@pytest.mark.parametrize("breaking", CASES, indirect=True, ids=lambda case: f"{case[0]}-{case[1].strip('/')}-{errno.errorcode[case[2]]}")
-def test_I9_a_call_that_fails_twice_is_an_error_with_its_errno_and_the_checkpoint_before_stays(tmp_path: Path, breaking: Breaking) -> None:
+@pytest.mark.parametrize(
+    "breaking",
+    CASES,
+    indirect=True,
+    ids=lambda case: f"{case[0]}-{case[1].strip('/')}-{errno.errorcode[case[2]]}",
+)
+def test_I9_a_call_that_fails_twice_is_an_error_with_its_errno_and_the_checkpoint_before_stays(
+    tmp_path: Path, breaking: Breaking
+) -> None:
     store = unbroken.Store(tmp_path, keep=1)
     store.save(10, s(10), wait=True)
     for _ in range(2):
@@ -104,13 +125,23 @@ def test_I9_a_call_that_fails_twice_is_an_error_with_its_errno_and_the_checkpoin
 
 @pytest.mark.parametrize("what", ["pack", "manifest", "log"])
 @pytest.mark.parametrize("part", ["nothing", "a byte", "half", "all but a byte"])
-def test_I9_a_write_that_ends_anywhere_leaves_no_file_behind(tmp_path: Path, what: str, part: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_I9_a_write_that_ends_anywhere_leaves_no_file_behind(
+    tmp_path: Path, what: str, part: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The file system takes so many bytes of a file, then it is full."""
     sizes: dict[str, int] = {}
     write_new = disk._write_new
 
     def kind_of(path: str) -> str:
-        return "pack" if ".pack." in path else "manifest" if "/manifests/" in path else "log" if "/log/" in path else ""
+        return (
+            "pack"
+            if ".pack." in path
+            else "manifest"
+            if "/manifests/" in path
+            else "log"
+            if "/log/" in path
+            else ""
+        )
 
     def measuring(path: str, parts: Any) -> int:
         size = write_new(path, parts)
@@ -120,7 +151,9 @@ def test_I9_a_write_that_ends_anywhere_leaves_no_file_behind(tmp_path: Path, wha
     monkeypatch.setattr(disk, "_write_new", measuring)
     store = unbroken.Store(tmp_path, keep=1)
     store.save(10, s(10), wait=True)
-    room = {"nothing": 0, "a byte": 1, "half": sizes[what] // 2, "all but a byte": sizes[what] - 1}[part]
+    room = {"nothing": 0, "a byte": 1, "half": sizes[what] // 2, "all but a byte": sizes[what] - 1}[
+        part
+    ]
 
     def short(path: str, parts: Any) -> int:
         if kind_of(path) != what:
@@ -146,7 +179,9 @@ def test_I9_a_write_that_ends_anywhere_leaves_no_file_behind(tmp_path: Path, wha
 
 
 class Apart:
-    """Nonces of which no two begin alike: every generation needs a folder of its own for its packs."""
+    """Nonces of which no two begin alike: every generation needs a folder of its own for
+    its packs.
+    """
 
     count = 0
 
@@ -156,7 +191,9 @@ class Apart:
 
 
 @pytest.mark.parametrize("number", [errno.EACCES, errno.EROFS])
-def test_I9_a_folder_that_cannot_be_made_is_an_error_with_its_errno(tmp_path: Path, number: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_I9_a_folder_that_cannot_be_made_is_an_error_with_its_errno(
+    tmp_path: Path, number: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def refusing(path: Any, *args: Any, **kwargs: Any) -> None:
         raise OSError(number, os.strerror(number))
 
@@ -193,9 +230,13 @@ def trained(tier: MemoryTier, over: Any) -> list[str]:
     return [path for path, _ in tier.snapshot()]
 
 
-@pytest.mark.parametrize("pattern", ["manifests/*", "runs/main/log/*", "runs/main/journal/00000001.jsonl"])
+@pytest.mark.parametrize(
+    "pattern", ["manifests/*", "runs/main/log/*", "runs/main/journal/00000001.jsonl"]
+)
 @pytest.mark.parametrize("kind", ["transient", "applied", "short"])
-def test_with_a_retry_the_save_has_the_bytes_of_a_clean_one_and_without_the_error_is_seen(pattern: str, kind: Any) -> None:
+def test_with_a_retry_the_save_has_the_bytes_of_a_clean_one_and_without_the_error_is_seen(
+    pattern: str, kind: Any
+) -> None:
     clean, failing, bare = MemoryTier(), MemoryTier(), MemoryTier()
     call: Any = "append" if "journal" in pattern else "create"
     if (call, kind) == ("append", "short"):
@@ -209,16 +250,23 @@ def test_with_a_retry_the_save_has_the_bytes_of_a_clean_one_and_without_the_erro
     assert failing.snapshot() == clean.snapshot()
     with pytest.raises(Transient):
         trained(bare, FaultTier(bare, [fault()]))
-    assert steps(bare) in ([10], [10, 20]), "what was applied though its answer was lost may be there"
+    assert steps(bare) in ([10], [10, 20]), (
+        "what was applied though its answer was lost may be there"
+    )
 
 
 @pytest.mark.parametrize("breaking", [("fsync", "packs/", errno.ENOSPC)], indirect=True)
-def test_the_training_error_is_the_one_that_surfaces_and_the_save_error_is_attached(tmp_path: Path, breaking: Breaking) -> None:
+def test_the_training_error_is_the_one_that_surfaces_and_the_save_error_is_attached(
+    tmp_path: Path, breaking: Breaking
+) -> None:
     with pytest.raises(ZeroDivisionError) as caught, unbroken.Store(tmp_path) as store:
         store.save(10, s(10), wait=True)
         breaking.is_on = True
         store.save(20, s(20))
         _ = 1 / 0
     breaking.is_on = False
-    assert any("step 20 was not saved" in note and "No space left" in note for note in caught.value.__notes__)
+    assert any(
+        "step 20 was not saved" in note and "No space left" in note
+        for note in caught.value.__notes__
+    )
     assert isinstance(caught.value.__context__, SaveFailed) and held(tmp_path) == [10]

@@ -23,7 +23,9 @@ from unbroken.store.tiers.disk import DiskTier
 READING = ("ls", "show", "logs", "verify", "certify")
 
 
-def unbroken(*args: str | Path, code: int = 0, cwd: Path | None = None) -> subprocess.CompletedProcess[str]:
+def unbroken(
+    *args: str | Path, code: int = 0, cwd: Path | None = None
+) -> subprocess.CompletedProcess[str]:
     done = run_command(*args, cwd=cwd or CHECKOUT)
     assert done.returncode == code, f"exit code {done.returncode}\n{done.stdout}\n{done.stderr}"
     return done
@@ -63,9 +65,14 @@ def test_ls_json_has_the_fixed_fields(run: Path) -> None:
     assert [one["step"] for one in found] == sorted(one["step"] for one in found)
     assert len(found) >= 3
     for one in found:
-        assert {"step": int, "generation": int, "size_bytes": int, "created": str, "kind": str, "root": str}.items() <= {
-            key: type(value) for key, value in one.items()
-        }.items()
+        assert {
+            "step": int,
+            "generation": int,
+            "size_bytes": int,
+            "created": str,
+            "kind": str,
+            "root": str,
+        }.items() <= {key: type(value) for key, value in one.items()}.items()
         assert len(one["root"]) == 64
 
 
@@ -100,12 +107,22 @@ def test_a_torn_run_json_is_named_with_its_folder_and_the_remedy(run: Path) -> N
         error = json_of(command, run, code=1)["error"]
         assert error["kind"] == "Damaged"
         assert error["text"].startswith(f"{facts}: not a sealed file, or cut short"), error
-        assert error["text"].endswith("restore this one file from a copy of the run; it never changes after the run is created")
+        assert error["text"].endswith(
+            "restore this one file from a copy of the run; it never changes after the run is "
+            "created"
+        )
 
 
 def test_verify_json_has_the_fixed_fields(run: Path) -> None:
     report = json_of("verify", run)
-    assert set(report) == {"ok", "num_checkpoints", "num_chunks", "bad", "condemned", "num_quantised"}
+    assert set(report) == {
+        "ok",
+        "num_checkpoints",
+        "num_chunks",
+        "bad",
+        "condemned",
+        "num_quantised",
+    }
     assert report["ok"] is True
     assert report["num_checkpoints"] == len(json_of("ls", run))
     assert report["num_chunks"] > 0
@@ -127,18 +144,24 @@ def test_verify_reads_the_branches_too(run: Path) -> None:
     unbroken("branch", run, "6", "hot")
     both = json_of("verify", run)
     assert (both["ok"], both["num_checkpoints"]) == (True, len(json_of("ls", run)))
-    assert both["num_chunks"] == json_of("verify", run, "--lineage", "main")["num_chunks"], "what they share is read once"
+    assert both["num_chunks"] == json_of("verify", run, "--lineage", "main")["num_chunks"], (
+        "what they share is read once"
+    )
     (entry, *_) = (run / "runs/hot/log").glob("*.json")
     entry.write_bytes(entry.read_bytes()[:-9])
     assert json_of("verify", run, "--lineage", "main")["ok"]
-    assert [path for path, _ in json_of("verify", run, code=1)["bad"]] == [str(entry.relative_to(run))]
+    assert [path for path, _ in json_of("verify", run, code=1)["bad"]] == [
+        str(entry.relative_to(run))
+    ]
 
 
 def test_show_lists_every_variable(run: Path) -> None:
     found = json_of("show", run, "--variables")
     assert found["num_variables"] == len(found["variables"]) > 0
     for one in found["variables"]:
-        assert {"name", "layer", "kind", "role", "scope", "size_bytes", "hash", "captured"} <= set(one)
+        assert {"name", "layer", "kind", "role", "scope", "size_bytes", "hash", "captured"} <= set(
+            one
+        )
         assert one["layer"] in {"hardware", "framework", "scheduling"}
         assert one["role"] in {"restored", "compared", "recorded"}
     for_people = unbroken("show", run, "--variables").stdout
@@ -148,11 +171,16 @@ def test_show_lists_every_variable(run: Path) -> None:
 def test_show_of_an_older_step_shows_that_step(run: Path) -> None:
     first, *_, last = (one["step"] for one in json_of("ls", run))
     hashes = [
-        {one["name"]: one["hash"] for one in json_of("show", run, "--variables", "--step", str(step))["variables"]}
+        {
+            one["name"]: one["hash"]
+            for one in json_of("show", run, "--variables", "--step", str(step))["variables"]
+        }
         for step in (first, last)
     ]
     assert hashes[0] != hashes[1]
-    assert {one["name"]: one["hash"] for one in json_of("show", run, "--variables")["variables"]} == hashes[1]
+    assert {
+        one["name"]: one["hash"] for one in json_of("show", run, "--variables")["variables"]
+    } == hashes[1]
 
 
 def test_show_gives_an_overview(run: Path) -> None:
@@ -172,12 +200,17 @@ def test_logs_makes_a_sink_anew_and_then_has_nothing_to_do(run: Path, tmp_path: 
     assert json_of("logs", run)["written"] == 0
     unbroken("logs", run, "--to", f"jsonl:{tmp_path / 'other.jsonl'}")
     assert (tmp_path / "other.jsonl").read_bytes() == (run / "metrics.jsonl").read_bytes()
-    assert unbroken("logs", run, "--to", "jsonl").stdout == "jsonl: wrote 0 steps after step 12; now complete up to step 12\n"
+    assert (
+        unbroken("logs", run, "--to", "jsonl").stdout
+        == "jsonl: wrote 0 steps after step 12; now complete up to step 12\n"
+    )
 
 
 def test_logs_refuses_what_it_cannot_do(run: Path) -> None:
     assert 'give "jsonl"' in json_of("logs", run, "--to", "csv", code=2)["error"]["text"]
-    lease = WriterLease.acquire(str(run), Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="now"))
+    lease = WriterLease.acquire(
+        str(run), Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="now")
+    )
     try:
         refused = json_of("logs", run, "--to", "wandb:project", code=4)["error"]["text"]
         assert f"process {os.getpid()} is still training this run" in refused
@@ -235,20 +268,29 @@ def test_a_foreign_folder_is_exit_4(tmp_path: Path, command: str) -> None:
 @pytest.mark.parametrize("command", READING)
 def test_a_newer_format_is_exit_4(run: Path, command: str) -> None:
     path = run / "run.json"
-    path.write_bytes(path.read_bytes().replace(b'"format":1', b'"format":9').replace(b'"min_reader":1', b'"min_reader":9'))
+    path.write_bytes(
+        path.read_bytes()
+        .replace(b'"format":1', b'"format":9')
+        .replace(b'"min_reader":1', b'"min_reader":9')
+    )
     error = json_of(command, run, code=4)["error"]
     assert error["kind"] == "NewerFormat"
     assert "upgrade" in error["text"]
 
 
 def test_a_step_that_is_not_there_is_exit_3(run: Path) -> None:
-    assert json_of("show", run, "--variables", "--step", "999999", code=3)["error"]["kind"] == "NoCheckpoint"
+    assert (
+        json_of("show", run, "--variables", "--step", "999999", code=3)["error"]["kind"]
+        == "NoCheckpoint"
+    )
 
 
 def test_a_checkpoint_may_be_named_in_one_word(run: Path) -> None:
     steps = [one["step"] for one in json_of("ls", run)]
     assert json_of("show", f"{run}@{steps[0]}")["checkpoint"]["step"] == steps[0]
-    assert json_of("show", f"{run}@main:{steps[0]}") == json_of("show", run, "--step", str(steps[0]))
+    assert json_of("show", f"{run}@main:{steps[0]}") == json_of(
+        "show", run, "--step", str(steps[0])
+    )
     assert [one["step"] for one in json_of("ls", f"{run}@main")] == steps
     assert json_of("verify", f"{run}@main")["ok"]
     assert json_of("show", f"{run}@999999", code=3)["error"]["kind"] == "NoCheckpoint"
@@ -309,7 +351,9 @@ def test_version_and_help() -> None:
 @pytest.mark.long
 def test_a_reader_that_goes_away_is_no_error_of_ours(run: Path) -> None:
     shell = f"'{sys.executable}' -m unbroken ls '{run}' | true"
-    done = subprocess.run(["bash", "-c", shell], capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(
+        ["bash", "-c", shell], capture_output=True, text=True, timeout=60, check=False
+    )
     assert done.stderr == ""
 
 
@@ -323,24 +367,40 @@ def test_reading_commands_load_no_torch(run: Path, command: str) -> None:
         "except SystemExit as end: assert not end.code, end.code\n"
         "print('torch' in sys.modules, file=sys.stderr)"
     )
-    done = subprocess.run([sys.executable, "-c", script, command, str(run)], capture_output=True, text=True, timeout=60, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", script, command, str(run)],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=True,
+    )
     assert done.stderr == "False\n"
 
 
-def test_diff_of_equal_runs_is_exit_0_and_of_different_ones_exit_1(run: Path, reference: Path) -> None:
+def test_diff_of_equal_runs_is_exit_0_and_of_different_ones_exit_1(
+    run: Path, reference: Path
+) -> None:
     equal = json_of("diff", run, reference)
     assert set(equal) == {"equal", "state_equal", "steps", "roots", "differences", "journal"}
     assert (equal["equal"], equal["steps"], equal["journal"]["steps"]) == (True, [12, 12], 12)
     different = json_of("diff", f"{run}@9", f"{reference}@12", code=1)
-    assert [(one["name"], one["what"]) for one in different["differences"] if one["counts"]] == [("/model/w", "value"), ("/step", "value")]
-    assert [(one["name"], one["rank"], one["counts"]) for one in equal["differences"]] == [("/random/torch", 2, False)]  # 2 and 3 ranks
+    assert [(one["name"], one["what"]) for one in different["differences"] if one["counts"]] == [
+        ("/model/w", "value"),
+        ("/step", "value"),
+    ]
+    # 2 and 3 ranks.
+    assert [(one["name"], one["rank"], one["counts"]) for one in equal["differences"]] == [
+        ("/random/torch", 2, False)
+    ]
     lines = unbroken("diff", f"{run}@9", f"{reference}@main:12", code=1).stdout.splitlines()
     assert lines[0] == "step 9 and step 12: state roots differ"
     assert "losses: equal in all 9 common steps" in lines
     assert lines[-1] == "different: 2 variables"
     lines = unbroken("diff", run, reference).stdout.splitlines()
     assert lines[-1] == "equal"
-    assert "/random/torch" not in "".join(lines), "the state of a rank that only one side has is not listed"
+    assert "/random/torch" not in "".join(lines), (
+        "the state of a rank that only one side has is not listed"
+    )
 
 
 def test_diff_without_a_checkpoint_is_exit_3_and_without_a_place_exit_2(run: Path) -> None:
@@ -350,10 +410,22 @@ def test_diff_without_a_checkpoint_is_exit_3_and_without_a_place_exit_2(run: Pat
 
 def test_export_says_what_is_where(run: Path, tmp_path: Path) -> None:
     made = json_of("export", run, "--to", tmp_path / "out")
-    assert (made["step"], made["path"], made["files"]) == (12, str(tmp_path / "out"), ["model.safetensors", "state.json"])
+    assert (made["step"], made["path"], made["files"]) == (
+        12,
+        str(tmp_path / "out"),
+        ["model.safetensors", "state.json"],
+    )
     assert json_of("export", run, "--to", tmp_path / "out", code=4)["error"]["kind"] == "Refused"
-    assert json_of("export", run, "--to", tmp_path / "o2", "--format", "npz", code=2)["error"]["kind"] == "ValueError"
-    assert "exported step 9 to" in unbroken("export", run, "--step", "9", "--to", tmp_path / "x.pt", "--format", "torch").stdout
+    assert (
+        json_of("export", run, "--to", tmp_path / "o2", "--format", "npz", code=2)["error"]["kind"]
+        == "ValueError"
+    )
+    assert (
+        "exported step 9 to"
+        in unbroken(
+            "export", run, "--step", "9", "--to", tmp_path / "x.pt", "--format", "torch"
+        ).stdout
+    )
 
 
 def test_a_step_that_is_not_there_is_told_with_folder_and_lineage(run: Path) -> None:

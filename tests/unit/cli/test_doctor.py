@@ -1,4 +1,6 @@
-"""`unbroken doctor` as a process: its JSON, its exit codes, and that it says what a container lacks."""
+"""`unbroken doctor` as a process: its JSON, its exit codes, and that it says what a container
+lacks.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +23,16 @@ from unbroken.training.config import RUN
 pytestmark = pytest.mark.long
 
 
-def doctor(*args: str | Path, code: int = 0, limit: Callable[[], None] | None = None, cwd: Path | None = None) -> Any:
+def doctor(
+    *args: str | Path,
+    code: int = 0,
+    limit: Callable[[], None] | None = None,
+    cwd: Path | None = None,
+) -> Any:
     command = [sys.executable, "-m", "unbroken", "doctor", "--json", *map(str, args)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False, preexec_fn=limit, cwd=cwd)
+    done = subprocess.run(
+        command, capture_output=True, text=True, timeout=120, check=False, preexec_fn=limit, cwd=cwd
+    )
     assert done.returncode == code, f"exit code {done.returncode}\n{done.stdout}\n{done.stderr}"
     assert done.stdout.count("\n") == 1, "one document on one line"
     return json.loads(done.stdout)
@@ -31,7 +40,9 @@ def doctor(*args: str | Path, code: int = 0, limit: Callable[[], None] | None = 
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is tried with the fork server takes as long as its imports; once with torch is enough, see test_look."""
+    """What is tried with the fork server takes as long as its imports; once with torch is enough,
+    see test_look.
+    """
     monkeypatch.setenv("UNBROKEN_PRELOAD", "json")
 
 
@@ -41,9 +52,35 @@ def test_a_report_of_a_run_has_every_check(tmp_path: Path) -> None:
     report = doctor(tmp_path / "run")
     assert set(report) == {"ok", "directory", "findings"}
     found = {one["name"]: one for one in report["findings"]}
-    assert {"python", "packages", "warm start", "threads", "memory", "memory files", "/dev/shm", "open files", "file size"} <= found.keys()
-    assert {"address space", "locked memory", "processes", "core dumps", "signals", "loopback", "host name"} <= found.keys()
-    assert {"runtime folder", "run folder", "file system", "disk room", "disk promises", "write bandwidth", "clock"} <= found.keys()
+    assert {
+        "python",
+        "packages",
+        "warm start",
+        "threads",
+        "memory",
+        "memory files",
+        "/dev/shm",
+        "open files",
+        "file size",
+    } <= found.keys()
+    assert {
+        "address space",
+        "locked memory",
+        "processes",
+        "core dumps",
+        "signals",
+        "loopback",
+        "host name",
+    } <= found.keys()
+    assert {
+        "runtime folder",
+        "run folder",
+        "file system",
+        "disk room",
+        "disk promises",
+        "write bandwidth",
+        "clock",
+    } <= found.keys()
     assert {"memory of the run", "disk of the run"} <= found.keys()
     assert "a run with" in found["run folder"]["seen"]
     assert all(set(one) == {"name", "status", "seen", "remedy"} for one in report["findings"])
@@ -62,7 +99,9 @@ def test_limits_that_would_break_a_run_are_problems(tmp_path: Path) -> None:
     assert report["directory"] is None
 
 
-@pytest.mark.parametrize(("make", "words"), [("file", "not a folder"), ("foreign", "holds 1 files such as 'x'")])
+@pytest.mark.parametrize(
+    ("make", "words"), [("file", "not a folder"), ("foreign", "holds 1 files such as 'x'")]
+)
 def test_a_place_where_no_run_can_be_is_a_problem(tmp_path: Path, make: str, words: str) -> None:
     place = tmp_path / "place"
     if make == "file":
@@ -82,7 +121,9 @@ def test_options_with_their_origin(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     shown = doctor("--config", cwd=tmp_path)
     assert shown["file"] == str(tmp_path / "unbroken.toml")
     assert shown["strange_variables"] == {"UNBROKEN_UNIT": "UNBROKEN_UNITS"}
-    assert [one["name"] for one in shown["options"]] == [setting.name for table in (RUN, LAUNCH) for setting in table.settings]
+    assert [one["name"] for one in shown["options"]] == [
+        setting.name for table in (RUN, LAUNCH) for setting in table.settings
+    ]
     by_name = {one["name"]: (one["value"], one["origin"]) for one in shown["options"]}
     assert by_name["keep"] == (7, f"{tmp_path / 'unbroken.toml'}:2")
     assert by_name["grace_s"] == (1, f"{tmp_path / 'unbroken.toml'}:5")
@@ -103,8 +144,12 @@ def test_for_people_each_remedy_stands_below_what_was_seen(tmp_path: Path) -> No
     assert "does not exist yet: a run will create it" in done.stdout
 
 
-@pytest.mark.parametrize(("seconds", "remedy"), [("30", ""), ("20m", "raise collective_timeout and hang_timeout")])
-def test_I12_timeouts_in_the_wrong_order_get_a_warning(monkeypatch: pytest.MonkeyPatch, seconds: str, remedy: str) -> None:
+@pytest.mark.parametrize(
+    ("seconds", "remedy"), [("30", ""), ("20m", "raise collective_timeout and hang_timeout")]
+)
+def test_I12_timeouts_in_the_wrong_order_get_a_warning(
+    monkeypatch: pytest.MonkeyPatch, seconds: str, remedy: str
+) -> None:
     monkeypatch.setenv("UNBROKEN_NODE_TIMEOUT_S", seconds)
     (found,) = [one for one in doctor()["findings"] if one["name"] == "timeouts"]
     assert found["remedy"].partition(" to ")[0] == remedy

@@ -18,11 +18,19 @@ def test_saved_output():
     result = CliRunner().invoke(app, ["--from", "-", "--json"], input=CSV)
     report = json.loads(result.stdout)
     (device,) = report["devices"]
-    assert (result.exit_code, report["verdict"], device["temp_c"], device["power_w"]) == (1, "failing", 50, None)
+    assert (result.exit_code, report["verdict"], device["temp_c"], device["power_w"]) == (
+        1,
+        "failing",
+        50,
+        None,
+    )
     assert "N/A" in device["missing"]["power_w"]
     assert "replace" in report["remedy"]
     assert len(report["indicators"]) >= 35
-    assert all(one["unit"] and one["source"] and (one["value"] is None) == bool(one["reason"]) for one in report["indicators"])
+    assert all(
+        one["unit"] and one["source"] and (one["value"] is None) == bool(one["reason"])
+        for one in report["indicators"]
+    )
 
 
 def test_text_from_a_file_stays_text():
@@ -52,11 +60,24 @@ def test_bad_input(arguments, message):
 @pytest.mark.long
 def test_watch_without_torch_reports_and_records_a_failing_check(tmp_path):
     script = (
-        "import signal, sys; signal.signal(signal.SIGINT, signal.default_int_handler); sys.modules.update(torch=None, pandas=None);"
-        "from unbroken.cli.app import main; main()"
+        "import signal, sys; signal.signal(signal.SIGINT, signal.default_int_handler); "
+        "sys.modules.update(torch=None, pandas=None);from unbroken.cli.app import main; main()"
     )
     check = shlex.join(["sh", "-c", "test -e seen && echo pump stopped && exit 2; touch seen"])
-    command = [sys.executable, "-c", script, "health", "--watch", "--json", "--interval", "0.05s", "--check", check, "--record", "."]
+    command = [
+        sys.executable,
+        "-c",
+        script,
+        "health",
+        "--watch",
+        "--json",
+        "--interval",
+        "0.05s",
+        "--check",
+        check,
+        "--record",
+        ".",
+    ]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=tmp_path) as process:
         first, second = process.stdout.readline(), process.stdout.readline()
         process.send_signal(signal.SIGINT)
@@ -67,7 +88,16 @@ def test_watch_without_torch_reports_and_records_a_failing_check(tmp_path):
 
 
 def test_a_healthy_verdict_says_what_it_could_not_see():
-    output = CliRunner().invoke(app, ["--from", "-"], input="index, temperature.gpu\n0, 40\n[ 1.000000] eth0: renamed").stdout
+    output = (
+        CliRunner()
+        .invoke(
+            app, ["--from", "-"], input="index, temperature.gpu\n0, 40\n[ 1.000000] eth0: renamed"
+        )
+        .stdout
+    )
     assert "healthy" in output
-    assert [line.split(" (")[0] for line in output.splitlines()[-2:]] == ["not checked: network ports", "not checked: disks"]
+    assert [line.split(" (")[0] for line in output.splitlines()[-2:]] == [
+        "not checked: network ports",
+        "not checked: disks",
+    ]
     assert "kernel log" not in output

@@ -14,4 +14,8 @@ def test_any_text_is_valid_utf8_json(monkeypatch, encoding):
     monkeypatch.setattr("sys.stdout", stream)
     undecoded = "/données".encode().decode("ascii", "surrogateescape")
     print_json({"text": "é训练🙂", "paths": [undecoded], "loss": float("nan")})
-    assert json.loads(stream.buffer.getvalue().decode()) == {"text": "é训练🙂", "paths": ["/données"], "loss": None}
+    assert json.loads(stream.buffer.getvalue().decode()) == {
+        "text": "é训练🙂",
+        "paths": ["/données"],
+        "loss": None,
+    }

@@ -31,7 +31,17 @@ def ask(line: str, code: int = 0) -> Any:
     return json.loads(result.stdout)
 
 
-JOBS = [(12, "1B"), (1, "1B"), (2, "1B"), (8, "8B"), (64, "8B"), (256, "8B"), (1024, "70B"), (16384, "405B"), (131072, "1T")]
+JOBS = [
+    (12, "1B"),
+    (1, "1B"),
+    (2, "1B"),
+    (8, "8B"),
+    (64, "8B"),
+    (256, "8B"),
+    (1024, "70B"),
+    (16384, "405B"),
+    (131072, "1T"),
+]
 
 
 def launched(command: str, monkeypatch: pytest.MonkeyPatch, folder: Path):
@@ -41,7 +51,8 @@ def launched(command: str, monkeypatch: pytest.MonkeyPatch, folder: Path):
         monkeypatch.setenv(name, value)
     (folder / "train.py").touch()
     monkeypatch.chdir(folder)
-    monkeypatch.setattr(resource, "getrlimit", lambda _: (1 << 20, 1 << 20))  # open files, as on a cluster's node
+    # Open files, as on a cluster's node.
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (1 << 20, 1 << 20))
     return parse(arguments, str(folder))
 
 
@@ -52,19 +63,29 @@ def recommended(plan: dict) -> dict:
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(("gpus", "params"), JOBS)
-def test_the_first_command_suits_a_follow_script(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, gpus: int, params: str) -> None:
+def test_the_first_command_suits_a_follow_script(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, gpus: int, params: str
+) -> None:
     plan = planned(f"--params {params} --gpus {gpus}")
     assert (plan["recommended"], plan["warnings"]) == ("barrier", [])
 
     launch = launched(plan["command"], monkeypatch, tmp_path)
     assert launch.program == ("train.py",)
-    assert launch.config.min_nodes * launch.config.nproc_per_node == launch.config.max_nodes * launch.config.nproc_per_node == gpus
-    assert (launch.policy.name, launch.survivors) == ("barrier", "restart"), "anything else needs Run"
+    assert (
+        launch.config.min_nodes * launch.config.nproc_per_node
+        == launch.config.max_nodes * launch.config.nproc_per_node
+        == gpus
+    )
+    assert (launch.policy.name, launch.survivors) == ("barrier", "restart"), (
+        "anything else needs Run"
+    )
     options = configure(None, None, {"reduce": "ring"})  # as `follow` does
     assert options.interval.seconds == pytest.approx(recommended(plan)["interval_s"], abs=1)
     assert options.full_every.seconds > options.interval.seconds
 
-    assert plan["attach_command"] == plan["command"].replace("train.py", "--attach runs/NAME -- COMMAND")
+    assert plan["attach_command"] == plan["command"].replace(
+        "train.py", "--attach runs/NAME -- COMMAND"
+    )
     if more := plan["with_run"]:
         assert launched(more["command"], monkeypatch, tmp_path).policy.name == more["policy"]
 
@@ -72,7 +93,9 @@ def test_the_first_command_suits_a_follow_script(monkeypatch: pytest.MonkeyPatch
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("repairs", ["", "--days 1", "--set repair_s=30min"])
 @pytest.mark.parametrize(("gpus", "params"), JOBS)
-def test_the_recommendation_costs_no_more_than_a_plan_without_spares(gpus: int, params: str, repairs: str) -> None:
+def test_the_recommendation_costs_no_more_than_a_plan_without_spares(
+    gpus: int, params: str, repairs: str
+) -> None:
     job = f"--params {params} --gpus {gpus} {repairs}"
     plan, without = planned(job), planned(f"{job} --set spares=0")
     assert without["spares"] == 0
@@ -84,7 +107,10 @@ def test_the_recommendation_costs_no_more_than_a_plan_without_spares(gpus: int, 
 def test_a_plan_repeats_its_inputs_and_puts_run_last() -> None:
     line = "plan --params 70B --gpus 1,024 --preset llama3 --set detect_s=1m --explain"
     output = CliRunner().invoke(app, line.split()).output
-    assert "70B parameters, 1,024 GPUs on 128 nodes, 30 days" in output and "3.79 faults per 1,000 node-days (preset llama3)" in output
+    assert (
+        "70B parameters, 1,024 GPUs on 128 nodes, 30 days" in output
+        and "3.79 faults per 1,000 node-days (preset llama3)" in output
+    )
     assert re.search(r"detect_s +60 +given", output)
     commands = [line for line in output.splitlines() if " unbroken run " in line]
     assert ["--policy async" in line for line in commands] == [False, False, False, True]
@@ -105,7 +131,9 @@ def test_unlikely_inputs_get_a_warning(options: str, warning: str) -> None:
     assert warning in CliRunner().invoke(app, f"plan {options} --set failure_rate=0".split()).output
 
 
-def test_the_variant_with_memory_snapshots_is_accepted_and_writes_less(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_variant_with_memory_snapshots_is_accepted_and_writes_less(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     question = "plan --gpus 16384 --set step_s=2 --set stall_s=0.1 --set write_s=100"
     plan = ask(question)
     for variable in shlex.split(plan["memory_snapshots"]["command"].split(" unbroken run ")[0]):
@@ -127,14 +155,18 @@ def test_status_warns_of_the_budget_from_the_first_steps(tmp_path: Path) -> None
     assert ask(f"{line} 1M")["cost"]["warning"] is None
 
 
-def test_the_demo_without_torch_names_the_extra(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_the_demo_without_torch_names_the_extra(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setitem(sys.modules, "torch", None)
     assert "unbroken[torch]" in ask(f"demo --dir {tmp_path}/demo", 2)["error"]["text"]
     assert not list(tmp_path.iterdir())
 
 
 def test_a_sweep_writes_a_plot(tmp_path: Path) -> None:
-    swept = ask(f"simulate --sweep gpus=512,4096 --spares 200 --replications 2 --html {tmp_path}/plot.html")
+    swept = ask(
+        f"simulate --sweep gpus=512,4096 --spares 200 --replications 2 --html {tmp_path}/plot.html"
+    )
     small, large = swept["results"]["full"]
     assert small["ettr"] > large["ettr"] and small["failures"] < large["failures"]
     assert (tmp_path / "plot.html").read_text().count("<polyline") == 5
@@ -161,12 +193,16 @@ def test_bad_options_are_usage_errors(line: str, message: str) -> None:
 @pytest.mark.parametrize("folder", GOLDEN, ids=lambda folder: folder.parent.name)
 def test_released_folders(folder: Path, tmp_path: Path) -> None:
     report = ask(f"report {folder} --price 2 --html {tmp_path}/report.html")
-    assert report["step"] > 0 and report["productive_s"] + sum(report["lost_s"].values()) == pytest.approx(report["wall_s"])
+    assert report["step"] > 0 and report["productive_s"] + sum(
+        report["lost_s"].values()
+    ) == pytest.approx(report["wall_s"])
     assert ask(f"status {folder}")["state"] in ("stopped", "dead")
 
 
 @pytest.mark.parametrize("steps", [0, 2**62 + 1])
-def test_an_impossible_length_is_refused_and_its_bound_is_not_in_the_help(tmp_path: Path, steps: int) -> None:
+def test_an_impossible_length_is_refused_and_its_bound_is_not_in_the_help(
+    tmp_path: Path, steps: int
+) -> None:
     result = CliRunner().invoke(app, ["status", str(tmp_path), "--total-steps", str(steps)])
     assert result.exit_code == 2 and "must be from 1 to" in result.output
     assert str(2**62)[:8] not in CliRunner().invoke(app, ["status", "--help"]).output

@@ -46,10 +46,21 @@ def test_a_command_counts_its_work_up_to_the_total(command, label, stages, tmp_p
     monkeypatch.chdir(tmp_path)
     with unbroken.Store("run") as store:
         for step in (1, 2):
-            store.save(step, {"model": {"weight": torch.randn(600, 600, generator=torch.Generator().manual_seed(step))}})
+            store.save(
+                step,
+                {
+                    "model": {
+                        "weight": torch.randn(
+                            600, 600, generator=torch.Generator().manual_seed(step)
+                        )
+                    }
+                },
+            )
     result = CliRunner().invoke(app, command.split())
     assert result.exit_code == 0, result.output
-    assert stages[label].done == pytest.approx(stages[label].total, rel=0.01) and stages[label].total
+    assert (
+        stages[label].done == pytest.approx(stages[label].total, rel=0.01) and stages[label].total
+    )
     assert label not in result.output
 
 
@@ -90,18 +101,27 @@ def test_an_option_takes_the_same_kind_of_value_in_every_command():
                 if name.startswith("--") and name not in ("--from", "--to") and not option.hidden:
                     kinds[name].add(option.metavar)
     assert {name: found for name, found in kinds.items() if len(found) > 1} == {}
-    assert {"TIME"} == kinds["--interval"] == kinds["--timeout"] == kinds["--wait"] and "--follow" not in kinds
+    assert {"TIME"} == kinds["--interval"] == kinds["--timeout"] == kinds[
+        "--wait"
+    ] and "--follow" not in kinds
 
 
 def test_a_time_is_a_duration_or_seconds():
-    assert [seconds("--wait", text) for text in ("90", "0.5", "1min30s", "500ms")] == [90, 0.5, 90, 0.5]
+    assert [seconds("--wait", text) for text in ("90", "0.5", "1min30s", "500ms")] == [
+        90,
+        0.5,
+        90,
+        0.5,
+    ]
     assert seconds("--wait", "0", allow_zero=True) == 0
     for text in ("0", "-1", "nan", "soon", "2h"):
         with pytest.raises(ValueError, match=r"--wait .* at most 1h"):
             seconds("--wait", text, at_most_h=1)
 
 
-def test_the_launchers_line_wraps_past_a_dead_workers_progress_bar_only_on_a_terminal(monkeypatch, capsys):
+def test_the_launchers_line_wraps_past_a_dead_workers_progress_bar_only_on_a_terminal(
+    monkeypatch, capsys
+):
     say_on_own_line("piped")
     assert capsys.readouterr().err == "unbroken: piped\n"
     reading, writing = os.openpty()

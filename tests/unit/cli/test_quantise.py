@@ -1,4 +1,6 @@
-"""`unbroken quantise`: what it prints and what machines read; and how the other commands tell of what it left."""
+"""`unbroken quantise`: what it prints and what machines read; and how the other commands tell of
+what it left.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,9 @@ def said(*args: str, code: int = 0) -> str:
 
 
 def test_it_says_what_happens_to_each_and_how_much_was_lost(run: str) -> None:
-    assert re.search(r"2 +0 .*would be quantised", said("quantise", run, "--keep-exact", "1", "--dry-run"))
+    assert re.search(
+        r"2 +0 .*would be quantised", said("quantise", run, "--keep-exact", "1", "--dry-run")
+    )
     shown = said("quantise", run, "--keep-exact", "1")
     assert re.search(r"1 +0 .*unchanged +milestone", shown)
     assert re.search(r"2 +0 .*quantised +weights exact; moments int4: error \d+\.\d\d%", shown)
@@ -44,13 +48,25 @@ def test_it_says_what_happens_to_each_and_how_much_was_lost(run: str) -> None:
 
 def test_json_has_the_fixed_fields(run: str) -> None:
     made = json.loads(said("quantise", run, "--keep-exact", "1", "--milestones", "--json"))
-    assert set(made) == {"lineage", "dry_run", "weights", "moments", "quantised", "stays", "freed_bytes"}
+    assert set(made) == {
+        "lineage",
+        "dry_run",
+        "weights",
+        "moments",
+        "quantised",
+        "stays",
+        "freed_bytes",
+    }
     assert [one["step"] for one in made["quantised"]] == [1, 2]
     assert set(made["quantised"][1]) == {"step", "generation", "size_bytes", "loss"}
     assert set(made["quantised"][1]["loss"]) == {"exact_root", "weights", "moments"}
     assert set(made["quantised"][1]["loss"]["weights"]) == {"scheme", "num", "largest", "rms"}
     listed = json.loads(said("ls", run, "--json"))
-    assert [(one["kind"], one["loss"] is None) for one in listed] == [("quantised", False), ("quantised", False), ("full", True)]
+    assert [(one["kind"], one["loss"] is None) for one in listed] == [
+        ("quantised", False),
+        ("quantised", False),
+        ("full", True),
+    ]
 
 
 def test_a_wrong_scheme_is_a_usage_error(run: str) -> None:

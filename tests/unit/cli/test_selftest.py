@@ -1,4 +1,7 @@
-"""The verdicts and the output of `unbroken selftest`, from made-up launches. tests/e2e/state/test_selftest.py has real ones."""
+"""The verdicts and the output of `unbroken selftest`, from made-up launches.
+
+tests/e2e/state/test_selftest.py has real ones.
+"""
 
 import json
 
@@ -14,9 +17,14 @@ from unbroken.core.errors import GaveUp
 
 def measured(weights, resumed_at=None):
     steps = [(1, step) for step in range(1, 7)] + ([(2, resumed_at)] if resumed_at else [])
-    reports = [Report(rank=0, pid=pid, time_s=10 * pid, step=step, device_bytes=pid * 50_000_000) for pid, step in steps]
+    reports = [
+        Report(rank=0, pid=pid, time_s=10 * pid, step=step, device_bytes=pid * 50_000_000)
+        for pid, step in steps
+    ]
     reports.append(Report(rank=0, pid=2, time_s=30, weights=weights))
-    return Measured(reports, step_s=1.25 if resumed_at else 1.0, host_bytes=10**6 * len(steps), killed_s=12.5)
+    return Measured(
+        reports, step_s=1.25 if resumed_at else 1.0, host_bytes=10**6 * len(steps), killed_s=12.5
+    )
 
 
 @pytest.fixture
@@ -47,7 +55,9 @@ def selftest(monkeypatch, tmp_path):
         ("plain-failed", [GaveUp("[/x]")]),
     ],
 )
-def test_anything_but_an_exact_resume_fails_and_keeps_its_folder(selftest, tmp_path, verdict, launches):
+def test_anything_but_an_exact_resume_fails_and_keeps_its_folder(
+    selftest, tmp_path, verdict, launches
+):
     done = selftest(list(launches), "--job", "ddp", "--json")
     result = json.loads(done.stdout)
     assert (done.exit_code, result["passed"], result["jobs"][0]["verdict"]) == (1, False, verdict)

@@ -22,10 +22,17 @@ from unbroken.health.xids import xid_event
         (Sample(events=[xid_event("gpu0", 79), xid_event("gpu0", 94)]), False),
     ],
 )
-def test_only_uncorrected_memory_errors_ask_for_a_rollback_in_any_wording(tmp_path, sample, is_distrusted):
-    reasons = tuple(msgspec.structs.replace(one, reason="reworded") for one in Predictor().assess(0.0, sample))
+def test_only_uncorrected_memory_errors_ask_for_a_rollback_in_any_wording(
+    tmp_path, sample, is_distrusted
+):
+    reasons = tuple(
+        msgspec.structs.replace(one, reason="reworded") for one in Predictor().assess(0.0, sample)
+    )
     folder = job_directory(str(tmp_path), "main")
     folder.mkdir(parents=True)
-    write_json(folder / SUMMARY_FILE, JobHealth(100.0, [NodeVerdict("n0", "failing", 90.0, reasons)], links={"n0": []}))
+    write_json(
+        folder / SUMMARY_FILE,
+        JobHealth(100.0, [NodeVerdict("n0", "failing", 90.0, reasons)], links={"n0": []}),
+    )
     (risk,) = read_risks(str(tmp_path), "main", 100.0)
     assert risk.corrupt_since_s == (90.0 if is_distrusted else None)

@@ -14,10 +14,17 @@ from unbroken.cluster import requeue
         (["cancelled"], "", 0, "not requeued"),
         (["unknown"], "", 0, "not requeued"),
         (["time_limit", "requeued"], "Job is pending execution", 1, "job 7 is requeued"),
-        (["time_limit", "time_limit"], "Requested operation is presently disabled", 1, "#SBATCH --requeue"),
+        (
+            ["time_limit", "time_limit"],
+            "Requested operation is presently disabled",
+            1,
+            "#SBATCH --requeue",
+        ),
     ],
 )
-def test_only_a_job_that_slurm_has_stopped_is_requeued(monkeypatch, causes, error, num_requests, said):
+def test_only_a_job_that_slurm_has_stopped_is_requeued(
+    monkeypatch, causes, error, num_requests, said
+):
     requests = []
 
     def scontrol(*args):

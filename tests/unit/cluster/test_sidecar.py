@@ -29,8 +29,12 @@ def test_only_failures_double_the_delay_and_the_fifth_is_the_last(capsys):
     assert closing.waits == [1, 1, 2, 2, 4, 8, 16]
     warnings = capsys.readouterr().err.splitlines()
     assert len(warnings) == 5
-    assert warnings[2].endswith("The dashboard stopped (no memory). Training continues, and it will be restarted.")
-    assert warnings[4].endswith("The dashboard stopped (exit code 1). Training continues, and it stays off.")
+    assert warnings[2].endswith(
+        "The dashboard stopped (no memory). Training continues, and it will be restarted."
+    )
+    assert warnings[4].endswith(
+        "The dashboard stopped (exit code 1). Training continues, and it stays off."
+    )
 
 
 def test_an_exit_while_the_launcher_ends_is_no_failure(capsys):

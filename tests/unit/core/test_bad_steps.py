@@ -15,7 +15,13 @@ def test_a_step_must_fail_in_the_same_way_in_two_generations():
     assert repeated([error(0), error(0, rank=2)], []) is None
     assert repeated([error(0), error(1, step=5)], []) is None
     assert repeated([error(0), error(1, "KeyError: 'x'")], []) is None
-    found = repeated([error(0, "OutOfMemoryError: 71 GiB in use"), error(3, "OutOfMemoryError: 73 GiB in use", rank=2)], [])
+    found = repeated(
+        [
+            error(0, "OutOfMemoryError: 71 GiB in use"),
+            error(3, "OutOfMemoryError: 73 GiB in use", rank=2),
+        ],
+        [],
+    )
     assert (found.first, found.last, found.ranks) == (4, 4, (1, 2))
     assert repeated([error(0), error(1)], skips(4)) is None
 

@@ -33,7 +33,9 @@ SMALL = st.integers(0, 4)
         ((1 << 61,), [((0,), (1 << 61,))], ""),
     ],
 )
-def test_what_is_wrong_is_said(shape: tuple[int, ...], boxes: list[tuple[tuple[int, ...], tuple[int, ...]]], reason: str) -> None:
+def test_what_is_wrong_is_said(
+    shape: tuple[int, ...], boxes: list[tuple[tuple[int, ...], tuple[int, ...]]], reason: str
+) -> None:
     found = misfit(whole(shape), [Box(*box) for box in boxes])
     assert re.search(reason, found) if reason else found == ""
 
@@ -41,7 +43,9 @@ def test_what_is_wrong_is_said(shape: tuple[int, ...], boxes: list[tuple[tuple[i
 @pytest.mark.long
 @settings(max_examples=200, deadline=None)
 @given(st.tuples(SMALL, SMALL), st.lists(st.tuples(SMALL, SMALL, SMALL, SMALL), max_size=5))
-def test_it_is_right_as_counting_elements_is(shape: tuple[int, int], drawn: list[tuple[int, int, int, int]]) -> None:
+def test_it_is_right_as_counting_elements_is(
+    shape: tuple[int, int], drawn: list[tuple[int, int, int, int]]
+) -> None:
     boxes = [Box((a, b), (c, d)) for a, b, c, d in drawn]
     counts = np.zeros((10, 10), int)
     for box in boxes:

@@ -33,7 +33,15 @@ def test_the_digest_follows_the_modules_and_nothing_else(tmp_path):
 def test_launchers_with_different_builds_end_and_name_both(tmp_path, monkeypatch):
     script = tmp_path / "train.py"
     script.touch()
-    flags = ["--nnodes", "3", "--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:1", str(script)]
+    flags = [
+        "--nnodes",
+        "3",
+        "--rdzv-backend",
+        "c10d",
+        "--rdzv-endpoint",
+        "127.0.0.1:1",
+        str(script),
+    ]
     config = parse(flags, str(tmp_path)).endpoint.node.config
     monkeypatch.setattr(endpoint, "build_id", lambda: "edited")
     edited = parse(flags, str(tmp_path)).endpoint.node.config

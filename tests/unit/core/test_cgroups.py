@@ -23,8 +23,19 @@ def tree(root: Path, membership: str, files: dict[str, str]) -> Limits:
 
 def test_no_limit_anywhere(tmp_path: Path) -> None:
     assert tree(tmp_path, "", {}) == Limits()
-    assert tree(tmp_path, "0::/\n", {"memory.max": "max\n", "memory.current": "5\n", "cpu.max": "max 100000\n"}) == Limits()
-    v1 = {"memory/memory.limit_in_bytes": "9223372036854771712\n", "memory/memory.usage_in_bytes": "5\n", "cpu/cpu.cfs_quota_us": "-1\n"}
+    assert (
+        tree(
+            tmp_path,
+            "0::/\n",
+            {"memory.max": "max\n", "memory.current": "5\n", "cpu.max": "max 100000\n"},
+        )
+        == Limits()
+    )
+    v1 = {
+        "memory/memory.limit_in_bytes": "9223372036854771712\n",
+        "memory/memory.usage_in_bytes": "5\n",
+        "cpu/cpu.cfs_quota_us": "-1\n",
+    }
     assert tree(tmp_path, "4:memory:/\n1:cpu,cpuacct:/\n", v1) == Limits()
 
 
@@ -33,11 +44,17 @@ def test_version_2_in_a_container(tmp_path: Path) -> None:
         tmp_path,
         "0::/\n",
         {
-            "memory.max": f"{100 * MIB}\n", "memory.current": f"{60 * MIB}\n", "memory.stat": f"anon 7\ninactive_file {20 * MIB}\n",
-            "cpu.max": "150000 100000\n", "pids.max": "100\n", "pids.current": "90\n",
+            "memory.max": f"{100 * MIB}\n",
+            "memory.current": f"{60 * MIB}\n",
+            "memory.stat": f"anon 7\ninactive_file {20 * MIB}\n",
+            "cpu.max": "150000 100000\n",
+            "pids.max": "100\n",
+            "pids.current": "90\n",
         },
-    )  # fmt: skip
-    assert found == Limits(memory_bytes=100 * MIB, memory_free_bytes=60 * MIB, processors=1.5, processes_free=10)
+    )
+    assert found == Limits(
+        memory_bytes=100 * MIB, memory_free_bytes=60 * MIB, processors=1.5, processes_free=10
+    )
 
 
 @pytest.mark.parametrize(
@@ -47,14 +64,18 @@ def test_version_2_in_a_container(tmp_path: Path) -> None:
         ("4:memory:/", "memory/memory.limit_in_bytes", "memory/memory.usage_in_bytes", "total_"),
     ],
 )
-def test_files_that_were_read_twice_count_as_free_but_shared_memory_does_not(tmp_path, membership, limit, used, prefix):
+def test_files_that_were_read_twice_count_as_free_but_shared_memory_does_not(
+    tmp_path, membership, limit, used, prefix
+):
     stat = f"file 95\nshmem 30\n{prefix}active_file 60\n{prefix}inactive_file 5\n"
     files = {limit: "100", used: "100", str(Path(used).with_name("memory.stat")): stat}
     assert tree(tmp_path, membership, files).memory_free_bytes == 65
 
 
 def test_the_tightest_group_on_the_way_up_counts(tmp_path: Path) -> None:
-    """A scheduler's job inside a slice: the job's own group has no limit, the one above it has, which others use as well."""
+    """A scheduler's job inside a slice: the job's own group has no limit, the one above it has,
+    which others use as well.
+    """
     found = tree(
         tmp_path,
         "0::/slice/job/step\n",
@@ -72,15 +93,21 @@ def test_version_1_with_controllers_of_their_own(tmp_path: Path) -> None:
         tmp_path,
         "9:name=systemd:/\n8:pids:/docker/x\n4:memory:/docker/x\n1:cpu,cpuacct:/docker/x\n0::/\n",
         {
-            "memory/memory.limit_in_bytes": f"{32 * MIB}\n", "memory/memory.usage_in_bytes": f"{40 * MIB}\n",
+            "memory/memory.limit_in_bytes": f"{32 * MIB}\n",
+            "memory/memory.usage_in_bytes": f"{40 * MIB}\n",
             "memory/memory.stat": f"inactive_file 1\ntotal_inactive_file {4 * MIB}\n",
-            "cpu/cpu.cfs_quota_us": "50000\n", "cpu/cpu.cfs_period_us": "100000\n", "pids/pids.max": "max\n", "pids/pids.current": "9\n",
+            "cpu/cpu.cfs_quota_us": "50000\n",
+            "cpu/cpu.cfs_period_us": "100000\n",
+            "pids/pids.max": "max\n",
+            "pids/pids.current": "9\n",
         },
-    )  # fmt: skip
+    )
     assert found == Limits(memory_bytes=32 * MIB, memory_free_bytes=0, processors=0.5)
 
 
-@pytest.mark.parametrize("text", ["", "x", "-", "\n\n", "9" * 400, "0::\n::::\n4:memory\n", "4:memory:/../../etc\n"])
+@pytest.mark.parametrize(
+    "text", ["", "x", "-", "\n\n", "9" * 400, "0::\n::::\n4:memory\n", "4:memory:/../../etc\n"]
+)
 def test_what_makes_no_sense_is_no_limit(tmp_path: Path, text: str) -> None:
     names = ("memory.max", "memory.current", "cpu.max", "pids.max", "pids.current", "memory.stat")
     assert tree(tmp_path, text, dict.fromkeys(names, text)) == Limits()

@@ -14,8 +14,26 @@ MADE = [
     errors.Unsound(["nan in /w", "nan in /b"]),
     errors.MissingExtra("obstore", "object"),
     errors.LayoutMismatch("does not fit", missing=("/w",)),
-    *(kind("text") for kind in (errors.NoCheckpoint, errors.Fenced, errors.Refused, errors.NewerFormat, errors.ForeignFolder)),
-    *(kind("text") for kind in (errors.SaveFailed, errors.Permanent, errors.Transient, errors.GaveUp, errors.StepLost)),
+    *(
+        kind("text")
+        for kind in (
+            errors.NoCheckpoint,
+            errors.Fenced,
+            errors.Refused,
+            errors.NewerFormat,
+            errors.ForeignFolder,
+        )
+    ),
+    *(
+        kind("text")
+        for kind in (
+            errors.SaveFailed,
+            errors.Permanent,
+            errors.Transient,
+            errors.GaveUp,
+            errors.StepLost,
+        )
+    ),
 ]
 
 

@@ -1,4 +1,6 @@
-"""The injector strikes where and when it was told, once, and its log line is there before it acts."""
+"""The injector strikes where and when it was told, once, and its log line is there before
+it acts.
+"""
 
 from __future__ import annotations
 
@@ -50,15 +52,28 @@ def test_a_fault_strikes_at_its_place_and_step_and_only_once(place: str, tmp_pat
     Injector((Fault(at=place, step=3, rank=1, action="raise"),), log=log).arm()
     assert [pass_all(step) for step in (1, 2, 3, 4)] == [[], [], [place], []]
     (struck,) = read_strikes(log)
-    assert (struck.at, struck.step, struck.rank, struck.action, struck.pid) == (place, 3, 1, "raise", os.getpid())
+    assert (struck.at, struck.step, struck.rank, struck.action, struck.pid) == (
+        place,
+        3,
+        1,
+        "raise",
+        os.getpid(),
+    )
 
 
 def test_two_faults_at_one_place_both_strike() -> None:
-    Injector((Fault(at="step.reduce", step=1, rank=0, action="raise"), Fault(at="step.reduce", step=3, rank=0, action="raise"))).arm()
+    Injector(
+        (
+            Fault(at="step.reduce", step=1, rank=0, action="raise"),
+            Fault(at="step.reduce", step=3, rank=0, action="raise"),
+        )
+    ).arm()
     assert [pass_all(step) for step in (1, 2, 3, 4)] == [["step.reduce"], [], ["step.reduce"], []]
 
 
-def test_only_the_faults_of_this_rank_and_generation_are_armed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_faults_of_this_rank_and_generation_are_armed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv(
         "UNBROKEN_FAULTS",
         '[{"at":"step.forward","step":1,"rank":1,"generation":0,"action":"raise"},{"at":"step.backward","step":1,"rank":0,"action":"raise"}]',
@@ -81,7 +96,16 @@ def test_drain_strikes_in_the_forward_after_a_ready_slot_while_the_agent_drains(
         next(answers)
 
 
-@pytest.mark.parametrize("text", ["{}", "[{}]", '[{"at":"step.lunch","step":1,"rank":0}]', '[{"at":"drain","step":-1,"rank":0}]', "["])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "{}",
+        "[{}]",
+        '[{"at":"step.lunch","step":1,"rank":0}]',
+        '[{"at":"drain","step":-1,"rank":0}]',
+        "[",
+    ],
+)
 def test_a_plan_that_makes_no_sense_is_refused_by_name(text: str) -> None:
     with pytest.raises(ValueError, match="UNBROKEN_FAULTS"):
         parse_faults(text)
@@ -94,8 +118,13 @@ def test_no_plan_arms_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("action", "sign"), [("kill", signal.SIGKILL), ("stop", signal.SIGSTOP), ("preempt", signal.SIGTERM)])
-def test_kill_stop_and_preempt_act_on_the_process_after_the_log_line(action: str, sign: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("action", "sign"),
+    [("kill", signal.SIGKILL), ("stop", signal.SIGSTOP), ("preempt", signal.SIGTERM)],
+)
+def test_kill_stop_and_preempt_act_on_the_process_after_the_log_line(
+    action: str, sign: int, tmp_path: Path
+) -> None:
     log = tmp_path / "faults.jsonl"
     code = (
         "from unbroken.core.faults import arm_from_environment\n"
@@ -120,7 +149,9 @@ def test_kill_stop_and_preempt_act_on_the_process_after_the_log_line(action: str
 
 
 @pytest.mark.long
-def test_preempt_asks_the_launcher_to_end_and_the_rank_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_preempt_asks_the_launcher_to_end_and_the_rank_goes_on(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     launcher = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"])
     monkeypatch.setenv("UNBROKEN_LAUNCHER_PID", str(launcher.pid))
     Injector((Fault(at="step.forward", step=3, rank=0, action="preempt"),)).arm()

@@ -6,7 +6,12 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from unbroken.core.interfaces import DEFAULT_GLOO_VARIABLE, GLOO_VARIABLE, NCCL_VARIABLE, named_interface
+from unbroken.core.interfaces import (
+    DEFAULT_GLOO_VARIABLE,
+    GLOO_VARIABLE,
+    NCCL_VARIABLE,
+    named_interface,
+)
 
 HOST = {
     "lo": ["127.0.0.1"],
@@ -22,10 +27,16 @@ HOST = {
 @pytest.fixture(autouse=True)
 def host(monkeypatch):
     def entry(address):
-        return SimpleNamespace(address=address, family=socket.AF_INET6 if ":" in address else socket.AF_INET)
+        return SimpleNamespace(
+            address=address, family=socket.AF_INET6 if ":" in address else socket.AF_INET
+        )
 
-    monkeypatch.setattr(psutil, "net_if_addrs", lambda: {name: list(map(entry, own)) for name, own in HOST.items()})
-    monkeypatch.setattr(psutil, "net_if_stats", lambda: {name: SimpleNamespace(isup=name != "ib0") for name in HOST})
+    monkeypatch.setattr(
+        psutil, "net_if_addrs", lambda: {name: list(map(entry, own)) for name, own in HOST.items()}
+    )
+    monkeypatch.setattr(
+        psutil, "net_if_stats", lambda: {name: SimpleNamespace(isup=name != "ib0") for name in HOST}
+    )
 
 
 @pytest.mark.parametrize(

@@ -34,7 +34,9 @@ def ladder_faults(ladder=LADDER, orders=ORDERS):
 def test_I12_the_timeouts_form_one_ladder() -> None:
     assert ladder_faults() == []
     names = [name for name, _ in LADDER]
-    assert names == NAMES[: len(names)], "levels are in the order of the invariant; none is left out in between"
+    assert names == NAMES[: len(names)], (
+        "levels are in the order of the invariant; none is left out in between"
+    )
     assert len(names) >= 4
 
 
@@ -47,7 +49,9 @@ def test_I12_the_ladder_is_made_of_the_limits_that_are_waited_for() -> None:
     }
     assert HEARTBEAT_S < HANG_FLOOR_S < COLLECTIVE_TIMEOUT_S
     assert MIN_HANG_TIMEOUT_S <= HANG_FLOOR_S
-    assert GRACE_S <= HANG_FLOOR_S, "who was asked to end is killed by the launcher, not taken for a hang"
+    assert GRACE_S <= HANG_FLOOR_S, (
+        "who was asked to end is killed by the launcher, not taken for a hang"
+    )
 
 
 @pytest.mark.parametrize("place", range(len(LADDER) - 1))

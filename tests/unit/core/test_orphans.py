@@ -19,9 +19,15 @@ def test_a_helper_is_an_orphan_once_whom_it_helps_has_ended(tmp_path: Path) -> N
     helper = tmp_path / "helper-of-tests"
     helper.symlink_to(sys.executable)
     owner = subprocess.Popen(["sleep", "60"])
-    ours = subprocess.Popen([str(helper), "-c", "import time; time.sleep(60)", "--pid", str(owner.pid)])
+    ours = subprocess.Popen(
+        [str(helper), "-c", "import time; time.sleep(60)", "--pid", str(owner.pid)]
+    )
     try:
-        wait_until(lambda: b"helper-of-tests" in Path(f"/proc/{ours.pid}/cmdline").read_bytes(), "start of the helper", 20)
+        wait_until(
+            lambda: b"helper-of-tests" in Path(f"/proc/{ours.pid}/cmdline").read_bytes(),
+            "start of the helper",
+            20,
+        )
         assert orphans("helper-of-tests") == []
         owner.kill()
         owner.wait()

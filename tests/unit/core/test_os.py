@@ -42,7 +42,10 @@ stuck_in_c()
 @contextmanager
 def process(tmp_path: Path, how: str) -> Iterator[subprocess.Popen[str]]:
     command = [sys.executable, "-c", SCRIPT, str(tmp_path / "stacks"), how]
-    with open(tmp_path / "err", "w") as err, subprocess.Popen(command, stdout=subprocess.PIPE, stderr=err, text=True) as one:
+    with (
+        open(tmp_path / "err", "w") as err,
+        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=err, text=True) as one,
+    ):
         assert one.stdout is not None
         assert one.stdout.readline() == "ready\n"
         try:
@@ -51,7 +54,9 @@ def process(tmp_path: Path, how: str) -> Iterator[subprocess.Popen[str]]:
             one.kill()
 
 
-def test_stacks_are_written_and_the_process_ends_although_it_never_gives_the_interpreters_lock_back(tmp_path: Path) -> None:
+def test_stacks_are_written_and_the_process_ends_although_it_never_gives_the_interpreters_lock_back(
+    tmp_path: Path,
+) -> None:
     with process(tmp_path, "stuck") as one:
         assert process_facts(one.pid).catches(DUMP_SIGNAL)
         os.kill(one.pid, DUMP_SIGNAL)
@@ -63,7 +68,9 @@ def test_stacks_are_written_and_the_process_ends_although_it_never_gives_the_int
     assert (tmp_path / "err").read_text() == "some words\n"
 
 
-def test_a_process_that_is_stopped_is_seen_and_handles_what_is_pending_first_when_it_goes_on(tmp_path: Path) -> None:
+def test_a_process_that_is_stopped_is_seen_and_handles_what_is_pending_first_when_it_goes_on(
+    tmp_path: Path,
+) -> None:
     with process(tmp_path, "stuck") as one:
         os.kill(one.pid, signal.SIGSTOP)
         wait_until(lambda: process_facts(one.pid).state == "T", "it is stopped", 30)

@@ -31,7 +31,12 @@ def failing(code: int) -> Callable[..., None]:
 
 @pytest.fixture(autouse=True)
 def like_conda(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module, name in ((os, "pidfd_open"), (os, "memfd_create"), (fcntl, "F_ADD_SEALS"), (signal, "pidfd_send_signal")):
+    for module, name in (
+        (os, "pidfd_open"),
+        (os, "memfd_create"),
+        (fcntl, "F_ADD_SEALS"),
+        (signal, "pidfd_send_signal"),
+    ):
         monkeypatch.delattr(module, name, raising=False)
 
 
@@ -59,7 +64,9 @@ def test_a_memory_file_is_sealed() -> None:
                 file.truncate(size)
 
 
-def test_without_hard_links_the_first_writer_still_wins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_hard_links_the_first_writer_still_wins(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(os, "link", failing(errno.EPERM))
     tier = DiskTier(str(tmp_path))
     overtaken = (b"second" * tier.create("a", [b"first"]) for _ in range(1))
@@ -71,7 +78,9 @@ def test_without_hard_links_the_first_writer_still_wins(tmp_path: Path, monkeypa
         tier.create("b", [b"x"])
 
 
-def test_without_locks_metrics_are_written_and_a_required_lock_is_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_locks_metrics_are_written_and_a_required_lock_is_explained(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(fcntl, "flock", failing(errno.ENOSYS))
     sink, run = JsonLines(""), RunInfo("ab" * 16, str(tmp_path), 0)
     sink.open(run)

@@ -1,4 +1,6 @@
-"""Every byte of a tensor has one owner, on any mesh, and owners assemble the bytes that NumPy slices."""
+"""Every byte of a tensor has one owner, on any mesh, and owners assemble the bytes that NumPy
+slices.
+"""
 
 import itertools
 import random
@@ -20,9 +22,14 @@ def layouts(piece, boxes):
 
 def grid(shape, chance):
     """Cut each dimension at up to three places. Some boxes are empty."""
-    cuts = [sorted([0, size, *chance.choices(range(size + 1), k=chance.randrange(4))]) for size in shape]
+    cuts = [
+        sorted([0, size, *chance.choices(range(size + 1), k=chance.randrange(4))]) for size in shape
+    ]
     cells = itertools.product(*map(itertools.pairwise, cuts))
-    return [Box(tuple(start for start, _ in cell), tuple(end - start for start, end in cell)) for cell in cells]
+    return [
+        Box(tuple(start for start, _ in cell), tuple(end - start for start, end in cell))
+        for cell in cells
+    ]
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -39,10 +46,19 @@ def test_the_spans_of_all_holders_make_up_the_tensor(seed, monkeypatch):
     def read(box, start=0, end=None):
         return value[box.slices(whole(shape))].tobytes()[start:end]
 
-    spans = sorted((span for holder in range(len(boxes)) for _, _, span in shards.share(holder)), key=lambda span: span.start)
+    spans = sorted(
+        (span for holder in range(len(boxes)) for _, _, span in shards.share(holder)),
+        key=lambda span: span.start,
+    )
     assert b"".join(tiling.assemble(tiling.boxes(span), read) for span in spans) == value.tobytes()
-    assert all(span.start % 16 == 0 and sum(map(len, tiling.needs(span).values())) == len(span) <= 64 for span in spans)
-    hashed = hash_spans([("/w", tiling, span) for span in spans], lambda _, regions: [read(box) for _, box in regions])
+    assert all(
+        span.start % 16 == 0 and sum(map(len, tiling.needs(span).values())) == len(span) <= 64
+        for span in spans
+    )
+    hashed = hash_spans(
+        [("/w", tiling, span) for span in spans],
+        lambda _, regions: [read(box) for _, box in regions],
+    )
     leaves = [blake3(value.tobytes()[at : at + 16]).digest() for at in range(0, value.nbytes, 16)]
     assert b"".join(digests for _, _, digests in hashed) == b"".join(leaves)
     for box in grid(shape, chance):
@@ -57,10 +73,19 @@ def test_shards_that_do_not_make_up_one_tensor_are_refused():
     with pytest.raises(CheckFailed, match="do not make up /w: shards of it are missing"):
         ShardMap(layouts(PIECE, ROWS[:1]))
     with pytest.raises(CheckFailed, match="different tensors as /w"):
-        ShardMap(layouts(PIECE, ROWS) | {2: Layout.of([Piece(pointer="/w", dtype="int32", shape=(7, 5))])})
+        ShardMap(
+            layouts(PIECE, ROWS)
+            | {2: Layout.of([Piece(pointer="/w", dtype="int32", shape=(7, 5))])}
+        )
 
 
 @pytest.mark.parametrize(("digests", "odd"), [("abab", {}), ("abac", {3: 1})])
 def test_only_replicas_of_the_same_shard_are_compared(digests, odd):
     shards = ShardMap(layouts(PIECE, ROWS * 2))
-    assert disagreements(shards.fingerprints({("/w", box): value}) for box, value in zip(ROWS * 2, digests, strict=True)) == odd
+    assert (
+        disagreements(
+            shards.fingerprints({("/w", box): value})
+            for box, value in zip(ROWS * 2, digests, strict=True)
+        )
+        == odd
+    )

@@ -34,9 +34,15 @@ def test_a_missing_target_changes_nothing():
     assert Base.value() == 1
 
 
-def test_the_list_has_the_real_targets_of_installed_libraries_and_the_patches_that_do_not_fit(monkeypatch):
+def test_the_list_has_the_real_targets_of_installed_libraries_and_the_patches_that_do_not_fit(
+    monkeypatch,
+):
     patch = import_hooks.PATCHES["torch.serialization"]
-    monkeypatch.setattr(import_hooks, "PATCHES", {"torch.serialization": patch, "json": patch, "not_installed.module": patch})
+    monkeypatch.setattr(
+        import_hooks,
+        "PATCHES",
+        {"torch.serialization": patch, "json": patch, "not_installed.module": patch},
+    )
     before = torch.serialization._open_zipfile_writer
     fits, fails = patch_list.try_patches()
     assert (fits.targets, fits.error) == (["torch.serialization._open_zipfile_writer"], "")
@@ -52,7 +58,9 @@ def test_a_patch_that_only_saves_time_is_off_on_an_untested_version(monkeypatch)
 
     monkeypatch.setattr(attaching, "attachment_in_force", object)
     monkeypatch.setattr(zero3_pretrained, "skipping_empty_transfers", lambda _: 1 / 0)
-    attaching.patch_pretrained(SimpleNamespace(PreTrainedModel=Model, is_deepspeed_zero3_enabled=lambda: True))
+    attaching.patch_pretrained(
+        SimpleNamespace(PreTrainedModel=Model, is_deepspeed_zero3_enabled=lambda: True)
+    )
     with pytest.raises(ZeroDivisionError):
         Model.from_pretrained()
     monkeypatch.setattr(versions, "installed", lambda package: "99.0")

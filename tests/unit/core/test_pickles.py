@@ -19,7 +19,9 @@ def plain(value: Any) -> Any:
     if isinstance(value, Table):
         return {key: plain(one) for key, one in value.pairs}
     if isinstance(value, Made) and value.name in ("builtins.set", "builtins.frozenset"):
-        return {"builtins.set": set, "builtins.frozenset": frozenset}[value.name](map(plain, value.items or (value.args or [[]])[0]))
+        return {"builtins.set": set, "builtins.frozenset": frozenset}[value.name](
+            map(plain, value.items or (value.args or [[]])[0])
+        )
     if isinstance(value, Made) and value.name == "builtins.bytearray":
         return bytearray(value.args[0])
     return type(value)(map(plain, value)) if isinstance(value, list | tuple) else value
@@ -27,7 +29,11 @@ def plain(value: Any) -> Any:
 
 @pytest.mark.parametrize("protocol", [2, 3, 4, 5])
 def test_plain_data_are_described_as_they_are(protocol: int) -> None:
-    state = {"a": [1, -5, 2**70, 1.5, True, None, "ü", (1,), (1, 2), (1, 2, 3), (1, 2, 3, 4), ()], 5: {"b": "x" * 300}, "s": {1, 2}}
+    state = {
+        "a": [1, -5, 2**70, 1.5, True, None, "ü", (1,), (1, 2), (1, 2, 3), (1, 2, 3, 4), ()],
+        5: {"b": "x" * 300},
+        "s": {1, 2},
+    }
     if protocol > 2:
         state["bytes"] = b"\x00\xff" * 200
     if protocol == 5:

@@ -12,7 +12,10 @@ from unbroken.core import scheduler_job, slurm_stop
     [
         ({}, {}),
         ({"SLURM_JOB_ID": "7"}, {"scheduler": "slurm", "job_id": "7"}),
-        ({"KUBERNETES_SERVICE_HOST": "api", "JOB_COMPLETION_INDEX": "0"}, {"scheduler": "kubernetes", "job_id": "train"}),
+        (
+            {"KUBERNETES_SERVICE_HOST": "api", "JOB_COMPLETION_INDEX": "0"},
+            {"scheduler": "kubernetes", "job_id": "train"},
+        ),
         ({"KUBERNETES_SERVICE_HOST": "api"}, {"scheduler": "kubernetes", "job_id": "train-0"}),
     ],
 )
@@ -26,7 +29,10 @@ def test_the_job_is_named(monkeypatch, variables, facts):
 def test_a_stop_has_slurms_cause_unless_the_controller_hangs(monkeypatch):
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     monkeypatch.setattr(slurm_stop, "stop_cause", lambda: "cancelled")
-    assert scheduler_job.with_stop_cause({"signal": "SIGTERM"}) == {"signal": "SIGTERM", "cause": "cancelled"}
+    assert scheduler_job.with_stop_cause({"signal": "SIGTERM"}) == {
+        "signal": "SIGTERM",
+        "cause": "cancelled",
+    }
     answered = threading.Event()
     monkeypatch.setattr(slurm_stop, "stop_cause", answered.wait)
     monkeypatch.setattr(scheduler_job, "STOP_CAUSE_WAIT_S", 0.01)

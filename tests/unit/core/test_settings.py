@@ -1,4 +1,6 @@
-"""Settings: which of four places counts, what a wrong one is told, and that every value knows where it came from."""
+"""Settings: which of four places counts, what a wrong one is told, and that every value knows where
+it came from.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from unbroken.core.intervals import Interval
-from unbroken.core.settings import SettingsFile, find_file, gather, read_file, strange_variables, told_strange
+from unbroken.core.settings import (
+    SettingsFile,
+    find_file,
+    gather,
+    read_file,
+    strange_variables,
+    told_strange,
+)
 from unbroken.training.config import RUN, Options, RunConfig, configure
 
 pytestmark = pytest.mark.defaults
@@ -36,10 +45,12 @@ def keep(**options: Any) -> tuple[int, tuple[str, ...]]:
     return config.keep, config.origins
 
 
-# -- which place counts --------------------------------------------------------------------------------------------------------
+# -- which place counts ----------------------------------------------------------------------------
 
 
-def test_argument_before_environment_before_file_before_default(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_argument_before_environment_before_file_before_default(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert keep() == (3, ())
     path = write(place, "# ours\n[run]\nkeep = 4\n")
     assert keep() == (4, (f"keep=4 from {path}:3",))
@@ -50,14 +61,29 @@ def test_argument_before_environment_before_file_before_default(place: Path, mon
     assert keep()[0] == 4, "an empty variable is none"
 
 
-def test_every_option_of_a_run_can_come_from_every_place(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_option_of_a_run_can_come_from_every_place(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     told: dict[str, tuple[str, str]] = {  # name: as text in a variable, in the file
-        "lose_at_most": ("5 min", '"5 min"'), "resume": ("must", '"must"'), "reduce": ("ring", '"ring"'), "total_steps": ("7", "7"),
-        "units": ("4", "4"), "seed": ("9", "9"), "threads": ("2", "2"), "keep": ("8", "8"),
-    }  # fmt: skip
+        "lose_at_most": ("5 min", '"5 min"'),
+        "resume": ("must", '"must"'),
+        "reduce": ("ring", '"ring"'),
+        "total_steps": ("7", "7"),
+        "units": ("4", "4"),
+        "seed": ("9", "9"),
+        "threads": ("2", "2"),
+        "keep": ("8", "8"),
+    }
     expected = RunConfig(
-        interval=Interval(seconds=300), resume="must", reduce="ring", total_steps=7, units=4, seed=9, threads=2, keep=8
-    )  # fmt: skip
+        interval=Interval(seconds=300),
+        resume="must",
+        reduce="ring",
+        total_steps=7,
+        units=4,
+        seed=9,
+        threads=2,
+        keep=8,
+    )
     assert set(told) <= {setting.name for setting in RUN.settings}
     for name, (text, _) in told.items():
         monkeypatch.setenv(f"UNBROKEN_{name.upper()}", text)
@@ -80,18 +106,30 @@ def test_what_is_given_as_none_is_not_given(place: Path) -> None:
 def test_the_table_the_typed_options_and_the_config_are_one() -> None:
     names = {setting.name for setting in RUN.settings}
     assert names == set(Options.__annotations__) | {"lose_at_most", "resume"}
-    assert names == set(RunConfig.__annotations__) - {"interval", "is_paced", "origins", "replay", "trial"} | {"lose_at_most"}
+    assert names == set(RunConfig.__annotations__) - {
+        "interval",
+        "is_paced",
+        "origins",
+        "replay",
+        "trial",
+    } | {"lose_at_most"}
     defaults = configure(None, None, {})
     for setting in RUN.settings:
         if setting.name in Options.__annotations__:
             meant = None if setting.default is None else setting.check(setting.default)
-            assert getattr(defaults, setting.name) == meant == getattr(RunConfig(interval=defaults.interval, resume="auto"), setting.name)
+            assert (
+                getattr(defaults, setting.name)
+                == meant
+                == getattr(RunConfig(interval=defaults.interval, resume="auto"), setting.name)
+            )
 
 
-# -- which file ----------------------------------------------------------------------------------------------------------------
+# -- which file ------------------------------------------------------------------------------------
 
 
-def test_the_nearest_file_up_to_the_repositorys_root(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_nearest_file_up_to_the_repositorys_root(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     inner = place / "repository" / "jobs" / "today"
     inner.mkdir(parents=True)
     write(place, "[run]\nkeep = 9\n")
@@ -112,11 +150,19 @@ def test_a_variable_names_another_file(place: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv("UNBROKEN_CONFIG", "elsewhere/unbroken.toml")
     assert keep() == (5, (f"keep=5 from {other}:2",))
     monkeypatch.setenv("UNBROKEN_CONFIG", "gone.toml")
-    with pytest.raises(ValueError, match=r"gone\.toml cannot be read: No such file.*UNBROKEN_CONFIG names it: correct or unset it"):
+    with pytest.raises(
+        ValueError,
+        match=(
+            r"gone\.toml cannot be read: No such file.*UNBROKEN_CONFIG names it: correct or unset "
+            r"it"
+        ),
+    ):
         configure(None, None, {})
 
 
-def test_a_removed_working_directory_has_no_file(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_removed_working_directory_has_no_file(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     gone = place / "gone"
     gone.mkdir()
     monkeypatch.chdir(gone)
@@ -124,7 +170,7 @@ def test_a_removed_working_directory_has_no_file(place: Path, monkeypatch: pytes
     assert find_file() is None
 
 
-# -- what is refused -----------------------------------------------------------------------------------------------------------
+# -- what is refused -------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -132,14 +178,27 @@ def test_a_removed_working_directory_has_no_file(place: Path, monkeypatch: pytes
     [
         ("[run]\n\nkeep = 0\n", "unbroken.toml:3: keep = 0: give a whole number of at least 1"),
         ("[run]\nkeep = true\n", "unbroken.toml:2: keep = True: give a whole number of at least 1"),
-        ('[run]\nlose_at_most = "1 era"\n', """unbroken.toml:2: lose_at_most = '1 era': give a time such as "30s", "5 min", "1h","""),
-        ("[run]\nlose_at_most = 30\n", 'unbroken.toml:2: lose_at_most = 30: give a time such as "30s"'),
-        ('[run]\nresume = "no"\n', """unbroken.toml:2: resume = 'no': give "auto", "must" or "never\""""),
-        ("[run]\nlose_at_mots = 3\n", "unbroken.toml:2: [run] has no 'lose_at_mots': did you mean 'lose_at_most'?"),
+        (
+            '[run]\nlose_at_most = "1 era"\n',
+            """unbroken.toml:2: lose_at_most = '1 era': give a time such as "30s", "5 min", "1h",""",  # noqa: E501
+        ),
+        (
+            "[run]\nlose_at_most = 30\n",
+            'unbroken.toml:2: lose_at_most = 30: give a time such as "30s"',
+        ),
+        (
+            '[run]\nresume = "no"\n',
+            """unbroken.toml:2: resume = 'no': give "auto", "must" or "never\"""",
+        ),
+        (
+            "[run]\nlose_at_mots = 3\n",
+            "unbroken.toml:2: [run] has no 'lose_at_mots': did you mean 'lose_at_most'?",
+        ),
         ('[run]\n"keep_" = 3\n', "unbroken.toml:2: [run] has no 'keep_': did you mean 'keep'?"),
         (
             "[run]\nqqqqqq = 3\n",
-            "unbroken.toml:2: [run] has no 'qqqqqq': known are allow_lossy, anomalies, batch_scaling, collective_timeout,",
+            "unbroken.toml:2: [run] has no 'qqqqqq': known are allow_lossy, anomalies, "
+            "batch_scaling, collective_timeout,",
         ),
         ("run.keep_ = 3\n", "unbroken.toml: [run] has no 'keep_': did you mean 'keep'?"),
         ("keep = 3\n", "unbroken.toml:1: 'keep' is not known here: did you mean 'keep' in [run]?"),
@@ -198,14 +257,28 @@ def test_a_wrong_variable_is_told_with_what_is_accepted(
 
 
 def test_a_wrong_argument_is_told_with_the_nearest_name(place: Path) -> None:
-    with pytest.raises(TypeError, match=r"Run\(\) got unknown options \['total_step'\]; known are .*did you mean 'total_steps'"):
+    with pytest.raises(
+        TypeError,
+        match=(
+            r"Run\(\) got unknown options \['total_step'\]; known are .*did you mean 'total_steps'"
+        ),
+    ):
         configure(None, None, {"total_step": 3})  # type: ignore[typeddict-unknown-key]
 
 
 def test_variables_that_nobody_reads_are_found() -> None:
-    names = dict.fromkeys(["UNBROKEN_KEEP", "UNBROKEN_KEEEP", "UNBROKEN_QQQQQQQQQQ", "UNBROKEN_LAUNCH_FILE", "HOME"], "x")
-    assert strange_variables(names, RUN) == {"UNBROKEN_KEEEP": "UNBROKEN_KEEP", "UNBROKEN_QQQQQQQQQQ": ""}
-    assert told_strange(names, RUN) == "unknown environment variable UNBROKEN_KEEEP (did you mean UNBROKEN_KEEP?), UNBROKEN_QQQQQQQQQQ"
+    names = dict.fromkeys(
+        ["UNBROKEN_KEEP", "UNBROKEN_KEEEP", "UNBROKEN_QQQQQQQQQQ", "UNBROKEN_LAUNCH_FILE", "HOME"],
+        "x",
+    )
+    assert strange_variables(names, RUN) == {
+        "UNBROKEN_KEEEP": "UNBROKEN_KEEP",
+        "UNBROKEN_QQQQQQQQQQ": "",
+    }
+    assert told_strange(names, RUN) == (
+        "unknown environment variable UNBROKEN_KEEEP (did you mean UNBROKEN_KEEP?), "
+        "UNBROKEN_QQQQQQQQQQ"
+    )
     assert told_strange({"UNBROKEN_KEEP": "3", "UNBROKEN_STOP_SIGNALS": "x"}, RUN) == ""
 
 
@@ -226,5 +299,10 @@ def test_no_text_is_more_than_refused(text: str, head: str) -> None:
 
 def test_the_line_of_a_key_is_that_of_its_own_section() -> None:
     file = SettingsFile("f", "keep=1\n[ launch ]\n keep = 2\n['run']\n\n'keep' = 3\n[[x]]\n", {})
-    assert [file.place(section, "keep") for section in ("", "launch", "run", "x")] == ["f:1", "f:3", "f:6", "f"]
+    assert [file.place(section, "keep") for section in ("", "launch", "run", "x")] == [
+        "f:1",
+        "f:3",
+        "f:6",
+        "f",
+    ]
     assert file.place("run") == "f:4"

@@ -11,7 +11,14 @@ SHOWN = """JobId=7 JobName=Reason=TimeLimit
    PreemptEligibleTime=2026-01-01T00:00:00 PreemptTime={preempted}
    Comment=JobState=TIMEOUT
 """
-RUNNING = {"state": "RUNNING", "reason": "None", "restarts": 0, "used": "23:57:10", "limit": "1-00:00:00", "preempted": "None"}
+RUNNING = {
+    "state": "RUNNING",
+    "reason": "None",
+    "restarts": 0,
+    "used": "23:57:10",
+    "limit": "1-00:00:00",
+    "preempted": "None",
+}
 
 
 @pytest.mark.parametrize(
@@ -29,8 +36,14 @@ RUNNING = {"state": "RUNNING", "reason": "None", "restarts": 0, "used": "23:57:1
         ({"preempted": "2026-01-01T01:00:00"}, "", "preemption"),
     ],
 )
-def test_the_jobs_record_tells_a_time_limit_from_a_cancellation(monkeypatch, changes, script, cause):
-    monkeypatch.setattr(slurm_stop, "scontrol", lambda verb, *_: SHOWN.format(**RUNNING | changes) if verb == "show" else script)
+def test_the_jobs_record_tells_a_time_limit_from_a_cancellation(
+    monkeypatch, changes, script, cause
+):
+    monkeypatch.setattr(
+        slurm_stop,
+        "scontrol",
+        lambda verb, *_: SHOWN.format(**RUNNING | changes) if verb == "show" else script,
+    )
     assert slurm_stop.stop_cause() == cause
 
 

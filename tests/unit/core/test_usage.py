@@ -8,7 +8,10 @@ from unbroken.core.usage import TransferMeter
 
 def test_a_slow_download_counts_although_it_touches_no_file():
     meter = TransferMeter()
-    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as client,
+    ):
         assert not meter.has_moved([os.getpid()], 0)
         assert not meter.has_moved([os.getpid()], 10)
         with server.accept()[0] as sender:

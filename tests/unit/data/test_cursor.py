@@ -1,4 +1,6 @@
-"""A rank's place in its data: each unit once, a repeated step again, and an end that is said aloud (I8)."""
+"""A rank's place in its data: each unit once, a repeated step again, and an end that is said aloud
+(I8).
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,9 @@ from unbroken.data.source import Source, Unit
 
 def bound(block: range, *, units: int = 4, epochs: int | None = None) -> tuple[Cursor, Source]:
     """A cursor over ten samples, four per step, each unit one sample."""
-    source = as_source(Batches(TensorDataset(torch.arange(10)), global_batch=4, shuffle=False, epochs=epochs))
+    source = as_source(
+        Batches(TensorDataset(torch.arange(10)), global_batch=4, shuffle=False, epochs=epochs)
+    )
     source.bind(units=units, block=block, rank=0, world_size=1)
     return Cursor(source, block), source
 
@@ -59,7 +63,9 @@ def test_asking_for_a_step_twice_loses_nothing() -> None:
 def test_the_data_end_between_steps() -> None:
     cursor, _ = bound(range(4), epochs=1)
     cursor.start(3, {})
-    assert [cursor.take(3, number).weight for number in range(4)] == [1, 1, 0, 0], "the last step is short"
+    assert [cursor.take(3, number).weight for number in range(4)] == [1, 1, 0, 0], (
+        "the last step is short"
+    )
     assert not cursor.has_step()
     with pytest.raises(RuntimeError, match="inside step 4, before unit 0"):
         cursor.take(4, 0)
@@ -145,7 +151,8 @@ class Short:
 
 
 def test_data_that_end_inside_a_step_are_an_error_with_a_remedy() -> None:
-    cursor = Cursor(Short(), range(2))  # type: ignore[arg-type]  # a plain attribute where the Protocol has a property
+    # A plain attribute where the Protocol has a property.
+    cursor = Cursor(Short(), range(2))  # type: ignore[arg-type]
     cursor.start(1, {})
     cursor.take(1, 0)
     with pytest.raises(RuntimeError, match=r"inside step 1, before unit 1.*unbroken\.Batches"):

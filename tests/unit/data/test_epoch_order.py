@@ -5,7 +5,14 @@ from itertools import islice, product
 import pytest
 import torch
 from accelerate.data_loader import BatchSamplerShard, SeedableRandomSampler
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, SequentialSampler, WeightedRandomSampler
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    RandomSampler,
+    SequentialSampler,
+    WeightedRandomSampler,
+)
 
 from unbroken.data.epoch_order import Dealer
 from unbroken.data.positioned import PositionedLoader
@@ -16,11 +23,15 @@ DATA = range(47)
 
 
 def distributed(**options):
-    return lambda ranks, rank, batch, drop: BatchSampler(DistributedSampler(DATA, ranks, rank, **options), batch, drop)
+    return lambda ranks, rank, batch, drop: BatchSampler(
+        DistributedSampler(DATA, ranks, rank, **options), batch, drop
+    )
 
 
 def accelerated(sampler, *, split=False):
-    return lambda ranks, rank, batch, drop: BatchSamplerShard(BatchSampler(sampler(), batch * ranks**split, drop), ranks, rank, split)
+    return lambda ranks, rank, batch, drop: BatchSamplerShard(
+        BatchSampler(sampler(), batch * ranks**split, drop), ranks, rank, split
+    )
 
 
 KINDS = {
@@ -28,7 +39,9 @@ KINDS = {
     "unshuffled": distributed(shuffle=False),
     "cut": distributed(drop_last=True),
     "global generator": accelerated(lambda: RandomSampler(DATA)),
-    "own generator": accelerated(lambda: RandomSampler(DATA, generator=torch.Generator().manual_seed(2))),
+    "own generator": accelerated(
+        lambda: RandomSampler(DATA, generator=torch.Generator().manual_seed(2))
+    ),
     "seedable": accelerated(lambda: SeedableRandomSampler(DATA, data_seed=3), split=True),
     "sequential": accelerated(lambda: SequentialSampler(DATA)),
 }
@@ -51,9 +64,15 @@ def test_I8_only_the_last_batch_is_padded_or_dropped(kind):
         for rank in range(ranks):
             dealer = Dealer.of(new := KINDS[kind](ranks, rank, batch, drop))
             record, skip = dealer.convert(Dealer.of(old[0]).record(0), done)
-            used += [sample for ids in islice(dealer.batches(record), skip, len(new)) for sample in ids]
+            used += [
+                sample for ids in islice(dealer.batches(record), skip, len(new)) for sample in ids
+            ]
         assert len(DATA) - len(set(used)) < (ranks * batch if drop else 1)
-        assert len(used) - len(set(used)) == max(len(used) - len(DATA), 0) < (ranks if kind == "distributed" else ranks * batch)
+        assert (
+            len(used) - len(set(used))
+            == max(len(used) - len(DATA), 0)
+            < (ranks if kind == "distributed" else ranks * batch)
+        )
 
 
 def test_nothing_is_promised_for_an_unknown_order():
@@ -61,4 +80,6 @@ def test_nothing_is_promised_for_an_unknown_order():
     position = PositionedLoader(loader, None, 0)
     position.begin(0, Streams(0, torch.device("cpu")))
     next(iter(loader))
-    assert "may repeat or omit" in str(SplitChange({"batch": 2}, {"batch": 3}, position.resplit(position.state(), 0, 1)))
+    assert "may repeat or omit" in str(
+        SplitChange({"batch": 2}, {"batch": 3}, position.resplit(position.state(), 0, 1))
+    )

@@ -12,7 +12,14 @@ PLAN = StepSplit(batch=2, accumulation=8, ranks=4)
 
 @pytest.mark.parametrize(
     ("given", "is_kept"),
-    [((2, 8, 3), True), ((2, 8, 16), True), ((2, 32 // 3, 3), True), ((2, 16, 2), False), ((4, 8, 2), False), ((2, 4, 4), False)],
+    [
+        ((2, 8, 3), True),
+        ((2, 8, 16), True),
+        ((2, 32 // 3, 3), True),
+        ((2, 16, 2), False),
+        ((4, 8, 2), False),
+        ((2, 4, 4), False),
+    ],
 )
 def test_the_plan_is_kept_unless_the_script_asks_for_another_split(given, is_kept):
     given = StepSplit(*given)
@@ -21,11 +28,19 @@ def test_the_plan_is_kept_unless_the_script_asks_for_another_split(given, is_kep
 
 
 def test_each_planned_batch_counts_once_in_its_step_with_its_weight():
-    for planned, ranks, accumulation, length in product(range(1, 6), range(1, 8), range(1, 4), (1, 6, 7)):
+    for planned, ranks, accumulation, length in product(
+        range(1, 6), range(1, 8), range(1, 4), (1, 6, 7)
+    ):
         kept = KeptBatch(StepSplit(1, accumulation, planned), ranks, can_deal=True)
         counted = []
         for rank in range(ranks):
-            sampler = DealtBatchSampler([], kept, rank, length, lambda sources: [product([source], range(9)) for source in sources])
+            sampler = DealtBatchSampler(
+                [],
+                kept,
+                rank,
+                length,
+                lambda sources: [product([source], range(9)) for source in sources],
+            )
             batches = list(sampler)
             assert len(batches) == len(sampler)
             for number, (source, index) in enumerate(batches):
@@ -44,6 +59,10 @@ def test_only_a_loader_that_cannot_be_dealt_limits_the_world_sizes():
 
 def test_a_loop_whose_batch_follows_the_ranks_gets_a_warning():
     before = {"batch": 6, "world_size": 4}
-    assert "0.75 times as large" in SplitChange(before, {"batch": 6, "world_size": 3}).batch_warning()
-    assert "0.75 times as large" in SplitChange({"world_size": 4}, {"world_size": 3}).batch_warning()
+    assert (
+        "0.75 times as large" in SplitChange(before, {"batch": 6, "world_size": 3}).batch_warning()
+    )
+    assert (
+        "0.75 times as large" in SplitChange({"world_size": 4}, {"world_size": 3}).batch_warning()
+    )
     assert not SplitChange(before, {"batch": 8, "world_size": 3}).batch_warning()

@@ -1,4 +1,6 @@
-"""Units do not depend on who loads them (I7), ids are those that came out, and what cannot continue exactly is refused with the remedy."""
+"""Units do not depend on who loads them (I7), ids are those that came out, and what cannot continue
+exactly is refused with the remedy.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,15 @@ import numpy as np
 import psutil
 import pytest
 import torch
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, RandomSampler, SequentialSampler, Subset
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+    Subset,
+)
 
 from tests.rigs.loader_lives import Augmented, Resumable
 from tests.unit.core.order.test_ledger import expected
@@ -21,7 +31,9 @@ from unbroken.data.loader import Batches, Sampler, Source, Unit, as_source, keye
 
 def bound(data: Any, units: int = 4, rank: int = 0, world_size: int = 1, **options: Any) -> Source:
     source = as_source(data, units=units, rank=rank, world_size=world_size, **options)
-    source.bind(units=units, block=blocks(units, world_size)[rank], rank=rank, world_size=world_size)
+    source.bind(
+        units=units, block=blocks(units, world_size)[rank], rank=rank, world_size=world_size
+    )
     return source
 
 
@@ -40,11 +52,24 @@ def take(source: Source, num_steps: int) -> list[Unit]:
 
 def plain(units: list[Unit]) -> list[Any]:
     """Comparable: (step, unit, ids, weight, numbers without the worker's)."""
-    return [(u.step, u.unit, u.ids.tolist(), u.weight, None if u.data is None else [part.tolist() for part in u.data[:4]]) for u in units]
+    return [
+        (
+            u.step,
+            u.unit,
+            u.ids.tolist(),
+            u.weight,
+            None if u.data is None else [part.tolist() for part in u.data[:4]],
+        )
+        for u in units
+    ]
 
 
-def all_ranks(make: Callable[[], Any], world_size: int, units: int = 4, num_steps: int = 12) -> list[Any]:
-    found = [plain(take(bound(make(), units, rank, world_size), num_steps)) for rank in range(world_size)]
+def all_ranks(
+    make: Callable[[], Any], world_size: int, units: int = 4, num_steps: int = 12
+) -> list[Any]:
+    found = [
+        plain(take(bound(make(), units, rank, world_size), num_steps)) for rank in range(world_size)
+    ]
     return sorted((unit for rank in found for unit in rank), key=lambda unit: unit[:2])
 
 
@@ -62,7 +87,9 @@ def batches(**options: Any) -> Batches:
 
 def sampled(dataset: Any = None, **options: Any) -> DataLoader[Any]:
     dataset = keyed(Augmented()) if dataset is None else dataset
-    return DataLoader(dataset, batch_size=2, sampler=Sampler(dataset, global_batch=8, seed=7), **options)
+    return DataLoader(
+        dataset, batch_size=2, sampler=Sampler(dataset, global_batch=8, seed=7), **options
+    )
 
 
 @pytest.mark.parametrize("make", [batches, sampled], ids=["batches", "sampler"])
@@ -75,12 +102,20 @@ def test_I7_units_are_the_same_at_any_world_size(make: Callable[[], Any]) -> Non
 
 @pytest.mark.long
 def test_workers_from_two_to_none_change_nothing() -> None:
-    assert all_ranks(lambda: batches(num_workers=2), 1) == all_ranks(batches, 1) == all_ranks(lambda: sampled(num_workers=1), 1)
+    assert (
+        all_ranks(lambda: batches(num_workers=2), 1)
+        == all_ranks(batches, 1)
+        == all_ranks(lambda: sampled(num_workers=1), 1)
+    )
 
 
 def test_I7_samples_do_not_depend_on_the_number_of_units() -> None:
     def samples(units: int) -> list[Any]:
-        return [numbers for u in take(bound(batches(), units), 5) for numbers in zip(*[part.tolist() for part in u.data[:4]], strict=True)]
+        return [
+            numbers
+            for u in take(bound(batches(), units), 5)
+            for numbers in zip(*[part.tolist() for part in u.data[:4]], strict=True)
+        ]
 
     assert samples(1) == samples(3) == samples(8)
 
@@ -88,7 +123,9 @@ def test_I7_samples_do_not_depend_on_the_number_of_units() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("make", [batches, sampled], ids=["batches", "sampler"])
 @pytest.mark.parametrize("num_workers", [0, 2])
-def test_loading_leaves_the_processs_own_streams_alone(make: Callable[..., Any], num_workers: int) -> None:
+def test_loading_leaves_the_processs_own_streams_alone(
+    make: Callable[..., Any], num_workers: int
+) -> None:
     before = streams()
     take(bound(make(num_workers=num_workers)), 3)
     assert streams() == before
@@ -102,15 +139,27 @@ def test_an_own_gauss_in_waiting_survives_loading() -> None:
     np.random.seed(1)
     first = random.gauss(0, 1), np.random.standard_normal()
     take(bound(batches()), 1)
-    assert ([first[0], random.gauss(0, 1)], [first[1], np.random.standard_normal()]) == expected_pair
+    assert (
+        [first[0], random.gauss(0, 1)],
+        [first[1], np.random.standard_normal()],
+    ) == expected_pair
 
 
 def test_the_three_libraries_draw_different_numbers() -> None:
     class Draws(Augmented):
         def __getitem__(self, index: int) -> tuple[float, ...]:
-            return random.random(), float(np.random.random()), float(torch.rand((), dtype=torch.float64))
+            return (
+                random.random(),
+                float(np.random.random()),
+                float(torch.rand((), dtype=torch.float64)),
+            )
 
-    drawn = [value for unit in take(bound(Batches(Draws(), global_batch=8)), 5) for part in unit.data for value in part.tolist()]
+    drawn = [
+        value
+        for unit in take(bound(Batches(Draws(), global_batch=8)), 5)
+        for part in unit.data
+        for value in part.tolist()
+    ]
     assert len(set(drawn)) == len(drawn) == 120
 
 
@@ -118,13 +167,18 @@ class MaskingCollate:
     """A collation that draws, as masked language modelling does."""
 
     def __call__(self, samples: list[Any]) -> list[torch.Tensor]:
-        return [torch.tensor([s[0] for s in samples]), torch.rand(len(samples)), torch.tensor([random.random(), np.random.random()])]
+        return [
+            torch.tensor([s[0] for s in samples]),
+            torch.rand(len(samples)),
+            torch.tensor([random.random(), np.random.random()]),
+        ]
 
 
 @pytest.mark.long
 def test_I7_collation_may_draw_too() -> None:
     drawn = [
-        all_ranks(lambda n=n: batches(collate_fn=MaskingCollate(), num_workers=n), w, num_steps=4) for w, n in ((1, 0), (1, 2), (3, 0))
+        all_ranks(lambda n=n: batches(collate_fn=MaskingCollate(), num_workers=n), w, num_steps=4)
+        for w, n in ((1, 0), (1, 2), (3, 0))
     ]
     assert drawn[0] == drawn[1] == drawn[2]
     masks = [tuple(unit[4][1]) for unit in drawn[0]]
@@ -163,17 +217,23 @@ class BentSampler(Sampler):
 @pytest.mark.long
 @pytest.mark.parametrize("bend", ["none", "repeat", "swap", "drop"])
 @pytest.mark.parametrize("num_workers", [0, 2])
-def test_a_loader_that_repeats_swaps_or_drops_an_id_shows_in_the_digests(bend: str, num_workers: int) -> None:
+def test_a_loader_that_repeats_swaps_or_drops_an_id_shows_in_the_digests(
+    bend: str, num_workers: int
+) -> None:
     dataset = Augmented()
     sampler = BentSampler(dataset, global_batch=8, seed=7)
     sampler.bend = bend
-    units = take(bound(DataLoader(keyed(dataset), batch_size=2, sampler=sampler, num_workers=num_workers)), 6)
+    units = take(
+        bound(DataLoader(keyed(dataset), batch_size=2, sampler=sampler, num_workers=num_workers)), 6
+    )
     order = SampleOrder(100, 8, 4, seed=7)
     shown = [tuple(unit_digest(u.ids) for u in units if u.step == step) for step in range(1, 7)]
     due = [digests(order, step) for step in range(1, 7)]
     assert shown[:2] == due[:2]
     assert (shown == due) is (bend == "none")
-    assert all(u.data[0].tolist() == u.ids.tolist() for u in units), "the ids are not those of the samples"
+    assert all(u.data[0].tolist() == u.ids.tolist() for u in units), (
+        "the ids are not those of the samples"
+    )
 
 
 def test_a_short_last_step_has_smaller_and_empty_units() -> None:
@@ -219,15 +279,21 @@ def test_a_run_and_a_bare_loop_augment_alike() -> None:
     before = streams()
     bare = [[part.tolist() for part in batch[:4]] for batch in sampled()][:48]
     assert bare == [unit[4] for unit in plain(take(bound(sampled()), 12))]
-    assert [[part.tolist() for part in batch[:4]] for batch in sampled(num_workers=2, generator=torch.Generator())][:48] == bare
-    assert bare  # and neither touched the process's streams: the loop's own draw of a base seed aside
+    assert [
+        [part.tolist() for part in batch[:4]]
+        for batch in sampled(num_workers=2, generator=torch.Generator())
+    ][:48] == bare
+    # And neither touched the process's streams: the loop's own draw of a base seed aside.
+    assert bare
     assert streams()[:2] == before[:2]
 
 
 def test_a_sampler_without_keys_claims_order_only() -> None:
     assert as_source(sampled(Augmented())).grade == "order-only"
     assert as_source(sampled()).grade == as_source(batches()).grade == "exact"
-    assert [u.ids.tolist() for u in take(bound(sampled(Augmented())), 3)] == [u.ids.tolist() for u in take(bound(sampled()), 3)]
+    assert [u.ids.tolist() for u in take(bound(sampled(Augmented())), 3)] == [
+        u.ids.tolist() for u in take(bound(sampled()), 3)
+    ]
 
 
 @pytest.mark.parametrize("index", [5, np.int64(5)])
@@ -254,8 +320,15 @@ class Faulty(Augmented):
 def test_an_error_of_the_data_set_keeps_its_type_and_names_the_sample(num_workers: int) -> None:
     before = streams()
     with pytest.raises(KeyError) as caught:
-        take(bound(Batches(Faulty(KeyError("no such file")), global_batch=8, num_workers=num_workers)), 13)
-    assert "while loading sample 42 for unit" in str(caught.value) + "".join(getattr(caught.value, "__notes__", []))
+        take(
+            bound(
+                Batches(Faulty(KeyError("no such file")), global_batch=8, num_workers=num_workers)
+            ),
+            13,
+        )
+    assert "while loading sample 42 for unit" in str(caught.value) + "".join(
+        getattr(caught.value, "__notes__", [])
+    )
     assert streams() == before
 
 
@@ -280,7 +353,9 @@ def test_a_trillion_samples_cost_no_memory() -> None:
     units = take(source, 3)
     assert psutil.Process().memory_info().rss - before < 50 << 20
     order = SampleOrder(10**12, 64, 4, seed=7)
-    assert [u.data.tolist() for u in units[:4]] == [order.unit_ids(2**53 // 64, unit).tolist() for unit in range(4)]
+    assert [u.data.tolist() for u in units[:4]] == [
+        order.unit_ids(2**53 // 64, unit).tolist() for unit in range(4)
+    ]
 
 
 class Stream(IterableDataset[int]):
@@ -304,7 +379,9 @@ class OtherLoader(DataLoader[Any]):
         return iter(())
 
 
-def refused(data: Any, error: type[Exception] = ValueError, words: str = "", **options: Any) -> None:
+def refused(
+    data: Any, error: type[Exception] = ValueError, words: str = "", **options: Any
+) -> None:
     with pytest.raises(error, match=words) as caught:
         bound(data, **options)
     assert "unbroken." in str(caught.value), "the remedy is missing"
@@ -313,9 +390,13 @@ def refused(data: Any, error: type[Exception] = ValueError, words: str = "", **o
 def test_loaders_that_cannot_continue_exactly_are_refused_with_the_fix() -> None:
     dataset: Any = Augmented()
     refused(
-        DataLoader(dataset, batch_size=2, shuffle=True), words=r"RandomSampler \(shuffle=True\)(.|\n)*sampler=unbroken\.Sampler\(dataset"
+        DataLoader(dataset, batch_size=2, shuffle=True),
+        words=r"RandomSampler \(shuffle=True\)(.|\n)*sampler=unbroken\.Sampler\(dataset",
     )
-    refused(DataLoader(dataset, batch_sampler=BatchSampler(RandomSampler(dataset), 2, False)), words="RandomSampler")
+    refused(
+        DataLoader(dataset, batch_sampler=BatchSampler(RandomSampler(dataset), 2, False)),
+        words="RandomSampler",
+    )
     refused(DataLoader(dataset, batch_size=2, sampler=Own()), words="Own")
     refused(DataLoader(dataset, batch_sampler=[[0, 1], [2, 3]]), words="batch_sampler of its own")
     refused(DataLoader(dataset, batch_size=None), words="without batches")
@@ -323,12 +404,18 @@ def test_loaders_that_cannot_continue_exactly_are_refused_with_the_fix() -> None
     refused(DataLoader(Stream(), batch_size=2), TypeError, "IterableDataset")
     refused(dataset, TypeError, "got a data set")
     refused(iter([1, 2]), TypeError, "no position that could be restored")
-    refused(DataLoader(dataset, batch_size=2), words="each of the 2 ranks would train on the same samples", world_size=2)
+    refused(
+        DataLoader(dataset, batch_size=2),
+        words="each of the 2 ranks would train on the same samples",
+        world_size=2,
+    )
 
 
 def test_a_batch_sampler_over_our_sampler_is_as_good_as_a_sampler() -> None:
     dataset = keyed(Augmented())
-    loader = DataLoader(dataset, batch_sampler=BatchSampler(Sampler(dataset, global_batch=8, seed=7), 2, False))
+    loader = DataLoader(
+        dataset, batch_sampler=BatchSampler(Sampler(dataset, global_batch=8, seed=7), 2, False)
+    )
     assert plain(take(bound(loader), 3)) == plain(take(bound(sampled()), 3))
 
 
@@ -339,19 +426,46 @@ def test_a_batch_sampler_over_our_sampler_is_as_good_as_a_sampler() -> None:
         (lambda: Batches(Augmented(), global_batch=0), "global_batch"),
         (lambda: Batches(Augmented(), global_batch=8, seed=-1), "seed"),
         (lambda: Batches(Augmented(), global_batch=8, num_workers=-1), "num_workers"),
-        (lambda: as_source(batches()).default_units(3) and as_source(batches(global_batch=6)).default_units(3), "multiple of 4"),
+        (
+            lambda: (
+                as_source(batches()).default_units(3)
+                and as_source(batches(global_batch=6)).default_units(3)
+            ),
+            "multiple of 4",
+        ),
         (
             lambda: bound(sampled(), units=8),
-            "units=8 with global_batch=8 makes units of 1 samples, but the DataLoader has batch_size=2: use units=4",
+            "units=8 with global_batch=8 makes units of 1 samples, but the DataLoader has "
+            "batch_size=2: use units=4",
         ),
-        (lambda: bound(DataLoader(Augmented(), batch_size=3, sampler=Sampler(100, global_batch=8))), "not a multiple of batch_size=3"),  # type: ignore[arg-type]
-        (lambda: bound(DataLoader(Augmented(), batch_size=2, sampler=Sampler(99, global_batch=8))), "Sampler is for 99 samples"),  # type: ignore[arg-type]
         (
-            lambda: bound(DataLoader(Augmented(), batch_size=2, drop_last=True, sampler=Sampler(100, global_batch=8, epochs=1))),  # type: ignore[arg-type]
+            lambda: bound(
+                DataLoader(Augmented(), batch_size=3, sampler=Sampler(100, global_batch=8))
+            ),
+            "not a multiple of batch_size=3",
+        ),  # type: ignore[arg-type]
+        (
+            lambda: bound(
+                DataLoader(Augmented(), batch_size=2, sampler=Sampler(99, global_batch=8))
+            ),
+            "Sampler is for 99 samples",
+        ),  # type: ignore[arg-type]
+        (
+            lambda: bound(
+                DataLoader(
+                    Augmented(),
+                    batch_size=2,
+                    drop_last=True,
+                    sampler=Sampler(100, global_batch=8, epochs=1),
+                )
+            ),  # type: ignore[arg-type]
             "drop_last=True",
         ),
         (lambda: bound(batches()).seek(0), "steps count from 1"),
-        (lambda: as_source(Resumable(10, 7)).default_units(2), r"needs units=.*units=2 is one batch per rank"),
+        (
+            lambda: as_source(Resumable(10, 7)).default_units(2),
+            r"needs units=.*units=2 is one batch per rank",
+        ),
         (lambda: bound(batches(epochs=0)), "epochs"),
         (lambda: bound(DataLoader(Augmented(3), batch_size=4, drop_last=True)), "no batch"),  # type: ignore[arg-type]
     ],
@@ -363,7 +477,11 @@ def test_mistakes_are_value_errors_that_say_what_to_do(make: Callable[[], Any], 
 
 @pytest.mark.parametrize("dataset", [Stream(), iter([1]), object()])
 def test_a_data_set_must_be_map_style(dataset: Any) -> None:
-    for make in (lambda: Batches(dataset, global_batch=8), lambda: Sampler(dataset, global_batch=8), lambda: keyed(dataset)):
+    for make in (
+        lambda: Batches(dataset, global_batch=8),
+        lambda: Sampler(dataset, global_batch=8),
+        lambda: keyed(dataset),
+    ):
         with pytest.raises(TypeError, match="map-style"):
             make()
 
@@ -392,14 +510,24 @@ class Foreign:
     @staticmethod
     def make(rank: int, world_size: int, **options: Any) -> DataLoader[Any]:
         dataset: Any = Augmented()
-        return DataLoader(dataset, batch_size=2, sampler=DistributedSampler(dataset, world_size, rank, seed=3), **options)
+        return DataLoader(
+            dataset,
+            batch_size=2,
+            sampler=DistributedSampler(dataset, world_size, rank, seed=3),
+            **options,
+        )
 
 
 @pytest.mark.long
 def test_a_distributed_sampler_resumes_exactly_at_equal_world_size() -> None:
     for rank in range(2):
         whole = plain(take(bound(Foreign.make(rank, 2), 4, rank, 2), 30))
-        assert [(step, unit) for step, unit, *_ in whole[:4]] == [(1, 2 * rank), (1, 2 * rank + 1), (2, 2 * rank), (2, 2 * rank + 1)]
+        assert [(step, unit) for step, unit, *_ in whole[:4]] == [
+            (1, 2 * rank),
+            (1, 2 * rank + 1),
+            (2, 2 * rank),
+            (2, 2 * rank + 1),
+        ]
         source = bound(Foreign.make(rank, 2, num_workers=1), 4, rank, 2)
         source.load_state({}, 17)
         assert plain(take(source, 13)) == whole[34:]
@@ -417,7 +545,10 @@ def test_a_distributed_sampler_keeps_torchs_own_order_in_each_epoch() -> None:
 
 
 def test_two_ranks_augment_differently() -> None:
-    draws = [[x for u in take(bound(Foreign.make(rank, 2), 4, rank, 2), 5) for x in u.data[2].tolist()] for rank in range(2)]
+    draws = [
+        [x for u in take(bound(Foreign.make(rank, 2), 4, rank, 2), 5) for x in u.data[2].tolist()]
+        for rank in range(2)
+    ]
     assert len(set(draws[0] + draws[1])) == 40
 
 
@@ -445,7 +576,9 @@ def test_a_foreign_loader_at_another_world_size_is_refused_with_both_numbers() -
         bound(Foreign.make(0, 4), 12, 0, 3)
 
 
-def test_the_place_comes_from_the_launcher_where_it_is_not_given(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_place_comes_from_the_launcher_where_it_is_not_given(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("RANK", "2")
     monkeypatch.setenv("WORLD_SIZE", "3")
     assert as_source(Foreign.make(2, 3), units=3).facts()["world_size"] == 3
@@ -502,7 +635,9 @@ class StatefulDataLoader(DataLoader[Any]):
 
 def test_our_sampler_in_a_stateful_loader_is_exact_at_any_world_size() -> None:
     dataset = keyed(Augmented())
-    loader = StatefulDataLoader(dataset, batch_size=2, sampler=Sampler(dataset, global_batch=8, seed=7))
+    loader = StatefulDataLoader(
+        dataset, batch_size=2, sampler=Sampler(dataset, global_batch=8, seed=7)
+    )
     source = bound(loader)
     assert source.grade == "exact"
     assert plain(take(source, 3)) == plain(take(bound(sampled()), 3))

@@ -14,7 +14,9 @@ from unbroken.data.foreign import IndexedLoader
 EPOCH = 100
 VALIDATE_AT = tuple(epoch * EPOCH + item for epoch in range(3) for item in (50, 100))
 INTERRUPTS = (0, 30, 40, 41, 99, 100, 101, 299, 300)
-"""Lives of 30 steps, then 10, then 1; the last item of an epoch, its end, the first of the next; the last of all."""
+"""Lives of 30 steps, then 10, then 1; the last item of an epoch, its end, the first of the next;
+the last of all.
+"""
 
 SETTINGS = [
     Setting("batches"),
@@ -39,7 +41,9 @@ def name_of(setting: Setting) -> str:
     return f"{setting.kind}-{setting.num_workers}{'-persistent' if setting.persistent else ''}"
 
 
-def lives(setting: Setting, interrupts: tuple[int, ...], validate_at: tuple[int, ...] = ()) -> tuple[list[Any], list[int]]:
+def lives(
+    setting: Setting, interrupts: tuple[int, ...], validate_at: tuple[int, ...] = ()
+) -> tuple[list[Any], list[int]]:
     """Everything that came out of one life after the other, and what their validations saw."""
     came_out: list[Any] = []
     validated: list[int] = []
@@ -56,8 +60,11 @@ def lives(setting: Setting, interrupts: tuple[int, ...], validate_at: tuple[int,
 def test_interrupts_at_every_awkward_place_join_to_the_uninterrupted_run(setting: Setting) -> None:
     uninterrupted, _, _ = in_new_process(live, Life(setting, 0, 300))
     joined, validated = lives(setting, INTERRUPTS, VALIDATE_AT)
-    if setting.kind.startswith("torchdata"):  # seeds no item; a Run continues the process's own streams besides
-        joined, uninterrupted = ([[*unit[:3], unit[3][:1]] for unit in units] for units in (joined, uninterrupted))
+    # Seeds no item; a Run continues the process's own streams besides.
+    if setting.kind.startswith("torchdata"):
+        joined, uninterrupted = (
+            [[*unit[:3], unit[3][:1]] for unit in units] for units in (joined, uninterrupted)
+        )
     assert joined == uninterrupted
     assert validated == [5] * 6
     assert [step for step, _, _, _ in joined] == list(range(1, 301))
@@ -65,13 +72,19 @@ def test_interrupts_at_every_awkward_place_join_to_the_uninterrupted_run(setting
     samples = [int(np.ravel(unit[3][0])[0]) if unknown else unit[2][0] for unit in joined]
     epochs = [samples[i : i + EPOCH] for i in range(0, 300, EPOCH)]
     assert all(sorted(epoch) == list(range(EPOCH)) for epoch in epochs)
-    assert (epochs[0] != epochs[1] != epochs[2] != epochs[0]) is (setting.kind != "torchdata-stream")
+    assert (epochs[0] != epochs[1] != epochs[2] != epochs[0]) is (
+        setting.kind != "torchdata-stream"
+    )
 
 
 @pytest.mark.long
 def test_workers_and_kinds_change_nothing() -> None:
     plain, _, _ = in_new_process(live, Life(Setting("batches"), 0, 300))
-    for setting in (Setting("batches", num_workers=2), Setting("sampler"), Setting("sampler", num_workers=2, persistent=True)):
+    for setting in (
+        Setting("batches", num_workers=2),
+        Setting("sampler"),
+        Setting("sampler", num_workers=2, persistent=True),
+    ):
         assert in_new_process(live, Life(setting, 0, 300))[0] == plain
 
 
@@ -83,7 +96,11 @@ def test_a_run_that_was_over_gives_nothing_more() -> None:
 
 def draws_by_worker(num_workers: int) -> tuple[dict[tuple[int, int], list[int]], list[int]]:
     """NumPy draws of two epochs, by (epoch, worker) and in order."""
-    source = make(Setting("batches", num_workers=num_workers, global_batch=4, units=4, epochs=2, num_samples=40))
+    source = make(
+        Setting(
+            "batches", num_workers=num_workers, global_batch=4, units=4, epochs=2, num_samples=40
+        )
+    )
     by_worker: dict[tuple[int, int], list[int]] = {}
     in_order: list[int] = []
     for number, unit in enumerate(source.units()):
@@ -95,7 +112,9 @@ def draws_by_worker(num_workers: int) -> tuple[dict[tuple[int, int], list[int]],
 
 
 def resumed_draws(step: int) -> list[int]:
-    source = make(Setting("batches", num_workers=4, global_batch=4, units=4, epochs=2, num_samples=40))
+    source = make(
+        Setting("batches", num_workers=4, global_batch=4, units=4, epochs=2, num_samples=40)
+    )
     source.load_state({}, step)
     draws = [int(unit.data[2]) for unit in source.units()]
     source.close()
@@ -122,7 +141,9 @@ def test_optimizer_steps_are_no_batch_counts() -> None:
     first = next(iter(source.units()))
     assert (first.step, first.unit) == (501, 0)
     beginning = make(Setting("distributed", num_samples=100, global_batch=4, units=4, epochs=None))
-    epoch_20 = [int(unit.ids[0]) for unit, _ in zip(beginning.units(), range(20 * 100 + 1), strict=False)][-1]
+    epoch_20 = [
+        int(unit.ids[0]) for unit, _ in zip(beginning.units(), range(20 * 100 + 1), strict=False)
+    ][-1]
     assert first.ids.tolist() == [epoch_20]
 
 
@@ -130,7 +151,9 @@ def test_optimizer_steps_are_no_batch_counts() -> None:
 def test_an_accumulation_window_crosses_the_epoch(kind: str) -> None:
     setting = Setting(kind, num_samples=10, global_batch=4, units=4, epochs=2)
     whole, _, _ = live(Life(setting, 0, 5))
-    assert [(step, unit) for step, unit, _, _ in whole] == [(step, unit) for step in range(1, 6) for unit in range(4)]
+    assert [(step, unit) for step, unit, _, _ in whole] == [
+        (step, unit) for step in range(1, 6) for unit in range(4)
+    ]
     for interrupt in range(1, 5):
         first, state, _ = live(Life(setting, 0, interrupt))
         assert first + live(Life(setting, interrupt, 5, state))[0] == whole

@@ -1,4 +1,6 @@
-"""Worker processes of a loader: they end with their trainer, survive signals meant for it, and go when the source goes."""
+"""Worker processes of a loader: they end with their trainer, survive signals meant for it, and go
+when the source goes.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,10 @@ from tests.rigs.waiting import wait_for_exit, wait_until
 from unbroken.data.loader import Batches, as_source
 from unbroken.data.source import Source
 
-pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:'set_vital' is deprecated:UserWarning")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.filterwarnings("ignore:'set_vital' is deprecated:UserWarning"),
+]
 ROOT = Path(__file__).resolve().parents[3]
 
 HANGING_TRAINER = """
@@ -35,7 +40,7 @@ units = source.units()
 next(units)
 print("ready", flush=True)
 time.sleep(600)
-"""
+"""  # noqa: E501
 
 
 class Slow(Augmented):
@@ -58,7 +63,11 @@ def slow_source(kind: str = "batches") -> Source:
 def workers_of(pid: int) -> list[psutil.Process]:
     """Forked children only: a fork server or resource tracker has another command line."""
     mother = psutil.Process(pid)
-    return [child for child in mother.children() if child.is_running() and child.cmdline() == mother.cmdline()]
+    return [
+        child
+        for child in mother.children()
+        if child.is_running() and child.cmdline() == mother.cmdline()
+    ]
 
 
 @pytest.mark.parametrize("kind", ["batches", "torchdata"])
@@ -71,7 +80,8 @@ def test_a_signal_to_the_whole_job_leaves_the_workers_to_their_trainer(kind: str
     others = [
         sys.executable,
         "-c",
-        f"import os, signal\nfor p in {[w.pid for w in workers]}:\n  os.kill(p, signal.SIGTERM); os.kill(p, signal.SIGUSR1)",
+        f"import os, signal\nfor p in {[w.pid for w in workers]}:\n  os.kill(p, signal.SIGTERM); "
+        "os.kill(p, signal.SIGUSR1)",
     ]
     subprocess.run(others, check=True, timeout=60)
     seen += islice(units, 199)
@@ -92,7 +102,9 @@ def test_the_trainer_itself_can_end_a_worker() -> None:
 @pytest.mark.parametrize("kind", ["batches", "torchdata"])
 def test_workers_end_at_once_when_their_trainer_is_killed(kind: str) -> None:
     script = HANGING_TRAINER.replace("{kind}", kind)
-    trainer = subprocess.Popen([sys.executable, "-W", "ignore", "-c", script], cwd=ROOT, stdout=subprocess.PIPE, text=True)
+    trainer = subprocess.Popen(
+        [sys.executable, "-W", "ignore", "-c", script], cwd=ROOT, stdout=subprocess.PIPE, text=True
+    )
     try:
         assert trainer.stdout is not None
         assert trainer.stdout.readline() == "ready\n"
@@ -105,15 +117,21 @@ def test_workers_end_at_once_when_their_trainer_is_killed(kind: str) -> None:
     trainer.stdout.close()
 
 
-@pytest.mark.parametrize(("closing", "kind"), [("close", "batches"), ("drop", "batches"), ("close", "torchdata")])
-def test_workers_go_with_their_source(closing: str, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("closing", "kind"), [("close", "batches"), ("drop", "batches"), ("close", "torchdata")]
+)
+def test_workers_go_with_their_source(
+    closing: str, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     source = slow_source(kind)
     units = source.units()
     next(units)
     workers = workers_of(os.getpid())
     assert len(workers) == 2
     terminated: list[object] = []
-    monkeypatch.setattr(BaseProcess, "terminate", lambda process: terminated.append(process) or process.kill())
+    monkeypatch.setattr(
+        BaseProcess, "terminate", lambda process: terminated.append(process) or process.kill()
+    )
     monkeypatch.setattr("torch.utils.data._utils.MP_STATUS_CHECK_INTERVAL", 60.0)
     gc.disable()  # nothing may need a collection of cycles
     try:

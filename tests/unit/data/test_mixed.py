@@ -35,7 +35,10 @@ class Offset(Augmented):
 
 def two(**options: Any) -> Batches:
     datasets = {"web": Offset(100, 1000), "code": Offset(30, 2000)}
-    return Batches(datasets, **({"weights": {"web": 0.7, "code": 0.3}, "global_batch": 10, "seed": 7} | options))
+    return Batches(
+        datasets,
+        **({"weights": {"web": 0.7, "code": 0.3}, "global_batch": 10, "seed": 7} | options),
+    )
 
 
 @pytest.mark.long
@@ -86,11 +89,19 @@ def test_I8_facts_give_the_digests_of_a_mixture_with_skips() -> None:
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        ({"weights": {"web": 0.6, "code": 0.4}}, "datasets.code.share: the run was created with 3, now it is 2"),
-        ({"skip": {"web": [5]}}, "datasets.web.skip.num: the run was created with None, now it is 1"),
+        (
+            {"weights": {"web": 0.6, "code": 0.4}},
+            "datasets.code.share: the run was created with 3, now it is 2",
+        ),
+        (
+            {"skip": {"web": [5]}},
+            "datasets.web.skip.num: the run was created with None, now it is 1",
+        ),
     ],
 )
-def test_changed_weights_and_skips_are_refused_by_their_facts(change: dict[str, Any], words: str) -> None:
+def test_changed_weights_and_skips_are_refused_by_their_facts(
+    change: dict[str, Any], words: str
+) -> None:
     with pytest.raises(LayoutMismatch, match=words):
         check_same(as_source(two()).facts(), as_source(two(**change)).facts())
 
@@ -112,16 +123,23 @@ def test_the_order_of_the_dict_and_the_scale_of_the_weights_do_not_matter() -> N
         ({"a": 10**30, "b": 10**30}, {"a": 1, "b": 1}),
     ],
 )
-def test_weights_are_meant_as_they_are_written(weights: dict[str, Any], shares: dict[str, int]) -> None:
+def test_weights_are_meant_as_they_are_written(
+    weights: dict[str, Any], shares: dict[str, int]
+) -> None:
     assert whole_shares(weights) == shares
 
 
-@pytest.mark.parametrize("weights", [{"a": 1 / 3, "b": 2 / 3}, {"a": 1e-300, "b": 1.0}, {"a": 1e300, "b": 3.3, "c": 1 / 7}])
+@pytest.mark.parametrize(
+    "weights",
+    [{"a": 1 / 3, "b": 2 / 3}, {"a": 1e-300, "b": 1.0}, {"a": 1e300, "b": 3.3, "c": 1 / 7}],
+)
 def test_weights_that_no_small_numbers_give_are_the_nearest(weights: dict[str, float]) -> None:
     shares = whole_shares(weights)
     assert sum(shares.values()) <= MAX_SHARES and min(shares.values()) >= 1
     for name, weight in weights.items():
-        assert shares[name] / sum(shares.values()) == pytest.approx(weight / sum(weights.values()), abs=1e-8)
+        assert shares[name] / sum(shares.values()) == pytest.approx(
+            weight / sum(weights.values()), abs=1e-8
+        )
 
 
 @pytest.mark.parametrize(
@@ -129,16 +147,36 @@ def test_weights_that_no_small_numbers_give_are_the_nearest(weights: dict[str, f
     [
         (lambda: Batches({"a": [1]}, global_batch=1), TypeError, "need weights="),
         (lambda: Batches([1], weights={"a": 1}, global_batch=1), TypeError, "as a dict"),
-        (lambda: Batches({"a": [1]}, weights={"b": 1}, global_batch=1), ValueError, "one share for each of"),
-        (lambda: Batches({"a": [1]}, weights=[1], global_batch=1), ValueError, "one share for each of"),  # type: ignore[arg-type]
-        (lambda: two(weights={"web": 0, "code": 1}), ValueError, r"weights\['web'\]=0.*remove that data set"),
+        (
+            lambda: Batches({"a": [1]}, weights={"b": 1}, global_batch=1),
+            ValueError,
+            "one share for each of",
+        ),
+        (
+            lambda: Batches({"a": [1]}, weights=[1], global_batch=1),
+            ValueError,
+            "one share for each of",
+        ),  # type: ignore[arg-type]
+        (
+            lambda: two(weights={"web": 0, "code": 1}),
+            ValueError,
+            r"weights\['web'\]=0.*remove that data set",
+        ),
         (lambda: two(weights={"web": float("nan"), "code": 1}), ValueError, "nan"),
         (lambda: two(weights={"web": True, "code": 1}), ValueError, "True"),
         (lambda: two(skip=[3]), ValueError, "dict of lists by name"),
         (lambda: two(skip={"wbe": [3]}), ValueError, "dict of lists by name"),
         (lambda: two(epochs=1), ValueError, "total_steps"),
-        (lambda: Batches({"a": [], "b": [1]}, weights={"a": 1, "b": 1}, global_batch=1), ValueError, "empty"),
-        (lambda: Batches({"": [1], "b": [1]}, weights={"": 1, "b": 1}, global_batch=1), ValueError, "1 to 100 characters"),
+        (
+            lambda: Batches({"a": [], "b": [1]}, weights={"a": 1, "b": 1}, global_batch=1),
+            ValueError,
+            "empty",
+        ),
+        (
+            lambda: Batches({"": [1], "b": [1]}, weights={"": 1, "b": 1}, global_batch=1),
+            ValueError,
+            "1 to 100 characters",
+        ),
         (lambda: Batches([1], global_batch=1, num_worker=2), TypeError, "num_worker"),  # type: ignore[call-arg]
     ],
 )
@@ -148,15 +186,20 @@ def test_senseless_mixtures_are_refused(make: Any, error: type[Exception], words
 
 
 def test_a_keyed_data_set_and_one_with_numbers_as_keys_are_taken_as_they_are() -> None:
-    data = Batches({"a": keyed(Offset(4, 0)), "b": Offset(4, 50)}, weights={"a": 1, "b": 1}, global_batch=4)
+    data = Batches(
+        {"a": keyed(Offset(4, 0)), "b": Offset(4, 50)}, weights={"a": 1, "b": 1}, global_batch=4
+    )
     assert len(take(bound(data), 2)) == 8
-    assert [u.data.tolist() for u in take(bound(Batches({0: 5, 1: 6}, global_batch=2, shuffle=False), 2), 1)] == [[5], [6]]
+    assert [
+        u.data.tolist()
+        for u in take(bound(Batches({0: 5, 1: 6}, global_batch=2, shuffle=False), 2), 1)
+    ] == [[5], [6]]
     assert data.origin(5) == ("b", 1)
     with pytest.raises(IndexError):
         data.origin(8)
 
 
-# -- skips -----------------------------------------------------------------------------------------------------------------------
+# -- skips -----------------------------------------------------------------------------------------
 
 
 def single(**options: Any) -> Batches:
@@ -165,7 +208,12 @@ def single(**options: Any) -> Batches:
 
 def samples(data: Batches, num_steps: int) -> list[tuple[Any, ...]]:
     """(id, draws) of every sample, in order."""
-    return [row for u in take(bound(data), num_steps) if u.data for row in zip(*[part.tolist() for part in u.data[:4]], strict=True)]
+    return [
+        row
+        for u in take(bound(data), num_steps)
+        if u.data
+        for row in zip(*[part.tolist() for part in u.data[:4]], strict=True)
+    ]
 
 
 def test_skipped_samples_are_never_loaded_and_the_others_keep_order_and_draws() -> None:
@@ -195,7 +243,13 @@ def test_a_text_file_of_ids_and_ranges(tmp_path: Path) -> None:
     path.write_text("# what was found in May\n40\n\n3:6   # three of them\n")
     assert read_skips(path, 50, "skip=").ids.tolist() == [3, 4, 5, 40]
     assert samples(single(skip=str(path)), 5) == samples(single(skip=[3, 4, 5, 40]), 5)
-    for text, words in (("1\n1 2\n", "line 2: '1 2'"), ("x", "line 1"), ("1:2:3", "line 1"), ("9" * 100, "line 1"), ("1:", "line 1")):
+    for text, words in (
+        ("1\n1 2\n", "line 2: '1 2'"),
+        ("x", "line 1"),
+        ("1:2:3", "line 1"),
+        ("9" * 100, "line 1"),
+        ("1:", "line 1"),
+    ):
         path.write_text(text)
         with pytest.raises(ValueError, match=words):
             read_skips(path, 50, "skip=")
@@ -223,7 +277,9 @@ def test_a_text_file_of_ids_and_ranges(tmp_path: Path) -> None:
         ([range(2**62)], ValueError, "Subset"),
     ],
 )
-def test_senseless_skips_name_the_first_that_is_wrong(given: Any, error: type[Exception], words: str) -> None:
+def test_senseless_skips_name_the_first_that_is_wrong(
+    given: Any, error: type[Exception], words: str
+) -> None:
     with pytest.raises(error, match=words):
         read_skips(given, 50, "skip=")
 

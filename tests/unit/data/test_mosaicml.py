@@ -15,7 +15,8 @@ from unbroken.state.rebuild import rebuild
 
 spec = importlib.util.find_spec("streaming")
 assert spec is not None, "mosaicml-streaming is not installed: `make setup` does it"
-sys.modules["streaming"] = importlib.util.module_from_spec(spec)  # what it imports by itself needs torchvision
+# What it imports by itself needs torchvision.
+sys.modules["streaming"] = importlib.util.module_from_spec(spec)
 from streaming.base import LocalDataset, MDSWriter, StreamingDataLoader, StreamingDataset  # noqa: E402
 
 pytestmark = pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")  # its index
@@ -35,7 +36,9 @@ def shards(tmp_path_factory: pytest.TempPathFactory) -> str:
 def opened(data: Any, units: int = 1, rank: int = 0, world_size: int = 1) -> Source:
     source = as_source(data, units=units, rank=rank, world_size=world_size)
     share = units // world_size
-    source.bind(units=units, block=range(rank * share, (rank + 1) * share), rank=rank, world_size=world_size)
+    source.bind(
+        units=units, block=range(rank * share, (rank + 1) * share), rank=rank, world_size=world_size
+    )
     return source
 
 
@@ -54,12 +57,16 @@ def test_by_index_each_sample_comes_once_at_any_number_of_ranks(shards: str) -> 
 
     whole = rows(opened(batches(), units=2), PASS)
     assert has_all(whole)
-    halves = [rows(opened(batches(), units=2, rank=rank, world_size=2), PASS // 2) for rank in range(2)]
+    halves = [
+        rows(opened(batches(), units=2, rank=rank, world_size=2), PASS // 2) for rank in range(2)
+    ]
     assert [unit for step in zip(*halves, strict=True) for unit in step] == whole
 
 
 def stream(shards: str) -> Any:
-    return StreamingDataLoader(StreamingDataset(local=shards, batch_size=SIZE, shuffle=True), batch_size=SIZE)
+    return StreamingDataLoader(
+        StreamingDataset(local=shards, batch_size=SIZE, shuffle=True), batch_size=SIZE
+    )
 
 
 @pytest.mark.long
@@ -82,6 +89,8 @@ def test_a_stream_goes_on_where_it_was(shards: str) -> None:
 def test_closing_a_stream_leaves_the_place_that_its_ranks_share(shards: str) -> None:
     loader = stream(shards)
     source = opened(loader)
-    source.load_state({"loader": loader.state_dict(), "epoch": 0, "batches_in_epoch": 0, "samples": 0}, 0)
+    source.load_state(
+        {"loader": loader.state_dict(), "epoch": 0, "batches_in_epoch": 0, "samples": 0}, 0
+    )
     source.close()
     assert loader.state_dict()["sample_in_epoch"] == 0

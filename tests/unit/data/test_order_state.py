@@ -43,13 +43,25 @@ def one_ahead(loader: Any) -> Iterator[Any]:
 
 
 def stored(state: Any) -> Any:
-    return rebuild({item.piece.pointer: (item.piece, bytes(view(item))) for item in flatten(state, "/s")}, "/s")
+    return rebuild(
+        {item.piece.pointer: (item.piece, bytes(view(item))) for item in flatten(state, "/s")}, "/s"
+    )
 
 
-def train(sampler: Any, fetch: Callable[..., Any], peeks: bool, *, is_tracked: bool = True, saved: Any = None) -> tuple[list, list]:
+def train(
+    sampler: Any,
+    fetch: Callable[..., Any],
+    peeks: bool,
+    *,
+    is_tracked: bool = True,
+    saved: Any = None,
+) -> tuple[list, list]:
     """Return what each step saw, and a checkpoint after each step."""
     torch.manual_seed(0)
-    loader, streams = DataLoader(Augmented(), batch_size=6, sampler=sampler), Streams(0, torch.device("cpu"))
+    loader, streams = (
+        DataLoader(Augmented(), batch_size=6, sampler=sampler),
+        Streams(0, torch.device("cpu")),
+    )
     placed = PositionedLoader(loader if is_tracked else [], 0, 0)
     seen, checkpoints = [], []
     first, done = saved["position"] if saved else (0, 0)
@@ -64,8 +76,16 @@ def train(sampler: Any, fetch: Callable[..., Any], peeks: bool, *, is_tracked: b
             if saved:
                 placed.catch_up(streams, saved["rng"], saved["loader"])
             saved, done = None, done + 1
-            seen.append((batch.tolist(), float(torch.rand(())), next(iter(loader)).tolist() if peeks and done == 2 else None))
-            checkpoints.append({"position": (epoch, done), "rng": streams.read(), "loader": placed.state()})
+            seen.append(
+                (
+                    batch.tolist(),
+                    float(torch.rand(())),
+                    next(iter(loader)).tolist() if peeks and done == 2 else None,
+                )
+            )
+            checkpoints.append(
+                {"position": (epoch, done), "rng": streams.read(), "loader": placed.state()}
+            )
         done = 0
     return seen, checkpoints
 
@@ -74,12 +94,17 @@ def train(sampler: Any, fetch: Callable[..., Any], peeks: bool, *, is_tracked: b
 @pytest.mark.parametrize("peeks", [False, True])
 @pytest.mark.parametrize("fetch", [iter, one_ahead])
 @pytest.mark.parametrize("sampler", SAMPLERS)
-def test_a_resume_yields_the_batches_of_plain_pytorch(sampler: type, fetch: Callable[..., Any], peeks: bool) -> None:
+def test_a_resume_yields_the_batches_of_plain_pytorch(
+    sampler: type, fetch: Callable[..., Any], peeks: bool
+) -> None:
     plain, _ = train(sampler(), fetch, peeks, is_tracked=False)
     seen, checkpoints = train(sampler(), fetch, peeks)
     assert seen == plain
-    for step in range(BATCHES + 1, 2 * BATCHES):  # each resume starts from a checkpoint that the previous one has written
-        seen, checkpoints = train(sampler(), fetch, peeks, saved=stored(checkpoints[step - 1 - len(plain)]))
+    # Each resume starts from a checkpoint that the previous one has written.
+    for step in range(BATCHES + 1, 2 * BATCHES):
+        seen, checkpoints = train(
+            sampler(), fetch, peeks, saved=stored(checkpoints[step - 1 - len(plain)])
+        )
         assert seen == plain[step:]
 
 
@@ -114,6 +139,8 @@ def test_settings_that_training_did_not_change_come_from_the_script() -> None:
         ({"world_size": 3, "batches": 7}, 10, 7),
     ],
 )
-def test_a_position_is_converted_to_another_split(now: dict[str, int], done: int, expected: int) -> None:
+def test_a_position_is_converted_to_another_split(
+    now: dict[str, int], done: int, expected: int
+) -> None:
     before = {"batch": 8, "accumulation": 1, "world_size": 2, "batches": 10}
     assert SplitChange(before, before | now).batches(done) == expected

@@ -1,4 +1,6 @@
-"""A pass over somebody else's loader can be entered anywhere, with the random numbers that its batches had."""
+"""A pass over somebody else's loader can be entered anywhere, with the random numbers that its
+batches had.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +52,9 @@ def read(loader: Any, placed: PositionedLoader, num: int = BATCHES) -> list[list
 @pytest.mark.parametrize("is_skipped_here", [True, False])
 @pytest.mark.parametrize("own", [True, False])
 @pytest.mark.parametrize("done", range(1, BATCHES))
-def test_I7_a_pass_that_is_entered_in_its_middle_gives_the_batches_that_were_to_come(done: int, own: bool, is_skipped_here: bool) -> None:
+def test_I7_a_pass_that_is_entered_in_its_middle_gives_the_batches_that_were_to_come(
+    done: int, own: bool, is_skipped_here: bool
+) -> None:
     torch.manual_seed(1)
     settings = {"generator": torch.Generator().manual_seed(5)} if own else {}
     streams, loader = Streams(0, torch.device("cpu")), loader_of(**settings)
@@ -79,9 +83,10 @@ def test_I7_a_pass_that_is_entered_in_its_middle_gives_the_batches_that_were_to_
         placed.restore_rng()
     torch.rand(3)
     assert [batch.tolist() for batch in rest] == whole[done:]
-    assert (len(placed.state()["generators"]), torch.rand(1)) == (len(after_whole[0]), after_whole[1]), (
-        "and the process draws on as it would"
-    )
+    assert (len(placed.state()["generators"]), torch.rand(1)) == (
+        len(after_whole[0]),
+        after_whole[1],
+    ), "and the process draws on as it would"
     assert all(map(torch.equal, placed.state()["generators"], after_whole[0]))
 
 
@@ -109,7 +114,11 @@ def test_what_does_not_come_again_exactly_is_told_and_a_loader_gets_its_own_samp
     before = loader.batch_sampler
     placed = PositionedLoader(loader, 0, 0)
     assert loader.batch_sampler is not before
-    assert (placed.inexact, len(loader.batch_sampler), loader.batch_sampler.batch_size) == ("", BATCHES, 2)
+    assert (placed.inexact, len(loader.batch_sampler), loader.batch_sampler.batch_size) == (
+        "",
+        BATCHES,
+        2,
+    )
     placed.remove()
     placed.remove()
     assert loader.batch_sampler is before
@@ -129,7 +138,13 @@ def test_batches_of_workers_are_left_out_by_number_for_one_pass() -> None:
 @pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")  # torchdata's call
 def test_an_order_that_is_drawn_as_soon_as_a_pass_begins_is_the_loaders_own() -> None:
     def fresh() -> StatefulDataLoader[int]:
-        return StatefulDataLoader(range(30), batch_size=2, shuffle=True, num_workers=1, generator=torch.Generator().manual_seed(5))
+        return StatefulDataLoader(
+            range(30),
+            batch_size=2,
+            shuffle=True,
+            num_workers=1,
+            generator=torch.Generator().manual_seed(5),
+        )
 
     placed = fresh()
     PositionedLoader(placed, 0, 0).begin(0, Streams(0, torch.device("cpu")))

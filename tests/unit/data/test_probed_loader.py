@@ -1,4 +1,6 @@
-"""A script may iterate over the stateful loader that it gave to `Run`, without moving the run's position."""
+"""A script may iterate over the stateful loader that it gave to `Run`, without moving the run's
+position.
+"""
 
 from itertools import islice
 
@@ -8,7 +10,8 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from unbroken.data.loader import as_source
 
-pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated:UserWarning")  # in torchdata's own constructor
+# In torchdata's own constructor.
+pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated:UserWarning")
 
 
 class Counter:

@@ -25,7 +25,9 @@ class Prepared(DataLoader):
 
 def test_a_resumed_epoch_continues_with_the_next_batch_on_the_device():
     streams = Streams(0, torch.device("cpu"))
-    first, resumed = (PlainLoader(Prepared(DataLoader(torch.arange(8), batch_size=2)), str) for _ in range(2))
+    first, resumed = (
+        PlainLoader(Prepared(DataLoader(torch.arange(8), batch_size=2)), str) for _ in range(2)
+    )
     next(first.iterate(0, 0, streams))
     resumed.restore(first.state(), is_resplit=False)
     batch, _ = next(resumed.iterate(0, 1, streams))

@@ -1,4 +1,6 @@
-"""A data set that answers for many samples at once is asked once per unit, and nothing else changes."""
+"""A data set that answers for many samples at once is asked once per unit, and nothing else
+changes.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,9 @@ from unbroken.data.loader import Batches
 
 
 class Many:
-    """Item i is (i, i squared, a draw of `draws`), one by one or many at once; `calls` counts both ways."""
+    """Item i is (i, i squared, a draw of `draws`), one by one or many at once; `calls` counts both
+    ways.
+    """
 
     def __init__(self, draws: bool = False, lacks: int | None = None) -> None:
         self.draws, self.lacks, self.calls = draws, lacks, {"one": 0, "many": 0}
@@ -58,8 +62,12 @@ def drawing(samples: list[Any]) -> list[torch.Tensor]:
 def test_one_call_per_unit_gives_what_one_call_per_sample_gives(draws: bool) -> None:
     many = Many(draws)
     found = plain(take(bound(Batches(many, global_batch=8, seed=7, collate_fn=drawing)), 6))
-    assert found == plain(take(bound(Batches(OneByOne(Many(draws)), global_batch=8, seed=7, collate_fn=drawing)), 6))
-    assert many.calls["many"] < 3 if draws else many.calls == {"one": 0, "many": len(found) + 1}, "random numbers belong to a sample"
+    assert found == plain(
+        take(bound(Batches(OneByOne(Many(draws)), global_batch=8, seed=7, collate_fn=drawing)), 6)
+    )
+    assert many.calls["many"] < 3 if draws else many.calls == {"one": 0, "many": len(found) + 1}, (
+        "random numbers belong to a sample"
+    )
 
 
 def test_a_mixture_asks_each_data_set_once_per_unit() -> None:
@@ -82,11 +90,15 @@ def test_a_wrong_number_of_samples_is_not_taken_for_the_right_ones() -> None:
         def __getitems__(self, indices: list[int]) -> list[tuple[torch.Tensor, ...]]:
             return super().__getitems__(indices) * 2
 
-    assert plain(take(bound(Batches(Splits(), global_batch=8)), 3)) == plain(take(bound(Batches(Many(), global_batch=8)), 3))
+    assert plain(take(bound(Batches(Splits(), global_batch=8)), 3)) == plain(
+        take(bound(Batches(Many(), global_batch=8)), 3)
+    )
 
 
 def test_what_a_wrapper_does_to_a_sample_is_not_left_out() -> None:
-    """It passes on whatever it does not know, `__getitems__` included, which knows nothing of its own `__getitem__`."""
+    """It passes on whatever it does not know, `__getitems__` included, which knows nothing of its
+    own `__getitem__`.
+    """
 
     class Doubles(OneByOne):
         def __getitem__(self, index: int) -> Any:

@@ -46,8 +46,12 @@ def values(unit: Unit) -> list[Any]:
     return list((unit.data["i"] if isinstance(unit.data, dict) else unit.data).tolist())
 
 
-def lives(*worlds: tuple[int, int], repeated: int = 0, make: Callable[[], Stripes] = stripes) -> list[Any]:
-    """(step, unit, values) of runs of (ranks, last step) that follow each other; `repeated` is a step whose units are handed out twice."""
+def lives(
+    *worlds: tuple[int, int], repeated: int = 0, make: Callable[[], Stripes] = stripes
+) -> list[Any]:
+    """(step, unit, values) of runs of (ranks, last step) that follow each other; `repeated` is a
+    step whose units are handed out twice.
+    """
     came_out: list[Any] = []
     state: dict[str, Any] = {}
     done = 0
@@ -60,7 +64,9 @@ def lives(*worlds: tuple[int, int], repeated: int = 0, make: Callable[[], Stripe
                 units = [cursor.take(step, unit) for unit in cursor.block]
                 if step == repeated and units:
                     cursor.repeat(step)
-                    assert [values(cursor.take(step, unit)) for unit in cursor.block] == [values(unit) for unit in units]
+                    assert [values(cursor.take(step, unit)) for unit in cursor.block] == [
+                        values(unit) for unit in units
+                    ]
                 came_out += [(unit.step, unit.unit, values(unit)) for unit in units]
             kept |= rebuild(as_stored(source.state()), "/loader") if cursor.block else {}
             source.close()
@@ -71,22 +77,36 @@ def lives(*worlds: tuple[int, int], repeated: int = 0, make: Callable[[], Stripe
 @pytest.mark.long
 def test_I7_a_stream_goes_on_at_any_number_of_ranks() -> None:
     whole = lives((1, 30))
-    assert [(step, unit) for step, unit, _ in whole] == [(step, unit) for step in range(1, 31) for unit in range(UNITS)]
+    assert [(step, unit) for step, unit, _ in whole] == [
+        (step, unit) for step in range(1, 31) for unit in range(UNITS)
+    ]
     assert lives((3, 30)) == lives((2, 30), repeated=12) == whole
     assert lives((3, 5), (2, 6), (5, 16), (1, 17), (3, 30), repeated=6) == whole
 
 
 def test_each_stripe_is_read_once_in_each_of_its_passes() -> None:
     for unit in range(UNITS):
-        own = [int(found[0]) - 100 * unit for step, number, found in lives((3, 8), (2, 30)) if number == unit]
+        own = [
+            int(found[0]) - 100 * unit
+            for step, number, found in lives((3, 8), (2, 30))
+            if number == unit
+        ]
         length = 5 + unit
-        assert all(sorted(own[start : start + length]) == list(range(length)) for start in range(0, 3 * length, length))
+        assert all(
+            sorted(own[start : start + length]) == list(range(length))
+            for start in range(0, 3 * length, length)
+        )
 
 
 def test_another_number_of_stripes_is_refused() -> None:
     with pytest.raises(LayoutMismatch, match="stripes: the run was created with 4, now it is 8"):
-        check_same(as_source(stripes()).facts(), as_source(Stripes(lambda unit, units: None, units=8)).facts())
-    with pytest.raises(ValueError, match="cut into 4 stripes, one per unit: leave units= of the Run out"):
+        check_same(
+            as_source(stripes()).facts(),
+            as_source(Stripes(lambda unit, units: None, units=8)).facts(),
+        )
+    with pytest.raises(
+        ValueError, match="cut into 4 stripes, one per unit: leave units= of the Run out"
+    ):
         as_source(stripes(), units=8)
     with pytest.raises(ValueError, match="units must be an integer from 1"):
         Stripes(lambda unit, units: None, units=0)
@@ -94,5 +114,8 @@ def test_another_number_of_stripes_is_refused() -> None:
 
 def test_a_stripe_without_a_position_is_refused() -> None:
     source = as_source(Stripes(lambda unit, units: islice([1], 1), units=1))
-    with pytest.raises(TypeError, match="stripe 0 is a islice without state_dict: its position could not be restored"):
+    with pytest.raises(
+        TypeError,
+        match="stripe 0 is a islice without state_dict: its position could not be restored",
+    ):
         source.bind(units=1, block=range(1), rank=0, world_size=1)

@@ -35,7 +35,11 @@ def pending(name="all_reduce", size="20 Float", **more):
 
 
 def seen(*stack, call=None, recorded=True, reads_device=False, **facts):
-    sample = Sample(stack, Recording((DONE, call) if call else (DONE,), 9) if recorded else Recording(), reads_device)
+    sample = Sample(
+        stack,
+        Recording((DONE, call) if call else (DONE,), 9) if recorded else Recording(),
+        reads_device,
+    )
     return examine(sample, sample, **facts)
 
 
@@ -50,15 +54,33 @@ IN_BARRIER = seen(c10d_call("barrier"), script(44), call=pending("barrier", ""))
 
 
 def in_read(**call):
-    return seen(script(50), call=pending(line="train.py:41", **call), reads_device=True, is_busy=True)
+    return seen(
+        script(50), call=pending(line="train.py:41", **call), reads_device=True, is_busy=True
+    )
 
 
 @pytest.mark.parametrize(
     ("usual", "odd", "kind", "text"),
     [
-        (IN_BACKWARD, IN_FETCH, "stuck", "Rank 1 is stuck at train.py:16 (fetch_shard). Ranks 0 and 2 wait for it in backward."),
-        (in_read(), IN_FETCH, "stuck", "Rank 1 is stuck at train.py:16 (fetch_shard). Ranks 0 and 2 wait for it in all_reduce."),
-        (IN_STEP, Evidence("frozen"), "frozen", "Rank 1 is frozen by a signal. Ranks 0 and 2 wait for it in the step's collective."),
+        (
+            IN_BACKWARD,
+            IN_FETCH,
+            "stuck",
+            "Rank 1 is stuck at train.py:16 (fetch_shard). Ranks 0 and 2 wait for it in backward.",
+        ),
+        (
+            in_read(),
+            IN_FETCH,
+            "stuck",
+            "Rank 1 is stuck at train.py:16 (fetch_shard). Ranks 0 and 2 wait for it in "
+            "all_reduce.",
+        ),
+        (
+            IN_STEP,
+            Evidence("frozen"),
+            "frozen",
+            "Rank 1 is frozen by a signal. Ranks 0 and 2 wait for it in the step's collective.",
+        ),
         (
             seen(BACKWARD, script(41), recorded=False),
             seen(script(16), recorded=False),
@@ -69,32 +91,36 @@ def in_read(**call):
             IN_BACKWARD,
             IN_BARRIER,
             "mismatch",
-            "Rank 1 called barrier at train.py:44, but ranks 0 and 2 called all_reduce of 20 Float at train.py:41.",
+            "Rank 1 called barrier at train.py:44, but ranks 0 and 2 called all_reduce of 20 "
+            "Float at train.py:41.",
         ),
         (
             in_read(),
             in_read(size="1,024 Float"),
             "mismatch",
-            "Rank 1 called all_reduce of 1,024 Float at train.py:41, but ranks 0 and 2 called all_reduce of 20 Float at train.py:41.",
+            "Rank 1 called all_reduce of 1,024 Float at train.py:41, but ranks 0 and 2 called "
+            "all_reduce of 20 Float at train.py:41.",
         ),
         (
             IN_STEP,
             IN_BARRIER,
             "mismatch",
-            "Rank 1 is in barrier at train.py:44, which ranks 0 and 2 did not call. "
-            "Ranks 0 and 2 wait in the step's collective at train.py:45, which rank 1 did not call.",
+            "Rank 1 is in barrier at train.py:44, which ranks 0 and 2 did not call. Ranks 0 and 2 "
+            "wait in the step's collective at train.py:45, which rank 1 did not call.",
         ),
         (
             in_read(has_started=True),
             in_read(),
             "device",
-            "The device of rank 1 has not reached all_reduce of 20 Float at train.py:41. Ranks 0 and 2 wait for it in all_reduce.",
+            "The device of rank 1 has not reached all_reduce of 20 Float at train.py:41. Ranks 0 "
+            "and 2 wait for it in all_reduce.",
         ),
         (
             in_read(),
             seen(script(30), reads_device=True, is_busy=True),
             "device",
-            "Rank 1 is stuck on its device at train.py:30. Ranks 0 and 2 wait for it in all_reduce.",
+            "Rank 1 is stuck on its device at train.py:30. Ranks 0 and 2 wait for it in "
+            "all_reduce.",
         ),
         (
             IN_BACKWARD,
@@ -114,15 +140,31 @@ def test_the_odd_rank_is_named_and_the_text_stays_short(usual, odd, kind, text):
 @pytest.mark.parametrize(
     ("ranks", "size", "words"),
     [
-        ([in_read()] * 3, 3, "The cause is unknown. Ranks 0 to 2 wait in all_reduce of 20 Float at train.py:41."),
+        (
+            [in_read()] * 3,
+            3,
+            "The cause is unknown. Ranks 0 to 2 wait in all_reduce of 20 Float at train.py:41.",
+        ),
         ([in_read(has_started=True)] * 3, 3, "The cause is unknown"),
         ([in_read(has_started=True), in_read(), in_read()], 3, "The cause is unknown"),
-        ([IN_BACKWARD, IN_BARRIER], 2, "Rank 1 called barrier at train.py:44, but rank 0 called all_reduce"),
+        (
+            [IN_BACKWARD, IN_BARRIER],
+            2,
+            "Rank 1 called barrier at train.py:44, but rank 0 called all_reduce",
+        ),
         ([IN_STEP, IN_BARRIER], 2, "which rank 0 did not call"),
         ([IN_BACKWARD, IN_BARRIER, IN_BACKWARD], 4, "nothing is known about rank 3"),
-        ([IN_BACKWARD, IN_FETCH, seen(script(20))], 3, "Rank 1 is stuck at train.py:16 (fetch_shard). Rank 2 is stuck at train.py:20"),
+        (
+            [IN_BACKWARD, IN_FETCH, seen(script(20))],
+            3,
+            "Rank 1 is stuck at train.py:16 (fetch_shard). Rank 2 is stuck at train.py:20",
+        ),
         ([IN_FETCH] * 3, 3, "All 3 ranks are stuck at train.py:16 (fetch_shard)."),
-        ([IN_BACKWARD, seen(c10d_call("recv"), script(7)), IN_BACKWARD], 3, "The cause is unknown. Rank 1 waits in recv at train.py:7"),
+        (
+            [IN_BACKWARD, seen(c10d_call("recv"), script(7)), IN_BACKWARD],
+            3,
+            "The cause is unknown. Rank 1 waits in recv at train.py:7",
+        ),
     ],
 )
 def test_I20_nobody_is_blamed_unless_the_evidence_singles_them_out(ranks, size, words):
@@ -139,11 +181,34 @@ def test_the_text_is_short_when_every_rank_is_somewhere_else():
 @pytest.mark.parametrize(
     ("stack", "task"),
     [
-        ((Frame(STANDARD + "subprocess.py", 1, "wait"), Frame(SITE + "torch/_inductor/codecache.py", 1, "load"), script(3)), "compiling"),
-        ((script(9, "forward"), Frame(SITE + "torch/_dynamo/eval_frame.py", 1, "compile_wrapper"), script(3)), ""),
+        (
+            (
+                Frame(STANDARD + "subprocess.py", 1, "wait"),
+                Frame(SITE + "torch/_inductor/codecache.py", 1, "load"),
+                script(3),
+            ),
+            "compiling",
+        ),
+        (
+            (
+                script(9, "forward"),
+                Frame(SITE + "torch/_dynamo/eval_frame.py", 1, "compile_wrapper"),
+                script(3),
+            ),
+            "",
+        ),
         ((Frame(SITE + "torch/serialization.py", 1, "_save"), script(3)), "saving"),
-        ((script(9, "score"), Frame(SITE + "transformers/trainer.py", 1, "evaluation_loop")), "evaluating"),
-        ((script(9, "on_log"), Frame(SITE + "transformers/trainer.py", 1, "_maybe_log_save_evaluate")), ""),
+        (
+            (script(9, "score"), Frame(SITE + "transformers/trainer.py", 1, "evaluation_loop")),
+            "evaluating",
+        ),
+        (
+            (
+                script(9, "on_log"),
+                Frame(SITE + "transformers/trainer.py", 1, "_maybe_log_save_evaluate"),
+            ),
+            "",
+        ),
         ((script(9, "fetch"), script(3, "eval_and_train")), ""),
     ],
 )
@@ -153,15 +218,26 @@ def test_long_tasks_are_recognised_by_their_frames(stack, task):
 
 def test_other_functions_and_more_collectives_are_progress_but_other_lines_are_not():
     def state(stack, count=9):
-        return examine(Sample((script(5, "poll"),), Recording((), 9)), Sample(stack, Recording((pending(),), count))).state
+        return examine(
+            Sample((script(5, "poll"),), Recording((), 9)),
+            Sample(stack, Recording((pending(),), count)),
+        ).state
 
-    assert state((script(6, "poll"),)) == state((Frame(STANDARD + "pathlib.py", 1, "exists"), script(5, "poll"))) == "waiting"
+    assert (
+        state((script(6, "poll"),))
+        == state((Frame(STANDARD + "pathlib.py", 1, "exists"), script(5, "poll")))
+        == "waiting"
+    )
     assert state((script(20, "forward"),)) == state((script(5, "poll"),), count=10) == "working"
 
 
 @pytest.mark.parametrize(
     ("file", "is_debugger"),
-    [(STANDARD + "pdb.py", True), (SITE + "_pydevd_bundle/pydevd_frame.py", True), ("/srv/my_pdb.py", False)],
+    [
+        (STANDARD + "pdb.py", True),
+        (SITE + "_pydevd_bundle/pydevd_frame.py", True),
+        ("/srv/my_pdb.py", False),
+    ],
 )
 def test_a_prompt_is_seen_in_the_stack(file, is_debugger):
     assert (seen(Frame(file, 1, "prompt"), script(3)).state == "debugged") is is_debugger
@@ -179,7 +255,10 @@ Current thread 0x03 (most recent call first):
   File "/srv/train.py", line 41 in <module>
   File "half"""
     assert parse_dump(dump) == (Frame("/a b/hooks.py", 12, "watch"), BACKWARD, script(41))
-    assert place_of(parse_dump(dump)[1:]) == "train.py:41, inside torch/autograd/graph.py:979 (_engine_run_backward)"
+    assert (
+        place_of(parse_dump(dump)[1:])
+        == "train.py:41, inside torch/autograd/graph.py:979 (_engine_run_backward)"
+    )
 
 
 def test_an_idle_loader_worker_is_not_at_the_line_where_it_was_forked():
@@ -195,24 +274,43 @@ def test_the_installed_recorder_gives_names_sizes_and_lines():
     last = dump["entries"][-1] | {"process_group": ["0", "default_pg"], "retired": False}
     lines = collectives.unfinished_lines(c10d._dump_fr_trace)
     (call,) = collectives.parse(json.dumps({"entries": [last]}).encode(), lines).calls
-    assert (call.group, call.name, call.size, call.is_pending) == ("gloo:0", "all_reduce", "1,024 Float", True)
+    assert (call.group, call.name, call.size, call.is_pending) == (
+        "gloo:0",
+        "all_reduce",
+        "1,024 Float",
+        True,
+    )
     assert call.line.startswith("test_hangs.py:")
     assert collectives.read_recorders().count == last["record_id"] + 1
 
 
 @pytest.mark.parametrize("name", ["nccl2", "nccl-lazy"])
 def test_recorders_that_are_found_by_their_backends_name_are_read(name, monkeypatch):
-    entry = {"record_id": 4, "pg_id": 0, "collective_seq_id": 5, "process_group": ["0", ""], "profiling_name": f"{name}:all_reduce"}
+    entry = {
+        "record_id": 4,
+        "pg_id": 0,
+        "collective_seq_id": 5,
+        "process_group": ["0", ""],
+        "profiling_name": f"{name}:all_reduce",
+    }
 
     def dump_json(collectives, only_active, backend="gloo"):
-        return json.dumps({"entries": [entry | {"state": "scheduled"}] if backend == name else []}).encode()
+        return json.dumps(
+            {"entries": [entry | {"state": "scheduled"}] if backend == name else []}
+        ).encode()
 
     def dump(collectives, stacks, only_active, backend="gloo"):
         return {4: "train.py:41"} if backend == name else {}
 
-    monkeypatch.setitem(sys.modules, c10d.__name__, SimpleNamespace(_dump_fr_trace_json=dump_json, _dump_fr_trace=dump))
+    monkeypatch.setitem(
+        sys.modules,
+        c10d.__name__,
+        SimpleNamespace(_dump_fr_trace_json=dump_json, _dump_fr_trace=dump),
+    )
     monkeypatch.setattr(collectives, "unfinished_lines", lambda dump: dump(True, True, True))
-    assert collectives.read_recorders() == Recording((Call(f"{name}:0", 5, "all_reduce", is_pending=True, line="train.py:41"),), 5)
+    assert collectives.read_recorders() == Recording(
+        (Call(f"{name}:0", 5, "all_reduce", is_pending=True, line="train.py:41"),), 5
+    )
 
 
 def test_a_rank_that_spins_at_one_line_behind_its_device_does_not_count_as_working():
@@ -220,7 +318,9 @@ def test_a_rank_that_spins_at_one_line_behind_its_device_does_not_count_as_worki
         stack = (Frame(SITE + "transformers/trainer.py", line, "_inner_training_loop"), script(60))
         return Sample(stack, Recording((DONE,), 9), has_queued_work=has_queued_work)
 
-    assert among(IN_BACKWARD, examine(at(1922), at(1922), is_busy=True)).text.startswith("Rank 1 is stuck on its device at train.py:60")
+    assert among(IN_BACKWARD, examine(at(1922), at(1922), is_busy=True)).text.startswith(
+        "Rank 1 is stuck on its device at train.py:60"
+    )
     assert examine(at(1900), at(1922), is_busy=True).state == "working"
     assert examine(at(1922, False), at(1922), is_busy=True).state == "working"
     assert examine(at(1922), at(1922, False), is_busy=True).state == "working"
@@ -228,9 +328,20 @@ def test_a_rank_that_spins_at_one_line_behind_its_device_does_not_count_as_worki
 
 def test_an_optimizer_may_keep_its_device_busy_at_one_line_but_its_closure_may_not():
     step = (Frame(SITE + "torch/optim/optimizer.py", 500, "wrapper"), script(60))
-    update = Sample((Frame(SITE + "soap.py", 9, "factorise"), *step), Recording((DONE,), 9), has_queued_work=True)
-    closure = Sample((script(20, "training_step"), script(30, "closure"), *step), Recording((DONE,), 9), has_queued_work=True)
-    assert [examine(one, one, is_busy=True).state for one in (update, closure)] == ["working", "stuck"]
+    update = Sample(
+        (Frame(SITE + "soap.py", 9, "factorise"), *step),
+        Recording((DONE,), 9),
+        has_queued_work=True,
+    )
+    closure = Sample(
+        (script(20, "training_step"), script(30, "closure"), *step),
+        Recording((DONE,), 9),
+        has_queued_work=True,
+    )
+    assert [examine(one, one, is_busy=True).state for one in (update, closure)] == [
+        "working",
+        "stuck",
+    ]
 
 
 def test_each_live_group_gives_its_first_unfinished_call_and_the_one_before():
@@ -239,7 +350,13 @@ def test_each_live_group_gives_its_first_unfinished_call_and_the_one_before():
         return ids | {"process_group": ["0", ""], "profiling_name": name, "state": state} | more
 
     destroyed = entry(0, 90, "scheduled")
-    entries = [destroyed, entry(1, 1, "completed"), entry(1, 2, "completed"), entry(1, 3, "started"), entry(1, 4, "scheduled")]
+    entries = [
+        destroyed,
+        entry(1, 1, "completed"),
+        entry(1, 2, "completed"),
+        entry(1, 3, "started"),
+        entry(1, 4, "scheduled"),
+    ]
     entries.insert(1, entry(1, 1, "scheduled", "nccl:part_of_a_coalesced_call"))
     entries.append(entry(1, 4, "scheduled", "nccl:send 0->1", is_p2p=True))
     calls = collectives.parse(json.dumps({"entries": entries}).encode()).calls

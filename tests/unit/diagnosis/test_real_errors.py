@@ -21,26 +21,46 @@ from unbroken.diagnosis.errors import kind_of_exception, read_error
 from unbroken.diagnosis.hangs import Late
 from unbroken.worker.last_words import OUTPUT_SUFFIX, RECORDER_SUFFIX
 
-HINT = "\nFor debugging consider passing CUDA_LAUNCH_BLOCKING=1\nCompile with `TORCH_USE_CUDA_DSA` to enable device-side assertions.\n"
+HINT = (
+    "\nFor debugging consider passing CUDA_LAUNCH_BLOCKING=1\nCompile with `TORCH_USE_CUDA_DSA` "
+    "to enable device-side assertions.\n"
+)
 CUDA = "torch.AcceleratorError: CUDA error: {}" + HINT
-NCCL = "torch.distributed.DistBackendError: NCCL error in: NCCLUtils.cpp:77, {}, NCCL version 2.27.5\n{}: words.\nLast error:\n{}"
+NCCL = (
+    "torch.distributed.DistBackendError: NCCL error in: NCCLUtils.cpp:77, {}, NCCL version "
+    "2.27.5\n{}: words.\nLast error:\n{}"
+)
 NCCL_CUDA = NCCL.format("unhandled cuda error", "ncclUnhandledCudaError", "{}")
 NCCL_SYSTEM = NCCL.format("unhandled system error", "ncclSystemError", "{}")
 REMOTE = "remote process exited or there was a network error"
 IB = "NET/IB: Got completion from peer 192.0.2.7<41233> with status=12 opcode=129"
 LINK_DOWN = NCCL.format(REMOTE, "ncclRemoteError", IB)
-S3 = "botocore.exceptions.ClientError: An error occurred ({}) when calling the GetObject operation (reached max retries: 4): words"
-ARROW = "OSError: When reading information for key 'a' in bucket 'b': AWS Error {} during HeadObject operation: No response body."
+S3 = (
+    "botocore.exceptions.ClientError: An error occurred ({}) when calling the GetObject operation "
+    "(reached max retries: 4): words"
+)
+ARROW = (
+    "OSError: When reading information for key 'a' in bucket 'b': AWS Error {} during HeadObject "
+    "operation: No response body."
+)
 BUS = "RuntimeError: DataLoader worker (pid 7) is killed by signal: Bus error. "
 BUS += "It is possible that dataloader's workers are out of shared memory."
-NO_FABRIC_MANAGER = "RuntimeError: Unexpected error from cudaGetDeviceCount(). Error 802: system not yet initialized"
+NO_FABRIC_MANAGER = (
+    "RuntimeError: Unexpected error from cudaGetDeviceCount(). Error 802: system not yet "
+    "initialized"
+)
 
 MESSAGES = {
     ("device", "device"): [
         CUDA.format("uncorrectable ECC error encountered"),
         CUDA.format("uncorrectable NVLink error detected during the execution"),
-        NCCL.format("unhandled cuda error", "ncclUnhandledCudaError", "Cuda failure 'uncorrectable ECC error encountered'"),
-        "RuntimeError: copy:Copy.cpp:60 NPU function error: HBM MULTI BIT ECC ERROR.time is 1, error code is 507054",
+        NCCL.format(
+            "unhandled cuda error",
+            "ncclUnhandledCudaError",
+            "Cuda failure 'uncorrectable ECC error encountered'",
+        ),
+        "RuntimeError: copy:Copy.cpp:60 NPU function error: HBM MULTI BIT ECC ERROR.time is 1, "
+        "error code is 507054",
         NCCL_CUDA.format("Cuda failure 214 'uncorrectable ECC error encountered'"),
     ],
     ("device", "node"): [
@@ -48,13 +68,16 @@ MESSAGES = {
         NCCL_SYSTEM.format("nvmlDeviceGetHandleByIndex(3) failed: GPU is lost"),
     ],
     ("device", ""): [
-        "RuntimeError: common/gemm/cublaslt_gemm.cu:412 in function cublas_gemm: CUDA Error: unspecified launch failure",
+        "RuntimeError: common/gemm/cublaslt_gemm.cu:412 in function cublas_gemm: CUDA Error: "
+        "unspecified launch failure",
         CUDA.format("an illegal memory access was encountered"),
         CUDA.format("unspecified launch failure"),
         CUDA.format("Invalid access of peer GPU memory over nvlink or a hardware error"),
-        "RuntimeError: CUDA error: CUBLAS_STATUS_EXECUTION_FAILED when calling `cublasGemmEx(handle)`",
+        "RuntimeError: CUDA error: CUBLAS_STATUS_EXECUTION_FAILED when calling "
+        "`cublasGemmEx(handle)`",
         "RuntimeError: cuDNN error: CUDNN_STATUS_INTERNAL_ERROR",
-        "RuntimeError: HIP error: unspecified launch failure\nCompile with `TORCH_USE_HIP_DSA` to enable device-side assertions.",
+        "RuntimeError: HIP error: unspecified launch failure\nCompile with `TORCH_USE_HIP_DSA` to "
+        "enable device-side assertions.",
         "RuntimeError: ACL stream synchronize failed, error code:507015",
         "RuntimeError: level_zero backend failed with error: 20 (UR_RESULT_ERROR_DEVICE_LOST)",
     ],
@@ -71,53 +94,83 @@ MESSAGES = {
     ("device_memory", ""): [
         NCCL_CUDA.format("Cuda failure 2 'out of memory'"),
         NCCL_CUDA.format("Failed to CUDA calloc 10485760 bytes"),
-        "Queue 0x7f aborting with error : HSA_STATUS_ERROR_OUT_OF_RESOURCES: The runtime failed to allocate the necessary resources.",
+        "Queue 0x7f aborting with error : HSA_STATUS_ERROR_OUT_OF_RESOURCES: The runtime failed "
+        "to allocate the necessary resources.",
         CUDA.format("out of memory"),
-        "RuntimeError: level_zero backend failed with error: 39 (UR_RESULT_ERROR_OUT_OF_DEVICE_MEMORY)",
+        "RuntimeError: level_zero backend failed with error: 39 "
+        "(UR_RESULT_ERROR_OUT_OF_DEVICE_MEMORY)",
     ],
     ("host_memory", ""): [
         BUS,
         "RuntimeError: unable to write to file </torch_18_3_0>: No space left on device (28)",
         NCCL.format(
-            "unhandled system error", "ncclSystemError", "Error while creating shared memory segment /dev/shm/nccl-x (size 9637888)"
+            "unhandled system error",
+            "ncclSystemError",
+            "Error while creating shared memory segment /dev/shm/nccl-x (size 9637888)",
         ),
     ],
     ("network", ""): [
         LINK_DOWN,
-        NCCL.format("unhandled system error", "ncclSystemError", "Call to ibv_modify_qp failed with error Connection timed out"),
-        "RuntimeError: HCCL function error: HcclAllreduce, error code is 9\nEI0006: Getting socket times out.",
-        "RuntimeError: oneCCL: atl_ofi.cpp:1036 prov_ep_handle_cq_err: EXCEPTION: fi_cq_readerr: err: 5",
+        NCCL.format(
+            "unhandled system error",
+            "ncclSystemError",
+            "Call to ibv_modify_qp failed with error Connection timed out",
+        ),
+        "RuntimeError: HCCL function error: HcclAllreduce, error code is 9\nEI0006: Getting "
+        "socket times out.",
+        "RuntimeError: oneCCL: atl_ofi.cpp:1036 prov_ep_handle_cq_err: EXCEPTION: fi_cq_readerr: "
+        "err: 5",
     ],
-    ("peer", ""): [NCCL.format(REMOTE, "ncclRemoteError", "socketProgress: Connection closed by remote peer n2<41233>")],
+    ("peer", ""): [
+        NCCL.format(
+            REMOTE, "ncclRemoteError", "socketProgress: Connection closed by remote peer n2<41233>"
+        )
+    ],
     ("storage", ""): [
-        "RuntimeError: [enforce fail at inline_container.cc:672] . unexpected pos 1660160 vs 1660052",
+        "RuntimeError: [enforce fail at inline_container.cc:672] . unexpected pos 1660160 vs "
+        "1660052",
         *(
             f"OSError: {OSError(number, os.strerror(number), '/data/a')}"
-            for number in (errno.ESTALE, errno.EIO, errno.ENOTCONN, errno.EDQUOT, errno.ENOSPC, errno.EROFS, errno.ECONNABORTED)
+            for number in (
+                errno.ESTALE,
+                errno.EIO,
+                errno.ENOTCONN,
+                errno.EDQUOT,
+                errno.ENOSPC,
+                errno.EROFS,
+                errno.ECONNABORTED,
+            )
         ),
         "BrokenPipeError: [Errno 108] Cannot send after transport endpoint shutdown",
         "TimeoutError: [Errno 110] Connection timed out: '/data/a'",
-        "safetensors_rust.SafetensorError: Error while serializing: I/O error: Disk quota exceeded (os error 122)",
-        "RuntimeError: [enforce fail at inline_container.cc:778] . PytorchStreamWriter failed writing file data/0: file write failed",
+        "safetensors_rust.SafetensorError: Error while serializing: I/O error: Disk quota "
+        "exceeded (os error 122)",
+        "RuntimeError: [enforce fail at inline_container.cc:778] . PytorchStreamWriter failed "
+        "writing file data/0: file write failed",
         S3.format("SlowDown"),
         S3.format("503"),
-        'botocore.exceptions.EndpointConnectionError: Could not connect to the endpoint URL: "https://b.example/a"',
+        "botocore.exceptions.EndpointConnectionError: Could not connect to the endpoint URL: "
+        '"https://b.example/a"',
         "OSError: [Errno 16] Please reduce your request rate.",
         ARROW.format("NETWORK_CONNECTION"),
-        "obstore.exceptions.GenericError: Generic S3 error: Server returned non-2xx status code: 503 Service Unavailable",
+        "obstore.exceptions.GenericError: Generic S3 error: Server returned non-2xx status code: "
+        "503 Service Unavailable",
         "gcsfs.retry.HttpError: Backend Error, 503",
         "google.api_core.exceptions.ServiceUnavailable: 503 GET https://b.example/a: Backend Error",
         "azure.core.exceptions.HttpResponseError: The server is busy.\nErrorCode:ServerBusy",
     ],
     ("service", ""): [
-        "ConnectionError: 429 Client Error: Too Many Requests for url: https://hub.example/api/models/x",
-        "huggingface_hub.errors.HfHubHTTPError: (Request ID: 1)\n\n429 Too Many Requests: you have reached your 'api' rate limit.",
+        "ConnectionError: 429 Client Error: Too Many Requests for url: "
+        "https://hub.example/api/models/x",
+        "huggingface_hub.errors.HfHubHTTPError: (Request ID: 1)\n\n429 Too Many Requests: you "
+        "have reached your 'api' rate limit.",
         "httpx.HTTPStatusError: Server error '502 Bad Gateway' for url 'https://hub.example/x'",
         "httpx.ConnectError: [Errno -3] Temporary failure in name resolution",
         "urllib.error.URLError: <urlopen error [Errno 111] Connection refused>",
         "urllib.error.HTTPError: HTTP Error 503: Service Unavailable",
         "ConnectionRefusedError: [Errno 111] Connection refused",
-        "OSError: We couldn't connect to 'https://hub.example' to load the files, and couldn't find them in the cached files.",
+        "OSError: We couldn't connect to 'https://hub.example' to load the files, and couldn't "
+        "find them in the cached files.",
         "ConnectionError: Couldn't reach 'a/b' on the Hub (ReadTimeout)",
         "wandb.errors.errors.CommError: Run initialization has timed out after 90.0 sec.",
     ],
@@ -127,9 +180,15 @@ MESSAGES = {
         CUDA.format("invalid device ordinal"),
         CUDA.format("no kernel image is available for execution on the device"),
         "RuntimeError: CUDA error: CUBLAS_STATUS_NOT_SUPPORTED when calling `cublasGemmEx(handle)`",
-        NCCL.format("invalid usage", "ncclInvalidUsage", "Duplicate GPU detected : rank 0 and rank 1 both on CUDA device 1000"),
-        "torch.distributed.DistNetworkError: The server socket has failed to listen on any local network address. name: EADDRINUSE",
-        "requests.exceptions.HTTPError: 404 Client Error: Not Found for url: https://hub.example/503",
+        NCCL.format(
+            "invalid usage",
+            "ncclInvalidUsage",
+            "Duplicate GPU detected : rank 0 and rank 1 both on CUDA device 1000",
+        ),
+        "torch.distributed.DistNetworkError: The server socket has failed to listen on any local "
+        "network address. name: EADDRINUSE",
+        "requests.exceptions.HTTPError: 404 Client Error: Not Found for url: "
+        "https://hub.example/503",
         "ConnectionError: 401 Client Error: Unauthorized for url: https://hub.example/x",
         "httpx.HTTPStatusError: Client error '403 Forbidden' for url 'https://hub.example/x'",
         "ConnectionError: Couldn't reach 'a/b' on the Hub (OfflineModeIsEnabled)",
@@ -146,7 +205,10 @@ MESSAGES = {
 }
 
 
-@pytest.mark.parametrize(("expected", "message"), [(key, message) for key, messages in MESSAGES.items() for message in messages])
+@pytest.mark.parametrize(
+    ("expected", "message"),
+    [(key, message) for key, messages in MESSAGES.items() for message in messages],
+)
 def test_a_whole_message_gives_its_kind_and_the_broken_part(expected, message):
     assert read_error(message)[:2] == expected
 
@@ -175,7 +237,9 @@ def chained(*errors, explicit=True):
 
 def from_loader(error):
     with pytest.raises(Exception, match="Original Traceback") as raised:
-        ExceptionWrapper((type(error), error, error.__traceback__), "in DataLoader worker process 0").reraise()
+        ExceptionWrapper(
+            (type(error), error, error.__traceback__), "in DataLoader worker process 0"
+        ).reraise()
     return raised.value
 
 
@@ -184,7 +248,11 @@ def stale():
 
 
 def from_hub(cause):
-    return chained(cause, LocalEntryNotFoundError("An error happened"), OSError("We couldn't connect to 'https://hub.example'"))
+    return chained(
+        cause,
+        LocalEntryNotFoundError("An error happened"),
+        OSError("We couldn't connect to 'https://hub.example'"),
+    )
 
 
 @pytest.mark.parametrize("wrap", [lambda error: error, from_loader])
@@ -193,8 +261,18 @@ def from_hub(cause):
     [
         (lambda: chained(stale(), ValueError("bad shard")), "storage"),
         (lambda: chained(stale(), ValueError(f"bad shard: {stale()}"), explicit=False), "storage"),
-        (lambda: chained(stale(), NameError("name 'log' is not defined"), explicit=False), "script"),
-        (lambda: chained(RuntimeError(f"CUDA error: unspecified launch failure{HINT}"), KeyError("loss"), explicit=False), "device"),
+        (
+            lambda: chained(stale(), NameError("name 'log' is not defined"), explicit=False),
+            "script",
+        ),
+        (
+            lambda: chained(
+                RuntimeError(f"CUDA error: unspecified launch failure{HINT}"),
+                KeyError("loss"),
+                explicit=False,
+            ),
+            "device",
+        ),
         (lambda: from_hub(OSError("503 Server Error: Service Unavailable for url: x")), "service"),
         (lambda: from_hub(OSError("403 Forbidden: None.")), "script"),
         (lambda: from_hub(OSError("outgoing traffic has been disabled")), "script"),
@@ -205,7 +283,9 @@ def test_the_causes_of_an_exception_count(make, kind, wrap):
 
 
 def ended(folder, ends, progress=Progress()):  # noqa: B008
-    """`ends` has each rank's exception or message, or its exit code and last output, in the order of their ends."""
+    """`ends` has each rank's exception or message, or its exit code and last output, in the order
+    of their ends.
+    """
     failed = {}
     for order, (rank, end) in enumerate(ends.items()):
         path = written = folder / f"{rank}.json"
@@ -214,29 +294,57 @@ def ended(folder, ends, progress=Progress()):  # noqa: B008
         elif isinstance(end, str):
             path.write_text(json.dumps({"message": {"message": end}}))
         else:
-            extra = {"py_callstack": "".join(traceback.format_exception(end)), "kinds": " ".join(one.__name__ for one in type(end).__mro__)}
-            path.write_text(json.dumps({"message": {"message": f"{type(end).__name__}: {end}", "extraInfo": extra}}))
+            extra = {
+                "py_callstack": "".join(traceback.format_exception(end)),
+                "kinds": " ".join(one.__name__ for one in type(end).__mro__),
+            }
+            path.write_text(
+                json.dumps(
+                    {"message": {"message": f"{type(end).__name__}: {end}", "extraInfo": extra}}
+                )
+            )
         os.utime(written, (order + 1, order + 1))
         failed[rank] = (end[0] if isinstance(end, tuple) else 1, str(path))
     rank, error = root_cause(failed)
-    failure = Failure(at_s=0, codes=tuple((rank, code) for rank, (code, _) in failed.items()), rank=rank, error=error, step=9)
-    return explain(failure, {rank: path for rank, (_, path) in failed.items()}, progress, was_oom_kill=False)
+    failure = Failure(
+        at_s=0,
+        codes=tuple((rank, code) for rank, (code, _) in failed.items()),
+        rank=rank,
+        error=error,
+        step=9,
+    )
+    return explain(
+        failure, {rank: path for rank, (_, path) in failed.items()}, progress, was_oom_kill=False
+    )
 
 
 def watchdog(error):
-    text = f"[PG ID 0 PG GUID 0(default_pg) Rank 1] Process group watchdog thread terminated with exception: {error}\n"
+    text = (
+        "[PG ID 0 PG GUID 0(default_pg) Rank 1] Process group watchdog thread terminated with "
+        f"exception: {error}\n"
+    )
     text += "Exception raised from run at ProcessGroupNCCL.cpp:2063 (most recent call first):\n"
-    text += "".join(f"frame #{number}: <unknown function> + 0xdc253 (0x7f in libtorch_cuda.so)\n" for number in range(40))
+    text += "".join(
+        f"frame #{number}: <unknown function> + 0xdc253 (0x7f in libtorch_cuda.so)\n"
+        for number in range(40)
+    )
     logged = f"step 8\n[rank1]:[E101 10:00:00.1 ProcessGroupNCCL.cpp:2057] {text}\n"
-    return f"{logged}terminate called after throwing an instance of 'c10::DistBackendError'\n  what():  {text}"
+    return (
+        f"{logged}terminate called after throwing an instance of 'c10::DistBackendError'\n  "
+        f"what():  {text}"
+    )
 
 
 ABORT = -signal.SIGABRT
 FABRIC = watchdog(f"NCCL error: {REMOTE}\nLast error:\n{IB}")
 ECC = watchdog(f"CUDA error: uncorrectable ECC error encountered{HINT}")
-HSA = "Memory access fault by GPU node-2 (Agent handle: 0x5) on address 0x7f. Reason: Page not present or supervisor privilege.\n"
+HSA = (
+    "Memory access fault by GPU node-2 (Agent handle: 0x5) on address 0x7f. Reason: Page not "
+    "present or supervisor privilege.\n"
+)
 TRACEBACK = (
-    '[rank1]: Traceback (most recent call last):\n[rank1]:   File "a.py", line 1, in f\n[rank1]: OSError: [Errno 116] Stale file handle\n'
+    '[rank1]: Traceback (most recent call last):\n[rank1]:   File "a.py", line 1, in f\n[rank1]: '
+    "OSError: [Errno 116] Stale file handle\n"
 )
 
 
@@ -246,11 +354,18 @@ TRACEBACK = (
         (ABORT, FABRIC, "network", "", f"SIGABRT: {IB}"),
         (128 + signal.SIGABRT, FABRIC, "network", "", IB),
         (ABORT, ECC, "device", "device", "uncorrectable ECC error encountered"),
-        (ABORT, watchdog("[Rank 1] Watchdog caught collective operation timeout: WorkNCCL(SeqNum=4)"), "timeout", "", "WorkNCCL(SeqNum=4)"),
+        (
+            ABORT,
+            watchdog("[Rank 1] Watchdog caught collective operation timeout: WorkNCCL(SeqNum=4)"),
+            "timeout",
+            "",
+            "WorkNCCL(SeqNum=4)",
+        ),
         (ABORT, f" 40%|####  | 4/10{HSA}", "device", "", "supervisor privilege"),
         (
             ABORT,
-            "terminate called after throwing an instance of 'std::out_of_range'\n  what():  map::at\n",
+            "terminate called after throwing an instance of 'std::out_of_range'\n  what():  "
+            "map::at\n",
             "unknown",
             "",
             "SIGABRT: map::at",
@@ -262,21 +377,28 @@ TRACEBACK = (
         (ABORT, "sample: my GPU has fallen off the bus\n", "unknown", "", "SIGABRT"),
         (
             -signal.SIGSEGV,
-            f"[W101 10:00:00.1 socket.cpp:469] CUDA error: unknown error\nn1:7:7 [0] NCCL WARN {IB}\n",
+            "[W101 10:00:00.1 socket.cpp:469] CUDA error: unknown error\nn1:7:7 [0] NCCL WARN "
+            f"{IB}\n",
             "unknown",
             "",
             "SIGSEGV",
         ),
     ],
 )
-def test_an_end_without_an_exception_is_read_from_the_last_output(tmp_path, code, output, kind, broken, shown):
+def test_an_end_without_an_exception_is_read_from_the_last_output(
+    tmp_path, code, output, kind, broken, shown
+):
     failure = ended(tmp_path, {1: (code, output)})
     assert (failure.kind, failure.broken) == (kind, broken)
     assert Cause.of(failure, "n1").text.endswith(f"{shown}.")
 
 
 @pytest.mark.parametrize("lost", [LINK_DOWN, (ABORT, FABRIC)], ids=["raised", "aborted"])
-@pytest.mark.parametrize("own", ["KeyError: 'dog'", (-signal.SIGKILL, ""), (ABORT, ECC), (7, "")], ids=["bug", "kill", "ecc", "exit"])
+@pytest.mark.parametrize(
+    "own",
+    ["KeyError: 'dog'", (-signal.SIGKILL, ""), (ABORT, ECC), (7, "")],
+    ids=["bug", "kill", "ecc", "exit"],
+)
 def test_a_network_error_loses_against_another_ranks_own_failure(tmp_path, lost, own):
     assert ended(tmp_path, {0: lost, 1: own}).rank == 1
 
@@ -285,10 +407,21 @@ def test_an_abort_for_a_timeout_is_explained_by_the_flight_recorders_dumps(tmp_p
     def dump(rank, size):
         group = dist.ProcessGroupGloo(dist.HashStore(), 0, 1)
         group.allreduce([torch.ones(size)]).wait()
-        entry = pickle.loads(c10d._dump_fr_trace())["entries"][-1] | {"process_group": ("0", "default_pg"), "retired": False}
-        (tmp_path / f"{rank}.json{RECORDER_SUFFIX}{rank}").write_bytes(pickle.dumps({"entries": [entry]}, protocol=2))
+        entry = pickle.loads(c10d._dump_fr_trace())["entries"][-1] | {
+            "process_group": ("0", "default_pg"),
+            "retired": False,
+        }
+        (tmp_path / f"{rank}.json{RECORDER_SUFFIX}{rank}").write_bytes(
+            pickle.dumps({"entries": [entry]}, protocol=2)
+        )
 
-    timed_out = dict.fromkeys(range(3), (ABORT, watchdog("[Rank 0] Watchdog caught collective operation timeout: WorkNCCL(SeqNum=4)")))
+    timed_out = dict.fromkeys(
+        range(3),
+        (
+            ABORT,
+            watchdog("[Rank 0] Watchdog caught collective operation timeout: WorkNCCL(SeqNum=4)"),
+        ),
+    )
     assert ended(tmp_path, timed_out).kind == "timeout"
     for rank, size in enumerate((8, 8, 5)):
         dump(rank, size)
@@ -305,7 +438,9 @@ def test_an_abort_for_the_network_is_neither_a_lost_peer_nor_a_hang(tmp_path):
     assert (failure.rank, failure.kind) == (1, "network")
 
 
-@pytest.mark.parametrize(("status", "expected"), [("503 Server Error", False), ("404 Client Error", True)])
+@pytest.mark.parametrize(
+    ("status", "expected"), [("503 Server Error", False), ("404 Client Error", True)]
+)
 def test_an_outage_is_no_mistake_whatever_its_type(tmp_path, status, expected):
     ended(tmp_path, {0: chained(OSError(status), LocalEntryNotFoundError("An error happened"))})
     assert is_mistake(1, str(tmp_path / "0.json")) == expected
@@ -316,7 +451,12 @@ def test_an_outage_is_no_mistake_whatever_its_type(tmp_path, status, expected):
     [
         (BUS, "/dev/shm"),
         (NO_FABRIC_MANAGER, "Fabric Manager"),
-        (chained(OSError(errno.EDQUOT, "Disk quota exceeded"), RuntimeError("cannot write the cache")), "free space there"),
+        (
+            chained(
+                OSError(errno.EDQUOT, "Disk quota exceeded"), RuntimeError("cannot write the cache")
+            ),
+            "free space there",
+        ),
     ],
 )
 def test_the_remedy_fits_the_error(tmp_path, error, remedy):
@@ -324,18 +464,39 @@ def test_the_remedy_fits_the_error(tmp_path, error, remedy):
 
 
 def test_a_failed_registration_names_the_limit_on_locked_memory(tmp_path):
-    failure = ended(tmp_path, {1: NCCL_SYSTEM.format("Call to ibv_reg_mr_iova2 failed with error Cannot allocate memory")})
+    failure = ended(
+        tmp_path,
+        {
+            1: NCCL_SYSTEM.format(
+                "Call to ibv_reg_mr_iova2 failed with error Cannot allocate memory"
+            )
+        },
+    )
     assert failure.kind == "host_memory" and "ulimit -l" in Cause.of(failure, "n1").remedy
 
 
-@pytest.mark.parametrize("last", ["", "Queue 0x7f aborting with error : HSA_STATUS_ERROR_EXCEPTION: a hardware exception\n"])
+@pytest.mark.parametrize(
+    "last",
+    ["", "Queue 0x7f aborting with error : HSA_STATUS_ERROR_EXCEPTION: a hardware exception\n"],
+)
 def test_an_abort_after_an_assertion_on_rocm_is_the_scripts(tmp_path, last):
-    output = "Loss.hip:250: nll_loss_forward: Device-side assertion `t >= 0 && t < n_classes' failed.\n" + last
+    output = (
+        "Loss.hip:250: nll_loss_forward: Device-side assertion `t >= 0 && t < n_classes' failed.\n"
+        + last
+    )
     assert ended(tmp_path, {1: (ABORT, output)}).kind == "script"
 
 
-@pytest.mark.parametrize(("error", "kind"), [("CUBLAS_STATUS_NOT_INITIALIZED", "script"), ("uncorrectable ECC error", "device")])
-def test_a_printed_assertion_explains_a_later_error_unless_that_proves_a_fault(tmp_path, error, kind):
-    printed = "Indexing.cu:1141: indexSelect: block: [9,0,0], thread: [31,0,0] Assertion `srcIndex < srcSelectDimSize` failed.\n"
+@pytest.mark.parametrize(
+    ("error", "kind"),
+    [("CUBLAS_STATUS_NOT_INITIALIZED", "script"), ("uncorrectable ECC error", "device")],
+)
+def test_a_printed_assertion_explains_a_later_error_unless_that_proves_a_fault(
+    tmp_path, error, kind
+):
+    printed = (
+        "Indexing.cu:1141: indexSelect: block: [9,0,0], thread: [31,0,0] Assertion `srcIndex < "
+        "srcSelectDimSize` failed.\n"
+    )
     (tmp_path / f"1.json{OUTPUT_SUFFIX}").write_text(printed)
     assert ended(tmp_path, {1: CUDA.format(error)}).kind == kind

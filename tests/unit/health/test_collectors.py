@@ -38,16 +38,24 @@ def node(nvml, tmp_path, monkeypatch):
 
 
 def test_a_healthy_node(node, tmp_path):
-    (tmp_path / "rocm-smi").write_text("""#!/bin/sh\necho '{"card0": {"GPU use (%)": "7"}}'\nexit 2""")
+    (tmp_path / "rocm-smi").write_text(
+        """#!/bin/sh\necho '{"card0": {"GPU use (%)": "7"}}'\nexit 2"""
+    )
     (tmp_path / "rocm-smi").chmod(0o755)
     sample = node()()
     assert (sample.events, sample.unavailable) == ([], {"npu-smi": "not installed"})
     gpu, _, amd, host, infiniband, ethernet = sample.devices
-    assert gpu.values.items() >= {"temp_c": 61, "power_w": 412.5, "nvlinks_up": 18, "throttle_power_cap": 1}.items()
+    assert (
+        gpu.values.items()
+        >= {"temp_c": 61, "power_w": 412.5, "nvlinks_up": 18, "throttle_power_cap": 1}.items()
+    )
     assert "Not Supported" in gpu.missing["fan_pct"]
     assert amd.values == {"util_pct": 7}
     assert host.values.items() >= {"io_pressure_pct": 1.25, "edac_corrected": 4}.items()
-    assert infiniband.values.items() >= {"link_up": 1, "link_rate_gbps": 200, "link_flaps": 255}.items()
+    assert (
+        infiniband.values.items()
+        >= {"link_up": 1, "link_rate_gbps": 200, "link_flaps": 255}.items()
+    )
     assert ethernet.values == {"link_up": 1, "link_rate_gbps": 25}
 
 
@@ -56,7 +64,9 @@ def test_a_vanished_gpu_is_a_fault_and_its_successor_is_not_blamed(node, nvml):
     sample()
     nvml.gpus.remove(1)
     for _ in range(2):
-        assert [(event.device, event.severity) for event in sample().events] == [("GPU-1", "failing")]
+        assert [(event.device, event.severity) for event in sample().events] == [
+            ("GPU-1", "failing")
+        ]
 
 
 def test_a_lost_gpu_is_a_fault_and_a_forbidden_one_is_not(node, nvml):
@@ -73,7 +83,11 @@ def test_I17_a_source_that_hangs_or_crashes_costs_only_its_own_readings():
         release.wait(60)
         return Sample()
 
-    collectors = [Collector("hung", hang), Collector("bug", lambda: 1 / 0), Collector("ok", lambda: Sample([Device("d", "gpu", "ok")]))]
+    collectors = [
+        Collector("hung", hang),
+        Collector("bug", lambda: 1 / 0),
+        Collector("ok", lambda: Sample([Device("d", "gpu", "ok")])),
+    ]
     for _ in range(3):
         sample = collect(collectors, CLOCK, 0.5)
         assert (len(sample.devices), list(sample.unavailable)) == (1, ["hung", "bug"])
@@ -94,7 +108,10 @@ def test_a_tool_that_hangs_or_floods_is_killed():
 
 def test_kernel_messages_are_read_once_and_expire(tmp_path):
     log, now = tmp_path / "kmsg", 100
-    log.write_text("4,1,1000000,-;NVRM: Xid (PCI:0000:01:00): 48, old\n4,2,90000000,-;NVRM: Xid (PCI:0000:01:00): 79, new\n")
+    log.write_text(
+        "4,1,1000000,-;NVRM: Xid (PCI:0000:01:00): 48, old\n4,2,90000000,-;NVRM: Xid "
+        "(PCI:0000:01:00): 79, new\n"
+    )
     read = KernelLogReader(log, 60, SimpleNamespace(monotonic=lambda: now))
     for _ in range(2):
         assert [(event.xid, event.count) for event in read().events] == [(79, 1)]
@@ -115,7 +132,9 @@ def test_the_exporter_adds_to_nvml_and_redirects_are_not_followed(node):
         address = f"127.0.0.1:{server.server_port}"
         direct, moved = node(dcgm_url=address)(), node(dcgm_url=f"{address}/moved")()
         server.shutdown()
-    assert [device.values.get("mem_temp_c") for device in direct.devices if device.kind == "gpu"] == [None, 66]
+    assert [
+        device.values.get("mem_temp_c") for device in direct.devices if device.kind == "gpu"
+    ] == [None, 66]
     assert moved.unavailable["DCGM"] == "HTTP status 302"
 
 
@@ -125,15 +144,21 @@ def test_without_the_kernel_log_xids_come_from_nvml(node, nvml, tmp_path):
     assert "kernel log" in sample().unavailable
     nvml.xids += [(2, 79), (1, 13), (1, 13), (1, 154)]
     for _ in range(2):
-        assert [(event.device, event.xid, event.count) for event in sample().events] == [("gpu1", 79, 1), ("gpu0", 13, 2)]
+        assert [(event.device, event.xid, event.count) for event in sample().events] == [
+            ("gpu1", 79, 1),
+            ("gpu0", 13, 2),
+        ]
 
 
 @pytest.mark.parametrize(
-    ("supported", "count"), [("COUNT_RCV_ERRORS", 18 * 5), ("ERROR_DL_CRC", 18 * 5), ("CRC_FLIT_ERROR_COUNT_TOTAL", 5)]
+    ("supported", "count"),
+    [("COUNT_RCV_ERRORS", 18 * 5), ("ERROR_DL_CRC", 18 * 5), ("CRC_FLIT_ERROR_COUNT_TOTAL", 5)],
 )
 def test_nvlink_errors_of_each_generation(nvml, supported, count):
     values = dict.fromkeys(("COUNT_RCV_ERRORS", "ERROR_DL_CRC")) | {supported: 5}
-    nvml.fields |= {getattr(pynvml, f"NVML_FI_DEV_NVLINK_{name}"): value for name, value in values.items()}
+    nvml.fields |= {
+        getattr(pynvml, f"NVML_FI_DEV_NVLINK_{name}"): value for name, value in values.items()
+    }
     assert NvmlReader()().devices[0].values["nvlink_crc_errors"] == count
 
 
@@ -152,10 +177,15 @@ def test_nvlink_errors_of_each_generation(nvml, supported, count):
 )
 def test_the_fault_states_of_nvml(nvml, function, members, rules):
     nvml.structs[function] = members
-    assert [one.rule for one in Predictor().assess(0, NvmlReader()()) if one.device == "gpu0"] == rules
+    assert [
+        one.rule for one in Predictor().assess(0, NvmlReader()()) if one.device == "gpu0"
+    ] == rules
 
 
-@pytest.mark.parametrize(("setting", "suspects"), [("", ["ib1:1"]), ("ib", ["ib1:1"]), ("=ib0:1", []), ("^ib1", []), ("^ib0", ["ib1:1"])])
+@pytest.mark.parametrize(
+    ("setting", "suspects"),
+    [("", ["ib1:1"]), ("ib", ["ib1:1"]), ("=ib0:1", []), ("^ib1", []), ("^ib0", ["ib1:1"])],
+)
 def test_a_port_must_be_up_unless_nccl_leaves_it_out(tmp_path, monkeypatch, setting, suspects):
     write_node(tmp_path, 2)
     (tmp_path / "sys/class/infiniband/ib1/ports/1/state").write_text("1: DOWN")
@@ -177,6 +207,8 @@ def test_corrected_errors_of_long_ago_do_not_add_up(tmp_path):
 @pytest.mark.parametrize("outcome", [lambda *_: (2, "pump stopped"), lambda *_: 1 / 0])
 def test_the_arguments_of_a_check_are_not_reported(node, tmp_path, monkeypatch, outcome):
     (tmp_path / "pump").touch(0o755)
-    monkeypatch.setattr(tools, "run", lambda command, _: outcome() if command[0] == "pump" else (0, ""))
+    monkeypatch.setattr(
+        tools, "run", lambda command, _: outcome() if command[0] == "pump" else (0, "")
+    )
     reported = repr(node(checks=["pump --key hunter2"])())
     assert "check pump" in reported and "hunter2" not in reported

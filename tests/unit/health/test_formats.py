@@ -18,7 +18,7 @@ XML = """<?xml version="1.0" ?>
 <remapped_rows><remapped_row_pending>Yes</remapped_row_pending></remapped_rows><temperature><gpu_temp>71 C</gpu_temp></temperature>
 <gpu_power_readings><power_draw>310.50 W</power_draw></gpu_power_readings>
 <module_power_readings><power_draw>900 W</power_draw></module_power_readings>
-</gpu></nvidia_smi_log>"""
+</gpu></nvidia_smi_log>"""  # noqa: E501
 TEXT = """==============NVSMI LOG==============
 GPU 00000008:9B:00.0
     Product Brand : NVIDIA
@@ -42,7 +42,10 @@ GPU 00000008:9B:00.0
         Average Power Draw : N/A
         Instantaneous Power Draw : 310.50 W
     Processes : None"""
-CSV = "index, temperature.gpu, power.draw [W], fan.speed [%]\n0, 50, 80.00 W, [N/A]\n0, 71, 310.50 W, [N/A]"
+CSV = (
+    "index, temperature.gpu, power.draw [W], fan.speed [%]\n0, 50, 80.00 W, [N/A]\n0, 71, 310.50 "
+    "W, [N/A]"
+)
 NPU = """| NPU   Name | Health       | Power(W)  Temp(C)          Hugepages-Usage(page) |
 | Chip       | Bus-Id       | AICore(%) Memory-Usage(MB) HBM-Usage(MB)         |
 | 2     910B | Warning      | -         51               0 / 0                 |
@@ -50,11 +53,28 @@ NPU = """| NPU   Name | Health       | Power(W)  Temp(C)          Hugepages-Usag
 +============+==============+==================================================+"""
 ROCM = """WARNING: a device is in a low-power state
 {"card0": {"Temperature (Sensor edge) (C)": "N/A", "Temperature (Sensor junction) (C)": "48.0", "sclk clock speed:": "(2100Mhz)",
-"Current Socket Graphics Package Power (W)": "140.0", "VRAM Total Memory (B)": "2097152"}}"""
-SATA = json.dumps({"smart_status": {"passed": False}, "ata_smart_attributes": {"table": [{"id": 197, "raw": {"value": 8}}]}})
-NVME = json.dumps({"smartctl": {}, "nvme_smart_health_information_log": {"available_spare": 4, "temperature": 40}})
-IBSTAT = "CA 'ib0'\n\tPort 1:\n\t\tState: Down\n\t\tPhysical state: Polling\n\t\tRate: 10\n\t\tPort GUID: 0x1"
-NVIDIA_VALUES = {"temp_c": 71, "power_w": 310.5, "mem_used_mib": 700, "throttle_hw_thermal": 1, "ecc_uncorrected": 3, "remap_pending": 1}
+"Current Socket Graphics Package Power (W)": "140.0", "VRAM Total Memory (B)": "2097152"}}"""  # noqa: E501
+SATA = json.dumps(
+    {
+        "smart_status": {"passed": False},
+        "ata_smart_attributes": {"table": [{"id": 197, "raw": {"value": 8}}]},
+    }
+)
+NVME = json.dumps(
+    {"smartctl": {}, "nvme_smart_health_information_log": {"available_spare": 4, "temperature": 40}}
+)
+IBSTAT = (
+    "CA 'ib0'\n\tPort 1:\n\t\tState: Down\n\t\tPhysical state: Polling\n\t\tRate: 10\n\t\tPort "
+    "GUID: 0x1"
+)
+NVIDIA_VALUES = {
+    "temp_c": 71,
+    "power_w": 310.5,
+    "mem_used_mib": 700,
+    "throttle_hw_thermal": 1,
+    "ecc_uncorrected": 3,
+    "remap_pending": 1,
+}
 
 
 def scrape(labels='gpu="0"', **fields):
@@ -63,19 +83,51 @@ def scrape(labels='gpu="0"', **fields):
 
 CASES = {
     "xml": (XML, NVIDIA_VALUES),
-    "old xml": (XML.replace("_event_", "_throttle_").replace("gpu_power_", "power_"), NVIDIA_VALUES),
+    "old xml": (
+        XML.replace("_event_", "_throttle_").replace("gpu_power_", "power_"),
+        NVIDIA_VALUES,
+    ),
     "new xml": (XML.replace("power_draw", "instant_power_draw"), NVIDIA_VALUES),
     "text": (TEXT, NVIDIA_VALUES),
     "csv": (CSV, {"temp_c": 71, "power_w": 310.5}),
-    "nvlink": ("GPU 0: X (UUID: GPU-1)\n\t Link 0: 25 GB/s\n\t Link 1: <inactive>", {"nvlinks_up": 1}),
+    "nvlink": (
+        "GPU 0: X (UUID: GPU-1)\n\t Link 0: 25 GB/s\n\t Link 1: <inactive>",
+        {"nvlinks_up": 1},
+    ),
     "dcgm": (
-        scrape(GPU_TEMP=71, MEMORY_TEMP=0, POWER_USAGE="NaN", ECC_DBE_VOL_TOTAL=2**63 - 14, FB_USED=5),
+        scrape(
+            GPU_TEMP=71, MEMORY_TEMP=0, POWER_USAGE="NaN", ECC_DBE_VOL_TOTAL=2**63 - 14, FB_USED=5
+        ),
         {"temp_c": 71, "mem_used_mib": 5},
     ),
-    "new dcgm": (scrape(SM_CLOCK_HERTZ="1.41e+09", GPU_UTIL_RATIO=0.5), {"sm_clock_mhz": 1410, "util_pct": 50}),
-    "mig": ("".join(scrape(f'gpu="0",GPU_I_ID="{i}"', GPU_TEMP=71, FB_USED=i) for i in (1, 2)), {"temp_c": 71, "mem_used_mib": 3}),
-    "npu": (NPU, {"alarm_level": 1, "temp_c": 51, "util_pct": 97, "mem_used_mib": 60000, "mem_total_mib": 65536}),
-    "rocm": (ROCM, {"temp_c": 48, "junction_temp_c": 48, "power_w": 140, "mem_total_mib": 2, "sm_clock_mhz": 2100}),
+    "new dcgm": (
+        scrape(SM_CLOCK_HERTZ="1.41e+09", GPU_UTIL_RATIO=0.5),
+        {"sm_clock_mhz": 1410, "util_pct": 50},
+    ),
+    "mig": (
+        "".join(scrape(f'gpu="0",GPU_I_ID="{i}"', GPU_TEMP=71, FB_USED=i) for i in (1, 2)),
+        {"temp_c": 71, "mem_used_mib": 3},
+    ),
+    "npu": (
+        NPU,
+        {
+            "alarm_level": 1,
+            "temp_c": 51,
+            "util_pct": 97,
+            "mem_used_mib": 60000,
+            "mem_total_mib": 65536,
+        },
+    ),
+    "rocm": (
+        ROCM,
+        {
+            "temp_c": 48,
+            "junction_temp_c": 48,
+            "power_w": 140,
+            "mem_total_mib": 2,
+            "sm_clock_mhz": 2100,
+        },
+    ),
     "sata": (SATA, {"smart_failed": 1, "pending_sectors": 8}),
     "nvme": (NVME, {"available_spare_pct": 4, "temp_c": 40}),
     "ibstat": (IBSTAT, {"link_up": 0, "link_rate_gbps": 10, "link_required": 1}),
@@ -85,9 +137,15 @@ CASES = {
 @pytest.mark.parametrize("case", CASES)
 def test_readings_in_any_encoding(case, tmp_path):
     text, expected = CASES[case]
-    for raw in (text.encode(), text.replace("\n", "\r\n").encode("utf-16"), gzip.compress(text.encode("utf-8-sig"))):
+    for raw in (
+        text.encode(),
+        text.replace("\n", "\r\n").encode("utf-16"),
+        gzip.compress(text.encode("utf-8-sig")),
+    ):
         (tmp_path / "saved").write_bytes(raw)
-        assert [device.values for device in read_saved(str(tmp_path / "saved")).devices] == [expected]
+        assert [device.values for device in read_saved(str(tmp_path / "saved")).devices] == [
+            expected
+        ]
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -96,7 +154,9 @@ def test_truncated_output_is_an_error(case):
         parse(CASES[case][0][:-11])
 
 
-@pytest.mark.parametrize(("row", "message"), [("Total;5", "not a GPU index"), ("0;40.123", "thousands separator")])
+@pytest.mark.parametrize(
+    ("row", "message"), [("Total;5", "not a GPU index"), ("0;40.123", "thousands separator")]
+)
 def test_spreadsheet_additions_are_not_misread(row, message):
     with pytest.raises(ValueError, match=message):
         parse(f"Index;Memory.Used [MiB]\n{row}")
@@ -121,7 +181,9 @@ def test_the_size_limit_applies_after_decompression(tmp_path, monkeypatch):
     ],
 )
 def test_repeated_xids_are_one_event_on_their_gpu(prefix, time):
-    (event,) = merge([parse(XML), parse(f"{prefix}NVRM: Xid (PCI:0008:9b:00): 79, pid=1\n" * 3)]).events
+    (event,) = merge(
+        [parse(XML), parse(f"{prefix}NVRM: Xid (PCI:0008:9b:00): 79, pid=1\n" * 3)]
+    ).events
     assert (event.device, event.xid, event.count, event.time) == ("gpu0", 79, 3, time)
 
 
@@ -137,24 +199,35 @@ def test_repeated_xids_are_one_event_on_their_gpu(prefix, time):
         ("Xid", "154, from 0x1 (Reset) to 0x0 (None)", "healthy"),
         ("SXid", "20034, Fatal, Link 1", "failing"),
         *(("SXid", f"{code}, Non-fatal, Link 1", "healthy") for code in (11012, 20001, 22013)),
-        *(("SXid", f"{code}, Non-fatal, Link 1", "suspect") for code in (10004, 11004, 12028, 19084)),
+        *(
+            ("SXid", f"{code}, Non-fatal, Link 1", "suspect")
+            for code in (10004, 11004, 12028, 19084)
+        ),
         ("Xid", "45, Ch 00000001 caused by previous Xid 31", "healthy"),
         ("Xid", "45, Ch 00000001 caused by previous Xid 149", "suspect"),
         ("Xid", "45, Ch 00000001 caused by previous Xid 95", "failing"),
     ],
 )
 def test_xid_triage(kind, message, severity):
-    assert [event.severity for event in parse(f"[1.0] {kind} (PCI:0000:01:00): {message}").events] == [severity]
+    assert [
+        event.severity for event in parse(f"[1.0] {kind} (PCI:0000:01:00): {message}").events
+    ] == [severity]
 
 
 def test_a_crashing_job_does_not_blame_its_nodes():
     table = "Node;GPU;Xid\n" + "".join(f"n{node};0;43\n" for node in range(50)) + "n7;3;94\n"
-    assert [event.device for event in parse(table).events if event.severity != "healthy"] == ["n7/gpu3"]
+    assert [event.device for event in parse(table).events if event.severity != "healthy"] == [
+        "n7/gpu3"
+    ]
 
 
 @pytest.mark.parametrize("above", ["", "sep=,\n", "Fleet report,,\n,,\n"])
 def test_tables_from_spreadsheets(tmp_path, above):
     (path := tmp_path / "table.csv").write_text(f"{above}node,gpu,xid\nn1,3.0,94\n")
-    assert [(event.device, event.xid) for event in read_saved(str(path)).events] == [("n1/gpu3", 94)]
-    path.write_text(f"{above}index,temperature.gpu,power.draw [W]\n0,61,\uff14\uff11\uff12\uff0e\uff15\n")
+    assert [(event.device, event.xid) for event in read_saved(str(path)).events] == [
+        ("n1/gpu3", 94)
+    ]
+    path.write_text(
+        f"{above}index,temperature.gpu,power.draw [W]\n0,61,\uff14\uff11\uff12\uff0e\uff15\n"
+    )
     assert read_saved(str(path)).devices[0].values == {"temp_c": 61, "power_w": 412.5}

@@ -29,23 +29,43 @@ def problem(node, severity="suspect", rule="temp_c"):
 )
 @pytest.mark.parametrize("nodes", [2, 128])
 def test_stragglers(usual, odd, cpu_pct, rule, nodes):
-    reports = [NodeReport(f"n{i}", i, cpu_busy_pct=cpu_pct, rank_times={i: RankTimes(*(odd if i == 1 else usual))}) for i in range(nodes)]
-    assert [(node, finding.rule) for node, finding in stragglers(reports)] == ([("n1", rule)] if rule else [])
+    reports = [
+        NodeReport(
+            f"n{i}", i, cpu_busy_pct=cpu_pct, rank_times={i: RankTimes(*(odd if i == 1 else usual))}
+        )
+        for i in range(nodes)
+    ]
+    assert [(node, finding.rule) for node, finding in stragglers(reports)] == (
+        [("n1", rule)] if rule else []
+    )
 
 
-@pytest.mark.parametrize(("paths", "names"), [("10 12", ["n1"]), ("01 21", ["n1"]), ("01 10 12 21", ["n1"]), ("01 10", ["", ""])])
+@pytest.mark.parametrize(
+    ("paths", "names"),
+    [("10 12", ["n1"]), ("01 21", ["n1"]), ("01 10 12 21", ["n1"]), ("01 10", ["", ""])],
+)
 @pytest.mark.parametrize("nodes", [3, 8])
 def test_a_node_is_blamed_only_by_two_peers(paths, names, nodes):
     def links(i):
-        return [Link(peer, "", "eth0", "lossy" if f"{peer}{i}" in paths else "ok") for peer in neighbours(i, nodes)]
+        return [
+            Link(peer, "", "eth0", "lossy" if f"{peer}{i}" in paths else "ok")
+            for peer in neighbours(i, nodes)
+        ]
 
-    assert [one.node for one in bad_links([NodeReport(f"n{i}", i, links=links(i)) for i in range(nodes)])] == names
+    assert [
+        one.node
+        for one in bad_links([NodeReport(f"n{i}", i, links=links(i)) for i in range(nodes)])
+    ] == names
 
 
 @pytest.mark.parametrize(("interfaces", "avoided"), [(["eth0"], {"n1"}), (["eth1", "eth0"], set())])
 def test_a_node_is_avoided_only_if_it_has_no_good_interface(interfaces, avoided):
     def links(i):
-        return [Link(peer, "", name, "slow" if (peer, name) == (1, "eth0") else "ok") for name in interfaces for peer in neighbours(i, 4)]
+        return [
+            Link(peer, "", name, "slow" if (peer, name) == (1, "eth0") else "ok")
+            for name in interfaces
+            for peer in neighbours(i, 4)
+        ]
 
     assert poorly_connected([NodeReport(f"n{i}", i, links=links(i)) for i in range(4)]) == avoided
 
@@ -59,28 +79,52 @@ def alerts(problems_at):
 
 
 def test_a_lasting_or_flapping_problem_alerts_once_and_a_relapse_again():
-    assert alerts(lambda now: [problem(0)]) == alerts(lambda now: [problem(0)] * (now % 600 == 0)) == [(0, 1, True)]
+    assert (
+        alerts(lambda now: [problem(0)])
+        == alerts(lambda now: [problem(0)] * (now % 600 == 0))
+        == [(0, 1, True)]
+    )
     assert alerts(lambda now: [problem(0)] * (now % 6000 == 0)) == [(0, 1, True), (6000, 1, True)]
 
 
 @pytest.mark.parametrize(("severity", "second_s"), [("suspect", 300), ("failing", 60)])
 def test_the_rate_limit_delays_an_alert_and_does_not_drop_it(severity, second_s):
-    assert alerts(lambda now: [problem(0)] + [problem(1, severity)] * (now > 0)) == [(0, 1, True), (second_s, 1, True)]
+    assert alerts(lambda now: [problem(0)] + [problem(1, severity)] * (now > 0)) == [
+        (0, 1, True),
+        (second_s, 1, True),
+    ]
 
 
 def test_many_nodes_give_one_notice_without_action_and_hide_no_other_fault():
-    raised = alerts(lambda now: [*map(problem, range(10))] + [problem(12, "failing", "xid")] * (now >= 90))
+    raised = alerts(
+        lambda now: [*map(problem, range(10))] + [problem(12, "failing", "xid")] * (now >= 90)
+    )
     assert raised == [(0, 10, False), (90, 1, True)]
 
 
 def test_probation_lasts_a_day_after_a_failure_even_through_a_milder_relapse(tmp_path):
-    for hour, severity, state in [(0, "failing", "failing"), (50, "", "probation"), (51, "suspect", "suspect"), (52, "", "probation")]:
-        assert update_verdict(tmp_path, "n0", hour * 3600, [problem(0, severity).finding] if severity else []).state == state
-    assert [daily_risks(tmp_path, hour * 3600) for hour in (73, 74)] == [{"n0": 0.22}, {"n0": 0.0042}]
+    for hour, severity, state in [
+        (0, "failing", "failing"),
+        (50, "", "probation"),
+        (51, "suspect", "suspect"),
+        (52, "", "probation"),
+    ]:
+        assert (
+            update_verdict(
+                tmp_path, "n0", hour * 3600, [problem(0, severity).finding] if severity else []
+            ).state
+            == state
+        )
+    assert [daily_risks(tmp_path, hour * 3600) for hour in (73, 74)] == [
+        {"n0": 0.22},
+        {"n0": 0.0042},
+    ]
     (tmp_path / "n0/verdict.json").write_text("{")
     assert update_verdict(tmp_path, "n0", 0, []).state == "healthy"
 
 
 def test_preflight_names_slow_and_wrong_devices():
-    devices = [DeviceResult(f"n{i}", i, "cuda:0", flops) for i, flops in enumerate([100, 50, 95, None])]
+    devices = [
+        DeviceResult(f"n{i}", i, "cuda:0", flops) for i, flops in enumerate([100, 50, 95, None])
+    ]
     assert judge_preflight(devices, []).bad_nodes == ["n1", "n3"]

@@ -1,4 +1,7 @@
-"""Recording, training and scoring. The fleet is synthetic: it tests the pipeline and says nothing about real accuracy."""
+"""Recording, training and scoring.
+
+The fleet is synthetic: it tests the pipeline and says nothing about real accuracy.
+"""
 
 import json
 
@@ -20,8 +23,14 @@ def fleet(warning_c):
     """Four nodes fail every 100 samples, and run `warning_c` hotter for the 30 minutes before."""
     node, step = np.divmod(np.arange(4000), 1000)
     phase = (step + 20 * node) % 100
-    temperature = np.random.default_rng(0).normal(60, 1, 4000) + warning_c * (phase >= 93) + 30 * (phase == 99)
-    return pd.DataFrame({"time": 300 * step, "node": node, "temp_c": temperature, "failed": phase == 99})
+    temperature = (
+        np.random.default_rng(0).normal(60, 1, 4000)
+        + warning_c * (phase >= 93)
+        + 30 * (phase == 99)
+    )
+    return pd.DataFrame(
+        {"time": 300 * step, "node": node, "temp_c": temperature, "failed": phase == 99}
+    )
 
 
 def load(table, directory):
@@ -36,12 +45,26 @@ def gpu(temperature):
 def test_train_evaluate_and_apply(tmp_path):
     table, path = fleet(15), tmp_path / "model.json"
     table.to_csv(tmp_path / "t.csv", sep=";")
-    table.drop(columns="failed").assign(time=pd.to_datetime(table["time"], unit="s")).to_parquet(tmp_path / "t.parquet")
+    table.drop(columns="failed").assign(time=pd.to_datetime(table["time"], unit="s")).to_parquet(
+        tmp_path / "t.parquet"
+    )
     table[table["failed"]].to_csv(tmp_path / "f.csv")
-    commands = ["train", tmp_path / "t.csv"], ["evaluate", tmp_path / "t.parquet", "--failures", tmp_path / "f.csv"]
+    commands = (
+        ["train", tmp_path / "t.csv"],
+        ["evaluate", tmp_path / "t.parquet", "--failures", tmp_path / "f.csv"],
+    )
     for command in commands:
-        score = json.loads(CliRunner().invoke(app, [*map(str, command), "--model", str(path), "--json"], catch_exceptions=False).stdout)
-        assert score.items() >= {"failures": 12, "precision": 1, "recall": 1, "median_lead_time_s": 1800}.items()
+        score = json.loads(
+            CliRunner()
+            .invoke(
+                app, [*map(str, command), "--model", str(path), "--json"], catch_exceptions=False
+            )
+            .stdout
+        )
+        assert (
+            score.items()
+            >= {"failures": 12, "precision": 1, "recall": 1, "median_lead_time_s": 1800}.items()
+        )
     estimator = RiskEstimator(Model.load(path))
     assert estimator.estimate(0, gpu(60)) < 0.05
     assert estimator.estimate(1800, gpu(75)) > 0.5
@@ -71,13 +94,24 @@ def test_training_and_evaluation_share_no_data(tmp_path):
 def test_calibration_recovers_the_true_odds():
     random = np.random.default_rng(0)
     margins = random.normal(0, 3, 20000)
-    assert calibrate(margins, random.logistic(size=20000) < 0.5 * margins - 2) == pytest.approx((0.5, -2), abs=0.06)
+    assert calibrate(margins, random.logistic(size=20000) < 0.5 * margins - 2) == pytest.approx(
+        (0.5, -2), abs=0.06
+    )
 
 
 def test_alarms_are_counted_once_per_horizon():
     rows = pd.DataFrame({"node": "a", "time": [0, 300, 43200]})
-    score = score_alarms(Dataset(rows, pd.DataFrame({"node": ["a", "a", "b"], "time": [900, 43200, 43500]})), np.ones(3, bool), 1800)
-    assert (score.precision, score.recall, score.median_lead_time_s, score.false_alarms_per_node_day) == (0.5, 1 / 3, 900, 2)
+    score = score_alarms(
+        Dataset(rows, pd.DataFrame({"node": ["a", "a", "b"], "time": [900, 43200, 43500]})),
+        np.ones(3, bool),
+        1800,
+    )
+    assert (
+        score.precision,
+        score.recall,
+        score.median_lead_time_s,
+        score.false_alarms_per_node_day,
+    ) == (0.5, 1 / 3, 900, 2)
 
 
 @pytest.mark.parametrize(
@@ -140,28 +174,57 @@ def test_preserved_telemetry_is_bounded(tmp_path):
     ],
 )
 def test_times_and_numbers_as_spreadsheets_export_them(tmp_path, times):
-    (path := tmp_path / "t.csv").write_text("Fleet export\n\nTime;Node;x\n{};a;1,5\nTime;Node;x\n{};a;1.200,25\n".format(*times))
-    assert read_table(path).to_numpy().tolist() == [["a", 1741953600, 1.5], ["a", 1741953900, 1200.25]]
+    (path := tmp_path / "t.csv").write_text(
+        "Fleet export\n\nTime;Node;x\n{};a;1,5\nTime;Node;x\n{};a;1.200,25\n".format(*times)
+    )
+    assert read_table(path).to_numpy().tolist() == [
+        ["a", 1741953600, 1.5],
+        ["a", 1741953900, 1200.25],
+    ]
 
 
 @pytest.mark.parametrize(
     ("times", "unit", "failure_s"),
-    [((0, 50000), None, 45730), (("2025-03-13", "2025-03-15"), None, 1741910400), ((45729, 45731), "days", 1741910400)],
+    [
+        ((0, 50000), None, 45730),
+        (("2025-03-13", "2025-03-15"), None, 1741910400),
+        ((45729, 45731), "days", 1741910400),
+    ],
 )
 def test_a_lone_failure_time_is_read_like_the_telemetry(tmp_path, times, unit, failure_s):
     (tmp_path / "t.csv").write_text("time,node,x\n{},a,1\n{},a,1\n".format(*times))
     (tmp_path / "f.csv").write_text("time,node\n45730,a\n")
-    assert load_dataset([tmp_path], tmp_path / "f.csv", unit).failures["time"].tolist() == [failure_s]
+    assert load_dataset([tmp_path], tmp_path / "f.csv", unit).failures["time"].tolist() == [
+        failure_s
+    ]
 
 
 def test_the_threshold_follows_the_planners_costs(tmp_path):
     load(fleet(15), tmp_path)
-    costs = [f"--set={one}" for one in ("stall_s=2", "migration_s=20", "detect_s=10", "requeue_s=300", "restore_s=30", "interval_s=200")]
-    CliRunner().invoke(app, ["train", str(tmp_path), "--gpus=1024", *costs, f"--model={tmp_path}/m.json"], catch_exceptions=False)
+    costs = [
+        f"--set={one}"
+        for one in (
+            "stall_s=2",
+            "migration_s=20",
+            "detect_s=10",
+            "requeue_s=300",
+            "restore_s=30",
+            "interval_s=200",
+        )
+    ]
+    CliRunner().invoke(
+        app,
+        ["train", str(tmp_path), "--gpus=1024", *costs, f"--model={tmp_path}/m.json"],
+        catch_exceptions=False,
+    )
     assert Model.load(tmp_path / "m.json").threshold == 22 / 440
 
 
-@pytest.mark.parametrize(("row", "ecc"), [("1;n;61,5;1.200", 1200), ('1,n,"61,5",1.200', 1200), ("1,n,61.5,1.200", 1.2)])
+@pytest.mark.parametrize(
+    ("row", "ecc"), [("1;n;61,5;1.200", 1200), ('1,n,"61,5",1.200', 1200), ("1,n,61.5,1.200", 1.2)]
+)
 def test_the_decimal_mark_of_one_column_settles_another(tmp_path, row, ecc):
-    (path := tmp_path / "table.csv").write_text(row[1].join(["Time", "Node", "Temp C", "ECC"]) + f"\n{row}\n")
+    (path := tmp_path / "table.csv").write_text(
+        row[1].join(["Time", "Node", "Temp C", "ECC"]) + f"\n{row}\n"
+    )
     assert read_table(path, "seconds")[["temp_c", "ecc"]].values.tolist() == [[61.5, ecc]]

@@ -7,11 +7,15 @@ from unbroken.health.formats.kernel_log import LogParser
 
 def suspects(lines):
     events = map(LogParser().parse_line, lines)
-    return {event.device[:10] for event in events if event is not None and event.severity != "healthy"}
+    return {
+        event.device[:10] for event in events if event is not None and event.severity != "healthy"
+    }
 
 
 def flaps(form, states, times_s):
-    return [f"[{time_s}.000001] {form.format(state)}" for time_s in times_s for state in states.split()]
+    return [
+        f"[{time_s}.000001] {form.format(state)}" for time_s in times_s for state in states.split()
+    ]
 
 
 @pytest.mark.parametrize(
@@ -36,20 +40,32 @@ def test_a_link_flaps_if_it_drops_three_times_in_an_hour(form, states, device):
 
 
 def test_unused_ports_disks_and_daily_reboots_are_no_flaps():
-    assert not suspects(f"[9.1] mlx5_core 0000:5e:00.{port} eth{port}: Link down" for port in [0, 1, 2, 3] * 3)
+    assert not suspects(
+        f"[9.1] mlx5_core 0000:5e:00.{port} eth{port}: Link down" for port in [0, 1, 2, 3] * 3
+    )
     assert not suspects(flaps("ata3: SATA link {}", "down up", [1, 2, 3]))
-    assert not suspects(f"Mar  {day} 04:00:01 n kernel: e1000e: eth0 NIC Link is {state}" for day in "1234" for state in ("Down", "Up"))
+    assert not suspects(
+        f"Mar  {day} 04:00:01 n kernel: e1000e: eth0 NIC Link is {state}"
+        for day in "1234"
+        for state in ("Down", "Up")
+    )
 
 
 @pytest.mark.parametrize(
     "line",
     [
-        "nvidia 0000:41:00.0: AMD-Vi: Event logged [IO_PAGE_FAULT domain=0x0021 address=0xc2000040 flags=0x0020]",
-        "AMD-Vi: Event logged [IO_PAGE_FAULT device=41:00.0 domain=0x0021 address=0x00000000c2000040 flags=0x0020]",
-        "AMD-Vi: Event logged [IO_PAGE_FAULT device=0000:41:00.0 domain=0x0021 address=0xc2000040 flags=0x0020]",
-        "DMAR: [DMA Write] Request device [41:00.0] fault addr c2000000 [fault reason 05] PTE Write access is not set",
-        "DMAR: [DMA Read NO_PASID] Request device [0x41:0x00.0] fault addr 0xc2000000 [fault reason 0x06] PTE Read access is not set",
-        "arm-smmu-v3 arm-smmu-v3.0.auto: event: F_TRANSLATION client: 0000:41:00.0 sid: 0x4100 ssid: 0x0 iova: 0xc2000000 ipa: 0x0",
+        "nvidia 0000:41:00.0: AMD-Vi: Event logged [IO_PAGE_FAULT domain=0x0021 "
+        "address=0xc2000040 flags=0x0020]",
+        "AMD-Vi: Event logged [IO_PAGE_FAULT device=41:00.0 domain=0x0021 "
+        "address=0x00000000c2000040 flags=0x0020]",
+        "AMD-Vi: Event logged [IO_PAGE_FAULT device=0000:41:00.0 domain=0x0021 address=0xc2000040 "
+        "flags=0x0020]",
+        "DMAR: [DMA Write] Request device [41:00.0] fault addr c2000000 [fault reason 05] PTE "
+        "Write access is not set",
+        "DMAR: [DMA Read NO_PASID] Request device [0x41:0x00.0] fault addr 0xc2000000 [fault "
+        "reason 0x06] PTE Read access is not set",
+        "arm-smmu-v3 arm-smmu-v3.0.auto: event: F_TRANSLATION client: 0000:41:00.0 sid: 0x4100 "
+        "ssid: 0x0 iova: 0xc2000000 ipa: 0x0",
     ],
 )
 def test_an_iommu_fault_names_its_device(line):
@@ -57,5 +73,9 @@ def test_an_iommu_fault_names_its_device(line):
 
 
 def test_the_iommus_start_and_the_chipsets_faults_are_harmless():
-    lines = ["DMAR: IOMMU enabled", "AMD-Vi: Interrupt remapping enabled", "DMAR: [DMA Read] Request device [00:02.0] fault addr 0"]
+    lines = [
+        "DMAR: IOMMU enabled",
+        "AMD-Vi: Interrupt remapping enabled",
+        "DMAR: [DMA Read] Request device [00:02.0] fault addr 0",
+    ]
     assert not suspects(f"[0.1] {line}" for line in lines)

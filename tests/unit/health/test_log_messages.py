@@ -1,4 +1,7 @@
-"""Driver messages get the right verdict and device, and ordinary ones none. All lines are synthetic, in the drivers' wording."""
+"""Driver messages get the right verdict and device, and ordinary ones none.
+
+All lines are synthetic, in the drivers' wording.
+"""
 
 import pytest
 from hypothesis import given
@@ -16,7 +19,8 @@ FAILING = {
     f"NVRM: GPU {AT}: GPU has fallen off the bus.": AT,
     f"NVRM: GPU {AT}: RmInitAdapter failed! (0x23:0x65:1)": AT,
     f"NVRM: GPU {AT}: GPU does not have the necessary power cables connected.": AT,
-    "NVRM: nvAssertOkFailedNoLog: Assertion failed: GPU lost from the bus [NV_ERR_GPU_IS_LOST] (0x0000000F)": "host",
+    "NVRM: nvAssertOkFailedNoLog: Assertion failed: GPU lost from the bus [NV_ERR_GPU_IS_LOST] "
+    "(0x0000000F)": "host",
     "NVRM: uvm encountered global fatal error 0x60, requiring os reboot to recover.": "host",
     "NVRM: Xid (PCI:0000:c1:00): 167, pid=1": AT,
     f"{AMD} uncorrectable hardware error(ERREVENT_ATHUB_INTERRUPT) detected!": AT,
@@ -46,8 +50,8 @@ SUSPECT = {
     "NVRM: GPU1 _kgspIsHeartbeatTimedOut: Heartbeat timed out, diff 6000 timeout 5200": "host",
     "NVRM: GPU1 _kgspLogRpcTimeout: ****** GSP Timeout ******": "host",
     "NVRM: _issueRpcAndWait: rpcRecvPoll failed with status 0x00000062 for fn 10!": "host",
-    "NVRM: krcWatchdog_IMPL: RC watchdog: GPU is probably locked!  Notify Timeout Seconds: 7": "host",
-    "NVRM: nvAssertOkFailedNoLog: Assertion failed: Call timed out [NV_ERR_TIMEOUT] (0x00000065)": "host",
+    "NVRM: krcWatchdog_IMPL: RC watchdog: GPU is probably locked!  Notify Timeout Seconds: 7": "host",  # noqa: E501
+    "NVRM: nvAssertOkFailedNoLog: Assertion failed: Call timed out [NV_ERR_TIMEOUT] (0x00000065)": "host",  # noqa: E501
     "INFO: task nvidia-smi:77 blocked for more than 120 seconds.": "host",
     f"{AMD} Timeout waiting for VM flush ACK!": AT,
     "NVRM: knvlinkUpdatePostRxDetectLinkMask_IMPL: Failed to update Rx Detect Link mask!": "host",
@@ -58,7 +62,8 @@ SUSPECT = {
     f"{NPU} Device is abnormal. (dev_id=5; msg_type=3)": "npu5",
     f"{MLX} print_health_info:450:(pid 0): synd 0x1: firmware internal error": AT,
     f"{MLX} Port module event[error]: module 0, Cable error, Bad or shorted cable/module": AT,
-    f"{MLX} wait_func:1100:(pid 3): DESTROY_CQ(0x401) timeout. Will cause a leak of a command resource": AT,
+    f"{MLX} wait_func:1100:(pid 3): DESTROY_CQ(0x401) timeout. Will cause a leak of a command "
+    "resource": AT,
     "EDAC MC0: 500 CE memory read error on DIMM_A1 (channel:0)": "host",
     "mce: [Hardware Error]: CPU 0: Machine Check: 0 Bank 7: bc00000001010091": "host",
     "{1}[Hardware Error]: event severity: recoverable": "host",
@@ -81,7 +86,8 @@ LISTED = (
     "mce: [Hardware Error]: Machine check events logged",
     "mce: [Hardware Error]: CPU 0: Machine Check: 0 Bank 7: 9c00004001010091",
     "mce: [Hardware Error]: TSC 0 ADDR 1234 MISC 86",
-    "[Hardware Error]: CPU:0 (19:1:1) MC17_STATUS[Over|CE|MiscV|AddrV|-|-|SyndV|CECC|-|-|-]: 0xdc2040000000011b",
+    "[Hardware Error]: CPU:0 (19:1:1) MC17_STATUS[Over|CE|MiscV|AddrV|-|-|SyndV|CECC|-|-|-]: "
+    "0xdc2040000000011b",
     "[Hardware Error]: Unified Memory Controller Ext. Error Code: 0, DRAM ECC error.",
     "{1}[Hardware Error]: Hardware error from APEI Generic Hardware Error Source: 4",
     "{1}[Hardware Error]: event severity: corrected",
@@ -97,14 +103,16 @@ ORDINARY = (
     f"{AMD} RAS INFO: ras initialized successfully, hardware ability[7fff] ras_mask[7fff]",
     f"{NPU} Vm fault failed. (hostpid=1; devid=0)",
     f"{MLX} Port module event: module 1, Cable unplugged",
-    f"{MLX} mlx5_cmd_out_err:838:(pid 1): ACCESS_REG(0x805) op_mod(0x1) failed, status bad resource(0x5), syndrome (0x305684)",
+    f"{MLX} mlx5_cmd_out_err:838:(pid 1): ACCESS_REG(0x805) op_mod(0x1) failed, status bad "
+    "resource(0x5), syndrome (0x305684)",
     "EDAC MC0: Giving out device to module skx_edac controller Skylake Socket#0 IMC#0",
     "RAS: Correctable Errors collector initialized.",
     "GHES: Generic hardware error source: 9 notified via local interrupt is not supported!",
     "NMI watchdog: Enabled. Permanently consumes one hw-PMU counter.",
     f"{PORT} AER: enabled with IRQ 30",
     f"{PORT} DPC: error containment capabilities: Int Msg #0, RPExt+ PoisonedTLP+",
-    f"pci {AT}: 126.016 Gb/s available PCIe bandwidth, limited by 8.0 GT/s PCIe x16 link at 0000:c0:01.1",
+    f"pci {AT}: 126.016 Gb/s available PCIe bandwidth, limited by 8.0 GT/s PCIe x16 link at "
+    "0000:c0:01.1",
     "Bluetooth: hci0: hardware error 0x00",
     "I/O error, dev fd0, sector 0 op 0x0:(READ)",
     "python[12]: segfault at 0 ip 7f00 sp 7ffe error 4 in libfatal.so",
@@ -123,12 +131,24 @@ def test_faults_name_their_device(verdict, lines):
 
 
 def test_harmless_errors_are_listed_and_ordinary_lines_are_not():
-    assert {line: (report(line).verdict, len(report(line).events)) for line in LISTED} == dict.fromkeys(LISTED, ("healthy", 1))
+    assert {
+        line: (report(line).verdict, len(report(line).events)) for line in LISTED
+    } == dict.fromkeys(LISTED, ("healthy", 1))
     assert report(*ORDINARY).events == []
 
 
 @pytest.mark.long
-@given(*[st.lists(st.sampled_from([*FAILING, *SUSPECT, *LISTED * 3, *ORDINARY * 3]), min_size=1, max_size=4)] * 2, st.randoms())
+@given(
+    *[
+        st.lists(
+            st.sampled_from([*FAILING, *SUSPECT, *LISTED * 3, *ORDINARY * 3]),
+            min_size=1,
+            max_size=4,
+        )
+    ]
+    * 2,
+    st.randoms(),
+)
 def test_more_lines_never_give_a_better_verdict(lines, more, random):
     longer = random.sample(lines + more, len(lines + more))
     assert VERDICTS.index(report(*longer).verdict) >= VERDICTS.index(report(*lines).verdict)
@@ -140,20 +160,32 @@ def test_corrected_errors_add_up():
 
 
 def test_a_message_over_three_lines_names_its_gpu():
-    lines = f"NVRM: The NVIDIA GPU {AT}", "NVRM: (PCI ID: 10de:20b2) installed in this system has", "NVRM: fallen off the bus and is"
+    lines = (
+        f"NVRM: The NVIDIA GPU {AT}",
+        "NVRM: (PCI ID: 10de:20b2) installed in this system has",
+        "NVRM: fallen off the bus and is",
+    )
     assert [one.device for one in report(*lines).reasons] == [AT]
 
 
 BLOCKED = "INFO: task python:77 blocked for more than 120 seconds."
 
 
-@pytest.mark.parametrize("driver", ["nvidia", "nvidia_uvm", "amdgpu", "mlx5_core", "ib_uverbs", "drv_devmng"])
+@pytest.mark.parametrize(
+    "driver", ["nvidia", "nvidia_uvm", "amdgpu", "mlx5_core", "ib_uverbs", "drv_devmng"]
+)
 @pytest.mark.parametrize(
     "complaint",
-    [BLOCKED, "watchdog: BUG: soft lockup - CPU#3 stuck for 26s! [python:77]", "BUG: kernel NULL pointer dereference, address: 8"],
+    [
+        BLOCKED,
+        "watchdog: BUG: soft lockup - CPU#3 stuck for 26s! [python:77]",
+        "BUG: kernel NULL pointer dereference, address: 8",
+    ],
 )
 def test_a_hang_or_crash_inside_a_driver_is_suspect(complaint, driver):
-    (finding,) = report(complaint, "Call Trace:", " schedule+0x1/0x20", f" take_lock+0x3/0x50 [{driver}]").reasons
+    (finding,) = report(
+        complaint, "Call Trace:", " schedule+0x1/0x20", f" take_lock+0x3/0x50 [{driver}]"
+    ).reasons
     assert finding.severity == "suspect"
     assert f"{driver} driver" in finding.reason
 
@@ -161,9 +193,22 @@ def test_a_hang_or_crash_inside_a_driver_is_suspect(complaint, driver):
 @pytest.mark.parametrize(
     "lines",
     [
-        [BLOCKED, "Modules linked in: nvidia(POE) nfs", " nfs_wait+0x1/0x20 [nfs]", " ? os_free+0x3/0x50 [nvidia]"],
-        [BLOCKED, " nfs_wait+0x1/0x20 [nfs]", "python invoked oom-killer: order=0", " os_alloc+0x3/0x50 [nvidia]"],
-        ["WARNING: CPU: 1 PID: 7 at mm.h:1 follow_pte+0x1/0x20", " os_lock_user_pages+0x3/0x50 [nvidia]"],
+        [
+            BLOCKED,
+            "Modules linked in: nvidia(POE) nfs",
+            " nfs_wait+0x1/0x20 [nfs]",
+            " ? os_free+0x3/0x50 [nvidia]",
+        ],
+        [
+            BLOCKED,
+            " nfs_wait+0x1/0x20 [nfs]",
+            "python invoked oom-killer: order=0",
+            " os_alloc+0x3/0x50 [nvidia]",
+        ],
+        [
+            "WARNING: CPU: 1 PID: 7 at mm.h:1 follow_pte+0x1/0x20",
+            " os_lock_user_pages+0x3/0x50 [nvidia]",
+        ],
     ],
 )
 def test_other_traces_do_not_blame_the_driver(lines):
@@ -171,16 +216,26 @@ def test_other_traces_do_not_blame_the_driver(lines):
 
 
 def test_a_firmware_record_of_the_previous_boot_does_not_drain_the_node():
-    record = "BERT: Error records from previous boot:", "[Hardware Error]: event severity: fatal", "[Hardware Error]:  Error 0, type: fatal"
+    record = (
+        "BERT: Error records from previous boot:",
+        "[Hardware Error]: event severity: fatal",
+        "[Hardware Error]:  Error 0, type: fatal",
+    )
     assert report(*record).verdict == "suspect"
     assert report(*record, "{1}[Hardware Error]: event severity: fatal").verdict == "failing"
-    assert report(*record, "[Hardware Error]: Uncorrected, software containable error.").verdict == "failing"
+    assert (
+        report(*record, "[Hardware Error]: Uncorrected, software containable error.").verdict
+        == "failing"
+    )
 
 
 def test_the_application_is_not_blamed_on_a_device_with_a_fault():
     xid = LISTED[0]
     assert "Restart the job" in report(xid).events[0].remedy
-    assert "other fault" in report(xid, f"{PORT} AER: Uncorrected (Non-Fatal) error received: {AT}").events[0].remedy
+    assert (
+        "other fault"
+        in report(xid, f"{PORT} AER: Uncorrected (Non-Fatal) error received: {AT}").events[0].remedy
+    )
 
 
 @pytest.mark.parametrize(
@@ -204,4 +259,6 @@ def test_the_application_is_not_blamed_on_a_device_with_a_fault():
 )
 def test_every_time_format(form):
     assert parse(form.format("eth0: renamed from veth1")).covers == {"kernel log"}
-    assert worst(Predictor().assess(0, parse(form.format("EDAC MC0: 1 UE on DIMM_A1")))) == "failing"
+    assert (
+        worst(Predictor().assess(0, parse(form.format("EDAC MC0: 1 UE on DIMM_A1")))) == "failing"
+    )

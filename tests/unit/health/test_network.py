@@ -49,10 +49,18 @@ def test_links_change_state_only_on_repeated_evidence(probes, states):
 
 def test_ranking_has_hysteresis():
     def links(rate, state="ok"):
-        return {"a": Link(1, "", "", state, bytes_per_s=100), "b": Link(2, "", "", bytes_per_s=rate)}
+        return {
+            "a": Link(1, "", "", state, bytes_per_s=100),
+            "b": Link(2, "", "", bytes_per_s=rate),
+        }
 
     assert rank("ab", links(190)) == ["a", "b"]
-    assert rank("ba", links(60)) == rank("ab", links(210)) == rank("ca", links(1, "lossy")) == ["b", "a"]
+    assert (
+        rank("ba", links(60))
+        == rank("ab", links(210))
+        == rank("ca", links(1, "lossy"))
+        == ["b", "a"]
+    )
 
 
 def test_routes_keep_the_callers_choice_unless_it_is_degraded(tmp_path):
@@ -62,7 +70,10 @@ def test_routes_keep_the_callers_choice_unless_it_is_degraded(tmp_path):
 
 def test_the_link_that_carries_the_copies_gets_every_other_probe(monkeypatch):
     ports = []
-    monkeypatch.setattr("unbroken.health.network.prober.measure", lambda address, port, secret: ports.append(port) or PROBES["."])
+    monkeypatch.setattr(
+        "unbroken.health.network.prober.measure",
+        lambda address, port, secret: ports.append(port) or PROBES["."],
+    )
     with contextlib.closing(Prober("127.0.0.1", 0)) as prober:
         prober.set_peers({peer: Contact(peer, ("127.0.0.1",), peer, b"") for peer in (1, 4, 7)})
         for _ in range(15):

@@ -1,4 +1,6 @@
-"""The integration with torch.distributed.checkpoint in one process: what is kept, what is refused, and what damage does."""
+"""The integration with torch.distributed.checkpoint in one process: what is kept, what is refused,
+and what damage does.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +61,12 @@ def state(k: int) -> dict[str, Any]:
         "zero": torch.tensor(x),
         "none": torch.empty(0, 3),
     }
-    return {"model": tensors, "step": k, "list": [1, "x", (k, None)], "deep": {"a/b~": {"c": b"\xff"}}}
+    return {
+        "model": tensors,
+        "step": k,
+        "list": [1, "x", (k, None)],
+        "deep": {"a/b~": {"c": b"\xff"}},
+    }
 
 
 def save(folder: Path | str, *steps: int, keep: int = 9) -> None:
@@ -101,7 +108,9 @@ def test_odd_tensors_come_back_with_their_bits(tmp_path: Path) -> None:
     dcp.save(dict(odd), storage_writer=StorageWriter(tmp_path, step=0))
     blank = {name: torch.zeros(one.shape, dtype=one.dtype) for name, one in odd.items()}
     dcp.load(blank, storage_reader=StorageReader(tmp_path))
-    assert {name: bits(one) for name, one in blank.items()} == {name: bits(one) for name, one in odd.items()}
+    assert {name: bits(one) for name, one in blank.items()} == {
+        name: bits(one) for name, one in odd.items()
+    }
 
 
 def test_the_state_of_an_optimizer_under_full_names(tmp_path: Path) -> None:
@@ -116,26 +125,38 @@ def test_the_state_of_an_optimizer_under_full_names(tmp_path: Path) -> None:
 
     model, optimizer = made(1)
     dcp.save(
-        dict(zip(("model", "optimizer"), get_state_dict(model, optimizer), strict=True)), storage_writer=StorageWriter(tmp_path, step=3)
+        dict(zip(("model", "optimizer"), get_state_dict(model, optimizer), strict=True)),
+        storage_writer=StorageWriter(tmp_path, step=3),
     )
     other, other_optimizer = made(0)
     found = dict(zip(("model", "optimizer"), get_state_dict(other, other_optimizer), strict=True))
     dcp.load(found, storage_reader=StorageReader(tmp_path))
-    set_state_dict(other, other_optimizer, model_state_dict=found["model"], optim_state_dict=found["optimizer"])
+    set_state_dict(
+        other, other_optimizer, model_state_dict=found["model"], optim_state_dict=found["optimizer"]
+    )
     assert form(other.state_dict()) == form(model.state_dict())
     assert form(other_optimizer.state_dict()["state"]) == form(optimizer.state_dict()["state"])
-    assert other_optimizer.param_groups[0]["lr"] == 0.2 and other_optimizer.param_groups[0]["betas"] == (0.5, 0.75)
+    assert other_optimizer.param_groups[0]["lr"] == 0.2 and other_optimizer.param_groups[0][
+        "betas"
+    ] == (0.5, 0.75)
 
 
 def test_a_folder_is_like_any_other_for_who_reads_it_without_ranks(tmp_path: Path) -> None:
     save(tmp_path / "c", 10, 20)
     archive = unbroken.open(tmp_path / "c")
     assert [(one.step, one.kind) for one in archive.steps()] == [(10, "sharded"), (20, "sharded")]
-    assert form(archive.load(10)) == form(state(10)) and form(unbroken.Store(tmp_path / "c").load()) == form(state(20))
-    assert form(archive.load(20, ["/model/w", "list"])) == form({"/model/w": state(20)["model"]["w"], "list": state(20)["list"]})
+    assert form(archive.load(10)) == form(state(10)) and form(
+        unbroken.Store(tmp_path / "c").load()
+    ) == form(state(20))
+    assert form(archive.load(20, ["/model/w", "list"])) == form(
+        {"/model/w": state(20)["model"]["w"], "list": state(20)["list"]}
+    )
     assert archive.verify().ok
     names = {one["name"]: (one["dtype"], one["shape"]) for one in archive.variables(20)}
-    assert names["/state/model.w"] == ("float32", [256, 1024]) and names["/state/step"] == ("py:int", [])
+    assert names["/state/model.w"] == ("float32", [256, 1024]) and names["/state/step"] == (
+        "py:int",
+        [],
+    )
     assert set(archive.export(tmp_path / "out").files) >= {"model.safetensors", "state.json"}
 
 
@@ -170,20 +191,30 @@ def test_a_part_of_the_state_costs_the_bytes_of_that_part(tmp_path: Path) -> Non
 def test_a_state_is_made_anew_from_the_metadata_alone(tmp_path: Path) -> None:
     save(tmp_path, 10)
     found: dict[str, Any] = {}
-    _load_state_dict(found, StorageReader(tmp_path), planner=_EmptyStateDictLoadPlanner(), no_dist=True)
+    _load_state_dict(
+        found, StorageReader(tmp_path), planner=_EmptyStateDictLoadPlanner(), no_dist=True
+    )
     assert form(found) == form(state(10))
 
 
-def test_an_older_checkpoint_of_another_state_is_passed_over_and_not_withdrawn(tmp_path: Path) -> None:
+def test_an_older_checkpoint_of_another_state_is_passed_over_and_not_withdrawn(
+    tmp_path: Path,
+) -> None:
     save(tmp_path, 10)
     dcp.save({"other": torch.ones(3)}, storage_writer=StorageWriter(tmp_path, step=20))
     old = set(files(tmp_path))
     save(tmp_path, 30)
-    pack = max((path for path in files(tmp_path) if path not in old and path.suffix == ".pack"), key=lambda path: path.stat().st_size)
+    pack = max(
+        (path for path in files(tmp_path) if path not in old and path.suffix == ".pack"),
+        key=lambda path: path.stat().st_size,
+    )
     raw = bytearray(pack.read_bytes())
     raw[4096] ^= 1
     pack.write_bytes(raw)
-    with pytest.warns(CheckpointWarning, match="loaded step 10 .* passed over: step 30: .*step 20: .*of the dtype and shape wanted"):
+    with pytest.warns(
+        CheckpointWarning,
+        match="loaded step 10 .* passed over: step 30: .*step 20: .*of the dtype and shape wanted",
+    ):
         assert load(tmp_path) == 10
     save(tmp_path, 40)
     assert [one.step for one in unbroken.open(tmp_path).steps()] == [10, 20, 40]
@@ -195,7 +226,9 @@ def test_torchtitans_names_of_checkpoints_are_steps_of_one_folder(tmp_path: Path
         dcp.save(state(step), checkpoint_id=str(tmp_path / f"step-{step}"), storage_writer=writer)
     assert [one.step for one in unbroken.open(tmp_path).steps()] == [9, 999, 1000]
     found = state(0)
-    dcp.load(found, checkpoint_id=str(tmp_path / "step-999"), storage_reader=StorageReader(tmp_path))
+    dcp.load(
+        found, checkpoint_id=str(tmp_path / "step-999"), storage_reader=StorageReader(tmp_path)
+    )
     assert found["step"] == 999
 
 
@@ -211,23 +244,36 @@ def test_a_step_that_is_not_there_is_an_error_that_lists_those_there_are(tmp_pat
 def test_a_save_without_a_step_is_refused_before_anything_is_written(tmp_path: Path) -> None:
     with pytest.raises(CheckpointException) as caught:
         dcp.save(state(1), storage_writer=StorageWriter(tmp_path / "x"))
-    assert isinstance(cause(caught), ValueError) and "no step" in str(cause(caught)) and not (tmp_path / "x").exists()
+    assert (
+        isinstance(cause(caught), ValueError)
+        and "no step" in str(cause(caught))
+        and not (tmp_path / "x").exists()
+    )
 
 
 @pytest.mark.parametrize(
     ("bad", "path"),
     [(object(), "opt.x[1]"), (lambda: 1, "opt.x[1]"), (torch.ones(2).to_sparse(), "opt.x.1")],
 )
-def test_what_would_need_a_pickle_is_named_before_anything_is_written(tmp_path: Path, bad: Any, path: str) -> None:
+def test_what_would_need_a_pickle_is_named_before_anything_is_written(
+    tmp_path: Path, bad: Any, path: str
+) -> None:
     with pytest.raises(CheckpointException) as caught:
-        dcp.save({"model": torch.ones(3), "opt": {"x": [1, bad]}}, storage_writer=StorageWriter(tmp_path / "x", step=1))
+        dcp.save(
+            {"model": torch.ones(3), "opt": {"x": [1, bad]}},
+            storage_writer=StorageWriter(tmp_path / "x", step=1),
+        )
     assert isinstance(cause(caught), TypeError) and f"{path}: cannot store" in str(cause(caught))
     assert not (tmp_path / "x").exists()
 
 
 def test_nothing_that_is_stored_is_a_pickle(tmp_path: Path) -> None:
     save(tmp_path, 1)
-    assert not [path for path in files(tmp_path) if b"\x80\x02" in path.read_bytes()[:64] or b"ctorch" in path.read_bytes()]
+    assert not [
+        path
+        for path in files(tmp_path)
+        if b"\x80\x02" in path.read_bytes()[:64] or b"ctorch" in path.read_bytes()
+    ]
 
 
 def test_retention_keeps_the_newest_checkpoints_and_the_milestones(tmp_path: Path) -> None:
@@ -251,7 +297,9 @@ def test_steps_ascend_unless_an_earlier_one_was_loaded(tmp_path: Path) -> None:
 def test_a_step_that_is_saved_once_more_replaces_the_first_one(tmp_path: Path) -> None:
     save(tmp_path, 10)
     for value in (1, 2):
-        dcp.save({"value": value}, storage_writer=StorageWriter(tmp_path, step=20, milestone=value == 1))
+        dcp.save(
+            {"value": value}, storage_writer=StorageWriter(tmp_path, step=20, milestone=value == 1)
+        )
     found = {"value": 0}
     dcp.load(found, storage_reader=StorageReader(tmp_path))
     steps = [(one.step, one.milestone) for one in unbroken.open(tmp_path).steps()]
@@ -265,7 +313,9 @@ def test_a_second_writer_is_refused_and_told_who_holds_the_folder(tmp_path: Path
     ready, done = os.pipe(), os.pipe()
     pid = os.fork()
     if pid == 0:
-        WriterLease.acquire(str(tmp_path), Writer(host="h", pid=os.getpid(), boot_id="b", since="now"))
+        WriterLease.acquire(
+            str(tmp_path), Writer(host="h", pid=os.getpid(), boot_id="b", since="now")
+        )
         os.write(ready[1], b"x")
         os.read(done[0], 1)
         os._exit(0)
@@ -291,7 +341,10 @@ def test_a_folder_that_was_removed_meanwhile_begins_anew(tmp_path: Path) -> None
 def test_many_small_tensors_and_values_cost_in_proportion(tmp_path: Path) -> None:
     def save_and_load(num: int) -> None:
         folder = tempfile.mkdtemp(dir=tmp_path)
-        saved = {"t": {str(i): torch.full((4,), float(i)) for i in range(num)}, "v": {str(i): [i] for i in range(num)}}
+        saved = {
+            "t": {str(i): torch.full((4,), float(i)) for i in range(num)},
+            "v": {str(i): [i] for i in range(num)},
+        }
         blank = {"t": {key: torch.zeros(4) for key in saved["t"]}, "v": dict.fromkeys(saved["v"])}
         dcp.save(saved, storage_writer=StorageWriter(folder, step=1))
         dcp.load(blank, storage_reader=StorageReader(folder))
@@ -305,7 +358,9 @@ def test_folders_of_others_are_neither_written_nor_read(tmp_path: Path) -> None:
         store.save(1, {"w": torch.ones(3)})
     with pytest.raises(CheckpointException) as caught:
         save(tmp_path / "store", 2)
-    assert isinstance(cause(caught), Refused) and "written by a Store, not by torch.distributed.checkpoint" in str(cause(caught))
+    assert isinstance(
+        cause(caught), Refused
+    ) and "written by a Store, not by torch.distributed.checkpoint" in str(cause(caught))
     with pytest.raises(CheckpointException, match="was not saved by"):
         load(tmp_path / "store")
     save(tmp_path / "dcp", 1)
@@ -324,7 +379,9 @@ def test_another_dtype_is_an_error_unless_it_is_to_be_converted(tmp_path: Path) 
     other = {"w": torch.zeros(3, dtype=torch.bfloat16)}
     with pytest.raises(CheckpointException) as caught:
         dcp.load(other, storage_reader=StorageReader(tmp_path))
-    assert isinstance(cause(caught), ValueError) and "w: stored as float32, wanted as bfloat16" in str(cause(caught))
+    assert isinstance(
+        cause(caught), ValueError
+    ) and "w: stored as float32, wanted as bfloat16" in str(cause(caught))
     assert not other["w"].any()
     dcp.load(other, storage_reader=StorageReader(tmp_path, cast=True))
     assert other["w"].tolist() == [1.5] * 3 and other["w"].dtype is torch.bfloat16
@@ -336,7 +393,9 @@ class Unknown(SavePlanner):
     def __init__(self) -> None:
         self._own = dcp.DefaultSavePlanner()
 
-    def set_up_planner(self, state_dict: Any, storage_meta: Any = None, is_coordinator: bool = False) -> None:
+    def set_up_planner(
+        self, state_dict: Any, storage_meta: Any = None, is_coordinator: bool = False
+    ) -> None:
         self._own.set_up_planner(state_dict, storage_meta, is_coordinator)
 
     def create_local_plan(self) -> SavePlan:
@@ -380,12 +439,17 @@ def test_an_async_save_has_the_values_of_the_call(tmp_path: Path) -> None:
     w, n, history = torch.zeros(100_000), torch.tensor(0), []
     for k in (1, 2, 3):
         w.fill_(k), n.fill_(k), history.append(k)
-        future = dcp.async_save({"w": w, "n": n, "history": history}, storage_writer=StorageWriter(tmp_path, step=k))
+        future = dcp.async_save(
+            {"w": w, "n": n, "history": history}, storage_writer=StorageWriter(tmp_path, step=k)
+        )
         w.fill_(-1), n.fill_(-1), history.append(-1)
         future.result()  # type: ignore[union-attr]
     for k in (1, 2, 3):
         found = unbroken.open(tmp_path).load(k)
-        assert found["w"].min() == found["w"].max() == found["n"] == k and len(found["history"]) == 2 * k - 1
+        assert (
+            found["w"].min() == found["w"].max() == found["n"] == k
+            and len(found["history"]) == 2 * k - 1
+        )
 
 
 def test_a_save_that_fails_says_so_and_the_next_one_works(tmp_path: Path) -> None:
@@ -403,11 +467,15 @@ def test_a_save_that_fails_says_so_and_the_next_one_works(tmp_path: Path) -> Non
         arm("store.create.before_fsync", None)
     assert load(tmp_path) == 10
     save(tmp_path, 30)
-    assert [one.step for one in unbroken.open(tmp_path).steps()] == [10, 30] and unbroken.open(tmp_path).verify().ok
+    assert [one.step for one in unbroken.open(tmp_path).steps()] == [10, 30] and unbroken.open(
+        tmp_path
+    ).verify().ok
 
 
 @pytest.mark.parametrize("how", ["deleted", "halved"])
-def test_a_torn_file_of_the_newest_is_passed_over_with_one_warning(tmp_path: Path, how: str) -> None:
+def test_a_torn_file_of_the_newest_is_passed_over_with_one_warning(
+    tmp_path: Path, how: str
+) -> None:
     save(tmp_path / "a", 10, 20)
     old = set(files(tmp_path / "a"))
     save(tmp_path / "a", 30)
@@ -436,7 +504,9 @@ def test_I3_no_changed_bit_of_any_file_is_read_silently(tmp_path: Path) -> None:
                 with warnings.catch_warnings():
                     warnings.simplefilter("ignore")
                     with contextlib.suppress(CheckpointException):
-                        assert load(tmp_path / "a", step) in (10, 20), "only ever what was saved: `load` compares all bits"
+                        assert load(tmp_path / "a", step) in (10, 20), (
+                            "only ever what was saved: `load` compares all bits"
+                        )
         path.write_bytes(whole)
     assert load(tmp_path / "a") == 20
 
@@ -460,7 +530,11 @@ def test_the_commands_read_and_prune_what_dcp_has_written(tmp_path: Path) -> Non
     assert command("show", tmp_path)[1]["newest"]["step"] == 50
     variables = command("show", tmp_path, "--variables")[1]["variables"]
     (large,) = [one for one in variables if one["name"] == "/state/model.w"]
-    assert (large["shape"], large["size_bytes"], large["role"]) == ([256, 1024], 1 << 20, "restored")
+    assert (large["shape"], large["size_bytes"], large["role"]) == (
+        [256, 1024],
+        1 << 20,
+        "restored",
+    )
     code, foreseen = command("prune", tmp_path, "--keep", 2, "--dry-run")
     assert code == 0 and [one["step"] for one in foreseen["goes"]] == [10, 20, 30]
     assert len(command("ls", tmp_path)[1]) == 5
@@ -483,12 +557,18 @@ def test_verify_and_prune_name_the_damaged_shard_of_the_newest(tmp_path: Path) -
     code, report = command("verify", tmp_path)
     assert code == 1 and [path for path, _ in report["bad"]] == [pack]
     code, error = command("prune", tmp_path, "--keep", 1)
-    assert code == 4 and pack in error["error"]["text"] and "nothing has been removed" in error["error"]["text"]
+    assert (
+        code == 4
+        and pack in error["error"]["text"]
+        and "nothing has been removed" in error["error"]["text"]
+    )
     assert [one.step for one in unbroken.open(tmp_path).steps()] == [10, 20]
 
 
 @pytest.mark.long
-def test_I6_in_an_object_store_a_later_job_fences_an_earlier_one(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_I6_in_an_object_store_a_later_job_fences_an_earlier_one(
+    s3: S3Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name, value in s3.environment().items():
         monkeypatch.setenv(name, value)
     url = s3.place()
@@ -499,11 +579,15 @@ def test_I6_in_an_object_store_a_later_job_fences_an_earlier_one(s3: S3Server, m
     save(url, 20)
     dcp_folder._shared[url, "main"] = earlier
     for step in (30, 40):
-        with pytest.raises(CheckpointException, match="generation 1 was opened meanwhile") as caught:
+        with pytest.raises(
+            CheckpointException, match="generation 1 was opened meanwhile"
+        ) as caught:
             save(url, step)
         assert isinstance(cause(caught), Fenced)
     assert load(url, 20) == latest(url) == 20
-    assert [one.step for one in unbroken.open(url).steps()] == [10, 20] and unbroken.open(url).verify().ok
+    assert [one.step for one in unbroken.open(url).steps()] == [10, 20] and unbroken.open(
+        url
+    ).verify().ok
 
 
 def trained(step: int) -> dict[str, Any]:
@@ -524,10 +608,18 @@ def loaded(reader: StorageReader) -> dict[str, Any]:
 
 def test_deltas_compaction_and_branches(tmp_path: Path) -> None:
     for step in (1, 2, 3, 4, 5, 6):
-        dcp.save(trained(step), storage_writer=StorageWriter(tmp_path, step=step, keep=4, full_every="4 steps"))
+        dcp.save(
+            trained(step),
+            storage_writer=StorageWriter(tmp_path, step=step, keep=4, full_every="4 steps"),
+        )
     StorageWriter(tmp_path).close()
     archive = unbroken.open(tmp_path)
-    assert [one.kind for one in archive.steps()] == ["incremental", "sharded", "incremental", "incremental"]
+    assert [one.kind for one in archive.steps()] == [
+        "incremental",
+        "sharded",
+        "incremental",
+        "incremental",
+    ]
     assert archive.compact().steps == [3]
     archive.branch(3, "b")
     assert form(loaded(StorageReader(tmp_path, lineage="b"))) == form(trained(3))
@@ -548,8 +640,15 @@ def test_quantisation_changes_only_weights_and_moments_and_needs_consent(tmp_pat
         loaded(StorageReader(tmp_path, 2))
     with pytest.warns(CheckpointWarning, match="is quantised"):
         found = loaded(StorageReader(tmp_path, 2, allow_lossy=True))
-    assert 0 < (found["model"]["w"] - trained(2)["model"]["w"]).abs().max() <= 1.001 * loss.weights.largest
-    assert torch.equal(found["table"], trained(2)["table"]) and unbroken.open(tmp_path).verify().bad == []
+    assert (
+        0
+        < (found["model"]["w"] - trained(2)["model"]["w"]).abs().max()
+        <= 1.001 * loss.weights.largest
+    )
+    assert (
+        torch.equal(found["table"], trained(2)["table"])
+        and unbroken.open(tmp_path).verify().bad == []
+    )
 
 
 def test_a_checkpoint_of_format_3_loads_and_the_run_continues(tmp_path: Path) -> None:
@@ -559,4 +658,7 @@ def test_a_checkpoint_of_format_3_loads_and_the_run_continues(tmp_path: Path) ->
     dcp.save(found, storage_writer=StorageWriter(folder, step=4, full_every="9 steps"))
     archive = unbroken.open(folder)
     assert found["step"] == 3 and form(archive.load(4)) == form(archive.load(3)) == form(found)
-    assert not any(one.counts for one in archive.diff(archive, 3, 4).differences) and archive.verify().bad == []
+    assert (
+        not any(one.counts for one in archive.diff(archive, 3, 4).differences)
+        and archive.verify().bad == []
+    )

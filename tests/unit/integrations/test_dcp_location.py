@@ -31,7 +31,9 @@ from unbroken.integrations.dcp.location import place_of
         ("gs://bucket/run", "gs://bucket/run/step-100", None, ("gs://bucket/run", 100)),
     ],
 )
-def test_what_is_meant(url: str | None, checkpoint_id: str | None, step: int | None, place: tuple[str, int | None]) -> None:
+def test_what_is_meant(
+    url: str | None, checkpoint_id: str | None, step: int | None, place: tuple[str, int | None]
+) -> None:
     found = place_of(url, checkpoint_id, step)
     assert (os.fspath(found.folder), found.step) == place
 
@@ -45,13 +47,20 @@ def test_what_is_meant(url: str | None, checkpoint_id: str | None, step: int | N
         ("a/b", "a/b/../../etc/step-1", None, "one folder holds all steps"),
         ("a/b", "a/b/best", 3, "one folder holds all steps"),
         (None, "s3://bucket/step-1", None, "name bucket and prefix: s3://bucket/run"),
-        ("s3://bucket/a", "s3://bucket/b/step-1", None, "means the folder 's3://bucket/b', but 's3://bucket/a' was given"),
+        (
+            "s3://bucket/a",
+            "s3://bucket/b/step-1",
+            None,
+            "means the folder 's3://bucket/b', but 's3://bucket/a' was given",
+        ),
         ("s3://key:secret@bucket/run", None, 1, "set credentials in the environment"),
         ("https://bucket/run", None, 1, "s3://, gs:// or az://"),
         (None, "", None, "name is empty"),
     ],
 )
-def test_what_contradicts_itself_is_an_error(url: str | None, checkpoint_id: str | None, step: int | None, reason: str) -> None:
+def test_what_contradicts_itself_is_an_error(
+    url: str | None, checkpoint_id: str | None, step: int | None, reason: str
+) -> None:
     with pytest.raises(ValueError, match=reason):
         place_of(url, checkpoint_id, step)
 
@@ -70,5 +79,9 @@ def test_retention_that_keeps_nothing_is_refused(keep: object) -> None:
 
 
 def test_ids_that_name_no_place_are_not_ours() -> None:
-    assert StorageWriter.validate_checkpoint_id("a/step-1") and StorageWriter.validate_checkpoint_id("s3://bucket/run/step-1")
-    assert not StorageReader.validate_checkpoint_id("s3://bucket/step-1") and not StorageReader.validate_checkpoint_id("hf://x/step-1")
+    assert StorageWriter.validate_checkpoint_id(
+        "a/step-1"
+    ) and StorageWriter.validate_checkpoint_id("s3://bucket/run/step-1")
+    assert not StorageReader.validate_checkpoint_id(
+        "s3://bucket/step-1"
+    ) and not StorageReader.validate_checkpoint_id("hf://x/step-1")

@@ -43,7 +43,11 @@ def disconnect() -> Iterator[None]:
 
 
 def state(value: float) -> dict:
-    return {"w": torch.full((5000,), float(value)), "empty": torch.ones(0, 2), "nested": (value, torch.full((70000,), value + 0.5))}
+    return {
+        "w": torch.full((5000,), float(value)),
+        "empty": torch.ones(0, 2),
+        "nested": (value, torch.full((70000,), value + 0.5)),
+    }
 
 
 def save(folder: Path, *steps: int, **options) -> None:
@@ -98,7 +102,11 @@ def test_a_restart_keeps_the_retention_and_shares_no_memory_with_the_slots(tmp_p
 @pytest.mark.parametrize("also_on_disk", [False, True])
 def test_I3_corrupt_memory_falls_back_to_the_folder(tmp_path: Path, also_on_disk: bool) -> None:
     save(tmp_path, 1, 2)
-    slot = next(slot for slot in dcp_session.session_of(tmp_path, "main")._snapshots._slots if slot.step == 2)
+    slot = next(
+        slot
+        for slot in dcp_session.session_of(tmp_path, "main")._snapshots._slots
+        if slot.step == 2
+    )
     slot.memory[bytes(slot.memory).index(state(2)["w"].numpy().tobytes())] ^= 1
     if also_on_disk:
         pack, offset = place_of(tmp_path, commits(tmp_path)[-1], "/state/w")

@@ -1,4 +1,6 @@
-"""torch's metadata through our index and back, and an index that lies: every claim is checked before it is believed."""
+"""torch's metadata through our index and back, and an index that lies: every claim is checked
+before it is believed.
+"""
 
 from __future__ import annotations
 
@@ -36,18 +38,27 @@ def chunk(offsets: tuple[int, ...], sizes: tuple[int, ...]) -> ChunkStorageMetad
     return ChunkStorageMetadata(torch.Size(offsets), torch.Size(sizes))
 
 
-def tensor(shape: tuple[int, ...], *chunks: ChunkStorageMetadata, **properties: Any) -> TensorStorageMetadata:
+def tensor(
+    shape: tuple[int, ...], *chunks: ChunkStorageMetadata, **properties: Any
+) -> TensorStorageMetadata:
     return TensorStorageMetadata(TensorProperties(**properties), torch.Size(shape), list(chunks))
 
 
 GOOD = Metadata(
     {
         "m.w": tensor(
-            (5, 3), chunk((0, 0), (3, 3)), chunk((3, 0), (2, 3)), chunk((5, 0), (0, 3)), dtype=torch.bfloat16, requires_grad=True
+            (5, 3),
+            chunk((0, 0), (3, 3)),
+            chunk((3, 0), (2, 3)),
+            chunk((5, 0), (0, 3)),
+            dtype=torch.bfloat16,
+            requires_grad=True,
         ),
         "m.s": tensor((), chunk((), ()), dtype=torch.float8_e5m2),
         "opt.0.lr": BytesStorageMetadata(),
-        "free": tensor((2,), chunk((0,), (2,)), dtype=torch.bool, memory_format=torch.channels_last),
+        "free": tensor(
+            (2,), chunk((0,), (2,)), dtype=torch.bool, memory_format=torch.channels_last
+        ),
     },
     planner_data={"m.w": ("m", "w"), "m.s": ("m", "s"), "opt.0.lr": ("opt", 0, "lr")},
 )
@@ -56,24 +67,37 @@ GOOD = Metadata(
 def test_metadata_comes_back_without_the_mesh() -> None:
     raw = msgspec.json.encode(index_of(30, GOOD))
     found = metadata_of(decode_index(raw, "p", 30))
-    joined = {"m.w": tensor((5, 3), chunk((0, 0), (5, 3)), dtype=torch.bfloat16, requires_grad=True)}
-    assert found.state_dict_metadata == GOOD.state_dict_metadata | joined and found.planner_data == GOOD.planner_data
+    joined = {
+        "m.w": tensor((5, 3), chunk((0, 0), (5, 3)), dtype=torch.bfloat16, requires_grad=True)
+    }
+    assert (
+        found.state_dict_metadata == GOOD.state_dict_metadata | joined
+        and found.planner_data == GOOD.planner_data
+    )
 
 
 @pytest.mark.parametrize(
     ("metadata", "kind", "reason"),
     [
-        (Metadata({"w": tensor((4,), chunk((0,), (2,)))}), ValueError, "w: 2 of 4 elements are in the plan"),
+        (
+            Metadata({"w": tensor((4,), chunk((0,), (2,)))}),
+            ValueError,
+            "w: 2 of 4 elements are in the plan",
+        ),
         (Metadata({}, planner_data=[1]), TypeError, "planner data of type list"),
         (Metadata({}, planner_data={"w": object()}), TypeError, "planner data of 'w' is object"),
     ],
 )
-def test_what_cannot_be_an_index_is_refused(metadata: Metadata, kind: type[Exception], reason: str) -> None:
+def test_what_cannot_be_an_index_is_refused(
+    metadata: Metadata, kind: type[Exception], reason: str
+) -> None:
     with pytest.raises(kind, match=reason):
         index_of(1, metadata)
 
 
-W = TensorEntry(name="w", path=("w",), dtype="float32", shape=(4,), shards=(ShardRef((0,), (4,), 0),))
+W = TensorEntry(
+    name="w", path=("w",), dtype="float32", shape=(4,), shards=(ShardRef((0,), (4,), 0),)
+)
 
 
 def changed(**changes: Any) -> StateIndex:
@@ -94,7 +118,10 @@ def changed(**changes: Any) -> StateIndex:
         (StateIndex(step=8, entries=(W,)), "that of step 8"),
         (b'{"step":7,"entries":[{"type":"tensor","name":1}]}', "wrong type"),
         (b'{"step":7,"entries":[{"type":"pickle"}]}', "wrong type"),
-        (b'{"step":7,"entries":[{"type":"value","name":"v","path":[["a"]],"node":0}]}', "wrong type"),
+        (
+            b'{"step":7,"entries":[{"type":"value","name":"v","path":[["a"]],"node":0}]}',
+            "wrong type",
+        ),
         (b'{"step":7,"entries":[{"type":"value","name":"v","path":[],"node":-1}]}', "wrong type"),
         (b"[" * 100_000, "wrong type"),
         (b"\x80\x02cposix\nsystem\n.", "wrong type"),
@@ -107,9 +134,15 @@ def test_an_index_that_lies_is_refused(index: StateIndex | bytes, reason: str) -
 
 
 @pytest.mark.parametrize(
-    "entry", [*(changed(shards=(ShardRef((0,), (4,), node),)).entries[0] for node in (2, -1)), ValueEntry(name="v", path=None, node=2)]
+    "entry",
+    [
+        *(changed(shards=(ShardRef((0,), (4,), node),)).entries[0] for node in (2, -1)),
+        ValueEntry(name="v", path=None, node=2),
+    ],
 )
-def test_a_format_3_index_with_an_unknown_node_is_refused(entry: TensorEntry | ValueEntry, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_format_3_index_with_an_unknown_node_is_refused(
+    entry: TensorEntry | ValueEntry, monkeypatch: pytest.MonkeyPatch
+) -> None:
     repository = Repository.open(DiskTier(str(Path(__file__).parents[2] / "golden/v3/run")))
     monkeypatch.setattr(dcp_state, "decode_index", lambda *arguments: {entry.name: entry})
     with pytest.raises(Damaged, match=r"node (2|-1) of 2"):
@@ -145,7 +178,9 @@ def test_I3_a_committed_index_that_its_shards_belie_gives_nothing(
     committed(index, tmp_path, monkeypatch)
     entry = index.entries[0]
     shape = entry.shape if isinstance(entry, TensorEntry) and entry.shape != HUGE else (4,)
-    dtype = torch.int32 if isinstance(entry, TensorEntry) and entry.dtype == "int32" else torch.float32
+    dtype = (
+        torch.int32 if isinstance(entry, TensorEntry) and entry.dtype == "int32" else torch.float32
+    )
     wanted = {entry.name: torch.full(shape, -1, dtype=dtype)}
     with pytest.raises(CheckpointException):
         dcp.load(wanted, storage_reader=StorageReader(tmp_path, 7))
@@ -163,7 +198,9 @@ def test_I3_an_index_that_nests_values_where_they_cannot_be_is_damage(
         unbroken.open(tmp_path).load(7)
 
 
-def test_the_leader_refuses_shares_that_belie_the_index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_leader_refuses_shares_that_belie_the_index(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     lying = changed(shape=(8,), shards=(ShardRef((0,), (8,), 0),))
     monkeypatch.setattr("unbroken.integrations.dcp.metadata.index_of", lambda step, metadata: lying)
     with pytest.raises(CheckpointException, match="with another dtype or shape than planned"):

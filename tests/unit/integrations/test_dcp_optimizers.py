@@ -1,4 +1,6 @@
-"""Optimizer state loaded through DCP reaches the parameter it was saved for, or the user is told."""
+"""Optimizer state loaded through DCP reaches the parameter it was saved for, or the user
+is told.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,10 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 from torch import nn
-from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, set_optimizer_state_dict
+from torch.distributed.checkpoint.state_dict import (
+    get_optimizer_state_dict,
+    set_optimizer_state_dict,
+)
 from torch.testing import assert_close
 
 from unbroken import CheckpointWarning
@@ -20,8 +25,15 @@ pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 
 def build(groups: str, *, named: bool = False, steps: int = 1) -> dict[str, Any]:
     """Build parameters of one shape: "ab c" is a group with a and b, and a group with c."""
-    model = nn.ParameterDict([(name, nn.Parameter(torch.zeros(2))) for name in groups.replace(" ", "")])
-    optimizer = torch.optim.Adam([{"params": [(n, model[n]) if named else model[n] for n in group]} for group in groups.split()])
+    model = nn.ParameterDict(
+        [(name, nn.Parameter(torch.zeros(2))) for name in groups.replace(" ", "")]
+    )
+    optimizer = torch.optim.Adam(
+        [
+            {"params": [(n, model[n]) if named else model[n] for n in group]}
+            for group in groups.split()
+        ]
+    )
     for _ in range(steps):
         sum(ord(name) * parameter.sum() for name, parameter in model.items()).backward()
         optimizer.step()
@@ -44,12 +56,16 @@ def test_state_follows_its_parameter(tmp_path: Path, groups: str, named: bool) -
     saved, live = build("abc d", named=named, steps=3), build(groups, named=named)
     transfer(tmp_path, saved, live)
     assert_close(moments(live), moments(saved), rtol=0, atol=0)
-    assert live["optimizer"].param_groups[0].get("param_names") == (list(groups[:3]) if named else None)
+    assert live["optimizer"].param_groups[0].get("param_names") == (
+        list(groups[:3]) if named else None
+    )
 
 
 def test_torchs_named_state_dict_loads_in_any_order_without_a_warning(tmp_path: Path) -> None:
     saved, live = build("abc", steps=3), build("cab", steps=0)
-    source, target = (one | {"optimizer": get_optimizer_state_dict(*one.values())} for one in (saved, live))
+    source, target = (
+        one | {"optimizer": get_optimizer_state_dict(*one.values())} for one in (saved, live)
+    )
     transfer(tmp_path, source, target)
     set_optimizer_state_dict(*live.values(), target["optimizer"])
     assert_close(moments(live), moments(saved), rtol=0, atol=0)

@@ -1,4 +1,6 @@
-"""What of TRL's trainers is state, without the library: tests/e2e/trainers/test_trl.py trains with it."""
+"""What of TRL's trainers is state, without the library: tests/e2e/trainers/test_trl.py trains with
+it.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,12 @@ from unbroken.integrations.huggingface.state import LogText, RankPart
 
 def trainer(device: str = "cpu", **own: Any) -> Any:
     state = SimpleNamespace(log_history=[], best_model_checkpoint=None)
-    return SimpleNamespace(_tr_loss=torch.zeros(()), state=state, args=SimpleNamespace(device=torch.device(device)), **own)
+    return SimpleNamespace(
+        _tr_loss=torch.zeros(()),
+        state=state,
+        args=SimpleNamespace(device=torch.device(device)),
+        **own,
+    )
 
 
 def part(of: Any) -> RankPart:
@@ -41,7 +48,9 @@ def test_sums_are_copied_and_still_make_what_they_lack() -> None:
 
 
 @pytest.mark.parametrize(("is_adaptive", "expected"), [(False, 0.5), (True, 0.1)])
-def test_an_argument_of_the_script_counts_unless_training_moves_it(is_adaptive: bool, expected: float) -> None:
+def test_an_argument_of_the_script_counts_unless_training_moves_it(
+    is_adaptive: bool, expected: float
+) -> None:
     saved = part(trainer(entropy_coef=0.1, use_adaptive_entropy=is_adaptive)).state()
     later = trainer(entropy_coef=0.5, use_adaptive_entropy=is_adaptive)
     part(later).restore(saved)

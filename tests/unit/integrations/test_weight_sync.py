@@ -1,4 +1,7 @@
-"""When a restart may leave out the broadcast of the initial weights. `test_restart_broadcasts.py` compares the results."""
+"""When a restart may leave out the broadcast of the initial weights.
+
+`test_restart_broadcasts.py` compares the results.
+"""
 
 import functools
 
@@ -14,8 +17,12 @@ from unbroken.store.repository import Repository
 
 @pytest.fixture
 def trainer(tmp_path):
-    model = transformers.GPT2LMHeadModel(transformers.GPT2Config(n_layer=1, n_embd=4, n_head=1, n_positions=4, vocab_size=8))
-    arguments = transformers.TrainingArguments(str(tmp_path / "out"), use_cpu=True, report_to="none")
+    model = transformers.GPT2LMHeadModel(
+        transformers.GPT2Config(n_layer=1, n_embd=4, n_head=1, n_positions=4, vocab_size=8)
+    )
+    arguments = transformers.TrainingArguments(
+        str(tmp_path / "out"), use_cpu=True, report_to="none"
+    )
     return transformers.Trainer(model, arguments, callbacks=[UnbrokenCallback(tmp_path / "run")])
 
 
@@ -34,7 +41,9 @@ HAZARDS = {
     "Linear.train": lambda trainer: wrap(trainer.model.lm_head, "train"),
     "state_dict": lambda trainer: wrap(trainer.model, "state_dict"),
     "hook": lambda trainer: trainer.model.register_state_dict_post_hook(lambda *_: None),
-    "Quantised": lambda trainer: trainer.model.register_parameter("packed", Quantised(torch.zeros(1))),
+    "Quantised": lambda trainer: trainer.model.register_parameter(
+        "packed", Quantised(torch.zeros(1))
+    ),
     "FSDP": lambda trainer: setattr(trainer, "is_fsdp_enabled", True),
 }
 
@@ -46,7 +55,9 @@ def test_weights_are_broadcast_if_unknown_code_runs_before_the_restore(trainer, 
     assert hazard in weight_sync.reason_to_sync(trainer)
 
 
-@pytest.mark.parametrize("doubt", ["a new launch", "another training", "no checkpoint", "no resume"])
+@pytest.mark.parametrize(
+    "doubt", ["a new launch", "another training", "no checkpoint", "no resume"]
+)
 def test_a_restore_is_certain_only_at_a_restart_with_a_checkpoint(tmp_path, monkeypatch, doubt):
     run = str(tmp_path / "run")
     train(tmp_path / "run", 1)

@@ -1,4 +1,6 @@
-"""A sink is fed from committed steps only, gets what it lacks after anything, and its failure is told but never raised."""
+"""A sink is fed from committed steps only, gets what it lacks after anything, and its failure is
+told but never raised.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +74,9 @@ def end(feed: Feed) -> str:
     return feed.join(30)
 
 
-def test_I8_a_sink_gets_what_is_committed_and_nothing_else(tmp_path: Path, run: SyntheticRun, sink: Remembering) -> None:
+def test_I8_a_sink_gets_what_is_committed_and_nothing_else(
+    tmp_path: Path, run: SyntheticRun, sink: Remembering
+) -> None:
     feed = feed_of(tmp_path, sink)
     feed.wake()
     wait_until(lambda: sink.steps == [1, 2, 3], "the committed steps", 20)
@@ -83,7 +87,9 @@ def test_I8_a_sink_gets_what_is_committed_and_nothing_else(tmp_path: Path, run: 
     assert (sink.opened, sink.num_closed) == ([RunInfo("run", str(tmp_path), 3)], 1)
 
 
-def test_an_end_without_a_wake_completes_what_an_earlier_process_left_open(tmp_path: Path, run: SyntheticRun, sink: Remembering) -> None:
+def test_an_end_without_a_wake_completes_what_an_earlier_process_left_open(
+    tmp_path: Path, run: SyntheticRun, sink: Remembering
+) -> None:
     sink.steps = [1]
     feed = feed_of(tmp_path, sink, step=5)
     assert not feed.is_awake
@@ -110,12 +116,18 @@ def test_I9_a_sink_that_fails_is_tried_again_at_the_next_commit_and_catches_up(
     assert len(sink.opened) == 2
 
 
-def test_I9_a_sink_that_still_fails_at_the_end_is_named_with_what_it_holds(tmp_path: Path, run: SyntheticRun, sink: Remembering) -> None:
+def test_I9_a_sink_that_still_fails_at_the_end_is_named_with_what_it_holds(
+    tmp_path: Path, run: SyntheticRun, sink: Remembering
+) -> None:
     sink.fail = "open"
-    assert end(feed_of(tmp_path, sink)) == "Remembering holds steps up to 0: RuntimeError: no server"
+    assert (
+        end(feed_of(tmp_path, sink)) == "Remembering holds steps up to 0: RuntimeError: no server"
+    )
 
 
-def test_I11_a_sink_that_hangs_is_left_behind(tmp_path: Path, run: SyntheticRun, sink: Remembering) -> None:
+def test_I11_a_sink_that_hangs_is_left_behind(
+    tmp_path: Path, run: SyntheticRun, sink: Remembering
+) -> None:
     sink.may_go.clear()
     feed = feed_of(tmp_path, sink)
     feed.wake()
@@ -125,7 +137,9 @@ def test_I11_a_sink_that_hangs_is_left_behind(tmp_path: Path, run: SyntheticRun,
     assert feed.join(30) == ""
 
 
-def test_I6_another_runs_rows_do_not_come_into_a_sink(tmp_path: Path, run: SyntheticRun, sink: Remembering) -> None:
+def test_I6_another_runs_rows_do_not_come_into_a_sink(
+    tmp_path: Path, run: SyntheticRun, sink: Remembering
+) -> None:
     feed = Feed(Target("own", own=sink), RunInfo("another", str(tmp_path), 0))
     assert "the run folder has been replaced by another run's" in end(feed)
     assert sink.opened == []

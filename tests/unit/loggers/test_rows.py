@@ -1,4 +1,6 @@
-"""Rows from journals: each committed step of the surviving lineage once, whatever the generations before tried."""
+"""Rows from journals: each committed step of the surviving lineage once, whatever the generations
+before tried.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,9 @@ def test_I8_each_committed_step_of_the_surviving_lineage_comes_once() -> None:
     assert rows.committed() == 12
     found = list(rows.after(0, 12))
     assert steps(found) == list(range(1, 13))
-    assert all(list(row.values) == ["loss", "samples"] and row.values["samples"] == 8 for row in found)
+    assert all(
+        list(row.values) == ["loss", "samples"] and row.values["samples"] == 8 for row in found
+    )
     assert steps(list(rows.after(7, 9))) == [8, 9]
     assert list(rows.after(12, 12)) == []
 
@@ -70,7 +74,11 @@ def test_metrics_merge_may_come_a_step_late_and_replace_what_comes_by_itself() -
     log(run, 3, loss=7.5, note="x", samples=3)
     run.save()
     one, two, three = Rows(tier).after(0, 3)
-    assert list(one.values) == ["loss", "a", "b", "samples"] and one.values["a"] == 2 and math.isnan(float(one.values["b"]))
+    assert (
+        list(one.values) == ["loss", "a", "b", "samples"]
+        and one.values["a"] == 2
+        and math.isnan(float(one.values["b"]))
+    )
     assert two.values["late"] is True
     assert list(three.values.items()) == [("loss", 7.5), ("note", "x"), ("samples", 3)]
 
@@ -91,7 +99,10 @@ def test_reading_goes_on_where_it_was_while_the_journal_grows() -> None:
     run.train(1)
     log(run, 4, a=4)
     run.save()
-    assert [(row.step, row.values["a"]) for row in rows.after(2, rows.committed())] == [(3, 3), (4, 4)]
+    assert [(row.step, row.values["a"]) for row in rows.after(2, rows.committed())] == [
+        (3, 3),
+        (4, 4),
+    ]
     assert steps(list(rows.after(0, 4))) == [1, 2, 3, 4], "and again from the beginning"
 
 
@@ -115,7 +126,13 @@ def test_I3_a_step_that_is_not_in_its_journal_is_damage_not_a_gap() -> None:
     run.train(1, skip=1)  # there is no line of step 3
     run.save()
     rows = Rows(tier)
-    with pytest.raises(Damaged, match=r"journal/00000000\.jsonl: step 3 is committed but cannot be read here: restore the file"):
+    with pytest.raises(
+        Damaged,
+        match=(
+            r"journal/00000000\.jsonl: step 3 is committed but cannot be read here: restore the "
+            r"file"
+        ),
+    ):
         list(rows.after(0, rows.committed()))
     tier.delete("runs/main/journal/00000000.jsonl")
     with pytest.raises(Damaged, match="step 1 is committed but cannot be read"):
@@ -133,6 +150,8 @@ def test_journals_whose_steps_are_held_are_not_read() -> None:
 
 def test_a_stores_folder_has_no_rows() -> None:
     tier = MemoryTier()
-    Repository.create(tier, RunFacts(run_id="x", created=SystemClock().utc(), options={"writer": "store"}))
+    Repository.create(
+        tier, RunFacts(run_id="x", created=SystemClock().utc(), options={"writer": "store"})
+    )
     with pytest.raises(Refused, match="holds checkpoints of a Store"):
         Rows(tier)

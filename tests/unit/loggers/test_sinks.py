@@ -1,4 +1,6 @@
-"""The sinks of other tools, with their real libraries: torn ends, half-written steps, lost steps, and whose library is missing."""
+"""The sinks of other tools, with their real libraries: torn ends, half-written steps, lost steps,
+and whose library is missing.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +25,13 @@ HEADER = b":W&B\xe1\xbe\x00"
 
 
 def rows(first: int, last: int) -> list[Row]:
-    return [Row(step=k, values={"loss": 1 / k, "a/b": k, "word": "x", "even": k % 2 == 0, "samples": 8}) for k in range(first, last + 1)]
+    return [
+        Row(step=k, values={"loss": 1 / k, "a/b": k, "word": "x", "even": k % 2 == 0, "samples": 8})
+        for k in range(first, last + 1)
+    ]
 
 
-# -- TensorBoard -------------------------------------------------------------------------------------------------------------
+# -- TensorBoard -----------------------------------------------------------------------------------
 
 
 def scalars(folder: Path) -> dict[str, list[tuple[int, float]]]:
@@ -34,7 +39,9 @@ def scalars(folder: Path) -> dict[str, list[tuple[int, float]]]:
 
     events = EventAccumulator(str(folder), size_guidance={"scalars": 0}, purge_orphaned_data=False)
     events.Reload()
-    return {tag: [(e.step, e.value) for e in events.Scalars(tag)] for tag in events.Tags()["scalars"]}
+    return {
+        tag: [(e.step, e.value) for e in events.Scalars(tag)] for tag in events.Tags()["scalars"]
+    }
 
 
 def board(folder: Path, step: int, *batches: list[Row]) -> int:
@@ -85,7 +92,9 @@ def test_tensorboard_takes_lost_steps_back_and_leaves_files_of_others_alone(tmp_
     board(tmp_path, 0, rows(1, 3))
     board(tmp_path, ALL, rows(4, 6))
     assert board(tmp_path, 2, rows(3, 3)) == 2
-    assert sorted(path.name[-21:] for path in tmp_path.iterdir() if not path.is_symlink() and path != other) == [
+    assert sorted(
+        path.name[-21:] for path in tmp_path.iterdir() if not path.is_symlink() and path != other
+    ) == [
         "000000000001.unbroken",
         "000000000003.unbroken",
     ]
@@ -114,16 +123,19 @@ def test_I9_tensorboard_steps_of_another_run_or_branch_are_not_taken_back(tmp_pa
     before = path.read_bytes()
     sink = TensorBoard(str(tmp_path))
     for stranger in (RunInfo("other", "/other", 0), RunInfo("id", "/run", 2, "hot")):
-        with pytest.raises(Refused, match="holds steps of another run or branch: choose another folder"):
+        with pytest.raises(
+            Refused, match="holds steps of another run or branch: choose another folder"
+        ):
             sink.open(stranger)
         sink.close()
     assert path.read_bytes() == before
-    path.rename(tmp_path / "events.out.tfevents.000000000001.unbroken")  # as an older version named it
+    # As an older version named it.
+    path.rename(tmp_path / "events.out.tfevents.000000000001.unbroken")
     assert board(tmp_path, 3, rows(4, 4)) == 3
     assert scalars(tmp_path)["a/b"] == [(k, k) for k in range(1, 5)]
 
 
-# -- MLflow ------------------------------------------------------------------------------------------------------------------
+# -- MLflow ----------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -135,7 +147,9 @@ def mlflow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     return MlflowClient(tracking_uri=(tmp_path / "ml").as_uri())
 
 
-def test_mlflow_has_one_run_whatever_happens_and_half_a_step_is_completed(tmp_path: Path, mlflow: Any) -> None:
+def test_mlflow_has_one_run_whatever_happens_and_half_a_step_is_completed(
+    tmp_path: Path, mlflow: Any
+) -> None:
     from mlflow.entities import Metric
 
     from unbroken.loggers.to_mlflow import MLflow
@@ -145,7 +159,10 @@ def test_mlflow_has_one_run_whatever_happens_and_half_a_step_is_completed(tmp_pa
     assert sink.open(run) == 0
     sink.write(rows(1, 2))
     (there,) = mlflow.search_runs(["0"])
-    mlflow.log_batch(there.info.run_id, metrics=[Metric("loss", 1 / 3, 0, 3), Metric("a.b", 3, 0, 3)])  # killed within step 3
+    # Killed within step 3.
+    mlflow.log_batch(
+        there.info.run_id, metrics=[Metric("loss", 1 / 3, 0, 3), Metric("a.b", 3, 0, 3)]
+    )
     again = MLflow(uri)
     assert again.open(run) == 2
     again.write(rows(3, 4))
@@ -153,14 +170,23 @@ def test_mlflow_has_one_run_whatever_happens_and_half_a_step_is_completed(tmp_pa
     other = MLflow(uri)
     assert other.open(RunInfo("cd" * 16, "/runs/other", 0)) == 0
     other.close()
-    (there,) = [one for one in mlflow.search_runs(["0"]) if one.data.tags["unbroken.run_id"] == "ab" * 16]
+    (there,) = [
+        one for one in mlflow.search_runs(["0"]) if one.data.tags["unbroken.run_id"] == "ab" * 16
+    ]
     assert (there.info.run_name, there.info.status) == ("gpt", "FINISHED")
     assert set(there.data.metrics) == {"loss", "a.b", "even", "samples"}
     for name in there.data.metrics:
-        assert [metric.step for metric in mlflow.get_metric_history(there.info.run_id, name)] == [1, 2, 3, 4], name
+        assert [metric.step for metric in mlflow.get_metric_history(there.info.run_id, name)] == [
+            1,
+            2,
+            3,
+            4,
+        ], name
 
 
-def test_mlflow_fetches_no_history_after_a_complete_step(tmp_path: Path, mlflow: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mlflow_fetches_no_history_after_a_complete_step(
+    tmp_path: Path, mlflow: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     from unbroken.loggers.to_mlflow import MLflow
 
     sink, run = MLflow((tmp_path / "ml").as_uri()), RunInfo("ab" * 16, "/runs/gpt", 0)
@@ -178,7 +204,10 @@ def test_mlflow_gets_names_without_the_characters_it_refuses(tmp_path: Path, mlf
     sink.open(RunInfo("ab" * 16, "/runs/gpt", 0))
     sink.write([row])
     sink.close()
-    assert mlflow.search_runs(["0"])[0].data.metrics.items() >= {"pass_at_1": 0.5, "f1_25_": 2.0}.items()
+    assert (
+        mlflow.search_runs(["0"])[0].data.metrics.items()
+        >= {"pass_at_1": 0.5, "f1_25_": 2.0}.items()
+    )
 
 
 def test_mlflow_takes_more_than_one_batch_holds(tmp_path: Path, mlflow: Any) -> None:
@@ -192,7 +221,7 @@ def test_mlflow_takes_more_than_one_batch_holds(tmp_path: Path, mlflow: Any) -> 
     assert len(mlflow.get_metric_history(there.info.run_id, "samples")) == 600
 
 
-# -- logs of wandb and SwanLab -----------------------------------------------------------------------------------------------
+# -- logs of wandb and SwanLab ---------------------------------------------------------------------
 
 
 def leveldb(*records: bytes) -> bytes:
@@ -227,7 +256,9 @@ def test_reading_ends_at_a_torn_record(tmp_path: Path, cut: int) -> None:
     assert list(leveldb_records(str(tmp_path / "f"))) == [b"one"]
 
 
-@pytest.mark.parametrize("damage", [b"", b":W&B", HEADER, HEADER + b"\0" * 7, HEADER + os.urandom(100)])
+@pytest.mark.parametrize(
+    "damage", [b"", b":W&B", HEADER, HEADER + b"\0" * 7, HEADER + os.urandom(100)]
+)
 def test_what_is_no_record_is_none(tmp_path: Path, damage: bytes) -> None:
     (tmp_path / "f").write_bytes(damage)
     assert list(leveldb_records(str(tmp_path / "f"))) == []
@@ -240,7 +271,7 @@ def test_a_flipped_bit_ends_the_reading(tmp_path: Path) -> None:
     assert list(leveldb_records(str(tmp_path / "f"))) == [b"one"]
 
 
-# -- what log_to= means ------------------------------------------------------------------------------------------------------
+# -- what log_to= means ----------------------------------------------------------------------------
 
 
 class Own:
@@ -260,14 +291,20 @@ def test_every_kind_of_sink_can_be_named(tmp_path: Path, monkeypatch: pytest.Mon
     here = str(tmp_path)
     assert targets(None) == targets([]) == ()
     assert targets("jsonl") == (Target("jsonl"),)
-    assert targets(["jsonl:a/b.jsonl", own]) == (Target("jsonl", f"{here}/a/b.jsonl"), Target("own", own=own))
+    assert targets(["jsonl:a/b.jsonl", own]) == (
+        Target("jsonl", f"{here}/a/b.jsonl"),
+        Target("own", own=own),
+    )
     assert targets(["tensorboard:tb", "wandb:p", "mlflow:http://x:5000", "swanlab:p"]) == (
         Target("tensorboard", f"{here}/tb"),
         Target("wandb", "p"),
         Target("mlflow", "http://x:5000"),
         Target("swanlab", "p"),
     )
-    assert targets(["mlflow:mlruns", "mlflow:databricks"]) == (Target("mlflow", f"{here}/mlruns"), Target("mlflow", "databricks"))
+    assert targets(["mlflow:mlruns", "mlflow:databricks"]) == (
+        Target("mlflow", f"{here}/mlruns"),
+        Target("mlflow", "databricks"),
+    )
     assert [str(one) for one in targets(["jsonl", "wandb:p", own])] == ["jsonl", "wandb:p", "Own"]
     assert choose.make(targets(own)[0]) is own
 
@@ -275,7 +312,11 @@ def test_every_kind_of_sink_can_be_named(tmp_path: Path, monkeypatch: pytest.Mon
 @pytest.mark.parametrize(
     ("log_to", "error", "words"),
     [
-        ("csv", ValueError, "log_to='csv': give \"jsonl\", .*or an object with the methods open, write and close"),
+        (
+            "csv",
+            ValueError,
+            "log_to='csv': give \"jsonl\", .*or an object with the methods open, write and close",
+        ),
         ("", ValueError, "log_to=''"),
         ("jsonl:", ValueError, "log_to='jsonl:'"),
         ("wandb", ValueError, "log_to='wandb'"),
@@ -286,13 +327,17 @@ def test_every_kind_of_sink_can_be_named(tmp_path: Path, monkeypatch: pytest.Mon
         (["wandb:p", "wandb:p"], ValueError, "wandb:p is named twice"),
     ],
 )
-def test_a_wrong_sink_is_an_error_that_says_what_is_accepted(log_to: Any, error: type[Exception], words: str) -> None:
+def test_a_wrong_sink_is_an_error_that_says_what_is_accepted(
+    log_to: Any, error: type[Exception], words: str
+) -> None:
     with pytest.raises(error, match=words):
         targets(log_to)
 
 
 @pytest.mark.parametrize("kind", ["tensorboard", "wandb", "mlflow", "swanlab"])
-def test_a_library_that_is_not_installed_is_named_with_the_line_that_installs_it(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_library_that_is_not_installed_is_named_with_the_line_that_installs_it(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(choose, "find_spec", lambda name: None)
     with pytest.raises(MissingExtra, match=rf"this needs {kind}: pip install 'unbroken\[{kind}\]'"):
         targets(f"{kind}:x")
@@ -304,7 +349,9 @@ def test_choosing_sinks_imports_none_of_their_libraries() -> None:
 
     script = (
         "import sys; from unbroken.training.config import configure\n"
-        "configure('30s', 'auto', {'log_to': ['jsonl', 'tensorboard:x', 'wandb:x', 'mlflow:x', 'swanlab:x']})\n"
-        "assert not set(sys.modules) & {'tensorboard', 'wandb', 'mlflow', 'swanlab', 'torch'}, sorted(sys.modules)"
+        "configure('30s', 'auto', {'log_to': ['jsonl', 'tensorboard:x', 'wandb:x', 'mlflow:x', "
+        "'swanlab:x']})\n"
+        "assert not set(sys.modules) & {'tensorboard', 'wandb', 'mlflow', 'swanlab', 'torch'}, "
+        "sorted(sys.modules)"
     )
     subprocess.run([sys.executable, "-c", script], check=True, timeout=60)

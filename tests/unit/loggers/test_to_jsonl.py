@@ -1,4 +1,6 @@
-"""JSON lines: whole lines only, torn ends cut, lost steps taken back, nothing of anybody else's touched."""
+"""JSON lines: whole lines only, torn ends cut, lost steps taken back, nothing of anybody else's
+touched.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,10 @@ from unbroken.store.tiers.disk import DiskTier
 
 
 def rows(first: int, last: int) -> list[Row]:
-    return [Row(step=k, values={"loss": 1 / k, "word": "ä" * 50, "samples": 8}) for k in range(first, last + 1)]
+    return [
+        Row(step=k, values={"loss": 1 / k, "word": "ä" * 50, "samples": 8})
+        for k in range(first, last + 1)
+    ]
 
 
 def held(folder: Path, step: int = 10**9) -> int:
@@ -53,10 +58,27 @@ def test_what_is_written_is_read_back(folder: Path) -> None:
 def test_values_that_json_lacks_are_read_back_by_pythons_json(tmp_path: Path) -> None:
     sink = JsonLines(str(tmp_path / "deep" / "file.jsonl"))
     sink.open(RunInfo("id", str(tmp_path), 0))
-    sink.write([Row(step=1, values={"a": math.nan, "b": math.inf, "c": -math.inf, "d": 5e-324, "e": 2**63 - 1, "f": True, "samples": 1})])
+    sink.write(
+        [
+            Row(
+                step=1,
+                values={
+                    "a": math.nan,
+                    "b": math.inf,
+                    "c": -math.inf,
+                    "d": 5e-324,
+                    "e": 2**63 - 1,
+                    "f": True,
+                    "samples": 1,
+                },
+            )
+        ]
+    )
     sink.close()
     text = (tmp_path / "deep" / "file.jsonl").read_text()
-    assert text == '{"step":1,"a":NaN,"b":Infinity,"c":-Infinity,"d":5e-324,"e":9223372036854775807,"f":true,"samples":1}\n'
+    assert text == (
+        '{"step":1,"a":NaN,"b":Infinity,"c":-Infinity,"d":5e-324,"e":9223372036854775807,"f":true,"samples":1}\n'
+    )
     assert math.isnan(json.loads(text)["a"])
 
 
@@ -91,13 +113,26 @@ def test_long_files_are_read_from_their_end(folder: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "line", [b"hello\n", b"[1]\n", b'{"loss":1}\n', b'{"step":"5"}\n', b'{"step":0}\n', b"\n", b"\xff\n", b"[" * 9999 + b"\n"]
+    "line",
+    [
+        b"hello\n",
+        b"[1]\n",
+        b'{"loss":1}\n',
+        b'{"step":"5"}\n',
+        b'{"step":0}\n',
+        b"\n",
+        b"\xff\n",
+        b"[" * 9999 + b"\n",
+    ],
 )
 def test_I3_a_line_of_somebody_elses_is_an_error_and_stays(folder: Path, line: bytes) -> None:
     path = folder / "metrics.jsonl"
     path.write_bytes(path.read_bytes() + line)
     before = path.read_bytes()
-    with pytest.raises(Damaged, match=r"metrics\.jsonl: its last line .* is not the row of a step: move the file away"):
+    with pytest.raises(
+        Damaged,
+        match=r"metrics\.jsonl: its last line .* is not the row of a step: move the file away",
+    ):
         held(folder)
     assert path.read_bytes() == before
 
@@ -119,7 +154,9 @@ def test_two_writers_do_not_mix(folder: Path) -> None:
     assert held(folder) == 6
 
 
-def test_in_the_run_folder_nothing_but_a_regular_file_is_written(folder: Path, tmp_path: Path) -> None:
+def test_in_the_run_folder_nothing_but_a_regular_file_is_written(
+    folder: Path, tmp_path: Path
+) -> None:
     path, other = folder / "metrics.jsonl", tmp_path / "other"
     path.rename(other)
     before = other.read_bytes()
@@ -137,7 +174,9 @@ def test_in_the_run_folder_nothing_but_a_regular_file_is_written(folder: Path, t
         held(folder)
 
 
-def test_I9_a_file_that_holds_rows_of_another_run_or_branch_or_of_nobody_known_is_refused_and_stays(tmp_path: Path) -> None:
+def test_I9_a_file_that_holds_rows_of_another_run_or_branch_or_of_nobody_known_is_refused_and_stays(
+    tmp_path: Path,
+) -> None:
     path = tmp_path / "shared.jsonl"
     sink = JsonLines(str(path))
     sink.open(RunInfo("a", "/a", 0))
@@ -145,7 +184,10 @@ def test_I9_a_file_that_holds_rows_of_another_run_or_branch_or_of_nobody_known_i
     sink.close()
     before = path.read_bytes()
     for stranger in (RunInfo("b", "/b", 0), RunInfo("b", "/b", 9), RunInfo("a", "/a", 2, "hot")):
-        with pytest.raises(Refused, match=r"shared\.jsonl: holds lines from another run or branch: log to another file"):
+        with pytest.raises(
+            Refused,
+            match=r"shared\.jsonl: holds lines from another run or branch: log to another file",
+        ):
             sink.open(stranger)
         sink.close()
     (tmp_path / "shared.jsonl.run").unlink()
@@ -179,5 +221,7 @@ def test_I8_killed_after_a_batch_of_rows_the_file_goes_on_without_a_gap_or_a_row
     _, status = in_child(act)
     assert os.WIFSIGNALED(status)
     assert feed.complete(Target("jsonl"), str(tmp_path)) == (3 * nth, 12)
-    found = [json.loads(line)["step"] for line in (tmp_path / "metrics.jsonl").read_text().splitlines()]
+    found = [
+        json.loads(line)["step"] for line in (tmp_path / "metrics.jsonl").read_text().splitlines()
+    ]
     assert found == list(range(1, 13))

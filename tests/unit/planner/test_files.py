@@ -29,7 +29,9 @@ Saved = Callable[[str | bytes], str]
 @pytest.fixture
 def saved(tmp_path: Path) -> Saved:
     def save(contents: str | bytes) -> str:
-        (tmp_path / "file").write_bytes(contents.encode() if isinstance(contents, str) else contents)
+        (tmp_path / "file").write_bytes(
+            contents.encode() if isinstance(contents, str) else contents
+        )
         return str(tmp_path / "file")
 
     return save
@@ -42,20 +44,27 @@ def saved(tmp_path: Path) -> Saved:
         SLURM,
         CLEAN.replace("\n", "\r\n").encode("utf-8-sig"),
         CLEAN.replace(",", "\t").encode("utf-16"),
-        "sep=;\nFaults;;\n\nNode;Start;End\nä1;12.03.2025 00:00;12.03.2025 02:00\n;;\nb2;13.03.2025 00:00;\n".encode("cp1252"),
+        "sep=;\nFaults;;\n\nNode;Start;End\nä1;12.03.2025 00:00;12.03.2025 02:00\n;;\n"
+        "b2;13.03.2025 00:00;\n".encode("cp1252"),
         'End,Node,Start\n"3/12/2025 2:00 AM", ä1,3/12/2025\n,b2,3/13/2025\n',
         "node,start,end\nä1,0s,2h\nb2,1d,\n",
     ],
     ids=["clean", "slurm", "windows", "utf-16", "german", "american", "relative"],
 )
 def test_every_spelling_gives_the_same_faults(saved: Saved, contents: str | bytes) -> None:
-    assert sorted(read_trace(saved(contents)).faults) == [Fault(0, 7200, 1, "ä1"), Fault(86400, math.inf, 1, "b2")]
+    assert sorted(read_trace(saved(contents)).faults) == [
+        Fault(0, 7200, 1, "ä1"),
+        Fault(86400, math.inf, 1, "b2"),
+    ]
 
 
 @pytest.mark.parametrize(
     ("contents", "message"),
     [
-        ("node,start,end\na,01/02/2025,03/02/2025\n", "line 2: start='01/02/2025': the order of day and month"),
+        (
+            "node,start,end\na,01/02/2025,03/02/2025\n",
+            "line 2: start='01/02/2025': the order of day and month",
+        ),
         ("title\nnode,start,end\n\na,2h,1h\n", "line 4: end='1h': it is before the start"),
         ("node,start,end\na,5,7\n", "line 2: start='5': give a date"),
         ('node,start,end,why\na,1h,2h,"open\nb,3h,4h,\n', "unclosed quote"),
@@ -69,7 +78,9 @@ def test_every_spelling_gives_the_same_faults(saved: Saved, contents: str | byte
         ("PK\0\0", "save it as CSV"),
     ],
 )
-def test_errors_name_the_line_the_field_and_the_fix(saved: Saved, contents: str, message: str) -> None:
+def test_errors_name_the_line_the_field_and_the_fix(
+    saved: Saved, contents: str, message: str
+) -> None:
     with pytest.raises(ValueError, match=message):
         read_trace(saved(contents))
 
@@ -105,14 +116,25 @@ def test_host_lists_are_expanded(saved: Saved, cell: str, nodes: str) -> None:
         ("DOWN*", "Not responding", False),
     ],
 )
-def test_planned_maintenance_is_left_out_and_counted(saved: Saved, state: str, reason: str, is_planned: bool) -> None:
-    summary = summarize(read_trace(saved(f"node,start,end,state,reason\nn[1-3],1h,3h,{state},{reason}\n")))
+def test_planned_maintenance_is_left_out_and_counted(
+    saved: Saved, state: str, reason: str, is_planned: bool
+) -> None:
+    summary = summarize(
+        read_trace(saved(f"node,start,end,state,reason\nn[1-3],1h,3h,{state},{reason}\n"))
+    )
     assert summary.nodes == 3
-    assert (summary.faults, summary.planned_outages, summary.planned_node_hours) == ((0, 3, 6) if is_planned else (3, 0, 0))
+    assert (summary.faults, summary.planned_outages, summary.planned_node_hours) == (
+        (0, 3, 6) if is_planned else (3, 0, 0)
+    )
 
 
-def test_silence_during_maintenance_is_no_fault_and_a_mass_drain_is_pointed_out(saved: Saved) -> None:
-    rows = "a,1h,5h,DRAIN,planned\na,2h,3h,DOWN*,Not responding\nb,2h,3h,DOWN*,Not responding\nn[1-8],6h,7h,DRAIN,ticket 9\n"
+def test_silence_during_maintenance_is_no_fault_and_a_mass_drain_is_pointed_out(
+    saved: Saved,
+) -> None:
+    rows = (
+        "a,1h,5h,DRAIN,planned\na,2h,3h,DOWN*,Not responding\nb,2h,3h,DOWN*,Not responding\n"
+        "n[1-8],6h,7h,DRAIN,ticket 9\n"
+    )
     trace = read_trace(saved(f"node,start,end,state,reason\n{rows}"))
     assert [fault.node for fault in trace.faults][:2] == ["b", "n1"]
     assert [warning[:20] for warning in trace.warnings] == ["8 nodes were drained"]
@@ -127,35 +149,66 @@ def test_overlapping_faults_count_twice_but_take_one_node(saved: Saved) -> None:
     ]
     summary = summarize(read_trace(saved(json.dumps(events)), nodes=100))
     assert (summary.faults, summary.rate_per_1000_node_days, summary.down_p99) == (4, 4, 2)
-    assert (summary.down_mean, summary.fitted_pool.spares, summary.fitted_pool.coverage) == pytest.approx((1, 1, 0.6))
+    assert (
+        summary.down_mean,
+        summary.fitted_pool.spares,
+        summary.fitted_pool.coverage,
+    ) == pytest.approx((1, 1, 0.6))
 
 
 @pytest.mark.parametrize(
-    "contents", ["0,add,a\n0,add,b\n60000,remove,a\n180000,add,c\n", '{"metadata":{"gap_seconds":60},"data":[2,1,1,2]}']
+    "contents",
+    [
+        "0,add,a\n0,add,b\n60000,remove,a\n180000,add,c\n",
+        '{"metadata":{"gap_seconds":60},"data":[2,1,1,2]}',
+    ],
 )
 def test_spot_traces(saved: Saved, contents: str) -> None:
     trace = read_trace(saved(contents))
-    assert trace.nodes == 2 and [fault[:2] for fault in trace.faults if fault.start_s >= 0] == [(60, 180)]
+    assert trace.nodes == 2 and [fault[:2] for fault in trace.faults if fault.start_s >= 0] == [
+        (60, 180)
+    ]
 
 
 def test_money() -> None:
-    assert list(map(to_money, ("$1.2M", "2,50 eur", "1,024", "70B"))) == [Money(1.2e6, "$"), Money(2.5, "EUR"), Money(1024), Money(7e10)]
+    assert list(map(to_money, ("$1.2M", "2,50 eur", "1,024", "70B"))) == [
+        Money(1.2e6, "$"),
+        Money(2.5, "EUR"),
+        Money(1024),
+        Money(7e10),
+    ]
 
 
 def test_job_lists(saved: Saved) -> None:
     header = "Job ID;Nodes;Value;Hours;Deadline\n"
-    assert read_jobs(saved(header + "7;2;1.200,50 €;1,5;1970-01-02\n"), 400) == [Job("7", 2, 1200.5, 1.5, 86000)]
+    assert read_jobs(saved(header + "7;2;1.200,50 €;1,5;1970-01-02\n"), 400) == [
+        Job("7", 2, 1200.5, 1.5, 86000)
+    ]
     with pytest.raises(ValueError, match=r"line 2: value='1\.200': the separator is ambiguous"):
         read_jobs(saved(header + "7;2;1.200;1;\n"), 0)
     with pytest.raises(ValueError, match="the limit is 500 rows"):
         read_jobs(saved(header + "7;2;1;1;\n" * 501), 0)
-    assert [job.name for job in read_jobs(saved(header + "4101.0;1;1;1\n4,102;1;1;1\n4\xa0000;1;1;1\n"), 0)] == ["4101", "4102", "4000"]
+    assert [
+        job.name
+        for job in read_jobs(saved(header + "4101.0;1;1;1\n4,102;1;1;1\n4\xa0000;1;1;1\n"), 0)
+    ] == ["4101", "4102", "4000"]
     assert read_risks(saved("node,risk\na,2%\n")) == {"a": 0.02}
 
 
 def test_deadlines_move_jobs_up_and_valuable_jobs_get_the_safe_nodes() -> None:
-    jobs = [Job("1", 2, 1000, 10), Job("2", 1, 400, 10), Job("x; rm $y", 1, 10, 2, 3 * 3600), Job("4", 4, 1e6, 1)]
+    jobs = [
+        Job("1", 2, 1000, 10),
+        Job("2", 1, 400, 10),
+        Job("x; rm $y", 1, 10, 2, 3 * 3600),
+        Job("4", 4, 1e6, 1),
+    ]
     placed = place_jobs(jobs, {"a": 0.2, "b": 0.01, "c": 0.9, "d": 0.02})
     expected = [("x; rm $y", 0, ["a"]), ("1", 0, ["b", "d"]), ("2", 7200, []), ("4", None, [])]
     assert [(one.job, one.start_s, one.nodes) for one in placed] == expected
-    assert shlex.split(placed[0].command) == ["scontrol", "update", "JobName=x; rm $y", "Nice=0", "ReqNodeList=a"]
+    assert shlex.split(placed[0].command) == [
+        "scontrol",
+        "update",
+        "JobName=x; rm $y",
+        "Nice=0",
+        "ReqNodeList=a",
+    ]

@@ -41,13 +41,24 @@ def run(tmp_path: Path) -> TimedRun:
 def test_every_second_has_its_cause(run: TimedRun) -> None:
     ledger = read_ledger(run.repository)
     assert (ledger.wall_s, ledger.productive_s) == (run.now_s, 100)
-    expected = {"queueing": 600, "startup": 8, "detection": 7, "outage": 0, "restart": 3, "restore": 4, "recomputed": 5, "snapshot": 0.5}
+    expected = {
+        "queueing": 600,
+        "startup": 8,
+        "detection": 7,
+        "outage": 0,
+        "restart": 3,
+        "restore": 4,
+        "recomputed": 5,
+        "snapshot": 0.5,
+    }
     assert ledger.lost_s == expected | {"stragglers": 6, "evaluation": 30}
     assert [(one.kind, one.step, one.resumed_step, one.outage_s) for one in ledger.incidents] == [
         ("failure", 24, 20, 12),
         ("stop", 60, 60, 605),
     ]
-    assert {cause: sum(ledger.timeline[cause]) for cause in ledger.lost_s} == pytest.approx(ledger.lost_s)
+    assert {cause: sum(ledger.timeline[cause]) for cause in ledger.lost_s} == pytest.approx(
+        ledger.lost_s
+    )
 
 
 def test_a_spare_that_was_launched_later_reports_the_whole_launch(tmp_path: Path) -> None:
@@ -66,7 +77,11 @@ def test_a_rollback_discards_steps_of_several_generations(run: TimedRun) -> None
     run.event("rollback", reason="NaN")
     run.start(10, uptime_s=17)
     ledger = read_ledger(run.repository)
-    assert (ledger.productive_s, ledger.incidents[-1].kind, ledger.incidents[-1].lost_s["recomputed"]) == (10, "rollback", 90)
+    assert (
+        ledger.productive_s,
+        ledger.incidents[-1].kind,
+        ledger.incidents[-1].lost_s["recomputed"],
+    ) == (10, "rollback", 90)
     assert ledger.incidents[0].lost_s["recomputed"] == 5
 
 
@@ -89,20 +104,39 @@ def test_a_damaged_journal_is_reported(run: TimedRun, tmp_path: Path) -> None:
 def test_the_budget_warns_early_and_queueing_is_free(run: TimedRun) -> None:
     ledger, one_per_second = read_ledger(run.repository), Money(450, "EUR")
     cost = cost_of(ledger, one_per_second, Money(1000))
-    assert (cost.spent, cost.forecast, cost.budget_ends_at_step) == pytest.approx((163.5, 1635, 611))
+    assert (cost.spent, cost.forecast, cost.budget_ends_at_step) == pytest.approx(
+        (163.5, 1635, 611)
+    )
     assert cost.warning == "The forecast is 635.00 EUR over budget."
     assert cost_of(ledger, one_per_second, Money(2000)).warning is None
 
 
 def test_calibration_keeps_restart_times_only_at_the_runs_own_size(run: TimedRun) -> None:
-    assert calibrate(run.repository).items() >= {"gpus": 8, "stall_s": 0.5, "detect_s": 7, "restart_s": 3, "restore_s": 2}.items()
+    assert (
+        calibrate(run.repository).items()
+        >= {"gpus": 8, "stall_s": 0.5, "detect_s": 7, "restart_s": 3, "restore_s": 2}.items()
+    )
     assert calibrate(run.repository, 1024) == {"step_s": 1}
 
 
 def test_status_from_another_host(run: TimedRun) -> None:
     def lease(workers: int) -> LeaseRecord:
-        progress = {"generation": 2, "last_applied": 110, "last_ready": 104, "workers": workers, "nodes": 2}
-        return LeaseRecord(host="elsewhere", pid=1, boot_id="other", since="", renewals=5, renewed=run.utc(), status=progress)
+        progress = {
+            "generation": 2,
+            "last_applied": 110,
+            "last_ready": 104,
+            "workers": workers,
+            "nodes": 2,
+        }
+        return LeaseRecord(
+            host="elsewhere",
+            pid=1,
+            boot_id="other",
+            since="",
+            renewals=5,
+            renewed=run.utc(),
+            status=progress,
+        )
 
     now_s = EPOCH_S + run.now_s
     live = read_status(run.repository, lease(8), now_s + 2)
@@ -115,13 +149,18 @@ def test_status_from_another_host(run: TimedRun) -> None:
     run.event("closed")
     assert read_status(run.repository, None, now_s).state == "stopped"
     run.event("stopped", signal="SIGTERM", restart="node 1 is drained")
-    assert [read_status(run.repository, one, now_s).detail for one in (lease(8), None)] == ["node 1 is drained", "stopped by SIGTERM"]
+    assert [read_status(run.repository, one, now_s).detail for one in (lease(8), None)] == [
+        "node 1 is drained",
+        "stopped by SIGTERM",
+    ]
 
 
 def test_launches_without_a_journal_are_accounted_across_requeues(tmp_path: Path) -> None:
     killed = {"rank": 2, "signals": {"2": "SIGKILL"}}
     launches = {
-        "b": Launch(1000, [Round(1005, 1100, 4, 2), Round(1107, 1200, 4, 2, killed)], 143, "SIGTERM"),
+        "b": Launch(
+            1000, [Round(1005, 1100, 4, 2), Round(1107, 1200, 4, 2, killed)], 143, "SIGTERM"
+        ),
         "a": Launch(1500, [Round(1505, 1600, 4, 2)]),
         "c": Launch(1700, [Round(1705, 1800, 4, 2)], 0),
         "never started": Launch(1900, [], 4),
@@ -131,8 +170,16 @@ def test_launches_without_a_journal_are_accounted_across_requeues(tmp_path: Path
         (tmp_path / f"launches/{name}.json").write_bytes(msgspec.json.encode(launch))
     ledger = ledger_of(read_launches(str(tmp_path)))
     assert (ledger.wall_s, ledger.productive_s) == (800, 378)
-    assert {cause: seconds for cause, seconds in ledger.lost_s.items() if seconds} == {"queueing": 400, "startup": 15, "restart": 7}
-    assert [(one.kind, one.outage_s) for one in ledger.incidents] == [("failure", 7), ("stop", 305), ("failure", 105)]
+    assert {cause: seconds for cause, seconds in ledger.lost_s.items() if seconds} == {
+        "queueing": 400,
+        "startup": 15,
+        "restart": 7,
+    }
+    assert [(one.kind, one.outage_s) for one in ledger.incidents] == [
+        ("failure", 7),
+        ("stop", 305),
+        ("failure", 105),
+    ]
 
     (tmp_path / "launches/a.json").write_text("{")
     with pytest.raises(Damaged, match=r"a\.json.*move it away"):

@@ -1,4 +1,6 @@
-"""The ledger of a folder that records only checkpoints, whose generations open with their first save."""
+"""The ledger of a folder that records only checkpoints, whose generations open with their first
+save.
+"""
 
 from array import array
 
@@ -10,12 +12,24 @@ from unbroken.planner.timeline import Attempt
 
 
 def saves(number, base, times_s):
-    generation = Generation(number=number, parent=number - 1 if number else None, base_step=base, nonce="", world_size=2)
-    return Attempt(generation, min(times_s.values()), steps=array("q", times_s), ends_s=array("d", times_s.values()))
+    generation = Generation(
+        number=number, parent=number - 1 if number else None, base_step=base, nonce="", world_size=2
+    )
+    return Attempt(
+        generation,
+        min(times_s.values()),
+        steps=array("q", times_s),
+        ends_s=array("d", times_s.values()),
+    )
 
 
-@pytest.mark.parametrize(("events", "cause"), [({"recovery": EventRecord(name="recovery", step=200)}, "restart"), ({}, "queueing")])
-@pytest.mark.parametrize("later", [{300: 1230}, {300: 1230, 400: 1330}], ids=["one save", "two saves"])
+@pytest.mark.parametrize(
+    ("events", "cause"),
+    [({"recovery": EventRecord(name="recovery", step=200)}, "restart"), ({}, "queueing")],
+)
+@pytest.mark.parametrize(
+    "later", [{300: 1230}, {300: 1230, 400: 1330}], ids=["one save", "two saves"]
+)
 def test_the_steps_before_the_first_save_after_a_restart_are_productive(events, cause, later):
     after = saves(1, 200, later)
     after.events = events

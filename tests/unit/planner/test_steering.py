@@ -11,11 +11,15 @@ from unbroken.planner.tuning import Observed
 
 SEEN = Observed(stall_s=2, write_s=10, step_s=1, restarts=0, trained_s=0, nodes=16)
 FIXED_S = best_interval_s(1 / 36000, SEEN.stall_s)
-START = Situation(now_s=1000, step=900, seen=SEEN, recovery_s=30, started_s=0, max_interval_s=FIXED_S, budget=0.02)
+START = Situation(
+    now_s=1000, step=900, seen=SEEN, recovery_s=30, started_s=0, max_interval_s=FIXED_S, budget=0.02
+)
 
 
 def after(failures_s):
-    return replace(START, now_s=failures_s[-1], step=int(0.9 * failures_s[-1]), failures_s=tuple(failures_s))
+    return replace(
+        START, now_s=failures_s[-1], step=int(0.9 * failures_s[-1]), failures_s=tuple(failures_s)
+    )
 
 
 def test_the_interval_follows_the_failure_rate_up_and_down():
@@ -27,17 +31,25 @@ def test_the_interval_follows_the_failure_rate_up_and_down():
     assert first.interval_s is None and third.interval_s is None
     assert second == decide(after(storm), first)
     assert "shorten" in second.reason and "measured" in second.reason
-    steered, fixed = (1 - expected_ettr(1 / 3600, seconds, SEEN.stall_s, 30) for seconds in (second.interval_s, FIXED_S))
+    steered, fixed = (
+        1 - expected_ettr(1 / 3600, seconds, SEEN.stall_s, 30)
+        for seconds in (second.interval_s, FIXED_S)
+    )
     assert steered < 0.75 * fixed
     assert second.forecast_loss == pytest.approx(steered, rel=0.25)
-    assert (second.previous_forecast, second.outcome_loss) == (first.forecast_loss, pytest.approx(0.1))
+    assert (second.previous_forecast, second.outcome_loss) == (
+        first.forecast_loss,
+        pytest.approx(0.1),
+    )
 
 
 def test_a_risk_takes_one_snapshot_and_raises_the_budget_while_it_lasts():
     risky = replace(START, risks=(Risk("n3", 0.4),))
     first = decide(risky, None)
     second = decide(risky, first)
-    assert [(one.snapshot, one.budget_factor) for one in (first, second, decide(START, second))] == [(True, 4), (False, 4), (False, 1)]
+    assert [
+        (one.snapshot, one.budget_factor) for one in (first, second, decide(START, second))
+    ] == [(True, 4), (False, 4), (False, 1)]
     assert "n3" in first.reason and not first.distrusted
     assert decide(replace(risky, budget=0), None).budget_factor == 1
 

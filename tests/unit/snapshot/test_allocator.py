@@ -10,10 +10,21 @@ from unbroken.snapshot import allocator
 
 @pytest.mark.parametrize(
     ("shared", "scratch", "promised_bytes", "expected"),
-    [("nfs4", "ext4", 0, "scratch"), ("xfs", "ext4", 0, "run"), ("lustre", "tmpfs", 0, "run"), ("nfs4", "ext4", 1 << 19, "run")],
+    [
+        ("nfs4", "ext4", 0, "scratch"),
+        ("xfs", "ext4", 0, "run"),
+        ("lustre", "tmpfs", 0, "run"),
+        ("nfs4", "ext4", 1 << 19, "run"),
+    ],
 )
-def test_a_local_disk_with_room_is_preferred_to_a_network_file_system(tmp_path, monkeypatch, shared, scratch, promised_bytes, expected):
-    mounts = {"/var/tmp": "tmpfs", str(tmp_path / "run"): shared, str(tmp_path / "scratch"): scratch}
+def test_a_local_disk_with_room_is_preferred_to_a_network_file_system(
+    tmp_path, monkeypatch, shared, scratch, promised_bytes, expected
+):
+    mounts = {
+        "/var/tmp": "tmpfs",
+        str(tmp_path / "run"): shared,
+        str(tmp_path / "scratch"): scratch,
+    }
     for name in ("run", "scratch"):
         (tmp_path / name).mkdir()
     partitions = [SimpleNamespace(mountpoint=point, fstype=kind) for point, kind in mounts.items()]
@@ -21,6 +32,8 @@ def test_a_local_disk_with_room_is_preferred_to_a_network_file_system(tmp_path, 
     monkeypatch.setattr(allocator.shutil, "disk_usage", lambda _: SimpleNamespace(free=1 << 20))
     monkeypatch.setattr(allocator.tempfile, "tempdir", str(tmp_path / "scratch"))
     promised = {"promised_bytes": 0, "promised_disk_bytes": promised_bytes}
-    slot = allocator.create_slot(0, 1 << 16, directory=str(tmp_path / "run"), on_disk=True, frozen_id=0, **promised)
+    slot = allocator.create_slot(
+        0, 1 << 16, directory=str(tmp_path / "run"), on_disk=True, frozen_id=0, **promised
+    )
     assert os.readlink(f"/proc/self/fd/{slot.fd}").startswith(str(tmp_path / expected))
     slot.close()

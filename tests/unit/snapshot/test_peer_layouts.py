@@ -19,7 +19,9 @@ from unbroken.snapshot.slot_table import SlotTable
 def fill(slot, step, state, own=b"r"):
     placed, data = pieces_of(state, {"/rng": own})
     slot.free()
-    with slot.begin(SlotIndex(generation=0, step=step, rank=0, world_size=1, milestone=False, pieces=placed)) as view:
+    with slot.begin(
+        SlotIndex(generation=0, step=step, rank=0, world_size=1, milestone=False, pieces=placed)
+    ) as view:
         view[:] = data
     slot.finish()
 
@@ -34,10 +36,21 @@ def test_a_layout_is_fetched_once_for_each_new_id():
     layouts = Layouts()
 
     def ask(ids, pointers):
-        """Each node holds one piece. Return the nodes that were asked, and the holders of each piece."""
-        asked, held = [], [Layout.of([Piece(pointer=f"/{pointer}", dtype="uint8")]) for pointer in pointers]
-        sources = [SimpleNamespace(layout=lambda _, node=node: asked.append(node) or held[node]) for node in range(len(ids))]
-        parts = [SnapshotPart(ranks=(node,), layout_id=name.strip()) for node, name in enumerate(ids)]
+        """Each node holds one piece.
+
+        Return the nodes that were asked, and the holders of each piece.
+        """
+        asked, held = (
+            [],
+            [Layout.of([Piece(pointer=f"/{pointer}", dtype="uint8")]) for pointer in pointers],
+        )
+        sources = [
+            SimpleNamespace(layout=lambda _, node=node: asked.append(node) or held[node])
+            for node in range(len(ids))
+        ]
+        parts = [
+            SnapshotPart(ranks=(node,), layout_id=name.strip()) for node, name in enumerate(ids)
+        ]
         tilings = layouts.shard_map(parts, sources, held[0]).tilings
         return asked, {pointer: tiling.holders[tiling.whole] for pointer, tiling in tilings.items()}
 
@@ -50,7 +63,14 @@ def test_a_layout_is_fetched_once_for_each_new_id():
 
 def test_the_id_depends_on_the_descriptions_of_the_logical_pieces_only(table):
     (slot,), ids = table.need(0, 1 << 16, 1), []
-    for step, (state, own) in enumerate([({"/w": b"1"}, b"r"), ({"/w": b"2"}, b"longer"), ({"/w": b"11"}, b"r"), ({"/v": b"1"}, b"r")]):
+    for step, (state, own) in enumerate(
+        [
+            ({"/w": b"1"}, b"r"),
+            ({"/w": b"2"}, b"longer"),
+            ({"/w": b"11"}, b"r"),
+            ({"/v": b"1"}, b"r"),
+        ]
+    ):
         fill(slot, step, state, own)
         ids.append(layout_id([slot]))
     assert ids[0] == ids[1] and len(set(ids)) == 3 and all(ids)

@@ -1,4 +1,6 @@
-"""The table of slots: what is kept over restarts, consistent cuts, and memory that cannot be had."""
+"""The table of slots: what is kept over restarts, consistent cuts, and memory that cannot
+be had.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,16 @@ def table() -> Iterator[SlotTable]:
 
 
 def fill(slot: Slot, step: int, rank: int, world_size: int = 2, generation: int = 0) -> None:
-    slot.begin(SlotIndex(generation=generation, step=step, rank=rank, world_size=world_size, milestone=False, pieces=())).release()
+    slot.begin(
+        SlotIndex(
+            generation=generation,
+            step=step,
+            rank=rank,
+            world_size=world_size,
+            milestone=False,
+            pieces=(),
+        )
+    ).release()
     slot.finish()
 
 

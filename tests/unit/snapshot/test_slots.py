@@ -16,13 +16,26 @@ from unbroken.core.records import Piece, Placed, SlotIndex
 from unbroken.snapshot.slots import ALIGN_BYTES, HEADER_BYTES, Slot, pick, slot_bytes
 
 PIECES = (
-    Placed(piece=Piece(pointer="/model/w", dtype="float32", shape=(250,)), offset=0, size_bytes=1000),
-    Placed(piece=Piece(pointer="/rng/torch", dtype="uint8", shape=(100,), scope="rank"), offset=1024, size_bytes=100),
+    Placed(
+        piece=Piece(pointer="/model/w", dtype="float32", shape=(250,)), offset=0, size_bytes=1000
+    ),
+    Placed(
+        piece=Piece(pointer="/rng/torch", dtype="uint8", shape=(100,), scope="rank"),
+        offset=1024,
+        size_bytes=100,
+    ),
 )
 
 
 def index_at(step: int, generation: int = 0, rank: int = 0, milestone: bool = False) -> SlotIndex:
-    return SlotIndex(generation=generation, step=step, rank=rank, world_size=2, milestone=milestone, pieces=PIECES)
+    return SlotIndex(
+        generation=generation,
+        step=step,
+        rank=rank,
+        world_size=2,
+        milestone=milestone,
+        pieces=PIECES,
+    )
 
 
 def make_slot(size_bytes: int | None = None) -> Slot:
@@ -92,7 +105,9 @@ def test_a_memory_file_cannot_be_cut_short_under_its_readers() -> None:
     slot.close()
 
 
-def test_I4_the_newest_ready_slot_is_never_picked_while_it_is_the_only_one(slots: list[Slot]) -> None:
+def test_I4_the_newest_ready_slot_is_never_picked_while_it_is_the_only_one(
+    slots: list[Slot],
+) -> None:
     first = pick(slots)
     assert first is slots[0]
     fill(first, 10)
@@ -124,8 +139,12 @@ def test_I4_a_held_slot_is_neither_picked_nor_begun(slots: list[Slot]) -> None:
     assert pick(slots) is slots[0]
 
 
-def test_I4_a_snapshot_that_only_this_rank_has_does_not_block_it_for_ever(slots: list[Slot]) -> None:
-    """Step 20 is the newest cut and held; step 30 never became one, because another rank could not write it."""
+def test_I4_a_snapshot_that_only_this_rank_has_does_not_block_it_for_ever(
+    slots: list[Slot],
+) -> None:
+    """Step 20 is the newest cut and held; step 30 never became one, because another rank could not
+    write it.
+    """
     fill(slots[0], 20)
     fill(slots[1], 30)
     assert slots[0].hold(0, 20)
@@ -197,9 +216,13 @@ def test_I3_a_scribbled_header_is_damage(offset: int, raw: bytes) -> None:
 
 
 @pytest.mark.long
-@settings(max_examples=200, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(
+    max_examples=200, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
+)
 @given(junk=st.binary(min_size=1, max_size=200), offset=st.integers(0, HEADER_BYTES + 400))
-def test_I3_any_scribble_over_header_or_index_is_damage_or_harmless(junk: bytes, offset: int) -> None:
+def test_I3_any_scribble_over_header_or_index_is_damage_or_harmless(
+    junk: bytes, offset: int
+) -> None:
     slot = make_slot()
     fill(slot, 10)
     os.pwrite(slot.fd, junk, offset)

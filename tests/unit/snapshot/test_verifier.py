@@ -34,9 +34,15 @@ def test_blocks_may_come_in_any_order():
 
 def test_each_chunk_is_verified_right_before_it_is_scanned(monkeypatch):
     events, advance = [], Verifier.advance
-    monkeypatch.setattr(Verifier, "advance", lambda self, end: events.append(end) or advance(self, end))
+    monkeypatch.setattr(
+        Verifier, "advance", lambda self, end: events.append(end) or advance(self, end)
+    )
     one = staged()
-    layout = Layout(list(node_state(MemorySource((0,), [one])).unsharded.values()), {}, look=lambda *_: events.append("scan") or "")
+    layout = Layout(
+        list(node_state(MemorySource((0,), [one])).unsharded.values()),
+        {},
+        look=lambda *_: events.append("scan") or "",
+    )
     chunks = [chunk.id for chunk in layout]
     assert list(dict.fromkeys(events)) == [CHUNK_BYTES, "scan", 2 * CHUNK_BYTES, SIZE]
     assert chunks == [chunk.id for chunk in Layout([Part(one.piece, memoryview(DATA))], {})]
@@ -47,7 +53,9 @@ def test_each_chunk_is_verified_right_before_it_is_scanned(monkeypatch):
 def test_a_flipped_bit_fails_the_write_even_if_this_node_stores_only_some_rows(threads, flipped):
     one = staged(offsets=(0,), global_shape=(2 * SIZE,))
     state, box = node_state(MemorySource((0,), [one])), Box((7,), (CHUNK_BYTES + 9,))
-    rows = LatePart(one.piece, box.volume, lambda: state.read_box("/w", box), segments=state.segments("/w", box))
+    rows = LatePart(
+        one.piece, box.volume, lambda: state.read_box("/w", box), segments=state.segments("/w", box)
+    )
     one.data[flipped] ^= 1
     with pytest.raises(Damaged, match="/w does not match its checksum"):
         list(Layout([rows], {}).chunks(threads))

@@ -1,4 +1,7 @@
-"""The arithmetic and the refusals of the DeepSpeed adapter. Real engines run in tests/e2e/deepspeed."""
+"""The arithmetic and the refusals of the DeepSpeed adapter.
+
+Real engines run in tests/e2e/deepspeed.
+"""
 
 import math
 import random
@@ -41,10 +44,21 @@ def test_the_segments_of_all_ranks_tile_each_parameter_and_find_its_values(seed)
     num_ranks, values = chance.randint(1, 7), torch.cat([one.detach() for one in members])
     share = math.ceil(len(values) / num_ranks)
     flat = torch.cat([values, torch.zeros(share * num_ranks - len(values))])
-    ranks = [partitions._cut(members, partitions._packed(members), rank * share, share) for rank in range(num_ranks)]
+    ranks = [
+        partitions._cut(members, partitions._packed(members), rank * share, share)
+        for rank in range(num_ranks)
+    ]
     for number, member in enumerate(members):
         assert not misfit(whole(member.shape), [segments[number].box for segments in ranks])
-        assert torch.equal(torch.cat([segments[number].of(part) for segments, part in zip(ranks, flat.split(share), strict=True)]), member)
+        assert torch.equal(
+            torch.cat(
+                [
+                    segments[number].of(part)
+                    for segments, part in zip(ranks, flat.split(share), strict=True)
+                ]
+            ),
+            member,
+        )
 
 
 def test_a_shard_of_zero_3_is_a_view_without_padding_that_follows_an_offload(monkeypatch):
@@ -79,17 +93,31 @@ def test_an_engine_brings_its_optimizer_and_scheduler_once():
     engine = DeepSpeedEngine()
     alone = Parts({"": engine}, {})
     adopt_engines(alone)
-    assert (alone.models, alone.optimizers, alone.schedulers) == ({"": engine.module}, {"": engine.optimizer}, {"": engine.lr_scheduler})
+    assert (alone.models, alone.optimizers, alone.schedulers) == (
+        {"": engine.module},
+        {"": engine.optimizer},
+        {"": engine.lr_scheduler},
+    )
 
     scheduler = SimpleNamespace(scheduler=engine.lr_scheduler)
-    wrapped = Parts({"": engine.module}, {"main": SimpleNamespace(optimizer=engine.optimizer)}, {"": scheduler})
+    wrapped = Parts(
+        {"": engine.module}, {"main": SimpleNamespace(optimizer=engine.optimizer)}, {"": scheduler}
+    )
     adopt_engines(wrapped, [engine])
-    assert (wrapped.optimizers, wrapped.schedulers, list(wrapped.extras)) == ({"main": engine.optimizer}, {"": scheduler}, ["deepspeed"])
+    assert (wrapped.optimizers, wrapped.schedulers, list(wrapped.extras)) == (
+        {"main": engine.optimizer},
+        {"": scheduler},
+        ["deepspeed"],
+    )
 
 
 def test_the_memory_plan_expects_moments_for_the_partitions_of_zero_3():
-    optimizer = torch.optim.AdamW([{"params": []}, {"params": []}])  # stage 3 leaves the groups empty between steps
-    held = [partitions.Partition(torch.zeros(size), group, []) for size, group in [(5, 0), (7, 0), (11, 1)]]
+    # Stage 3 leaves the groups empty between steps.
+    optimizer = torch.optim.AdamW([{"params": []}, {"params": []}])
+    held = [
+        partitions.Partition(torch.zeros(size), group, [])
+        for size, group in [(5, 0), (7, 0), (11, 1)]
+    ]
     engine = DeepSpeedView.__new__(DeepSpeedView)
     engine.optimizer, engine.partitions = optimizer, held
     future = future_moments([optimizer], [engine])

@@ -1,4 +1,7 @@
-"""A stand-in for Transformer Engine 2.18, which needs a GPU. It pickles the same kinds of object, and refuses to load them."""
+"""A stand-in for Transformer Engine 2.18, which needs a GPU.
+
+It pickles the same kinds of object, and refuses to load them.
+"""
 
 import dataclasses
 import enum
@@ -51,8 +54,14 @@ def unpickled(monkeypatch):
     calls, classes = [], {kind.__name__: kind for kind in (Limits, Format, DelayedScaling)}
     for kind in classes.values():
         kind.__module__ = RECIPES
-    counting = SimpleNamespace(dumps=pickle.dumps, loads=lambda data: calls.append(data) or pickle.loads(data))
-    contents = {"transformer_engine": {}, RECIPES: classes, BASE: {"pickle": counting, "should_load_extra_state_pickle": should_load}}
+    counting = SimpleNamespace(
+        dumps=pickle.dumps, loads=lambda data: calls.append(data) or pickle.loads(data)
+    )
+    contents = {
+        "transformer_engine": {},
+        RECIPES: classes,
+        BASE: {"pickle": counting, "should_load_extra_state_pickle": should_load},
+    }
     for name, content in contents.items():
         monkeypatch.setitem(sys.modules, name, type(sys)(name))
         vars(sys.modules[name]).update(content)
@@ -62,7 +71,11 @@ def unpickled(monkeypatch):
 class Layer(nn.Linear):
     def __init__(self):
         super().__init__(4, 4)
-        self.meta = {"recipe": MegatronScaling(), "history": torch.ones(5, 3), "extra": {"gemms": 1, "positions": [(0, "a")]}}
+        self.meta = {
+            "recipe": MegatronScaling(),
+            "history": torch.ones(5, 3),
+            "extra": {"gemms": 1, "positions": [(0, "a")]},
+        }
 
     def forward(self, x):
         self.meta["history"] = self.meta["history"].roll(1, 0)
@@ -70,7 +83,9 @@ class Layer(nn.Linear):
         return super().forward(x) * self.meta["history"].mean()
 
     def get_extra_state(self):
-        return torch.frombuffer(bytearray(sys.modules[BASE].pickle.dumps(self.meta)), dtype=torch.uint8)
+        return torch.frombuffer(
+            bytearray(sys.modules[BASE].pickle.dumps(self.meta)), dtype=torch.uint8
+        )
 
     def set_extra_state(self, state):
         base, data = sys.modules[BASE], state.numpy().tobytes()
@@ -102,7 +117,9 @@ def restored_under_megatron(layer):
     return restored.meta
 
 
-def test_a_resume_ends_in_the_bits_of_plain_pytorch_and_unpickles_nothing(tmp_path, unpickled, capsys):
+def test_a_resume_ends_in_the_bits_of_plain_pytorch_and_unpickles_nothing(
+    tmp_path, unpickled, capsys
+):
     train(tmp_path, 2)
     assert torch.equal(train(tmp_path, 4), train(None, 4))
     assert not unpickled and OPT_IN_VARIABLE not in capsys.readouterr().err
@@ -116,8 +133,12 @@ def test_megatron_gets_its_recipe_and_history_back(unpickled):
     assert meta == layer.meta and not unpickled
 
 
-@pytest.mark.parametrize("value", [max, SimpleNamespace(), torch.ones(2, dtype=torch.int32), torch.ones(4)[:2]], ids=type)
-def test_any_other_content_needs_the_users_consent_and_is_named_at_the_first_save(value, unpickled, capsys, monkeypatch):
+@pytest.mark.parametrize(
+    "value", [max, SimpleNamespace(), torch.ones(2, dtype=torch.int32), torch.ones(4)[:2]], ids=type
+)
+def test_any_other_content_needs_the_users_consent_and_is_named_at_the_first_save(
+    value, unpickled, capsys, monkeypatch
+):
     layer = Layer()
     layer.meta["recipe"].algorithm = value
     with pytest.raises(RuntimeError, match=OPT_IN_VARIABLE):

@@ -1,4 +1,7 @@
-"""Megatron's blocks, on stand-ins for its objects. `tests/stacks/megatron_kills.py` runs the real ones."""
+"""Megatron's blocks, on stand-ins for its objects.
+
+`tests/stacks/megatron_kills.py` runs the real ones.
+"""
 
 from argparse import Namespace
 from types import SimpleNamespace
@@ -23,9 +26,14 @@ class DistributedOptimizer:
     def __init__(self, parameter, held):
         self.master = parameter.detach().view(-1)[held.start : held.stop].float()
         self.optimizer = torch.optim.Adam([self.master])
-        self.model_float16_groups, self.shard_fp32_from_float16_groups = [[parameter]], [[self.master]]
+        self.model_float16_groups, self.shard_fp32_from_float16_groups = (
+            [[parameter]],
+            [[self.master]],
+        )
         self.model_fp32_groups = self.shard_fp32_groups = []
-        self._get_model_param_range_map = lambda _: {"param": SimpleNamespace(start=held.start, end=held.stop)}
+        self._get_model_param_range_map = lambda _: {
+            "param": SimpleNamespace(start=held.start, end=held.stop)
+        }
 
 
 class Scheduler:
@@ -40,13 +48,22 @@ class Scheduler:
 
 def shard(data, row, replica_id=(0, 0, 0), rows=8):
     """Two rows of the second of two layers."""
-    place = {"global_shape": (2, rows, 3), "global_offset": (1, row, 0), "local_shape": tuple(data.shape), "prepend_axis_num": 1}
+    place = {
+        "global_shape": (2, rows, 3),
+        "global_offset": (1, row, 0),
+        "local_shape": tuple(data.shape),
+        "prepend_axis_num": 1,
+    }
     return SimpleNamespace(key="fc1", data=data, replica_id=replica_id, **place)
 
 
 def swiglu(weight):
     """The first of two tensor-parallel ranks has a part of each half."""
-    return {"fc1": SimpleNamespace(build_fn=None, build=lambda: [shard(weight[:2], 0), shard(weight[2:], 4)])}
+    return {
+        "fc1": SimpleNamespace(
+            build_fn=None, build=lambda: [shard(weight[:2], 0), shard(weight[2:], 4)]
+        )
+    }
 
 
 def rank(held=range(4, 9), describe=swiglu, *, overlaps=False, tensor=2, **args):
@@ -54,14 +71,29 @@ def rank(held=range(4, 9), describe=swiglu, *, overlaps=False, tensor=2, **args)
     model.ddp_config = SimpleNamespace(overlap_param_gather=overlaps)
     wrapper = DistributedOptimizer(model.weight, held)
     args = Namespace(**{"rank": 0, "optimizer": "adam"} | args)
-    engine = MegatronEngine([model], describe(model.weight), wrapper, Scheduler(), args=args, parallel=Parallel(tensor, tensor, 1))
+    engine = MegatronEngine(
+        [model],
+        describe(model.weight),
+        wrapper,
+        Scheduler(),
+        args=args,
+        parallel=Parallel(tensor, tensor, 1),
+    )
     engine.create_moments()
     parts = Parts({"": model}, {}, extras={"megatron": engine}, engines={"": engine})
-    return SimpleNamespace(model=model, wrapper=wrapper, engine=engine, state=TrainingState(parts, Streams(0, torch.device("cpu"))))
+    return SimpleNamespace(
+        model=model,
+        wrapper=wrapper,
+        engine=engine,
+        state=TrainingState(parts, Streams(0, torch.device("cpu"))),
+    )
 
 
 def pieces_of(state):
-    items = [*state.collect({}, {"step": 1}, {}), *flatten(state.naming(), "/naming", role="recorded")]
+    items = [
+        *state.collect({}, {"step": 1}, {}),
+        *flatten(state.naming(), "/naming", role="recorded"),
+    ]
     return {item.piece.pointer: (item.piece, memoryview(bytes(view(item)))) for item in items}
 
 
@@ -91,13 +123,34 @@ def test_a_restore_fills_the_live_tensors_and_sets_adams_step():
     for one in (saved, fresh):
         one.wrapper.master.grad = torch.ones(5)
         one.wrapper.optimizer.step()
-    assert torch.equal(fresh.wrapper.master, saved.wrapper.master) and torch.equal(fresh.model.weight, saved.model.weight)
+    assert torch.equal(fresh.wrapper.master, saved.wrapper.master) and torch.equal(
+        fresh.model.weight, saved.model.weight
+    )
 
 
 def test_a_rank_reads_only_its_own_blocks_and_the_shared_state():
     wants = rank().engine.wants
-    assert all(map(wants, [GATE, "/optimizer/state/fc1[1,2]/exp_avg", "/megatron/grids/fc1", "/extras/megatron/updates"]))
-    assert not any(map(wants, ["/model/parameters/fc1[0,0]", "/optimizer/state/fc1[1,1]/exp_avg", "/megatron/grids/head"]))
+    assert all(
+        map(
+            wants,
+            [
+                GATE,
+                "/optimizer/state/fc1[1,2]/exp_avg",
+                "/megatron/grids/fc1",
+                "/extras/megatron/updates",
+            ],
+        )
+    )
+    assert not any(
+        map(
+            wants,
+            [
+                "/model/parameters/fc1[0,0]",
+                "/optimizer/state/fc1[1,1]/exp_avg",
+                "/megatron/grids/head",
+            ],
+        )
+    )
 
 
 def test_a_copy_on_another_pipeline_stage_is_stored_apart_and_a_data_parallel_replica_is_not():
@@ -110,7 +163,9 @@ def test_a_copy_on_another_pipeline_stage_is_stored_apart_and_a_data_parallel_re
 
 
 def test_another_tensor_parallel_size_is_refused_with_the_export_as_its_remedy():
-    with pytest.raises(LayoutMismatch, match=r"sizes 2, 2 and 1, but now has .* 4, 4 and 1\. .*--format megatron"):
+    with pytest.raises(
+        LayoutMismatch, match=r"sizes 2, 2 and 1, but now has .* 4, 4 and 1\. .*--format megatron"
+    ):
         rank(tensor=4).state.restore(pieces_of(rank().state), own_streams=True)
 
 

@@ -1,4 +1,6 @@
-"""Names without the marks of wrappers, which are known by their class; everything else keeps its name."""
+"""Names without the marks of wrappers, which are known by their class; everything else keeps its
+name.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +80,9 @@ def test_wrappers_do_not_change_parameter_names(wrap: Any, world_of_one: None) -
 
 
 def test_a_compiled_submodule_does_not_change_parameter_names() -> None:
-    model = nn.Sequential(compiled(nn.Linear(2, 2)), nn.Sequential(DataParallel(nn.Linear(2, 1, bias=False))))
+    model = nn.Sequential(
+        compiled(nn.Linear(2, 2)), nn.Sequential(DataParallel(nn.Linear(2, 1, bias=False)))
+    )
     assert list(names.parameters(model)) == ["0.weight", "0.bias", "1.0.weight"]
 
 
@@ -102,7 +106,13 @@ def test_an_average_keeps_its_own_counter_and_the_name_of_what_it_averages() -> 
 
 
 def tied() -> nn.Module:
-    model = nn.ModuleDict({"embedding": nn.Embedding(3, 2), "body": nn.Linear(2, 2), "head": nn.Linear(2, 3, bias=False)})
+    model = nn.ModuleDict(
+        {
+            "embedding": nn.Embedding(3, 2),
+            "body": nn.Linear(2, 2),
+            "head": nn.Linear(2, 3, bias=False),
+        }
+    )
     model["head"].weight = model["embedding"].weight
     model["again"] = model["body"]
     return model
@@ -110,8 +120,19 @@ def tied() -> nn.Module:
 
 def test_a_tied_parameter_stands_under_each_name_and_is_called_by_the_first() -> None:
     model = tied()
-    assert list(names.parameters(model)) == ["embedding.weight", "body.weight", "body.bias", "head.weight", "again.weight", "again.bias"]
-    assert list(names.parameter_names({"": model}).values()) == ["embedding.weight", "body.weight", "body.bias"]
+    assert list(names.parameters(model)) == [
+        "embedding.weight",
+        "body.weight",
+        "body.bias",
+        "head.weight",
+        "again.weight",
+        "again.bias",
+    ]
+    assert list(names.parameter_names({"": model}).values()) == [
+        "embedding.weight",
+        "body.weight",
+        "body.bias",
+    ]
 
 
 def test_several_models_are_told_apart_by_their_keys_and_share_under_the_first() -> None:

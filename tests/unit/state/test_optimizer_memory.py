@@ -1,4 +1,6 @@
-"""A restore never holds two optimizer states: it fills the tensors that the optimizer has, and frees the others first."""
+"""A restore never holds two optimizer states: it fills the tensors that the optimizer has, and
+frees the others first.
+"""
 
 import weakref
 
@@ -22,7 +24,11 @@ def trained(steps, kind=torch.optim.AdamW, memory_format=torch.contiguous_format
 
 
 def addresses(optimizer):
-    return [value.data_ptr() for p in optimizer.param_groups[0]["params"] for value in optimizer.state[p].values()]
+    return [
+        value.data_ptr()
+        for p in optimizer.param_groups[0]["params"]
+        for value in optimizer.state[p].values()
+    ]
 
 
 @pytest.mark.parametrize("memory_format", [torch.contiguous_format, torch.channels_last], ids=str)
@@ -52,13 +58,21 @@ def test_state_that_does_not_fit_is_freed_before_its_replacement_is_made(monkeyp
     del values
     old = [weakref.ref(values["exp_avg"]) for values in optimizer.state.values()]
     alive, read = [], tensors.read
-    monkeypatch.setattr(tensors, "read", lambda *args, **kwargs: alive.extend(ref() is not None for ref in old) or read(*args, **kwargs))
+    monkeypatch.setattr(
+        tensors,
+        "read",
+        lambda *args, **kwargs: (
+            alive.extend(ref() is not None for ref in old) or read(*args, **kwargs)
+        ),
+    )
     state.restore(saved, own_streams=False)
     assert alive and not any(alive)
 
 
 class Paged(torch.optim.Optimizer):
-    """Allocates and loads its state as the paged optimizers of bitsandbytes do, which need a GPU."""
+    """Allocates and loads its state as the paged optimizers of bitsandbytes do, which need
+    a GPU.
+    """
 
     def __init__(self, parameters):
         super().__init__(parameters, {})

@@ -21,9 +21,17 @@ def build(count, masters=None):
     for group, master in enumerate(masters):
         members = [nn.Parameter(torch.rand(size)) for size in (3, 5, 4)]
         named |= {f"{number}/{group}": one for number, one in enumerate(members)}
-        held.append(partitions.Partition(master, group, partitions._cut(members, partitions._packed(members), 6, 6)))
+        held.append(
+            partitions.Partition(
+                master, group, partitions._cut(members, partitions._packed(members), 6, 6)
+            )
+        )
         optimizer.state[master] = {"step": count(group), "exp_avg": torch.rand(6)}
-    views = {"": PartitionedOptimizerState("", partitions.Partitioning(optimizer, None, 2, held, {}), named)}
+    views = {
+        "": PartitionedOptimizerState(
+            "", partitions.Partitioning(optimizer, None, 2, held, {}), named
+        )
+    }
     pieces = OptimizerPieces(views, list, extended=True)
     pieces.items()
     return optimizer, views, pieces
@@ -60,7 +68,11 @@ CHANGES = {
 def test_a_change_of_structure_is_noticed(change):
     optimizer, views, pieces = build(int)
     CHANGES[change](next(iter(optimizer.state.values())))
-    assert contents(pieces.items()) == contents(pieces.items()) == contents(optimizer_items(views, extended=True))
+    assert (
+        contents(pieces.items())
+        == contents(pieces.items())
+        == contents(optimizer_items(views, extended=True))
+    )
 
 
 def test_masters_in_one_storage_are_told_apart_without_a_walk(monkeypatch):

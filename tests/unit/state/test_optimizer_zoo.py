@@ -1,4 +1,6 @@
-"""Differential test against plain PyTorch over the optimizers and schedulers of torch.optim, pytorch_optimizer and timm."""
+"""Differential test against plain PyTorch over the optimizers and schedulers of torch.optim,
+pytorch_optimizer and timm.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +22,16 @@ from tests.rigs.unusual_state import SCRIPTS, Script, scheduled, script
 
 
 def subclasses(module: Any, base: type) -> dict[str, Any]:
-    found = {name: kind for name, kind in vars(module).items() if isinstance(kind, type) and issubclass(kind, base)}
-    return {name: kind for name, kind in sorted(found.items()) if kind is not base and not name.startswith("_")}
+    found = {
+        name: kind
+        for name, kind in vars(module).items()
+        if isinstance(kind, type) and issubclass(kind, base)
+    }
+    return {
+        name: kind
+        for name, kind in sorted(found.items())
+        if kind is not base and not name.startswith("_")
+    }
 
 
 def check(make: Make, drivers: tuple[str, ...] = ("own loop", "run")) -> None:
@@ -52,7 +62,11 @@ def lbfgs() -> Script:
 @pytest.mark.parametrize("name", subclasses(torch.optim, torch.optim.Optimizer))
 def test_torch_optimizer(name: str) -> None:
     kind = getattr(torch.optim, name)
-    special = {"LBFGS": lbfgs, "SparseAdam": SCRIPTS["sparse Adam"], "Muon": lambda: script(optimizer=lambda p: kind(p[::2]))}
+    special = {
+        "LBFGS": lbfgs,
+        "SparseAdam": SCRIPTS["sparse Adam"],
+        "Muon": lambda: script(optimizer=lambda p: kind(p[::2])),
+    }
     check(special.get(name, lambda: script(optimizer=kind)))
 
 
@@ -61,10 +75,17 @@ def two_schedulers(optimizer: Any) -> list[Any]:
 
 
 ARGUMENTS = {
-    "CosineAnnealingLR": (6,), "CosineAnnealingWarmRestarts": (2, 2), "CyclicLR": (0.01, 0.1, 2), "ExponentialLR": (0.9,),
-    "LambdaLR": (lambda step: 0.9**step,), "MultiStepLR": ([2, 5],), "MultiplicativeLR": (lambda step: 0.9,), "OneCycleLR": (0.1, 10),
-    "StepLR": (2,), "SWALR": (0.005,),
-}  # fmt: skip
+    "CosineAnnealingLR": (6,),
+    "CosineAnnealingWarmRestarts": (2, 2),
+    "CyclicLR": (0.01, 0.1, 2),
+    "ExponentialLR": (0.9,),
+    "LambdaLR": (lambda step: 0.9**step,),
+    "MultiStepLR": ([2, 5],),
+    "MultiplicativeLR": (lambda step: 0.9,),
+    "OneCycleLR": (0.1, 10),
+    "StepLR": (2,),
+    "SWALR": (0.005,),
+}
 SCHEDULERS = subclasses(lr_scheduler, lr_scheduler.LRScheduler) | {"SWALR": swa_utils.SWALR}
 
 
@@ -81,7 +102,9 @@ def test_torch_scheduler(name: str) -> None:
 
 
 def check_all(makes: dict[str, Make]) -> tuple[set[str], dict[str, str]]:
-    """Return the names that plain PyTorch cannot train with default arguments, and the error of each that fails `check`."""
+    """Return the names that plain PyTorch cannot train with default arguments, and the error of
+    each that fails `check`.
+    """
     untrainable, failed = set(), {}
     for name, make in makes.items():
         try:
@@ -93,7 +116,11 @@ def check_all(makes: dict[str, Make]) -> tuple[set[str], dict[str, str]]:
             check(make)
         except Exception as error:
             failed[name] = f"{error!r:.300}"
-    print(f"{len(makes)} tried; not trainable in a plain loop: {sorted(untrainable)}", *failed.items(), sep="\n")
+    print(
+        f"{len(makes)} tried; not trainable in a plain loop: {sorted(untrainable)}",
+        *failed.items(),
+        sep="\n",
+    )
     return untrainable, failed
 
 
@@ -110,14 +137,21 @@ def test_pytorch_optimizer() -> None:
     import pytorch_optimizer as library
 
     low_rank = {"rank": 2, "update_proj_gap": 5, "scale": 1.0, "projection_type": "std"}
-    options = {"ranger21": {"num_iterations": 20}} | dict.fromkeys(("galore", "fira", "apollo"), low_rank)
+    options = {"ranger21": {"num_iterations": 20}} | dict.fromkeys(
+        ("galore", "fira", "apollo"), low_rank
+    )
     creators = {
-        name: partial(library.create_optimizer, optimizer_name=name, **options.get(name, {})) for name in library.get_supported_optimizers()
+        name: partial(library.create_optimizer, optimizer_name=name, **options.get(name, {}))
+        for name in library.get_supported_optimizers()
     }
     for name in ("Lookahead", "OrthoGrad", "TRAC", "ScheduleFreeWrapper"):
-        creators[name] = lambda model, name=name: getattr(library, name)(torch.optim.AdamW(model.parameters()))
+        creators[name] = lambda model, name=name: getattr(library, name)(
+            torch.optim.AdamW(model.parameters())
+        )
     makes = {name: partial(with_optimizer, create) for name, create in creators.items()}
-    makes["CosineAnnealingWarmupRestarts"] = lambda: scheduled(lambda o: library.CosineAnnealingWarmupRestarts(o, 5, warmup_steps=2))
+    makes["CosineAnnealingWarmupRestarts"] = lambda: scheduled(
+        lambda o: library.CosineAnnealingWarmupRestarts(o, 5, warmup_steps=2)
+    )
     makes["REXScheduler"] = lambda: scheduled(lambda o: library.REXScheduler(o, 20, max_lr=0.1))
     makes["get_wsd_schedule"] = lambda: scheduled(lambda o: library.get_wsd_schedule(o, 2, 2, 6))
     untrainable, failed = check_all(makes)
@@ -140,15 +174,36 @@ def timm() -> Iterator[Any]:
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
 def test_timm(timm: Any) -> None:
-    names = [*timm.optim.list_optimizers(exclude_filters=["fused*", "bnb*"]), "lookahead_adamw", "lookahead_sgd"]  # those need CUDA
-    makes = {name: partial(with_optimizer, partial(timm.optim.create_optimizer_v2, opt=name, lr=0.01, weight_decay=0.01)) for name in names}
+    # Those need CUDA.
+    names = [
+        *timm.optim.list_optimizers(exclude_filters=["fused*", "bnb*"]),
+        "lookahead_adamw",
+        "lookahead_sgd",
+    ]
+    makes = {
+        name: partial(
+            with_optimizer,
+            partial(timm.optim.create_optimizer_v2, opt=name, lr=0.01, weight_decay=0.01),
+        )
+        for name in names
+    }
 
     def create(name: str, optimizer: Any) -> Any:
-        options = {"num_epochs": 8, "decay_epochs": 2, "decay_milestones": [3, 5], "warmup_epochs": 2, "patience_epochs": 1}
+        options = {
+            "num_epochs": 8,
+            "decay_epochs": 2,
+            "decay_milestones": [3, 5],
+            "warmup_epochs": 2,
+            "patience_epochs": 1,
+        }
         return timm.scheduler.create_scheduler_v2(optimizer, name, **options)[0]
 
     for name in ("cosine", "tanh", "step", "multistep", "plateau", "poly"):
-        makes[f"{name} schedule"] = partial(stepped_by_loop, partial(create, name), lambda scheduler, step: scheduler.step(step, 1.0))
+        makes[f"{name} schedule"] = partial(
+            stepped_by_loop,
+            partial(create, name),
+            lambda scheduler, step: scheduler.step(step, 1.0),
+        )
     untrainable, failed = check_all(makes)
     assert not failed
     assert len(makes) - len(untrainable) >= 90

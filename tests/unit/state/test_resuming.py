@@ -24,7 +24,8 @@ from unbroken.state.portable import state_dicts
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_restarts_change_nothing(name: str, driver: str) -> None:
     resumed, expected = assert_resumes(SCRIPTS[name], driver), plain(SCRIPTS[name])
-    if (name, driver) == ("sparse momentum", "run"):  # Run gives SGD dense gradients, which round differently
+    # Run gives SGD dense gradients, which round differently.
+    if (name, driver) == ("sparse momentum", "run"):
         torch.testing.assert_close(resumed.model.weight, expected.model.weight)
     else:
         assert_same_model(resumed, expected)
@@ -34,11 +35,15 @@ def test_restarts_change_nothing(name: str, driver: str) -> None:
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_rollback_in_the_same_process(name: str) -> None:
     process = Process(build(SCRIPTS[name]))
-    snapshot = process.train(1 if name == "load hook" else 0).snapshot()  # no load can make that layer uninitialized again
+    # No load can make that layer uninitialized again.
+    snapshot = process.train(1 if name == "load hook" else 0).snapshot()
     assert_same_model(process.train(5).restore(snapshot).train().script, plain(SCRIPTS[name]))
 
 
-@pytest.mark.parametrize("name", ["own save code", "delegating wrapper", "nesting wrapper", "lazy module", "count in group"])
+@pytest.mark.parametrize(
+    "name",
+    ["own save code", "delegating wrapper", "nesting wrapper", "lazy module", "count in group"],
+)
 def test_an_export_resumes_in_plain_pytorch(name: str) -> None:
     exported, _ = state_dicts(Process(build(SCRIPTS[name])).train(5).snapshot())
     resumed = build(SCRIPTS[name])
@@ -47,10 +52,15 @@ def test_an_export_resumes_in_plain_pytorch(name: str) -> None:
     assert_same_model(finish(resumed), plain(SCRIPTS[name]))
 
 
-@pytest.mark.parametrize("name", ["load hook", "lazy module", "count in group", "delegating wrapper"])
+@pytest.mark.parametrize(
+    "name", ["load hook", "lazy module", "count in group", "delegating wrapper"]
+)
 def test_start_from_a_torch_file(tmp_path: Path, name: str) -> None:
     saved = Process(build(SCRIPTS[name])).train(5).script
-    torch.save({"model": saved.model.state_dict(), "optimizer": saved.optimizer.state_dict()}, tmp_path / "a.pt")
+    torch.save(
+        {"model": saved.model.state_dict(), "optimizer": saved.optimizer.state_dict()},
+        tmp_path / "a.pt",
+    )
     first = Process(build(SCRIPTS[name]))
     start_from(first.state, StartFrom(source=str(tmp_path / "a.pt")), 0)
     restarted = Process(build(SCRIPTS[name])).restore(first.snapshot())
@@ -67,20 +77,38 @@ def finish(resumed: Script) -> Script:
 def through_store(folder: Path, saved: Script, target: Script) -> Script:
     Process(saved).train(5)
     with unbroken.Store(folder) as store:
-        store.save(5, {"model": saved.model, "optimizer": saved.optimizer, "scheduler": saved.scheduler})
-        store.load(into={"model": target.model, "optimizer": target.optimizer, "scheduler": target.scheduler})
+        store.save(
+            5, {"model": saved.model, "optimizer": saved.optimizer, "scheduler": saved.scheduler}
+        )
+        store.load(
+            into={
+                "model": target.model,
+                "optimizer": target.optimizer,
+                "scheduler": target.scheduler,
+            }
+        )
     return finish(target)
 
 
-NOT_IN_STATE_DICT = {"wrapper without save code", "master weights", "non-persistent buffer filled late", "extras grow"}
+NOT_IN_STATE_DICT = {
+    "wrapper without save code",
+    "master weights",
+    "non-persistent buffer filled late",
+    "extras grow",
+}
 LOOKS_EDITED = {"parameter appears", "group extended"}
-BREAKS_STATE_DICT = {"parameter grows", "group removed"}  # torch raises KeyError for state of a parameter that is in no group
+# torch raises KeyError for state of a parameter that is in no group.
+BREAKS_STATE_DICT = {"parameter grows", "group removed"}
 
 
 @pytest.mark.matrix(quick=5)
-@pytest.mark.parametrize("name", sorted(SCRIPTS.keys() - NOT_IN_STATE_DICT - LOOKS_EDITED - BREAKS_STATE_DICT))
+@pytest.mark.parametrize(
+    "name", sorted(SCRIPTS.keys() - NOT_IN_STATE_DICT - LOOKS_EDITED - BREAKS_STATE_DICT)
+)
 def test_store_resumes(tmp_path: Path, name: str) -> None:
-    assert_same_model(through_store(tmp_path, build(SCRIPTS[name]), build(SCRIPTS[name])), plain(SCRIPTS[name]))
+    assert_same_model(
+        through_store(tmp_path, build(SCRIPTS[name]), build(SCRIPTS[name])), plain(SCRIPTS[name])
+    )
 
 
 @pytest.mark.parametrize("name", sorted(LOOKS_EDITED))
@@ -90,12 +118,16 @@ def test_store_refuses_what_load_state_dict_refuses(tmp_path: Path, name: str) -
 
 
 def test_store_matches_optimizer_state_by_name(tmp_path: Path) -> None:
-    target = build(lambda: script(optimizer=lambda p: AdamW(p[2:] + p[:2])))  # equal shapes, so positions would fit
+    # Equal shapes, so positions would fit.
+    target = build(lambda: script(optimizer=lambda p: AdamW(p[2:] + p[:2])))
     assert_same_model(through_store(tmp_path, build(script), target), plain(script))
     assert target.optimizer.param_groups[0]["params"][0] is target.model[-1].weight
 
 
-@pytest.mark.parametrize(("other", "text"), [(lambda p: AdamW(p[2:]), r"0\.weight.*2\.weight"), (lambda p: SGD(p[:2]), "betas.*momentum")])
+@pytest.mark.parametrize(
+    ("other", "text"),
+    [(lambda p: AdamW(p[2:]), r"0\.weight.*2\.weight"), (lambda p: SGD(p[:2]), "betas.*momentum")],
+)
 def test_store_refuses_another_optimizer(tmp_path: Path, other: Any, text: str) -> None:
     with pytest.raises(unbroken.LayoutMismatch, match=text):
         through_store(tmp_path, script(optimizer=lambda p: AdamW(p[:2])), script(optimizer=other))
@@ -103,7 +135,9 @@ def test_store_refuses_another_optimizer(tmp_path: Path, other: Any, text: str) 
 
 EDITS = {
     "scheduler: step_size=3": lambda n: scheduled(lambda o: lr_scheduler.StepLR(o, n)),
-    "scheduler: milestones=[3, 9]": lambda n: scheduled(lambda o: lr_scheduler.MultiStepLR(o, [n, 9])),
+    "scheduler: milestones=[3, 9]": lambda n: scheduled(
+        lambda o: lr_scheduler.MultiStepLR(o, [n, 9])
+    ),
     "scheduler: _schedulers.0.T_max=3": lambda n: scheduled(
         lambda o: lr_scheduler.ChainedScheduler([lr_scheduler.CosineAnnealingLR(o, n)])
     ),
@@ -122,19 +156,27 @@ def test_an_edited_setting_is_reported_at_every_restart(setting: str) -> None:
 
 
 def test_a_rate_that_the_loop_sets_is_not_reported() -> None:
-    assert_resumes(lambda: script(after=lambda s, step: s.optimizer.param_groups[0].update(lr=0.1 / step)), "run")
+    assert_resumes(
+        lambda: script(after=lambda s, step: s.optimizer.param_groups[0].update(lr=0.1 / step)),
+        "run",
+    )
 
 
 @pytest.mark.parametrize(
     "make",
-    [lambda n: script(optimizer=lambda p: AdamW([{"params": [one]} for one in p[:n]])), lambda n: script(extras={"bank": torch.zeros(n)})],
+    [
+        lambda n: script(optimizer=lambda p: AdamW([{"params": [one]} for one in p[:n]])),
+        lambda n: script(extras={"bank": torch.zeros(n)}),
+    ],
 )
 def test_an_edited_layout_is_not_mistaken_for_growth(make: Any) -> None:
     with pytest.raises(unbroken.LayoutMismatch):
         Process(make(2)).restore(Process(make(3)).train(1).snapshot())
 
 
-def test_an_added_module_is_reported_at_the_next_snapshot(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_added_module_is_reported_at_the_next_snapshot(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     process = Process(script())
     process.script.model.add_module("adapter", nn.Linear(4, 4))
     snapshot = process.snapshot()
@@ -146,7 +188,11 @@ def test_an_added_module_is_reported_at_the_next_snapshot(capsys: pytest.Capture
 
 def test_a_run_keeps_its_capture_version() -> None:
     old = Process(build(SCRIPTS["delegating wrapper"])).train(2).snapshot()
-    old = {pointer: piece for pointer, piece in old.items() if not pointer.startswith(("/naming", "/optimizer/other"))}
+    old = {
+        pointer: piece
+        for pointer, piece in old.items()
+        if not pointer.startswith(("/naming", "/optimizer/other"))
+    }
     for _ in range(2):
         process = Process(build(SCRIPTS["delegating wrapper"])).restore(old)
         assert "does not save all state of Delegating" in process.state.notes[-1]

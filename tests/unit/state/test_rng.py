@@ -1,4 +1,6 @@
-"""Random streams: a unit's depend on (seed, step, unit) only, the rank's own are not disturbed, and all of it can be stored (I7)."""
+"""Random streams: a unit's depend on (seed, step, unit) only, the rank's own are not disturbed, and
+all of it can be stored (I7).
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,13 @@ def own_streams() -> Iterator[None]:
 
 def draw() -> Draw:
     """One number of each kind; the Gaussians leave half of a pair behind in the state."""
-    return random.random(), random.gauss(0, 1), float(np.random.rand()), float(np.random.randn()), float(torch.rand(()))
+    return (
+        random.random(),
+        random.gauss(0, 1),
+        float(np.random.rand()),
+        float(np.random.randn()),
+        float(torch.rand(())),
+    )
 
 
 def unit(streams: Streams, step: int, number: int) -> Draw:
@@ -65,9 +73,16 @@ def test_I7_a_units_numbers_depend_on_seed_step_and_unit_only() -> None:
     draw()
     assert unit(streams, 3, 2) == first
     assert unit(streams, 3, 2) == first, "and however often it is tried"
-    others = [unit(Streams(8, CPU), 3, 2), unit(streams, 4, 2), unit(streams, 3, 1), unit(streams, 2, 3)]
+    others = [
+        unit(Streams(8, CPU), 3, 2),
+        unit(streams, 4, 2),
+        unit(streams, 3, 1),
+        unit(streams, 2, 3),
+    ]
     values = [*first, *(value for other in others for value in other)]
-    assert len(set(values)) == len(values), "every argument moves every stream, and no two streams are alike"
+    assert len(set(values)) == len(values), (
+        "every argument moves every stream, and no two streams are alike"
+    )
 
 
 def through_a_checkpoint(state: dict[str, Any]) -> dict[str, Any]:
@@ -107,7 +122,13 @@ def test_a_rank_that_no_checkpoint_knows_gets_a_stream_unlike_any_other() -> Non
 
     first = started(7, 1, 3)
     assert started(7, 1, 3) == first
-    others = [started(8, 1, 3), started(7, 2, 3), started(7, 1, 4), started(7, 3, 1), unit(Streams(7, CPU), 1, 3)]
+    others = [
+        started(8, 1, 3),
+        started(7, 2, 3),
+        started(7, 1, 4),
+        started(7, 3, 1),
+        unit(Streams(7, CPU), 1, 3),
+    ]
     values = [*first, *(value for other in others for value in other)]
     assert len(set(values)) == len(values)
 

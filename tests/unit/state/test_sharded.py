@@ -1,4 +1,6 @@
-"""What a rank holds of a sharded state: as pieces, alike on all ranks, and back into the live objects of any mesh."""
+"""What a rank holds of a sharded state: as pieces, alike on all ranks, and back into the live
+objects of any mesh.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,9 @@ class Tied(nn.Module):
         return self.head(self.body(self.embedding(x)))
 
 
-def stack_of(rows: int = 3, extras: dict[str, Any] | None = None, *, trained: bool = False) -> TrainingState:
+def stack_of(
+    rows: int = 3, extras: dict[str, Any] | None = None, *, trained: bool = False
+) -> TrainingState:
     torch.manual_seed(0)
     model = Tied(rows)
     if torch.distributed.is_initialized():
@@ -52,18 +56,26 @@ def stack_of(rows: int = 3, extras: dict[str, Any] | None = None, *, trained: bo
 
 
 def pieces_of(stack: TrainingState) -> dict[str, tuple[Piece, bytes]]:
-    return {item.piece.pointer: (item.piece, raw(item)) for item in stack.collect({"step": 1}, {"step": 1}, {})}
+    return {
+        item.piece.pointer: (item.piece, raw(item))
+        for item in stack.collect({"step": 1}, {"step": 1}, {})
+    }
 
 
 @pytest.mark.parametrize(("rank", "start", "rows"), [(0, 0, 1), (2, 2, 1), (3, 3, 0)])
 def test_a_rank_holds_its_box_of_each_tensor(rank: int, start: int, rows: int) -> None:
     with fake_world(rank, 4):
         pieces = pieces_of(stack_of(trained=True))
-    for place in ("/model/parameters/embedding.weight", "/optimizer/state/embedding.weight/exp_avg"):
+    for place in (
+        "/model/parameters/embedding.weight",
+        "/optimizer/state/embedding.weight/exp_avg",
+    ):
         piece, data = pieces[place]
         assert (piece.offsets, piece.shape, piece.global_shape) == ((start, 0), (rows, 5), (3, 5))
         assert len(data) == rows * 20
-    assert pieces["/model/parameters/head.weight"][0].dtype == "alias", "tied on ranks, too, that hold nothing of it"
+    assert pieces["/model/parameters/head.weight"][0].dtype == "alias", (
+        "tied on ranks, too, that hold nothing of it"
+    )
     step = pieces["/optimizer/state/body.weight/step"][0]
     assert (step.shape, step.offsets) == ((), UNSET)
 
@@ -72,7 +84,9 @@ def test_all_ranks_tell_the_same_names() -> None:
     told = []
     for rank in range(4):
         with fake_world(rank, 4):
-            told.append({p: piece.dtype for p, (piece, _) in pieces_of(stack_of(trained=True)).items()})
+            told.append(
+                {p: piece.dtype for p, (piece, _) in pieces_of(stack_of(trained=True)).items()}
+            )
     assert all(names == told[0] for names in told)
 
 
@@ -84,7 +98,9 @@ def test_a_dtensor_of_which_all_have_all_is_a_plain_tensor_and_a_pending_sum_is_
         assert (item.piece.shape, item.piece.offsets) == ((2, 3), UNSET)
         with pytest.raises(TypeError, match=r"a DTensor that is a pending sum \(Partial\)"):
             flatten({"x": DTensor.from_local(value, mesh, [Partial()])}, shards=True)
-        with pytest.raises(TypeError, match="a tensor of type DTensor; only plain torch tensors can be stored here"):
+        with pytest.raises(
+            TypeError, match="a tensor of type DTensor; only plain torch tensors can be stored here"
+        ):
             flatten({"x": DTensor.from_local(value, mesh, [Shard(0)])})
 
 
@@ -115,7 +131,11 @@ def test_what_was_held_comes_back_with_its_placement() -> None:
         assert pieces_of(fresh) == pieces
         parameter = fresh.parameters()["body.weight"]
         moment = fresh.parts.optimizers[""].state[parameter]["exp_avg"]
-        assert isinstance(moment, DTensor) and moment.placements == parameter.placements and moment.shape == (5, 5)
+        assert (
+            isinstance(moment, DTensor)
+            and moment.placements == parameter.placements
+            and moment.shape == (5, 5)
+        )
         assert isinstance(fresh.parts.extras["average"]["w"], DTensor)
 
 
@@ -124,7 +144,9 @@ def test_a_checkpoint_of_another_shape_is_told_in_whole_shapes_and_nothing_is_to
         pieces = pieces_of(stack_of(rows=4))
         fresh = stack_of(rows=3)
         before = pieces_of(fresh)
-        with pytest.raises(LayoutMismatch, match=r"embedding.weight: stored float32\[4, 5\], live float32\[3, 5\]"):
+        with pytest.raises(
+            LayoutMismatch, match=r"embedding.weight: stored float32\[4, 5\], live float32\[3, 5\]"
+        ):
             fresh.restore(pieces, own_streams=True)
         assert pieces_of(fresh) == before
 
@@ -136,7 +158,9 @@ def test_whole_parameters_that_modules_still_hold_are_no_state() -> None:
         (model,) = stack.parts.models.values()
         with torch.no_grad():
             model(torch.tensor([1, 2]))
-        assert not all(isinstance(p, DTensor) for p in model.parameters()), "the root keeps them for a backward"
+        assert not all(isinstance(p, DTensor) for p in model.parameters()), (
+            "the root keeps them for a backward"
+        )
         assert pieces_of(stack) == before
 
 

@@ -25,17 +25,27 @@ def rank(layers, *indices):
     models = {f"stage{index}": layers[index : index + 1] for index in indices}
     optimizer = torch.optim.SGD(nn.ModuleDict(models).parameters(), lr=float(torch.rand(())))
     extras = dict.fromkeys(("one", "tied"), torch.rand(2))
-    return TrainingState(Parts(models, {"": optimizer}, extras=extras, stages=Stages(indices, 4, 2)), Streams(0, torch.device("cpu")))
+    return TrainingState(
+        Parts(models, {"": optimizer}, extras=extras, stages=Stages(indices, 4, 2)),
+        Streams(0, torch.device("cpu")),
+    )
 
 
 def checkpoint(layers, restore=None):
     pieces = {}
     for state in (rank(layers, 0, 2), rank(layers, 1, 3)):
         if restore:
-            state.restore({pointer: found for pointer, found in restore.items() if state.wants(found[0])}, own_streams=False)
-        for item in state.collect({}, {"step": 1}, {}) + state.as_stored(flatten(state.naming(), "/naming", role="recorded")):
+            state.restore(
+                {pointer: found for pointer, found in restore.items() if state.wants(found[0])},
+                own_streams=False,
+            )
+        for item in state.collect({}, {"step": 1}, {}) + state.as_stored(
+            flatten(state.naming(), "/naming", role="recorded")
+        ):
             found = item.piece, bytearray(view(item))
-            assert item.piece.scope == "rank" or pieces.setdefault(item.piece.pointer, found) == found
+            assert (
+                item.piece.scope == "rank" or pieces.setdefault(item.piece.pointer, found) == found
+            )
     return pieces
 
 
@@ -45,14 +55,18 @@ def test_each_rank_restores_its_own_stages():
 
 
 def test_an_export_has_the_whole_models_state_dict():
-    torch.testing.assert_close(state_dicts(checkpoint(model(0)))[0]["model"], model(0).state_dict(), rtol=0, atol=0)
+    torch.testing.assert_close(
+        state_dicts(checkpoint(model(0)))[0]["model"], model(0).state_dict(), rtol=0, atol=0
+    )
 
 
 def test_stages_start_from_the_whole_models_weights(tmp_path):
     write_torch({"model": model(0).state_dict()}, source := str(tmp_path / "whole.pt"))
     layers = model(1)
     for indices in ((0,), (1, 2, 3)):
-        start_from(rank(layers, *indices), StartFrom(source=source, take=("model",), strict=False), 0)
+        start_from(
+            rank(layers, *indices), StartFrom(source=source, take=("model",), strict=False), 0
+        )
     torch.testing.assert_close(layers.state_dict(), model(0).state_dict(), rtol=0, atol=0)
 
 

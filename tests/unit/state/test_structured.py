@@ -1,4 +1,6 @@
-"""Configuration objects come back from our checkpoints as themselves, and from torch.save files as data."""
+"""Configuration objects come back from our checkpoints as themselves, and from torch.save files as
+data.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +65,9 @@ VALUES = {
     "named tuple": lambda n: Point(n, 2),
     "dict subclass": lambda n: AttributeDict(lr=n),
     "defaultdict": lambda n: defaultdict(list, a=[n]),
-    "DictConfig": lambda n: OmegaConf.create({"a": {"b": [n]}, "c": "${a.b}", "d": "???"}, flags={"struct": True, "readonly": True}),
+    "DictConfig": lambda n: OmegaConf.create(
+        {"a": {"b": [n]}, "c": "${a.b}", "d": "???"}, flags={"struct": True, "readonly": True}
+    ),
     "ListConfig": lambda n: OmegaConf.create([n, {"a": 2}]),
     "datetime": lambda n: datetime.datetime(2020, 1, n, tzinfo=datetime.UTC),
     "timedelta": datetime.timedelta,
@@ -91,7 +95,9 @@ def test_a_module_inside_a_dataclass_is_loaded_in_place() -> None:
     assert target.value is live and torch.equal(live.weight, saved.weight)
 
 
-@pytest.mark.parametrize("name", ["this:Config", "subprocess:Popen", "os:system", "tempfile:TemporaryDirectory", 7])
+@pytest.mark.parametrize(
+    "name", ["this:Config", "subprocess:Popen", "os:system", "tempfile:TemporaryDirectory", 7]
+)
 def test_other_classes_are_neither_imported_nor_created(name: Any) -> None:
     state = {CLASS_KEY: name, "args": "x"}
     assert rebuild(stored(state)) == state
@@ -108,7 +114,10 @@ def test_exports_hold_plain_data(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("protocol", [2, 4])
 def test_objects_in_a_torch_file_are_read_as_data(tmp_path: Path, protocol: int) -> None:
-    state = {name: make(1) for name, make in VALUES.items()} | {"dict subclass": Options(act=torch.nn.ReLU), "w": torch.arange(3)}
+    state = {name: make(1) for name, make in VALUES.items()} | {
+        "dict subclass": Options(act=torch.nn.ReLU),
+        "w": torch.arange(3),
+    }
     torch.save(state, tmp_path / "a.pt", pickle_protocol=protocol)
     loaded = read_torch_file(str(tmp_path / "a.pt"))
     assert loaded["w"].tolist() == [0, 1, 2]

@@ -1,4 +1,6 @@
-"""The whole state as pieces and back: in place, by name, refused as a whole where it does not fit, and bit for bit where it does."""
+"""The whole state as pieces and back: in place, by name, refused as a whole where it does not fit,
+and bit for bit where it does.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +61,7 @@ def contents(stack: TrainingState) -> dict[str, bytes]:
     return {pointer: data for pointer, (_, data) in pieces_of(stack).items()}
 
 
-# -- there and back ------------------------------------------------------------------------------------------------------------
+# -- there and back --------------------------------------------------------------------------------
 
 
 def full(seed: int) -> tuple[TrainingState, Net]:
@@ -72,7 +74,15 @@ def full(seed: int) -> tuple[TrainingState, Net]:
     optimizer.param_groups[1]["lr"] = torch.tensor(0.25 * seed)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1.0)
     scaler = torch.amp.GradScaler("cpu", init_scale=4.0 * seed)
-    stack = stack_of(model, optimizer, scheduler=scheduler, scaler=scaler, ema={"w": torch.rand(3)}, chance=random.Random(seed), best=seed)
+    stack = stack_of(
+        model,
+        optimizer,
+        scheduler=scheduler,
+        scaler=scaler,
+        ema={"w": torch.rand(3)},
+        chance=random.Random(seed),
+        best=seed,
+    )
     advance(model, optimizer, seed)
     model.drop.eval()
     random.seed(seed), np.random.seed(seed), torch.manual_seed(seed)
@@ -89,11 +99,21 @@ def test_I3_what_is_restored_is_what_was_collected_bit_for_bit() -> None:
 
 def test_restoring_fills_the_live_tensors_and_keeps_every_reference() -> None:
     stack, model = full(3)
-    held = [*model.parameters(), *model.buffers(), stack.parts.extras["ema"]["w"], stack.parts.optimizers[""].param_groups[1]["lr"]]
+    held = [
+        *model.parameters(),
+        *model.buffers(),
+        stack.parts.extras["ema"]["w"],
+        stack.parts.optimizers[""].param_groups[1]["lr"],
+    ]
     groups = stack.parts.optimizers[""].param_groups
     addresses = [t.data_ptr() for t in held]
     stack.restore(pieces_of(full(2)[0]), own_streams=True)
-    now = [*model.parameters(), *model.buffers(), stack.parts.extras["ema"]["w"], stack.parts.optimizers[""].param_groups[1]["lr"]]
+    now = [
+        *model.parameters(),
+        *model.buffers(),
+        stack.parts.extras["ema"]["w"],
+        stack.parts.optimizers[""].param_groups[1]["lr"],
+    ]
     assert all(a is b for a, b in zip(held, now, strict=True))
     assert [t.data_ptr() for t in now] == addresses
     assert stack.parts.optimizers[""].param_groups is groups
@@ -118,16 +138,22 @@ def test_modes_and_frozen_parameters_are_part_of_the_state() -> None:
     model.eval()
     stack = stack_of(model)
     others = {p: v for p, v in pieces_of(stack).items() if not p.startswith("/model")}
-    stack.restore({p: v for p, v in stored.items() if p.startswith("/model")} | others, own_streams=False)
-    assert {name: m.training for name, m in model.named_modules()} == {name: name != "drop" for name, _ in model.named_modules()}
+    stack.restore(
+        {p: v for p, v in stored.items() if p.startswith("/model")} | others, own_streams=False
+    )
+    assert {name: m.training for name, m in model.named_modules()} == {
+        name: name != "drop" for name, _ in model.named_modules()
+    }
     assert [name for name, p in model.named_parameters() if not p.requires_grad] == ["norm.bias"]
 
 
-# -- optimizers ----------------------------------------------------------------------------------------------------------------
+# -- optimizers ------------------------------------------------------------------------------------
 
 
 def test_optimizer_state_goes_by_name_whatever_the_order_within_a_group() -> None:
-    """And the state has the same bytes then: otherwise the loaded state would not pass for the stored one."""
+    """And the state has the same bytes then: otherwise the loaded state would not pass for the
+    stored one.
+    """
 
     def made(backwards: bool) -> tuple[Net, torch.optim.Optimizer]:
         torch.manual_seed(1)
@@ -154,7 +180,9 @@ def test_optimizer_state_goes_by_name_whatever_the_order_within_a_group() -> Non
 
 @pytest.mark.parametrize("fused", [False, True])
 def test_I13_state_lies_in_memory_as_its_parameter_does(fused: bool) -> None:
-    """Bytes are stored in logical order; a fused kernel, which walks memory, must find them as they lay before."""
+    """Bytes are stored in logical order; a fused kernel, which walks memory, must find them as they
+    lay before.
+    """
 
     def made() -> tuple[Net, torch.optim.Optimizer]:
         torch.manual_seed(1)
@@ -175,7 +203,9 @@ def test_I13_state_lies_in_memory_as_its_parameter_does(fused: bool) -> None:
 
 
 @pytest.mark.parametrize("options", [{}, {"capturable": True}, {"fused": True}])
-def test_the_step_counter_goes_to_the_device_only_for_kernels_that_read_it_there(options: dict[str, Any]) -> None:
+def test_the_step_counter_goes_to_the_device_only_for_kernels_that_read_it_there(
+    options: dict[str, Any],
+) -> None:
     """No accelerator is needed to see the rule: the meta device is one."""
     model = nn.Linear(2, 2)
     optimizer = torch.optim.AdamW(model.parameters())
@@ -238,7 +268,10 @@ def test_I13_every_optimizer_goes_on_with_the_same_bits(make: Any) -> None:
 def test_a_rate_that_is_a_tensor_stays_one_and_stays_shared() -> None:
     model = nn.Linear(2, 2)
     rate = torch.tensor(0.5)
-    optimizer = torch.optim.SGD([{"params": list(model.parameters())[:1]}, {"params": list(model.parameters())[1:]}], lr=rate)
+    optimizer = torch.optim.SGD(
+        [{"params": list(model.parameters())[:1]}, {"params": list(model.parameters())[1:]}],
+        lr=rate,
+    )
     optimizer.param_groups[1]["lr"] = rate
     stack = stack_of(model, optimizer)
     stored = pieces_of(stack)
@@ -253,7 +286,7 @@ def test_a_rate_that_is_a_tensor_stays_one_and_stays_shared() -> None:
     assert optimizer.param_groups[0]["lr"] == 0.125
 
 
-# -- refused as a whole --------------------------------------------------------------------------------------------------------
+# -- refused as a whole ----------------------------------------------------------------------------
 
 
 def changed(what: str) -> TrainingState:
@@ -281,7 +314,10 @@ def changed(what: str) -> TrainingState:
     elif what == "no scheduler":
         parts.schedulers = {}
     elif what == "another scheduler":
-        parts.schedulers = {"a": parts.schedulers[""], "b": torch.optim.lr_scheduler.StepLR(optimizer, 1)}
+        parts.schedulers = {
+            "a": parts.schedulers[""],
+            "b": torch.optim.lr_scheduler.StepLR(optimizer, 1),
+        }
     elif what == "no scaler":
         parts.scaler = None
     elif what == "extra's shape":
@@ -334,7 +370,9 @@ def test_a_layer_that_was_tied_and_is_no_longer_gets_the_value_under_both_names(
     stack.restore(stored, own_streams=True)
     live = stack.parts.models[""]
     assert isinstance(live, Net)
-    assert torch.equal(live.again.weight, live.first.weight) and torch.equal(live.first.weight, model.first.weight)
+    assert torch.equal(live.again.weight, live.first.weight) and torch.equal(
+        live.first.weight, model.first.weight
+    )
 
 
 def test_all_differences_are_listed_at_once() -> None:
@@ -353,18 +391,25 @@ def test_all_differences_are_listed_at_once() -> None:
     assert refused.value.unexpected == ("/model/buffers/hidden", "/scaler")
 
 
-# -- names and labels ----------------------------------------------------------------------------------------------------------
+# -- names and labels ------------------------------------------------------------------------------
 
 
 def test_several_models_and_optimizers_stand_under_their_keys() -> None:
     models = {"g": nn.Linear(1, 1, bias=False), "d": nn.Linear(1, 1, bias=False)}
-    optimizers = {key: torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9) for key, model in models.items()}
+    optimizers = {
+        key: torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+        for key, model in models.items()
+    }
     for model, optimizer in zip(models.values(), optimizers.values(), strict=True):
         model(torch.ones(1, 1)).sum().backward()
         optimizer.step()
     stack = stack_of(models, optimizers)
     stored = pieces_of(stack)
-    assert {"/model/parameters/g/weight", "/model/parameters/d/weight", "/optimizer/state/d/d.weight/momentum_buffer"} <= stored.keys()
+    assert {
+        "/model/parameters/g/weight",
+        "/model/parameters/d/weight",
+        "/optimizer/state/d/d.weight/momentum_buffer",
+    } <= stored.keys()
     before = contents(stack)
     with torch.no_grad():
         for model in models.values():
@@ -378,7 +423,10 @@ def test_several_models_and_optimizers_stand_under_their_keys() -> None:
 def test_pieces_carry_the_labels_that_their_place_asks_for() -> None:
     stack, _ = full(2)
     items = stack.collect({"step": 4}, {"step": 4}, {"at": 1})
-    labels = {"/".join(i.piece.pointer.split("/")[:2]): (i.piece.scope, i.piece.layer, i.piece.role) for i in items}
+    labels = {
+        "/".join(i.piece.pointer.split("/")[:2]): (i.piece.scope, i.piece.layer, i.piece.role)
+        for i in items
+    }
     logical, rank = ("logical", "framework", "restored"), ("rank", "framework", "restored")
     assert labels == {
         "/model": logical,
@@ -393,14 +441,23 @@ def test_pieces_carry_the_labels_that_their_place_asks_for() -> None:
     }
     names = [i.piece.pointer for i in items]
     assert len(set(names)) == len(names)
-    assert not any(name.startswith("/loader") for name in contents(stack)), "a loader without a state leaves no piece"
+    assert not any(name.startswith("/loader") for name in contents(stack)), (
+        "a loader without a state leaves no piece"
+    )
 
 
 def test_each_parameter_is_counted_once() -> None:
     model = Net()
     model.add_module("also", model.norm)
     stack = stack_of(model)
-    assert list(stack.parameters()) == ["conv.weight", "conv.bias", "norm.weight", "norm.bias", "first.weight", "first.bias"]
+    assert list(stack.parameters()) == [
+        "conv.weight",
+        "conv.bias",
+        "norm.weight",
+        "norm.bias",
+        "first.weight",
+        "first.bias",
+    ]
 
 
 def test_what_cannot_be_stored_is_named_by_its_path() -> None:
@@ -422,10 +479,16 @@ def test_the_structure_knows_options_that_are_no_state() -> None:
 def test_an_optimizer_of_a_model_that_was_not_given_is_refused() -> None:
     model, stranger = nn.Linear(1, 1), nn.Linear(1, 1)
     groups: Any = [{"params": model.parameters()}, {"params": stranger.parameters()}]
-    with pytest.raises(ValueError, match=r"the optimizer, group 1, holds a parameter that is not in model=.*model=\{\.\.\.\}"):
+    with pytest.raises(
+        ValueError,
+        match=r"the optimizer, group 1, holds a parameter that is not in model=.*model=\{\.\.\.\}",
+    ):
         stack_of(model, torch.optim.SGD(groups, lr=0.1))
     with pytest.raises(ValueError, match=r"optimizer 'b', group 0"):
-        stack_of(model, {"a": torch.optim.SGD(model.parameters()), "b": torch.optim.SGD(stranger.parameters())})
+        stack_of(
+            model,
+            {"a": torch.optim.SGD(model.parameters()), "b": torch.optim.SGD(stranger.parameters())},
+        )
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,6 @@
-"""State to pieces and back: every storable value with its type and bits, everything else refused by name."""
+"""State to pieces and back: every storable value with its type and bits, everything else refused by
+name.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +55,9 @@ def same(a: Any, b: Any) -> bool:
     if isinstance(a, np.ndarray | np.generic):
         return a.dtype == b.dtype and a.shape == b.shape and a.tobytes() == b.tobytes()
     if isinstance(a, dict):
-        return list(map(repr, a)) == list(map(repr, b)) and all(same(x, y) for x, y in zip(a.values(), b.values(), strict=True))
+        return list(map(repr, a)) == list(map(repr, b)) and all(
+            same(x, y) for x, y in zip(a.values(), b.values(), strict=True)
+        )
     if isinstance(a, list | tuple | deque):
         return len(a) == len(b) and all(same(x, y) for x, y in zip(a, b, strict=True))
     if isinstance(a, float):
@@ -68,7 +72,14 @@ def from_bits(dtype: torch.dtype, value: bytes) -> torch.Tensor:
 
 
 KEYS = st.recursive(
-    st.one_of(st.text(max_size=6), st.integers(), st.floats(allow_nan=False), st.booleans(), st.none(), st.binary(max_size=4)),
+    st.one_of(
+        st.text(max_size=6),
+        st.integers(),
+        st.floats(allow_nan=False),
+        st.booleans(),
+        st.none(),
+        st.binary(max_size=4),
+    ),
     lambda inner: st.tuples(inner, inner),
     max_leaves=4,
 )
@@ -121,7 +132,12 @@ def test_tokens_are_one_to_one(a: Any, b: Any) -> None:
 
 
 @settings(max_examples=300, deadline=None)
-@given(st.one_of(st.text(max_size=12), st.text("#~:01xinttuplefloat[]\"'na,", max_size=16).map(lambda s: "#" + s)))
+@given(
+    st.one_of(
+        st.text(max_size=12),
+        st.text("#~:01xinttuplefloat[]\"'na,", max_size=16).map(lambda s: "#" + s),
+    )
+)
 def test_a_token_is_read_only_if_it_is_the_spelling_of_a_key(text: str) -> None:
     try:
         found = pointers.key(text)
@@ -184,7 +200,10 @@ def test_odd_tensors_keep_dtype_shape_and_bits(name: str) -> None:
     tensor = ODD_TENSORS[name]
     back = cycle({"x": tensor, "f": torch.tensor(1.5, dtype=torch.float64)})["x"]
     assert same(back, tensor)
-    assert back.is_contiguous() and back.untyped_storage().nbytes() == tensor.numel() * tensor.element_size()
+    assert (
+        back.is_contiguous()
+        and back.untyped_storage().nbytes() == tensor.numel() * tensor.element_size()
+    )
 
 
 @pytest.mark.parametrize(
@@ -227,14 +246,32 @@ def test_flatten_references_tensors_and_copies_nothing() -> None:
 
 
 def test_labels_go_into_every_piece() -> None:
-    items = flatten({"a": 1}, "/rng", scope="rank", role="compared", layer="hardware", kind="rng", captured="step")
-    assert [(i.piece.pointer, i.piece.scope, i.piece.role, i.piece.layer, i.piece.kind, i.piece.captured) for i in items] == [
+    items = flatten(
+        {"a": 1},
+        "/rng",
+        scope="rank",
+        role="compared",
+        layer="hardware",
+        kind="rng",
+        captured="step",
+    )
+    assert [
+        (
+            i.piece.pointer,
+            i.piece.scope,
+            i.piece.role,
+            i.piece.layer,
+            i.piece.kind,
+            i.piece.captured,
+        )
+        for i in items
+    ] == [
         ("/rng", "rank", "compared", "hardware", "container", "step"),
         ("/rng/a", "rank", "compared", "hardware", "rng", "step"),
     ]
 
 
-# --- Aliases ------------------------------------------------------------------------------------------------------------------
+# --- Aliases --------------------------------------------------------------------------------------
 
 
 def test_tied_weights_stay_tied_and_are_stored_once() -> None:
@@ -274,7 +311,11 @@ def test_overlapping_views_keep_their_values() -> None:
 def test_a_complex_tensor_and_its_parts() -> None:
     a = torch.randn(10, dtype=torch.complex64)
     back = cycle({"a": a, "re": a.real, "im": a.imag})
-    assert torch.equal(back["a"], a) and torch.equal(back["a"].real, back["re"]) and torch.equal(back["a"].imag, back["im"])
+    assert (
+        torch.equal(back["a"], a)
+        and torch.equal(back["a"].real, back["re"])
+        and torch.equal(back["a"].imag, back["im"])
+    )
 
 
 def test_one_dict_in_two_places_is_right_twice_and_a_cycle_is_an_error() -> None:
@@ -282,14 +323,27 @@ def test_one_dict_in_two_places_is_right_twice_and_a_cycle_is_an_error() -> None
     assert cycle({"a": shared, "b": [shared, shared]}) == {"a": {"x": 1}, "b": [{"x": 1}, {"x": 1}]}
     loop: list[Any] = [1]
     loop.append(loop)
-    with pytest.raises(TypeError, match=r"^sched\.loop\[1\]: cannot store a container that holds itself"):
+    with pytest.raises(
+        TypeError, match=r"^sched\.loop\[1\]: cannot store a container that holds itself"
+    ):
         flatten({"sched": {"loop": loop}})
 
 
 def test_empty_tensors_and_same_memory_in_another_shape_are_no_aliases() -> None:
     x = torch.arange(6.0)
-    items = flatten([x, x.view(2, 3), x.view(torch.int32), torch.empty(0), torch.empty(0), x[:0], x])
-    assert [i.piece.dtype for i in items] == ["py:list", "float32", "float32", "int32", "float32", "float32", "float32", "alias"]
+    items = flatten(
+        [x, x.view(2, 3), x.view(torch.int32), torch.empty(0), torch.empty(0), x[:0], x]
+    )
+    assert [i.piece.dtype for i in items] == [
+        "py:list",
+        "float32",
+        "float32",
+        "int32",
+        "float32",
+        "float32",
+        "float32",
+        "alias",
+    ]
 
 
 def test_a_conjugate_view_is_no_alias() -> None:
@@ -298,7 +352,7 @@ def test_a_conjugate_view_is_no_alias() -> None:
     assert same(back, [x, x.conj().resolve_conj(), x.imag, -x.imag])
 
 
-# --- Containers, keys, things that cannot be stored -----------------------------------------------------------------------------
+# --- Containers, keys, things that cannot be stored -----------------------------------------------
 
 
 def test_types_of_keys_and_values_survive_two_cycles() -> None:
@@ -390,7 +444,7 @@ def test_a_name_too_long_is_refused() -> None:
         flatten({"k" * 5000: 1})
 
 
-# --- generators and objects -------------------------------------------------------------------------------------------------------
+# --- generators and objects -----------------------------------------------------------------------
 
 
 def test_generators_go_on_where_they_stood() -> None:
@@ -446,10 +500,12 @@ def test_an_object_whose_state_is_no_dict_is_refused() -> None:
         flatten({"odd": Odd()})
 
 
-# --- hostile pieces ---------------------------------------------------------------------------------------------------------------
+# --- hostile pieces -------------------------------------------------------------------------------
 
 
-def piece(pointer: str, dtype: str, data: bytes, shape: tuple[int, ...] = ()) -> tuple[str, tuple[Piece, bytes]]:
+def piece(
+    pointer: str, dtype: str, data: bytes, shape: tuple[int, ...] = ()
+) -> tuple[str, tuple[Piece, bytes]]:
     return pointer, (Piece(pointer=pointer, dtype=dtype, shape=shape), data)
 
 
@@ -479,13 +535,19 @@ HOSTILE = {
     "list of missing": [piece("/x", "py:list", b"1"), piece("/y", "py:int", b"\0" * 8)],
     "deque over its limit": [piece("/x", "py:deque", b"[1,0]"), piece("/x/0", "py:int", b"\0" * 8)],
     "dict of missing": [piece("/x", "py:dict", b'["a"]')],
-    "dict with a key twice": [piece("/x", "py:dict", b'["a","a"]'), piece("/x/a", "py:int", b"\0" * 8)],
+    "dict with a key twice": [
+        piece("/x", "py:dict", b'["a","a"]'),
+        piece("/x/a", "py:int", b"\0" * 8),
+    ],
     "dict with equal keys": [
         piece("/x", "py:dict", b'["#int:1","#bool:True"]'),
         piece("/x/#int:1", "py:none", b""),
         piece("/x/#bool:True", "py:none", b""),
     ],
-    "dict of bad spelling": [piece("/x", "py:dict", b'["#int:01"]'), piece("/x/#int:01", "py:none", b"")],
+    "dict of bad spelling": [
+        piece("/x", "py:dict", b'["#int:01"]'),
+        piece("/x/#int:01", "py:none", b""),
+    ],
     "dict cut": [piece("/x", "py:dict", b'["a')],
     "dict no utf-8": [piece("/x", "py:dict", b'["\xff"]')],
     "set of lists": [piece("/x", "py:set", b"[[1]]")],
@@ -534,8 +596,14 @@ def test_deep_pieces_are_an_error_not_a_recursion() -> None:
 
 @settings(max_examples=150, deadline=None)
 @given(st.data())
-def test_I3_one_changed_byte_is_an_error_or_another_value_never_a_crash(data: st.DataObject) -> None:
-    state = {"a": [1, (2.5, "x")], 3: {"t": torch.arange(3), "b": torch.tensor([True]), "s": {1, "q"}}, "g": np.random.default_rng(1)}
+def test_I3_one_changed_byte_is_an_error_or_another_value_never_a_crash(
+    data: st.DataObject,
+) -> None:
+    state = {
+        "a": [1, (2.5, "x")],
+        3: {"t": torch.arange(3), "b": torch.tensor([True]), "s": {1, "q"}},
+        "g": np.random.default_rng(1),
+    }
     pieces = stored(flatten(state))
     pointer = data.draw(st.sampled_from(sorted(p for p in pieces if pieces[p][1])))
     found, raw = pieces[pointer]

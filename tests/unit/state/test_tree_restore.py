@@ -1,4 +1,6 @@
-"""Loading into live objects: everything is compared first, differences are one error, and the target is then as it was."""
+"""Loading into live objects: everything is compared first, differences are one error, and the
+target is then as it was.
+"""
 
 from __future__ import annotations
 
@@ -41,9 +43,21 @@ def refused(state: Any, into: Any, **options: Any) -> LayoutMismatch:
 
 def test_tensors_are_filled_in_place_and_values_replaced() -> None:
     weight, array = torch.zeros(3), np.zeros(2)
-    into = {"w": weight, "a": array, "list": [torch.zeros(1)], "pair": (torch.zeros(1), 0), "step": 0}
+    into = {
+        "w": weight,
+        "a": array,
+        "list": [torch.zeros(1)],
+        "pair": (torch.zeros(1), 0),
+        "step": 0,
+    }
     inner, paired = into["list"][0], into["pair"][0]
-    state = {"w": torch.arange(3.0), "a": np.ones(2), "list": [torch.ones(1)], "pair": (torch.ones(1), 7), "step": 20}
+    state = {
+        "w": torch.arange(3.0),
+        "a": np.ones(2),
+        "list": [torch.ones(1)],
+        "pair": (torch.ones(1), 7),
+        "step": 20,
+    }
     assert load_into(saved(state), into) == LoadReport()
     assert into["w"] is weight and weight.tolist() == [0, 1, 2]
     assert into["a"] is array and array.tolist() == [1, 1]
@@ -55,12 +69,15 @@ def test_tensors_are_filled_in_place_and_values_replaced() -> None:
 def test_strided_targets_and_parameters_are_filled() -> None:
     base = torch.zeros(6)
     parameter = nn.Parameter(torch.zeros(2))
-    load_into(saved({"s": torch.tensor([1.0, 2, 3]), "p": torch.ones(2)}), {"s": base[::2], "p": parameter})
+    load_into(
+        saved({"s": torch.tensor([1.0, 2, 3]), "p": torch.ones(2)}),
+        {"s": base[::2], "p": parameter},
+    )
     assert base.tolist() == [1, 0, 2, 0, 3, 0]
     assert parameter.requires_grad and parameter.tolist() == [1, 1]
 
 
-# --- Targets that do not fit --------------------------------------------------------------------------------------------------
+# --- Targets that do not fit ----------------------------------------------------------------------
 
 
 def test_a_narrower_dtype_is_an_error_and_cast_only_on_request() -> None:
@@ -84,13 +101,21 @@ def test_an_array_is_narrowed_only_on_request() -> None:
     assert into["x"].tolist() == [1, 1]
 
 
-@pytest.mark.parametrize(("stored", "live"), [((4,), (2,)), ((1,), (4,)), ((4,), (2, 2)), ((), (1,)), ((0,), ())])
-def test_a_shape_is_never_cut_broadcast_or_reshaped(stored: tuple[int, ...], live: tuple[int, ...]) -> None:
+@pytest.mark.parametrize(
+    ("stored", "live"), [((4,), (2,)), ((1,), (4,)), ((4,), (2, 2)), ((), (1,)), ((0,), ())]
+)
+def test_a_shape_is_never_cut_broadcast_or_reshaped(
+    stored: tuple[int, ...], live: tuple[int, ...]
+) -> None:
     error = refused({"x": torch.ones(stored)}, {"x": torch.zeros(live)})
-    assert error.mismatched == (f"x: float32{list(stored)} in the checkpoint, float32{list(live)} in the target",)
+    assert error.mismatched == (
+        f"x: float32{list(stored)} in the checkpoint, float32{list(live)} in the target",
+    )
 
 
-@pytest.mark.parametrize("make", [lambda v: torch.full((2,), float(v)), int], ids=["tensors", "plain values"])
+@pytest.mark.parametrize(
+    "make", [lambda v: torch.full((2,), float(v)), int], ids=["tensors", "plain values"]
+)
 def test_one_error_lists_all_missing_and_unexpected(make: Any) -> None:
     state, into = {"a": make(1), "b": make(2)}, {"b": make(0), "c": make(0)}
     error = refused(state, into)
@@ -102,12 +127,25 @@ def test_one_error_lists_all_missing_and_unexpected(make: Any) -> None:
 
 def test_the_target_is_untouched_when_the_last_of_many_does_not_fit() -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
-    state = {"first": torch.ones(2), "model": nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2)), "rng": random.Random(1), "n": 5}
-    into = {"first": torch.zeros(2), "model": model, "rng": random.Random(2), "n": 1, "last": torch.zeros(1)}
+    state = {
+        "first": torch.ones(2),
+        "model": nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2)),
+        "rng": random.Random(1),
+        "n": 5,
+    }
+    into = {
+        "first": torch.zeros(2),
+        "model": model,
+        "rng": random.Random(2),
+        "n": 1,
+        "last": torch.zeros(1),
+    }
     error = refused(state, into)
     assert error.missing == ("last",)
     state["last"] = torch.ones(3)
-    assert refused(state, into).mismatched == ("last: float32[3] in the checkpoint, float32[1] in the target",)
+    assert refused(state, into).mismatched == (
+        "last: float32[3] in the checkpoint, float32[1] in the target",
+    )
 
 
 def test_damage_is_found_before_the_target_is_touched() -> None:
@@ -127,7 +165,10 @@ WRAPS = ["", "module.", "_orig_mod.", "_orig_mod.module.", "module._orig_mod."]
 @pytest.mark.parametrize("live", WRAPS)
 def test_wrapper_prefixes_are_seen_through(stored: str, live: str) -> None:
     def state(prefix: str, value: float) -> dict[str, torch.Tensor]:
-        return {f"{prefix}0.weight": torch.full((2,), value), f"{prefix}1.weight": torch.full((2,), value + 1)}
+        return {
+            f"{prefix}0.weight": torch.full((2,), value),
+            f"{prefix}1.weight": torch.full((2,), value + 1),
+        }
 
     into = state(live, 0)
     assert load_into(saved(state(stored, 5)), into) == LoadReport()
@@ -175,7 +216,9 @@ def test_a_real_child_called_module_keeps_its_name() -> None:
     pieces = saved(source)
     assert "/module.weight" in pieces
     load_into(pieces, target)
-    assert torch.equal(source.module.weight, target.module.weight) and torch.equal(source.head.weight, target.head.weight)
+    assert torch.equal(source.module.weight, target.module.weight) and torch.equal(
+        source.head.weight, target.head.weight
+    )
     wrapped = Wrapper(Holder())
     load_into(pieces, wrapped)
     assert torch.equal(wrapped.module.module.weight, source.module.weight)
@@ -184,7 +227,10 @@ def test_a_real_child_called_module_keeps_its_name() -> None:
 
 def test_names_that_would_fall_together_do_not_match() -> None:
     assert match_names(["a", "module.a"], ["module.a", "_orig_mod.a"]) is None
-    assert match_names(["module.a", "a"], ["module.module.a", "module.a"]) == {"module.a": "module.module.a", "a": "module.a"}
+    assert match_names(["module.a", "a"], ["module.module.a", "module.a"]) == {
+        "module.a": "module.module.a",
+        "a": "module.a",
+    }
     assert match_names([], []) == {}
     assert match_names(["a"], []) is None
 
@@ -210,7 +256,10 @@ def test_a_kind_of_value_is_not_turned_into_another() -> None:
 def test_not_strict_keeps_what_does_not_fit_and_reports_it() -> None:
     model = nn.ModuleDict({"a": nn.Linear(2, 2), "b": nn.Linear(2, 2)})
     before = copy.deepcopy(model.state_dict())
-    state = {"model": nn.ModuleDict({"a": nn.Linear(2, 2), "b": nn.Linear(2, 3), "c": nn.Linear(1, 1)}), "n": 3}
+    state = {
+        "model": nn.ModuleDict({"a": nn.Linear(2, 2), "b": nn.Linear(2, 3), "c": nn.Linear(1, 1)}),
+        "n": 3,
+    }
     into = {"model": model, "n": 0}
     report = load_into(saved(state), into, strict=False)
     assert report.unexpected == ('model["c.weight"]', 'model["c.bias"]')
@@ -233,7 +282,7 @@ def test_targets_that_cannot_be_filled_are_named() -> None:
         load_into(saved(1), 0)
 
 
-# --- Aliases --------------------------------------------------------------------------------------------------------------------
+# --- Aliases --------------------------------------------------------------------------------------
 
 
 def test_a_tie_loads_into_tied_and_untied_targets() -> None:
@@ -251,8 +300,13 @@ def test_two_values_for_one_tensor_are_an_error_not_the_last_one() -> None:
     emb = torch.arange(3.0)
     one = torch.zeros(3)
     error = refused({"emb": emb, "head": emb + 1}, {"emb": one, "head": one})
-    assert error.mismatched == ("head: values other than those of emb in the checkpoint, one tensor with emb in the target",)
-    assert load_into(saved({"emb": emb, "head": emb.clone()}), {"emb": one, "head": one}) == LoadReport()
+    assert error.mismatched == (
+        "head: values other than those of emb in the checkpoint, one tensor with emb in the target",
+    )
+    assert (
+        load_into(saved({"emb": emb, "head": emb.clone()}), {"emb": one, "head": one})
+        == LoadReport()
+    )
 
     class Tied(nn.Module):
         def __init__(self, tie: bool) -> None:
@@ -268,14 +322,16 @@ def test_two_values_for_one_tensor_are_an_error_not_the_last_one() -> None:
 def test_tensors_made_for_one_look_are_no_ties() -> None:
     class Fresh(nn.Linear):
         def state_dict(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
-            return {name: value.clone() for name, value in super().state_dict(*args, **kwargs).items()}
+            return {
+                name: value.clone() for name, value in super().state_dict(*args, **kwargs).items()
+            }
 
     state, into = ({str(i): Fresh(64, 64) for i in range(4)} for _ in range(2))
     assert load_into(saved(state), into) == LoadReport()
     assert all(torch.equal(state[name].weight, into[name].weight) for name in state)
 
 
-# --- Containers -------------------------------------------------------------------------------------------------------------------
+# --- Containers -----------------------------------------------------------------------------------
 
 
 def test_lists_become_exactly_the_saved_ones_both_ways() -> None:
@@ -329,7 +385,7 @@ def test_the_order_of_a_dict_is_that_of_the_checkpoint() -> None:
     assert saved(into) == saved(state)
 
 
-# --- objects ------------------------------------------------------------------------------------------------------------------------
+# --- objects --------------------------------------------------------------------------------------
 
 
 def trained(seed: int) -> dict[str, Any]:
@@ -337,7 +393,13 @@ def trained(seed: int) -> dict[str, Any]:
     model = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Linear(4, 1))
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
     scheduler = torch.optim.lr_scheduler.MultiStepLR(optimizer, [1, 3])
-    return {"model": model, "optimizer": optimizer, "scheduler": scheduler, "rng": torch.Generator().manual_seed(seed), "epoch": 0}
+    return {
+        "model": model,
+        "optimizer": optimizer,
+        "scheduler": scheduler,
+        "rng": torch.Generator().manual_seed(seed),
+        "epoch": 0,
+    }
 
 
 def train(parts: dict[str, Any], steps: int) -> None:
@@ -366,10 +428,15 @@ def test_a_training_goes_on_to_the_same_bits(used: int) -> None:
 
 def test_an_optimizer_for_another_model_is_named() -> None:
     stored, live = trained(1), trained(2)
-    live["optimizer"] = torch.optim.AdamW([{"params": live["model"][0].parameters()}, {"params": live["model"][2].parameters()}])
+    live["optimizer"] = torch.optim.AdamW(
+        [{"params": live["model"][0].parameters()}, {"params": live["model"][2].parameters()}]
+    )
     train(stored, 1)
     error = refused(stored, live)
-    assert error.mismatched == ("optimizer.param_groups: groups of [6] parameters in the checkpoint, groups of [2, 2] in the target",)
+    assert error.mismatched == (
+        "optimizer.param_groups: groups of [6] parameters in the checkpoint, groups of [2, 2] in "
+        "the target",
+    )
 
 
 def test_optimizer_state_of_another_shape_is_named() -> None:

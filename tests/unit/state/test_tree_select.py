@@ -33,8 +33,17 @@ def reader(pieces: Pieces, asked: list[str]) -> Callable[[Callable[[str], bool]]
 
 
 def test_parts_flattened_apart_become_nested_dicts() -> None:
-    pieces = saved({"w": 1}, "/model/parameters") | saved([2], "/model/buffers") | saved({"a/b": 3}, "/extras") | saved(4, "/n")
-    assert assemble(pieces) == {"model": {"parameters": {"w": 1}, "buffers": [2]}, "extras": {"a/b": 3}, "n": 4}
+    pieces = (
+        saved({"w": 1}, "/model/parameters")
+        | saved([2], "/model/buffers")
+        | saved({"a/b": 3}, "/extras")
+        | saved(4, "/n")
+    )
+    assert assemble(pieces) == {
+        "model": {"parameters": {"w": 1}, "buffers": [2]},
+        "extras": {"a/b": 3},
+        "n": 4,
+    }
     assert assemble(saved({"x": 1})) == {"x": 1}
     asked: list[str] = []
     found = select(reader(pieces, asked), {"model": "/model", "b": "/model/buffers/0"})
@@ -52,7 +61,11 @@ def test_only_what_is_asked_for_is_read_and_aliases_find_their_tensor() -> None:
 
 
 def test_names_and_pointers_of_parts() -> None:
-    assert [pointer_of(key) for key in ("model", "a~b", "/model/w")] == ["/model", "/a~0b", "/model/w"]
+    assert [pointer_of(key) for key in ("model", "a~b", "/model/w")] == [
+        "/model",
+        "/a~0b",
+        "/model/w",
+    ]
     with pytest.raises(KeyError, match="no part 'mod'"):
         select(reader(saved({"model": 1}), []), {"mod": "/mod"})
 
@@ -64,7 +77,10 @@ def test_a_part_beneath_a_value_is_damage() -> None:
 
 
 def test_deep_pieces_are_damage_for_a_load_too() -> None:
-    pieces = {"": (Piece(pointer="", dtype="py:dict"), b'["x","t"]'), "/t": (Piece(pointer="/t", dtype="float32", shape=(1,)), b"\0" * 4)}
+    pieces = {
+        "": (Piece(pointer="", dtype="py:dict"), b'["x","t"]'),
+        "/t": (Piece(pointer="/t", dtype="float32", shape=(1,)), b"\0" * 4),
+    }
     for i in range(1500):
         pointer = "/x" + "/0" * i
         pieces[pointer] = (Piece(pointer=pointer, dtype="py:list"), b"1")

@@ -13,7 +13,12 @@ def test_a_walk_is_reused_for_the_same_model_and_only_inside_the_block():
     model = nn.Sequential(nn.Linear(1, 1))
     with unchanging():
         assert names.modules(model) is names.modules(model)
-        assert [len(names.modules(nn.Sequential(*[nn.ReLU()] * num))) for num in range(4)] == [1, 2, 3, 4]
+        assert [len(names.modules(nn.Sequential(*[nn.ReLU()] * num))) for num in range(4)] == [
+            1,
+            2,
+            3,
+            4,
+        ]
     model.append(nn.ReLU())
     assert len(names.modules(model)) == 3
     with unchanging():

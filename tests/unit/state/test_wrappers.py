@@ -29,7 +29,9 @@ class Wrapper(torch.Tensor):
 
     @staticmethod
     def __new__(cls, note="", **parts):
-        return torch.Tensor._make_wrapper_subclass(cls, next(iter(parts.values())).shape, dtype=torch.float32)
+        return torch.Tensor._make_wrapper_subclass(
+            cls, next(iter(parts.values())).shape, dtype=torch.float32
+        )
 
     def __init__(self, note="", **parts):
         vars(self).update(parts, note=note, listed=list(parts))
@@ -44,10 +46,17 @@ class Wrapper(torch.Tensor):
     @classmethod
     def __torch_dispatch__(cls, function, types, args=(), kwargs=None):
         if function in (torch.ops.aten.detach.default, torch.ops.aten.view.default):
-            return Wrapper(args[0].note, **{name: getattr(args[0], name) for name in args[0].listed})
+            return Wrapper(
+                args[0].note, **{name: getattr(args[0], name) for name in args[0].listed}
+            )
         if function is torch.ops.aten.copy_.default:
             return getattr(args[0], args[0].listed[0]).copy_(args[1])
-        return function(*tree_map_only(Wrapper, lambda one: getattr(one, one.listed[0]) * getattr(one, "scale", 1), args), **kwargs or {})
+        return function(
+            *tree_map_only(
+                Wrapper, lambda one: getattr(one, one.listed[0]) * getattr(one, "scale", 1), args
+            ),
+            **kwargs or {},
+        )
 
 
 def transparent(shape):
@@ -59,7 +68,13 @@ def quantized(shape):
 
 
 def shard(parameter, part):
-    return DTensor.from_local(part, parameter.device_mesh, parameter.placements, shape=parameter.shape, stride=parameter.stride())
+    return DTensor.from_local(
+        part,
+        parameter.device_mesh,
+        parameter.placements,
+        shape=parameter.shape,
+        stride=parameter.stride(),
+    )
 
 
 def stack_of(wrap=None, **parts):
@@ -72,7 +87,9 @@ def stack_of(wrap=None, **parts):
             layer.weight._local_tensor = wrap(layer.weight.to_local().shape)
         else:
             layer.weight = nn.Parameter(wrap((4, 4)))
-    return TrainingState(Parts({"": model}, {"": torch.optim.SGD(model.parameters())}, **parts), Streams(1, CPU))
+    return TrainingState(
+        Parts({"": model}, {"": torch.optim.SGD(model.parameters())}, **parts), Streams(1, CPU)
+    )
 
 
 def as_pieces(items):
@@ -84,7 +101,10 @@ def pieces_of(stack):
 
 
 def values(stack):
-    return [getattr(parameter, "_local_tensor", parameter).detach() + 0 for parameter in stack.parameters().values()]
+    return [
+        getattr(parameter, "_local_tensor", parameter).detach() + 0
+        for parameter in stack.parameters().values()
+    ]
 
 
 def assert_round_trip(wrap):
@@ -109,7 +129,10 @@ def test_wrapped_shards_of_one_shape_stay_apart_and_keep_their_boxes():
 def test_quantized_shards_fit_only_their_own_box():
     with fake_world(1, 2):
         pieces = assert_round_trip(quantized)
-    with fake_world(0, 2), pytest.raises(LayoutMismatch, match="Resume on the mesh that saved them"):
+    with (
+        fake_world(0, 2),
+        pytest.raises(LayoutMismatch, match="Resume on the mesh that saved them"),
+    ):
         stack_of(quantized).restore(pieces, own_streams=True)
 
 
@@ -139,7 +162,9 @@ def test_quantized_moments_come_back_as_their_class_and_export_as_data():
     pieces = pieces_of(saved)
     fresh.restore(pieces, own_streams=True)
     mean = moments(fresh)["mean"]
-    assert (type(mean), mean.note) == (Wrapper, "signed") and torch.equal(mean + 0, moments(saved)["mean"] + 0)
+    assert (type(mean), mean.note) == (Wrapper, "signed") and torch.equal(
+        mean + 0, moments(saved)["mean"] + 0
+    )
     exported = portable._plain(rebuild(pieces, "/optimizer/state"))
     assert torch.equal(exported["0.weight"]["mean"]["inner"]["codes"], mean.codes)
 
@@ -152,7 +177,9 @@ def test_sharded_moments_unlike_their_parameter_are_saved_per_rank(kind):
         moments(saved)["odd"] = before = {
             "quantized": lambda: shard(parameter, quantized((2, 4))),
             "rows": lambda: DTensor.from_local(torch.rand(2, 1), parameter.device_mesh, [Shard(0)]),
-            "columns": lambda: DTensor.from_local(torch.rand(1, 4), parameter.device_mesh, [Replicate()]),
+            "columns": lambda: DTensor.from_local(
+                torch.rand(1, 4), parameter.device_mesh, [Replicate()]
+            ),
             "whole": lambda: torch.rand(4, 4),
             "list": lambda: [shard(parameter, torch.rand(2, 4))],
         }[kind]()
@@ -166,12 +193,19 @@ def test_sharded_moments_unlike_their_parameter_are_saved_per_rank(kind):
             before.shape,
             getattr(before, "placements", ()),
         )
-        assert {piece.scope for pointer, (piece, _) in pieces.items() if "/odd" in pointer} == {"rank"}
-    with fake_world(0, 2), pytest.raises(LayoutMismatch, match="the state of SGD is quantized or factored"):
+        assert {piece.scope for pointer, (piece, _) in pieces.items() if "/odd" in pointer} == {
+            "rank"
+        }
+    with (
+        fake_world(0, 2),
+        pytest.raises(LayoutMismatch, match="the state of SGD is quantized or factored"),
+    ):
         stack_of().restore(pieces, own_streams=True)
 
 
-@pytest.mark.parametrize(("rows", "is_per_rank"), [(4, False), (63, False), (64, False), (127, True)])
+@pytest.mark.parametrize(
+    ("rows", "is_per_rank"), [(4, False), (63, False), (64, False), (127, True)]
+)
 def test_all_ranks_agree_on_whether_torchao_quantizes_any_shard(rows, is_per_rank):
     with fake_world(1, 2):  # of 127 rows, this rank has too few to be quantized
         model = fully_shard(nn.Linear(64, rows, bias=False))
@@ -179,7 +213,10 @@ def test_all_ranks_agree_on_whether_torchao_quantizes_any_shard(rows, is_per_ran
         optimizer._subclass_zeros, optimizer.block_size = None, 256
         optimizer.state[model.weight]["mean"] = torch.zeros_like(model.weight)
         pieces = pieces_of(TrainingState(Parts({"": model}, {"": optimizer}), Streams(1, CPU)))
-    assert ("/rank_optimizer" in pieces, "/optimizer/state/weight/mean" in pieces) == (is_per_rank, not is_per_rank)
+    assert ("/rank_optimizer" in pieces, "/optimizer/state/weight/mean" in pieces) == (
+        is_per_rank,
+        not is_per_rank,
+    )
 
 
 def test_a_wrapper_in_any_state_is_filled_in_place():
@@ -204,7 +241,12 @@ def test_start_from_takes_the_wrapped_weights_of_another_run(tmp_path, wrap):
     def start(name, **options):
         stack = stack_of(wrap)
         stack.parameters()["0.weight"]._precomputed_scale = torch.ones(())
-        run = unbroken.follow(tmp_path / name, model=stack.parts.models[""], optimizer=stack.parts.optimizers[""], **options)
+        run = unbroken.follow(
+            tmp_path / name,
+            model=stack.parts.models[""],
+            optimizer=stack.parts.optimizers[""],
+            **options,
+        )
         list(run.steps(0))
         return stack
 
@@ -215,16 +257,27 @@ def test_start_from_takes_the_wrapped_weights_of_another_run(tmp_path, wrap):
 
 def test_an_alias_with_other_values_is_refused_when_it_first_appears(monkeypatch):
     stack = stack_of(extras={"tied": [one := torch.ones(3), one.detach()]})
-    monkeypatch.setattr(tensors, "view_key", lambda tensor: (tensor.shape,) if tensor.dim() == 1 and tensor.is_floating_point() else None)
+    monkeypatch.setattr(
+        tensors,
+        "view_key",
+        lambda tensor: (
+            (tensor.shape,) if tensor.dim() == 1 and tensor.is_floating_point() else None
+        ),
+    )
     assert pieces_of(stack)["/extras/tied/1"][0].dtype == "alias"
     stack.parts.extras["other"] = torch.zeros(3)
-    with pytest.raises(TypeError, match=r"/extras/other: .* has the address of /extras/tied/0 but other values"):
+    with pytest.raises(
+        TypeError, match=r"/extras/other: .* has the address of /extras/tied/0 but other values"
+    ):
         pieces_of(stack)
 
 
 def test_the_addresses_in_a_pickle_of_tensors_do_not_change_the_state_root():
     def root(value):
-        return state_root((item.piece, digest(raw(item))) for item in flatten({"a": value}, "/x", kind="module_state"))
+        return state_root(
+            (item.piece, digest(raw(item)))
+            for item in flatten({"a": value}, "/x", kind="module_state")
+        )
 
     one, other = torch.ones(2), torch.ones(2)
     assert pickle.dumps(one) != pickle.dumps(other)
@@ -234,10 +287,15 @@ def test_the_addresses_in_a_pickle_of_tensors_do_not_change_the_state_root():
 
 def test_a_pickle_among_the_extras_stays_in_the_root_unless_an_object_makes_it():
     def root(value):
-        return state_root((item.piece, digest(raw(item))) for item in flatten({"a": value}, "/extras", kind="extra"))
+        return state_root(
+            (item.piece, digest(raw(item)))
+            for item in flatten({"a": value}, "/extras", kind="extra")
+        )
 
     def maker(tensor):
-        return SimpleNamespace(state_dict=lambda: {"scales": pickle.dumps(tensor)}, load_state_dict=lambda _: None)
+        return SimpleNamespace(
+            state_dict=lambda: {"scales": pickle.dumps(tensor)}, load_state_dict=lambda _: None
+        )
 
     one, other = torch.ones(2), torch.ones(2)
     assert root(pickle.dumps(one)) != root(pickle.dumps(other))
@@ -253,7 +311,14 @@ def test_a_byte_stream_keeps_its_position():
 @pytest.mark.parametrize("name", ["extras", "rank_extras"])
 @pytest.mark.parametrize(
     ("first", "later"),
-    [(0.0, torch.tensor(2.0)), (torch.zeros(()), 2.0), ([], torch.ones(2)), (torch.zeros(0), torch.ones(2)), (0, [1]), ([0], None)],
+    [
+        (0.0, torch.tensor(2.0)),
+        (torch.zeros(()), 2.0),
+        ([], torch.ones(2)),
+        (torch.zeros(0), torch.ones(2)),
+        (0, [1]),
+        ([0], None),
+    ],
 )
 def test_an_extra_may_change_its_type_during_training(name, first, later):
     saved, fresh = stack_of(**{name: {"total": first}}), stack_of(**{name: {"total": first}})
@@ -264,7 +329,10 @@ def test_an_extra_may_change_its_type_during_training(name, first, later):
 
 
 def test_a_rank_extra_that_the_script_has_added_is_named_before_anything_changes():
-    pieces, fresh = pieces_of(stack_of(rank_extras={"a": torch.ones(1)})), stack_of(rank_extras={"a": torch.ones(1), "b": 0})
+    pieces, fresh = (
+        pieces_of(stack_of(rank_extras={"a": torch.ones(1)})),
+        stack_of(rank_extras={"a": torch.ones(1), "b": 0}),
+    )
     before = values(fresh)
     with pytest.raises(LayoutMismatch, match=r"missing in the checkpoint: rank_extras\.b"):
         fresh.restore(pieces, own_streams=True)

@@ -1,10 +1,20 @@
-"""Verification: one changed byte in any file that counts is found and the file named; what is condemned does not count."""
+"""Verification: one changed byte in any file that counts is found and the file named; what is
+condemned does not count.
+"""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.rigs.store_run import WRITER, StillClock, as_of_an_older_writer, objects_of, part, start, state
+from tests.rigs.store_run import (
+    WRITER,
+    StillClock,
+    as_of_an_older_writer,
+    objects_of,
+    part,
+    start,
+    state,
+)
 from unbroken.core.errors import Damaged, NewerFormat
 from unbroken.core.limits import CHUNK_BYTES
 from unbroken.core.records import RootRecord
@@ -93,7 +103,9 @@ def test_a_journal_that_was_cut_at_a_line_is_found_by_the_commit_that_counts_it(
 
 
 def two_journals(*, is_recorded: bool = True) -> tuple[MemoryTier, str]:
-    """Generation 1 did two steps that no commit counts, then generation 2 resumed from before them; and the path of its journal."""
+    """Generation 1 did two steps that no commit counts, then generation 2 resumed from before them;
+    and the path of its journal.
+    """
     tier = MemoryTier()
     start(tier).save(10)
     lost = start(tier)
@@ -108,7 +120,9 @@ def two_journals(*, is_recorded: bool = True) -> tuple[MemoryTier, str]:
     return tier, path
 
 
-def test_I3_lines_cut_off_a_journal_that_no_commit_counts_are_missed_by_the_next_generation() -> None:
+def test_I3_lines_cut_off_a_journal_that_no_commit_counts_are_missed_by_the_next_generation() -> (
+    None
+):
     tier, path = two_journals()
     assert bad_paths(tier) == []
     raw = tier.read(path)
@@ -118,7 +132,10 @@ def test_I3_lines_cut_off_a_journal_that_no_commit_counts_are_missed_by_the_next
         tier.append(path, b"".join(lines[:number]))
         assert bad_paths(tier) == [path]
         ((_, reason),) = Repository.open(tier).verify().bad
-        assert reason == f"{'missing' if number < 2 else 'ends after 1 lines'}, without the last one that the next generation found"
+        assert reason == (
+            f"{'missing' if number < 2 else 'ends after 1 lines'}, without the last one that "
+            "the next generation found"
+        )
     tier.delete(path)
     assert bad_paths(tier) == [path]
 
@@ -158,9 +175,15 @@ def test_objects_of_condemned_checkpoints_are_listed_and_do_not_fail() -> None:
         raw = RUN.read(path)
         tier = with_object(path, raw[:100] + b"\xff" + raw[101:])
         assert bad_paths(tier) == [path]
-        Repository.open(tier).condemn(newest.step, newest.generation, [path], "changed", writer=WRITER, clock=CLOCK)
+        Repository.open(tier).condemn(
+            newest.step, newest.generation, [path], "changed", writer=WRITER, clock=CLOCK
+        )
         report = Repository.open(tier).verify()
-        assert (report.ok, report.condemned, report.num_checkpoints) == (True, [(newest.step, newest.generation, "changed")], 2)
+        assert (report.ok, report.condemned, report.num_checkpoints) == (
+            True,
+            [(newest.step, newest.generation, "changed")],
+            2,
+        )
 
 
 def test_a_condemned_pack_that_an_uncondemned_checkpoint_needs_counts_where_it_needs_it() -> None:
@@ -168,11 +191,15 @@ def test_a_condemned_pack_that_an_uncondemned_checkpoint_needs_counts_where_it_n
     trainer = start(tier)
     trainer.save(10, logical=[part("/a", b"a" * 100_000), part("/b", b"b" * 100_000)])
     trainer.save(20, logical=[part("/a", b"a" * 100_000), *state(20)])
-    (pack,) = objects_of(trainer.repository, trainer.repository.visible()[:1]) & set(tier.list("packs"))
+    (pack,) = objects_of(trainer.repository, trainer.repository.visible()[:1]) & set(
+        tier.list("packs")
+    )
     raw = tier.read(pack)
     for pattern, is_ok in ((b"b" * 50, True), (b"a" * 50, False)):
         at = raw.index(pattern) + 10
-        hurt = MemoryTier(tuple({**dict(tier.snapshot()), pack: raw[:at] + b"x" + raw[at + 1 :]}.items()))
+        hurt = MemoryTier(
+            tuple({**dict(tier.snapshot()), pack: raw[:at] + b"x" + raw[at + 1 :]}.items())
+        )
         assert bad_paths(hurt) == [pack]
         Repository.open(hurt).condemn(10, 0, [pack], "changed", writer=WRITER, clock=CLOCK)
         assert bad_paths(hurt) == ([] if is_ok else [pack])
@@ -197,10 +224,19 @@ def test_every_bad_object_is_named_not_only_the_first() -> None:
 def test_a_newer_format_is_an_error_of_its_own() -> None:
     path = RUN.list("manifests")[0]
     newer = RUN.read(path).replace(b'"format":1,"min_reader":1', b'"format":99,"min_reader":99')
-    assert bad_paths(with_object(path, newer)) == [path], "a commit names its manifest's bytes, so this is a change"
+    assert bad_paths(with_object(path, newer)) == [path], (
+        "a commit names its manifest's bytes, so this is a change"
+    )
     entry = RUN.list("runs/main/log")[0]
     with pytest.raises(NewerFormat):
-        bad_paths(with_object(entry, RUN.read(entry).replace(b'"format":1,"min_reader":1', b'"format":99,"min_reader":99')))
+        bad_paths(
+            with_object(
+                entry,
+                RUN.read(entry).replace(
+                    b'"format":1,"min_reader":1', b'"format":99,"min_reader":99'
+                ),
+            )
+        )
 
 
 def test_a_run_that_goes_on_meanwhile_is_not_called_bad() -> None:

@@ -33,8 +33,13 @@ def test_a_holder_that_renews_is_named(tier, remote):
     assert not Repository.exists(tier), "a lease does not make the prefix foreign"
 
 
-@pytest.mark.parametrize(("job_round", "waited_s"), [("job/1", leases.EXPIRY_S), ("other/2", leases.EXPIRY_S), ("job/2", 0)])
-def test_a_silent_or_superseded_holder_is_replaced_for_good(tier, remote, monkeypatch, job_round, waited_s):
+@pytest.mark.parametrize(
+    ("job_round", "waited_s"),
+    [("job/1", leases.EXPIRY_S), ("other/2", leases.EXPIRY_S), ("job/2", 0)],
+)
+def test_a_silent_or_superseded_holder_is_replaced_for_good(
+    tier, remote, monkeypatch, job_round, waited_s
+):
     monkeypatch.setenv(ROUND_VARIABLE, job_round)
     lease = BucketLease.acquire(tier, me(), clock=(clock := VirtualClock()))
     assert "process 42 on elsewhere" in lease.took_over and clock.now_s == waited_s
@@ -47,12 +52,18 @@ def test_a_silent_or_superseded_holder_is_replaced_for_good(tier, remote, monkey
 
 def test_a_release_ends_the_wait(tier, remote):
     clock = VirtualClock(lambda _: remote.release())
-    assert BucketLease.acquire(tier, me(), clock=clock).took_over is None and clock.now_s == leases.POLL_S
+    assert (
+        BucketLease.acquire(tier, me(), clock=clock).took_over is None
+        and clock.now_s == leases.POLL_S
+    )
 
 
 def test_a_dead_holder_on_this_host_is_replaced_at_once(tier):
     BucketLease.acquire(tier, me(pid=1 << 30))
-    assert BucketLease.acquire(tier, me(), clock=(clock := VirtualClock())).took_over and clock.now_s == 0
+    assert (
+        BucketLease.acquire(tier, me(), clock=(clock := VirtualClock())).took_over
+        and clock.now_s == 0
+    )
 
 
 def test_an_outage_does_not_fence_the_holder(tier, remote, monkeypatch):
@@ -71,7 +82,11 @@ def test_an_outage_does_not_fence_the_holder(tier, remote, monkeypatch):
 def test_each_run_has_a_local_folder_even_without_a_cache(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     assert local_folder("/runs/a", "1") == "/runs/a"
-    assert local_folder("s3://b/a", "1") == local_folder("s3://b/a", "1") != local_folder("s3://b/a", "2")
+    assert (
+        local_folder("s3://b/a", "1")
+        == local_folder("s3://b/a", "1")
+        != local_folder("s3://b/a", "2")
+    )
     monkeypatch.setenv("XDG_CACHE_HOME", os.devnull)
     folder = local_folder("s3://b/a", "1")
     assert os.path.isdir(folder)

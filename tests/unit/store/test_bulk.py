@@ -17,5 +17,7 @@ def test_a_failed_deletion_affects_no_other(num):
         if path.endswith("7"):
             raise Transient("busy")
 
-    assert list(delete_all(SimpleNamespace(delete=delete), paths)) == [path for path in paths if not path.endswith("7")]
+    assert list(delete_all(SimpleNamespace(delete=delete), paths)) == [
+        path for path in paths if not path.endswith("7")
+    ]
     assert sorted(tried) == sorted(paths)

@@ -28,7 +28,11 @@ def two_that_share() -> MemoryTier:
 def known(tier: MemoryTier, state: LogState, elsewhere: tuple[str, ...] = ()) -> set[Key]:
     """From which commits the chunks of `two_that_share` may be used."""
     commits = Log.open(two_that_share_once()).state.commits
-    ids = {chunk.ref.id for commit in commits for chunk in Catalog(two_that_share_once()).chunks(commit)}
+    ids = {
+        chunk.ref.id
+        for commit in commits
+        for chunk in Catalog(two_that_share_once()).chunks(commit)
+    }
     index = Catalog(tier).index(state, lambda: elsewhere)
     found = [(chunk_id, index.get(chunk_id)) for chunk_id in ids]
     assert all(one is None or one.chunk.ref.id == chunk_id for chunk_id, one in found)
@@ -108,45 +112,73 @@ class Asked(MemoryTier):
         return super().folders(prefix)
 
 
-def node_write(repository: Repository, step: int, node: int, value: int) -> tuple[Manifest, ManifestRef]:
+def node_write(
+    repository: Repository, step: int, node: int, value: int
+) -> tuple[Manifest, ManifestRef]:
     """A share of one node of 20, each of which has one rank."""
     generation = repository.log.state.generations[-1]
     own = {node: [part("/w", b"%d" % node + struct.pack("<q", value) * 20_000, scope="rank")]}
     return repository.write(
-        step=step, generation=generation.number, nonce=generation.nonce, node=node, world_size=20, logical=state(1), per_rank=own
+        step=step,
+        generation=generation.number,
+        nonce=generation.nonce,
+        node=node,
+        world_size=20,
+        logical=state(1),
+        per_rank=own,
     )
 
 
 def commit_all(repository: Repository, written: list[tuple[Manifest, ManifestRef]]) -> CommitEntry:
     generation = repository.log.state.generations[-1]
     head = first_chain(generation.number, generation.nonce)
-    return repository.commit(manifests=written, milestone=False, journal_head=head, journal_lines=0, writer=WRITER, clock=StillClock())
+    return repository.commit(
+        manifests=written,
+        milestone=False,
+        journal_head=head,
+        journal_lines=0,
+        writer=WRITER,
+        clock=StillClock(),
+    )
 
 
 def test_of_many_nodes_none_asks_for_what_the_others_wrote() -> None:
-    """At most 4 requests per node and snapshot: 2 puts, the new log entry and the one after it, whether or not something is reused."""
+    """At most 4 requests per node and snapshot: 2 puts, the new log entry and the one after it,
+    whether or not something is reused.
+    """
     tier = Asked(MemoryTier())
     first = start(tier, world_size=20).repository
-    nodes = [first, *(Repository.open(tier, nonces=CountedNonces(f"node {node}")) for node in range(1, 20))]
+    nodes = [
+        first,
+        *(Repository.open(tier, nonces=CountedNonces(f"node {node}")) for node in range(1, 20)),
+    ]
     for step in (1, 2, 3, 4):
         tier.asked.clear()
         for node in range(1, 20):
             nodes[node].refresh()
-        written = [node_write(nodes[node], step, node, value=step if step < 3 else 2) for node in range(20)]
+        written = [
+            node_write(nodes[node], step, node, value=step if step < 3 else 2) for node in range(20)
+        ]
         asked = list(tier.asked)
         tier.asked.clear()
         commit = commit_all(first, written)
-        assert tier.asked[1:] == [], "the committer looks at a listing, and once whether another lineage condemns something"
+        assert tier.asked[1:] == [], (
+            "the committer looks at a listing, and once whether another lineage condemns something"
+        )
         others = [one for one in asked if not one.startswith("read runs/main/log")]
         if step > 1:
             assert len(asked) - len(others) == 2 * 19
         if step == 2:
-            assert others.count("folders runs") == 20, "what all share is unchanged: does another lineage condemn it? asked once"
+            assert others.count("folders runs") == 20, (
+                "what all share is unchanged: does another lineage condemn it? asked once"
+            )
         if step > 2:
             assert len(others) <= 3, "the committer asks for its own packs, the others for none"
     manifests = first.manifests(commit)
     assert [m.node for m in manifests] == list(range(20))
-    shared = {chunk.pack for m in written for chunk in m[0].chunks} & {chunk.pack for m in manifests for chunk in m.chunks}
+    shared = {chunk.pack for m in written for chunk in m[0].chunks} & {
+        chunk.pack for m in manifests for chunk in m.chunks
+    }
     assert shared, "what has not changed is not written again"
     assert first.verify().ok
 
@@ -159,7 +191,9 @@ def test_what_another_lineage_condemns_is_not_known() -> None:
 
 @pytest.mark.parametrize("harm", ["gone", "cut short", "damaged"])
 def test_a_pack_that_a_node_has_seen_whole_is_looked_at_by_who_commits(harm: str) -> None:
-    """And what was withdrawn is not referenced when the snapshot is written again, nor ever after."""
+    """And what was withdrawn is not referenced when the snapshot is written again, nor
+    ever after.
+    """
     tier = MemoryTier()
     first = start(tier, world_size=20).repository
     nodes = [Repository.open(tier, nonces=CountedNonces(f"node {node}")) for node in range(20)]
@@ -172,7 +206,10 @@ def test_a_pack_that_a_node_has_seen_whole_is_looked_at_by_who_commits(harm: str
     if harm == "damaged":
         other = Repository(tier, first.facts, Log.open(tier, "other"))
         other.log.append(
-            CondemnEntry(step=1, generation=0, objects=(pack,), reason="bad"), writer=WRITER, clock=StillClock(), check=lambda state: None
+            CondemnEntry(step=1, generation=0, objects=(pack,), reason="bad"),
+            writer=WRITER,
+            clock=StillClock(),
+            check=lambda state: None,
         )
     else:
         tier.delete(pack)
@@ -194,7 +231,10 @@ def test_a_pack_that_a_node_has_seen_whole_is_looked_at_by_who_commits(harm: str
 def test_an_object_of_another_process_that_is_gone_stops_a_commit_of_many() -> None:
     tier = MemoryTier()
     first = start(tier, world_size=20).repository
-    written = [node_write(Repository.open(tier, nonces=CountedNonces(f"n {node}")), 1, node, 1) for node in range(20)]
+    written = [
+        node_write(Repository.open(tier, nonces=CountedNonces(f"n {node}")), 1, node, 1)
+        for node in range(20)
+    ]
     tier.delete(written[7][0].chunks[0].pack)
     with pytest.raises(Transient, match="which is gone"):
         commit_all(first, written)

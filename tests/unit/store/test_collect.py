@@ -1,4 +1,6 @@
-"""Retention and collection: nothing reachable goes, everything else does, in the reverse of write order (I2)."""
+"""Retention and collection: nothing reachable goes, everything else does, in the reverse of write
+order (I2).
+"""
 
 from __future__ import annotations
 
@@ -56,7 +58,9 @@ def stored(tier: MemoryTier) -> set[str]:
 
 
 def assert_tidy(tier: MemoryTier) -> None:
-    """Every stored object is needed by a visible checkpoint, every visible checkpoint is whole, and the run verifies."""
+    """Every stored object is needed by a visible checkpoint, every visible checkpoint is whole, and
+    the run verifies.
+    """
     repository = Repository.open(tier)
     assert stored(tier) == objects_of(repository, repository.visible())
     for commit in repository.visible():
@@ -89,7 +93,9 @@ def test_the_newest_are_kept_after_every_save() -> None:
         (3, 30, {20, 30, 40, 50}),
     ],
 )
-def test_one_that_a_rollback_may_need_is_kept_besides(keep: int, reach_back: int, kept: set[int]) -> None:
+def test_one_that_a_rollback_may_need_is_kept_besides(
+    keep: int, reach_back: int, kept: set[int]
+) -> None:
     tier = MemoryTier()
     trainer = start(tier)
     for step in range(10, 60, 10):
@@ -125,7 +131,13 @@ def test_I2_the_order_is_prune_entry_then_manifests_then_packs() -> None:
     tier.order.clear()
     trainer.collect(1)
     kinds = [line.split("/")[0] for line in tier.order]
-    assert kinds == ["create runs", "delete manifests", "delete manifests", "delete packs", "delete packs"]
+    assert kinds == [
+        "create runs",
+        "delete manifests",
+        "delete manifests",
+        "delete packs",
+        "delete packs",
+    ]
 
 
 def test_I2_a_pack_stays_while_a_kept_checkpoint_shares_a_chunk_of_it() -> None:
@@ -171,7 +183,14 @@ def test_a_snapshot_that_a_later_commit_passed_over_is_removed_and_refused() -> 
     trainer.collect(1)
     assert_tidy(tier)
     with pytest.raises(Transient):
-        trainer.repository.commit(manifests=[waiting], milestone=False, journal_head="", journal_lines=0, writer=WRITER, clock=CLOCK)
+        trainer.repository.commit(
+            manifests=[waiting],
+            milestone=False,
+            journal_head="",
+            journal_lines=0,
+            writer=WRITER,
+            clock=CLOCK,
+        )
 
 
 def test_I2_during_a_write_in_another_thread_nothing_it_may_borrow_goes() -> None:
@@ -256,7 +275,14 @@ def test_I6_what_a_newer_writer_is_writing_is_not_touched() -> None:
     written = node.write(30)
     trainer.collect(1)
     assert steps(tier) == [20]
-    node.repository.commit(manifests=[written], milestone=False, journal_head="", journal_lines=0, writer=WRITER, clock=CLOCK)
+    node.repository.commit(
+        manifests=[written],
+        milestone=False,
+        journal_head="",
+        journal_lines=0,
+        writer=WRITER,
+        clock=CLOCK,
+    )
     assert steps(tier) == [20, 30]
     assert whole_value(load(Repository.open(tier), Repository.open(tier).visible()[-1])) == 30
 
@@ -351,7 +377,14 @@ def test_paths_that_lead_elsewhere_are_never_deleted() -> None:
     tier = MemoryTier()
     trainer = start(tier)
     trainer.save(10)
-    trainer.repository.condemn(10, 0, ["run.json", "runs/main/log/00000000.json", "../../x"], "hostile", writer=WRITER, clock=CLOCK)
+    trainer.repository.condemn(
+        10,
+        0,
+        ["run.json", "runs/main/log/00000000.json", "../../x"],
+        "hostile",
+        writer=WRITER,
+        clock=CLOCK,
+    )
     trainer.save(20)
     trainer.collect(1)
     assert_tidy(tier)
@@ -366,7 +399,14 @@ def test_two_nodes_of_a_generation_do_not_lose_a_commit_that_shares_what_is_prun
     written = node.write(30, value=10, logical=state(10))
     trainer.collect(1)
     with pytest.raises(Transient, match="reuses chunks of step 10"):
-        node.repository.commit(manifests=[written], milestone=False, journal_head="", journal_lines=0, writer=WRITER, clock=CLOCK)
+        node.repository.commit(
+            manifests=[written],
+            milestone=False,
+            journal_head="",
+            journal_lines=0,
+            writer=WRITER,
+            clock=CLOCK,
+        )
     assert steps(tier) == [20]
 
 
@@ -384,15 +424,27 @@ def test_withdrawn_says_what_goes() -> None:
         )
 
     def generation(number: int, parent: int | None, base_step: int) -> Generation:
-        return Generation(number=number, parent=parent, base_step=base_step, nonce=str(number), world_size=1)
+        return Generation(
+            number=number, parent=parent, base_step=base_step, nonce=str(number), world_size=1
+        )
 
     log = LogState(
         generations=(generation(0, None, 0), generation(1, None, 0), generation(2, 1, 20)),
-        commits=(commit(5, 0), commit(10, 1, True), commit(20, 1), commit(30, 1), commit(30, 2), commit(40, 2)),
+        commits=(
+            commit(5, 0),
+            commit(10, 1, True),
+            commit(20, 1),
+            commit(30, 1),
+            commit(30, 2),
+            commit(40, 2),
+        ),
     )
 
     def going(keep: int, borrowed: set[tuple[int, int]]) -> list[tuple[int, int]]:
-        return [(c.step, c.generation) for c in withdrawn(log, Keep(newest=keep), {}, dict.fromkeys(borrowed, "needed"))]
+        return [
+            (c.step, c.generation)
+            for c in withdrawn(log, Keep(newest=keep), {}, dict.fromkeys(borrowed, "needed"))
+        ]
 
     assert going(1, set()) == [(20, 1), (30, 1), (30, 2)]
     assert going(2, {(20, 1)}) == [(30, 1)]
@@ -407,11 +459,17 @@ def test_the_state_of_ranks_goes_and_stays_with_its_checkpoint() -> None:
     trainer.collect(1)
     repository = Repository.open(tier)
     (manifest,) = repository.manifests(repository.visible()[-1])
-    got = {s.rank: data for s, data in repository.read_pieces(manifest, manifest.pieces) if s.rank is not None}
+    got = {
+        s.rank: data
+        for s, data in repository.read_pieces(manifest, manifest.pieces)
+        if s.rank is not None
+    }
     assert got == {rank: bytes(rank_state(20, rank)[0].data) for rank in range(2)}
 
 
-def test_only_a_generations_first_collection_lists_and_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_a_generations_first_collection_lists_and_sweeps(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     tier, walked = MemoryTier(), []
     dead = start(tier)
     dead.save(0)
@@ -419,7 +477,9 @@ def test_only_a_generations_first_collection_lists_and_sweeps(monkeypatch: pytes
     trainer.collect(1)
     dead.write(99)  # a frozen writer wakes up
     with monkeypatch.context() as patch:
-        patch.setattr(tier, "list", lambda prefix: walked.append(prefix) or MemoryTier.list(tier, prefix))
+        patch.setattr(
+            tier, "list", lambda prefix: walked.append(prefix) or MemoryTier.list(tier, prefix)
+        )
         patch.setattr(tier, "sweep", lambda: walked.append("sweep") or [])
         for step in range(1, 4):
             trainer.save(step)
@@ -450,7 +510,11 @@ def test_I2_in_bulk_all_manifests_go_before_the_first_pack(monkeypatch: pytest.M
     for step in range(6):
         trainer.save(step)
     delete = tier._bucket._delete
-    monkeypatch.setattr(tier._bucket, "_delete", lambda batch: requests.append([path[:4] for path in batch]) or delete(batch))
+    monkeypatch.setattr(
+        tier._bucket,
+        "_delete",
+        lambda batch: requests.append([path[:4] for path in batch]) or delete(batch),
+    )
     trainer.collect(1)
     assert requests == [["mani"] * 5, ["pack"] * 5]
     assert_tidy(tier)

@@ -1,4 +1,6 @@
-"""Compacting: the same bits in fewer bytes; what it frees is worth it, and what it may not touch stays where it is."""
+"""Compacting: the same bits in fewer bytes; what it frees is worth it, and what it may not touch
+stays where it is.
+"""
 
 from __future__ import annotations
 
@@ -67,13 +69,23 @@ def compacted(tier: MemoryTier) -> Plan:
     trainer = opened(repository, repository.visible()[-1], CountedNonces("compact 2"))
     plan = survey(tier, repository.log)
     nonces = CountedNonces("compact 3")
-    Compactor(tier, repository.log, repository.holds, trainer.generation, writer=WRITER, clock=CLOCK, nonces=nonces).run(plan)
+    Compactor(
+        tier,
+        repository.log,
+        repository.holds,
+        trainer.generation,
+        writer=WRITER,
+        clock=CLOCK,
+        nonces=nonces,
+    ).run(plan)
     repository.collect(ALL, writer=WRITER, clock=CLOCK)
     return plan
 
 
 def content(tier: MemoryTier) -> dict[int, object]:
-    """Everything that a reader gets of every checkpoint, and what the log says of it but for where it lies."""
+    """Everything that a reader gets of every checkpoint, and what the log says of it but for where
+    it lies.
+    """
     repository = Repository.open(tier)
     found: dict[int, object] = {}
     for c in repository.visible():
@@ -82,7 +94,16 @@ def content(tier: MemoryTier) -> dict[int, object]:
             for manifest in repository.manifests(c)
             for stored, data in repository.read_pieces(manifest, manifest.pieces)
         }
-        found[c.step] = (load(repository, c), ranks, c.state_root, c.milestone, c.journal_head, c.journal_lines, c.time, c.size_bytes)
+        found[c.step] = (
+            load(repository, c),
+            ranks,
+            c.state_root,
+            c.milestone,
+            c.journal_head,
+            c.journal_lines,
+            c.time,
+            c.size_bytes,
+        )
     return found
 
 
@@ -92,7 +113,9 @@ def size(tier: MemoryTier) -> int:
 
 def assert_tidy(tier: MemoryTier) -> None:
     repository = Repository.open(tier)
-    assert {*tier.list(paths.PACKS), *tier.list(paths.MANIFESTS)} == objects_of(repository, repository.visible())
+    assert {*tier.list(paths.PACKS), *tier.list(paths.MANIFESTS)} == objects_of(
+        repository, repository.visible()
+    )
     report = repository.verify()
     assert report.ok, report.bad
 
@@ -123,20 +146,31 @@ def test_I2_I3_a_chain_that_leads_to_what_nobody_needs_otherwise_is_shortened() 
     plan = compacted(tier)
     assert len(plan.whole) == 1
     assert content(tier) == before
-    assert [(c.step, c.kind) for c in Repository.open(tier).visible()] == [(5, "full"), (6, "incremental")]
+    assert [(c.step, c.kind) for c in Repository.open(tier).visible()] == [
+        (5, "full"),
+        (6, "incremental"),
+    ]
     assert was - size(tier) > 4 * 4096
     assert_tidy(tier)
     trainer = start(tier, encoding=Encoding(max_depth=9))
     trainer.save(7, logical=drifting(7))
-    assert load(trainer.repository, trainer.repository.visible()[-1])["/model/drift"] == bytes(drifting(7)[-1].data)
-    assert [c.kind for c in Repository.open(tier).visible()] == ["full", "incremental", "incremental"]
+    assert load(trainer.repository, trainer.repository.visible()[-1])["/model/drift"] == bytes(
+        drifting(7)[-1].data
+    )
+    assert [c.kind for c in Repository.open(tier).visible()] == [
+        "full",
+        "incremental",
+        "incremental",
+    ]
 
 
 def test_a_chain_stays_where_what_it_is_built_on_is_a_checkpoint_itself() -> None:
     tier = MemoryTier()
     differences(tier, 1, 2, 3, keep=1, milestone=1)
     assert steps(tier) == [1, 3]
-    assert survey(tier, Log.open(tier)).whole == {}, "to store step 3 whole takes more than step 2 does"
+    assert survey(tier, Log.open(tier)).whole == {}, (
+        "to store step 3 whole takes more than step 2 does"
+    )
 
 
 def test_two_that_are_built_on_the_same_are_shortened_together_or_not_at_all() -> None:
@@ -144,7 +178,12 @@ def test_two_that_are_built_on_the_same_are_shortened_together_or_not_at_all() -
     first = differences(tier, 1, 2, keep=9)
     first.save(3, logical=drifting(3))
     repository = Repository.open(tier, nonces=CountedNonces("again"))
-    again = opened(repository, repository.visible()[1], CountedNonces("again 2"), encoding=Encoding(max_depth=9))
+    again = opened(
+        repository,
+        repository.visible()[1],
+        CountedNonces("again 2"),
+        encoding=Encoding(max_depth=9),
+    )
     again.save(4, logical=drifting(4))
     again.save(5, logical=drifting(6), milestone=True)
     again.collect(2)
@@ -161,7 +200,11 @@ def test_what_every_rank_has_of_its_own_is_kept() -> None:
     compacted(tier)
     repository = Repository.open(tier)
     (manifest,) = repository.manifests(repository.visible()[-1])
-    got = {one.rank: data for one, data in repository.read_pieces(manifest, manifest.pieces) if one.rank is not None}
+    got = {
+        one.rank: data
+        for one, data in repository.read_pieces(manifest, manifest.pieces)
+        if one.rank is not None
+    }
     assert got == {rank: bytes(rank_state(4, rank)[0].data) for rank in range(2)}
 
 
@@ -220,7 +263,9 @@ def test_I2_what_a_branch_needs_stays_where_it_is(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("read", ["newest", "step"])
-def test_a_reader_finds_the_bits_in_the_new_files_when_the_old_ones_go_meanwhile(tmp_path: Path, read: str) -> None:
+def test_a_reader_finds_the_bits_in_the_new_files_when_the_old_ones_go_meanwhile(
+    tmp_path: Path, read: str
+) -> None:
     tier = DiskTier(str(tmp_path))
     trainer = start(tier, encoding=Encoding(max_depth=9))
     for step in (1, 2, 3, 4):
@@ -236,11 +281,17 @@ def test_a_reader_finds_the_bits_in_the_new_files_when_the_old_ones_go_meanwhile
             compact_now.pop()()
         return whole_value(load(repository, commit))
 
-    found = reader.newest_good(repository, use) if read == "newest" else reader.exactly(repository, 4, use)
+    found = (
+        reader.newest_good(repository, use)
+        if read == "newest"
+        else reader.exactly(repository, 4, use)
+    )
     assert (found.value, found.passed_over, compact_now) == (4, (), [])
 
 
-def test_a_store_goes_on_after_a_compacting_and_its_folder_certifies_nothing_less(tmp_path: Path) -> None:
+def test_a_store_goes_on_after_a_compacting_and_its_folder_certifies_nothing_less(
+    tmp_path: Path,
+) -> None:
     with unbroken.Store(tmp_path, keep=2) as store:
         for k in range(1, 5):
             store.save(k, s(k) | {"frozen": bytes(200_000), "large": bytes([k]) * 900_000})
@@ -250,7 +301,10 @@ def test_a_store_goes_on_after_a_compacting_and_its_folder_certifies_nothing_les
     foreseen = unbroken.open(tmp_path).compact(dry_run=True)
     made = unbroken.open(tmp_path).compact()
     assert (made.num_packs, made.steps) == (foreseen.num_packs, foreseen.steps) == (1, [5, 6])
-    assert before - sum(path.stat().st_size for path in tmp_path.rglob("*") if path.is_file()) > 800_000
+    assert (
+        before - sum(path.stat().st_size for path in tmp_path.rglob("*") if path.is_file())
+        > 800_000
+    )
     assert abs(made.freed_bytes - foreseen.freed_bytes) < 20_000
     assert unbroken.open(tmp_path).compact().num_packs == 0
     with unbroken.Store(tmp_path, keep=2) as store:

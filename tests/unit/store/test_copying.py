@@ -1,4 +1,6 @@
-"""Copies of checkpoints in a second tier: what is sent, when, in which order, who may write there, and the way back."""
+"""Copies of checkpoints in a second tier: what is sent, when, in which order, who may write there,
+and the way back.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,15 @@ from unbroken.core.ports import Buffer, Tier, arm
 from unbroken.core.records import LogState
 from unbroken.store import paths
 from unbroken.store.commits.lineages import require_log
-from unbroken.store.copies.copying import Cadence, Carrier, Passed, Thinner, candidates, facts_at, next_to_copy
+from unbroken.store.copies.copying import (
+    Cadence,
+    Carrier,
+    Passed,
+    Thinner,
+    candidates,
+    facts_at,
+    next_to_copy,
+)
 from unbroken.store.logs.log import Log, visible
 from unbroken.store.packs.deltas import Encoding
 from unbroken.store.repository import Repository
@@ -71,7 +81,12 @@ class Counting(MemoryTier):
 
 
 def copier(trainer: Trainer, there: MemoryTier) -> Carrier:
-    return Carrier(source=Log.open(trainer.repository.tier), there=Log.open(there), writer=WRITER, clock=StillClock())
+    return Carrier(
+        source=Log.open(trainer.repository.tier),
+        there=Log.open(there),
+        writer=WRITER,
+        clock=StillClock(),
+    )
 
 
 def copy_all(trainer: Trainer, there: MemoryTier) -> Carrier:
@@ -85,7 +100,13 @@ def copy_all(trainer: Trainer, there: MemoryTier) -> Carrier:
 
 
 def back(copy: MemoryTier, local: MemoryTier) -> Carrier:
-    carrier = Carrier(source=Log.open(copy), there=Log.open(local), writer=WRITER, clock=StillClock(), is_back=True)
+    carrier = Carrier(
+        source=Log.open(copy),
+        there=Log.open(local),
+        writer=WRITER,
+        clock=StillClock(),
+        is_back=True,
+    )
     carrier.carry(candidates(carrier.there.state, carrier.source.state)[0])
     carrier.put_facts()
     return carrier
@@ -96,7 +117,10 @@ def test_I1_a_copy_holds_the_same_bytes_and_its_entry_comes_last() -> None:
     trainer = start(local)
     trainer.save(1)
     copy_all(trainer, there)
-    kinds = [path.split("/")[0] if not path.startswith("runs") else path.split("/")[2] for path in there.made]
+    kinds = [
+        path.split("/")[0] if not path.startswith("runs") else path.split("/")[2]
+        for path in there.made
+    ]
     assert kinds == ["run.json", "log", "packs", "manifests", "journal", "log"]
     for path in there.made:
         if not path.startswith("runs/main/log"):
@@ -131,7 +155,9 @@ def test_a_copy_of_differences_brings_their_bases() -> None:
     assert repository.verify().ok
 
 
-@pytest.mark.parametrize("point", ["copying.followed", "copying.pack", "copying.objects", "copying.before_commit"])
+@pytest.mark.parametrize(
+    "point", ["copying.followed", "copying.pack", "copying.objects", "copying.before_commit"]
+)
 def test_I1_a_copy_cut_off_anywhere_shows_nothing_and_is_finished_by_the_next(point: str) -> None:
     local, there = MemoryTier(), MemoryTier()
     trainer = start(local)
@@ -210,9 +236,13 @@ def test_I3_a_damaged_pack_is_not_copied() -> None:
     local, there = MemoryTier(), MemoryTier()
     trainer = start(local)
     commit = trainer.save(1)
-    pack = next(path for path in objects_of(trainer.repository, [commit]) if path.startswith("packs"))
+    pack = next(
+        path for path in objects_of(trainer.repository, [commit]) if path.startswith("packs")
+    )
     bad = flipped(local, pack, 4100)
-    carrier = Carrier(source=Log.open(bad), there=Log.open(there), writer=WRITER, clock=StillClock())
+    carrier = Carrier(
+        source=Log.open(bad), there=Log.open(there), writer=WRITER, clock=StillClock()
+    )
     carrier.put_facts()
     with pytest.raises(Damaged, match=pack):
         carrier.carry(commit)
@@ -229,14 +259,26 @@ def test_retention_there_is_its_own_and_milestones_stay() -> None:
     Thinner(carrier.there).run(1, 0, writer=WRITER, clock=StillClock())
     assert steps(there) == [2, 6]
     repository = Repository.open(there)
-    assert {*there.list("packs"), *there.list("manifests")} == objects_of(repository, repository.visible())
+    assert {*there.list("packs"), *there.list("manifests")} == objects_of(
+        repository, repository.visible()
+    )
     assert repository.verify().ok
-    assert copy_all(trainer, there).sent_bytes > 0, "what was thinned out would be sent again: who chooses leaves it out"
+    assert copy_all(trainer, there).sent_bytes > 0, (
+        "what was thinned out would be sent again: who chooses leaves it out"
+    )
     assert next_to_copy(carrier.source.state, Log.open(there).state, Cadence()) is None
 
 
-def chosen(trainer: Trainer, there: MemoryTier, cadence: Cadence = Cadence(), *, at_once: bool = False) -> int | None:  # noqa: B008
-    commit = next_to_copy(Log.open(trainer.repository.tier).state, Log.open(there).state, cadence, at_once=at_once)
+def chosen(
+    trainer: Trainer,
+    there: MemoryTier,
+    cadence: Cadence = Cadence(),  # noqa: B008
+    *,
+    at_once: bool = False,
+) -> int | None:
+    commit = next_to_copy(
+        Log.open(trainer.repository.tier).state, Log.open(there).state, cadence, at_once=at_once
+    )
     return None if commit is None else commit.step
 
 
@@ -270,11 +312,16 @@ def test_a_cadence_in_steps_and_the_end_of_a_run() -> None:
     assert chosen(trainer, there, Cadence(steps=5), at_once=True) == 12
 
 
-@pytest.mark.parametrize(("at", "is_due"), [("2026-01-01T00:09:59.000Z", False), ("2026-01-01T00:10:00.000Z", True), ("", True)])
+@pytest.mark.parametrize(
+    ("at", "is_due"),
+    [("2026-01-01T00:09:59.000Z", False), ("2026-01-01T00:10:00.000Z", True), ("", True)],
+)
 def test_a_cadence_in_seconds_counts_from_commit_to_commit(at: str, is_due: bool) -> None:
     trainer = start(MemoryTier())
     last = trainer.save(1)
-    assert Cadence(seconds=600).is_due(msgspec.structs.replace(last, step=2, time=at), last) is is_due
+    assert (
+        Cadence(seconds=600).is_due(msgspec.structs.replace(last, step=2, time=at), last) is is_due
+    )
 
 
 def test_a_milestone_made_of_a_checkpoint_that_is_there_becomes_one_there() -> None:
@@ -282,11 +329,18 @@ def test_a_milestone_made_of_a_checkpoint_that_is_there_becomes_one_there() -> N
     trainer = start(local)
     commit = trainer.save(1)
     copy_all(trainer, there)
-    manifests = [(m, ref) for m, ref in zip(trainer.repository.manifests(commit), commit.manifests, strict=True)]
+    manifests = [
+        (m, ref)
+        for m, ref in zip(trainer.repository.manifests(commit), commit.manifests, strict=True)
+    ]
     trainer.repository.commit(
-        manifests=manifests, milestone=True, journal_head=commit.journal_head, journal_lines=commit.journal_lines, writer=WRITER,
+        manifests=manifests,
+        milestone=True,
+        journal_head=commit.journal_head,
+        journal_lines=commit.journal_lines,
+        writer=WRITER,
         clock=StillClock(),
-    )  # fmt: skip
+    )
     assert chosen(trainer, there) == 1
     copy_all(trainer, there)
     assert [c.milestone for c in visible(Log.open(there).state)] == [True]
@@ -324,7 +378,16 @@ def test_an_empty_folder_gets_the_newest_back_and_the_run_goes_on() -> None:
     assert Repository.open(empty).verify().ok
 
 
-@pytest.mark.parametrize("point", ["copying.pack", "copying.objects", "copying.followed", "copying.before_commit", "copying.committed"])
+@pytest.mark.parametrize(
+    "point",
+    [
+        "copying.pack",
+        "copying.objects",
+        "copying.followed",
+        "copying.before_commit",
+        "copying.committed",
+    ],
+)
 def test_a_way_back_cut_off_anywhere_is_no_run_and_is_repeated(point: str) -> None:
     local, there, empty = MemoryTier(), MemoryTier(), MemoryTier()
     trainer = start(local)
@@ -343,7 +406,9 @@ def test_a_way_back_cut_off_anywhere_is_no_run_and_is_repeated(point: str) -> No
     with pytest.raises(Damaged, match="missing, though the folder contains checkpoints"):
         Repository.exists(empty)
     log = Log.open(empty)
-    carrier = Carrier(source=Log.open(there), there=log, writer=WRITER, clock=StillClock(), is_back=True)
+    carrier = Carrier(
+        source=Log.open(there), there=log, writer=WRITER, clock=StillClock(), is_back=True
+    )
     commit = visible(carrier.source.state)[-1]
     with suppress(Passed):
         carrier.carry(commit)
@@ -353,7 +418,9 @@ def test_a_way_back_cut_off_anywhere_is_no_run_and_is_repeated(point: str) -> No
 
 
 @pytest.mark.long
-def test_on_the_way_back_several_objects_are_read_at_once_and_the_manifests_come_after_the_packs() -> None:
+def test_on_the_way_back_several_objects_are_read_at_once_and_the_manifests_come_after_the_packs() -> (  # noqa: E501
+    None
+):
     local, there, empty = MemoryTier(), MemoryTier(), Counting()
     trainer = start(local, encoding=Encoding())
     for step in (1, 2, 3, 4, 5):
@@ -394,7 +461,13 @@ def test_a_checkpoint_comes_back_from_a_real_server_by_parallel_requests(
     with lossy_proxy(s3.endpoint) as proxy:
         monkeypatch.setenv("AWS_ENDPOINT_URL", proxy.endpoint)
         copy = tier_at(url)
-        carrier = Carrier(source=Log.open(copy), there=Log.open(disk), writer=WRITER, clock=StillClock(), is_back=True)
+        carrier = Carrier(
+            source=Log.open(copy),
+            there=Log.open(disk),
+            writer=WRITER,
+            clock=StillClock(),
+            is_back=True,
+        )
         commit = candidates(carrier.there.state, carrier.source.state)[0]
         proxy.requests.clear()
         proxy.plan = lambda line: "slow"
@@ -412,7 +485,9 @@ def test_a_folder_that_is_behind_gets_the_newer_one_and_a_damaged_object_is_repl
     behind = MemoryTier(local.snapshot())
     second = trainer.save(2)
     copy_all(trainer, there)
-    shared = sorted(objects_of(trainer.repository, [first]) & objects_of(trainer.repository, [second]))
+    shared = sorted(
+        objects_of(trainer.repository, [first]) & objects_of(trainer.repository, [second])
+    )
     if shared:
         behind = flipped(behind, shared[0], 4100)
     back(there, behind)
@@ -442,19 +517,33 @@ def of_branch(source: Tier, there: Tier, *, is_back: bool) -> Carrier:
     return Carrier(**ends, writer=WRITER, clock=StillClock(), is_back=is_back)
 
 
-POINTS = ("", "copying.followed", "copying.begotten", "copying.pack", "copying.objects", "copying.before_commit", "copying.committed")
+POINTS = (
+    "",
+    "copying.followed",
+    "copying.begotten",
+    "copying.pack",
+    "copying.objects",
+    "copying.before_commit",
+    "copying.committed",
+)
 
 
 @pytest.mark.matrix(quick=4)
 @pytest.mark.parametrize("is_back", [False, True])
 @pytest.mark.parametrize("point", POINTS)
-def test_a_branch_is_carried_with_what_it_stands_on_whatever_cuts_that_off(tmp_path: Path, point: str, is_back: bool) -> None:
-    """Its parent's generations and journals, for the certificate; its base is a checkpoint of its own, with all objects."""
+def test_a_branch_is_carried_with_what_it_stands_on_whatever_cuts_that_off(
+    tmp_path: Path, point: str, is_back: bool
+) -> None:
+    """Its parent's generations and journals, for the certificate; its base is a checkpoint of its
+    own, with all objects.
+    """
     local, there = DiskTier(str(tmp_path / "run")), DiskTier(str(tmp_path / "copy"))
     trainer = start(local)
     trainer.save(1)
     trainer.save(2)
-    make_branch(Repository.open(local), local, 2, "hot", {}, clock=StillClock(), nonces=CountedNonces("hot"))
+    make_branch(
+        Repository.open(local), local, 2, "hot", {}, clock=StillClock(), nonces=CountedNonces("hot")
+    )
     trainer.save(3)
     carrier = of_branch(local, there, is_back=is_back)
     commit = visible(carrier.source.state)[-1]
@@ -476,7 +565,9 @@ def test_a_branch_is_carried_with_what_it_stands_on_whatever_cuts_that_off(tmp_p
     found = Repository.open(there, "hot")
     assert [one.step for one in found.visible()] == [2] and found.verify().ok
     parent = Log.open(there).state
-    assert [g.nonce for g in parent.generations] == [g.nonce for g in Log.open(local).state.generations] and not parent.commits
+    assert [g.nonce for g in parent.generations] == [
+        g.nonce for g in Log.open(local).state.generations
+    ] and not parent.commits
     assert there.read(paths.journal("main", 0)) == local.read(paths.journal("main", 0))
     with pytest.raises(NoCheckpoint, match="that of step 2, the base of lineage 'hot'"):
         require_log(Log.open(there))

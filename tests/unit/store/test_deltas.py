@@ -1,4 +1,6 @@
-"""Checkpoints stored as differences: read exactly, chains bounded, whole without what they do not need, damage found and named."""
+"""Checkpoints stored as differences: read exactly, chains bounded, whole without what they do not
+need, damage found and named.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,9 @@ NUM = 200_000
 
 
 def state(step: int) -> list[Part]:
-    """Weights that move a little each step, a table of which one row changes, a layer that never changes, and something small."""
+    """Weights that move a little each step, a table of which one row changes, a layer that never
+    changes, and something small.
+    """
     w = np.random.default_rng(0).standard_normal(NUM).astype("<f4")
     for k in range(step):
         w += (np.random.default_rng(k + 1).standard_normal(NUM) * 1e-4).astype("<f4")
@@ -31,11 +35,18 @@ def state(step: int) -> list[Part]:
     rows[step % 400] = step
     frozen = np.random.default_rng(9).standard_normal(NUM).astype("<f4")
     arrays = {"/frozen": frozen, "/rows": rows, "/w": w}
-    parts = [Part(Piece(pointer=p, dtype="float32", shape=a.shape), memoryview(a).cast("B")) for p, a in arrays.items()]
+    parts = [
+        Part(Piece(pointer=p, dtype="float32", shape=a.shape), memoryview(a).cast("B"))
+        for p, a in arrays.items()
+    ]
     return [*parts, Part(Piece(pointer="/step", dtype="py:int"), memoryview(b"%d" % step))]
 
 
-def save(trainer: Trainer, step: int, encoding: Encoding | None = Encoding(max_depth=3)) -> CommitEntry:  # noqa: B008
+def save(
+    trainer: Trainer,
+    step: int,
+    encoding: Encoding | None = Encoding(max_depth=3),  # noqa: B008
+) -> CommitEntry:
     g = trainer.generation
     written = trainer.repository.write(
         step=step,
@@ -50,9 +61,13 @@ def save(trainer: Trainer, step: int, encoding: Encoding | None = Encoding(max_d
     trainer.journal.add(RootRecord(step=step, state_root=written[0].state_root, rank_roots=()))
     trainer.journal.sync()
     return trainer.repository.commit(
-        manifests=[written], milestone=False, journal_head=trainer.journal.head, journal_lines=trainer.journal.num_lines,
-        writer=WRITER, clock=StillClock(),
-    )  # fmt: skip
+        manifests=[written],
+        milestone=False,
+        journal_head=trainer.journal.head,
+        journal_lines=trainer.journal.num_lines,
+        writer=WRITER,
+        clock=StillClock(),
+    )
 
 
 def stored_bytes(tier: MemoryTier) -> int:
@@ -74,7 +89,9 @@ def test_differences_are_smaller_and_read_exactly() -> None:
     first = stored_bytes(tier)
     for step in (2, 3):
         save(trainer, step)
-    assert stored_bytes(tier) - first < 2 * 0.35 * first, "w as differences, one row, and nothing of the frozen layer"
+    assert stored_bytes(tier) - first < 2 * 0.35 * first, (
+        "w as differences, one row, and nothing of the frozen layer"
+    )
     reader = Repository.open(tier)
     assert [commit.kind for commit in reader.visible()] == ["full", "incremental", "incremental"]
     for commit in reader.visible():
@@ -113,7 +130,9 @@ def test_I2_what_a_difference_is_from_stays_when_its_own_checkpoint_goes() -> No
         save(trainer, trainer.repository.visible()[-1].step + 1, None)
         trainer.collect(keep_newest=1)
     (manifest,) = trainer.repository.manifests(trainer.repository.visible()[-1])
-    assert set(tier.list(paths.PACKS)) == {chunk.pack for chunk in manifest.chunks}, "nothing is kept that nobody needs"
+    assert set(tier.list(paths.PACKS)) == {chunk.pack for chunk in manifest.chunks}, (
+        "nothing is kept that nobody needs"
+    )
 
 
 def test_without_encoding_everything_is_written_as_the_first_version_reads_it() -> None:
@@ -156,7 +175,9 @@ def test_a_damaged_base_ends_those_that_need_it_and_no_other() -> None:
         assert caught.value.path == chunk.pack
     assert [path for path, _ in reader.verify().bad] == [chunk.pack]
     save(trainer, 4)
-    assert load(reader, trainer.repository.visible()[-1]) == expected(4), "what cannot be read is no base"
+    assert load(reader, trainer.repository.visible()[-1]) == expected(4), (
+        "what cannot be read is no base"
+    )
 
 
 @pytest.mark.parametrize(
@@ -231,8 +252,12 @@ def test_I3_whichever_of_a_chain_is_damaged_is_named(which: int) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("slow", ["reads", "sums"])
-def test_differences_are_read_while_others_are_added_up(monkeypatch: pytest.MonkeyPatch, slow: str) -> None:
-    """Two threads, of which either may be the slower one: what is read does not overwrite what waits."""
+def test_differences_are_read_while_others_are_added_up(
+    monkeypatch: pytest.MonkeyPatch, slow: str
+) -> None:
+    """Two threads, of which either may be the slower one: what is read does not overwrite what
+    waits.
+    """
     tier = MemoryTier()
     trainer = start(tier, world_size=1)
     for step in range(1, 9):
@@ -240,7 +265,9 @@ def test_differences_are_read_while_others_are_added_up(monkeypatch: pytest.Monk
     (manifest,) = trainer.repository.manifests(trainer.repository.visible()[-1])
     (w,) = [s for s in manifest.pieces if s.piece.pointer == "/w"]
     monkeypatch.setattr(loading, "AHEAD_BYTES", 0)
-    monkeypatch.setattr(Chunks, "_each_verified", lambda *_: pytest.fail("something was not as it had been read"))
+    monkeypatch.setattr(
+        Chunks, "_each_verified", lambda *_: pytest.fail("something was not as it had been read")
+    )
     where, name = (MemoryTier, "read") if slow == "reads" else (Unpacked, "apply")
     plain = getattr(where, name)
     monkeypatch.setattr(where, name, lambda *args: (time.sleep(0.01), plain(*args))[1])

@@ -1,4 +1,6 @@
-"""Half-precision copies take no bytes, come back to the bit, and whatever is no exact copy is stored like any other piece."""
+"""Half-precision copies take no bytes, come back to the bit, and whatever is no exact copy is
+stored like any other piece.
+"""
 
 from __future__ import annotations
 
@@ -42,34 +44,60 @@ def half_of(master: np.ndarray, dtype: str = "bfloat16") -> np.ndarray:
 
 
 def part(pointer: str, data: np.ndarray, dtype: str = "float32", **more: Any) -> Part:
-    return Part(Piece(pointer=pointer, dtype=dtype, shape=data.shape, **more), memoryview(np.ascontiguousarray(data)).cast("B"))
+    return Part(
+        Piece(pointer=pointer, dtype=dtype, shape=data.shape, **more),
+        memoryview(np.ascontiguousarray(data)).cast("B"),
+    )
 
 
 def mixed(step: int = 0, dtype: str = "bfloat16") -> list[Part]:
-    """Three layers in half precision, and in the optimizer's state their masters beside moments of the same shapes."""
+    """Three layers in half precision, and in the optimizer's state their masters beside moments of
+    the same shapes.
+    """
     found = []
     for k, count in enumerate((LARGE, LARGE, SMALL)):
         master = floats(k, count) + np.float32(1e-3 * step) * floats(100 + k, count)
-        found += [part(f"/model/{k}", half_of(master, dtype), dtype), part(f"/opt/{k}/master", master)]
+        found += [
+            part(f"/model/{k}", half_of(master, dtype), dtype),
+            part(f"/opt/{k}/master", master),
+        ]
         found.append(part(f"/opt/{k}/exp_avg", floats(10 + k + step, count)))
     return found
 
 
-def write(trainer: Trainer, step: int, parts: Parts, per_rank: dict[int, Parts] | None = None, **more: Any) -> Manifest:
+def write(
+    trainer: Trainer, step: int, parts: Parts, per_rank: dict[int, Parts] | None = None, **more: Any
+) -> Manifest:
     g = trainer.generation
     ranks = {rank: rank_state(step, rank) for rank in range(2)} if per_rank is None else per_rank
     manifest, _ = trainer.repository.write(
-        step=step, generation=g.number, nonce=g.nonce, node=0, world_size=g.world_size, logical=parts, per_rank=ranks, **more
+        step=step,
+        generation=g.number,
+        nonce=g.nonce,
+        node=0,
+        world_size=g.world_size,
+        logical=parts,
+        per_rank=ranks,
+        **more,
     )
     return manifest
 
 
 def sources(manifest: Manifest) -> dict[str, str]:
-    return {s.piece.pointer: s.derived_from.master for s in manifest.pieces if s.derived_from is not UNSET}
+    return {
+        s.piece.pointer: s.derived_from.master
+        for s in manifest.pieces
+        if s.derived_from is not UNSET
+    }
 
 
-def bytes_of(tier: MemoryTier, manifest: Manifest, wanted: Sequence[StoredPiece] | None = None) -> dict[str, bytes]:
-    return {s.piece.pointer: bytes(data) for s, data in read_pieces(tier, manifest, manifest.pieces if wanted is None else wanted)}
+def bytes_of(
+    tier: MemoryTier, manifest: Manifest, wanted: Sequence[StoredPiece] | None = None
+) -> dict[str, bytes]:
+    return {
+        s.piece.pointer: bytes(data)
+        for s, data in read_pieces(tier, manifest, manifest.pieces if wanted is None else wanted)
+    }
 
 
 def stored_bytes(tier: MemoryTier) -> int:
@@ -107,14 +135,22 @@ def test_copies_are_found_by_their_numbers_whatever_their_names_and_order() -> N
     masters = [floats(k, 1000) for k in range(20)]
     names = np.random.default_rng(5).permutation(20)
     parts = [part(f"/a/{names[k]:02}", half_of(m), "bfloat16") for k, m in enumerate(masters)]
-    parts += [part(f"/b/{k:02}", m) for k, m in enumerate(masters)] + [part(f"/c/{k:02}", floats(50 + k, 1000)) for k in range(20)]
-    assert sources(write(start(MemoryTier()), 1, parts)) == {f"/a/{names[k]:02}": f"/b/{k:02}" for k in range(20)}
+    parts += [part(f"/b/{k:02}", m) for k, m in enumerate(masters)] + [
+        part(f"/c/{k:02}", floats(50 + k, 1000)) for k in range(20)
+    ]
+    assert sources(write(start(MemoryTier()), 1, parts)) == {
+        f"/a/{names[k]:02}": f"/b/{k:02}" for k in range(20)
+    }
 
 
 def test_of_equal_masters_the_one_with_the_copys_name_is_taken() -> None:
     ones = np.ones(500, "<f4")
-    parts = [part(f"/model/{k}", half_of(ones), "bfloat16") for k in "abcdefgh"] + [part(f"/opt/{k}/master", ones) for k in "abcdefgh"]
-    assert sources(write(start(MemoryTier()), 1, parts)) == {f"/model/{k}": f"/opt/{k}/master" for k in "abcdefgh"}
+    parts = [part(f"/model/{k}", half_of(ones), "bfloat16") for k in "abcdefgh"] + [
+        part(f"/opt/{k}/master", ones) for k in "abcdefgh"
+    ]
+    assert sources(write(start(MemoryTier()), 1, parts)) == {
+        f"/model/{k}": f"/opt/{k}/master" for k in "abcdefgh"
+    }
 
 
 def test_a_master_that_only_differs_where_no_sample_is_taken_is_passed_over() -> None:
@@ -126,8 +162,15 @@ def test_a_master_that_only_differs_where_no_sample_is_taken_is_passed_over() ->
 
 
 def test_where_nothing_can_be_a_copy_nothing_is_looked_at() -> None:
-    pieces = [part("/model/a", half_of(floats(1)), "bfloat16"), part("/opt/a", floats(1)[:-1]), part("/x", floats(2, 99))]
-    pieces += [part("/small", half_of(floats(3, LEAST_BYTES // 2 - 1)), "bfloat16"), part("/small32", floats(3, LEAST_BYTES // 2 - 1))]
+    pieces = [
+        part("/model/a", half_of(floats(1)), "bfloat16"),
+        part("/opt/a", floats(1)[:-1]),
+        part("/x", floats(2, 99)),
+    ]
+    pieces += [
+        part("/small", half_of(floats(3, LEAST_BYTES // 2 - 1)), "bfloat16"),
+        part("/small32", floats(3, LEAST_BYTES // 2 - 1)),
+    ]
     copies = Copies([(None, one) for one in pieces])
     assert [one.piece.pointer for _, one in copies.early] == [one.piece.pointer for one in pieces]
     assert not copies.late
@@ -138,13 +181,21 @@ def test_where_nothing_can_be_a_copy_nothing_is_looked_at() -> None:
 def test_only_a_rank_s_own_masters_count() -> None:
     master = floats(1)
     parts = {
-        0: [part("/own", half_of(master), "bfloat16", scope="rank"), part("/master", master, scope="rank")],
+        0: [
+            part("/own", half_of(master), "bfloat16", scope="rank"),
+            part("/master", master, scope="rank"),
+        ],
         1: [part("/own", half_of(master), "bfloat16", scope="rank")],
     }
     tier = MemoryTier()
     manifest = write(start(tier), 1, [part("/w", master)], parts)
-    assert {(s.rank, s.piece.pointer) for s in manifest.pieces if s.derived_from is not UNSET} == {(0, "/own")}
-    found = {(s.rank, s.piece.pointer): bytes(data) for s, data in read_pieces(tier, manifest, manifest.pieces)}
+    assert {(s.rank, s.piece.pointer) for s in manifest.pieces if s.derived_from is not UNSET} == {
+        (0, "/own")
+    }
+    found = {
+        (s.rank, s.piece.pointer): bytes(data)
+        for s, data in read_pieces(tier, manifest, manifest.pieces)
+    }
     assert found[0, "/own"] == found[1, "/own"] == half_of(master).tobytes()
 
 
@@ -157,18 +208,25 @@ def test_bytes_that_come_late_are_asked_for_no_more_than_twice() -> None:
     asked: list[str] = []
 
     def late(one: Part) -> LatePart:
-        return LatePart(one.piece, one.size_bytes, lambda: asked.append(one.piece.pointer) or one.data)  # type: ignore[func-returns-value]
+        return LatePart(
+            one.piece, one.size_bytes, lambda: asked.append(one.piece.pointer) or one.data
+        )  # type: ignore[func-returns-value]
 
     tier = MemoryTier()
     manifest = write(start(tier), 1, [late(one) for one in mixed()])
     assert sources(manifest).keys() == {"/model/0", "/model/1", "/model/2"}
-    assert sorted(asked) == sorted([one.piece.pointer for one in mixed()] + [f"/opt/{k}/master" for k in range(3)])
+    assert sorted(asked) == sorted(
+        [one.piece.pointer for one in mixed()] + [f"/opt/{k}/master" for k in range(3)]
+    )
 
 
 def test_a_finite_master_too_large_for_its_copy_is_found_in_the_copy() -> None:
     master = floats(1)
     master[3] = 70_000
-    parts = [part("/model/a", half_of(master, "float16"), "float16", kind="parameter"), part("/opt/a", master)]
+    parts = [
+        part("/model/a", half_of(master, "float16"), "float16", kind="parameter"),
+        part("/opt/a", master),
+    ]
     with pytest.raises(Unsound, match="/model/a"):
         write(start(MemoryTier()), 1, parts, look=poison)
 
@@ -184,7 +242,9 @@ def test_a_copy_alone_is_made_of_its_master_and_only_that_is_read() -> None:
             read.append(length or 0)
             return super().read(path, offset, length)
 
-    assert bytes_of(Counting(tier.snapshot()), manifest, wanted) == {"/model/1": half_of(floats(1)).tobytes()}
+    assert bytes_of(Counting(tier.snapshot()), manifest, wanted) == {
+        "/model/1": half_of(floats(1)).tobytes()
+    }
     assert sum(read) == 4 * LARGE
 
 
@@ -226,7 +286,9 @@ def test_a_copy_that_is_none_any_more_and_one_again() -> None:
         assert ("/model/0" in sources(manifest_of(trainer.repository, commit))) == (step != 2)
 
 
-def test_older_versions_refuse_and_without_copies_nothing_is_new(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_older_versions_refuse_and_without_copies_nothing_is_new(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     tier = MemoryTier()
     trainer = start(tier)
     plain = trainer.save(1, logical=[one for one in mixed() if one.piece.dtype == "float32"])
@@ -241,7 +303,12 @@ def test_older_versions_refuse_and_without_copies_nothing_is_new(monkeypatch: py
 
 
 def changed(manifest: Manifest, pointer: str, **fields: Any) -> Manifest:
-    return replace(manifest, pieces=tuple(replace(s, **fields) if s.piece.pointer == pointer else s for s in manifest.pieces))
+    return replace(
+        manifest,
+        pieces=tuple(
+            replace(s, **fields) if s.piece.pointer == pointer else s for s in manifest.pieces
+        ),
+    )
 
 
 def at(manifest: Manifest, pointer: str) -> StoredPiece:
@@ -253,17 +320,31 @@ def halved(extents: Sequence[Extent]) -> tuple[Extent, ...]:
 
 
 LIES = {
-    "which is not there": lambda m: changed(m, "/model/0", derived_from=Derivation("/opt/9/master", "float32 to bfloat16")),
-    "which is derived itself": lambda m: changed(m, "/model/0", derived_from=Derivation("/model/1", "float32 to bfloat16")),
-    "from itself": lambda m: changed(m, "/model/0", derived_from=Derivation("/model/0", "float32 to bfloat16")),
-    "has bytes of its own": lambda m: changed(m, "/model/0", extents=halved(at(m, "/opt/0/master").extents)),
-    r"\[200000\] from \[300\]": lambda m: changed(m, "/model/0", derived_from=Derivation("/opt/2/master", "float32 to bfloat16")),
+    "which is not there": lambda m: changed(
+        m, "/model/0", derived_from=Derivation("/opt/9/master", "float32 to bfloat16")
+    ),
+    "which is derived itself": lambda m: changed(
+        m, "/model/0", derived_from=Derivation("/model/1", "float32 to bfloat16")
+    ),
+    "from itself": lambda m: changed(
+        m, "/model/0", derived_from=Derivation("/model/0", "float32 to bfloat16")
+    ),
+    "has bytes of its own": lambda m: changed(
+        m, "/model/0", extents=halved(at(m, "/opt/0/master").extents)
+    ),
+    r"\[200000\] from \[300\]": lambda m: changed(
+        m, "/model/0", derived_from=Derivation("/opt/2/master", "float32 to bfloat16")
+    ),
     "bfloat16 from float32 by the rule 'float32 to float16'": lambda m: changed(
         m, "/model/0", derived_from=Derivation("/opt/0/master", "float32 to float16")
     ),
-    "by the rule 'double', which is unknown": lambda m: changed(m, "/model/0", derived_from=Derivation("/opt/0/master", "double")),
+    "by the rule 'double', which is unknown": lambda m: changed(
+        m, "/model/0", derived_from=Derivation("/opt/0/master", "double")
+    ),
     "not its dtype and shape": lambda m: changed(m, "/model/0", size_bytes=400_002),
-    "which is not there ": lambda m: changed(m, "/model/0", rank=0, piece=replace(at(m, "/model/0").piece, scope="rank")),
+    "which is not there ": lambda m: changed(
+        m, "/model/0", rank=0, piece=replace(at(m, "/model/0").piece, scope="rank")
+    ),
 }
 
 
@@ -271,15 +352,23 @@ LIES = {
 def test_I3_a_lying_record_is_damage_that_says_what_is_wrong(lie: str) -> None:
     manifest = write(start(MemoryTier()), 1, mixed())
     check_manifest(manifest, "m")
-    with pytest.raises(Damaged, match="which is derived itself" if lie == "from itself" else lie.strip()):
+    with pytest.raises(
+        Damaged, match="which is derived itself" if lie == "from itself" else lie.strip()
+    ):
         check_manifest(LIES[lie](manifest), "m")
 
 
 def test_I3_a_copy_of_another_master_is_never_given() -> None:
     tier = MemoryTier()
-    manifest = changed(write(start(tier), 1, mixed()), "/model/0", derived_from=Derivation("/opt/1/master", "float32 to bfloat16"))
+    manifest = changed(
+        write(start(tier), 1, mixed()),
+        "/model/0",
+        derived_from=Derivation("/opt/1/master", "float32 to bfloat16"),
+    )
     check_manifest(manifest, "m")
-    with pytest.raises(Damaged, match="piece /model/0, derived from /opt/1/master, does not match its digest"):
+    with pytest.raises(
+        Damaged, match="piece /model/0, derived from /opt/1/master, does not match its digest"
+    ):
         bytes_of(tier, manifest)
 
 
@@ -300,20 +389,27 @@ def test_I3_damage_in_a_master_is_damage_of_its_copy() -> None:
     assert [path for path, _ in verify(tier, "main").bad] == [chunk.pack]
 
 
-def test_I3_verify_finds_a_copy_whose_digest_is_not_that_of_its_master(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_I3_verify_finds_a_copy_whose_digest_is_not_that_of_its_master(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     tier = MemoryTier()
     monkeypatch.setattr("unbroken.store.packs.derived.is_copy", lambda rule, master, copy: True)
     monkeypatch.setattr("unbroken.store.packs.derived.sample", lambda data: b"")
     monkeypatch.setattr("unbroken.store.packs.derived.sample_of", lambda rule, data: b"")
     start(tier).save(1, logical=[part("/a", half_of(floats(1)), "bfloat16"), part("/b", floats(2))])
-    assert ["piece /a, derived from /b, does not match its digest" in reason for _, reason in verify(tier, "main").bad] == [True]
+    assert [
+        "piece /a, derived from /b, does not match its digest" in reason
+        for _, reason in verify(tier, "main").bad
+    ] == [True]
 
 
 def test_a_copy_of_the_run_holds_the_same() -> None:
     tier, second = MemoryTier(), MemoryTier()
     trainer = start(tier)
     commit = trainer.save(1, logical=mixed())
-    carrier = Carrier(source=Log.open(tier), there=Log.open(second), writer=WRITER, clock=StillClock())
+    carrier = Carrier(
+        source=Log.open(tier), there=Log.open(second), writer=WRITER, clock=StillClock()
+    )
     carrier.put_facts()
     carrier.carry(commit)
     repository = Repository.open(second)

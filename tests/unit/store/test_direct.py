@@ -1,4 +1,6 @@
-"""Files written past the page cache hold exactly what was given, on any file system, whatever the pieces' sizes."""
+"""Files written past the page cache hold exactly what was given, on any file system, whatever the
+pieces' sizes.
+"""
 
 from __future__ import annotations
 
@@ -48,12 +50,16 @@ def folder(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 @settings(max_examples=40, deadline=None)
 @given(
-    sizes=st.lists(st.one_of(st.integers(0, 70_000), st.sampled_from([4096, 8192, 65536])), max_size=12),
+    sizes=st.lists(
+        st.one_of(st.integers(0, 70_000), st.sampled_from([4096, 8192, 65536])), max_size=12
+    ),
     block=st.sampled_from([4096, 16384]),
     refer=st.sampled_from([1, 20_000]),
     at=st.sampled_from([0, 64]),
 )
-def test_what_is_written_is_what_was_given(folder: Path, sizes: list[int], block: int, refer: int, at: int) -> None:
+def test_what_is_written_is_what_was_given(
+    folder: Path, sizes: list[int], block: int, refer: int, at: int
+) -> None:
     parts = [in_whole_pages(size, at) for size in sizes]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(direct, "BLOCK_BYTES", block)
@@ -62,7 +68,9 @@ def test_what_is_written_is_what_was_given(folder: Path, sizes: list[int], block
     assert (folder / "file").read_bytes() == b"".join(parts)
 
 
-def test_whole_blocks_go_past_the_cache_and_the_rest_does_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_whole_blocks_go_past_the_cache_and_the_rest_does_not(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     seen = []
     genuine = os.writev
 
@@ -73,12 +81,15 @@ def test_whole_blocks_go_past_the_cache_and_the_rest_does_not(tmp_path: Path, mo
     monkeypatch.setattr(direct.os, "writev", watched)
     monkeypatch.setattr(direct, "BLOCK_BYTES", 8192)
     write(tmp_path / "file", [b"x" * 20_000])
-    assert seen in ([(8192, True), (8192, True), (3616, False)], [(8192, False), (8192, False), (3616, False)]), (
-        "tmpfs has no cache to pass"
-    )
+    assert seen in (
+        [(8192, True), (8192, True), (3616, False)],
+        [(8192, False), (8192, False), (3616, False)],
+    ), "tmpfs has no cache to pass"
 
 
-def test_large_parts_in_whole_pages_are_written_from_where_they_are(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_parts_in_whole_pages_are_written_from_where_they_are(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A header, then a part and a gap, then one that lies askew and is copied."""
     seen: list[int] = []
     genuine = os.writev
@@ -88,7 +99,10 @@ def test_large_parts_in_whole_pages_are_written_from_where_they_are(tmp_path: Pa
         return genuine(fd, parts)
 
     monkeypatch.setattr(direct.os, "writev", watched)
-    straight, askew = in_whole_pages(direct.REFER_BYTES + 5), in_whole_pages(direct.REFER_BYTES, at=64)
+    straight, askew = (
+        in_whole_pages(direct.REFER_BYTES + 5),
+        in_whole_pages(direct.REFER_BYTES, at=64),
+    )
     write(tmp_path / "file", [bytes(4096), straight, bytes(4091), askew])
     assert direct._address(straight) in seen
     assert direct._address(askew) not in seen
@@ -102,7 +116,9 @@ def test_a_file_system_that_refuses_or_cuts_direct_writes_gets_the_same_bytes(
     def awkward(fd: int, parts: list[memoryview]) -> int:
         if fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_DIRECT and not short:
             raise OSError(errno.EINVAL, "no direct writes here")
-        return os.write(fd, parts[0][: 4096 if fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_DIRECT else 5000])
+        return os.write(
+            fd, parts[0][: 4096 if fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_DIRECT else 5000]
+        )
 
     monkeypatch.setattr(direct.os, "writev", awkward)
     monkeypatch.setattr(direct, "BLOCK_BYTES", 16384)
@@ -111,7 +127,9 @@ def test_a_file_system_that_refuses_or_cuts_direct_writes_gets_the_same_bytes(
     assert (tmp_path / "file").read_bytes() == data
 
 
-def test_another_error_is_not_taken_for_that(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_another_error_is_not_taken_for_that(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def full(fd: int, parts: list[memoryview]) -> int:
         raise OSError(errno.ENOSPC, "full")
 
@@ -120,13 +138,19 @@ def test_another_error_is_not_taken_for_that(tmp_path: Path, monkeypatch: pytest
         write(tmp_path / "file", [b"x"])
 
 
-@pytest.mark.parametrize("how", ["alone", "cached", "one of two workers", "off the page", "off the block"])
-def test_a_read_past_the_cache_gives_whole_pages_or_nothing(folder: Path, how: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "how", ["alone", "cached", "one of two workers", "off the page", "off the block"]
+)
+def test_a_read_past_the_cache_gives_whole_pages_or_nothing(
+    folder: Path, how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "2" if how == "one of two workers" else "1")
     data = os.urandom((1 << 20) + 5000)
     (folder / "read").write_bytes(data)
     offset = 100 if how == "off the block" else 4096
-    target = memoryview(mmap.mmap(-1, 2 << 20))[64 if how == "off the page" else 0 :][: len(data) - offset]
+    target = memoryview(mmap.mmap(-1, 2 << 20))[64 if how == "off the page" else 0 :][
+        : len(data) - offset
+    ]
     fd = os.open(folder / "read", os.O_RDONLY)
     try:
         if how != "cached":
@@ -136,5 +160,7 @@ def test_a_read_past_the_cache_gives_whole_pages_or_nothing(folder: Path, how: s
             count = read_pages(offset, target)
     finally:
         os.close(fd)
-    assert count in ((1 << 20, 0) if how == "alone" else (0,)), "some file systems cannot be read like this"
+    assert count in ((1 << 20, 0) if how == "alone" else (0,)), (
+        "some file systems cannot be read like this"
+    )
     assert target[:count] == data[offset : offset + count]

@@ -1,4 +1,6 @@
-"""The disk tier beyond the common contract: durability order, temporaries, modes, links, what errors become."""
+"""The disk tier beyond the common contract: durability order, temporaries, modes, links, what
+errors become.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,9 @@ def files(root: Path) -> list[str]:
     return sorted(str(p.relative_to(root)) for p in root.rglob("*") if p.is_file())
 
 
-def test_I1_bytes_are_durable_before_the_name_and_the_name_before_the_return(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_I1_bytes_are_durable_before_the_name_and_the_name_before_the_return(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     order: list[str] = []
     real_fsync, real_link = os.fsync, os.link
 
@@ -58,7 +62,13 @@ def test_I1_bytes_are_durable_before_the_name_and_the_name_before_the_return(tmp
     monkeypatch.setattr(os, "fsync", fsync)
     monkeypatch.setattr(os, "link", link)
     DiskTier(str(tmp_path / "root")).create("packs/object", [b"x"])
-    assert order == [f"fsync {tmp_path.name[:5]}", "fsync root", "fsync .obje", "link", "fsync packs"]
+    assert order == [
+        f"fsync {tmp_path.name[:5]}",
+        "fsync root",
+        "fsync .obje",
+        "link",
+        "fsync packs",
+    ]
 
 
 @pytest.mark.long
@@ -80,7 +90,9 @@ def test_a_killed_create_leaves_a_temporary_that_is_never_seen_and_is_swept(tmp_
     assert files(tmp_path) == []
 
 
-def test_a_living_writers_and_another_hosts_temporaries_are_left_alone(tmp_path: Path, armed: Callable[..., None]) -> None:
+def test_a_living_writers_and_another_hosts_temporaries_are_left_alone(
+    tmp_path: Path, armed: Callable[..., None]
+) -> None:
     tier = DiskTier(str(tmp_path))
     swept: list[list[str]] = []
     armed("store.create.before_link", lambda: swept.append(tier.sweep()))
@@ -91,8 +103,12 @@ def test_a_living_writers_and_another_hosts_temporaries_are_left_alone(tmp_path:
     assert files(tmp_path) == [other.name, "a"]
 
 
-@pytest.mark.parametrize(("mask", "file_mode", "folder_mode"), [(0o022, 0o644, 0o755), (0o007, 0o660, 0o770)])
-def test_modes_follow_the_umask(tmp_path: Path, mask: int, file_mode: int, folder_mode: int) -> None:
+@pytest.mark.parametrize(
+    ("mask", "file_mode", "folder_mode"), [(0o022, 0o644, 0o755), (0o007, 0o660, 0o770)]
+)
+def test_modes_follow_the_umask(
+    tmp_path: Path, mask: int, file_mode: int, folder_mode: int
+) -> None:
     before = os.umask(mask)
     try:
         tier = DiskTier(str(tmp_path / "root"))
@@ -113,7 +129,11 @@ def test_a_link_inside_the_store_that_leads_outside_is_not_followed(tmp_path: Pa
     (root / "packs").symlink_to(outside)
     (root / "one").symlink_to(outside / "secret")
     tier = DiskTier(str(root))
-    for act in (lambda: tier.read("packs/secret"), lambda: tier.read("one"), lambda: tier.delete("packs/secret")):
+    for act in (
+        lambda: tier.read("packs/secret"),
+        lambda: tier.read("one"),
+        lambda: tier.delete("packs/secret"),
+    ):
         with pytest.raises(Permanent, match="leads outside"):
             act()
     with pytest.raises(Permanent, match="leads outside"):
@@ -122,7 +142,9 @@ def test_a_link_inside_the_store_that_leads_outside_is_not_followed(tmp_path: Pa
     assert files(outside) == ["secret"]
 
 
-def test_the_root_itself_may_be_a_link_and_the_working_directory_may_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_root_itself_may_be_a_link_and_the_working_directory_may_change(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to(tmp_path / "real")
     monkeypatch.chdir(tmp_path)
@@ -133,10 +155,24 @@ def test_the_root_itself_may_be_a_link_and_the_working_directory_may_change(tmp_
     assert files(tmp_path / "real") == ["a/b"]
 
 
-@pytest.mark.parametrize("place", ["store.create.part", "store.create.before_fsync", "store.create.before_link", "store.create.after_link"])
+@pytest.mark.parametrize(
+    "place",
+    [
+        "store.create.part",
+        "store.create.before_fsync",
+        "store.create.before_link",
+        "store.create.after_link",
+    ],
+)
 @pytest.mark.parametrize(
     ("number", "kind"),
-    [(errno.ENOSPC, Permanent), (errno.EDQUOT, Permanent), (errno.EROFS, Permanent), (errno.EACCES, Permanent), (errno.ESTALE, Transient)],
+    [
+        (errno.ENOSPC, Permanent),
+        (errno.EDQUOT, Permanent),
+        (errno.EROFS, Permanent),
+        (errno.EACCES, Permanent),
+        (errno.ESTALE, Transient),
+    ],
 )
 def test_I9_a_failed_create_keeps_the_errno_and_leaves_no_temporary(
     tmp_path: Path, armed: Callable[..., None], place: str, number: int, kind: type[StoreError]
@@ -171,7 +207,9 @@ def test_what_is_no_regular_file_is_refused_without_waiting(tmp_path: Path) -> N
     assert tier.list("") == []
 
 
-def test_a_folder_that_another_writer_makes_first_is_no_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_folder_that_another_writer_makes_first_is_no_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     real = os.mkdir
 
     def mkdir(path: str, *args: int) -> None:
@@ -184,7 +222,9 @@ def test_a_folder_that_another_writer_makes_first_is_no_error(tmp_path: Path, mo
     assert tier.list("") == ["a/b/c"]
 
 
-def test_a_link_that_succeeded_but_was_called_a_failure_is_a_success(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_link_that_succeeded_but_was_called_a_failure_is_a_success(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     real = os.link
 
     def link(source: str, target: str, **kwargs: bool) -> None:
@@ -202,7 +242,9 @@ def test_missing_folders_above_the_root_are_made(tmp_path: Path) -> None:
     assert files(tmp_path) == ["a/b/run/x"]
 
 
-def test_an_empty_append_that_fails_takes_back_nothing_that_the_writer_added(tmp_path: Path, armed: Callable[..., None]) -> None:
+def test_an_empty_append_that_fails_takes_back_nothing_that_the_writer_added(
+    tmp_path: Path, armed: Callable[..., None]
+) -> None:
     tier = DiskTier(str(tmp_path))
     tier.append("j", b"a\n")
 
@@ -225,7 +267,9 @@ def test_a_folder_whose_name_is_not_utf8_is_refused_with_the_remedy(url: str) ->
     str(caught.value).encode()
 
 
-def test_a_relative_name_in_a_folder_whose_name_is_not_utf8_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_relative_name_in_a_folder_whose_name_is_not_utf8_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     there = os.path.join(os.fsencode(tmp_path), b"\xff")
     os.mkdir(there)
     monkeypatch.chdir(os.fsdecode(there))
@@ -267,7 +311,9 @@ def refusing_reads(monkeypatch: pytest.MonkeyPatch, times: int) -> None:
 
 
 @pytest.mark.parametrize("times", [1, 2])
-def test_a_device_that_fails_once_is_asked_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, times: int) -> None:
+def test_a_device_that_fails_once_is_asked_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, times: int
+) -> None:
     tier = DiskTier(str(tmp_path))
     tier.create("x", [b"abc"])
 

@@ -1,4 +1,7 @@
-"""The tier that fails as planned: each kind does what it says, where and as often as it says. And what the store makes of it."""
+"""The tier that fails as planned: each kind does what it says, where and as often as it says.
+
+And what the store makes of it.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,9 @@ from unbroken.store.tiers.retry import RetryTier
 
 
 def test_a_fault_strikes_by_call_pattern_skip_and_count() -> None:
-    tier = FaultTier(MemoryTier(), [Fault("create", "permanent", pattern="packs/*", skip=1, count=2)])
+    tier = FaultTier(
+        MemoryTier(), [Fault("create", "permanent", pattern="packs/*", skip=1, count=2)]
+    )
     done = []
     for i in range(5):
         tier.create(f"log/{i}", [b"x"])
@@ -27,11 +32,21 @@ def test_a_fault_strikes_by_call_pattern_skip_and_count() -> None:
         except Permanent:
             pass
     assert done == [0, 3, 4]
-    assert tier.struck == [("create", "packs/a/1", "permanent"), ("create", "packs/a/2", "permanent")]
+    assert tier.struck == [
+        ("create", "packs/a/1", "permanent"),
+        ("create", "packs/a/2", "permanent"),
+    ]
 
 
 def test_an_error_leaves_nothing_and_a_lost_answer_leaves_all() -> None:
-    tier = FaultTier(MemoryTier(), [Fault("create", "transient"), Fault("create", "short", skip=1), Fault("create", "applied", skip=2)])
+    tier = FaultTier(
+        MemoryTier(),
+        [
+            Fault("create", "transient"),
+            Fault("create", "short", skip=1),
+            Fault("create", "applied", skip=2),
+        ],
+    )
     for path in ("transient", "short", "applied"):
         with pytest.raises(Transient, match=path):
             tier.create(path, [b"abcd"])
@@ -55,7 +70,11 @@ def test_a_delay_passes_by_the_clock() -> None:
 
 def test_a_listing_lags_and_catches_up() -> None:
     clock = JumpingClock()
-    tier = FaultTier(MemoryTier(), [Fault("list", "lag", count=2, seconds=5), Fault("folders", "lag")], clock=clock)
+    tier = FaultTier(
+        MemoryTier(),
+        [Fault("list", "lag", count=2, seconds=5), Fault("folders", "lag")],
+        clock=clock,
+    )
     tier.create("a/old/1", [b"x"])
     clock.now = 10.0
     tier.create("a/new/1", [b"x"])
@@ -81,11 +100,18 @@ def test_a_probe_sees_a_condition_that_holds_only_without_haste() -> None:
 
 
 def test_a_probe_sees_listings_that_lag_and_short_reads() -> None:
-    assert probe(FaultTier(MemoryTier(), [Fault("list", "lag")])).faults == ("a new object is not listed: listings are not consistent",)
-    assert probe(FaultTier(MemoryTier(), [Fault("read", "short", skip=2)])).faults == ("parts of an object cannot be read",)
+    assert probe(FaultTier(MemoryTier(), [Fault("list", "lag")])).faults == (
+        "a new object is not listed: listings are not consistent",
+    )
+    assert probe(FaultTier(MemoryTier(), [Fault("read", "short", skip=2)])).faults == (
+        "parts of an object cannot be read",
+    )
 
 
-@pytest.mark.parametrize("fault", [("create", "lag"), ("list", "unconditional"), ("read", "applied"), ("read", "nonsense")])
+@pytest.mark.parametrize(
+    "fault",
+    [("create", "lag"), ("list", "unconditional"), ("read", "applied"), ("read", "nonsense")],
+)
 def test_a_fault_that_cannot_be_is_refused(fault: tuple[str, str]) -> None:
     with pytest.raises(ValueError, match="fault"):
         Fault(*fault)  # type: ignore[arg-type]
@@ -107,7 +133,9 @@ def test_the_log_finds_its_head_although_listings_lag() -> None:
 def test_I9_a_run_behind_a_tier_that_fails_now_and_then_loses_nothing(kind: str) -> None:
     clock = JumpingClock()
     memory = MemoryTier()
-    faults = [Fault(call, kind, skip=skip) for call in ("create", "append") for skip in range(0, 60, 3)]  # type: ignore[arg-type]
+    faults = [
+        Fault(call, kind, skip=skip) for call in ("create", "append") for skip in range(0, 60, 3)
+    ]  # type: ignore[arg-type]
     failing = FaultTier(memory, faults, clock=clock)
     trainer = start(RetryTier(failing, clock=clock))
     failures = 0
@@ -121,5 +149,7 @@ def test_I9_a_run_behind_a_tier_that_fails_now_and_then_loses_nothing(kind: str)
     assert len(failing.struck) > 10
     repository = Repository.open(memory)
     assert [commit.step for commit in repository.visible()] == list(range(1, 8))
-    assert [whole_value(load_commit(repository, commit)) for commit in repository.visible()] == list(range(1, 8))
+    assert [
+        whole_value(load_commit(repository, commit)) for commit in repository.visible()
+    ] == list(range(1, 8))
     assert len([path for path in memory.list("runs/main/log")]) == 8, "no entry was written twice"

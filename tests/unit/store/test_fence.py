@@ -5,7 +5,16 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from tests.rigs.store_run import WRITER, CountedNonces, StillClock, Trainer, load, start, steps, with_objects
+from tests.rigs.store_run import (
+    WRITER,
+    CountedNonces,
+    StillClock,
+    Trainer,
+    load,
+    start,
+    steps,
+    with_objects,
+)
 from unbroken.core.errors import Fenced, Transient
 from unbroken.core.records import CommitEntry, Generation
 from unbroken.store.repository import Repository
@@ -14,7 +23,13 @@ from unbroken.store.tiers.memory import MemoryTier
 CLOCK = StillClock()
 
 
-def open_next(repository: Repository, base: CommitEntry | None, source: str, step: int | None = None, name: str = "next") -> Generation:
+def open_next(
+    repository: Repository,
+    base: CommitEntry | None,
+    source: str,
+    step: int | None = None,
+    name: str = "next",
+) -> Generation:
     return repository.open_generation(
         base_step=step if step is not None else base.step if base else 0,
         base_root=base.state_root if base else "",
@@ -31,7 +46,10 @@ def test_generations_are_numbered_from_0_and_descend() -> None:
     first = start(tier)
     first.save(10)
     second, third = start(tier), start(tier)
-    assert [(t.generation.number, t.generation.parent, t.generation.base_step) for t in (first, second, third)] == [
+    assert [
+        (t.generation.number, t.generation.parent, t.generation.base_step)
+        for t in (first, second, third)
+    ] == [
         (0, None, 0),
         (1, 0, 10),
         (2, 1, 10),
@@ -62,7 +80,9 @@ def test_I6_a_writer_of_an_older_generation_can_change_nothing() -> None:
 
 def test_I6_a_generation_nobody_opened_cannot_commit() -> None:
     trainer = start(MemoryTier())
-    stranger = Trainer(trainer.repository, msgspec.structs.replace(trainer.generation, nonce="ff" * 16))
+    stranger = Trainer(
+        trainer.repository, msgspec.structs.replace(trainer.generation, nonce="ff" * 16)
+    )
     with pytest.raises(Fenced, match="knows no such generation"):
         stranger.save(10)
 
@@ -74,7 +94,13 @@ def test_a_snapshot_frozen_in_memory_is_drained_after_its_successor_was_opened_o
     trainer.save(10)
     root = start(MemoryTier()).save(17).state_root
     later = repository.open_generation(
-        base_step=17, base_root=root, source="memory", nonce="ee" * 16, world_size=2, writer=WRITER, clock=CLOCK
+        base_step=17,
+        base_root=root,
+        source="memory",
+        nonce="ee" * 16,
+        world_size=2,
+        writer=WRITER,
+        clock=CLOCK,
     )
     assert steps(tier) == [10]
     trainer.save(17)

@@ -1,4 +1,6 @@
-"""A start beside a copy that says nothing: how long it waits, what it says meanwhile, and what it never takes for an answer."""
+"""A start beside a copy that says nothing: how long it waits, what it says meanwhile, and what it
+never takes for an answer.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +51,9 @@ def test_a_start_that_has_a_checkpoint_waits_only_shortly_for_a_dead_copy_and_sa
     start(DiskTier(folder.directory)).save(3)
     said: list[str] = []
     limits: list[float] = []
-    monkeypatch.setattr(fetch, "tier_at", lambda url, *given: limits.extend(given) or tier_at(url, *given))
+    monkeypatch.setattr(
+        fetch, "tier_at", lambda url, *given: limits.extend(given) or tier_at(url, *given)
+    )
     found = bring_back(folder, URL, said.append)
     assert max(limits) <= PROBE_S
     assert said == [f"waiting for an answer from the copy in {URL}"]
@@ -68,7 +72,10 @@ def test_I10_without_a_checkpoint_a_dead_copy_is_waited_for_and_is_no_reason_for
         return tier_at(url, 0, 1.0)
 
     monkeypatch.setattr(fetch, "tier_at", impatient)
-    with pytest.raises(NoCheckpoint, match="no usable checkpoint here, and the copy in s3://bucket/run cannot be used"):
+    with pytest.raises(
+        NoCheckpoint,
+        match="no usable checkpoint here, and the copy in s3://bucket/run cannot be used",
+    ):
         bring_back(folder, URL, lambda text: None)
     assert asked == [(fetch.RETRY_S,)], "with the patience of any other call"
     assert not Path(folder.directory).exists()

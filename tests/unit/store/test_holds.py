@@ -9,7 +9,13 @@ from unbroken.store.logs.holds import Hold, Holds
 def commit(step: int, generation: int, *manifests: str) -> CommitEntry:
     refs = tuple(ManifestRef(path=path, digest="0" * 64, size_bytes=1) for path in manifests)
     return CommitEntry(
-        step=step, generation=generation, manifests=refs, state_root="0" * 64, size_bytes=1, journal_head="", journal_lines=0
+        step=step,
+        generation=generation,
+        manifests=refs,
+        state_root="0" * 64,
+        size_bytes=1,
+        journal_head="",
+        journal_lines=0,
     )
 
 
@@ -27,7 +33,12 @@ def test_a_write_holds_from_its_begin_until_its_commit() -> None:
     holds.end(hold, "m")
     assert (holds.borrowed(), holds.own(), holds.of("m")) == ({(5, 0)}, {"p"}, hold)
     holds.committed(commit(10, 0, "m"))
-    assert (holds.borrowed(), holds.own(), holds.of("m"), holds.doomed) == (set(), set(), None, set())
+    assert (holds.borrowed(), holds.own(), holds.of("m"), holds.doomed) == (
+        set(),
+        set(),
+        None,
+        set(),
+    )
 
 
 def test_a_write_that_failed_is_doomed_at_once() -> None:

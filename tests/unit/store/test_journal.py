@@ -22,11 +22,20 @@ NONCE = "ab" * 16
 
 
 def step(k: int) -> StepRecord:
-    return StepRecord(step=k, units=("00" * 16,), num_samples=4, loss="3ff0000000000000", clock=((2, k, 1),), time_s=1.0)
+    return StepRecord(
+        step=k,
+        units=("00" * 16,),
+        num_samples=4,
+        loss="3ff0000000000000",
+        clock=((2, k, 1),),
+        time_s=1.0,
+    )
 
 
 def records(n: int) -> list[Record]:
-    begin = BeginRecord(generation=2, base_step=0, source="fresh", loaded_root="", world_size=1, time_s=0.0)
+    begin = BeginRecord(
+        generation=2, base_step=0, source="fresh", loaded_root="", world_size=1, time_s=0.0
+    )
     return [begin, *(step(k) for k in range(1, n))]
 
 
@@ -180,7 +189,9 @@ def test_a_record_longer_than_a_line_is_refused_before_it_enters_the_chain() -> 
 @pytest.mark.parametrize("newline", [b"", b"\n"])
 def test_a_line_without_end_is_refused_in_bounded_memory(newline: bytes) -> None:
     tier, _ = written(1)
-    endless = MemoryTier(((PATH, tier.read(PATH) + b"x" * (20 * MAX_JOURNAL_LINE_BYTES) + newline),))
+    endless = MemoryTier(
+        ((PATH, tier.read(PATH) + b"x" * (20 * MAX_JOURNAL_LINE_BYTES) + newline),)
+    )
     with at_most(8 << 20), pytest.raises(Damaged, match="longer than"):
         read(endless)
 
@@ -210,7 +221,9 @@ def test_the_durable_head_is_that_of_the_last_complete_line() -> None:
     tier, writer = written(5)
     assert durable_head(tier, "main", 2, NONCE) == writer.head
     tier.append(PATH, b'{"chain":"00')
-    assert durable_head(tier, "main", 2, NONCE) == writer.head, "what follows the last newline is torn"
+    assert durable_head(tier, "main", 2, NONCE) == writer.head, (
+        "what follows the last newline is torn"
+    )
 
 
 def test_the_durable_head_of_a_journal_without_a_line_is_the_first_chain() -> None:
@@ -224,7 +237,9 @@ def test_the_durable_head_of_a_journal_without_a_line_is_the_first_chain() -> No
 def test_the_durable_head_of_long_lines_is_read_from_the_end_alone() -> None:
     tier, writer = written(2)
     for _ in range(4):
-        writer.add(EventRecord(name="long", step=1, facts={"text": "x" * (MAX_JOURNAL_LINE_BYTES - 1000)}))
+        writer.add(
+            EventRecord(name="long", step=1, facts={"text": "x" * (MAX_JOURNAL_LINE_BYTES - 1000)})
+        )
     writer.sync()
     tier.append(PATH, b"y" * (MAX_JOURNAL_LINE_BYTES - 1))
     assert durable_head(tier, "main", 2, NONCE) == writer.head
@@ -259,4 +274,6 @@ def test_what_a_power_loss_left_of_an_append_does_not_count() -> None:
     assert 10 < len(found) < 100
     assert durable_head(late, "main", 2, NONCE) == found[-1].chain
     assert read(MemoryTier(((PATH, bytes(4096) + added),))) == []
-    assert durable_head(MemoryTier(((PATH, bytes(4096) + added),)), "main", 2, NONCE) == first_chain(2, NONCE)
+    assert durable_head(
+        MemoryTier(((PATH, bytes(4096) + added),)), "main", 2, NONCE
+    ) == first_chain(2, NONCE)

@@ -19,7 +19,9 @@ from unbroken.store.packs.layout import Layout
 from unbroken.store.packs.parts import Part
 
 
-def laid_out(logical: list[Part], per_rank: dict[int, list[Part]] | None = None) -> tuple[Layout, list[bytes]]:
+def laid_out(
+    logical: list[Part], per_rank: dict[int, list[Part]] | None = None
+) -> tuple[Layout, list[bytes]]:
     made = Layout(logical, per_rank or {})
     chunks = []
     for number, chunk in enumerate(made):
@@ -60,11 +62,15 @@ def test_a_piece_of_any_size_comes_back_with_its_digest(size: int) -> None:
     assert len(chunks) == -(-size // CHUNK_BYTES)
 
 
-def test_a_chunk_that_holds_a_whole_piece_has_its_digest_and_is_hashed_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_chunk_that_holds_a_whole_piece_has_its_digest_and_is_hashed_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     hashed: list[int] = []
     real = layout.leaf_digest
     monkeypatch.setattr(layout, "leaf_digest", lambda data: hashed.append(len(data)) or real(data))
-    monkeypatch.setattr(layout, "digest", lambda data: pytest.fail("the piece was hashed a second time"))
+    monkeypatch.setattr(
+        layout, "digest", lambda data: pytest.fail("the piece was hashed a second time")
+    )
     made = Layout([part("/w", os.urandom(3 * LEAF_BYTES))], {})
     (chunk,) = list(made)
     assert chunk.id == made.pieces[0].digest
@@ -90,7 +96,12 @@ def test_equal_content_is_one_chunk() -> None:
 def test_pieces_of_ranks_keep_their_rank() -> None:
     per_rank = {rank: [part("/rng", bytes([rank]) * 10, scope="rank")] for rank in (2, 0, 1)}
     made, chunks = laid_out([part("/w", b"w")], per_rank)
-    assert bytes_of(made, chunks) == {(None, "/w"): b"w", (0, "/rng"): b"\0" * 10, (1, "/rng"): b"\1" * 10, (2, "/rng"): b"\2" * 10}
+    assert bytes_of(made, chunks) == {
+        (None, "/w"): b"w",
+        (0, "/rng"): b"\0" * 10,
+        (1, "/rng"): b"\1" * 10,
+        (2, "/rng"): b"\2" * 10,
+    }
 
 
 def test_arrays_of_any_shape_and_type_are_taken_as_bytes() -> None:
@@ -137,8 +148,15 @@ def test_logical_pieces_are_looked_at_leaf_by_leaf_and_what_is_wrong_is_told_onc
         seen.append((piece.pointer, len(data)))
         return f"{piece.pointer} is odd" if piece.pointer != "/small" else ""
 
-    made = Layout([part("/big", bytes(CHUNK_BYTES + 5)), part("/small", b"1")], {0: [part("/own", b"2", scope="rank")]}, look)
+    made = Layout(
+        [part("/big", bytes(CHUNK_BYTES + 5)), part("/small", b"1")],
+        {0: [part("/own", b"2", scope="rank")]},
+        look,
+    )
     for _ in made:
         pass
-    assert seen == [("/big", LEAF_BYTES)] * (CHUNK_BYTES // LEAF_BYTES) + [("/big", 5), ("/small", 1)]
+    assert seen == [("/big", LEAF_BYTES)] * (CHUNK_BYTES // LEAF_BYTES) + [
+        ("/big", 5),
+        ("/small", 1),
+    ]
     assert list(made.faults) == ["/big is odd"]

@@ -1,4 +1,6 @@
-"""The lease: one live writer, taken over at once on the same host and after it has expired on another."""
+"""The lease: one live writer, taken over at once on the same host and after it has expired on
+another.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,9 @@ from unbroken.store.logs.lease import WriterLease
 
 
 def me(**changes: object) -> Writer:
-    writer = Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="2026-01-01T00:00:00.000Z")
+    writer = Writer(
+        host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="2026-01-01T00:00:00.000Z"
+    )
     return msgspec.structs.replace(writer, **changes)
 
 
@@ -41,7 +45,9 @@ def try_in_child(root: str) -> list[str]:
 def test_a_second_process_is_refused_and_told_who_holds_the_run(tmp_path: Path) -> None:
     lease = WriterLease.acquire(str(tmp_path), me())
     (said,) = try_in_child(str(tmp_path))
-    assert re.search(rf"fenced .*process {os.getpid()} on {re.escape(hostname())} \(since 2026-01-01", said)
+    assert re.search(
+        rf"fenced .*process {os.getpid()} on {re.escape(hostname())} \(since 2026-01-01", said
+    )
     lease.release()
     assert try_in_child(str(tmp_path)) == ["got None"]
 
@@ -62,7 +68,9 @@ def test_the_lease_of_a_dead_process_is_taken_over_and_said_so(tmp_path: Path) -
 
 
 def test_what_another_boot_of_this_host_left_is_taken_over(tmp_path: Path) -> None:
-    (tmp_path / "writer.json").write_bytes(msgspec.json.encode(me(pid=1, boot_id="an earlier boot")))
+    (tmp_path / "writer.json").write_bytes(
+        msgspec.json.encode(me(pid=1, boot_id="an earlier boot"))
+    )
     lease = WriterLease.acquire(str(tmp_path), me())
     assert lease.took_over is not None
     lease.release()
@@ -101,7 +109,9 @@ def test_the_file_that_a_released_version_left_on_another_host_expires(tmp_path)
 
 
 @pytest.mark.parametrize(("holders", "waited_s"), [("4", 2), ("600", 300)])
-def test_I12_the_lease_expires_by_the_node_timeout_of_its_holder(tmp_path, monkeypatch, remote, holders, waited_s):
+def test_I12_the_lease_expires_by_the_node_timeout_of_its_holder(
+    tmp_path, monkeypatch, remote, holders, waited_s
+):
     monkeypatch.setenv("UNBROKEN_NODE_TIMEOUT_S", holders)
     remote._renew()
     monkeypatch.delenv("UNBROKEN_NODE_TIMEOUT_S")
@@ -171,7 +181,9 @@ def test_the_folder_is_made_and_the_file_stays_after_release(tmp_path: Path) -> 
 
 
 @pytest.mark.long
-def test_removing_the_file_of_a_living_writer_gives_the_next_one_a_file_of_its_own(tmp_path: Path) -> None:
+def test_removing_the_file_of_a_living_writer_gives_the_next_one_a_file_of_its_own(
+    tmp_path: Path,
+) -> None:
     lease = WriterLease.acquire(str(tmp_path), me())
     (tmp_path / "writer.json").unlink()
     assert try_in_child(str(tmp_path)) == ["got None"]
@@ -188,7 +200,9 @@ def test_a_child_that_inherited_the_lock_does_not_release_its_parents(tmp_path: 
 
 @pytest.mark.long
 def test_a_forked_child_does_not_keep_a_released_lease(tmp_path: Path) -> None:
-    """A DataLoader worker has copies of our descriptors; what we release must be free all the same."""
+    """A DataLoader worker has copies of our descriptors; what we release must be free all
+    the same.
+    """
     first = WriterLease.acquire(str(tmp_path), me())
     ready, go = os.pipe(), os.pipe()
     child = os.fork()
@@ -199,7 +213,9 @@ def test_a_forked_child_does_not_keep_a_released_lease(tmp_path: Path) -> None:
     try:
         os.read(ready[0], 1)
         first.release()
-        done = subprocess.run([sys.executable, "-c", _ACQUIRE, str(tmp_path)], capture_output=True, text=True)
+        done = subprocess.run(
+            [sys.executable, "-c", _ACQUIRE, str(tmp_path)], capture_output=True, text=True
+        )
         assert done.returncode == 0, done.stderr
     finally:
         os.write(go[1], b"x")
@@ -214,7 +230,7 @@ from unbroken.core.records import Writer
 from unbroken.core.os import hostname, boot_id
 from unbroken.store.logs.lease import WriterLease
 WriterLease.acquire(sys.argv[1], Writer(host=hostname(), pid=os.getpid(), boot_id=boot_id(), since="now")).release()
-"""
+"""  # noqa: E501
 
 
 def a_link(path: Path) -> None:
@@ -226,19 +242,25 @@ def a_link_to_nothing(path: Path) -> None:
 
 
 @pytest.mark.parametrize("make", [a_link, a_link_to_nothing, Path.mkdir, os.mkfifo])
-def test_a_lock_file_that_is_no_file_is_refused_and_nothing_is_written_through_it(tmp_path: Path, make: Callable[[Path], None]) -> None:
+def test_a_lock_file_that_is_no_file_is_refused_and_nothing_is_written_through_it(
+    tmp_path: Path, make: Callable[[Path], None]
+) -> None:
     (tmp_path / "precious.txt").write_text("my thesis")
     (tmp_path / "run").mkdir()
     path = tmp_path / "run" / "writer.json"
     make(path)
-    with pytest.raises(Refused, match=rf"{re.escape(str(path))}: not a regular file\. .* remove it"):
+    with pytest.raises(
+        Refused, match=rf"{re.escape(str(path))}: not a regular file\. .* remove it"
+    ):
         WriterLease.acquire(str(tmp_path / "run"), me())
     assert (tmp_path / "precious.txt").read_text() == "my thesis"
     assert not (tmp_path / "nothing.txt").exists()
 
 
 @pytest.mark.long
-def test_I9_a_disk_that_fails_while_a_lease_is_let_go_does_not_keep_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_I9_a_disk_that_fails_while_a_lease_is_let_go_does_not_keep_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def fail(fd: int, length: int) -> None:
         raise OSError(5, "Input/output error")
 
@@ -247,14 +269,26 @@ def test_I9_a_disk_that_fails_while_a_lease_is_let_go_does_not_keep_it(tmp_path:
         patch.setattr(os, "ftruncate", fail)
         lease.release()
     assert not lease.is_held
-    assert try_in_child(str(tmp_path)) == [f"got process {os.getpid()} on {hostname()} (since 2026-01-01T00:00:00.000Z)"]
+    assert try_in_child(str(tmp_path)) == [
+        f"got process {os.getpid()} on {hostname()} (since 2026-01-01T00:00:00.000Z)"
+    ]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("start", "wins"), [("j/1/6", True), ("j/2/0", True), ("j/1/5", False), ("j/0/9", False), ("k/9/9", False), ("", False)]
+    ("start", "wins"),
+    [
+        ("j/1/6", True),
+        ("j/2/0", True),
+        ("j/1/5", False),
+        ("j/0/9", False),
+        ("k/9/9", False),
+        ("", False),
+    ],
 )
-def test_only_a_later_start_of_the_same_job_displaces_a_live_holder(tmp_path, monkeypatch, start, wins) -> None:
+def test_only_a_later_start_of_the_same_job_displaces_a_live_holder(
+    tmp_path, monkeypatch, start, wins
+) -> None:
     monkeypatch.setenv("UNBROKEN_ROUND", "j/1/5")
     lease = WriterLease.acquire(str(tmp_path), me())
     monkeypatch.setenv("UNBROKEN_ROUND", start)
@@ -281,4 +315,6 @@ def test_the_stale_lock_of_a_pod_with_the_same_name_expires(tmp_path, replaced_p
 
 def test_a_live_pod_with_the_same_name_is_not_called_dead(tmp_path, replaced_pod):
     with pytest.raises(Fenced, match="is writing this run"):
-        WriterLease.acquire(str(tmp_path), me(), clock=VirtualClock(lambda now_s: replaced_pod._renew()))
+        WriterLease.acquire(
+            str(tmp_path), me(), clock=VirtualClock(lambda now_s: replaced_pod._renew())
+        )

@@ -1,4 +1,6 @@
-"""The tier with a bandwidth limit: the average holds over reads, writes and threads, and small calls do not wait."""
+"""The tier with a bandwidth limit: the average holds over reads, writes and threads, and small
+calls do not wait.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,8 @@ def test_the_average_holds_over_reads_and_writes() -> None:
     tier.append("j", bytes(1000))
     for _ in range(4):
         tier.read("a", 0, 1000)
-    assert clock.now == pytest.approx((5000 + 1000 + 4000 - 1000) / 1000)  # a second's worth came at once
+    # A second's worth came at once.
+    assert clock.now == pytest.approx((5000 + 1000 + 4000 - 1000) / 1000)
 
 
 def test_what_was_not_used_is_saved_up_for_one_second_only() -> None:

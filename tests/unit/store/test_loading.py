@@ -1,4 +1,6 @@
-"""Pieces out of packs: every chunk verified, large ones in memory of their own, whatever lies where."""
+"""Pieces out of packs: every chunk verified, large ones in memory of their own, whatever lies
+where.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +24,22 @@ from unbroken.store.tiers.memory import MemoryTier
 LARGE = os.urandom(2 * CHUNK_BYTES + 4099)
 TWICE = bytes(2 * CHUNK_BYTES)
 ODD = os.urandom(OWN_PAGES_BYTES + 3)
-PARTS = {"/large": LARGE, "/odd": ODD, "/small": b"small", "/twice": TWICE, "/void": b"", "/x": os.urandom(70_001)}
+PARTS = {
+    "/large": LARGE,
+    "/odd": ODD,
+    "/small": b"small",
+    "/twice": TWICE,
+    "/void": b"",
+    "/x": os.urandom(70_001),
+}
 
 
 def stored_in(tier: Tier) -> Manifest:
     trainer = start(tier)
-    return manifest_of(trainer.repository, trainer.save(10, logical=[part(name, data) for name, data in PARTS.items()]))
+    return manifest_of(
+        trainer.repository,
+        trainer.save(10, logical=[part(name, data) for name, data in PARTS.items()]),
+    )
 
 
 def at(manifest: Manifest, pointer: str) -> StoredPiece:
@@ -38,7 +50,11 @@ def at(manifest: Manifest, pointer: str) -> StoredPiece:
 def test_I3_pieces_of_all_sizes_come_as_they_were(tmp_path: Path, kind: str) -> None:
     tier = DiskTier(str(tmp_path / "run")) if kind == "disk" else MemoryTier()
     manifest = stored_in(tier)
-    found = {stored.piece.pointer: data for stored, data in read_pieces(tier, manifest, manifest.pieces) if stored.rank is None}
+    found = {
+        stored.piece.pointer: data
+        for stored, data in read_pieces(tier, manifest, manifest.pieces)
+        if stored.rank is None
+    }
     assert {pointer: bytes(data) for pointer, data in found.items()} == PARTS
     for pointer in ("/large", "/odd", "/twice"):
         view = found[pointer]
@@ -62,8 +78,15 @@ def test_I3_a_damaged_chunk_of_a_large_piece_is_named(tmp_path: Path, where: str
     tier = DiskTier(str(tmp_path / "run"))
     manifest = stored_in(tier)
     stored = at(manifest, "/large")
-    first, last = manifest.chunks[stored.extents[0].chunk], manifest.chunks[stored.extents[-1].chunk]
-    offset = {"first byte": first.offset, "last byte": last.offset + last.raw_bytes - 1, "between": first.offset + CHUNK_BYTES + 17}[where]
+    first, last = (
+        manifest.chunks[stored.extents[0].chunk],
+        manifest.chunks[stored.extents[-1].chunk],
+    )
+    offset = {
+        "first byte": first.offset,
+        "last byte": last.offset + last.raw_bytes - 1,
+        "between": first.offset + CHUNK_BYTES + 17,
+    }[where]
     with open(tmp_path / "run" / first.pack, "r+b") as file:
         file.seek(offset)
         byte = file.read(1)
@@ -97,7 +120,9 @@ def test_I3_a_pack_that_cannot_be_read_is_named(tmp_path: Path, what: str) -> No
         path.unlink()
     if what == "a folder":
         path.mkdir()
-    with pytest.raises(Damaged, match={"cut": "cut short", "gone": "missing", "a folder": "cannot be read"}[what]) as caught:
+    with pytest.raises(
+        Damaged, match={"cut": "cut short", "gone": "missing", "a folder": "cannot be read"}[what]
+    ) as caught:
         list(read_pieces(tier, manifest, [stored]))
     assert caught.value.path == ref.pack
 

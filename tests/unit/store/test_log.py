@@ -1,4 +1,6 @@
-"""The log: head by LIST and by asking, damage passed over, slots lost and re-checked, the lineage rule."""
+"""The log: head by LIST and by asking, damage passed over, slots lost and re-checked, the lineage
+rule.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,16 @@ from tests.rigs.store_run import WRITER, StillClock
 from unbroken.core.errors import Fenced, NewerFormat, Permanent, Transient
 from unbroken.core.limits import LOG_SUMMARY_EVERY
 from unbroken.core.ports import Buffer
-from unbroken.core.records import CommitEntry, CondemnEntry, Entry, Generation, GenerationEntry, LogEntry, LogState, PruneEntry
+from unbroken.core.records import (
+    CommitEntry,
+    CondemnEntry,
+    Entry,
+    Generation,
+    GenerationEntry,
+    LogEntry,
+    LogState,
+    PruneEntry,
+)
 from unbroken.store import paths
 from unbroken.store.logs.log import Log, fold, newest_generation, reach, visible
 from unbroken.store.sealed import seal
@@ -23,7 +34,9 @@ CLOCK = StillClock()
 
 
 def gen(number: int, parent: int | None, base_step: int) -> Generation:
-    return Generation(number=number, parent=parent, base_step=base_step, nonce=f"{number:032x}", world_size=1)
+    return Generation(
+        number=number, parent=parent, base_step=base_step, nonce=f"{number:032x}", world_size=1
+    )
 
 
 def opens(number: int, parent: int | None = None, base_step: int = 0) -> GenerationEntry:
@@ -32,7 +45,13 @@ def opens(number: int, parent: int | None = None, base_step: int = 0) -> Generat
 
 def commit(step: int, generation: int = 0) -> CommitEntry:
     return CommitEntry(
-        step=step, generation=generation, manifests=(), state_root=f"{step:064x}", size_bytes=1, journal_head="", journal_lines=0
+        step=step,
+        generation=generation,
+        manifests=(),
+        state_root=f"{step:064x}",
+        size_bytes=1,
+        journal_head="",
+        journal_lines=0,
     )
 
 
@@ -65,7 +84,9 @@ def steps(log: Log) -> list[tuple[int, int]]:
 
 
 def without(tier: MemoryTier, n: int) -> MemoryTier:
-    return MemoryTier(tuple(item for item in tier.snapshot() if item[0] != paths.log_entry("main", n)))
+    return MemoryTier(
+        tuple(item for item in tier.snapshot() if item[0] != paths.log_entry("main", n))
+    )
 
 
 def changed(tier: MemoryTier, n: int, at: int = 200, mask: int = 1) -> MemoryTier:
@@ -109,7 +130,10 @@ class Counting(MemoryTier):
         ([opens(0), commit(10), opens(1, 0, 10), commit(20, 0)], [(10, 0)]),
         ([opens(0), commit(10), opens(1, 0, 17), commit(17, 0)], [(10, 0), (17, 0)]),
         ([opens(0), commit(10), commit(20), opens(1, 0, 20), opens(2, 1, 10)], [(10, 0)]),
-        ([opens(0), commit(10), commit(20), opens(1, 0, 10), commit(20, 1), opens(2, 1, 20)], [(10, 0), (20, 1)]),
+        (
+            [opens(0), commit(10), commit(20), opens(1, 0, 10), commit(20, 1), opens(2, 1, 20)],
+            [(10, 0), (20, 1)],
+        ),
         ([opens(0), commit(10), opens(1, 0, 10), commit(10, 1)], [(10, 1)]),
         ([opens(0), commit(10), opens(1, 0, 10), commit(10, 1), condemn(10, 1)], [(10, 0)]),
         ([opens(0), commit(10), commit(20), condemn(20)], [(10, 0)]),
@@ -124,7 +148,9 @@ def test_visible_is_the_lineage_rule(entries: list[Entry], expected: list[tuple[
 
 
 def test_newest_is_by_number_not_by_name() -> None:
-    assert visible_after([opens(0), commit(9), commit(999), commit(1000), commit(100000), commit(900000)])[-1] == (900000, 0)
+    assert visible_after(
+        [opens(0), commit(9), commit(999), commit(1000), commit(100000), commit(900000)]
+    )[-1] == (900000, 0)
 
 
 def test_reach_says_how_far_each_generation_counts() -> None:
@@ -135,13 +161,29 @@ def test_reach_says_how_far_each_generation_counts() -> None:
 
 
 @settings(max_examples=100, deadline=None)
-@given(st.permutations([commit(10), commit(20), commit(30), commit(20, 1), commit(40, 1), condemn(30), condemn(40, 1)]))
-def test_what_is_visible_does_not_depend_on_the_order_of_commits_and_condemnations(entries: list[Entry]) -> None:
+@given(
+    st.permutations(
+        [
+            commit(10),
+            commit(20),
+            commit(30),
+            commit(20, 1),
+            commit(40, 1),
+            condemn(30),
+            condemn(40, 1),
+        ]
+    )
+)
+def test_what_is_visible_does_not_depend_on_the_order_of_commits_and_condemnations(
+    entries: list[Entry],
+) -> None:
     assert visible_after([opens(0), opens(1, 0, 25), *entries]) == [(10, 0), (20, 1)]
 
 
 def test_generations_that_descend_from_one_another_in_a_circle_end() -> None:
-    state = LogState(generations=(gen(0, 1, 0), gen(1, 0, 10)), commits=(commit(5, 1), commit(5, 0)))
+    state = LogState(
+        generations=(gen(0, 1, 0), gen(1, 0, 10)), commits=(commit(5, 1), commit(5, 0))
+    )
     assert [(c.step, c.generation) for c in visible(state)] == [(5, 1)]
 
 
@@ -211,7 +253,9 @@ def test_a_newer_entry_is_refused_not_passed_over() -> None:
     tier, _ = log_of(opens(0), commit(10))
     path = paths.log_entry("main", 1)
     objects = dict(tier.snapshot())
-    objects[path] = objects[path].replace(b'"format":1,"min_reader":1', b'"format":99,"min_reader":99')
+    objects[path] = objects[path].replace(
+        b'"format":1,"min_reader":1', b'"format":99,"min_reader":99'
+    )
     with pytest.raises(NewerFormat):
         Log.open(MemoryTier(tuple(objects.items())))
 
@@ -233,7 +277,9 @@ def test_I3_an_exchanged_entry_is_found_by_its_successor() -> None:
     path = paths.log_entry("main", 1)
     objects = dict(tier.snapshot())
     objects[path] = dict(other.snapshot())[path]
-    assert Log.open(MemoryTier(tuple(objects.items()))).audit() == [(path, "not the file that its successor was written after")]
+    assert Log.open(MemoryTier(tuple(objects.items()))).audit() == [
+        (path, "not the file that its successor was written after")
+    ]
 
 
 def test_a_damaged_predecessor_is_written_down_as_such() -> None:
@@ -251,7 +297,12 @@ def long_log(length: int) -> MemoryTier:
 
 
 def test_opening_a_long_log_costs_one_list_and_at_most_256_reads() -> None:
-    for length in (LOG_SUMMARY_EVERY - 1, LOG_SUMMARY_EVERY, 2 * LOG_SUMMARY_EVERY, 2 * LOG_SUMMARY_EVERY + 100):
+    for length in (
+        LOG_SUMMARY_EVERY - 1,
+        LOG_SUMMARY_EVERY,
+        2 * LOG_SUMMARY_EVERY,
+        2 * LOG_SUMMARY_EVERY + 100,
+    ):
         tier = Counting(long_log(length).snapshot())
         log = Log.open(tier)
         assert tier.reads <= LOG_SUMMARY_EVERY + 2
@@ -330,10 +381,14 @@ FAR = 999_999_999_999
 
 @pytest.mark.parametrize("number", [LOG_SUMMARY_EVERY + 4, 50_000, FAR, 10**18 - 1])
 @pytest.mark.parametrize("content", ["a copy", "garbage"])
-def test_I11_a_stray_far_beyond_the_other_entries_is_named_and_not_followed(number: int, content: str) -> None:
+def test_I11_a_stray_far_beyond_the_other_entries_is_named_and_not_followed(
+    number: int, content: str
+) -> None:
     tier, _ = log_of(opens(0), commit(10), commit(20))
     stray = paths.log_entry("main", number)
-    hurt = with_objects(tier, {stray: tier.read(paths.log_entry("main", 1)) if content == "a copy" else b"garbage"})
+    hurt = with_objects(
+        tier, {stray: tier.read(paths.log_entry("main", 1)) if content == "a copy" else b"garbage"}
+    )
     log = Log.open(hurt)
     assert (log.head, steps(log)) == (2, [(10, 0), (20, 0)])
     assert hurt.reads < 20
@@ -361,7 +416,9 @@ def test_entries_beyond_a_wide_gap_that_are_real_still_count(first: int) -> None
     hurt = with_objects(tier, {paths.log_entry("main", n): None for n in range(first, last)})
     log = Log.open(hurt)
     assert (log.head, log.state) == (Log.open(tier).head, Log.open(tier).state)
-    assert log.audit() == [(paths.log_entry("main", first), f"missing, as are all up to entry {last - 1}")]
+    assert log.audit() == [
+        (paths.log_entry("main", first), f"missing, as are all up to entry {last - 1}")
+    ]
     put(log, commit(10**6))
     assert Log.open(hurt).head == log.head
 
@@ -388,13 +445,17 @@ def test_I11_a_wide_gap_without_a_summary_after_it_is_passed_over_as_a_whole() -
     hurt = with_objects(tier, {paths.log_entry("main", n): None for n in gone})
     log = Log.open(hurt)
     assert log.head == 2 * LOG_SUMMARY_EVERY - 1
-    assert log.damage == [f"{paths.log_entry('main', 5)}: missing, as are all up to entry {gone[-1]}"]
+    assert log.damage == [
+        f"{paths.log_entry('main', 5)}: missing, as are all up to entry {gone[-1]}"
+    ]
     assert hurt.reads < 40
 
 
 def test_I11_a_forged_entry_far_away_costs_no_walk_over_all_numbers() -> None:
     tier, log = log_of(opens(0), commit(10))
-    line = LogEntry(n=FAR, previous="", time="", writer=WRITER, lineage=log.state.generations, entry=commit(20))
+    line = LogEntry(
+        n=FAR, previous="", time="", writer=WRITER, lineage=log.state.generations, entry=commit(20)
+    )
     hurt = with_objects(tier, {paths.log_entry("main", FAR): seal("log", line)})
     log = Log.open(hurt)
     assert (log.head, steps(log)) == (FAR, [(10, 0), (20, 0)])

@@ -1,4 +1,6 @@
-"""What journals say that decides what stays: values of a metric, and the rules of the newest start."""
+"""What journals say that decides what stays: values of a metric, and the rules of the
+newest start.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.rigs.store_run import FACTS, WRITER, CountedNonces, StillClock, Trainer, opened, start, steps
+from tests.rigs.store_run import (
+    FACTS,
+    WRITER,
+    CountedNonces,
+    StillClock,
+    Trainer,
+    opened,
+    start,
+    steps,
+)
 from unbroken.core.codec import metrics
 from unbroken.core.errors import Refused
 from unbroken.core.records import BeginRecord, Best, EventRecord, Keep, StepRecord
@@ -22,7 +33,9 @@ CLOCK = StillClock()
 
 def step_of(step: int, loss: float) -> StepRecord:
     bits = struct.pack(">d", loss).hex()
-    return StepRecord(step=step, units=(), num_samples=8, loss=bits, clock=((0, step, 1),), time_s=0.0)
+    return StepRecord(
+        step=step, units=(), num_samples=8, loss=bits, clock=((0, step, 1),), time_s=0.0
+    )
 
 
 def log(trainer: Trainer, step: int, **values: metrics.Value) -> None:
@@ -102,7 +115,9 @@ def test_I2_what_a_damaged_or_missing_journal_may_have_said_is_not_known() -> No
     lines[3] = lines[3].replace(b"0.25", b"0.35")
     tier.delete(path)
     tier.create(path, [b"\n".join(lines)])
-    assert values_of(second) == {10: 0.5, 20: None}, "the line is before the root of step 20, so nothing is known of that one"
+    assert values_of(second) == {10: 0.5, 20: None}, (
+        "the line is before the root of step 20, so nothing is known of that one"
+    )
     tier.delete(path)
     assert values_of(second) == {10: None, 20: None}
     second.repository.collect(Keep(newest=1, best=Best(metric="m")), writer=WRITER, clock=CLOCK)
@@ -128,9 +143,14 @@ def begun(trainer: Trainer, keep: Keep) -> Trainer:
     generation = trainer.generation
     trainer.journal.add(
         BeginRecord(
-            generation=generation.number, base_step=generation.base_step, source="x", loaded_root="", world_size=1, time_s=0.0
+            generation=generation.number,
+            base_step=generation.base_step,
+            source="x",
+            loaded_root="",
+            world_size=1,
+            time_s=0.0,
         )
-    )  # fmt: skip
+    )
     for event in event_of(keep, generation.base_step, FACTS):
         trainer.journal.add(event)
     trainer.journal.sync()
@@ -148,12 +168,16 @@ def test_the_rules_in_force_are_those_of_the_newest_start() -> None:
     assert trainer.journal.num_lines == 1, "the rules of the birth need no line"
     trainer.save(1)
     assert in_force(tier) == Keep()
-    rich = Keep(newest=7, every_steps=10, hours=3, best=Best(metric="m", largest=True, num=2), reach_back=5)
+    rich = Keep(
+        newest=7, every_steps=10, hours=3, best=Best(metric="m", largest=True, num=2), reach_back=5
+    )
     begun(start(tier), rich)
     assert in_force(tier) == rich
     repository = Repository.open(tier, nonces=CountedNonces("prune"))
     opened(repository, repository.visible()[-1], CountedNonces("prune 2"))
-    assert in_force(tier) == rich, "a generation that was opened only to remove something has no rules"
+    assert in_force(tier) == rich, (
+        "a generation that was opened only to remove something has no rules"
+    )
     begun(start(tier), Keep())
     assert in_force(tier) == Keep()
 

@@ -1,4 +1,6 @@
-"""Manifests: what contradicts itself or points elsewhere is refused by name; only a consistent cut is used (I5)."""
+"""Manifests: what contradicts itself or points elsewhere is refused by name; only a consistent cut
+is used (I5).
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,14 @@ from unbroken.store.tiers.memory import MemoryTier
 def a_manifest() -> tuple[MemoryTier, Manifest]:
     tier = MemoryTier()
     trainer = start(tier)
-    commit = trainer.save(10, logical=[part("/big", os.urandom(CHUNK_BYTES + 5)), part("/small", b"s"), part("/void", b"")])
+    commit = trainer.save(
+        10,
+        logical=[
+            part("/big", os.urandom(CHUNK_BYTES + 5)),
+            part("/small", b"s"),
+            part("/void", b""),
+        ],
+    )
     return tier, manifest_of(trainer.repository, commit)
 
 
@@ -38,7 +47,9 @@ def replaced(manifest: Manifest, **changes: Any) -> Manifest:
 
 
 def with_chunk(**changes: Any) -> Manifest:
-    return replaced(GOOD, chunks=(msgspec.structs.replace(GOOD.chunks[0], **changes), *GOOD.chunks[1:]))
+    return replaced(
+        GOOD, chunks=(msgspec.structs.replace(GOOD.chunks[0], **changes), *GOOD.chunks[1:])
+    )
 
 
 def with_piece(**changes: Any) -> Manifest:
@@ -90,7 +101,14 @@ def test_I5_a_set_of_manifests_that_is_no_consistent_cut_is_refused() -> None:
     other = replaced(GOOD, node=1, ranks=(1,), rank_roots=GOOD.rank_roots[1:])
     check_cut([GOOD])
     check_cut([other, half])
-    for change in ({"step": 11}, {"generation": 1}, {"nonce": "x"}, {"world_size": 3}, {"state_root": "0" * 64}, {"ranks": (0,)}):
+    for change in (
+        {"step": 11},
+        {"generation": 1},
+        {"nonce": "x"},
+        {"world_size": 3},
+        {"state_root": "0" * 64},
+        {"ranks": (0,)},
+    ):
         with pytest.raises(Damaged, match="step 1"):
             check_cut([half, replaced(other, **change)])
     for partial in ([half], [other], [half, half], [GOOD, half]):
@@ -118,7 +136,11 @@ def test_each_chunk_is_read_once_though_many_pieces_share_it() -> None:
         + [part("/w", os.urandom(10_000_000))]
     )
     manifest = manifest_of(trainer.repository, trainer.save(10, logical=parts))
-    got = dict((s.piece.pointer, data) for s, data in read_pieces(Noting(tier.snapshot()), manifest, manifest.pieces) if s.rank is None)
+    got = dict(
+        (s.piece.pointer, data)
+        for s, data in read_pieces(Noting(tier.snapshot()), manifest, manifest.pieces)
+        if s.rank is None
+    )
     assert got == {p.piece.pointer: bytes(p.data) for p in parts}
     assert len(reads) == len(set(reads)) == len(manifest.chunks)
 
@@ -132,22 +154,49 @@ def test_I3_a_piece_that_does_not_match_its_digest_is_refused() -> None:
 
 
 @pytest.mark.parametrize("partial", [False, True])
-def test_tables_of_tensors_cut_over_4096_ranks_take_less_than_a_thousandth(partial: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of 10^12 parameters in 14 bytes each a tensor has 565 KB on a rank, and 6,048 of them; a sample stands for them."""
+def test_tables_of_tensors_cut_over_4096_ranks_take_less_than_a_thousandth(
+    partial: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Of 10^12 parameters in 14 bytes each a tensor has 565 KB on a rank, and 6,048 of them; a
+    sample stands for them.
+    """
     monkeypatch.setattr(sealed, "SQUEEZED_ABOVE", 0)
     monkeypatch.setattr(layout, "_MANY_CHUNKS", 0)
     tier, size = MemoryTier(), 565_140
     repository = start(tier, world_size=4096).repository
     parts = []
     for number in range(40):
-        pointer, data = f"/state/optim.exp_avg.layers.{number}.mlp.down.weight", memoryview(random.Random(number).randbytes(size))
-        piece = Piece(pointer=f"{pointer}/{8 * size}", dtype="uint8", shape=(size,), global_shape=(4096 * size,), offsets=(8 * size,))
-        parts.append(Part(piece if partial else Piece(pointer=pointer, dtype="uint8", shape=(size,), scope="rank"), data))
+        pointer, data = (
+            f"/state/optim.exp_avg.layers.{number}.mlp.down.weight",
+            memoryview(random.Random(number).randbytes(size)),
+        )
+        piece = Piece(
+            pointer=f"{pointer}/{8 * size}",
+            dtype="uint8",
+            shape=(size,),
+            global_shape=(4096 * size,),
+            offsets=(8 * size,),
+        )
+        parts.append(
+            Part(
+                piece
+                if partial
+                else Piece(pointer=pointer, dtype="uint8", shape=(size,), scope="rank"),
+                data,
+            )
+        )
     generation = repository.log.state.generations[-1]
     manifest, ref = repository.write(
-        step=10**6, generation=0, nonce=generation.nonce, node=511, world_size=4096, logical=parts if partial else [],
-        per_rank={8: [] if partial else parts}, partial=partial, fine=partial,
-    )  # fmt: skip
+        step=10**6,
+        generation=0,
+        nonce=generation.nonce,
+        node=511,
+        world_size=4096,
+        logical=parts if partial else [],
+        per_rank={8: [] if partial else parts},
+        partial=partial,
+        fine=partial,
+    )
     gaps = sum(-chunk.stored_bytes % 4096 for chunk in manifest.chunks)
     tables = sum(tier.size(path) for path in tier.list("packs")) - 40 * size - gaps + ref.size_bytes
     assert tables < 0.001 * 40 * size
@@ -157,10 +206,15 @@ def test_tables_of_tensors_cut_over_4096_ranks_take_less_than_a_thousandth(parti
 def test_only_large_manifests_are_squeezed_and_they_read_the_same() -> None:
     tier = MemoryTier()
     trainer = start(tier)
-    small, large = trainer.save(1), trainer.save(2, logical=[part(f"/{number}", b"%d" % number) for number in range(5000)])
+    small, large = (
+        trainer.save(1),
+        trainer.save(2, logical=[part(f"/{number}", b"%d" % number) for number in range(5000)]),
+    )
     heads = [tier.read(commit.manifests[0].path, 0, 60) for commit in (small, large)]
     assert b'"format":1,"min_reader":1' in heads[0] and b'"format":5,"min_reader":5' in heads[1]
     assert large.manifests[0].size_bytes < 800_000
     again = Repository.open(tier)
-    assert load(again, again.visible()[-1]) == {f"/{number}": b"%d" % number for number in range(5000)}
+    assert load(again, again.visible()[-1]) == {
+        f"/{number}": b"%d" % number for number in range(5000)
+    }
     assert again.verify().ok

@@ -1,4 +1,6 @@
-"""The object tier beyond the common contract, on a real S3 server: lost answers, dead servers, large objects, secrets, refusals."""
+"""The object tier beyond the common contract, on a real S3 server: lost answers, dead servers,
+large objects, secrets, refusals.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +62,7 @@ def whole_text(error: BaseException | None) -> str:
     return shown + whole_text(error.__cause__) + whole_text(error.__context__)
 
 
-# -- answers that are lost ----------------------------------------------------------------------------------------------------
+# -- answers that are lost -------------------------------------------------------------------------
 
 
 @pytest.mark.long
@@ -73,7 +75,9 @@ def test_a_create_whose_answer_is_lost_is_found_to_be_ours(url: str, proxy: Loss
 
 
 @pytest.mark.long
-def test_after_a_lost_answer_an_equal_object_of_another_is_not_taken_for_ours(s3: S3Server, url: str, proxy: LossyProxy) -> None:
+def test_after_a_lost_answer_an_equal_object_of_another_is_not_taken_for_ours(
+    s3: S3Server, url: str, proxy: LossyProxy
+) -> None:
     ObjectTier(url, endpoint=s3.endpoint).create("log/1", [b"equal"])
     proxy.lose = 1
     with pytest.raises(FileExistsError):
@@ -93,7 +97,9 @@ def test_an_append_whose_answer_is_lost_is_there_once(url: str, proxy: LossyProx
 
 
 @pytest.mark.long
-def test_an_append_that_was_given_up_and_arrived_later_is_not_there_twice(url: str, proxy: LossyProxy) -> None:
+def test_an_append_that_was_given_up_and_arrived_later_is_not_there_twice(
+    url: str, proxy: LossyProxy
+) -> None:
     tier = ObjectTier(url, timeout_s=3)
     tier.append("j", b"one\n")
     proxy.lose = 1
@@ -110,7 +116,9 @@ def test_an_append_that_was_given_up_and_arrived_later_is_not_there_twice(url: s
 
 
 @pytest.mark.long
-def test_a_large_upload_whose_last_answer_is_lost_is_found_to_be_ours(url: str, proxy: LossyProxy, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_upload_whose_last_answer_is_lost_is_found_to_be_ours(
+    url: str, proxy: LossyProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(object_tier, "CONDITIONAL_BYTES", 1 << 20)
     data = random.Random(1).randbytes(20 << 20)
     proxy.method, proxy.lose = b"POST", 0
@@ -121,7 +129,8 @@ def test_a_large_upload_whose_last_answer_is_lost_is_found_to_be_ours(url: str, 
 
     def parts() -> Iterator[bytes]:
         yield data[: 12 << 20]
-        proxy.lose = 1000  # the upload has begun: the only POST to come is the one that completes it
+        # The upload has begun: the only POST to come is the one that completes it.
+        proxy.lose = 1000
         yield data[12 << 20 :]
 
     uploaded = []
@@ -133,11 +142,13 @@ def test_a_large_upload_whose_last_answer_is_lost_is_found_to_be_ours(url: str, 
     assert tier.read("packs/a") == data
 
 
-# -- servers that do not answer -----------------------------------------------------------------------------------------------
+# -- servers that do not answer --------------------------------------------------------------------
 
 
 @pytest.mark.long
-def test_I11_a_server_that_says_nothing_is_transient_in_bounded_time(s3: S3Server, url: str) -> None:
+def test_I11_a_server_that_says_nothing_is_transient_in_bounded_time(
+    s3: S3Server, url: str
+) -> None:
     tier = ObjectTier(url, timeout_s=3)
     tier.create("a", [b"x"])
     calls: list[Callable[[], object]] = [
@@ -158,12 +169,16 @@ def test_I11_a_server_that_says_nothing_is_transient_in_bounded_time(s3: S3Serve
 def test_I11_a_server_that_is_not_there_is_transient_in_bounded_time(url: str) -> None:
     port = reserve_port()
     tier = ObjectTier(url, endpoint=f"http://127.0.0.1:{port}", timeout_s=3)
-    for call in (lambda: tier.create("b", [b"x"]), lambda: tier.read("a"), lambda: tier.append("j", b"x")):
+    for call in (
+        lambda: tier.create("b", [b"x"]),
+        lambda: tier.read("a"),
+        lambda: tier.append("j", b"x"),
+    ):
         with pytest.raises(Transient):
             call()
 
 
-# -- large objects ------------------------------------------------------------------------------------------------------------
+# -- large objects ---------------------------------------------------------------------------------
 
 UPLOAD = """
 import hashlib, re, sys
@@ -186,7 +201,9 @@ print(size, seen.hexdigest(), status("VmHWM") - before)
 @pytest.mark.long
 def test_a_large_object_is_streamed_in_bounded_memory_and_whole(url: str, tmp_path: Path) -> None:
     command = [sys.executable, "-c", UPLOAD, url]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, cwd=ROOT, check=False)
+    done = subprocess.run(
+        command, capture_output=True, text=True, timeout=120, cwd=ROOT, check=False
+    )
     assert done.returncode == 0, done.stderr[-2000:]
     size, digest, grown_mb = done.stdout.split()
     tier = ObjectTier(url)
@@ -230,17 +247,23 @@ def test_more_objects_than_a_page_are_listed(url: str) -> None:
     assert tier.folders("p") == [str(i) for i in range(7)]
 
 
-# -- appended objects ---------------------------------------------------------------------------------------------------------
+# -- appended objects ------------------------------------------------------------------------------
 
 
 @pytest.mark.long
-def test_parts_that_a_lagging_listing_does_not_name_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parts_that_a_lagging_listing_does_not_name_are_found(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     tier = in_memory()
     for i in range(10):
         tier.append("j", b"%d" % i)
     reader = ObjectTier(tier.url)
     real = reader._bucket.list
-    monkeypatch.setattr(reader._bucket, "list", lambda prefix: [entry for entry in real(prefix) if entry[0][-1] in "0125"])
+    monkeypatch.setattr(
+        reader._bucket,
+        "list",
+        lambda prefix: [entry for entry in real(prefix) if entry[0][-1] in "0125"],
+    )
     assert reader.read("j") == b"0123456789"
     assert reader.size("j") == 10
     reader.append("j", b"x")
@@ -255,7 +278,8 @@ def test_I6_a_second_writer_gets_an_error_and_replaces_nothing() -> None:
     second = ObjectTier(first.url)
     second.append("j", b"two\n")
     sizes = first._part_sizes
-    first._part_sizes = lambda path: first._sizes.get(path, (4,))  # type: ignore[method-assign] # its look came before the other's part
+    # Its look came before the other's part.
+    first._part_sizes = lambda path: first._sizes.get(path, (4,))  # type: ignore[method-assign]
     with pytest.raises(Permanent, match="another writer adds to it"):
         first.append("j", b"TWO\n")
     first._part_sizes = sizes  # type: ignore[method-assign]
@@ -269,7 +293,10 @@ def test_I3_a_missing_part_is_said_and_not_passed_over() -> None:
     for data in (b"one\n", b"two\n", b"three\n"):
         tier.append("runs/j", data)
     tier._bucket.delete("runs/.parts-j/00000001")
-    for act in (lambda: ObjectTier(tier.url).read("runs/j"), lambda: ObjectTier(tier.url).size("runs/j")):
+    for act in (
+        lambda: ObjectTier(tier.url).read("runs/j"),
+        lambda: ObjectTier(tier.url).size("runs/j"),
+    ):
         with pytest.raises(Permanent, match="part 1 is missing"):
             act()
     ObjectTier(tier.url).delete("runs/j")
@@ -306,7 +333,12 @@ def test_what_was_made_whole_is_not_added_to() -> None:
 def test_parts_are_nobody_elses_names(path: str) -> None:
     tier = in_memory()
     tier.append("runs/j", b"x")
-    for act in (lambda: tier.read(path), lambda: tier.create(path, [b"x"]), lambda: tier.delete(path), lambda: tier.list(path)):
+    for act in (
+        lambda: tier.read(path),
+        lambda: tier.create(path, [b"x"]),
+        lambda: tier.delete(path),
+        lambda: tier.list(path),
+    ):
         with pytest.raises(Permanent, match="not a path inside"):
             act()
 
@@ -316,7 +348,7 @@ def test_a_name_too_long_for_an_object_store_is_refused_before_it_is_sent() -> N
         in_memory().create("n" * 1020, [b"x"])
 
 
-# -- refusals in words --------------------------------------------------------------------------------------------------------
+# -- refusals in words -----------------------------------------------------------------------------
 
 
 def refusals(tier: ObjectTier) -> list[StoreError]:
@@ -343,7 +375,9 @@ def refusals(tier: ObjectTier) -> list[StoreError]:
 
 
 @pytest.mark.long
-def test_who_may_only_read_gets_a_permanent_error_with_the_remedy(s3: S3Server, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_who_may_only_read_gets_a_permanent_error_with_the_remedy(
+    s3: S3Server, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     ObjectTier(url).create("there", [b"x"])
     for name, value in s3.environment(reader=True).items():
         monkeypatch.setenv(name, value)
@@ -356,7 +390,11 @@ def test_who_may_only_read_gets_a_permanent_error_with_the_remedy(s3: S3Server, 
 
 @pytest.mark.long
 def test_wrong_keys_are_permanent_and_no_secret_is_told(
-    s3: S3Server, url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, capfd: pytest.CaptureFixture[str]
+    s3: S3Server,
+    url: str,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    capfd: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
     monkeypatch.setenv("AWS_SESSION_TOKEN", "FwoGZXIvYXdzEXAMPLETOKEN")
@@ -366,8 +404,15 @@ def test_wrong_keys_are_permanent_and_no_secret_is_told(
     assert len(found) >= 6
     assert all(isinstance(error, Permanent) for error in found)
     output = capfd.readouterr()
-    shown = "".join(map(whole_text, found)) + "".join(map(repr, (tier, tier._bucket, tier._bucket.place)))
-    shown += caplog.text + output.out + output.err + Path("/proc/self/cmdline").read_text(errors="replace")
+    shown = "".join(map(whole_text, found)) + "".join(
+        map(repr, (tier, tier._bucket, tier._bucket.place))
+    )
+    shown += (
+        caplog.text
+        + output.out
+        + output.err
+        + Path("/proc/self/cmdline").read_text(errors="replace")
+    )
     for secret in (SECRET, "FwoGZXIvYXdzEXAMPLETOKEN", s3.key):
         assert secret not in shown
     assert "Signature=" not in shown.replace("Signature=***", "")
@@ -379,8 +424,11 @@ def test_what_a_server_repeats_of_a_request_is_not_told() -> None:
     from unbroken.store.tiers.responses import Secrets, explained
 
     words = (
-        f"403 <AWSAccessKeyId>AKIAEXAMPLE</AWSAccessKeyId><StringToSign>GET {SECRET}</StringToSign> https://h/c?sig=abc%2Fdef&se=1 "
-        f"Authorization: AWS4-HMAC x-amz-security-token=tok123456 {SECRET}\n\nDebug source: {SECRET}"
+        "403 <AWSAccessKeyId>AKIAEXAMPLE</AWSAccessKeyId><StringToSign>GET "
+        f"{SECRET}</StringToSign> https://h/c?sig=abc%2Fdef&se=1 Authorization: AWS4-HMAC "
+        f"x-amz-security-token=tok123456 {SECRET}\n"
+        "\n"
+        f"Debug source: {SECRET}"
     )
     error = explained("a", GenericError(words), Secrets([SECRET]))
     shown = whole_text(error)
@@ -403,7 +451,9 @@ def test_what_a_server_repeats_of_a_request_is_not_told() -> None:
         ("status code: 301: <Code>PermanentRedirect</Code>", Permanent),
     ],
 )
-def test_what_passes_is_transient_and_what_stays_is_permanent(words: str, kind: type[StoreError]) -> None:
+def test_what_passes_is_transient_and_what_stays_is_permanent(
+    words: str, kind: type[StoreError]
+) -> None:
     from obstore.exceptions import GenericError
 
     from unbroken.store.tiers.responses import Secrets, explained
@@ -438,7 +488,9 @@ def test_a_bucket_that_is_not_there_is_said_so(s3: S3Server, url: str) -> None:
 
 
 @pytest.mark.long
-def test_http_is_used_only_where_the_endpoint_says_so(s3: S3Server, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_http_is_used_only_where_the_endpoint_says_so(
+    s3: S3Server, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert place_of(url).endpoint == s3.endpoint
     monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
     tier = ObjectTier(url, endpoint=s3.endpoint.replace("http://", "https://"), timeout_s=2)
@@ -460,13 +512,15 @@ def test_http_is_used_only_where_the_endpoint_says_so(s3: S3Server, url: str, mo
         ("s3:///run", {}, "name the bucket"),
     ],
 )
-def test_a_url_that_is_none_is_refused_with_the_remedy(url: str, options: dict[str, str], words: str) -> None:
+def test_a_url_that_is_none_is_refused_with_the_remedy(
+    url: str, options: dict[str, str], words: str
+) -> None:
     with pytest.raises(ValueError, match=words) as caught:
         ObjectTier(url, **options)  # type: ignore[arg-type]
     assert "hushhush" not in whole_text(caught.value)
 
 
-# -- credentials --------------------------------------------------------------------------------------------------------------
+# -- credentials -----------------------------------------------------------------------------------
 
 
 def without_keys(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -475,7 +529,9 @@ def without_keys(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.long
-def test_a_provider_is_asked_again_before_its_credentials_expire(s3: S3Server, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_provider_is_asked_again_before_its_credentials_expire(
+    s3: S3Server, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     without_keys(monkeypatch)
     asked: list[float] = []
     lives_s = 3600.0
@@ -483,7 +539,12 @@ def test_a_provider_is_asked_again_before_its_credentials_expire(s3: S3Server, u
     def provider() -> dict[str, object]:
         asked.append(lives_s)
         until = datetime.now(timezone.utc) + timedelta(seconds=lives_s)
-        return {"access_key_id": s3.key, "secret_access_key": s3.secret, "token": None, "expires_at": until}
+        return {
+            "access_key_id": s3.key,
+            "secret_access_key": s3.secret,
+            "token": None,
+            "expires_at": until,
+        }
 
     tier = ObjectTier(url, credentials=provider)
     for i in range(3):
@@ -500,7 +561,9 @@ def test_a_provider_is_asked_again_before_its_credentials_expire(s3: S3Server, u
 
 
 @pytest.mark.long
-def test_a_provider_that_fails_is_named_without_its_words(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_provider_that_fails_is_named_without_its_words(
+    url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     without_keys(monkeypatch)
 
     def provider() -> dict[str, object]:
@@ -516,7 +579,14 @@ def test_a_provider_that_fails_is_named_without_its_words(url: str, monkeypatch:
 @pytest.mark.long
 def test_what_a_provider_gave_is_not_told_either(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     without_keys(monkeypatch)
-    tier = ObjectTier(url, credentials=lambda: {"access_key_id": "AKIAOFPROVIDER", "secret_access_key": SECRET, "token": "tok-of-provider"})
+    tier = ObjectTier(
+        url,
+        credentials=lambda: {
+            "access_key_id": "AKIAOFPROVIDER",
+            "secret_access_key": SECRET,
+            "token": "tok-of-provider",
+        },
+    )
     found = refusals(tier)
     assert found
     shown = "".join(map(whole_text, found)) + repr(tier) + repr(tier._bucket.place)
@@ -524,13 +594,23 @@ def test_what_a_provider_gave_is_not_told_either(url: str, monkeypatch: pytest.M
         assert secret not in shown
 
 
-# -- the rest -----------------------------------------------------------------------------------------------------------------
+# -- the rest --------------------------------------------------------------------------------------
 
 
 @pytest.mark.long
 def test_without_obstore_the_extra_is_named() -> None:
-    code = "import sys; sys.modules['obstore'] = None; sys.modules['obstore.store'] = None\nimport unbroken.store.tiers.object"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, cwd=ROOT, check=False)
+    code = (
+        "import sys; sys.modules['obstore'] = None; sys.modules['obstore.store'] = None\nimport "
+        "unbroken.store.tiers.object"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", code],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        cwd=ROOT,
+        check=False,
+    )
     assert "MissingExtra: this needs obstore: pip install 'unbroken[object]'" in done.stderr
     assert issubclass(MissingExtra, ImportError)
 

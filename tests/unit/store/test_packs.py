@@ -1,4 +1,6 @@
-"""Packs: laid out as documented, every byte covered, nothing believed that a footer or a reference says."""
+"""Packs: laid out as documented, every byte covered, nothing believed that a footer or a reference
+says.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,15 @@ from unbroken.core.codec.digest import digest, text_digest
 from unbroken.core.errors import Damaged, NewerFormat, UnbrokenError
 from unbroken.core.records import ChunkRef
 from unbroken.store.packs import packs
-from unbroken.store.packs.packs import Chunk, Origin, PackParts, audit_pack, packed, read_chunk, write_packs
+from unbroken.store.packs.packs import (
+    Chunk,
+    Origin,
+    PackParts,
+    audit_pack,
+    packed,
+    read_chunk,
+    write_packs,
+)
 from unbroken.store.paths import new_name, pack
 from unbroken.store.sealed import SQUEEZED_FORMAT, squeeze
 from unbroken.store.tiers.memory import MemoryTier
@@ -40,11 +50,21 @@ def with_bytes(raw: bytes) -> MemoryTier:
     return MemoryTier(((PATH, raw),))
 
 
-def sealed_pack(footer: bytes, chunk_area: bytes = b"", length: int | None = None, number: int = 1) -> MemoryTier:
+def sealed_pack(
+    footer: bytes, chunk_area: bytes = b"", length: int | None = None, number: int = 1
+) -> MemoryTier:
     """A pack whose digests fit whatever the footer claims."""
-    header = struct.pack("<16sIIQ16s16x", b"unbroken/pack\0\0\0", number, number, 3, bytes.fromhex(NONCE))
+    header = struct.pack(
+        "<16sIIQ16s16x", b"unbroken/pack\0\0\0", number, number, 3, bytes.fromhex(NONCE)
+    )
     offset = len(header) + len(chunk_area)
-    trailer = struct.pack("<QQ32s8x8s", offset, length or len(footer), bytes.fromhex(text_digest(header, footer)), b"unbr/end")
+    trailer = struct.pack(
+        "<QQ32s8x8s",
+        offset,
+        length or len(footer),
+        bytes.fromhex(text_digest(header, footer)),
+        b"unbr/end",
+    )
     return with_bytes(header + chunk_area + footer + trailer)
 
 
@@ -111,11 +131,20 @@ def test_a_missing_and_a_short_pack_are_named() -> None:
 
 @pytest.mark.parametrize(
     ("stored", "raw", "codec", "reason"),
-    [(1 << 40, 1 << 40, 0, "claims"), (3, 1 << 40, 0, "claims"), (0, 0, 0, "claims"), (3, 3, 7, "unknown codec 7")],
+    [
+        (1 << 40, 1 << 40, 0, "claims"),
+        (3, 1 << 40, 0, "claims"),
+        (0, 0, 0, "claims"),
+        (3, 3, 7, "unknown codec 7"),
+    ],
 )
-def test_references_that_lie_about_sizes_allocate_nothing(stored: int, raw: int, codec: int, reason: str) -> None:
+def test_references_that_lie_about_sizes_allocate_nothing(
+    stored: int, raw: int, codec: int, reason: str
+) -> None:
     tier, _ = one_pack(b"abc")
-    ref = ChunkRef(id=digest(b"abc"), pack=PATH, offset=4096, stored_bytes=stored, raw_bytes=raw, codec=codec)
+    ref = ChunkRef(
+        id=digest(b"abc"), pack=PATH, offset=4096, stored_bytes=stored, raw_bytes=raw, codec=codec
+    )
     with at_most(1 << 20), pytest.raises(Damaged, match=reason):
         read_chunk(tier, ref)
 
@@ -191,7 +220,9 @@ class Slow(MemoryTier):
 
 
 @pytest.mark.long
-def test_a_whole_pack_is_read_in_few_reads_several_at_once_and_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_whole_pack_is_read_in_few_reads_several_at_once_and_bounded(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(packs, "BLOCK_BYTES", 64 << 10)
     datas = [bytes([number]) * 5000 for number in range(100)] + [b"large" * 40_000]
     tier, _ = one_pack(*datas)
@@ -205,7 +236,9 @@ def test_a_whole_pack_is_read_in_few_reads_several_at_once_and_bounded(monkeypat
 
 
 @pytest.mark.parametrize("at", [4100, 300_000, 500_000])
-def test_I3_of_blocks_read_at_once_nothing_is_given_after_the_first_bad_byte(at: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_I3_of_blocks_read_at_once_nothing_is_given_after_the_first_bad_byte(
+    at: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(packs, "BLOCK_BYTES", 64 << 10)
     raw = one_pack(*(bytes([number]) * 8192 for number in range(80)))[0].read(PATH)
     given = b""

@@ -32,7 +32,16 @@ def test_names_come_back_from_what_they_were_made_of() -> None:
     assert paths.origin(nonce) == nonce[2:16]
 
 
-@pytest.mark.parametrize("path", ["packs/../../x", "packs/01/02ff.pack", "packs/aa/bb" + "0" * 30 + ".pack", "/packs/x.pack", "../x.pack"])
+@pytest.mark.parametrize(
+    "path",
+    [
+        "packs/../../x",
+        "packs/01/02ff.pack",
+        "packs/aa/bb" + "0" * 30 + ".pack",
+        "/packs/x.pack",
+        "../x.pack",
+    ],
+)
 def test_other_paths_are_no_packs(path: str) -> None:
     assert paths.pack_origin(path) is None
 

@@ -1,4 +1,6 @@
-"""Reads that are known beforehand: several at once, few requests, the same bytes and errors as without."""
+"""Reads that are known beforehand: several at once, few requests, the same bytes and errors as
+without.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,9 @@ DATA = random.Random(1).randbytes(1 << 20)
 
 
 class Remote(WrappedTier):
-    """A tier that is better asked for several things at once; `gate`: no read is answered before so many have come."""
+    """A tier that is better asked for several things at once; `gate`: no read is answered before so
+    many have come.
+    """
 
     def __init__(self, tier: Tier, gate: threading.Barrier | None = None) -> None:
         super().__init__(tier)
@@ -49,14 +53,26 @@ def test_several_are_asked_for_at_once() -> None:
         assert [early.read(path, 5, 100) for path in "abcdefgh"] == [DATA[5:105]] * 8
 
 
-def test_neighbours_come_with_one_request_and_any_order_and_repetition_give_the_same_bytes() -> None:
+def test_neighbours_come_with_one_request_and_any_order_and_repetition_give_the_same_bytes() -> (
+    None
+):
     tier = filled()
-    ranges = [("a", at, 900) for at in range(0, 100_000, 1000)] + [("a", 900_000, 50), ("b", 900_050, 50)]
+    ranges = [("a", at, 900) for at in range(0, 100_000, 1000)] + [
+        ("a", 900_000, 50),
+        ("b", 900_050, 50),
+    ]
     with foreseen(tier, ranges) as early:
-        for path, offset, length in [*random.Random(2).sample(ranges, len(ranges)), ("a", 3, 4), ranges[0]]:
+        for path, offset, length in [
+            *random.Random(2).sample(ranges, len(ranges)),
+            ("a", 3, 4),
+            ranges[0],
+        ]:
             assert early.read(path, offset, length) == DATA[offset : offset + length]
         assert early.read("a") == DATA
-    assert sorted(tier.asked, key=str)[:3] == [("a", 0, 900), ("a", 0, 99_900), ("a", 0, None)] and len(tier.asked) == 6
+    assert (
+        sorted(tier.asked, key=str)[:3] == [("a", 0, 900), ("a", 0, 99_900), ("a", 0, None)]
+        and len(tier.asked) == 6
+    )
     assert early.read(*ranges[1]) == DATA[1000:1900], "after the end, too"
     assert BLOCK_BYTES > 99_900
 

@@ -1,4 +1,6 @@
-"""A difference is made from what memory still has of the checkpoint before, if that is it to the bit; nothing else gets into a chain."""
+"""A difference is made from what memory still has of the checkpoint before, if that is it to the
+bit; nothing else gets into a chain.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,9 @@ class Memory:
 
     def keep(self, commit: CommitEntry) -> None:
         self.key = key_of(commit)
-        self.bytes = {(None, part.piece.pointer): bytearray(part.data) for part in state(commit.step)}
+        self.bytes = {
+            (None, part.piece.pointer): bytearray(part.data) for part in state(commit.step)
+        }
 
     def remembered(self) -> Remembered:
         pieces = {name: memoryview(data).toreadonly() for name, data in self.bytes.items()}
@@ -50,21 +54,36 @@ class Watched(MemoryTier):
 def save(trainer: Trainer, step: int, memory: Memory | None) -> CommitEntry:
     g = trainer.generation
     written = trainer.repository.write(
-        step=step, generation=g.number, nonce=g.nonce, node=0, world_size=1, logical=state(step), per_rank={0: rank_state(step, 0)},
-        encoding=Encoding(max_depth=8), remembered=None if memory is None or memory.key[0] < 0 else memory.remembered(),
-    )  # fmt: skip
+        step=step,
+        generation=g.number,
+        nonce=g.nonce,
+        node=0,
+        world_size=1,
+        logical=state(step),
+        per_rank={0: rank_state(step, 0)},
+        encoding=Encoding(max_depth=8),
+        remembered=None if memory is None or memory.key[0] < 0 else memory.remembered(),
+    )
     trainer.journal.add(RootRecord(step=step, state_root=written[0].state_root, rank_roots=()))
     trainer.journal.sync()
     commit = trainer.repository.commit(
-        manifests=[written], milestone=False, journal_head=trainer.journal.head, journal_lines=trainer.journal.num_lines,
-        writer=WRITER, clock=StillClock(),
-    )  # fmt: skip
+        manifests=[written],
+        milestone=False,
+        journal_head=trainer.journal.head,
+        journal_lines=trainer.journal.num_lines,
+        writer=WRITER,
+        clock=StillClock(),
+    )
     if memory is not None:
         memory.keep(commit)
     return commit
 
 
-def run(steps: int, memory: Memory | None, meddle: Callable[[int, Memory], None] = lambda step, memory: None) -> Watched:
+def run(
+    steps: int,
+    memory: Memory | None,
+    meddle: Callable[[int, Memory], None] = lambda step, memory: None,
+) -> Watched:
     tier = Watched()
     trainer = start(tier, world_size=1)
     for step in range(1, steps + 1):
@@ -77,7 +96,11 @@ def run(steps: int, memory: Memory | None, meddle: Callable[[int, Memory], None]
 def chunks_of(tier: MemoryTier) -> list[tuple[object, ...]]:
     reader = Repository.open(tier)
     manifests = [manifest for commit in reader.visible() for manifest in reader.manifests(commit)]
-    return [(chunk.id, chunk.sum, chunk.codec, chunk.base, chunk.stored_bytes) for manifest in manifests for chunk in manifest.chunks]
+    return [
+        (chunk.id, chunk.sum, chunk.codec, chunk.base, chunk.stored_bytes)
+        for manifest in manifests
+        for chunk in manifest.chunks
+    ]
 
 
 def require_exact(tier: MemoryTier, steps: int) -> None:
@@ -91,7 +114,9 @@ def require_exact(tier: MemoryTier, steps: int) -> None:
 def test_what_memory_has_is_not_read_back_and_the_same_is_stored() -> None:
     read_back, tier = run(4, None), run(4, memory := Memory())
     assert read_back.num_read > 0 == tier.num_read
-    assert [commit.kind for commit in Repository.open(tier).visible()] == ["full"] + ["incremental"] * 3
+    assert [commit.kind for commit in Repository.open(tier).visible()] == ["full"] + [
+        "incremental"
+    ] * 3
     assert chunks_of(tier) == chunks_of(read_back)
     assert not memory.altered
     require_exact(tier, 4)
@@ -105,7 +130,9 @@ def read_back_bytes() -> int:
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_I3_memory_that_was_altered_gets_into_no_chain_and_is_told(seed: int) -> None:
-    """Wherever a stray write strikes between the commit and the next save, though the memory says that it is what it was."""
+    """Wherever a stray write strikes between the commit and the next save, though the memory says
+    that it is what it was.
+    """
     rng = random.Random(seed)
     struck: set[str] = set()
 
@@ -120,7 +147,9 @@ def test_I3_memory_that_was_altered_gets_into_no_chain_and_is_told(seed: int) ->
     tier = run(4, memory := Memory(), strike)
     require_exact(tier, 4)
     assert memory.altered == struck
-    assert stored_bytes(tier) == read_back_bytes(), "the store has what memory has lost: differences all the same"
+    assert stored_bytes(tier) == read_back_bytes(), (
+        "the store has what memory has lost: differences all the same"
+    )
 
 
 def test_I3_memory_that_is_being_written_over_is_no_base_and_no_fault() -> None:
@@ -134,8 +163,12 @@ def test_I3_memory_that_is_being_written_over_is_no_base_and_no_fault() -> None:
     assert not memory.altered and tier.num_read > 0
 
 
-def test_I3_a_write_that_begins_between_the_look_and_the_difference_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The digest is that of a copy, and so is the difference: memory may change at any moment between."""
+def test_I3_a_write_that_begins_between_the_look_and_the_difference_changes_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The digest is that of a copy, and so is the difference: memory may change at any moment
+    between.
+    """
     memory, plain, num = Memory(), deltas.encode_as, [0]
 
     def struck(codec: int, *args: object, **more: object) -> object:
@@ -172,4 +205,6 @@ def test_I3_altered_memory_and_a_damaged_store_leave_a_checkpoint_that_stands_al
     assert load(trainer.repository, commit) == expected(2)
     (manifest,) = trainer.repository.manifests(commit)
     (w,) = [stored for stored in manifest.pieces if stored.piece.pointer == "/w"]
-    assert manifest.chunks[w.extents[0].chunk].pack != chunk.pack and not isinstance(manifest.chunks[w.extents[0].chunk].base, int)
+    assert manifest.chunks[w.extents[0].chunk].pack != chunk.pack and not isinstance(
+        manifest.chunks[w.extents[0].chunk].base, int
+    )

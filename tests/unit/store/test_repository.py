@@ -32,7 +32,15 @@ from tests.rigs.store_run import (
     whole_value,
     with_objects,
 )
-from unbroken.core.errors import Damaged, Fenced, ForeignFolder, NewerFormat, NoCheckpoint, Permanent, Transient
+from unbroken.core.errors import (
+    Damaged,
+    Fenced,
+    ForeignFolder,
+    NewerFormat,
+    NoCheckpoint,
+    Permanent,
+    Transient,
+)
 from unbroken.core.ports import Buffer, arm
 from unbroken.core.records import CommitEntry, Manifest, ManifestRef
 from unbroken.store.logs.journal import first_chain
@@ -45,7 +53,11 @@ CLOCK = StillClock()
 
 
 def new_packs(repository: Repository, newer: CommitEntry, older: CommitEntry) -> list[str]:
-    return sorted(p for p in objects_of(repository, [newer]) - objects_of(repository, [older]) if p.startswith("packs/"))
+    return sorted(
+        p
+        for p in objects_of(repository, [newer]) - objects_of(repository, [older])
+        if p.startswith("packs/")
+    )
 
 
 def test_an_empty_place_holds_no_run() -> None:
@@ -73,12 +85,21 @@ def test_whether_a_run_is_here_costs_no_walk_over_its_folder(tmp_path: Path) -> 
 
 
 def test_what_a_writer_leaves_before_the_run_exists_is_not_foreign() -> None:
-    assert Repository.exists(MemoryTier((("writer.json", b"{}"), ("agent.log", b""), (".gitkeep", b"")))) is False
+    assert (
+        Repository.exists(
+            MemoryTier((("writer.json", b"{}"), ("agent.log", b""), (".gitkeep", b"")))
+        )
+        is False
+    )
 
 
 def test_a_foreign_folder_is_refused() -> None:
     tier = MemoryTier((("thesis.tex", b"x"),))
-    for act in (lambda: Repository.exists(tier), lambda: Repository.open(tier), lambda: Repository.create(tier, FACTS)):
+    for act in (
+        lambda: Repository.exists(tier),
+        lambda: Repository.open(tier),
+        lambda: Repository.create(tier, FACTS),
+    ):
         with pytest.raises(ForeignFolder, match=r"thesis\.tex"):
             act()
     assert len(tier.snapshot()) == 1
@@ -88,7 +109,11 @@ def test_I10_a_run_that_lost_its_run_json_is_damaged_not_new() -> None:
     tier = MemoryTier()
     start(tier).save(10)
     lost = with_objects(tier, {"run.json": None})
-    for act in (lambda: Repository.exists(lost), lambda: Repository.open(lost), lambda: Repository.create(lost, FACTS)):
+    for act in (
+        lambda: Repository.exists(lost),
+        lambda: Repository.open(lost),
+        lambda: Repository.create(lost, FACTS),
+    ):
         with pytest.raises(Damaged, match=r"run\.json: missing"):
             act()
 
@@ -120,10 +145,16 @@ def test_a_commit_reads_back_whole_with_its_roots() -> None:
     assert repository.visible() == (commit,)
     manifest = manifest_of(repository, commit)
     assert whole_value(load(repository, commit)) == 10
-    assert {s.rank: data for s, data in repository.read_pieces(manifest, manifest.pieces) if s.rank is not None} == {
-        rank: bytes(rank_state(10, rank)[0].data) for rank in range(2)
-    }
-    assert (commit.milestone, commit.state_root, commit.journal_lines) == (True, manifest.state_root, 1)
+    assert {
+        s.rank: data
+        for s, data in repository.read_pieces(manifest, manifest.pieces)
+        if s.rank is not None
+    } == {rank: bytes(rank_state(10, rank)[0].data) for rank in range(2)}
+    assert (commit.milestone, commit.state_root, commit.journal_lines) == (
+        True,
+        manifest.state_root,
+        1,
+    )
     assert commit.size_bytes == sum(s.size_bytes for s in manifest.pieces) == 4 * 1007 + 8 + 2 * 16
 
 
@@ -152,7 +183,9 @@ def test_I1_everything_a_commit_names_was_created_before_it() -> None:
     trainer = start(Noting())
     order.clear()
     commit = trainer.save(10)
-    kinds = [path.split("/")[0] if not path.startswith("runs") else path.split("/")[2] for path in order]
+    kinds = [
+        path.split("/")[0] if not path.startswith("runs") else path.split("/")[2] for path in order
+    ]
     assert kinds == ["packs", "manifests", "journal", "log"]
     assert set(order[:2]) == objects_of(trainer.repository, [commit])
 
@@ -212,12 +245,20 @@ def test_all_ranks_may_commit_the_same_checkpoint() -> None:
         gate = threading.Barrier(4)
         got: list[CommitEntry] = []
 
-        def act(repository: Repository, gate: threading.Barrier, got: list[CommitEntry], written: tuple[Manifest, ManifestRef]) -> None:
+        def act(
+            repository: Repository,
+            gate: threading.Barrier,
+            got: list[CommitEntry],
+            written: tuple[Manifest, ManifestRef],
+        ) -> None:
             gate.wait(timeout=10)
             got.append(_commit(repository, written))
 
         others = [Repository.open(tier) for _ in range(3)]
-        threads = [threading.Thread(target=act, args=(r, gate, got, written)) for r in (trainer.repository, *others)]
+        threads = [
+            threading.Thread(target=act, args=(r, gate, got, written))
+            for r in (trainer.repository, *others)
+        ]
         for thread in threads:
             thread.start()
         for thread in threads:
@@ -228,7 +269,9 @@ def test_all_ranks_may_commit_the_same_checkpoint() -> None:
     assert Repository.open(tier).verify().ok
 
 
-def _commit(repository: Repository, written: tuple[Manifest, ManifestRef], milestone: bool = False) -> CommitEntry:
+def _commit(
+    repository: Repository, written: tuple[Manifest, ManifestRef], milestone: bool = False
+) -> CommitEntry:
     return repository.commit(
         manifests=[written],
         milestone=milestone,
@@ -252,7 +295,13 @@ def test_I5_a_commit_without_all_ranks_is_refused_and_nothing_is_visible() -> No
     trainer = start(tier)
     g = trainer.generation
     written = trainer.repository.write(
-        step=10, generation=0, nonce=g.nonce, node=0, world_size=2, logical=state(10), per_rank={0: rank_state(10, 0)}
+        step=10,
+        generation=0,
+        nonce=g.nonce,
+        node=0,
+        world_size=2,
+        logical=state(10),
+        per_rank={0: rank_state(10, 0)},
     )
     with pytest.raises(Damaged, match=r"each of 0\.\.1"):
         _commit(trainer.repository, written)
@@ -276,7 +325,12 @@ def test_I5_two_nodes_commit_together() -> None:
         for node in (1, 0)
     ]
     commit = trainer.repository.commit(
-        manifests=halves, milestone=False, journal_head=first_chain(0, g.nonce), journal_lines=0, writer=WRITER, clock=CLOCK
+        manifests=halves,
+        milestone=False,
+        journal_head=first_chain(0, g.nonce),
+        journal_lines=0,
+        writer=WRITER,
+        clock=CLOCK,
     )
     assert [m.node for m in Repository.open(tier).manifests(commit)] == [0, 1]
     assert Repository.open(tier).verify().ok
@@ -302,7 +356,9 @@ class Failing(MemoryTier):
 
 
 @pytest.mark.parametrize("at", [1, 2, 3, 4])
-def test_I9_a_save_that_fails_anywhere_leaves_the_older_checkpoint_and_the_next_save_works(at: int) -> None:
+def test_I9_a_save_that_fails_anywhere_leaves_the_older_checkpoint_and_the_next_save_works(
+    at: int,
+) -> None:
     tier = Failing()
     trainer = start(tier)
     trainer.save(10)
@@ -317,12 +373,16 @@ def test_I9_a_save_that_fails_anywhere_leaves_the_older_checkpoint_and_the_next_
         commit, pieces, _ = newest_good(Repository.open(tier))
         assert (commit.step, whole_value(pieces)) == (10, 10)
     if at <= 2:
-        assert len(tier.list("manifests")) == len(tier.list("packs")) == 1, "what a failed write wrote is removed at once"
+        assert len(tier.list("manifests")) == len(tier.list("packs")) == 1, (
+            "what a failed write wrote is removed at once"
+        )
     tier.fail_at = -1
     trainer.save(30)
     trainer.collect(1)
     assert steps(tier) == [30]
-    assert {*tier.list("manifests"), *tier.list("packs")} == objects_of(trainer.repository, trainer.repository.visible())
+    assert {*tier.list("manifests"), *tier.list("packs")} == objects_of(
+        trainer.repository, trainer.repository.visible()
+    )
     assert Repository.open(tier).verify().ok
 
 
@@ -336,7 +396,9 @@ def test_I2_nonces_that_repeat_are_refused_and_the_objects_of_that_name_stay() -
     assert Repository.open(tier).verify().ok
 
 
-@pytest.mark.parametrize("name", ["store.write.after_packs", "store.write.after_manifest", "store.log.before_create"])
+@pytest.mark.parametrize(
+    "name", ["store.write.after_packs", "store.write.after_manifest", "store.log.before_create"]
+)
 def test_I1_an_error_between_any_two_writes_leaves_nothing_visible(name: str) -> None:
     tier = MemoryTier()
     trainer = start(tier)
@@ -368,7 +430,10 @@ def of_step(tier: MemoryTier, step: int) -> list[str]:
     commits = {c.step: c for c in repository.visible()}
     mine = objects_of(repository, [commits[step]])
     entry = tier.list("runs/main/log")[-1 - (30 - step) // 10]
-    return [*sorted(mine - objects_of(repository, [c for s, c in commits.items() if s != step])), entry]
+    return [
+        *sorted(mine - objects_of(repository, [c for s, c in commits.items() if s != step])),
+        entry,
+    ]
 
 
 @pytest.mark.parametrize("kind", range(3))
@@ -406,7 +471,13 @@ def test_the_newest_is_by_number_and_strays_change_nothing() -> None:
     trainer = start(tier)
     for step in (9, 999, 1000):
         trainer.save(step)
-    for stray in ("manifests/step_abc.json", "manifests/5000", "packs/handpicked/x", "runs/main/log/5000.json", ".step_2000.tmp/x"):
+    for stray in (
+        "manifests/step_abc.json",
+        "manifests/5000",
+        "packs/handpicked/x",
+        "runs/main/log/5000.json",
+        ".step_2000.tmp/x",
+    ):
         tier.create(stray, [b"stray"])
     assert newest_good(Repository.open(tier))[0].step == 1000
     start(tier).collect(1)
@@ -418,7 +489,10 @@ def test_chunks_of_condemned_packs_are_written_anew() -> None:
     (pack,) = [p for p in of_step(tier, 30) if p.startswith("packs")]
     bad = flipped(tier, pack, 4100)
     trainer = start(bad)
-    assert (trainer.generation.base_step, trainer.repository.log.state.condemned[0].objects) == (20, (pack,))
+    assert (trainer.generation.base_step, trainer.repository.log.state.condemned[0].objects) == (
+        20,
+        (pack,),
+    )
     commit = trainer.save(30)
     assert pack not in objects_of(Repository.open(bad), [commit])
     assert whole_value(load(Repository.open(bad), commit)) == 30
@@ -427,7 +501,9 @@ def test_chunks_of_condemned_packs_are_written_anew() -> None:
     assert [(s, g) for s, g, _ in report.condemned] == [(30, 0)]
 
 
-def test_a_condemned_shared_pack_is_not_referenced_again_though_an_older_checkpoint_needs_it() -> None:
+def test_a_condemned_shared_pack_is_not_referenced_again_though_an_older_checkpoint_needs_it() -> (
+    None
+):
     tier = MemoryTier()
     trainer = start(tier)
     trainer.save(10)
@@ -465,14 +541,18 @@ def test_a_manifest_that_another_process_wrote_on_withdrawn_chunks_is_refused() 
 def test_many_small_pieces_take_time_in_proportion() -> None:
     def save_and_load(num: int) -> None:
         tier = MemoryTier()
-        commit = start(tier).save(1, logical=[part(f"/model/layer.{i}.weight", b"0123456789abcdef") for i in range(num)])
+        commit = start(tier).save(
+            1, logical=[part(f"/model/layer.{i}.weight", b"0123456789abcdef") for i in range(num)]
+        )
         load(Repository.open(tier), commit)
         assert len(tier.list("")) <= 10
 
     assert_linear(save_and_load, 500)
 
 
-def test_a_run_that_was_moved_loads_and_holds_no_absolute_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_that_was_moved_loads_and_holds_no_absolute_path(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     trainer = start(DiskTier("before"))
     trainer.save(10)
@@ -497,7 +577,9 @@ def test_reading_and_verifying_write_nothing() -> None:
 
 
 @pytest.mark.long
-def test_a_large_state_is_written_and_read_in_little_more_memory_than_one_piece(tmp_path: Path) -> None:
+def test_a_large_state_is_written_and_read_in_little_more_memory_than_one_piece(
+    tmp_path: Path,
+) -> None:
     size = 16 << 20
     big = [part(f"/w{i}", os.urandom(size)) for i in range(4)]
     tier = DiskTier(str(tmp_path / "run"))
@@ -515,9 +597,12 @@ def test_a_large_state_is_written_and_read_in_little_more_memory_than_one_piece(
 
 
 @pytest.mark.parametrize(
-    ("options", "number"), [({"units": 64, "clip": 2}, 1), ({"units": 65}, 7), ({"clip": 3}, 7), ({"interleave": 2}, 7)]
+    ("options", "number"),
+    [({"units": 64, "clip": 2}, 1), ({"units": 65}, 7), ({"clip": 3}, 7), ({"interleave": 2}, 7)],
 )
-def test_older_versions_refuse_a_run_whose_options_they_would_ignore(options: dict[str, int], number: int) -> None:
+def test_older_versions_refuse_a_run_whose_options_they_would_ignore(
+    options: dict[str, int], number: int
+) -> None:
     tier = MemoryTier()
     Repository.create(tier, msgspec.structs.replace(FACTS, options=options))
     assert msgspec.json.decode(tier.read("run.json"))["min_reader"] == number

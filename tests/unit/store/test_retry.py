@@ -1,4 +1,6 @@
-"""The tier that tries again: in bounded time, with growing pauses, and never what may have been done already."""
+"""The tier that tries again: in bounded time, with growing pauses, and never what may have been
+done already.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,9 @@ def clock() -> JumpingClock:
     return JumpingClock()
 
 
-def retrying(faults: list[Fault], clock: JumpingClock, total_s: float = 60.0) -> tuple[RetryTier, FaultTier]:
+def retrying(
+    faults: list[Fault], clock: JumpingClock, total_s: float = 60.0
+) -> tuple[RetryTier, FaultTier]:
     failing = FaultTier(MemoryTier(), faults, clock=clock)
     return RetryTier(failing, total_s=total_s, clock=clock, nonces=CountedNonces("retry")), failing
 
@@ -47,11 +51,17 @@ def test_what_fails_for_a_while_succeeds_and_pauses_double(clock: JumpingClock) 
     assert tier.size("a") == 1
     limits = [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5.0, 5.0]
     assert len(clock.slept) == 8
-    assert all(limit / 2 <= pause <= limit for limit, pause in zip(limits, clock.slept, strict=True))
-    assert len({pause / limit for limit, pause in zip(limits, clock.slept, strict=True)}) == 8, "drawn, not fixed"
+    assert all(
+        limit / 2 <= pause <= limit for limit, pause in zip(limits, clock.slept, strict=True)
+    )
+    assert len({pause / limit for limit, pause in zip(limits, clock.slept, strict=True)}) == 8, (
+        "drawn, not fixed"
+    )
 
 
-@pytest.mark.parametrize("call", ["read", "size", "list", "folders", "delete", "sweep", "create", "append"])
+@pytest.mark.parametrize(
+    "call", ["read", "size", "list", "folders", "delete", "sweep", "create", "append"]
+)
 def test_I11_every_call_ends_in_time_with_the_last_error(clock: JumpingClock, call: str) -> None:
     tier, _ = retrying([Fault(call, "transient", count=10**6)], clock, total_s=20)  # type: ignore[arg-type]
     arguments = {"sweep": (), "create": ("a", [b"x"]), "append": ("a", b"x")}.get(call, ("a",))
@@ -71,7 +81,9 @@ def test_what_is_permanent_is_raised_at_once(clock: JumpingClock, call: str) -> 
 
 
 @pytest.mark.parametrize("kind", ["transient", "applied", "short"])
-def test_a_create_that_failed_is_there_once_and_has_succeeded(clock: JumpingClock, kind: str) -> None:
+def test_a_create_that_failed_is_there_once_and_has_succeeded(
+    clock: JumpingClock, kind: str
+) -> None:
     tier, failing = retrying([Fault("create", kind)], clock)  # type: ignore[arg-type]
     assert tier.create("a", [b"one", b"two"]) == 6
     assert failing.struck
@@ -105,7 +117,9 @@ def test_parts_that_can_be_given_only_once_are_not_tried_again(clock: JumpingClo
 @pytest.mark.parametrize("kind", ["transient", "applied"])
 @pytest.mark.parametrize("before", [None, b"", b"before"])
 @pytest.mark.parametrize("data", [b"", b"line\n"])
-def test_an_append_that_failed_is_there_once(clock: JumpingClock, kind: str, before: bytes | None, data: bytes) -> None:
+def test_an_append_that_failed_is_there_once(
+    clock: JumpingClock, kind: str, before: bytes | None, data: bytes
+) -> None:
     tier, failing = retrying([], clock)
     if before is not None:
         failing.append("j", before)
@@ -123,7 +137,14 @@ def test_an_append_of_which_half_is_there_is_not_added_to(clock: JumpingClock) -
 
 
 def test_a_lost_answer_while_looking_is_looked_for_again(clock: JumpingClock) -> None:
-    tier, _ = retrying([Fault("append", "applied"), Fault("size", "transient", count=3), Fault("read", "transient")], clock)
+    tier, _ = retrying(
+        [
+            Fault("append", "applied"),
+            Fault("size", "transient", count=3),
+            Fault("read", "transient"),
+        ],
+        clock,
+    )
     tier.append("j", b"line\n")
     assert tier.read("j") == b"line\n"
 

@@ -1,4 +1,6 @@
-"""Sealed files: every changed byte is found, every hostile input gets one of our errors and no memory."""
+"""Sealed files: every changed byte is found, every hostile input gets one of our errors and no
+memory.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +22,15 @@ from unbroken.store import sealed
 from unbroken.store.sealed import MAX_RATIO, read_sealed, seal, squeeze, unseal
 from unbroken.store.tiers.memory import MemoryTier
 
-FACTS = RunFacts(run_id="r1", created="2026-01-01T00:00:00.000Z", options={"units": 4, "name": 'quo"te\\'})
+FACTS = RunFacts(
+    run_id="r1", created="2026-01-01T00:00:00.000Z", options={"units": 4, "name": 'quo"te\\'}
+)
 RAW = seal("run", FACTS)
 
 
 def sealed_by(number: int, min_reader: int, body: bytes, magic: str = "unbroken/run") -> bytes:
     checksum = text_digest(magic, str(number), str(min_reader), body)
-    head = f'{{"magic":"{magic}","format":{number},"min_reader":{min_reader},"checksum":"{checksum}","body":'
+    head = f'{{"magic":"{magic}","format":{number},"min_reader":{min_reader},"checksum":"{checksum}","body":'  # noqa: E501
     return head.encode() + body + b"}"
 
 
@@ -64,14 +68,24 @@ def test_unknown_fields_are_passed_over_in_envelope_and_body() -> None:
 
 
 def test_a_newer_file_is_refused_with_both_versions_and_the_remedy() -> None:
-    with pytest.raises(NewerFormat, match=r"run\.json: .*format 9, this reads <= 8.*upgrade unbroken"):
+    with pytest.raises(
+        NewerFormat, match=r"run\.json: .*format 9, this reads <= 8.*upgrade unbroken"
+    ):
         unseal("run", sealed_by(9, 9, b'{"new":"shape"}'), RunFacts, "run.json")
     with pytest.raises(NewerFormat):
-        unseal("run", RAW.replace(b'"format":1,"min_reader":1', b'"format":99,"min_reader":99'), RunFacts, "run.json")
+        unseal(
+            "run",
+            RAW.replace(b'"format":1,"min_reader":1', b'"format":99,"min_reader":99'),
+            RunFacts,
+            "run.json",
+        )
 
 
 def test_a_newer_file_that_this_version_may_read_is_read() -> None:
-    assert unseal("run", sealed_by(9, 1, b'{"run_id":"r1","created":"now"}'), RunFacts, "x").run_id == "r1"
+    assert (
+        unseal("run", sealed_by(9, 1, b'{"run_id":"r1","created":"now"}'), RunFacts, "x").run_id
+        == "r1"
+    )
 
 
 @pytest.mark.parametrize(
@@ -106,7 +120,16 @@ def test_a_body_of_the_wrong_shape_is_damage_though_its_checksum_fits(body: byte
 def test_manifest_fields_out_of_bounds_are_named(field: str, value: object) -> None:
     digest = "0" * 64
     manifest = Manifest(
-        step=1, generation=0, nonce="n", node=0, world_size=1, ranks=(0,), state_root=digest, rank_roots=(digest,), chunks=(), pieces=()
+        step=1,
+        generation=0,
+        nonce="n",
+        node=0,
+        world_size=1,
+        ranks=(0,),
+        state_root=digest,
+        rank_roots=(digest,),
+        chunks=(),
+        pieces=(),
     )
     body = msgspec.json.decode(msgspec.json.encode(manifest))
     body[field] = value
@@ -137,7 +160,12 @@ class _Any(Struct):
 @given(
     st.one_of(
         st.binary(max_size=200),
-        st.builds(lambda a, b, c: RAW[:a] + b + RAW[a + c :], st.integers(0, 200), st.binary(max_size=9), st.integers(0, 9)),
+        st.builds(
+            lambda a, b, c: RAW[:a] + b + RAW[a + c :],
+            st.integers(0, 200),
+            st.binary(max_size=9),
+            st.integers(0, 9),
+        ),
     )
 )
 def test_fuzz_unseal_raises_our_errors_only(raw: bytes) -> None:
@@ -194,12 +222,28 @@ def test_I3_a_squeezed_body_that_lies_is_damage_before_memory_is_set_aside() -> 
     assert unseal("run", squeezed_body(good), RunFacts, "x") == FACTS
     bomb = zstandard.ZstdCompressor(level=19).compress(bytes(64 << 20))
     assert len(bomb) * MAX_RATIO < 64 << 20
-    no_size = zstandard.ZstdCompressor(write_content_size=False).compress(msgspec.json.encode(FACTS))
-    for frame in (b"", b"x", good[:-1], good + b"x", good + good, bomb, no_size, squeeze(b""), squeeze(b'"{}"')):
+    no_size = zstandard.ZstdCompressor(write_content_size=False).compress(
+        msgspec.json.encode(FACTS)
+    )
+    for frame in (
+        b"",
+        b"x",
+        good[:-1],
+        good + b"x",
+        good + good,
+        bomb,
+        no_size,
+        squeeze(b""),
+        squeeze(b'"{}"'),
+    ):
         with at_most(8 << 20), pytest.raises(Damaged):
             unseal("run", squeezed_body(frame), RunFacts, "x")
     with pytest.raises(Damaged):
         unseal("run", squeezed_body(good, 4), RunFacts, "x")
-    for text in (b'"%s"' % base64.b64encode(good).replace(b"=", b""), b'"%s "' % base64.b64encode(good), b'"\\u004b"'):
+    for text in (
+        b'"%s"' % base64.b64encode(good).replace(b"=", b""),
+        b'"%s "' % base64.b64encode(good),
+        b'"\\u004b"',
+    ):
         with pytest.raises(Damaged):
             unseal("run", sealed_by(5, 5, text), RunFacts, "x")

@@ -1,4 +1,6 @@
-"""Sharded manifests: shards that lie about themselves, or that are not one tensor together, are refused by name."""
+"""Sharded manifests: shards that lie about themselves, or that are not one tensor together, are
+refused by name.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +18,19 @@ from unbroken.store.packs.parts import FINE, Grain, Part
 from unbroken.store.tiers.memory import MemoryTier
 
 
-def shard(offset: int, length: int, *, name: str = "/state/w", total: int = 6, **changes: Any) -> Part:
-    piece = Piece(pointer=f"{name}/{offset}", dtype="uint8", shape=(length,), global_shape=(total,), offsets=(offset,))
-    return Part(msgspec.structs.replace(piece, **changes), memoryview(bytes(range(offset, offset + length))))
+def shard(
+    offset: int, length: int, *, name: str = "/state/w", total: int = 6, **changes: Any
+) -> Part:
+    piece = Piece(
+        pointer=f"{name}/{offset}",
+        dtype="uint8",
+        shape=(length,),
+        global_shape=(total,),
+        offsets=(offset,),
+    )
+    return Part(
+        msgspec.structs.replace(piece, **changes), memoryview(bytes(range(offset, offset + length)))
+    )
 
 
 def shares(*parts_of: list[Part]) -> tuple[Any, list[tuple[Manifest, ManifestRef]]]:
@@ -27,11 +39,17 @@ def shares(*parts_of: list[Part]) -> tuple[Any, list[tuple[Manifest, ManifestRef
     generation = trainer.generation
     found = [
         trainer.repository.write(
-            step=10, generation=generation.number, nonce=generation.nonce, node=i, world_size=len(parts_of),
-            logical=parts, per_rank={i: ()}, partial=True,
+            step=10,
+            generation=generation.number,
+            nonce=generation.nonce,
+            node=i,
+            world_size=len(parts_of),
+            logical=parts,
+            per_rank={i: ()},
+            partial=True,
         )
         for i, parts in enumerate(parts_of)
-    ]  # fmt: skip
+    ]
     return trainer, found
 
 
@@ -40,7 +58,11 @@ def cut(*parts_of: list[Part]) -> str:
 
 
 def test_shards_of_all_nodes_make_one_state_whoever_wrote_them() -> None:
-    assert cut([shard(0, 4)], [shard(4, 2)]) == cut([shard(4, 2)], [shard(0, 4)]) == cut([], [shard(0, 4), shard(4, 2)])
+    assert (
+        cut([shard(0, 4)], [shard(4, 2)])
+        == cut([shard(4, 2)], [shard(0, 4)])
+        == cut([], [shard(0, 4), shard(4, 2)])
+    )
     assert cut([shard(0, 4)], [shard(4, 2)]) != cut([shard(0, 3)], [shard(3, 3)])
 
 
@@ -54,7 +76,9 @@ def test_shards_of_all_nodes_make_one_state_whoever_wrote_them() -> None:
         (([shard(0, 4)], [shard(4, 2, dtype="int8")]), "of different tensors"),
     ],
 )
-def test_shards_that_are_not_one_tensor_are_no_cut(parts_of: tuple[list[Part], ...], reason: str) -> None:
+def test_shards_that_are_not_one_tensor_are_no_cut(
+    parts_of: tuple[list[Part], ...], reason: str
+) -> None:
     with pytest.raises(Damaged, match=reason):
         cut(*parts_of)
 
@@ -81,7 +105,10 @@ def test_a_shard_that_lies_about_itself_is_refused(changes: dict[str, Any], reas
     _, ((manifest, _),) = shares([shard(0, 6)])
     stored = manifest.pieces[0]
     lying = msgspec.structs.replace(
-        manifest, pieces=(msgspec.structs.replace(stored, piece=msgspec.structs.replace(stored.piece, **changes)),)
+        manifest,
+        pieces=(
+            msgspec.structs.replace(stored, piece=msgspec.structs.replace(stored.piece, **changes)),
+        ),
     )
     with pytest.raises(Damaged, match=reason):
         check_manifest(lying, "m")
@@ -90,9 +117,13 @@ def test_a_shard_that_lies_about_itself_is_refused(changes: dict[str, Any], reas
 def test_I1_a_commit_of_shards_has_the_root_of_all_and_loads() -> None:
     trainer, written = shares([shard(0, 4)], [shard(4, 2)])
     commit = trainer.repository.commit(
-        manifests=written, milestone=False, journal_head=trainer.journal.head, journal_lines=trainer.journal.num_lines, writer=WRITER,
+        manifests=written,
+        milestone=False,
+        journal_head=trainer.journal.head,
+        journal_lines=trainer.journal.num_lines,
+        writer=WRITER,
         clock=StillClock(),
-    )  # fmt: skip
+    )
     assert commit.state_root not in {manifest.state_root for manifest, _ in written}
     assert [len(manifest.pieces) for manifest in trainer.repository.manifests(commit)] == [1, 1]
 
@@ -104,7 +135,11 @@ def test_large_shards_are_cut_fine_and_have_the_digest_of_their_bytes() -> None:
     for name, grain in (("coarse", Grain()), ("fine", FINE)):
         layout = Layout([Part(piece, memoryview(data))], {}, grain=grain)
         chunks = list(layout)
-        found[name] = (layout.pieces[0].digest, len(chunks), max(len(chunk.data) for chunk in chunks))
+        found[name] = (
+            layout.pieces[0].digest,
+            len(chunks),
+            max(len(chunk.data) for chunk in chunks),
+        )
     assert found["coarse"][0] == found["fine"][0]
     assert found["coarse"][1:] == (1, 3 << 20)
     assert found["fine"][1:] == (24, 128 << 10)
@@ -126,4 +161,6 @@ def test_large_shards_are_cut_fine_and_have_the_digest_of_their_bytes() -> None:
 )
 def test_a_shard_is_cut_into_equal_parts_that_are_not_too_small(size: int, chunk: int) -> None:
     assert FINE.own_bytes(size) == chunk
-    assert size <= chunk or -(-size // chunk) * 4096 > -(-size // chunk) * chunk - size, "equal but for what lies at multiples of 4096"
+    assert size <= chunk or -(-size // chunk) * 4096 > -(-size // chunk) * chunk - size, (
+        "equal but for what lies at multiples of 4096"
+    )

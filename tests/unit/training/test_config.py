@@ -40,7 +40,24 @@ def test_times_and_steps(text: str, interval: Interval) -> None:
 
 @pytest.mark.parametrize(
     "text",
-    ["", "30", "s", "0s", "0 steps", "0.5 steps", "1.5 steps", "-1s", "1e3 steps", "1h30", "1:30", "inf s", "nan steps", "1 s 2", 30, None],
+    [
+        "",
+        "30",
+        "s",
+        "0s",
+        "0 steps",
+        "0.5 steps",
+        "1.5 steps",
+        "-1s",
+        "1e3 steps",
+        "1h30",
+        "1:30",
+        "inf s",
+        "nan steps",
+        "1 s 2",
+        30,
+        None,
+    ],
 )
 def test_anything_else_is_refused_with_examples(text: Any) -> None:
     with pytest.raises(ValueError, match=r'lose_at_most=.*"30s", "5 min", "1h", or "100 steps"'):
@@ -60,7 +77,11 @@ def test_no_text_is_more_than_refused(text: str) -> None:
 @pytest.mark.parametrize("text", ["1000 steps or 6h", "6 hours or 1000 steps"])
 def test_whole_checkpoints_may_be_due_by_steps_or_time_whichever_is_first(text: str) -> None:
     both = Interval(steps=1000, seconds=21600)
-    assert parse_interval(text, "full_every", or_both=True) == both == configure("60s", "auto", {"full_every": text}).full_every
+    assert (
+        parse_interval(text, "full_every", or_both=True)
+        == both
+        == configure("60s", "auto", {"full_every": text}).full_every
+    )
     for wrong in ("1 step or 2 steps", "1h or 2h", "1h or", "1h or 1 step or 2h"):
         with pytest.raises(ValueError, match=r'full_every.*"100 steps or 6h"'):
             parse_interval(wrong, "full_every", or_both=True)
@@ -74,13 +95,18 @@ def test_an_interval_in_steps_is_due_at_its_multiples() -> None:
 
 
 @pytest.mark.parametrize(
-    ("since", "step", "due"), [(0, 0, False), (9.9, 0, False), (10, 0, True), (7, 2, False), (7, 3, True), (0, 10, True)]
+    ("since", "step", "due"),
+    [(0, 0, False), (9.9, 0, False), (10, 0, True), (7, 2, False), (7, 3, True), (0, 10, True)],
 )
-def test_an_interval_in_seconds_is_due_before_another_step_would_exceed_it(since: float, step: float, due: bool) -> None:
+def test_an_interval_in_seconds_is_due_before_another_step_would_exceed_it(
+    since: float, step: float, due: bool
+) -> None:
     assert Interval(seconds=10).due(5, since, step) is due
 
 
-@pytest.mark.parametrize(("given", "taken"), [(True, True), (False, False), ("true", True), ("false", False)])
+@pytest.mark.parametrize(
+    ("given", "taken"), [(True, True), (False, False), ("true", True), ("false", False)]
+)
 def test_allow_lossy_is_yes_or_no(given: Any, taken: bool) -> None:
     assert configure("60s", "auto", {"allow_lossy": given}).allow_lossy is taken
 
@@ -93,12 +119,22 @@ def test_allow_lossy_is_nothing_else(given: Any) -> None:
 
 @pytest.mark.defaults
 def test_defaults() -> None:
-    assert configure("60s", "auto", {}) == RunConfig(interval=Interval(seconds=60), resume="auto", reduce="ordered", keep=KEEP_NEWEST)
+    assert configure("60s", "auto", {}) == RunConfig(
+        interval=Interval(seconds=60), resume="auto", reduce="ordered", keep=KEEP_NEWEST
+    )
 
 
 @pytest.mark.defaults
 def test_every_option_is_taken_over() -> None:
-    options: Options = {"total_steps": 5, "units": 4, "seed": 2**64 - 1, "threads": 2, "keep": 7, "reduce": "ring", "log_to": "wandb:x"}
+    options: Options = {
+        "total_steps": 5,
+        "units": 4,
+        "seed": 2**64 - 1,
+        "threads": 2,
+        "keep": 7,
+        "reduce": "ring",
+        "log_to": "wandb:x",
+    }
     expected = RunConfig(
         interval=Interval(steps=3),
         resume="must",
@@ -113,13 +149,19 @@ def test_every_option_is_taken_over() -> None:
     assert configure("3 steps", "must", options) == expected
     assert configure("1s", "auto", {"hang_timeout": "10 min"}).hang_timeout == 600.0
     nothing: Options = {"total_steps": None, "units": None, "seed": None, "threads": None}
-    assert configure("3 steps", "never", nothing) == RunConfig(interval=Interval(steps=3), resume="never")
+    assert configure("3 steps", "never", nothing) == RunConfig(
+        interval=Interval(steps=3), resume="never"
+    )
 
 
 @pytest.mark.parametrize(
     ("options", "error", "words"),
     [
-        ({"steps": 5, "x": 1}, TypeError, r"unknown options \['steps', 'x'\]; known are .*'total_steps'"),
+        (
+            {"steps": 5, "x": 1},
+            TypeError,
+            r"unknown options \['steps', 'x'\]; known are .*'total_steps'",
+        ),
         ({"reduce": "mean"}, ValueError, 'reduce=\'mean\': give "ordered".*"ring"'),
         ({"reduce": None}, ValueError, "reduce=None"),
         ({"total_steps": 0}, ValueError, "total_steps=0: give a whole number of at least 1"),
@@ -129,7 +171,12 @@ def test_every_option_is_taken_over() -> None:
         ({"keep": "3"}, ValueError, "keep='3'"),
         ({"keep": 0}, ValueError, "keep=0"),
         ({"keep": None}, ValueError, "keep=None"),
-        ({"hang_timeout": "0.5s"}, ValueError, r"hang_timeout='0\.5s': give \"auto\", a time of at least 1 s such as \"600s\", or None"),
+        (
+            {"hang_timeout": "0.5s"},
+            ValueError,
+            r"hang_timeout='0\.5s': give \"auto\", a time of at least 1 s such as \"600s\", or "
+            r"None",
+        ),
         ({"hang_timeout": "100 steps"}, ValueError, "hang_timeout='100 steps'"),
         ({"hang_timeout": 600}, ValueError, "hang_timeout=600: give"),
         ({"hang_timeout": "of"}, ValueError, "hang_timeout='of'"),
@@ -139,15 +186,27 @@ def test_every_option_is_taken_over() -> None:
         ({"seed": True}, ValueError, "seed must be an integer from 0"),
     ],
 )
-def test_a_wrong_option_is_named_with_what_is_accepted(options: Any, error: type[Exception], words: str) -> None:
+def test_a_wrong_option_is_named_with_what_is_accepted(
+    options: Any, error: type[Exception], words: str
+) -> None:
     with pytest.raises(error, match=words):
         configure("60s", "auto", options)
 
 
 @pytest.mark.parametrize(
-    ("given", "meant"), [("auto", "auto"), (None, None), ("none", None), ("1s", 1.0), ("1.5 h", 5400.0), ("600 seconds", 600.0)]
+    ("given", "meant"),
+    [
+        ("auto", "auto"),
+        (None, None),
+        ("none", None),
+        ("1s", 1.0),
+        ("1.5 h", 5400.0),
+        ("600 seconds", 600.0),
+    ],
 )
-def test_a_hang_timeout_is_learned_given_or_switched_off(given: str | None, meant: float | str | None) -> None:
+def test_a_hang_timeout_is_learned_given_or_switched_off(
+    given: str | None, meant: float | str | None
+) -> None:
     assert configure("60s", "auto", {"hang_timeout": given}).hang_timeout == meant
     assert configure("60s", "auto", {}).hang_timeout == "auto"
 

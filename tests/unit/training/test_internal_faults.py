@@ -1,4 +1,6 @@
-"""A bug in unbroken turns a part off with one warning, and the job's result stays the same (I21, I23)."""
+"""A bug in unbroken turns a part off with one warning, and the job's result stays the same (I21,
+I23).
+"""
 
 import pkgutil
 import signal
@@ -26,7 +28,10 @@ UNPROTECTING = [
     "unbroken.training.session.session:Session.boundary",
     "unbroken.agent.heartbeat:Heartbeat.done",
 ]
-HARMLESS = ["unbroken.training.reporter:Reporter.committed", "unbroken.agent.watchdog:Watchdog.look"]
+HARMLESS = [
+    "unbroken.training.reporter:Reporter.committed",
+    "unbroken.agent.watchdog:Watchdog.look",
+]
 
 
 @pytest.fixture
@@ -56,7 +61,9 @@ def train(folder, at_step_3=lambda: None, **options):
     model = torch.nn.Sequential(torch.nn.Linear(2, 4), torch.nn.Dropout(), torch.nn.Linear(4, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     loader = torch.utils.data.DataLoader(torch.randn(8, 2), batch_size=2, shuffle=True)
-    run = folder and unbroken.follow(folder, model=model, optimizer=optimizer, loader=loader, lose_at_most="2 steps", **options)
+    run = folder and unbroken.follow(
+        folder, model=model, optimizer=optimizer, loader=loader, lose_at_most="2 steps", **options
+    )
     num_steps = 0
     for _ in run.epochs(2) if run else range(2):
         for batch in run.batches() if run else loader:
@@ -70,19 +77,30 @@ def train(folder, at_step_3=lambda: None, **options):
 
 
 @pytest.mark.parametrize("target", UNPROTECTING + HARMLESS)
-def test_a_bug_leaves_the_result_unchanged_and_the_views_say_what_is_lost(tmp_path, monkeypatch, caplog, target):
+def test_a_bug_leaves_the_result_unchanged_and_the_views_say_what_is_lost(
+    tmp_path, monkeypatch, caplog, target
+):
     assert train(tmp_path / "run", lambda: inject(monkeypatch, target, bug)) == train(None)
-    assert caplog.text.count("is turned off after an unexpected error") == 1 and "KeyError: 'injected'" in caplog.text
+    assert (
+        caplog.text.count("is turned off after an unexpected error") == 1
+        and "KeyError: 'injected'" in caplog.text
+    )
     threaded_agents.stop()
     view = Watcher(str(tmp_path / "run"), Options(), SystemClock()).update()
-    is_shown = any("is turned off" in concern.text for concern in concerns_of(view, view.nodes(), view.read_s))
+    is_shown = any(
+        "is turned off" in concern.text for concern in concerns_of(view, view.nodes(), view.read_s)
+    )
     assert is_shown == (target in UNPROTECTING)
 
 
 @pytest.mark.parametrize("target", [CAPTURE, HOOK])
 @pytest.mark.parametrize(
     "error",
-    [RuntimeError("CUDA error: uncorrectable ECC error encountered"), StepLost("a peer has gone"), ExchangeFailed("connection closed")],
+    [
+        RuntimeError("CUDA error: uncorrectable ECC error encountered"),
+        StepLost("a peer has gone"),
+        ExchangeFailed("connection closed"),
+    ],
     ids=["device", "lost step", "lost collective"],
 )
 @pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
@@ -103,7 +121,10 @@ def test_the_error_of_the_scripts_signal_handler_passes_through(tmp_path, monkey
     before = signal.signal(signal.SIGVTALRM, handler)
     try:
         with pytest.raises(LookupError, match="the script's own"):
-            train(tmp_path / "run", lambda: inject(monkeypatch, HOOK, lambda: signal.raise_signal(signal.SIGVTALRM)))
+            train(
+                tmp_path / "run",
+                lambda: inject(monkeypatch, HOOK, lambda: signal.raise_signal(signal.SIGVTALRM)),
+            )
     finally:
         signal.signal(signal.SIGVTALRM, before)
 

@@ -14,20 +14,33 @@ from torch.optim import SGD, AdamW, Optimizer
 from tests.rigs.step_rank import stack_of
 from unbroken.snapshot.capture.copying import Replicas
 from unbroken.state.flatten import Item
-from unbroken.training.memory_plan import RankMemory, future_moments, plan_memory, rank_memory, tensor_item
+from unbroken.training.memory_plan import (
+    RankMemory,
+    future_moments,
+    plan_memory,
+    rank_memory,
+    tensor_item,
+)
 
 GIB = 1 << 30
 
 
-@pytest.mark.parametrize("make", [AdamW, partial(AdamW, amsgrad=True), SGD, partial(SGD, momentum=0.9)])
-def test_the_slots_planned_before_the_first_step_fit_afterwards(make: Callable[..., Optimizer]) -> None:
+@pytest.mark.parametrize(
+    "make", [AdamW, partial(AdamW, amsgrad=True), SGD, partial(SGD, momentum=0.9)]
+)
+def test_the_slots_planned_before_the_first_step_fit_afterwards(
+    make: Callable[..., Optimizer],
+) -> None:
     model = nn.Sequential(nn.Linear(30, 20_000), nn.Linear(20_000, 40), nn.Linear(40, 9000))
     optimizer = make(model.parameters())
     stack, replicas = stack_of(model, optimizer), Replicas((0, 1, 2), (0, 1, 2))
 
     def sizes() -> list[int]:
         items, future = stack.collect({}, {}, {}), future_moments([optimizer])
-        return [rank_memory(items, future, rank=rank, replicas=replicas, gradient_bytes=0).slot_bytes for rank in range(3)]
+        return [
+            rank_memory(items, future, rank=rank, replicas=replicas, gradient_bytes=0).slot_bytes
+            for rank in range(3)
+        ]
 
     planned = sizes()
     model(torch.ones(1, 30)).sum().backward()
@@ -35,35 +48,67 @@ def test_the_slots_planned_before_the_first_step_fit_afterwards(make: Callable[.
     assert sizes() == pytest.approx(planned, abs=16 << 10)
 
 
-@pytest.mark.parametrize(("remote", "copied"), [(None, 0), (Replicas((8,), (8,)), 0), (Replicas((8,), ()), 3), (Replicas((), ()), 5)])
+@pytest.mark.parametrize(
+    ("remote", "copied"),
+    [(None, 0), (Replicas((8,), (8,)), 0), (Replicas((8,), ()), 3), (Replicas((), ()), 5)],
+)
 def test_a_peer_copies_only_what_no_other_node_holds(remote: Replicas | None, copied: int) -> None:
     def item(pointer: str, kind: str, **shard: tuple[int]) -> Item:
         found = tensor_item(pointer, torch.empty(GIB // 4, device="meta"), kind)
         return Item(replace(found.piece, **shard), found.data)
 
     shard = {"offsets": (0,), "global_shape": (GIB,)}
-    items = [item("/whole", "parameter"), item("/shard", "parameter", **shard), item("/base", "frozen", **shard)]
-    assert rank_memory(items, [], rank=0, replicas=Replicas((0,), (0,)), gradient_bytes=0, remote=remote).copy_bytes == copied * GIB
+    items = [
+        item("/whole", "parameter"),
+        item("/shard", "parameter", **shard),
+        item("/base", "frozen", **shard),
+    ]
+    assert (
+        rank_memory(
+            items, [], rank=0, replicas=Replicas((0,), (0,)), gradient_bytes=0, remote=remote
+        ).copy_bytes
+        == copied * GIB
+    )
 
 
 @pytest.mark.parametrize(("available", "host", "keeps_copies"), [(60, 40, True), (40, 20, False)])
-def test_peer_copies_are_given_up_before_a_slot_moves_to_disk(available: int, host: int, keeps_copies: bool) -> None:
+def test_peer_copies_are_given_up_before_a_slot_moves_to_disk(
+    available: int, host: int, keeps_copies: bool
+) -> None:
     plan = plan_memory([RankMemory(slot_bytes=10 * GIB)], available * GIB, peer_bytes=20 * GIB)
     assert (plan.host_bytes // GIB, plan.keeps_copies, plan.disk_bytes) == (host, keeps_copies, 0)
 
 
 def test_a_frozen_base_on_the_meta_device_counts_once_for_eight_replicas() -> None:
     adapters = [nn.Parameter(torch.empty(GIB // 256, device="meta")) for _ in range(64)]
-    items = [tensor_item(f"/base/{i}", torch.empty(GIB // 64, device="meta"), "frozen") for i in range(14 * 16)]
-    items += [tensor_item(f"/adapter/{i}", adapter, "parameter") for i, adapter in enumerate(adapters)]
+    items = [
+        tensor_item(f"/base/{i}", torch.empty(GIB // 64, device="meta"), "frozen")
+        for i in range(14 * 16)
+    ]
+    items += [
+        tensor_item(f"/adapter/{i}", adapter, "parameter") for i, adapter in enumerate(adapters)
+    ]
     future, replicas = future_moments([AdamW(adapters)]), Replicas(tuple(range(8)), tuple(range(8)))
-    plan = plan_memory([rank_memory(items, future, rank=rank, replicas=replicas, gradient_bytes=GIB) for rank in range(8)], 512 * GIB)
+    plan = plan_memory(
+        [
+            rank_memory(items, future, rank=rank, replicas=replicas, gradient_bytes=GIB)
+            for rank in range(8)
+        ],
+        512 * GIB,
+    )
     assert plan.host_bytes == pytest.approx((14 + 2 * 3) * GIB, rel=0.01)
     assert 52 << 20 < plan.device_bytes - GIB <= 64 * 10**6
 
 
-@pytest.mark.parametrize(("available", "in_memory", "on_disk"), [(100, 50, 0), (70, 40, 10), (60, 20, 30), (30, 0, 50), (0, 0, 50)])
-def test_slots_move_to_disk_until_training_has_room(available: int, in_memory: int, on_disk: int) -> None:
-    rank = RankMemory(slot_bytes=10 * GIB, frozen_bytes=5 * GIB, buffer_bytes=GIB, growth_bytes=4 * GIB)
+@pytest.mark.parametrize(
+    ("available", "in_memory", "on_disk"),
+    [(100, 50, 0), (70, 40, 10), (60, 20, 30), (30, 0, 50), (0, 0, 50)],
+)
+def test_slots_move_to_disk_until_training_has_room(
+    available: int, in_memory: int, on_disk: int
+) -> None:
+    rank = RankMemory(
+        slot_bytes=10 * GIB, frozen_bytes=5 * GIB, buffer_bytes=GIB, growth_bytes=4 * GIB
+    )
     plan = plan_memory([rank, rank], available * GIB)
     assert (plan.snapshot_bytes // GIB, plan.disk_bytes // GIB) == (in_memory, on_disk)

@@ -24,7 +24,9 @@ def train(directory, after_step):
     model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Dropout(), nn.Linear(4, 4))
     model.twin = nn.Parameter(model[0].weight.data)
     optimizer, extras = torch.optim.AdamW(model.parameters()), {"seen": 0}
-    run = unbroken.follow(directory, model=model, optimizer=optimizer, extras=extras, snapshot_every="1 steps")
+    run = unbroken.follow(
+        directory, model=model, optimizer=optimizer, extras=extras, snapshot_every="1 steps"
+    )
     job = SimpleNamespace(model=model, optimizer=optimizer, extras=extras, run=run)
     with contextlib.closing(run):
         for index in run.steps(STEPS):
@@ -60,9 +62,15 @@ CHANGES = {
     "an entry that is no tensor": lambda job: moments(job).update(spare=job.extras["seen"]),
     "tied entries": lambda job: moments(job).update(spare=moments(job)["exp_avg"]),
     "state that moves to another weight": move_state,
-    "state of no parameter": lambda job: job.optimizer.state.update(scale={"value": torch.ones(())}),
-    "weights that are no longer tied": lambda job: setattr(job.model.twin, "data", torch.rand(4, 4)),
-    "the first rank's buffers": lambda job: setattr(models(job), "first_ranks_buffers", {"1.running_mean": torch.rand(4)}),
+    "state of no parameter": lambda job: job.optimizer.state.update(
+        scale={"value": torch.ones(())}
+    ),
+    "weights that are no longer tied": lambda job: setattr(
+        job.model.twin, "data", torch.rand(4, 4)
+    ),
+    "the first rank's buffers": lambda job: setattr(
+        models(job), "first_ranks_buffers", {"1.running_mean": torch.rand(4)}
+    ),
     "a summed buffer": lambda job: models(job).summed.add("1.num_batches_tracked"),
     "a mode": lambda job: job.model[2].eval(),
     "a new extra": lambda job: job.extras.update(best=torch.ones(3)),
@@ -93,7 +101,9 @@ def test_the_outline_gives_the_pieces_of_a_walk(directory, pairs, change):
             CHANGES[change](job)
 
     train(directory, after_step)
-    assert len(pairs) == (2 if change == "the first rank's buffers" else STEPS), "with those, every boundary walks the state"
+    assert len(pairs) == (2 if change == "the first rank's buffers" else STEPS), (
+        "with those, every boundary walks the state"
+    )
     for outlined, walked in pairs:
         assert outlined == walked
 
@@ -109,7 +119,9 @@ def test_memory_snapshots_neither_walk_the_state_nor_keep_replaced_tensors(direc
             job.run.save(wait=True)  # no slot is pinned afterwards
         if step == 2:
             monkeypatch.setattr(TrainingState, "collect", counted(TrainingState.collect))
-            monkeypatch.setattr(optimizer_pieces, "_state_items", counted(optimizer_pieces._state_items))
+            monkeypatch.setattr(
+                optimizer_pieces, "_state_items", counted(optimizer_pieces._state_items)
+            )
         if step == STEPS - 1:
             assert job.run._loop._session.checkpointer._snapshots.fingerprints[0] > 1
             replaced.append(weakref.ref(moments(job)["exp_avg"]))

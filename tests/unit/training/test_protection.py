@@ -15,11 +15,17 @@ def watch():
     notes = []
     link = AgentClient(SimpleNamespace(send=lambda note, _: notes.append(note.facts)), None)
     link._note(Committed(step=10, generation=0, milestone=False, state_root="", seconds=0.0))
-    context = SimpleNamespace(link=link, exchange=SimpleNamespace(rank=0), config=configure("1s", "auto", {"if_unprotected": "stop"}))
+    context = SimpleNamespace(
+        link=link,
+        exchange=SimpleNamespace(rank=0),
+        config=configure("1s", "auto", {"if_unprotected": "stop"}),
+    )
     return Protection(context, 0), link, notes
 
 
-@pytest.mark.parametrize(("cause", "remedy"), [({}, "free space"), ({"diverged": True}, "reduce their gradients")])
+@pytest.mark.parametrize(
+    ("cause", "remedy"), [({}, "free space"), ({"diverged": True}, "reduce their gradients")]
+)
 def test_I21_a_failed_save_counts_once_training_has_gone_on(cause, remedy):
     protection, link, notes = watch()
     link.failures.append(Failed(step=20, generation=0, text="/model/weight", **cause))
@@ -36,7 +42,13 @@ def test_I21_a_failed_save_counts_once_training_has_gone_on(cause, remedy):
 
 
 @pytest.mark.parametrize(
-    "failure", [{"step": 20, "poisoned": True}, {"step": 20, "fenced": True}, {"step": 20, "abandoned": True}, {"step": 5}]
+    "failure",
+    [
+        {"step": 20, "poisoned": True},
+        {"step": 20, "fenced": True},
+        {"step": 20, "abandoned": True},
+        {"step": 5},
+    ],
 )
 def test_a_failure_that_is_handled_elsewhere_or_overtaken_does_not_count(failure):
     protection, link, notes = watch()

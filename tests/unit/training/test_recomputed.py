@@ -1,4 +1,6 @@
-"""Repeated steps are compared with the earlier attempt's, even if its journal reaches the storage after the restart."""
+"""Repeated steps are compared with the earlier attempt's, even if its journal reaches the storage
+after the restart.
+"""
 
 from types import SimpleNamespace
 
@@ -17,8 +19,12 @@ class Storage:
     def __init__(self, monkeypatch, arrives_s):
         self.now_s = 0.0
         record = StepRecord(step=5, units=UNITS, num_samples=1, loss="1" * 16, clock=(), time_s=0.0)
-        monkeypatch.setattr(recomputed, "read_ends", lambda *_: (None, [record] * (self.now_s >= arrives_s)))
-        self.steps = recomputed.RecomputedSteps(None, "main", SimpleNamespace(generation=1, step=4, last_step=5), self)
+        monkeypatch.setattr(
+            recomputed, "read_ends", lambda *_: (None, [record] * (self.now_s >= arrives_s))
+        )
+        self.steps = recomputed.RecomputedSteps(
+            None, "main", SimpleNamespace(generation=1, step=4, last_step=5), self
+        )
 
     def monotonic(self):
         return self.now_s

@@ -1,4 +1,6 @@
-"""A rewind copies only what the run's source does not hold, and reads back only what the repeated code has changed."""
+"""A rewind copies only what the run's source does not hold, and reads back only what the repeated
+code has changed.
+"""
 
 from contextlib import nullcontext
 
@@ -11,11 +13,17 @@ from tests.rigs.step_rank import pieces_of, stack_of
 from unbroken.snapshot.slots import Hashes, checksum
 from unbroken.training.rewind import RestoreSource, Rewind
 
-FROZEN, TRAINED, AVERAGE = "/model/parameters/0.weight", "/model/parameters/1.weight", "/extras/average/weight"
+FROZEN, TRAINED, AVERAGE = (
+    "/model/parameters/0.weight",
+    "/model/parameters/1.weight",
+    "/extras/average/weight",
+)
 
 
 class Resumed:
-    """A trained state with large tensors in the model, the optimizer and an extra, and a source that holds all of it."""
+    """A trained state with large tensors in the model, the optimizer and an extra, and a source
+    that holds all of it.
+    """
 
     def __init__(self):
         torch.manual_seed(0)
@@ -25,7 +33,10 @@ class Resumed:
         self.optimizer.step()
         self.state = stack_of(self.model, self.optimizer, average=self.average)
         self.saved, self.asked = pieces_of(self.state), set()
-        hashes = {pointer: Hashes(checksum(data), checksum(data)) for pointer, (_, data) in self.saved.items()}
+        hashes = {
+            pointer: Hashes(checksum(data), checksum(data))
+            for pointer, (_, data) in self.saved.items()
+        }
         self.source = RestoreSource(hashes, self.read)
 
     def read(self, pointers):
@@ -39,14 +50,24 @@ class Resumed:
         (lambda job: job.model[1].bias.data.zero_(), set()),
         (lambda job: job.model[0].weight.data.mul_(2), {FROZEN}),
         (lambda job: job.average.load_state_dict(job.model[1].state_dict()), {AVERAGE}),
-        (lambda job: job.optimizer.state.clear(), {"/optimizer/state/1.weight/exp_avg", "/optimizer/state/1.weight/exp_avg_sq"}),
+        (
+            lambda job: job.optimizer.state.clear(),
+            {"/optimizer/state/1.weight/exp_avg", "/optimizer/state/1.weight/exp_avg_sq"},
+        ),
     ],
     ids=["small", "frozen", "extra", "optimizer"],
 )
 def test_only_changed_large_tensors_are_read_again(code, read_again):
     job = Resumed()
     rewind = Rewind(job.state, job.source)
-    assert max(len(data) for pointer, (_, data) in rewind._copies.items() if not pointer.startswith("/rng")) < 80 * 80 * 4
+    assert (
+        max(
+            len(data)
+            for pointer, (_, data) in rewind._copies.items()
+            if not pointer.startswith("/rng")
+        )
+        < 80 * 80 * 4
+    )
     code(job)
     rewind.apply()
     assert job.asked == read_again

@@ -26,9 +26,19 @@ def advice(view):
 def test_every_bad_node_is_named_in_the_banner(state, finding):
     for members in (["good", "bad"], ["good"]):
         for drains in ([], [Drain("bad", "errors", "risk", 0)]):
-            verdicts = [NodeVerdict("good"), NodeVerdict("bad", finding.severity, reasons=(finding,))]
+            verdicts = [
+                NodeVerdict("good"),
+                NodeVerdict("bad", finding.severity, reasons=(finding,)),
+            ]
             health = JobHealth(0, verdicts, links={name: [] for name in members}, drains=drains)
-            status = Status(state=state, detail="", step=5, total_steps=5, ranks=len(members), nodes=len(members))
+            status = Status(
+                state=state,
+                detail="",
+                step=5,
+                total_steps=5,
+                ranks=len(members),
+                nodes=len(members),
+            )
             page = dashboard_page(View(directory="run", read_s=0, status=status, health=health), 0)
             assert "No action needed" not in page and f"<strong>bad is {finding.severity}" in page
 
@@ -37,7 +47,14 @@ def test_a_stopped_run_keeps_its_bad_nodes_and_its_corruption(tmp_path):
     run = TimedRun(tmp_path, total_steps=30)
     run.start()
     run.train(20)
-    found = Corruption(step=20, kind="state", reason="replicas differ", verified_step=10, ranks=(1,), devices=("gpu-0001 cuda:1",))
+    found = Corruption(
+        step=20,
+        kind="state",
+        reason="replicas differ",
+        verified_step=10,
+        ranks=(1,),
+        devices=("gpu-0001 cuda:1",),
+    )
     run.event("corruption", **msgspec.to_builtins(found))
     run.event("rollback", reason="in any wording")
     run.start(10)
@@ -53,12 +70,27 @@ def test_a_stopped_run_keeps_its_bad_nodes_and_its_corruption(tmp_path):
 
 
 def live_view(health):
-    return View(directory="run", read_s=0, status=Status(state="running", detail="", step=5, ranks=8, nodes=8), health=health)
+    return View(
+        directory="run",
+        read_s=0,
+        status=Status(state="running", detail="", step=5, ranks=8, nodes=8),
+        health=health,
+    )
 
 
 def test_each_node_has_its_own_reason():
-    reasons = {"a": "ECC errors", "b": "too hot", "c": "ECC errors", "d": "slow", "e": "bad link", "f": "bad drive"}
-    verdicts = [NodeVerdict(name, "suspect", reasons=(Finding("gpu0", "suspect", "", why, ""),)) for name, why in reasons.items()]
+    reasons = {
+        "a": "ECC errors",
+        "b": "too hot",
+        "c": "ECC errors",
+        "d": "slow",
+        "e": "bad link",
+        "f": "bad drive",
+    }
+    verdicts = [
+        NodeVerdict(name, "suspect", reasons=(Finding("gpu0", "suspect", "", why, ""),))
+        for name, why in reasons.items()
+    ]
     view = live_view(JobHealth(0, verdicts, links={name: [] for name in reasons}))
     assert [one.text for one in concerns_of(view, view.nodes(), 0)] == [
         "a and c are suspect: gpu0, ECC errors.",
@@ -73,18 +105,36 @@ def test_a_corruption_is_stated_once(tmp_path, is_node_named):
     run = TimedRun(tmp_path)
     run.start()
     run.train(20)
-    found = Corruption(step=20, kind="state", reason="replicas differ", verified_step=10, ranks=(1,), devices=("gpu-0001 cuda:1",))
+    found = Corruption(
+        step=20,
+        kind="state",
+        reason="replicas differ",
+        verified_step=10,
+        ranks=(1,),
+        devices=("gpu-0001 cuda:1",),
+    )
     run.event("corruption", **msgspec.to_builtins(found))
     run.event("rollback", reason="in any wording")
     run.start(10)
     run.train(5)
     run.renew_lease()
-    write_health(run, 2, {1: Finding("cuda:1", "suspect", "corruption", str(found), "")} if is_node_named else {})
+    write_health(
+        run,
+        2,
+        {1: Finding("cuda:1", "suspect", "corruption", str(found), "")} if is_node_named else {},
+    )
     view = Watcher(str(tmp_path), Options(), run).update()
-    assert dashboard_page(view, view.read_s).partition('id="tiles"')[0].count("replicas differ") == 1
+    assert (
+        dashboard_page(view, view.read_s).partition('id="tiles"')[0].count("replicas differ") == 1
+    )
 
 
 def test_a_job_that_mostly_waits_for_data_is_told():
-    starved, fed = (live_view(JobHealth(0, rank_times={0: RankTimes(0.06, 0.01, loader_s)})) for loader_s in (1.01, 0.05))
-    assert "<strong>The job mostly waits for data: 1.01 s of each 1.08 s step." in dashboard_page(starved, 0)
+    starved, fed = (
+        live_view(JobHealth(0, rank_times={0: RankTimes(0.06, 0.01, loader_s)}))
+        for loader_s in (1.01, 0.05)
+    )
+    assert "<strong>The job mostly waits for data: 1.01 s of each 1.08 s step." in dashboard_page(
+        starved, 0
+    )
     assert "No action needed" in dashboard_page(fed, 0)

@@ -25,7 +25,14 @@ from unbroken.web.fleet import key_of
 from unbroken.web.server import make_app
 from unbroken.web.watcher import Options
 
-STATES = {"z/damaged": "damaged", MARKUP: "dead", "stalled": "stalled", "stopped": "stopped", "live": "running", "a/b/done": "finished"}
+STATES = {
+    "z/damaged": "damaged",
+    MARKUP: "dead",
+    "stalled": "stalled",
+    "stopped": "stopped",
+    "live": "running",
+    "a/b/done": "finished",
+}
 """Most urgent first."""
 
 
@@ -56,19 +63,42 @@ def test_runs_that_need_action_come_first(team, monkeypatch, seconds_for_histori
     monkeypatch.setattr(many_runs, "STATUS_READING_S", seconds_for_histories)
     answer = json.loads(output("status", team, "--json"))
     assert [run["name"] for run in answer["runs"]] == list(STATES)
-    assert [run["state"] for run in answer["runs"]] == ["unreadable", "dead", "stalled", "stopped", "running", "finished"]
-    assert [run["level"] for run in answer["runs"]] == ["act", "act", "act", "watch", "fine", "fine"]
+    assert [run["state"] for run in answer["runs"]] == [
+        "unreadable",
+        "dead",
+        "stalled",
+        "stopped",
+        "running",
+        "finished",
+    ]
+    assert [run["level"] for run in answer["runs"]] == [
+        "act",
+        "act",
+        "act",
+        "watch",
+        "fine",
+        "fine",
+    ]
     assert answer["totals"]["unread"] == (1 if seconds_for_histories else 6)
 
 
 def test_the_totals_are_the_sums_of_the_single_reports(team):
     totals = json.loads(output("report", team, "--json"))["totals"]
     single = json.loads(output("report", team / "live", "--json"))
-    lost = {cause: 5 * hours for cause, hours in single["device_hours"].items() if hours and cause != "productive"}
+    lost = {
+        cause: 5 * hours
+        for cause, hours in single["device_hours"].items()
+        if hours and cause != "productive"
+    }
     assert totals["by_cause"] == pytest.approx(lost, abs=0.01)
     incident_h = sum(single["incidents"][0]["lost_s"].values()) * 32 / 3600
-    assert [(one["node"], one["failures"]) for one in totals["by_node"]] == [("gpu-3", 4), ("gpu-7", 1)]
-    assert [one["gpu_hours"] for one in totals["by_node"]] == pytest.approx([4 * incident_h, incident_h], abs=0.01)
+    assert [(one["node"], one["failures"]) for one in totals["by_node"]] == [
+        ("gpu-3", 4),
+        ("gpu-7", 1),
+    ]
+    assert [one["gpu_hours"] for one in totals["by_node"]] == pytest.approx(
+        [4 * incident_h, incident_h], abs=0.01
+    )
 
 
 def test_an_error_of_the_script_does_not_count_for_its_node(tmp_path):
@@ -78,31 +108,55 @@ def test_an_error_of_the_script_does_not_count_for_its_node(tmp_path):
         run.train(3)
         run.start(run.step, after_s=9)
         run.event("recovery", rank=1, node=kind, cause={"kind": kind, "rank": 1, "node": kind})
-    assert [one["node"] for one in json.loads(output("report", tmp_path, "--json"))["totals"]["by_node"]] == ["device"]
+    assert [
+        one["node"] for one in json.loads(output("report", tmp_path, "--json"))["totals"]["by_node"]
+    ] == ["device"]
 
 
 def test_names_stay_text(team, tmp_path):
     text = output("report", team, "--html", tmp_path / "page.html")
     assert MARKUP[:-4] in text and "\x1b" not in text
     client = TestClient(make_app(loaded(team), None, SystemClock()), base_url="http://localhost")
-    for page in ((tmp_path / "page.html").read_text(), client.get("/").text, client.get(f"/runs/{key_of(MARKUP)}/").text):
+    for page in (
+        (tmp_path / "page.html").read_text(),
+        client.get("/").text,
+        client.get(f"/runs/{key_of(MARKUP)}/").text,
+    ):
         assert "&lt;img" in page and "<img" not in page and "\x1b" not in page
 
 
 def test_one_server_has_each_run_its_metrics_and_their_curves(team):
-    client = TestClient(make_app(loaded(team), "s3cret", SystemClock()), base_url="http://localhost")
+    client = TestClient(
+        make_app(loaded(team), "s3cret", SystemClock()), base_url="http://localhost"
+    )
     paths = [f"/runs/{key_of('live')}/{path}" for path in ("", "charts/metrics", "static/live.js")]
     assert {client.get(path).status_code for path in ("/", "/metrics", *paths)} == {401}
     client.headers["Authorization"] = "Bearer s3cret"
-    assert [client.get(path).status_code for path in (*paths, "/runs/none/")] == [200, 200, 200, 404]
+    assert [client.get(path).status_code for path in (*paths, "/runs/none/")] == [
+        200,
+        200,
+        200,
+        404,
+    ]
 
     families = list(text_string_to_metric_families(client.get("/metrics").text))
     assert len({family.name for family in families}) == len(families)
-    steps = {one.labels["run"]: one.value for family in families for one in family.samples if one.name == "unbroken_step"}
+    steps = {
+        one.labels["run"]: one.value
+        for family in families
+        for one in family.samples
+        if one.name == "unbroken_step"
+    }
     assert len(steps) == 5 and steps[f"{team}/live"] == 40
 
-    panel = client.get("/charts/metrics", params={"runs": f"{key_of('live')},{key_of('stopped')}", "search": "loss"}).json()
-    assert [(line["name"], line["x"][-1]) for line in panel["charts"][0]["lines"]] == [("live", 40), ("stopped", 40)]
+    panel = client.get(
+        "/charts/metrics",
+        params={"runs": f"{key_of('live')},{key_of('stopped')}", "search": "loss"},
+    ).json()
+    assert [(line["name"], line["x"][-1]) for line in panel["charts"][0]["lines"]] == [
+        ("live", 40),
+        ("stopped", 40),
+    ]
 
 
 def test_a_job_in_an_outage_is_listed_as_waiting_even_before_its_first_step(tmp_path):
@@ -128,9 +182,16 @@ def test_runs_come_and_go(tmp_path):
 def test_links_count_once_and_a_run_is_not_a_folder_of_runs(team, tmp_path):
     for name, target in {"one": team / "live", "two": team / "live", "loop": tmp_path}.items():
         (tmp_path / name).symlink_to(target)
-    shutil.copytree(team / "stopped", tmp_path / "headless", ignore=shutil.ignore_patterns("run.json"))
+    shutil.copytree(
+        team / "stopped", tmp_path / "headless", ignore=shutil.ignore_patterns("run.json")
+    )
     assert list(find_runs(str(tmp_path))) == ["headless", "one"]
-    assert find_runs(str(team / "live")) == find_runs(str(tmp_path / "headless")) == find_runs(str(tmp_path / "absent")) == {}
+    assert (
+        find_runs(str(team / "live"))
+        == find_runs(str(tmp_path / "headless"))
+        == find_runs(str(tmp_path / "absent"))
+        == {}
+    )
 
 
 def test_a_prefix_of_a_bucket(team, monkeypatch):
@@ -162,4 +223,6 @@ def test_one_run_says_how_it_ended(team):
     assert json.loads(output("status", team / "a/b/done", "--json"))["state"] == "stopped"
     stopped = output("status", team / "stopped")
     assert "time limit" in stopped and "job: slurm 4700" in stopped
-    assert "unfinished" in output("report", team / "stopped") and "unfinished" not in output("report", team / "a/b/done")
+    assert "unfinished" in output("report", team / "stopped") and "unfinished" not in output(
+        "report", team / "a/b/done"
+    )

@@ -41,9 +41,18 @@ def client(watcher: Watcher, token: str | None = None) -> TestClient:
 
 @pytest.mark.long
 def test_without_a_token_only_loopback_names_are_answered(watcher) -> None:
-    hosts = {"localhost:1": 200, "127.0.0.1": 200, "[::1]:80": 200, "localhost.example": 403, "[": 403, "": 403}
+    hosts = {
+        "localhost:1": 200,
+        "127.0.0.1": 200,
+        "[::1]:80": 200,
+        "localhost.example": 403,
+        "[": 403,
+        "": 403,
+    }
     for path in ("/", "/metrics", "/charts/metrics", "/static/live.js"):
-        assert {host: client(watcher).get(path, headers={"Host": host}).status_code for host in hosts} == hosts
+        assert {
+            host: client(watcher).get(path, headers={"Host": host}).status_code for host in hosts
+        } == hosts
 
 
 def test_with_a_token_every_request_needs_it(watcher) -> None:
@@ -52,41 +61,94 @@ def test_with_a_token_every_request_needs_it(watcher) -> None:
         for wrong in ("", "Bearer", "Bearer s3", "Basic !", "s3:cret"):
             assert guarded.get(path, headers={"Authorization": wrong}).status_code == 401
         assert guarded.get(path, auth=("anyone", "s3:cret")).status_code == 200
-        assert guarded.get(path, headers={"Authorization": "Bearer s3:cret", "Host": "login.example"}).status_code == 200
+        assert (
+            guarded.get(
+                path, headers={"Authorization": "Bearer s3:cret", "Host": "login.example"}
+            ).status_code
+            == 200
+        )
 
 
 def test_it_is_read_only_and_refuses_bad_queries(watcher) -> None:
-    assert [client(watcher).post("/").status_code, client(watcher).get("/run.json").status_code] == [405, 404]
-    assert [client(watcher).get(f"/?metric=none&last={last}").status_code for last in ("1", "-1", "9" * 5000)] == [200, 400, 400]
-    assert "default-src 'none'" in (policy := client(watcher).get("/").headers["Content-Security-Policy"]) and "unsafe" not in policy
+    assert [
+        client(watcher).post("/").status_code,
+        client(watcher).get("/run.json").status_code,
+    ] == [405, 404]
+    assert [
+        client(watcher).get(f"/?metric=none&last={last}").status_code
+        for last in ("1", "-1", "9" * 5000)
+    ] == [200, 400, 400]
+    assert (
+        "default-src 'none'"
+        in (policy := client(watcher).get("/").headers["Content-Security-Policy"])
+        and "unsafe" not in policy
+    )
 
 
 def test_only_the_listed_files_and_charts_are_served(watcher) -> None:
     web = ROOT / "unbroken/web"
-    assert set(ASSETS) == {str(path.relative_to(web)) for path in web.glob("static/**/*") if path.suffix in (".js", ".css")}
-    assert [client(watcher).get(f"/{name}").content for name in ASSETS] == [(web / name).read_bytes() for name in ASSETS]
-    assert {client(watcher).get(path).status_code for path in ("/static/%2e%2e/server.py", "/static/uplot", "/charts/other")} == {404}
+    assert set(ASSETS) == {
+        str(path.relative_to(web))
+        for path in web.glob("static/**/*")
+        if path.suffix in (".js", ".css")
+    }
+    assert [client(watcher).get(f"/{name}").content for name in ASSETS] == [
+        (web / name).read_bytes() for name in ASSETS
+    ]
+    assert {
+        client(watcher).get(path).status_code
+        for path in ("/static/%2e%2e/server.py", "/static/uplot", "/charts/other")
+    } == {404}
 
 
 @pytest.mark.parametrize("source", ["metrics", "devices", "ranks"])
 def test_any_zoom_is_drawn_or_refused(watcher, source) -> None:
-    zooms = {"10,20": 200, "-9,-8": 200, "1e14,2e14": 200, "0,1e14": 200, "5": 400, "5,5": 400, "9,1": 400, "nan,1": 400, "0,inf": 400}
-    assert {zoom: client(watcher).get(f"/charts/{source}", params={"zoom": zoom}).status_code for zoom in zooms} == zooms
+    zooms = {
+        "10,20": 200,
+        "-9,-8": 200,
+        "1e14,2e14": 200,
+        "0,1e14": 200,
+        "5": 400,
+        "5,5": 400,
+        "9,1": 400,
+        "nan,1": 400,
+        "0,inf": 400,
+    }
+    assert {
+        zoom: client(watcher).get(f"/charts/{source}", params={"zoom": zoom}).status_code
+        for zoom in zooms
+    } == zooms
 
 
 def test_the_devices_are_those_of_the_worst_node_unless_another_is_chosen(watcher) -> None:
     def last_values(node: str, title: str) -> dict[str, float]:
         charts = client(watcher).get("/charts/devices", params={"node": node}).json()["charts"]
-        return {line["name"]: line["y"][-1] for chart in charts if chart["name"] == title for line in chart["lines"]}
+        return {
+            line["name"]: line["y"][-1]
+            for chart in charts
+            if chart["name"] == title
+            for line in chart["lines"]
+        }
 
-    assert last_values("", "corrected ECC errors") == {f"gpu{index}": 900 * (index == 3) for index in range(8)}
+    assert last_values("", "corrected ECC errors") == {
+        f"gpu{index}": 900 * (index == 3) for index in range(8)
+    }
     assert last_values("gpu-0012", "temperature (°C)")["gpu6"] == pytest.approx(91, abs=2)
-    assert client(watcher).get("/charts/devices?node=..").json()["note"] == "No node of the job has this name."
+    assert (
+        client(watcher).get("/charts/devices?node=..").json()["note"]
+        == "No node of the job has this name."
+    )
 
 
 def test_the_metrics_agree_with_the_run_and_with_their_users(watcher) -> None:
-    samples = [one for family in text_string_to_metric_families(client(watcher).get("/metrics").text) for one in family.samples]
-    values = {(one.name.removeprefix("unbroken_"), *one.labels.values()): one.value for one in samples}
+    samples = [
+        one
+        for family in text_string_to_metric_families(client(watcher).get("/metrics").text)
+        for one in family.samples
+    ]
+    values = {
+        (one.name.removeprefix("unbroken_"), *one.labels.values()): one.value for one in samples
+    }
     expected = {
         ("step",): 3000,
         ("state", "running"): 1,
@@ -99,10 +161,20 @@ def test_the_metrics_agree_with_the_run_and_with_their_users(watcher) -> None:
     }
     assert {key: values[key] for key in expected} == expected
     names = {one.name for one in samples}
-    used = (ROOT / "examples/monitoring/alerts.yml").read_text() + str(json.loads((ROOT / "examples/monitoring/grafana.json").read_text()))
+    used = (ROOT / "examples/monitoring/alerts.yml").read_text() + str(
+        json.loads((ROOT / "examples/monitoring/grafana.json").read_text())
+    )
     assert set(re.findall(r"unbroken_\w+", used)) <= names
-    of_folder = {one.name for family in FleetCollector({"run": watcher.view}, watcher.view.read_s).collect() for one in family.samples}
-    assert names < of_folder == set(re.findall(r"unbroken_\w+", (ROOT / "docs/monitoring.md").read_text()))
+    of_folder = {
+        one.name
+        for family in FleetCollector({"run": watcher.view}, watcher.view.read_s).collect()
+        for one in family.samples
+    }
+    assert (
+        names
+        < of_folder
+        == set(re.findall(r"unbroken_\w+", (ROOT / "docs/monitoring.md").read_text()))
+    )
 
 
 def test_it_waits_for_a_run_and_says_when_it_cannot_read(tmp_path, monkeypatch) -> None:
@@ -113,9 +185,13 @@ def test_it_waits_for_a_run_and_says_when_it_cannot_read(tmp_path, monkeypatch) 
     try:
         assert "Waiting for the run" in client(watcher).get("/").text
         (tmp_path / "run.json").write_text("damaged")
-        wait_until(lambda: "The run folder cannot be read" in client(watcher).get("/").text, "the error")
+        wait_until(
+            lambda: "The run folder cannot be read" in client(watcher).get("/").text, "the error"
+        )
         (tmp_path / "run.json").unlink()
-        wait_until(lambda: "Waiting for the run" in client(watcher).get("/").text, "the end of the error")
+        wait_until(
+            lambda: "Waiting for the run" in client(watcher).get("/").text, "the end of the error"
+        )
     finally:
         stop.set()
         thread.join()

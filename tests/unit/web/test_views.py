@@ -40,12 +40,16 @@ def run(tmp_path: Path) -> TimedRun:
 
 @pytest.fixture
 def watcher(run: TimedRun) -> Watcher:
-    return Watcher(str(run.folder), Options(price=Money(3600 / 8)), run)  # a second of the job costs 1
+    # A second of the job costs 1.
+    return Watcher(str(run.folder), Options(price=Money(3600 / 8)), run)
 
 
 def concerns(watcher: Watcher) -> dict[str, str]:
     view = watcher.update()
-    return {one.kind: f"{one.text} {one.command}" for one in concerns_of(view, view.nodes(), view.read_s)}
+    return {
+        one.kind: f"{one.text} {one.command}"
+        for one in concerns_of(view, view.nodes(), view.read_s)
+    }
 
 
 def test_following_reads_each_line_once_and_agrees_with_one_read(run, watcher, monkeypatch) -> None:
@@ -81,7 +85,10 @@ def test_a_failure_shows_before_the_next_steps_reach_the_file(run, watcher) -> N
     run.renew_lease()
     assert list(concerns(watcher)) == ["recovering"]
     page = dashboard_page(watcher.view, watcher.view.read_s)
-    assert "(rank 1: SIGKILL) and cost 13.0 s (13.00 at 450.00 per GPU-hour). The run resumed from step 20." in page
+    assert (
+        "(rank 1: SIGKILL) and cost 13.0 s (13.00 at 450.00 per GPU-hour). The run resumed from "
+        "step 20." in page
+    )
 
 
 def test_checkpoints_stand_in_for_steps_that_are_not_journalled(run, watcher) -> None:
@@ -132,7 +139,10 @@ def test_dead_stopped_and_finished_runs(run, watcher) -> None:
     run.start(30)
     run.train(970)
     run.event("closed")
-    assert concerns(watcher) == {} and "finished" in dashboard_page(watcher.view, watcher.view.read_s).partition("</title>")[0]
+    assert (
+        concerns(watcher) == {}
+        and "finished" in dashboard_page(watcher.view, watcher.view.read_s).partition("</title>")[0]
+    )
 
 
 def test_a_crash_loop_needs_action_until_the_run_gets_past_it(run, watcher) -> None:
@@ -155,10 +165,14 @@ def test_a_failed_checkpoint_needs_action_until_one_succeeds(run, watcher) -> No
 def test_nodes_with_their_health_and_what_their_loss_would_cost(run, watcher) -> None:
     run.start(20, killed=True)  # an outage of 5 s
     run.train(10)
-    run.renew_lease(nodes=4, clocks={"peer": [{"first_rank": 2, "last_rank": 5, "generation": 1, "step": 28}]})
+    run.renew_lease(
+        nodes=4, clocks={"peer": [{"first_rank": 2, "last_rank": 5, "generation": 1, "step": 28}]}
+    )
     write_health(run, 4, {2: ECC, 3: HOT}, name="a b{}")
     found = concerns(watcher)
-    assert list(found) == ["node_failing", "node_suspect"] and found["node_failing"].endswith(f"unbroken drain {run.folder} 'a b2'")
+    assert list(found) == ["node_failing", "node_suspect"] and found["node_failing"].endswith(
+        f"unbroken drain {run.folder} 'a b2'"
+    )
     on_disk, on_peer = Exposure("disk", 10, 15, Money(15)), Exposure("peer", 2, 7, Money(7))
     assert [node.exposure for node in watcher.view.nodes()] == [on_disk, on_peer, on_peer, on_disk]
     assert watcher.view.snapshots() == {"disk": 20}, "peers have only some ranks"
@@ -175,7 +189,11 @@ def test_a_script_that_only_uses_the_launcher(run, tmp_path) -> None:
     assert list(concerns(watcher)) == ["dead"]
 
 
-@pytest.mark.parametrize("folder", sorted(Path(__file__).parents[2].glob("golden/v*/run")), ids=lambda folder: folder.parent.name)
+@pytest.mark.parametrize(
+    "folder",
+    sorted(Path(__file__).parents[2].glob("golden/v*/run")),
+    ids=lambda folder: folder.parent.name,
+)
 def test_released_folders(run, folder) -> None:
     view = Watcher(str(folder), Options(), run).update()
     assert f"{view.history.ledger.ettr:.1%}" in dashboard_page(view, view.read_s)
@@ -195,7 +213,9 @@ def test_users_text_stays_text(run, tmp_path) -> None:
 
 def test_the_age_of_the_last_step_is_shown_in_every_state(run, watcher) -> None:
     def age(view) -> tuple[str, str]:
-        return re.search(r'<h2>Last step</h2><b(?: class="(\w+)")?>(.*?)</b>', dashboard_page(view, view.read_s)).groups()
+        return re.search(
+            r'<h2>Last step</h2><b(?: class="(\w+)")?>(.*?)</b>', dashboard_page(view, view.read_s)
+        ).groups()
 
     run.now_s += 12
     assert age(watcher.update(with_history=False)) == age(watcher.update()) == (None, "12 s ago")
@@ -227,14 +247,17 @@ def test_a_corruption_is_described_once_in_a_report(run, watcher) -> None:
     assert report_page("run", watcher.update().history).count(str(found)) == 1
     run.event("rollback", reason=str(found))
     run.start(20)
-    page = re.sub("<title>.*?</title>", "", report_page("run", watcher.update().history))  # the markers' hints
+    # The markers' hints.
+    page = re.sub("<title>.*?</title>", "", report_page("run", watcher.update().history))
     assert page.count(str(found)) == 1
 
 
 @pytest.mark.parametrize(("kind", "expected"), [("stuck", ["late"]), ("working", [])])
 def test_a_late_rank_is_shown_long_before_the_run_is_stalled(run, watcher, kind, expected) -> None:
     run.now_s += 12
-    run.renew_lease(late={"kind": kind, "rank": 1, "text": f"Rank 1 is at {MARKUP}.", "seconds": 12})
+    run.renew_lease(
+        late={"kind": kind, "rank": 1, "text": f"Rank 1 is at {MARKUP}.", "seconds": 12}
+    )
     assert list(concerns(watcher)) == expected
     page = str(dashboard_page(watcher.view, watcher.view.read_s))
     assert "Rank 1 is at &lt;img" in page

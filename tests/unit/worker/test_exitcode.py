@@ -1,4 +1,6 @@
-"""An uncaught refusal ends a script with its own exit code, and its traceback is seen, with torch.distributed's hook or without."""
+"""An uncaught refusal ends a script with its own exit code, and its traceback is seen, with
+torch.distributed's hook or without.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,9 @@ raise {"refusal": NoCheckpoint("nothing there"), "bug": KeyError("x")}[sys.argv[
 @pytest.mark.parametrize("hooks", ["plain", "torch"])
 @pytest.mark.parametrize(("what", "code"), [("refusal", 3), ("bug", 1)])
 def test_exit_code_and_traceback(hooks: str, what: str, code: int) -> None:
-    done = subprocess.run([sys.executable, "-c", SCRIPT, hooks, what], capture_output=True, text=True)
+    done = subprocess.run(
+        [sys.executable, "-c", SCRIPT, hooks, what], capture_output=True, text=True
+    )
     assert done.returncode == code
     assert "Traceback" in done.stderr
     assert ("nothing there" in done.stderr) == (what == "refusal")

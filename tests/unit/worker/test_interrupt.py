@@ -1,4 +1,6 @@
-"""An interrupt waits while it is held, comes where nothing is half done, and the second one comes at once."""
+"""An interrupt waits while it is held, comes where nothing is half done, and the second one comes
+at once.
+"""
 
 from __future__ import annotations
 
@@ -105,7 +107,9 @@ def test_a_handler_put_over_ours_and_taken_away_again_leaves_the_usual_one() -> 
 
 def test_outside_the_main_thread_nothing_happens() -> None:
     interrupt = Interrupt()
-    thread = threading.Thread(target=lambda: (interrupt.hold(), interrupt.release(), interrupt.let_go()))
+    thread = threading.Thread(
+        target=lambda: (interrupt.hold(), interrupt.release(), interrupt.let_go())
+    )
     thread.start()
     thread.join()
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler

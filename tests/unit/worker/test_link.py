@@ -73,7 +73,9 @@ def test_a_worker_is_not_connected_unless_survivors_stay(links, path):
 
 
 def test_the_launcher_answers_while_it_can_start_no_thread(links, path):
-    with mock.patch.object(threading.Thread, "start", side_effect=RuntimeError("can't start new thread")):
+    with mock.patch.object(
+        threading.Thread, "start", side_effect=RuntimeError("can't start new thread")
+    ):
         assert tell(Ask(), path) is not None
     assert tell(Ask(), path) is not None
 
@@ -84,7 +86,9 @@ def test_messages_may_be_larger_than_a_packet(links, path):
     assert len(tell(Ended("x" * 2**21), path).runs) == 20 and len(links.outcomes[0]) == 2**21
 
 
-@pytest.mark.parametrize("sent", [b"", b'{"type": "Ope', b"\xff\n", b'{"type": "Opened", "directory": 3}\n'])
+@pytest.mark.parametrize(
+    "sent", [b"", b'{"type": "Ope', b"\xff\n", b'{"type": "Opened", "directory": 3}\n']
+)
 def test_a_frozen_or_foreign_sender_holds_up_nobody(links, path, sent):
     with socket.socket(socket.AF_UNIX) as other, short_socket_path(path) as name:
         other.connect(name)
@@ -94,7 +98,11 @@ def test_a_frozen_or_foreign_sender_holds_up_nobody(links, path, sent):
 
 @pytest.mark.long
 def test_a_process_behind_a_shell_reaches_the_launcher(links, path):
-    code = "from unbroken.worker.link import *; import os; tell(Joined('trainer')); print(os.getpid())"
+    code = (
+        "from unbroken.worker.link import *; import os; tell(Joined('trainer')); print(os.getpid())"
+    )
     shell = ["sh", "-c", '"$0" -c "$1"; true', sys.executable, code]
-    pid = subprocess.check_output(shell, env=os.environ | {"UNBROKEN_LAUNCH_FILE": path}, timeout=60)
+    pid = subprocess.check_output(
+        shell, env=os.environ | {"UNBROKEN_LAUNCH_FILE": path}, timeout=60
+    )
     assert links.members == [(int(pid), "trainer")]

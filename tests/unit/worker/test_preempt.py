@@ -30,7 +30,9 @@ def received() -> Iterator[list[int]]:
 
 
 @pytest.mark.parametrize("number", stop_signals())
-def test_a_request_is_noted_by_name_and_the_users_handler_is_called_too(received: list[int], number: signal.Signals) -> None:
+def test_a_request_is_noted_by_name_and_the_users_handler_is_called_too(
+    received: list[int], number: signal.Signals
+) -> None:
     stop = StopRequest(SystemClock())
     signal.raise_signal(number)
     assert (stop.requested, stop.name) == (False, ""), "not before install"
@@ -64,7 +66,9 @@ def test_a_handler_that_the_user_installed_meanwhile_stays(received: list[int]) 
 
 
 @pytest.mark.parametrize("first", [0, 1])
-def test_several_runs_in_one_process_all_hear_it_and_go_in_any_order(received: list[int], first: int) -> None:
+def test_several_runs_in_one_process_all_hear_it_and_go_in_any_order(
+    received: list[int], first: int
+) -> None:
     stops = [StopRequest(SystemClock()), StopRequest(SystemClock())]
     for stop in stops:
         stop.install()
@@ -98,8 +102,16 @@ print("still here")
 @pytest.mark.long
 @pytest.mark.parametrize("order", ["01", "10"])
 def test_when_all_runs_have_ended_a_signal_ends_the_process_again(order: str) -> None:
-    """Whatever the order in which they ended: a process that no signal ends is killed, and loses what it had not saved."""
-    done = subprocess.run([sys.executable, "-c", SWALLOWED, order], env=dict(os.environ), capture_output=True, text=True, timeout=60)
+    """Whatever the order in which they ended: a process that no signal ends is killed, and loses
+    what it had not saved.
+    """
+    done = subprocess.run(
+        [sys.executable, "-c", SWALLOWED, order],
+        env=dict(os.environ),
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
     assert (done.returncode, done.stdout) == (-signal.SIGTERM, ""), done.stderr
 
 
@@ -129,7 +141,13 @@ stop = StopRequest(SystemClock())
 def strike(sig=signal.SIGTERM):
     os.kill(os.getpid(), sig)
 """
-    return subprocess.run([sys.executable, "-u", "-c", head + script, *args], capture_output=True, text=True, timeout=60, check=False)
+    return subprocess.run(
+        [sys.executable, "-u", "-c", head + script, *args],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
 
 
 @pytest.mark.long
@@ -187,13 +205,17 @@ def test_once_obeyed_a_second_signal_changes_nothing_even_while_the_interpreter_
     script = """
 stop.install(); stop.underway(); strike(); stop.obeyed(); strike(); strike(signal.SIGUSR1); stop.remove(); strike()
 print(signal.getsignal(signal.SIGTERM) == signal.SIG_IGN)  # as it ends the interpreter puts defaults back, but for ignored signals
-"""
+"""  # noqa: E501
     done = run(script)
     assert (done.returncode, done.stdout, done.stderr) == (0, "True\n", "")
 
 
-@pytest.mark.parametrize(("unsaved", "patience_s"), [(0, EVALUATION_S), (1, EVALUATION_S), (2, LONG_EVALUATION_S)])
-def test_an_evaluation_may_go_on_for_longer_where_ending_it_costs_more(unsaved: int, patience_s: float) -> None:
+@pytest.mark.parametrize(
+    ("unsaved", "patience_s"), [(0, EVALUATION_S), (1, EVALUATION_S), (2, LONG_EVALUATION_S)]
+)
+def test_an_evaluation_may_go_on_for_longer_where_ending_it_costs_more(
+    unsaved: int, patience_s: float
+) -> None:
     assert evaluation_s(unsaved) == patience_s
 
 
@@ -211,7 +233,10 @@ print("not here")
 """
     done = run(script)
     assert (done.returncode, done.stdout) == (128 + signal.SIGTERM, "evaluating")
-    assert "the evaluation is not over: exiting during the evaluation. Steps to be repeated: 1" in done.stderr
+    assert (
+        "the evaluation is not over: exiting during the evaluation. Steps to be repeated: 1"
+        in done.stderr
+    )
 
 
 @pytest.mark.long
@@ -244,4 +269,7 @@ def test_what_the_launcher_was_told_before_there_was_a_run_is_not_lost(links) ->
 def test_signals_that_the_launcher_names_are_heeded_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("UNBROKEN_STOP_SIGNALS", "SIGUSR2,SIGTERM,NONSENSE")
     assert stop_signals() == (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
-    assert run("stop.install(); stop.underway(); strike(signal.SIGUSR2); print(stop.name)").stdout == "SIGUSR2\n"
+    assert (
+        run("stop.install(); stop.underway(); strike(signal.SIGUSR2); print(stop.name)").stdout
+        == "SIGUSR2\n"
+    )

@@ -13,6 +13,13 @@ def test_no_variable_is_looked_up_where_a_hot_standby_would_wait_for_it(monkeypa
     monkeypatch.setenv("MASTER_PORT", "1")
     monkeypatch.setattr(BaseProcess, "start", start)
     with monkeypatch.context() as patch:
-        patch.setattr(kind, "__getitem__", lambda self, name: (observed.extend([name] * (self is os.environ)), getitem(self, name))[1])
+        patch.setattr(
+            kind,
+            "__getitem__",
+            lambda self, name: (
+                observed.extend([name] * (self is os.environ)),
+                getitem(self, name),
+            )[1],
+        )
         support_spawned_ranks()
     assert observed == [] and BaseProcess.start is not start

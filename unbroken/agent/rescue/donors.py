@@ -11,14 +11,22 @@ from unbroken.core.step_point import StepPoint
 
 
 class Assignment(NamedTuple):
-    """The ranks whose snapshots each donor writes, and the reason for each rank that has no donor."""
+    """The ranks whose snapshots each donor writes, and the reason for each rank that has
+    no donor.
+    """
 
     donors: dict[int, list[int]]
     left_out: dict[int, str]
 
 
-def assign(point: StepPoint, needed: Iterable[int], records: Mapping[int, StepPart], answers: Mapping[int, Held]) -> Assignment:
-    """Give each rank to itself if it holds the boundary, and otherwise to the replica with the least work.
+def assign(
+    point: StepPoint,
+    needed: Iterable[int],
+    records: Mapping[int, StepPart],
+    answers: Mapping[int, Held],
+) -> Assignment:
+    """Give each rank to itself if it holds the boundary, and otherwise to the replica with the
+    least work.
 
     Args:
         point: What to rescue.
@@ -26,7 +34,11 @@ def assign(point: StepPoint, needed: Iterable[int], records: Mapping[int, StepPa
         records: The newest step record of each rank that has one.
         answers: What the live ranks of this node have answered.
     """
-    donors: dict[int, list[int]] = {rank: [] for rank, held in sorted(answers.items()) if held.point == point and rank in records}
+    donors: dict[int, list[int]] = {
+        rank: []
+        for rank, held in sorted(answers.items())
+        if held.point == point and rank in records
+    }
     left_out = {}
     for rank in sorted(needed, key=lambda rank: (rank not in donors, rank)):
         record = records.get(rank)
@@ -43,8 +55,14 @@ def assign(point: StepPoint, needed: Iterable[int], records: Mapping[int, StepPa
     return Assignment(donors, left_out)
 
 
-def _why_no_replica(rank: int, record: StepPart, records: Mapping[int, StepPart], answers: Mapping[int, Held]) -> str:
-    alike = [other for other in sorted(records) if records[other].likeness == record.likeness or records[other].point != record.point]
+def _why_no_replica(
+    rank: int, record: StepPart, records: Mapping[int, StepPart], answers: Mapping[int, Held]
+) -> str:
+    alike = [
+        other
+        for other in sorted(records)
+        if records[other].likeness == record.likeness or records[other].point != record.point
+    ]
     for other in (rank, *alike):
         if other in answers and answers[other].refusal:
             return f"rank {other}: {answers[other].refusal}"

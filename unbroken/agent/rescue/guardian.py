@@ -1,7 +1,8 @@
 """Keep a node's step records on a node with replicas of its state, which can then stand in for it.
 
-The nodes with the same state form a ring. Each sends its records to its *guardian*, and keeps those of its *ward*. A node therefore
-sends one small request per rank and step, whatever the size of the job.
+The nodes with the same state form a ring. Each sends its records to its *guardian*, and keeps those
+of its *ward*. A node therefore sends one small request per rank and step, whatever the size of the
+job.
 """
 
 from __future__ import annotations
@@ -45,14 +46,18 @@ class WardQuestion:
     def __init__(self, client: HttpClient, wake: Callable[[], None]) -> None:
         self.is_alive = False
         self.left_out: Future[tuple[int, ...] | None] = Future()
-        threading.Thread(target=self._ask, args=(client, wake), name="ask-ward", daemon=True).start()
+        threading.Thread(
+            target=self._ask, args=(client, wake), name="ask-ward", daemon=True
+        ).start()
 
     def _ask(self, client: HttpClient, wake: Callable[[], None]) -> None:
         found = None
         with contextlib.suppress(OSError, RemoteError), contextlib.closing(client):
             client.post(msgspec.msgpack.encode(_Ping()))
             self.is_alive = True
-            found = msgspec.msgpack.decode(client.post(msgspec.msgpack.encode(_AskLeftOut())), type=tuple[int, ...])
+            found = msgspec.msgpack.decode(
+                client.post(msgspec.msgpack.encode(_AskLeftOut())), type=tuple[int, ...]
+            )
         self.left_out.set_result(found)
         wake()
 
@@ -89,10 +94,18 @@ class Guardian:
     def pair(self, pair: Pair) -> None:
         """Join the ring."""
         self._pair = pair
-        threading.Thread(target=self._send_records, args=(self._client(pair.guardian),), name="send-records", daemon=True).start()
+        threading.Thread(
+            target=self._send_records,
+            args=(self._client(pair.guardian),),
+            name="send-records",
+            daemon=True,
+        ).start()
 
     def forward(self, rank: int, record: Record) -> None:
-        """Send a record in the background. It replaces an older one of the rank that is still waiting."""
+        """Send a record in the background.
+
+        It replaces an older one of the rank that is still waiting.
+        """
         with self._changed:
             self._unsent[rank] = record
             self._changed.notify_all()
@@ -103,7 +116,10 @@ class Guardian:
         return WardQuestion(self._client(self._pair.ward), self._wake)
 
     def tell(self, left_out: Sequence[int] | None) -> None:
-        """Name the ranks that the guardian must stand in for. With None, its question waits until they are known."""
+        """Name the ranks that the guardian must stand in for.
+
+        With None, its question waits until they are known.
+        """
         with self._changed:
             self._left_out = None if left_out is None else tuple(left_out)
             self.is_asked = self.is_asked and left_out is None
@@ -120,7 +136,9 @@ class Guardian:
             self._changed.notify_all()
 
     def _client(self, address: Address) -> HttpClient:
-        return HttpClient(*address, self._secret, tls_context(is_server=False), lambda size_bytes: None)
+        return HttpClient(
+            *address, self._secret, tls_context(is_server=False), lambda size_bytes: None
+        )
 
     def _send_records(self, client: HttpClient) -> None:
         sent: dict[int, bytes] = {}
@@ -128,7 +146,8 @@ class Guardian:
             while (waiting := self._next_unsent()) is not None:
                 rank, record = waiting
                 outline = None if sent.pop(rank, None) == record.outline else record.outline
-                with contextlib.suppress(OSError, RemoteError):  # the guardian then lacks this step, and says so in a rescue
+                # The guardian then lacks this step, and says so in a rescue.
+                with contextlib.suppress(OSError, RemoteError):
                     client.post(msgspec.msgpack.encode(_Keep(rank, outline, record.step)))
                     sent[rank] = record.outline
 
@@ -159,5 +178,6 @@ class Guardian:
         if keep.outline is not None:
             self._outlines[keep.rank] = keep.outline
         if keep.rank not in self.kept:
-            self.kept = self.kept | {keep.rank: RecordFile.create(keep.rank)}  # a new dict, because the event loop iterates over it
+            # A new dict, because the event loop iterates over it.
+            self.kept = self.kept | {keep.rank: RecordFile.create(keep.rank)}
         self.kept[keep.rank].write(Record(self._outlines[keep.rank], keep.step))

@@ -1,14 +1,15 @@
 """Rescue the last boundary on one node.
 
-A rescue begins when a worker disconnects without withdrawing its step record, before the watchdog ends a hung job, and when a failing
-rank or the launcher asks for one. Each node acts on its own:
+A rescue begins when a worker disconnects without withdrawing its step record, before the watchdog
+ends a hung job, and when a failing rank or the launcher asks for one. Each node acts on its own:
 
 1. The newest step record names the boundary.
 2. The live ranks hold their optimizers back, and check that they still have that boundary's state.
 3. Each writes its own snapshot, and those of the absent ranks of which it is a replica.
 
-The results are ordinary slots. They are restored only if all nodes have written the same step (I5), so the nodes need not agree on
-anything. A rescue does not harm a job that goes on, and never overwrites a rank's newest snapshot.
+The results are ordinary slots. They are restored only if all nodes have written the same step (I5),
+so the nodes need not agree on anything. A rescue does not harm a job that goes on, and never
+overwrites a rank's newest snapshot.
 """
 
 from __future__ import annotations
@@ -30,7 +31,17 @@ from unbroken.core.limits import RESCUE_ANSWER_S, RESCUE_S, WARD_SILENT_S
 from unbroken.core.messages import Message, NeedSlots, Slots
 from unbroken.core.ports import Clock
 from unbroken.core.records import EventRecord
-from unbroken.core.rescue_messages import Borrow, Enlist, Give, Given, Held, Hold, Pair, Recorded, Rescue
+from unbroken.core.rescue_messages import (
+    Borrow,
+    Enlist,
+    Give,
+    Given,
+    Held,
+    Hold,
+    Pair,
+    Recorded,
+    Rescue,
+)
 from unbroken.core.step_point import StepPoint
 from unbroken.snapshot.slot_table import SlotTable
 from unbroken.snapshot.slots import Slot
@@ -50,7 +61,14 @@ class NodeRescue:
     """Only the event loop uses it. It never blocks: a rescue is a generator that `turn` resumes."""
 
     def __init__(
-        self, server: Server, table: SlotTable, memory: NodeMemory, journal: EventSink, clock: Clock, *, slots_changed: Callable[[], None]
+        self,
+        server: Server,
+        table: SlotTable,
+        memory: NodeMemory,
+        journal: EventSink,
+        clock: Clock,
+        *,
+        slots_changed: Callable[[], None],
     ) -> None:
         self._server = server
         self._table = table
@@ -97,7 +115,10 @@ class NodeRescue:
             yield POLL_S
 
     def dismiss(self, client: Client) -> None:
-        """Drop a live rank's main connection. Its rescue thread stays, because the coordinator may have been lost with its ranks."""
+        """Drop a live rank's main connection.
+
+        Its rescue thread stays, because the coordinator may have been lost with its ranks.
+        """
         rescuer = self._rescuers.pop(client.rank, None)
         self._server.drop(client)
         if rescuer is not None:
@@ -105,7 +126,8 @@ class NodeRescue:
 
     def left(self, client: Client) -> None:
         """Handle a connection that has closed."""
-        # Loader workers inherit a rank's sockets. Only the rank's main connection is certain to end with its process.
+        # Loader workers inherit a rank's sockets. Only the rank's main connection is certain to end
+        # with its process.
         for rank, rescuer in list(self._rescuers.items()):
             if rescuer is client or (rank == client.rank and rescuer.pid == client.pid):
                 del self._rescuers[rank]
@@ -148,17 +170,22 @@ class NodeRescue:
 
     def _rescue(self, point: StepPoint) -> Iterator[None]:
         began_s = self._clock.monotonic()
-        guardian = self._guardian if self._guardian is not None and self._guardian.is_paired else None
+        guardian = (
+            self._guardian if self._guardian is not None and self._guardian.is_paired else None
+        )
         if guardian is None and not self._lacking(self._ranks, point):
             return
         question = None if guardian is None else guardian.ask_ward()
 
         held: dict[int, Held] = {}
         hold = Hold(step=point.step, early=point.early, gone=self._gone)
-        yield from self._ask({rank: (hold, []) for rank in self._rescuers}, Held, held, began_s + RESCUE_ANSWER_S)
+        yield from self._ask(
+            {rank: (hold, []) for rank in self._rescuers}, Held, held, began_s + RESCUE_ANSWER_S
+        )
         has_lost_rank = len(held) < len(self._ranks)
         held |= {rank: Held(refusal=_SILENT) for rank in self._rescuers.keys() - held.keys()}
-        point = self._tried = max([point, *(one.point for one in held.values())])  # the ranks may have been just before a boundary
+        # The ranks may have been just before a boundary.
+        point = self._tried = max([point, *(one.point for one in held.values())])
         yield from self._until(lambda: not self._is_copying(point), began_s + RESCUE_ANSWER_S)
         files = dict(self._files)
         needed = self._lacking(self._ranks, point)
@@ -169,34 +196,53 @@ class NodeRescue:
             yield from self._until_answered(guardian, question, began_s)
             adopted = self._adopted(guardian, question)
             files |= {rank: guardian.kept[rank] for rank in adopted if rank in guardian.kept}
-            needed = [rank for rank in needed if rank not in for_guardian] + self._lacking(adopted, point)
+            needed = [rank for rank in needed if rank not in for_guardian] + self._lacking(
+                adopted, point
+            )
             donors, left_out = assign(point, needed, self._read(files), held)
 
         given: dict[int, Given] = {}
-        orders = {} if left_out else {donor: tuple(ranks) for donor, ranks in donors.items() if ranks}
+        orders = (
+            {} if left_out else {donor: tuple(ranks) for donor, ranks in donors.items() if ranks}
+        )
         for rank in self._rescuers.keys() - orders.keys():
             self._send(rank, Give())
         requests = {
-            donor: (Give(ranks=ranks, elsewhere=tuple(for_guardian)), [files[rank].fd for rank in ranks]) for donor, ranks in orders.items()
+            donor: (
+                Give(ranks=ranks, elsewhere=tuple(for_guardian)),
+                [files[rank].fd for rank in ranks],
+            )
+            for donor, ranks in orders.items()
         }
         yield from self._ask(requests, Given, given, began_s + RESCUE_S)
         self._slots_changed()
 
         reasons = [*left_out.values(), *self._why_not_given(orders, given, point)]
-        stood_in_for = sorted(rank for donor, ranks in orders.items() for rank in ranks if rank != donor)
+        stood_in_for = sorted(
+            rank for donor, ranks in orders.items() for rank in ranks if rank != donor
+        )
         has_lost_rank |= any(rank not in self._ranks for rank in needed)
         # The other nodes would all say the same.
-        if (needed or reasons) and (0 in self._ranks or has_lost_rank or any(one.refusal for one in given.values())):
+        if (needed or reasons) and (
+            0 in self._ranks or has_lost_rank or any(one.refusal for one in given.values())
+        ):
             self._journal.write_events([self._event(point, reasons, stood_in_for, began_s)])
 
     def _ask(
-        self, requests: Mapping[int, tuple[Message, list[int]]], kind: type[Reply], replies: dict[int, Reply], deadline_s: float
+        self,
+        requests: Mapping[int, tuple[Message, list[int]]],
+        kind: type[Reply],
+        replies: dict[int, Reply],
+        deadline_s: float,
     ) -> Iterator[None]:
         """Send to the rescue threads, and fill in the replies of those that answer in time."""
         self._replies.clear()
         for rank, (message, fds) in requests.items():
             self._send(rank, message, fds)
-        yield from self._until(lambda: all(rank in self._replies or rank not in self._rescuers for rank in requests), deadline_s)
+        yield from self._until(
+            lambda: all(rank in self._replies or rank not in self._rescuers for rank in requests),
+            deadline_s,
+        )
         replies |= {rank: reply for rank, reply in self._replies.items() if isinstance(reply, kind)}
 
     def _send(self, rank: int, message: Message, fds: Sequence[int] = ()) -> None:
@@ -207,9 +253,12 @@ class NodeRescue:
         while not is_done() and self._clock.monotonic() < deadline_s:
             yield
 
-    def _until_answered(self, guardian: Guardian, question: WardQuestion, began_s: float) -> Iterator[None]:
+    def _until_answered(
+        self, guardian: Guardian, question: WardQuestion, began_s: float
+    ) -> Iterator[None]:
         def is_known() -> bool:
-            is_lost = bool(self._gone) and guardian.kept.keys() <= set(self._gone)  # the launcher has waited for it already
+            # The launcher has waited for it already.
+            is_lost = bool(self._gone) and guardian.kept.keys() <= set(self._gone)
             return is_lost or question.is_alive or question.left_out.done()
 
         yield from self._until(is_known, began_s + WARD_SILENT_S)
@@ -223,38 +272,63 @@ class NodeRescue:
             return told
         return sorted(guardian.kept)
 
-    def _why_not_given(self, orders: Mapping[int, Sequence[int]], given: Mapping[int, Given], point: StepPoint) -> Iterator[str]:
+    def _why_not_given(
+        self, orders: Mapping[int, Sequence[int]], given: Mapping[int, Given], point: StepPoint
+    ) -> Iterator[str]:
         for donor, ranks in orders.items():
             if donor in given and given[donor].refusal:
                 yield f"rank {donor}: {given[donor].refusal}"
             elif self._lacking(ranks, point):
-                yield f"rank {donor} " + (f"did not finish within {RESCUE_S:g} s" if donor in self._rescuers else "ended during the rescue")
+                yield f"rank {donor} " + (
+                    f"did not finish within {RESCUE_S:g} s"
+                    if donor in self._rescuers
+                    else "ended during the rescue"
+                )
 
-    def _event(self, point: StepPoint, reasons: Sequence[str], stood_in_for: list[int], began_s: float) -> EventRecord:
+    def _event(
+        self, point: StepPoint, reasons: Sequence[str], stood_in_for: list[int], began_s: float
+    ) -> EventRecord:
         seconds = round(self._clock.monotonic() - began_s, 3)
         if reasons:
             return NOT_RESCUED.record(point.step, {"reason": reasons[0], "seconds": seconds})
         return RESCUED.record(point.step, {"stood_in_for": stood_in_for, "seconds": seconds})
 
     def _read(self, files: Mapping[int, RecordFile]) -> dict[int, StepPart]:
-        parts = {rank: record.step_part() for rank, file in files.items() if (record := file.read()) is not None}
+        parts = {
+            rank: record.step_part()
+            for rank, file in files.items()
+            if (record := file.read()) is not None
+        }
         return {rank: part for rank, part in parts.items() if part.generation == self._generation}
 
     def _slots_of(self, rank: int, point: StepPoint) -> list[Slot]:
         wanted = self._generation, point.step, rank
-        return [slot for slot in self._table.slots_of(rank) if slot.stamp[:3] == wanted and slot.point == point]
+        return [
+            slot
+            for slot in self._table.slots_of(rank)
+            if slot.stamp[:3] == wanted and slot.point == point
+        ]
 
     def _lacking(self, ranks: Sequence[int], point: StepPoint) -> list[int]:
-        return [rank for rank in ranks if not any(slot.is_ready for slot in self._slots_of(rank, point))]
+        return [
+            rank for rank in ranks if not any(slot.is_ready for slot in self._slots_of(rank, point))
+        ]
 
     def _is_copying(self, point: StepPoint) -> bool:
-        """Return True while a live rank is copying this step from its accelerator in the background."""
-        return any(slot.state == "writing" for rank in self._rescuers for slot in self._slots_of(rank, point))
+        """Return True while a live rank is copying this step from its accelerator in the
+        background.
+        """
+        return any(
+            slot.state == "writing"
+            for rank in self._rescuers
+            for slot in self._slots_of(rank, point)
+        )
 
     # Answers
 
     def _enlist(self, client: Client, message: Enlist) -> None:
-        if (message.run_id, message.generation) != (self._run_id, self._generation):  # the folder may have been replaced
+        # The folder may have been replaced.
+        if (message.run_id, message.generation) != (self._run_id, self._generation):
             self.close()
             self._table.end_loans()
             self._run_id = message.run_id
@@ -277,7 +351,11 @@ class NodeRescue:
 
     def _recorded(self, client: Client, message: Recorded) -> None:
         for rank, rescuer in self._rescuers.items():
-            if rescuer is client and self._guardian is not None and (record := self._files[rank].read()) is not None:
+            if (
+                rescuer is client
+                and self._guardian is not None
+                and (record := self._files[rank].read()) is not None
+            ):
                 self._guardian.forward(rank, record)
 
     def _requested(self, client: Client, message: Rescue) -> None:
@@ -286,15 +364,28 @@ class NodeRescue:
         self._waiting.append(client)
 
     def _replied(self, client: Client, message: Held | Given) -> None:
-        self._replies |= {rank: message for rank, rescuer in self._rescuers.items() if rescuer is client}
+        self._replies |= {
+            rank: message for rank, rescuer in self._rescuers.items() if rescuer is client
+        }
 
     def _borrow(self, client: Client, message: Borrow) -> None:
         self._rank_of(client)
         if self._running is None:
             raise UnbrokenError("the rescue is over")
-        request = NeedSlots(size_bytes=message.size_bytes, num=message.num, frozen=message.frozen, keeps_copies=self._table.keeps_copies)
-        slots = self._table.give(message.rank, request) if message.frozen else [self._table.lend(message.rank, request)]
-        client.send(Slots(sizes=tuple(slot.size_bytes for slot in slots)), [slot.fd for slot in slots])
+        request = NeedSlots(
+            size_bytes=message.size_bytes,
+            num=message.num,
+            frozen=message.frozen,
+            keeps_copies=self._table.keeps_copies,
+        )
+        slots = (
+            self._table.give(message.rank, request)
+            if message.frozen
+            else [self._table.lend(message.rank, request)]
+        )
+        client.send(
+            Slots(sizes=tuple(slot.size_bytes for slot in slots)), [slot.fd for slot in slots]
+        )
 
     def _rank_of(self, client: Client) -> int:
         for rank, rescuer in self._rescuers.items():

@@ -4,7 +4,8 @@
     outline   what rarely changes, and is written only then
     step      a `StepPart`
 
-One record is enough. By the time a rank overwrites it, all ranks have applied the next update, which makes the old record useless.
+One record is enough. By the time a rank overwrites it, all ranks have applied the next update,
+which makes the old record useless.
 """
 
 from __future__ import annotations
@@ -69,22 +70,34 @@ class RecordFile:
     @classmethod
     def create(cls, rank: int) -> RecordFile:
         """Create an empty file. It takes memory only for what is written."""
-        return cls(memory_file(f"unbroken-record-{rank}", _HEADER.size + MAX_RECORD_BYTES, fill=False))
+        return cls(
+            memory_file(f"unbroken-record-{rank}", _HEADER.size + MAX_RECORD_BYTES, fill=False)
+        )
 
     def write(self, record: Record) -> None:
         """Replace the record. Raises ValueError if it is too large."""
         size_bytes = len(record.outline) + len(record.step)
         if size_bytes > MAX_RECORD_BYTES:
-            raise ValueError(f"the step record has {size_bytes} bytes, and at most {MAX_RECORD_BYTES} are kept")
+            raise ValueError(
+                f"the step record has {size_bytes} bytes, and at most {MAX_RECORD_BYTES} are kept"
+            )
         if record.outline is not self._outline:
             os.pwrite(self.fd, record.outline, _HEADER.size)
             self._outline, self._outline_checksum = record.outline, checksum(record.outline)
         os.pwrite(self.fd, record.step, _HEADER.size + len(record.outline))
-        os.pwrite(self.fd, _HEADER.pack(len(record.outline), self._outline_checksum, len(record.step), checksum(record.step)), 0)
+        os.pwrite(
+            self.fd,
+            _HEADER.pack(
+                len(record.outline), self._outline_checksum, len(record.step), checksum(record.step)
+            ),
+            0,
+        )
 
     def read(self) -> Record | None:
         """Return the record, or None if there is none or its writer was interrupted."""
-        outline_bytes, outline_checksum, step_bytes, step_checksum = _HEADER.unpack(os.pread(self.fd, _HEADER.size, 0))
+        outline_bytes, outline_checksum, step_bytes, step_checksum = _HEADER.unpack(
+            os.pread(self.fd, _HEADER.size, 0)
+        )
         if not step_bytes or outline_bytes + step_bytes > MAX_RECORD_BYTES:
             return None
         outline = os.pread(self.fd, outline_bytes, _HEADER.size)

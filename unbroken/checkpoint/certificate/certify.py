@@ -2,12 +2,17 @@
 
 Grades:
 
-- "sequence" needs no reference. All stored bytes and journal hash chains verify, each surviving step was applied exactly once to the
-  expected samples, and every generation resumed from exactly the saved state.
-- "exact" adds that every loss and state root is bit-identical to the reference, and every superseded step to its replay.
-- "tolerance" is "sequence" for a run that resumed from a quantised checkpoint, within its recorded error. It is never exact afterwards.
-- "inexact" is "sequence" for a run known to differ from an uninterrupted one: a recomputed step or the batch split changed.
-- "approximate" is "sequence" for a run in which `--compensate reweight` or `extrapolate` replaced some gradients.
+- "sequence" needs no reference. All stored bytes and journal hash chains verify, each surviving
+  step was applied exactly once to the expected samples, and every generation resumed from exactly
+  the saved state.
+- "exact" adds that every loss and state root is bit-identical to the reference, and every
+  superseded step to its replay.
+- "tolerance" is "sequence" for a run that resumed from a quantised checkpoint, within its recorded
+  error. It is never exact afterwards.
+- "inexact" is "sequence" for a run known to differ from an uninterrupted one: a recomputed step or
+  the batch split changed.
+- "approximate" is "sequence" for a run in which `--compensate reweight` or `extrapolate` replaced
+  some gradients.
 - "none" means that the checks for "sequence" failed.
 """
 
@@ -20,7 +25,14 @@ from typing import Any, Literal
 
 from msgspec import Struct
 
-from unbroken.checkpoint.certificate.history import MAX_PROBLEMS, Approximation, Attempt, History, read_history, records_steps
+from unbroken.checkpoint.certificate.history import (
+    MAX_PROBLEMS,
+    Approximation,
+    Attempt,
+    History,
+    read_history,
+    records_steps,
+)
 from unbroken.checkpoint.certificate.samples import expected_units, stored_skips
 from unbroken.core import progress
 from unbroken.core.corruption import Corruption
@@ -43,13 +55,14 @@ _NO_LOSS = 0x7FF8 << 48
 """The bits of the NaN that the journal stores when the script did not report a loss."""
 
 _MOVING = (
-    "DDP rebuilds its buckets after the first step, so that a resumed process on 3 or more ranks may add in another order; "
-    "find_unused_parameters=True keeps them"
+    "DDP rebuilds its buckets after the first step, so that a resumed process on 3 or more ranks "
+    "may add in another order; find_unused_parameters=True keeps them"
 )
 
 NO_STEPS = (
     "this folder has no certificate, because it holds only checkpoints and no record of steps. "
-    "`unbroken verify` checks its bytes, and `unbroken diff` compares a checkpoint with another run's"
+    "`unbroken verify` checks its bytes, and `unbroken diff` compares a checkpoint with another "
+    "run's"
 )
 
 MAX_SKIPPED = 1000
@@ -60,7 +73,10 @@ MAX_NAMES = 5
 
 
 class Condemned(Struct, frozen=True, kw_only=True):
-    """A damaged checkpoint that was abandoned. It is reported, but does not fail the certificate."""
+    """A damaged checkpoint that was abandoned.
+
+    It is reported, but does not fail the certificate.
+    """
 
     step: int
     generation: int
@@ -79,7 +95,10 @@ class Branched(Struct, frozen=True, kw_only=True):
 
 
 class LossyBase(Struct, frozen=True, kw_only=True):
-    """A generation that resumed from a quantised checkpoint of `step`. `loss` describes the quantisation error."""
+    """A generation that resumed from a quantised checkpoint of `step`.
+
+    `loss` describes the quantisation error.
+    """
 
     lineage: str
     generation: int
@@ -88,7 +107,10 @@ class LossyBase(Struct, frozen=True, kw_only=True):
 
 
 class Skipped(Struct, frozen=True, kw_only=True):
-    """A step skipped because of a numerical anomaly. Its samples were consumed but contributed to no update."""
+    """A step skipped because of a numerical anomaly.
+
+    Its samples were consumed but contributed to no update.
+    """
 
     step: int
     reason: str
@@ -105,7 +127,8 @@ class Certificate(Struct, frozen=True, kw_only=True):
         world_sizes: The world size of each generation.
         steps_lost_total: The number of applied steps that had to be recomputed.
         losses_equal: Every loss is bit-identical to the reference's.
-        state_root_equal: The state roots equal the reference's, at the final step and wherever else both runs have one.
+        state_root_equal: The state roots equal the reference's, at the final step and wherever else
+            both runs have one.
         samples_exactly_once: Every step used exactly the samples that the order assigns to it.
         superseded_equal: Every recomputed step gave the same loss as before.
         fell_back: The run resumed from an older checkpoint because a newer one was damaged.
@@ -122,9 +145,12 @@ class Certificate(Struct, frozen=True, kw_only=True):
         quantised: The steps with quantised checkpoints. These alone do not limit the claim.
         lossy_bases: The quantised checkpoints that the run resumed from.
         corruptions: The silent data corruptions that were detected and rolled back.
-        approximations: The steps that lack the gradients of some samples. `samples_exactly_once` is then False.
-        rescues: For each failure, whether the last finished step was saved from the surviving processes, or why not.
-        finished: The script has reached its end. None if the folder does not record that, as with `Store`.
+        approximations: The steps that lack the gradients of some samples. `samples_exactly_once` is
+            then False.
+        rescues: For each failure, whether the last finished step was saved from the surviving
+            processes, or why not.
+        finished: The script has reached its end. None if the folder does not record that, as with
+            `Store`.
         total_steps: The planned length of the run, if it is recorded.
         unchecked: What the certificate says nothing about.
     """
@@ -161,8 +187,12 @@ class Certificate(Struct, frozen=True, kw_only=True):
     unchecked: list[str] = []
 
 
-def certify(tier: Tier, lineage: str = "main", *, against: Tier | None = None, against_lineage: str = "main") -> Certificate:
-    """Verify a run, and optionally compare it with a reference. Reads every stored byte, and needs about 10 MB per million steps.
+def certify(
+    tier: Tier, lineage: str = "main", *, against: Tier | None = None, against_lineage: str = "main"
+) -> Certificate:
+    """Verify a run, and optionally compare it with a reference.
+
+    Reads every stored byte, and needs about 10 MB per million steps.
 
     Args:
         tier, lineage: The run to certify.
@@ -181,13 +211,26 @@ def certify(tier: Tier, lineage: str = "main", *, against: Tier | None = None, a
     losses_equal = root_equal = None
     if against is not None:
         progress.begin("Comparing with the reference")
-        losses_equal, root_equal, found = _compare(history, repository, Repository.open(against, against_lineage))
+        losses_equal, root_equal, found = _compare(
+            history, repository, Repository.open(against, against_lineage)
+        )
         problems += found
         if superseded_equal is False:
-            problems.append("a superseded attempt has other loss bits than its replay: the computation is not deterministic")
+            problems.append(
+                "a superseded attempt has other loss bits than its replay: the computation is not "
+                "deterministic"
+            )
     certified, skipped = not problems, history.skipped()
     lossy = [_lossy_base(one.lineage, *base) for one in history.chain() for base in one.lossy]
-    grade: Grade = "none" if not sequence else "tolerance" if lossy else "exact" if certified and against is not None else "sequence"
+    grade: Grade = (
+        "none"
+        if not sequence
+        else "tolerance"
+        if lossy
+        else "exact"
+        if certified and against is not None
+        else "sequence"
+    )
     differences = _differences(history, repository.facts.options)
     if superseded_equal is False and not any(attempt.diverged for attempt in history.attempts):
         differences.append(f"{INEXACT_RESUME}: a step was recomputed with a different loss")
@@ -212,7 +255,9 @@ def certify(tier: Tier, lineage: str = "main", *, against: Tier | None = None, a
         fell_back=_fell_back(repository.log.state),
         num_skipped=len(skipped),
         num_rollbacks=history.num_rollbacks,
-        skipped=[Skipped(step=step, reason=reason) for step, reason in skipped.items() if reason][:MAX_SKIPPED],
+        skipped=[Skipped(step=step, reason=reason) for step, reason in skipped.items() if reason][
+            :MAX_SKIPPED
+        ],
         condemned=[_condemned(entry) for entry in repository.log.state.condemned],
         differences=differences,
         problems=problems[:MAX_PROBLEMS],
@@ -220,15 +265,21 @@ def certify(tier: Tier, lineage: str = "main", *, against: Tier | None = None, a
         final_step=history.final_step,
         final_root=history.final.state_root if history.final else "",
         lineage=lineage,
-        branches=[_branched(one.lineage, one.branch) for one in history.chain() if one.branch is not None],
-        quantised=[commit.step for commit in repository.visible(lossy=True) if not is_exact(commit)],
+        branches=[
+            _branched(one.lineage, one.branch) for one in history.chain() if one.branch is not None
+        ],
+        quantised=[
+            commit.step for commit in repository.visible(lossy=True) if not is_exact(commit)
+        ],
         lossy_bases=lossy,
         corruptions=[corruption for one in history.chain() for corruption in one.corruptions],
         approximations=approximations,
         rescues=_rescues(history),
         finished=is_finished(events) if records_end else None,
         total_steps=planned_steps(events),
-        unchecked=[] if against is not None else _unchecked(history, has_recomputed=superseded_equal is not None),
+        unchecked=[]
+        if against is not None
+        else _unchecked(history, has_recomputed=superseded_equal is not None),
     )
 
 
@@ -242,7 +293,10 @@ def _unchecked(history: History, *, has_recomputed: bool) -> list[str]:
         unchecked.append("that a resume repeats the same computation: no step was computed twice")
     unrecorded = [start for start in resumes if not start.facts.get("inputs_compared")]
     if unrecorded:
-        unchecked.append(f"that code, settings files and packages were unchanged in {len(unrecorded)} of {len(resumes)} resumes")
+        unchecked.append(
+            f"that code, settings files and packages were unchanged in {len(unrecorded)} of "
+            f"{len(resumes)} resumes"
+        )
     unchecked.append("the contents of data files and of installed packages")
     return unchecked
 
@@ -251,7 +305,9 @@ def _examine(repository: Repository) -> tuple[History, list[str]]:
     """Run the checks that need no reference: first the stored bytes, then the history."""
     report = repository.verify()
     progress.begin("Checking steps and samples")
-    history = read_history(repository, expected_units(repository.facts.options, stored_skips(repository)))
+    history = read_history(
+        repository, expected_units(repository.facts.options, stored_skips(repository))
+    )
     stored = [f"{path}: {reason}" for path, reason in report.bad]
     told = [problem for problem in history.problems if problem not in stored]
     if history.final is None:
@@ -261,38 +317,72 @@ def _examine(repository: Repository) -> tuple[History, list[str]]:
     return history, stored + told
 
 
-def _compare(history: History, repository: Repository, reference: Repository) -> tuple[bool | None, bool, list[str]]:
-    """Compare with a reference run, which must itself verify. Returns (losses equal, state roots equal, problems)."""
+def _compare(
+    history: History, repository: Repository, reference: Repository
+) -> tuple[bool | None, bool, list[str]]:
+    """Compare with a reference run, which must itself verify.
+
+    Returns (losses equal, state roots equal, problems).
+    """
     other, problems = _examine(reference)
     problems = [f"reference: {problem}" for problem in problems]
     losses_equal = _losses_equal(history.losses(), other.losses(), problems)
-    elsewhere = sorted(step for step in history.skipped().keys() ^ other.skipped().keys() if step <= history.final_step)
+    elsewhere = sorted(
+        step
+        for step in history.skipped().keys() ^ other.skipped().keys()
+        if step <= history.final_step
+    )
     if elsewhere:
-        problems.append(f"step {elsewhere[0]}: skipped in one of both runs and applied in the other ({len(elsewhere)} such steps)")
+        problems.append(
+            f"step {elsewhere[0]}: skipped in one of both runs and applied in the other "
+            f"({len(elsewhere)} such steps)"
+        )
     mine, theirs = history.roots(), other.roots()
     differing = {step for step in mine.keys() & theirs.keys() if mine[step] != theirs[step]}
-    at_other_points = {step for step in differing if (mine[step] in history.early_roots) != (theirs[step] in other.early_roots)}
+    at_other_points = {
+        step
+        for step in differing
+        if (mine[step] in history.early_roots) != (theirs[step] in other.early_roots)
+    }
     unequal = sorted(differing - at_other_points)
     if unequal:
         where = _differing_pieces(repository, reference, unequal)
-        problems.append(f"step {unequal[0]}: the state root differs from the reference's ({len(unequal)} such steps){where}")
+        problems.append(
+            f"step {unequal[0]}: the state root differs from the reference's ({len(unequal)} such "
+            f"steps){where}"
+        )
     if losses_equal is False or unequal:
         problems += _born_otherwise(repository.facts.options, reference.facts.options)
     comparable = history.final_step in theirs.keys() - at_other_points and history.final_step > 0
     if not comparable:
-        problems.append(f"reference: has no state root at step {history.final_step}: bring both runs to the same step")
+        problems.append(
+            f"reference: has no state root at step {history.final_step}: bring both runs to the "
+            "same step"
+        )
     return losses_equal, comparable and not unequal, problems
 
 
 def _born_otherwise(mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> list[str]:
     """Describe the creation options that affect the bits and differ between two runs."""
-    unlike = [name for name in ("units", "seed", "reduce", "threads", "data") if mine.get(name) != theirs.get(name)]
-    return [f"{name}: {mine.get(name)!r:.200} here, {theirs.get(name)!r:.200} in the reference: the bits depend on it" for name in unlike]
+    unlike = [
+        name
+        for name in ("units", "seed", "reduce", "threads", "data")
+        if mine.get(name) != theirs.get(name)
+    ]
+    return [
+        f"{name}: {mine.get(name)!r:.200} here, {theirs.get(name)!r:.200} in the reference: the "
+        "bits depend on it"
+        for name in unlike
+    ]
 
 
 def _differing_pieces(repository: Repository, reference: Repository, steps: Sequence[int]) -> str:
-    """Describe the pieces that differ at the first of `steps` that both runs still have, or return ""."""
-    mine, theirs = ({commit.step: commit for commit in run.visible()} for run in (repository, reference))
+    """Describe the pieces that differ at the first of `steps` that both runs still have, or return
+    "".
+    """
+    mine, theirs = (
+        {commit.step: commit for commit in run.visible()} for run in (repository, reference)
+    )
     step = next((step for step in steps if step in mine and step in theirs), None)
     if step is None:
         return ""
@@ -300,37 +390,55 @@ def _differing_pieces(repository: Repository, reference: Repository, steps: Sequ
         ours, others = _digests(repository, mine[step]), _digests(reference, theirs[step])
     except Damaged:
         return ""
-    names = sorted(name for name in ours.keys() | others.keys() if ours.get(name) != others.get(name))
+    names = sorted(
+        name for name in ours.keys() | others.keys() if ours.get(name) != others.get(name)
+    )
     more = f" and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else ""
     return f"; at step {step} it is in {', '.join(names[:MAX_NAMES])}{more}"
 
 
 def _digests(repository: Repository, commit: CommitEntry) -> dict[str, str]:
     pieces = StoredState(repository.tier, commit).pieces.values()
-    return {stored.piece.pointer: stored.digest for stored in pieces if stored.piece.role == "restored"}
+    return {
+        stored.piece.pointer: stored.digest for stored in pieces if stored.piece.role == "restored"
+    }
 
 
 def _losses_equal(mine: array[int], theirs: array[int], problems: list[str]) -> bool | None:
-    """Compare the losses. Returns None if the loop never reported one, as a plain loop under reduce="ring" may."""
+    """Compare the losses.
+
+    Returns None if the loop never reported one, as a plain loop under reduce="ring" may.
+    """
     if mine and all(bits == _NO_LOSS for bits in mine):
         return None
     if len(theirs) < len(mine):
-        problems.append(f"reference: holds {len(theirs)} steps, this run {len(mine)}: bring both runs to the same step")
+        problems.append(
+            f"reference: holds {len(theirs)} steps, this run {len(mine)}: bring both runs to the "
+            "same step"
+        )
         return False
     if mine == theirs[: len(mine)]:
         return True
     different = [i for i, bits in enumerate(mine) if bits != theirs[i]]
-    problems.append(f"step {different[0] + 1}: the loss's bits differ from the reference's ({len(different)} such steps)")
+    problems.append(
+        f"step {different[0] + 1}: the loss's bits differ from the reference's ({len(different)} "
+        "such steps)"
+    )
     return False
 
 
 def _rescues(history: History) -> list[RescueOutcome]:
-    outcomes = (outcome_of(attempt.rescue_events, following.base) for attempt, following in pairwise(history.attempts))
+    outcomes = (
+        outcome_of(attempt.rescue_events, following.base)
+        for attempt, following in pairwise(history.attempts)
+    )
     return [outcome for outcome in outcomes if outcome is not None]
 
 
 def _steps_lost(history: History) -> int:
-    """Count the recomputed steps: those superseded, except steps only journalled again after an agent failure."""
+    """Count the recomputed steps: those superseded, except steps only journalled again after an
+    agent failure.
+    """
     lost = 0
     for attempt, following in pairwise(history.attempts):
         taken_over = range(following.base + 1, following.base + 1 + following.num_continued)
@@ -339,10 +447,13 @@ def _steps_lost(history: History) -> int:
 
 
 def _superseded_equal(history: History) -> bool | None:
-    """Compare the loss of each superseded step with its replay. Returns None if no step was computed twice.
+    """Compare the loss of each superseded step with its replay.
 
-    The comparison stops at the first step that only one side skipped, because of a late-detected anomaly, since the weights differ from
-    there. It also stops at a resume from a quantised checkpoint, and at steps that were discarded as corrupt.
+    Returns None if no step was computed twice.
+
+    The comparison stops at the first step that only one side skipped, because of a late-detected
+    anomaly, since the weights differ from there. It also stops at a resume from a quantised
+    checkpoint, and at steps that were discarded as corrupt.
     """
     surviving, skipped = history.losses(), history.skipped()
     lossy = [attempt for one in history.chain() for attempt, _ in one.lossy]
@@ -353,7 +464,10 @@ def _superseded_equal(history: History) -> bool | None:
         for step, loss in attempt.superseded():
             if step > trusted or (step in attempt.skipped) != (step in skipped):
                 break
-            if any(attempt.generation.number < later.generation.number and step > later.base for later in lossy):
+            if any(
+                attempt.generation.number < later.generation.number and step > later.base
+                for later in lossy
+            ):
                 break
             pairs.append((loss, surviving[step - 1]))
     return all(loss == replay for loss, replay in pairs) if pairs else None
@@ -361,19 +475,36 @@ def _superseded_equal(history: History) -> bool | None:
 
 def _fell_back(state: LogState) -> bool:
     """Return True if a generation resumed from before a condemned checkpoint."""
-    return any(g.number > c.generation and g.base_step < c.step for c in state.condemned for g in state.generations)
+    return any(
+        g.number > c.generation and g.base_step < c.step
+        for c in state.condemned
+        for g in state.generations
+    )
 
 
 def _lossy_base(lineage: str, attempt: Attempt, loss: Loss) -> LossyBase:
-    return LossyBase(lineage=lineage, generation=attempt.generation.number, step=attempt.base, loss=loss)
+    return LossyBase(
+        lineage=lineage, generation=attempt.generation.number, step=attempt.base, loss=loss
+    )
 
 
 def _branched(lineage: str, branch: BranchEntry) -> Branched:
-    return Branched(lineage=lineage, parent=branch.parent, step=branch.step, generation=branch.generation, changes=list(branch.changes))
+    return Branched(
+        lineage=lineage,
+        parent=branch.parent,
+        step=branch.step,
+        generation=branch.generation,
+        changes=list(branch.changes),
+    )
 
 
 def _condemned(entry: CondemnEntry) -> Condemned:
-    return Condemned(step=entry.step, generation=entry.generation, objects=list(entry.objects), reason=entry.reason)
+    return Condemned(
+        step=entry.step,
+        generation=entry.generation,
+        objects=list(entry.objects),
+        reason=entry.reason,
+    )
 
 
 def _differences(history: History, options: Mapping[str, Any]) -> list[str]:
@@ -388,31 +519,51 @@ def _differences(history: History, options: Mapping[str, Any]) -> list[str]:
         for attempt in history.attempts
         if attempt.diverged and not (attempt.begin and is_inexact(attempt.begin.differences))
     ]
-    found += [f"generation {attempt.generation.number}: {attempt.irreproducible}" for attempt in history.attempts if attempt.irreproducible]
+    found += [
+        f"generation {attempt.generation.number}: {attempt.irreproducible}"
+        for attempt in history.attempts
+        if attempt.irreproducible
+    ]
     for one in history.chain():
         found += [
-            f"generation {attempt.generation.number} resumed from a quantised checkpoint of step {attempt.base}: {in_words(loss)}"
+            f"generation {attempt.generation.number} resumed from a quantised checkpoint of step "
+            f"{attempt.base}: {in_words(loss)}"
             for attempt, loss in one.lossy
         ]
     if scaling := BatchScaling.of(options):
         found += [
-            f"steps {attempt.base + 1} to {attempt.end}: {scaling.describe(attempt.generation.world_size)}"
+            f"steps {attempt.base + 1} to {attempt.end}: "
+            f"{scaling.describe(attempt.generation.world_size)}"
             for attempt in history.attempts
             if attempt.end > attempt.base and scaling.lr_factor(attempt.generation.world_size) != 1
         ]
     if history.samples_as_ordered is None and "units" in options:
-        found.append("the loader keeps its own order, so it is not verified that each sample was used exactly once")
+        found.append(
+            "the loader keeps its own order, so it is not verified that each sample was used "
+            "exactly once"
+        )
     if options.get("grade") == "order-only":
-        found.append("the order of samples is kept, but their augmentation is not keyed: equal bits are not claimed for it")
+        found.append(
+            "the order of samples is kept, but their augmentation is not keyed: equal bits are "
+            "not claimed for it"
+        )
     origin = options.get("started_from")
     if isinstance(origin, Mapping):
         at = f", step {origin['step']} there" if origin.get("step") is not None else ""
         at += ", quantised" if origin.get("quantised") else ""
-        found.append(f"started from {origin.get('source')} ({origin.get('format')}{at}): earlier training is not certified")
+        found.append(
+            f"started from {origin.get('source')} ({origin.get('format')}{at}): earlier training "
+            "is not certified"
+        )
     if options.get("loop") == "foreign":
-        found.append("the loop does not use Run, so results are bit-identical at equal world size only")
+        found.append(
+            "the loop does not use Run, so results are bit-identical at equal world size only"
+        )
     elif options.get("reduce") == "ring":
-        found.append("reduce='ring': the sum depends on the number of ranks, so equal bits are claimed at equal world size only")
+        found.append(
+            "reduce='ring': the sum depends on the number of ranks, so equal bits are claimed at "
+            "equal world size only"
+        )
     if options.get("buckets") == "moving":
         found.append(_MOVING)
     return found

@@ -1,4 +1,6 @@
-"""Find the first step at which two runs differ in samples, loss or state root, by streaming both journals."""
+"""Find the first step at which two runs differ in samples, loss or state root, by streaming both
+journals.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,8 @@ from unbroken.store.repository import Repository
 class Parting(Struct, frozen=True, kw_only=True):
     """The first step with different samples, losses and roots, or None for each that never differs.
 
-    `steps` counts the steps common to both histories, and `num_steps` those of each. Roots are compared where both have a snapshot.
+    `steps` counts the steps common to both histories, and `num_steps` those of each. Roots are
+    compared where both have a snapshot.
     """
 
     steps: int
@@ -32,7 +35,9 @@ class Parting(Struct, frozen=True, kw_only=True):
 
 
 def part_ways(a: Repository, b: Repository, until: tuple[int, int]) -> Parting:
-    """Compare the surviving steps of two histories up to a step of each. Damaged names a journal that cannot be read.
+    """Compare the surviving steps of two histories up to a step of each.
+
+    Damaged names a journal that cannot be read.
 
     Cost: one pass over both journals; memory: one root per snapshot.
     """
@@ -49,15 +54,29 @@ def part_ways(a: Repository, b: Repository, until: tuple[int, int]) -> Parting:
                 other = next(theirs, None)
             continue
         steps += 1
-        samples = mine.step if samples is None and fold_digests(mine.units) != fold_digests(other.units) else samples
+        samples = (
+            mine.step
+            if samples is None and fold_digests(mine.units) != fold_digests(other.units)
+            else samples
+        )
         losses = mine.step if losses is None and mine.loss != other.loss else losses
         mine, other = next(ours, None), next(theirs, None)
     for told in (ours, theirs):
         for _ in told:
             pass
-    differing = [step for step in ours.roots.keys() & theirs.roots.keys() if ours.roots[step] != theirs.roots[step]]
+    differing = [
+        step
+        for step in ours.roots.keys() & theirs.roots.keys()
+        if ours.roots[step] != theirs.roots[step]
+    ]
     num_steps = [ours.num_steps, theirs.num_steps]
-    return Parting(steps=steps, num_steps=num_steps, samples=samples, losses=losses, roots=min(differing, default=None))
+    return Parting(
+        steps=steps,
+        num_steps=num_steps,
+        samples=samples,
+        losses=losses,
+        roots=min(differing, default=None),
+    )
 
 
 class _Told:
@@ -76,7 +95,9 @@ class _Told:
         self.num_steps += 1
         return step
 
-    def _read(self, repository: Repository, until: int, at: tuple[int, int] | None = None) -> Iterator[StepRecord]:
+    def _read(
+        self, repository: Repository, until: int, at: tuple[int, int] | None = None
+    ) -> Iterator[StepRecord]:
         state = repository.log.state
         branch = branch_of(state)
         if branch is not None:
@@ -87,9 +108,15 @@ class _Told:
             end = min(reached.get(generation.number, -1), until)
             if end < generation.base_step:
                 continue
-            for line in read_journal(repository.tier, repository.lineage, generation.number, generation.nonce):
+            for line in read_journal(
+                repository.tier, repository.lineage, generation.number, generation.nonce
+            ):
                 record = line.record
                 if isinstance(record, StepRecord) and generation.base_step < record.step <= end:
                     yield record
-                elif isinstance(record, RootRecord) and record.early is not True and generation.base_step <= record.step <= end:
+                elif (
+                    isinstance(record, RootRecord)
+                    and record.early is not True
+                    and generation.base_step <= record.step <= end
+                ):
                     self.roots[record.step] = bytes.fromhex(record.state_root)

@@ -1,8 +1,9 @@
 """Reconstruct a run's history from its log and journals in one streaming pass.
 
-A step *survives* if the newest visible checkpoint descends from it. A generation contributes the steps from its base to the step that its
-child resumed from, or, for the newest generation, to the newest checkpoint. Its later steps are *superseded* and get recomputed. A branch
-inherits its parent's history up to the branch point.
+A step *survives* if the newest visible checkpoint descends from it. A generation contributes the
+steps from its base to the step that its child resumed from, or, for the newest generation, to the
+newest checkpoint. Its later steps are *superseded* and get recomputed. A branch inherits its
+parent's history up to the branch point.
 
 Memory is 8 bytes per step and one root per snapshot: about 10 MB for a million steps.
 """
@@ -23,7 +24,17 @@ from unbroken.core.corruption import Corruption, collect
 from unbroken.core.errors import Damaged, NoCheckpoint
 from unbroken.core.events import APPROXIMATED, CONTINUED, DIVERGED, IRREPRODUCIBLE, ROLLBACK, START
 from unbroken.core.order.ledger import fold_digests
-from unbroken.core.records import BeginRecord, BranchEntry, CommitEntry, EventRecord, Generation, JournalLine, Loss, RootRecord, StepRecord
+from unbroken.core.records import (
+    BeginRecord,
+    BranchEntry,
+    CommitEntry,
+    EventRecord,
+    Generation,
+    JournalLine,
+    Loss,
+    RootRecord,
+    StepRecord,
+)
 from unbroken.store import paths
 from unbroken.store.logs.journal import first_chain, read_journal
 from unbroken.store.logs.log import branch_of, reach
@@ -40,7 +51,8 @@ class Approximation(Struct, frozen=True, kw_only=True):
 
     Attributes:
         compensation: "reweight" or "extrapolate".
-        samples: The ids of the samples in `units`, which contributed to no update. At most MAX_LISTED_SAMPLES are listed per run.
+        samples: The ids of the samples in `units`, which contributed to no update. At most
+            MAX_LISTED_SAMPLES are listed per run.
     """
 
     step: int
@@ -53,8 +65,9 @@ class Approximation(Struct, frozen=True, kw_only=True):
 class Attempt:
     """One generation: what it started from, its steps in order, and how far they survive.
 
-    `losses[i]` holds the bits of the loss of step `generation.base_step + 1 + i`. The first `num_continued` of its steps were not computed
-    in it: the agent had died, and they were journalled again. `skipped`: its steps that were not applied, and why; "" for an overflow.
+    `losses[i]` holds the bits of the loss of step `generation.base_step + 1 + i`. The first
+    `num_continued` of its steps were not computed in it: the agent had died, and they were
+    journalled again. `skipped`: its steps that were not applied, and why; "" for an overflow.
     """
 
     generation: Generation
@@ -94,11 +107,13 @@ class History:
         own: This lineage's generations.
         branch, inherited: Its branch point, and the parent's history up to it.
         problems: The failed checks, each naming the affected object.
-        samples_as_ordered: The steps used the expected samples. None if the order could not be computed.
+        samples_as_ordered: The steps used the expected samples. None if the order could not be
+            computed.
         lossy: Its generations that resumed from a quantised checkpoint.
         corruptions: The silent data corruptions that it detected.
         approximations: Its surviving steps that were approximated, which list `num_listed` samples.
-        early_roots: The roots from before a step's evaluation, its ancestors' included. Other runs need not have them.
+        early_roots: The roots from before a step's evaluation, its ancestors' included. Other runs
+            need not have them.
     """
 
     lineage: str
@@ -138,14 +153,25 @@ class History:
         return out
 
     def skipped(self) -> dict[int, str]:
-        """Return the surviving steps that were skipped, in order, with their reasons. The reason is "" for a loss scale overflow."""
-        return {step: reason for a in self.attempts for step, reason in a.skipped.items() if a.base < step <= a.end}
+        """Return the surviving steps that were skipped, in order, with their reasons.
+
+        The reason is "" for a loss scale overflow.
+        """
+        return {
+            step: reason
+            for a in self.attempts
+            for step, reason in a.skipped.items()
+            if a.base < step <= a.end
+        }
 
     def roots(self) -> dict[int, str]:
         """State roots of surviving steps, by step."""
         known = self.inherited.roots() if self.inherited else {}
-        known |= {step: root for a in self.own for step, root in a.roots.items() if a.base < step <= a.end}
-        for attempt in self.own:  # one that has repeated an evaluation may have saved that step again
+        known |= {
+            step: root for a in self.own for step, root in a.roots.items() if a.base < step <= a.end
+        }
+        # One that has repeated an evaluation may have saved that step again.
+        for attempt in self.own:
             if known.get(attempt.base) in self.early_roots and attempt.base in attempt.roots:
                 known[attempt.base] = attempt.roots[attempt.base]
         if self.final is not None:
@@ -158,16 +184,26 @@ def records_steps(repository: Repository) -> bool:
     return "units" in repository.facts.options
 
 
-def read_history(repository: Repository, expected: ExpectedUnits | None, at: tuple[int, int] | None = None) -> History:
-    """Read every generation's journal once, checking each line against the log, the clock and `expected`.
+def read_history(
+    repository: Repository, expected: ExpectedUnits | None, at: tuple[int, int] | None = None
+) -> History:
+    """Read every generation's journal once, checking each line against the log, the clock and
+    `expected`.
 
-    A million steps take about 10 s. With `at`, read only the ancestry of a branch taken from that (generation, step).
+    A million steps take about 10 s. With `at`, read only the ancestry of a branch taken from that
+    (generation, step).
     """
     state = repository.log.state
     visible = repository.visible() if at is None else ()
     reached = reach(state) if at is None else reach(state, *at)
     branch = branch_of(state)
-    history = History(repository.lineage, [], visible[-1] if visible else None, until=at[1] if at else 0, branch=branch)
+    history = History(
+        repository.lineage,
+        [],
+        visible[-1] if visible else None,
+        until=at[1] if at else 0,
+        branch=branch,
+    )
     history.samples_as_ordered = None if expected is None else True
     if branch is not None:
         _inherit(history, branch, repository, expected)
@@ -177,7 +213,11 @@ def read_history(repository: Repository, expected: ExpectedUnits | None, at: tup
         end = min(reached.get(generation.number, 0), history.final_step)
         stop = at[1] if at is not None and generation.number == at[0] else sys.maxsize
         attempt = Attempt(generation, max(end, generation.base_step))
-        commits = [commit for commit in state.commits if commit.generation == generation.number and commit.step <= stop]
+        commits = [
+            commit
+            for commit in state.commits
+            if commit.generation == generation.number and commit.step <= stop
+        ]
         history.own.append(attempt)
         if expected is not None and attempt.end > attempt.base:
             expected.resume(attempt.base, generation.world_size)
@@ -186,12 +226,16 @@ def read_history(repository: Repository, expected: ExpectedUnits | None, at: tup
     return history
 
 
-def _inherit(history: History, branch: BranchEntry, repository: Repository, expected: ExpectedUnits | None) -> None:
+def _inherit(
+    history: History, branch: BranchEntry, repository: Repository, expected: ExpectedUnits | None
+) -> None:
     """Read the history that the lineage was branched from, and inherit its problems."""
     try:
         parent = Repository.open(repository.tier, branch.parent)
     except (Damaged, NoCheckpoint) as error:
-        history.problems.append(f"lineage {branch.parent}, from which {repository.lineage} was branched: {error}")
+        history.problems.append(
+            f"lineage {branch.parent}, from which {repository.lineage} was branched: {error}"
+        )
         return
     inherited = read_history(parent, expected, (branch.generation, branch.step))
     inherited.problems += [text for text in parent.log.damage if text not in inherited.problems]
@@ -202,7 +246,10 @@ def _inherit(history: History, branch: BranchEntry, repository: Repository, expe
     saved = inherited.roots().get(branch.step)
     if saved != branch.state_root:
         text = "is not the root saved there" if saved else "is compared with no root stored there"
-        history.problems.append(f"lineage {history.lineage}: the root that it was branched from at step {branch.step} {text}")
+        history.problems.append(
+            f"lineage {history.lineage}: the root that it was branched from at step {branch.step} "
+            f"{text}"
+        )
 
 
 class _Reader:
@@ -225,14 +272,18 @@ class _Reader:
         self._heads: dict[int, list[CommitEntry]] = {}
         for commit in commits:
             self._heads.setdefault(commit.journal_lines, []).append(commit)
-            attempt.roots[commit.step] = commit.loss.exact_root if isinstance(commit.loss, Loss) else commit.state_root
+            attempt.roots[commit.step] = (
+                commit.loss.exact_root if isinstance(commit.loss, Loss) else commit.state_root
+            )
         self._expected = expected
         self._history = history
         self._path = paths.journal(repository.lineage, attempt.generation.number)
 
     def read(self) -> None:
         generation = self._attempt.generation
-        lines = read_journal(self._repository.tier, self._repository.lineage, generation.number, generation.nonce)
+        lines = read_journal(
+            self._repository.tier, self._repository.lineage, generation.number, generation.nonce
+        )
         number = 0
         try:
             for number, line in enumerate(lines, start=1):
@@ -256,7 +307,10 @@ class _Reader:
             self._attempt.start = record
         elif record.name == DIVERGED.name:
             self._attempt.diverged = str(record.facts.get("reason"))
-        elif record.name == APPROXIMATED.name and self._attempt.base < record.step <= self._attempt.end:
+        elif (
+            record.name == APPROXIMATED.name
+            and self._attempt.base < record.step <= self._attempt.end
+        ):
             self._take_approximation(number, record)
         elif record.name in rescues.EVENTS:
             self._attempt.rescue_events.append(record)
@@ -270,15 +324,28 @@ class _Reader:
             self._attempt.verified_step = self._history.corruptions[-1].verified_step
         for commit in self._heads.pop(number, ()):
             if commit.journal_head != line.chain:
-                self._problem(f"{self._path} line {number}: not the head that the commit of step {commit.step} names")
+                self._problem(
+                    f"{self._path} line {number}: not the head that the commit of step "
+                    f"{commit.step} names"
+                )
             elif self._records_steps and self._attempt.last < commit.step:
-                self._problem(f"{self._path} line {number}: the commit of step {commit.step} precedes that step's record")
+                self._problem(
+                    f"{self._path} line {number}: the commit of step {commit.step} precedes that "
+                    "step's record"
+                )
 
     def _take_begin(self, number: int, record: BeginRecord) -> None:
         generation = self._attempt.generation
         stated = (record.generation, record.base_step, record.world_size)
-        if number != 1 or stated != (generation.number, generation.base_step, generation.world_size):
-            self._problem(f"{self._path} line {number}: begins (generation, base, world size) {stated}, which the log does not say")
+        if number != 1 or stated != (
+            generation.number,
+            generation.base_step,
+            generation.world_size,
+        ):
+            self._problem(
+                f"{self._path} line {number}: begins (generation, base, world size) {stated}, "
+                "which the log does not say"
+            )
         self._attempt.begin = record
 
     def _take_approximation(self, number: int, record: EventRecord) -> None:
@@ -287,9 +354,15 @@ class _Reader:
             found = msgspec.convert(record.facts | {"step": record.step}, Approximation)
             samples = self._expected.samples(found.step, found.units) if self._expected else []
         except ValueError as error:
-            self._problem(f"{self._path} line {number}: not a valid record of an approximated step: {error}")
+            self._problem(
+                f"{self._path} line {number}: not a valid record of an approximated step: {error}"
+            )
             return
-        history.approximations.append(msgspec.structs.replace(found, samples=samples[: MAX_LISTED_SAMPLES - history.num_listed]))
+        history.approximations.append(
+            msgspec.structs.replace(
+                found, samples=samples[: MAX_LISTED_SAMPLES - history.num_listed]
+            )
+        )
         history.num_listed += len(history.approximations[-1].samples)
 
     def _take_root(self, number: int, record: RootRecord) -> None:
@@ -297,7 +370,10 @@ class _Reader:
             self._history.early_roots.add(record.state_root)
         known = self._attempt.roots.setdefault(record.step, record.state_root)
         if known != record.state_root:
-            self._problem(f"{self._path} line {number}: root of step {record.step} is not the one that was committed")
+            self._problem(
+                f"{self._path} line {number}: root of step {record.step} is not the one that was "
+                "committed"
+            )
 
     def _take_step(self, number: int, record: StepRecord) -> None:
         attempt = self._attempt
@@ -305,7 +381,10 @@ class _Reader:
         if record.step > self._stop:  # the parent's future, which a branch does not share
             return
         if record.step != attempt.last + 1:
-            self._problem(f"{self._path} line {number}: step {record.step} where {attempt.last + 1} must follow")
+            self._problem(
+                f"{self._path} line {number}: step {record.step} where {attempt.last + 1} must "
+                "follow"
+            )
             return
         try:
             attempt.losses.append(int(record.loss, 16))
@@ -316,26 +395,47 @@ class _Reader:
             attempt.skipped[record.step] = record.reason or ""
         clock = record.clock
         if len(clock) != 1 or clock[0] != (generation.number, record.step, generation.world_size):
-            self._problem(f"{self._path} line {number}: the ranks' clock {clock} is not a cut of all ranks at step {record.step}")
+            self._problem(
+                f"{self._path} line {number}: the ranks' clock {clock} is not a cut of all ranks "
+                f"at step {record.step}"
+            )
         if record.step <= attempt.end and self._expected is not None:
             wanted = self._expected(record.step)
             if record.units not in (tuple(wanted), fold_digests(wanted)):
                 self._history.samples_as_ordered = False
-                units = [i for i in range(max(len(wanted), len(record.units))) if wanted[i : i + 1] != record.units[i : i + 1]]
-                which = "" if len(record.units) == len(fold_digests(wanted)) < len(wanted) else f" {units}"
-                self._problem(f"{self._path} line {number}: step {record.step} did not compute the samples of its units{which}")
+                units = [
+                    i
+                    for i in range(max(len(wanted), len(record.units)))
+                    if wanted[i : i + 1] != record.units[i : i + 1]
+                ]
+                which = (
+                    ""
+                    if len(record.units) == len(fold_digests(wanted)) < len(wanted)
+                    else f" {units}"
+                )
+                self._problem(
+                    f"{self._path} line {number}: step {record.step} did not compute the samples "
+                    f"of its units{which}"
+                )
 
     def _check_end(self, lines: int) -> None:
         attempt = self._attempt
         if not lines and self._must_exist():
             self._problem(f"{self._path}: missing, though a later generation was opened after it")
         if lines and attempt.begin is None:
-            self._problem(f"{self._path} line 1: is not the begin of generation {attempt.generation.number}")
+            self._problem(
+                f"{self._path} line 1: is not the begin of generation {attempt.generation.number}"
+            )
         if self._records_steps and attempt.last < attempt.end:
-            self._problem(f"{self._path}: ends at step {attempt.last}, but steps up to {attempt.end} survive")
+            self._problem(
+                f"{self._path}: ends at step {attempt.last}, but steps up to {attempt.end} survive"
+            )
         for commits in self._heads.values():
             for commit in commits:
-                self._problem(f"{self._path}: ends before line {commit.journal_lines}, which the commit of step {commit.step} names")
+                self._problem(
+                    f"{self._path}: ends before line {commit.journal_lines}, which the commit of "
+                    f"step {commit.step} names"
+                )
 
     def _must_exist(self) -> bool:
         """Return True if a later generation recorded that this one's journal was not empty."""
@@ -356,23 +456,36 @@ def _check_bases(history: History) -> None:
         if begin is None or attempt.generation.parent is None or begin.source == "fresh":
             continue
         saved, loaded = _saved_root(attempt, by_number), begin.loaded_root
-        if loaded in history.early_roots and any(other.roots.get(attempt.base) == loaded for other in history.own):
+        if loaded in history.early_roots and any(
+            other.roots.get(attempt.base) == loaded for other in history.own
+        ):
             continue  # the step's later checkpoint, if there is one, was incomplete or damaged
-        if isinstance(begin.loss, Loss):  # a quantised checkpoint records the root of its exact original
+        # A quantised checkpoint records the root of its exact original.
+        if isinstance(begin.loss, Loss):
             loaded = begin.loss.exact_root
             history.lossy.append((attempt, begin.loss))
-        where = f"generation {attempt.generation.number}, continued at step {attempt.base} from {begin.source}"
+        where = (
+            f"generation {attempt.generation.number}, continued at step {attempt.base} from "
+            f"{begin.source}"
+        )
         if saved is None and _is_given_up(attempt, history):
             continue
         if saved is None:
-            history.problems.append(f"{where}: no root of that step is stored to compare with the one loaded")
+            history.problems.append(
+                f"{where}: no root of that step is stored to compare with the one loaded"
+            )
         elif saved != loaded:
             history.problems.append(f"{where}: the root loaded is not the root saved")
 
 
 def _is_given_up(attempt: Attempt, history: History) -> bool:
-    """Return True if a later generation has gone back beyond this one's base, which may then never have been written."""
-    return any(later.generation.number > attempt.generation.number and later.base < attempt.base for later in history.own)
+    """Return True if a later generation has gone back beyond this one's base, which may then never
+    have been written.
+    """
+    return any(
+        later.generation.number > attempt.generation.number and later.base < attempt.base
+        for later in history.own
+    )
 
 
 def _saved_root(attempt: Attempt, by_number: Mapping[int, Attempt]) -> str | None:
@@ -382,7 +495,11 @@ def _saved_root(attempt: Attempt, by_number: Mapping[int, Attempt]) -> str | Non
         ancestor = by_number[number]
         if ancestor.base < attempt.base or attempt.base in ancestor.roots:
             return ancestor.roots.get(attempt.base)
-        if ancestor.generation.parent is None and ancestor.begin is not None and ancestor.base == attempt.base:
+        if (
+            ancestor.generation.parent is None
+            and ancestor.begin is not None
+            and ancestor.base == attempt.base
+        ):
             return ancestor.begin.loaded_root or None
         number = ancestor.generation.parent
     return None

@@ -1,7 +1,8 @@
-"""Compare replayed steps with the journal: each step's samples, loss and status, and every recorded state root.
+"""Compare replayed steps with the journal: each step's samples, loss and status, and every recorded
+state root.
 
-A loss depends on the state before its step's update, and a root on the state after it. A step with a recorded root is verified by that
-root, and any other by all losses up to it.
+A loss depends on the state before its step's update, and a root on the state after it. A step with
+a recorded root is verified by that root, and any other by all losses up to it.
 """
 
 from __future__ import annotations
@@ -15,7 +16,14 @@ from msgspec import Struct
 from unbroken.core.codec.losses import NO_LOSS
 from unbroken.core.errors import Damaged
 from unbroken.core.order.ledger import fold_digests
-from unbroken.core.records import BeginRecord, CommitEntry, Generation, JournalLine, RootRecord, StepRecord
+from unbroken.core.records import (
+    BeginRecord,
+    CommitEntry,
+    Generation,
+    JournalLine,
+    RootRecord,
+    StepRecord,
+)
 from unbroken.core.replay import Parted
 from unbroken.store import paths
 from unbroken.store.logs.journal import read_journal
@@ -24,9 +32,11 @@ from unbroken.store.repository import Repository
 
 
 class Replayable(Struct, frozen=True, kw_only=True):
-    """Steps `first` to `last`, which lie between two checkpoints and can be recomputed from step `base`.
+    """Steps `first` to `last`, which lie between two checkpoints and can be recomputed from step
+    `base`.
 
-    `roots` lists those with a recorded state root. `problem` says why they cannot be verified, and so not replayed, or is "".
+    `roots` lists those with a recorded state root. `problem` says why they cannot be verified, and
+    so not replayed, or is "".
     """
 
     base: int
@@ -38,9 +48,12 @@ class Replayable(Struct, frozen=True, kw_only=True):
 
 
 class Proof(Struct, frozen=True, kw_only=True):
-    """The result of verifying a replay from `base` to `step`. `parted` is the first divergence, or None.
+    """The result of verifying a replay from `base` to `step`.
 
-    `steps` and `roots` count the comparisons. `by_root` is True if `step` itself has a recorded root to compare with.
+    `parted` is the first divergence, or None.
+
+    `steps` and `roots` count the comparisons. `by_root` is True if `step` itself has a recorded
+    root to compare with.
     """
 
     base: int
@@ -54,10 +67,12 @@ class Proof(Struct, frozen=True, kw_only=True):
 
 
 class Surviving:
-    """Iterates once over the surviving steps `after + 1` to `last`, verifying the journals. Raises Damaged for a bad journal.
+    """Iterates once over the surviving steps `after + 1` to `last`, verifying the journals.
 
-    Iteration fills `roots` with the state roots and `differences` with the changes recorded at restarts. It covers only the lineage's own
-    steps, so `after` must be one of its checkpoints.
+    Raises Damaged for a bad journal.
+
+    Iteration fills `roots` with the state roots and `differences` with the changes recorded at
+    restarts. It covers only the lineage's own steps, so `after` must be one of its checkpoints.
     """
 
     def __init__(self, repository: Repository, after: int, last: int) -> None:
@@ -84,30 +99,49 @@ class Surviving:
             for line in self._lines(generation, commits, path):
                 record = line.record
                 if isinstance(record, BeginRecord):
-                    self.differences += [f"generation {generation.number}: {text}" for text in record.differences]
+                    self.differences += [
+                        f"generation {generation.number}: {text}" for text in record.differences
+                    ]
                 elif isinstance(record, RootRecord) and self._after < record.step <= end:
                     self.roots[record.step] = record.state_root
-                elif isinstance(record, StepRecord) and max(self._after, generation.base_step) < record.step <= end:
+                elif (
+                    isinstance(record, StepRecord)
+                    and max(self._after, generation.base_step) < record.step <= end
+                ):
                     at += 1
                     if record.step != at:
                         raise Damaged(path, f"step {record.step} appears in place of step {at}")
                     yield record
         if at != self._last:
             raise Damaged(
-                path or paths.journal_folder(self._repository.lineage), f"ends at step {at}, but steps up to {self._last} survive"
+                path or paths.journal_folder(self._repository.lineage),
+                f"ends at step {at}, but steps up to {self._last} survive",
             )
 
-    def _lines(self, generation: Generation, commits: Sequence[CommitEntry], path: str) -> Iterator[JournalLine]:
-        """Yield a journal's lines, checking each line that a commit references against that commit."""
+    def _lines(
+        self, generation: Generation, commits: Sequence[CommitEntry], path: str
+    ) -> Iterator[JournalLine]:
+        """Yield a journal's lines, checking each line that a commit references against
+        that commit.
+        """
         heads = {commit.journal_lines: commit for commit in commits}
-        lines = read_journal(self._repository.tier, self._repository.lineage, generation.number, generation.nonce)
+        lines = read_journal(
+            self._repository.tier, self._repository.lineage, generation.number, generation.nonce
+        )
         for number, line in enumerate(lines, start=1):
             commit = heads.pop(number, None)
             if commit is not None and commit.journal_head != line.chain:
-                raise Damaged(path, f"line {number} is not the head that the commit of step {commit.step} names")
+                raise Damaged(
+                    path,
+                    f"line {number} is not the head that the commit of step {commit.step} names",
+                )
             yield line
         for commit in heads.values():
-            raise Damaged(path, f"ends before line {commit.journal_lines}, which the commit of step {commit.step} names")
+            raise Damaged(
+                path,
+                f"ends before line {commit.journal_lines}, which the commit of step {commit.step} "
+                "names",
+            )
 
 
 class Recorded(Struct, frozen=True, kw_only=True):
@@ -119,7 +153,10 @@ class Recorded(Struct, frozen=True, kw_only=True):
 
 
 def recorded(repository: Repository, after: int, last: int) -> Recorded:
-    """Read the records of steps `after + 1` to `last`, at 5 us per line. Raises Damaged if they are incomplete."""
+    """Read the records of steps `after + 1` to `last`, at 5 us per line.
+
+    Raises Damaged if they are incomplete.
+    """
     told = Surviving(repository, after, last)
     has_losses = False
     for step in told:
@@ -128,7 +165,10 @@ def recorded(repository: Repository, after: int, last: int) -> Recorded:
 
 
 def replayable(repository: Repository) -> list[Replayable]:
-    """The steps between the checkpoints of a lineage, oldest first. Reads the log, and the journals of the steps between."""
+    """The steps between the checkpoints of a lineage, oldest first.
+
+    Reads the log, and the journals of the steps between.
+    """
     found = []
     for base, following in pairwise(repository.visible()):
         if following.step == base.step + 1:
@@ -143,7 +183,14 @@ def replayable(repository: Repository) -> list[Replayable]:
             problem = str(damaged)
         first, last = base.step + 1, following.step - 1
         found.append(
-            Replayable(base=base.step, first=first, last=last, roots=roots, lineage=repository.lineage, problem=problem),
+            Replayable(
+                base=base.step,
+                first=first,
+                last=last,
+                roots=roots,
+                lineage=repository.lineage,
+                problem=problem,
+            ),
         )
     return found
 
@@ -172,7 +219,10 @@ def _loss(step: StepRecord) -> str:
 
 
 def prove(source: Repository, replay: Repository, base: int, commit: CommitEntry) -> Proof:
-    """Compare the steps of `replay` from `base` to `commit` with those of `source`. Raises Damaged for a bad journal."""
+    """Compare the steps of `replay` from `base` to `commit` with those of `source`.
+
+    Raises Damaged for a bad journal.
+    """
     theirs, ours = Surviving(source, base, commit.step), Surviving(replay, base, commit.step)
     found: Parted | None = None
     num = 0
@@ -184,7 +234,9 @@ def prove(source: Repository, replay: Repository, base: int, commit: CommitEntry
     unequal = [step for step in both if ours.roots[step] != theirs.roots[step]]
     if unequal and (found is None or unequal[0] < found.step):
         step = unequal[0]
-        found = Parted(step=step, what="state root", recorded=theirs.roots[step], replayed=ours.roots[step])
+        found = Parted(
+            step=step, what="state root", recorded=theirs.roots[step], replayed=ours.roots[step]
+        )
     return Proof(
         base=base,
         step=commit.step,
@@ -193,14 +245,18 @@ def prove(source: Repository, replay: Repository, base: int, commit: CommitEntry
         roots=len(both),
         by_root=commit.step in theirs.roots,
         parted=found,
-        differences=[f"when it was trained, {text}" for text in theirs.differences] + [f"now, {text}" for text in ours.differences],
+        differences=[f"when it was trained, {text}" for text in theirs.differences]
+        + [f"now, {text}" for text in ours.differences],
     )
 
 
 class Check:
-    """Compares each replayed step with its record before it can be saved. `found` holds the first divergence.
+    """Compares each replayed step with its record before it can be saved.
 
-    A step that was skipped after a late-detected anomaly is at first applied in the replay too. The rollback then starts a new `Check`.
+    `found` holds the first divergence.
+
+    A step that was skipped after a late-detected anomaly is at first applied in the replay too. The
+    rollback then starts a new `Check`.
     """
 
     def __init__(self, source: Repository, after: int, last: int) -> None:
@@ -215,7 +271,11 @@ class Check:
         if self._doubt is None:
             theirs = next(self._steps)
             found = parted(done, theirs)
-            was_given_up = theirs.status == "skipped" and isinstance(theirs.reason, str) and done.status == "applied"
+            was_given_up = (
+                theirs.status == "skipped"
+                and isinstance(theirs.reason, str)
+                and done.status == "applied"
+            )
             if found is not None and found.what in ("loss", "status") and was_given_up:
                 self._doubt = found
             else:
@@ -227,13 +287,24 @@ class Check:
         return step in self._roots and self._doubt is None
 
     def boundary(self, step: int, root: str | None) -> bool:
-        """Return True if the state after a step that is not rolled back matches its record. Pass `root` if `wants_root` is True."""
+        """Return True if the state after a step that is not rolled back matches its record.
+
+        Pass `root` if `wants_root` is True.
+        """
         if step == self._last:
             self.found = self._doubt
         if root is not None and root != self._roots[step]:
-            self.found = Parted(step=step, what="state root", recorded=self._roots[step], replayed=root)
+            self.found = Parted(
+                step=step, what="state root", recorded=self._roots[step], replayed=root
+            )
         return self.found is None
 
     def keeps(self, step: int) -> bool:
-        """Return True for steps that may be kept as checkpoints: the last, and those whose root matched."""
-        return self._doubt is None and self.found is None and (step in self._roots or step == self._last)
+        """Return True for steps that may be kept as checkpoints: the last, and those whose root
+        matched.
+        """
+        return (
+            self._doubt is None
+            and self.found is None
+            and (step in self._roots or step == self._last)
+        )

@@ -1,7 +1,7 @@
 """Compute the expected sample digests of every unit of a run, in step order.
 
-A single unit costs 50 microseconds, mostly call overhead. Computing blocks of steps reduces a step of 4 units to 6 microseconds, so a
-million steps are checked in seconds.
+A single unit costs 50 microseconds, mostly call overhead. Computing blocks of steps reduces a step
+of 4 units to 6 microseconds, so a million steps are checked in seconds.
 """
 
 from __future__ import annotations
@@ -26,14 +26,19 @@ _BLOCK_SAMPLES = 1 << 18
 
 
 class ExpectedUnits:
-    """Digests of the units of a step, as `core.order.ledger.digests` gives them; fast when steps are asked for in ascending order."""
+    """Digests of the units of a step, as `core.order.ledger.digests` gives them; fast when steps
+    are asked for in ascending order.
+    """
 
     def __init__(self, order: SampleOrder, scaling: BatchScaling | None = None) -> None:
         self._scaling = scaling
         self._follow(order)
 
     def resume(self, step: int, world_size: int) -> None:
-        """Continue after `step` on this many ranks. Call for each surviving generation, in order."""
+        """Continue after `step` on this many ranks.
+
+        Call for each surviving generation, in order.
+        """
         if (scaling := self._scaling) is not None:
             self._follow(self._order.resized(step, scaling.units_at(world_size), scaling.unit_size))
 
@@ -49,7 +54,13 @@ class ExpectedUnits:
         if not self._first <= step < self._first + len(self._block):
             last = step + self._block_steps - 1
             if self._order.total is not None:
-                last = min(last, step - 1 + (self._order.total - self._order.positions(step, 0).start) // self._order.global_batch)
+                last = min(
+                    last,
+                    step
+                    - 1
+                    + (self._order.total - self._order.positions(step, 0).start)
+                    // self._order.global_batch,
+                )
             if last < step:
                 return digests(self._order, step)
             self._first, self._block = step, self._compute(step, last)
@@ -72,7 +83,10 @@ class ExpectedUnits:
 
 
 def expected_units(options: Mapping[str, Any], skips: Mapping[str, Skips]) -> ExpectedUnits | None:
-    """Build the expected order from a run's stored options, or return None for a foreign loader. Raises Damaged or NewerFormat."""
+    """Build the expected order from a run's stored options, or return None for a foreign loader.
+
+    Raises Damaged or NewerFormat.
+    """
     order = parse(options, skips)
     return (
         None if order is None else ExpectedUnits(order.extended(None), BatchScaling.of(options))
@@ -85,7 +99,11 @@ def stored_skips(repository: Repository) -> dict[str, Skips]:
         try:
             state = StoredState(repository.tier, commit)
             wanted = [pointer for pointer in state.pieces if pointer.startswith(f"{SKIPS}/")]
-            return {found.digest: found for stored, data in state.read(wanted) for found in _list(stored, data)}
+            return {
+                found.digest: found
+                for stored, data in state.read(wanted)
+                for found in _list(stored, data)
+            }
         except Damaged:  # named by `verify`, which reads every byte
             return {}
     return {}
@@ -94,5 +112,6 @@ def stored_skips(repository: Repository) -> dict[str, Skips]:
 def _list(stored: StoredPiece, data: Buffer) -> Iterator[Skips]:
     name = stored.piece.dtype.removeprefix("np.array:")
     if name in ("uint8", "uint16", "uint32", "uint64"):
-        with suppress(ValueError):  # not a valid id list, so its digest cannot match the run's options
+        # Not a valid id list, so its digest cannot match the run's options.
+        with suppress(ValueError):
             yield Skips.from_gaps(np.frombuffer(data, dtype=np.dtype(name).newbyteorder("<")))

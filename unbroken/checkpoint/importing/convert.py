@@ -1,4 +1,6 @@
-"""Convert a foreign checkpoint to a new Store folder with one checkpoint, preserving the types of keys and values."""
+"""Convert a foreign checkpoint to a new Store folder with one checkpoint, preserving the types of
+keys and values.
+"""
 
 from __future__ import annotations
 
@@ -19,23 +21,41 @@ from unbroken.store.repository import Part
 _MAX_DEPTH = 60
 
 
-def import_into(source: str, directory: str, step: int | None, *, clock: Clock, nonces: Nonces) -> Imported:
+def import_into(
+    source: str, directory: str, step: int | None, *, clock: Clock, nonces: Nonces
+) -> Imported:
     """Read a foreign checkpoint, and atomically create `directory` from it.
 
-    `step` selects a checkpoint if the source has several, or numbers one that records no step (default 0).
+    `step` selects a checkpoint if the source has several, or numbers one that records no step
+    (default 0).
 
-    Raises the errors of `open_source`, Refused if `directory` exists and is not an empty folder, and ValueError if its parent is missing.
+    Raises the errors of `open_source`, Refused if `directory` exists and is not an empty folder,
+    and ValueError if its parent is missing.
     """
     directory = new_folder(directory)
     foreign = open_source(source, step)
     parts, not_stored = understand(foreign), list[str]()
     state = _storable(foreign.state, "state", not_stored, 0)
     if state is _NOTHING:
-        raise Refused(f"{foreign.path}: holds nothing that can be stored: {'; '.join(not_stored[:3])}")
+        raise Refused(
+            f"{foreign.path}: holds nothing that can be stored: {'; '.join(not_stored[:3])}"
+        )
     items = flatten(state)
     at = foreign.step if foreign.step is not None else step or 0
-    origin = {"source": short_name(foreign.path), "format": foreign.format, "step": foreign.step, "root": foreign.root}
-    root = write_folder(directory, at, [Part(item.piece, view(item)) for item in items], origin, clock=clock, nonces=nonces)
+    origin = {
+        "source": short_name(foreign.path),
+        "format": foreign.format,
+        "step": foreign.step,
+        "root": foreign.root,
+    }
+    root = write_folder(
+        directory,
+        at,
+        [Part(item.piece, view(item)) for item in items],
+        origin,
+        clock=clock,
+        nonces=nonces,
+    )
     return Imported(
         path=directory,
         source=foreign.path,
@@ -55,14 +75,21 @@ _NOTHING = object()
 
 
 def _storable(value: Any, path: str, gone: list[str], depth: int) -> Any:
-    """Remove the values that a Store cannot save, and list them in `gone`. A dict loses the entry; a list is dropped entirely."""
+    """Remove the values that a Store cannot save, and list them in `gone`.
+
+    A dict loses the entry; a list is dropped entirely.
+    """
     if isinstance(value, torch.Tensor):
         reason = tensors.refusal(value)
         return value if reason is None else _without(path, reason, gone)
     if depth > _MAX_DEPTH:
         return _without(path, f"more than {_MAX_DEPTH} deep", gone)
     if isinstance(value, dict):
-        kept = {key: found for key, one in value.items() if (found := _storable(one, f"{path}[{key!r}]", gone, depth + 1)) is not _NOTHING}
+        kept = {
+            key: found
+            for key, one in value.items()
+            if (found := _storable(one, f"{path}[{key!r}]", gone, depth + 1)) is not _NOTHING
+        }
         if len(kept) == len(value) and all(kept[key] is value[key] for key in value):
             return value
         out = type(value)()

@@ -1,7 +1,9 @@
-"""Read torch.distributed.checkpoint (DCP) folders: `__*_*.distcp` files and the pickled `.metadata`.
+"""Read torch.distributed.checkpoint (DCP) folders: `__*_*.distcp` files and the pickled
+`.metadata`.
 
-`pickles` parses the metadata as data and accepts only DCP's own classes, so nothing is unpickled. Each item is a torch.save value at an
-offset in a file. Sharded tensors are assembled, and every element must occur exactly once.
+`pickles` parses the metadata as data and accepts only DCP's own classes, so nothing is unpickled.
+Each item is a torch.save value at an offset in a file. Sharded tensors are assembled, and every
+element must occur exactly once.
 """
 
 from __future__ import annotations
@@ -30,14 +32,30 @@ _HOME = "torch.distributed.checkpoint."
 _RECORDS = {
     f"{_HOME}metadata.{name}"
     for name in (
-        "Metadata", "TensorStorageMetadata", "BytesStorageMetadata", "ChunkStorageMetadata", "TensorProperties", "MetadataIndex",
-        "StorageMeta", "_MEM_FORMAT_ENCODING",
+        "Metadata",
+        "TensorStorageMetadata",
+        "BytesStorageMetadata",
+        "ChunkStorageMetadata",
+        "TensorProperties",
+        "MetadataIndex",
+        "StorageMeta",
+        "_MEM_FORMAT_ENCODING",
     )
-}  # fmt: skip
-_KNOWN = _RECORDS | {
-    f"{_HOME}filesystem._StorageInfo", "torch.Size", "torch.serialization._get_layout", "collections.OrderedDict",
-    "pathlib.PosixPath", "pathlib.Path", "pathlib._local.PosixPath", "pathlib._local.Path",
-} | {f"torch.{name}" for name in tensors.DTYPES}  # fmt: skip
+}
+_KNOWN = (
+    _RECORDS
+    | {
+        f"{_HOME}filesystem._StorageInfo",
+        "torch.Size",
+        "torch.serialization._get_layout",
+        "collections.OrderedDict",
+        "pathlib.PosixPath",
+        "pathlib.Path",
+        "pathlib._local.PosixPath",
+        "pathlib._local.Path",
+    }
+    | {f"torch.{name}" for name in tensors.DTYPES}
+)
 
 _ROOM = 1 << 16
 """Bytes that an item may have besides its tensor."""
@@ -54,7 +72,8 @@ class _Place:
 class _Tensor:
     dtype: str
     shape: tuple[int, ...]
-    boxes: tuple[tuple[tuple[int, ...], tuple[int, ...]], ...]  # the offsets and sizes of each chunk
+    # The offsets and sizes of each chunk.
+    boxes: tuple[tuple[tuple[int, ...], tuple[int, ...]], ...]
 
 
 class _Reader:
@@ -63,21 +82,31 @@ class _Reader:
     def __init__(self, folder: str) -> None:
         self._folder = folder
         self._path = os.path.join(folder, METADATA)
-        described = describe_pickle(read_bytes(member(folder, METADATA, named_by=folder)), self._path)
-        wanted = sorted({one.name for one in everything(described) if isinstance(one, Global)} - _KNOWN)
+        described = describe_pickle(
+            read_bytes(member(folder, METADATA, named_by=folder)), self._path
+        )
+        wanted = sorted(
+            {one.name for one in everything(described) if isinstance(one, Global)} - _KNOWN
+        )
         if wanted:
             needed = printable(", ".join(name[:100] for name in wanted[:8]))
             raise Refused(
                 f"{self._path}: needs {needed}, which DCP's own metadata do not, and nothing is "
-                f"executed to read them. Re-save it, in its own environment and only where you trust it:\n"
-                f"  from torch.distributed.checkpoint.format_utils import dcp_to_torch_save  # runs code out of the file\n"
+                "executed to read them. Re-save it, in its own environment and only where you "
+                "trust it:\n"
+                "  from torch.distributed.checkpoint.format_utils import dcp_to_torch_save  # "
+                "runs code out of the file\n"
                 f"  dcp_to_torch_save({folder!r}, {folder.rstrip('/') + '.pt'!r})"
             )
         fields = self._fields(described, "Metadata")
         self._kinds = self._table(fields.get("state_dict_metadata"), "state_dict_metadata")
         self._places = self._index(self._table(fields.get("storage_data"), "storage_data"))
         planned = fields.get("planner_data")
-        self._paths = {k: v for k, v in planned.pairs if isinstance(k, str)} if isinstance(planned, Table) else {}
+        self._paths = (
+            {k: v for k, v in planned.pairs if isinstance(k, str)}
+            if isinstance(planned, Table)
+            else {}
+        )
 
     def state(self) -> dict[Any, Any]:
         """The nested state that was saved."""
@@ -108,36 +137,60 @@ class _Reader:
     def _sizes_of(self, value: Any) -> tuple[int, ...]:
         args = value.args if isinstance(value, Made) and value.name == "torch.Size" else None
         numbers = args[0] if isinstance(args, tuple) and args else ()
-        if args is None or not isinstance(numbers, tuple | list) or any(type(n) is not int or not 0 <= n < 1 << 62 for n in numbers):
+        if (
+            args is None
+            or not isinstance(numbers, tuple | list)
+            or any(type(n) is not int or not 0 <= n < 1 << 62 for n in numbers)
+        ):
             raise self._damaged("an invalid shape")
         return tuple(numbers)
 
-    def _index(self, pairs: list[tuple[Any, Any]]) -> dict[str, dict[tuple[int, ...] | None, _Place]]:
+    def _index(
+        self, pairs: list[tuple[Any, Any]]
+    ) -> dict[str, dict[tuple[int, ...] | None, _Place]]:
         found: dict[str, dict[tuple[int, ...] | None, _Place]] = defaultdict(dict)
         for key, value in pairs:
             index, info = self._fields(key, "MetadataIndex"), self._fields(value, "_StorageInfo")
             name = index.get("fqn")
             offset = info.get("offset")
             length = info.get("length")
-            if not isinstance(name, str) or type(offset) is not int or type(length) is not int or min(offset, length) < 0:
+            if (
+                not isinstance(name, str)
+                or type(offset) is not int
+                or type(length) is not int
+                or min(offset, length) < 0
+            ):
                 raise self._damaged("a place without a name, an offset or a length")
             if info.get("transform_descriptors"):
-                raise Refused(f"{self._path}: {name!r} is stored through a transform (compression), which is not understood")
+                raise Refused(
+                    f"{self._path}: {name!r} is stored through a transform (compression), which "
+                    "is not understood"
+                )
             where = index.get("offset")
             path = member(self._folder, info.get("relative_path"), named_by=self._path)
-            found[name][None if where is None else self._sizes_of(where)] = _Place(path, offset, length)
+            found[name][None if where is None else self._sizes_of(where)] = _Place(
+                path, offset, length
+            )
         total: dict[str, int] = defaultdict(int)
         for place in (place for places in found.values() for place in places.values()):
             total[place.path] += place.length
         for path, length in total.items():
             if length > size_of(path):  # overlapping items could expand beyond the file's size
-                raise Damaged(path, f"is cut short: {size_of(path)} bytes where its items take {length}")
+                raise Damaged(
+                    path, f"is cut short: {size_of(path)} bytes where its items take {length}"
+                )
         return found
 
     def _form(self, name: str, kind: Made) -> _Tensor:
         fields = self._fields(kind, "TensorStorageMetadata")
         properties = fields.get("properties")
-        told = properties.state[0] if isinstance(properties, Made) and isinstance(properties.state, tuple) and properties.state else None
+        told = (
+            properties.state[0]
+            if isinstance(properties, Made)
+            and isinstance(properties.state, tuple)
+            and properties.state
+            else None
+        )
         dtype = told.name.removeprefix("torch.") if isinstance(told, Global) else ""
         chunks = fields.get("chunks")
         if dtype not in tensors.DTYPES or not isinstance(chunks, list):
@@ -145,13 +198,21 @@ class _Reader:
         boxes = []
         for chunk in chunks:
             told_of = self._fields(chunk, "ChunkStorageMetadata")
-            boxes.append((self._sizes_of(told_of.get("offsets")), self._sizes_of(told_of.get("sizes"))))
+            boxes.append(
+                (self._sizes_of(told_of.get("offsets")), self._sizes_of(told_of.get("sizes")))
+            )
         return _Tensor(dtype, self._sizes_of(fields.get("size")), tuple(boxes))
 
     def _tensor(self, name: str, form: _Tensor) -> torch.Tensor:
-        """Return a deferred tensor. The declared sizes are checked against the files before anything is allocated."""
+        """Return a deferred tensor.
+
+        The declared sizes are checked against the files before anything is allocated.
+        """
         width = tensors.DTYPES[form.dtype].itemsize
-        if math.prod(form.shape) != sum(math.prod(sizes) for _, sizes in form.boxes) or len(form.shape) > 64:
+        if (
+            math.prod(form.shape) != sum(math.prod(sizes) for _, sizes in form.boxes)
+            or len(form.shape) > 64
+        ):
             raise self._damaged(f"the chunks of {name!r} are not as large as it is")
         places = []
         for offsets, sizes in form.boxes:
@@ -160,23 +221,42 @@ class _Reader:
                 o + s <= n for o, s, n in zip(offsets, sizes, form.shape, strict=True)
             )
             if place is None or not is_inside or math.prod(sizes) * width > place.length:
-                raise self._damaged(f"the chunk of {name!r} at {list(offsets)} is nowhere, or not inside of it")
+                raise self._damaged(
+                    f"the chunk of {name!r} at {list(offsets)} is nowhere, or not inside of it"
+                )
             if place.length > math.prod(sizes) * width + _ROOM:
-                raise self._damaged(f"the chunk of {name!r} at {list(offsets)} takes {place.length} bytes, far more than it holds")
+                raise self._damaged(
+                    f"the chunk of {name!r} at {list(offsets)} takes {place.length} bytes, far "
+                    "more than it holds"
+                )
             places.append(place)
         chunks = [(Box(*box), place) for box, place in zip(form.boxes, places, strict=True)]
         if misfit(whole(form.shape), (box for box, _ in chunks)):
             raise self._damaged(f"two chunks of {name!r} overlap")
-        return DeferredTensor(form.shape, tensors.DTYPES[form.dtype], partial(self._read_box, name, tensors.DTYPES[form.dtype], chunks))
+        return DeferredTensor(
+            form.shape,
+            tensors.DTYPES[form.dtype],
+            partial(self._read_box, name, tensors.DTYPES[form.dtype], chunks),
+        )
 
-    def _read_box(self, name: str, dtype: torch.dtype, chunks: list[tuple[Box, _Place]], want: Box) -> torch.Tensor:
+    def _read_box(
+        self, name: str, dtype: torch.dtype, chunks: list[tuple[Box, _Place]], want: Box
+    ) -> torch.Tensor:
         """Assemble a box of a tensor from the chunks that overlap it."""
         out = torch.empty(want.shape, dtype=dtype, device="cpu")
         for box, place in chunks:
             if common := box.common(want):
                 part = self._read(place)
-                if not isinstance(part, torch.Tensor) or part.dtype is not dtype or tuple(part.shape) != box.shape:
-                    raise Damaged(place.path, f"the chunk of {name!r} at {list(box.offsets)} is not what the metadata say")
+                if (
+                    not isinstance(part, torch.Tensor)
+                    or part.dtype is not dtype
+                    or tuple(part.shape) != box.shape
+                ):
+                    raise Damaged(
+                        place.path,
+                        f"the chunk of {name!r} at {list(box.offsets)} is not what the metadata "
+                        "say",
+                    )
                 out[common.slices(want)] = part[common.slices(box)]
         return out
 
@@ -195,7 +275,10 @@ class _Reader:
         return read_torch_bytes(data, f"{place.path} (at byte {place.offset})")
 
     def _put(self, out: dict[Any, Any], name: str, path: Any, value: Any) -> None:
-        """Insert a value at `path` in nested containers. Strings are dict keys and integers are list indices."""
+        """Insert a value at `path` in nested containers.
+
+        Strings are dict keys and integers are list indices.
+        """
         keys = list(path) if isinstance(path, tuple) else []
         if not keys or type(keys[0]) is not str or any(type(key) not in (str, int) for key in keys):
             raise self._damaged(f"{name!r} has no place in the state")
@@ -218,7 +301,9 @@ class _Reader:
 
 
 def read_dcp(folder: str, *, lazy: bool = False) -> dict[Any, Any]:
-    """Return the state in a folder of torch.distributed.checkpoint. As in DCP, dict keys are strings. With `lazy`, tensors are deferred.
+    """Return the state in a folder of torch.distributed.checkpoint.
+
+    As in DCP, dict keys are strings. With `lazy`, tensors are deferred.
 
     Raises Refused, Damaged or NoCheckpoint, naming the file.
     """

@@ -1,4 +1,6 @@
-"""Tensors that stay in their checkpoint until they are used, so that a rank of a sharded model reads only its own shards."""
+"""Tensors that stay in their checkpoint until they are used, so that a rank of a sharded model
+reads only its own shards.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,9 @@ from unbroken.state import tensors
 
 
 class DeferredTensor(torch.Tensor):
-    """A CPU tensor with a shape and dtype but no memory. Indexing with one slice per dimension reads that box. Any other use reads all.
+    """A CPU tensor with a shape and dtype but no memory.
+
+    Indexing with one slice per dimension reads that box. Any other use reads all.
 
     Args:
         shape: The shape of the full tensor.
@@ -24,30 +28,47 @@ class DeferredTensor(torch.Tensor):
 
     _read: Callable[[Box], torch.Tensor]
 
-    def __new__(cls, shape: Sequence[int], dtype: torch.dtype, read: Callable[[Box], torch.Tensor]) -> DeferredTensor:
-        made: DeferredTensor = torch.Tensor._make_wrapper_subclass(cls, tuple(shape), dtype=dtype, device=torch.device("cpu"))
+    def __new__(
+        cls, shape: Sequence[int], dtype: torch.dtype, read: Callable[[Box], torch.Tensor]
+    ) -> DeferredTensor:
+        made: DeferredTensor = torch.Tensor._make_wrapper_subclass(
+            cls, tuple(shape), dtype=dtype, device=torch.device("cpu")
+        )
         made._read = read
         return made
 
     def read(self, box: Box | None = None) -> torch.Tensor:
         """Return a box, by default the full tensor, as a plain tensor."""
         box = box or whole(self.shape)
-        return self._read(box) if box.volume else torch.empty(box.shape, dtype=self.dtype, device="cpu")
+        return (
+            self._read(box)
+            if box.volume
+            else torch.empty(box.shape, dtype=self.dtype, device="cpu")
+        )
 
     def view(self, shape: Sequence[int]) -> torch.Tensor:  # type: ignore[override]
-        """Give a flattened tensor its shape, without reading it. Reading a box then reads that box's rows."""
+        """Give a flattened tensor its shape, without reading it.
+
+        Reading a box then reads that box's rows.
+        """
         if self.dim() != 1 or not shape:
             return self.read().view(tuple(shape))
         row = math.prod(shape[1:])
 
         def read(box: Box) -> torch.Tensor:
             rows = Box((box.offsets[0], *whole(shape).offsets[1:]), (box.shape[0], *shape[1:]))
-            return self.read(Box((box.offsets[0] * row,), (rows.volume,))).view(rows.shape)[box.slices(rows)]
+            return self.read(Box((box.offsets[0] * row,), (rows.volume,))).view(rows.shape)[
+                box.slices(rows)
+            ]
 
         return DeferredTensor(shape, self.dtype, read)
 
     def __getitem__(self, index: Any) -> torch.Tensor:
-        if not (isinstance(index, tuple) and len(index) == self.dim() and all(isinstance(s, slice) and s.step is None for s in index)):
+        if not (
+            isinstance(index, tuple)
+            and len(index) == self.dim()
+            and all(isinstance(s, slice) and s.step is None for s in index)
+        ):
             return self.read()[index]
         ranges = [range(size)[one] for size, one in zip(self.shape, index, strict=True)]
         return self.read(Box(tuple(one.start for one in ranges), tuple(map(len, ranges))))
@@ -59,7 +80,10 @@ class DeferredTensor(torch.Tensor):
 
 
 def loaded(state: Any, load: Callable[[DeferredTensor], torch.Tensor] = DeferredTensor.read) -> Any:
-    """Replace the deferred tensors in nested containers with plain ones. Dicts and lists change in place, and ties are kept."""
+    """Replace the deferred tensors in nested containers with plain ones.
+
+    Dicts and lists change in place, and ties are kept.
+    """
     done: dict[int, tuple[DeferredTensor, torch.Tensor]] = {}
 
     def visit(value: Any) -> Any:

@@ -16,7 +16,9 @@ _MAX_NAME_CHARS = 4096
 
 def printable(text: str) -> str:
     """Escape control characters, so that text from a file is safe to print."""
-    return text if text.isprintable() else text.encode("unicode_escape", "backslashreplace").decode()
+    return (
+        text if text.isprintable() else text.encode("unicode_escape", "backslashreplace").decode()
+    )
 
 
 def short_name(path: str) -> str:
@@ -25,7 +27,10 @@ def short_name(path: str) -> str:
 
 
 def size_of(path: str) -> int:
-    """Return a regular file's size. Raises NoCheckpoint if it is missing, and Refused for a device, pipe or folder."""
+    """Return a regular file's size.
+
+    Raises NoCheckpoint if it is missing, and Refused for a device, pipe or folder.
+    """
     try:
         found = os.stat(path)
     except (FileNotFoundError, NotADirectoryError):
@@ -38,15 +43,30 @@ def size_of(path: str) -> int:
 
 
 def member(folder: str, name: Any, *, named_by: str) -> str:
-    """Return the path of a file that `named_by` lists. Raises Refused if it is outside the folder."""
+    """Return the path of a file that `named_by` lists.
+
+    Raises Refused if it is outside the folder.
+    """
     parts = name.split("/") if isinstance(name, str) else []
-    bad = not parts or len(name) > _MAX_NAME_CHARS or "\0" in name or "\\" in name or any(part in ("", ".", "..") for part in parts)
+    bad = (
+        not parts
+        or len(name) > _MAX_NAME_CHARS
+        or "\0" in name
+        or "\\" in name
+        or any(part in ("", ".", "..") for part in parts)
+    )
     if bad:
-        raise Refused(f"{named_by}: names {str(name)[:200]!r}, which is not a file inside {folder}; files outside it are not read")
+        raise Refused(
+            f"{named_by}: names {str(name)[:200]!r}, which is not a file inside {folder}; files "
+            "outside it are not read"
+        )
     path, home = os.path.join(folder, name), os.path.realpath(folder)
     real = os.path.realpath(path)
     if os.path.commonpath([home, real]) != home:
-        raise Refused(f"{path}: is a link to {real}, outside of the folder, and not followed: copy the folder with its files (cp -rL)")
+        raise Refused(
+            f"{path}: is a link to {real}, outside of the folder, and not followed: copy the "
+            "folder with its files (cp -rL)"
+        )
     return path
 
 

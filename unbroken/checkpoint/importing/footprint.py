@@ -1,4 +1,6 @@
-"""Estimate the private memory that a process needs to read a whole checkpoint with `open_source`."""
+"""Estimate the private memory that a process needs to read a whole checkpoint
+with `open_source`.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +15,16 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
 _ASSEMBLED = (".distcp", "_optim_states.pt", "_model_states.pt")
-"""The files of DCP and DeepSpeed. Other foreign files are memory-mapped, so all processes of a host share their pages."""
+"""The files of DCP and DeepSpeed.
+
+Other foreign files are memory-mapped, so all processes of a host share their pages.
+"""
 
 
 def reader_bytes(source: str) -> int:
-    """Return twice the size of the tensors that are assembled in memory, which allows for one more copy of them."""
+    """Return twice the size of the tensors that are assembled in memory, which allows for one more
+    copy of them.
+    """
     try:
         return 2 * _assembled_bytes(source.removeprefix("file://"))
     except (OSError, ValueError, UnbrokenError):  # reading the source reports this
@@ -27,6 +34,15 @@ def reader_bytes(source: str) -> int:
 def _assembled_bytes(path: str) -> int:
     directory, lineage, _ = chosen(path) if "@" in os.path.basename(path) else (*locate(path), None)
     if os.path.isfile(os.path.join(directory, paths.RUN)):
-        return max((commit.size_bytes for commit in Repository.open(DiskTier(directory), lineage).visible(lossy=True)), default=0)
-    sizes = (sum(Path(folder, name).stat().st_size for name in names if name.endswith(_ASSEMBLED)) for folder, _, names in os.walk(path))
+        return max(
+            (
+                commit.size_bytes
+                for commit in Repository.open(DiskTier(directory), lineage).visible(lossy=True)
+            ),
+            default=0,
+        )
+    sizes = (
+        sum(Path(folder, name).stat().st_size for name in names if name.endswith(_ASSEMBLED))
+        for folder, _, names in os.walk(path)
+    )
     return max(sizes, default=0)

@@ -17,8 +17,9 @@ from unbroken.checkpoint.importing.torch_file import is_torch_file, read_torch_f
 from unbroken.core.errors import Damaged, NoCheckpoint, Refused
 
 ACCEPTED = (
-    "a file of torch.save, a Lightning .ckpt, a safetensors file or folder, a folder of torch.distributed.checkpoint, "
-    "a Hugging Face Trainer checkpoint-N, a folder of DeepSpeed, or a folder of unbroken (DIR, DIR@STEP)"
+    "a file of torch.save, a Lightning .ckpt, a safetensors file or folder, a folder of "
+    "torch.distributed.checkpoint, a Hugging Face Trainer checkpoint-N, a folder of DeepSpeed, or "
+    "a folder of unbroken (DIR, DIR@STEP)"
 )
 
 _TRAINER_STATE = "trainer_state.json"
@@ -28,7 +29,9 @@ _RNG = re.compile(r"rng_state(?:_(\d{1,6}))?\.pth")
 
 @dataclass(frozen=True, kw_only=True)
 class Foreign:
-    """The contents of a source: its `state` with tensors on the CPU, the `step` that it records, and the `rng` states by rank."""
+    """The contents of a source: its `state` with tensors on the CPU, the `step` that it records,
+    and the `rng` states by rank.
+    """
 
     path: str
     format: str
@@ -37,16 +40,25 @@ class Foreign:
     root: str = ""
     notes: tuple[str, ...] = ()
     lost: str = ""
-    is_newest: bool = False  # the newest checkpoint of an unbroken folder, so an older one may replace it
+    # The newest checkpoint of an unbroken folder, so an older one may replace it.
+    is_newest: bool = False
     rng: dict[int, Any] = field(default_factory=dict)
 
 
 def open_source(
-    source: str | os.PathLike[str], step: int | None = None, *, lossy: bool = False, lazy: bool = False, below: int | None = None
+    source: str | os.PathLike[str],
+    step: int | None = None,
+    *,
+    lossy: bool = False,
+    lazy: bool = False,
+    below: int | None = None,
 ) -> Foreign:
-    """Read a whole checkpoint of any supported format. Nothing in it is executed, and nothing outside it is read.
+    """Read a whole checkpoint of any supported format.
 
-    torch and safetensors files are memory-mapped. Other formats are read into memory, unless `lazy` is set.
+    Nothing in it is executed, and nothing outside it is read.
+
+    torch and safetensors files are memory-mapped. Other formats are read into memory, unless `lazy`
+    is set.
 
     Args:
         source: The file or folder.
@@ -68,7 +80,16 @@ def open_source(
     found = native.read_own(path, step, lossy=lossy, lazy=lazy, below=below)
     if found is not None:
         state, at, root, notes, lost, is_newest = found
-        return Foreign(path=path, format="unbroken", state=state, step=at, root=root, notes=tuple(notes), lost=lost, is_newest=is_newest)
+        return Foreign(
+            path=path,
+            format="unbroken",
+            state=state,
+            step=at,
+            root=root,
+            notes=tuple(notes),
+            lost=lost,
+            is_newest=is_newest,
+        )
     if not os.path.lexists(path):
         raise NoCheckpoint(f"{path}: no such file or folder")
     if os.path.isdir(path) and not _is_known(path):
@@ -82,12 +103,20 @@ def open_source(
 def _from_file(path: str) -> Foreign:
     size_of(path)
     if safetensors_files.is_safetensors(path):
-        return Foreign(path=path, format="safetensors", state={"model": safetensors_files.read_safetensors(path)})
+        return Foreign(
+            path=path,
+            format="safetensors",
+            state={"model": safetensors_files.read_safetensors(path)},
+        )
     if not is_torch_file(path):
         raise Refused(f"{path}: has no known format. The supported sources are {ACCEPTED}")
     state = read_torch_file(path)
-    is_lightning = isinstance(state, dict) and "pytorch-lightning_version" in state and "state_dict" in state
-    return Foreign(path=path, format="lightning" if is_lightning else "torch", state=state, step=step_of(state))
+    is_lightning = (
+        isinstance(state, dict) and "pytorch-lightning_version" in state and "state_dict" in state
+    )
+    return Foreign(
+        path=path, format="lightning" if is_lightning else "torch", state=state, step=step_of(state)
+    )
 
 
 def _is_known(folder: str) -> bool:
@@ -108,7 +137,11 @@ def _from_folder(folder: str, lazy: bool) -> Foreign:
         state, step, notes = read_deepspeed(folder, lazy=lazy)
         return Foreign(path=folder, format="deepspeed", state=state, step=step, notes=tuple(notes))
     if any(name.endswith(".distcp") for name in names):
-        raise Damaged(folder, f"holds files of torch.distributed.checkpoint, but no {METADATA}: that save was never finished")
+        raise Damaged(
+            folder,
+            f"holds files of torch.distributed.checkpoint, but no {METADATA}: that save was never "
+            "finished",
+        )
     weights = safetensors_files.weights_of(folder)
     if weights is None:
         raise Refused(f"{folder}: has no known format. The supported sources are {ACCEPTED}")
@@ -116,21 +149,33 @@ def _from_folder(folder: str, lazy: bool) -> Foreign:
 
 
 def _trainer_checkpoint(folder: str, step: int | None) -> str:
-    """Return the requested checkpoint-N if the folder is a Trainer's output directory, and otherwise the folder itself."""
-    found = {int(match[1]): name for name in os.listdir(folder) if (match := _CHECKPOINT.fullmatch(name))}
+    """Return the requested checkpoint-N if the folder is a Trainer's output directory, and
+    otherwise the folder itself.
+    """
+    found = {
+        int(match[1]): name for name in os.listdir(folder) if (match := _CHECKPOINT.fullmatch(name))
+    }
     if not found:
         return folder
     if step is not None and step not in found:
-        raise NoCheckpoint(f"{folder}: there is no checkpoint-{step}; there are {', '.join(map(str, sorted(found)))}")
+        raise NoCheckpoint(
+            f"{folder}: there is no checkpoint-{step}; there are "
+            f"{', '.join(map(str, sorted(found)))}"
+        )
     name = found[max(found) if step is None else step]
     place = member(folder, name, named_by=folder)
     if not _is_known(place):
-        raise Refused(f"{place}: has no known format, or was never finished. The supported sources are {ACCEPTED}")
+        raise Refused(
+            f"{place}: has no known format, or was never finished. The supported sources are "
+            f"{ACCEPTED}"
+        )
     return place
 
 
 def _from_trainer(folder: str, names: list[str], lazy: bool) -> Foreign:
-    """A Hugging Face Trainer's folder: weights, and a file each for optimizer, scheduler, scaler and random states, or DeepSpeed's."""
+    """A Hugging Face Trainer's folder: weights, and a file each for optimizer, scheduler, scaler
+    and random states, or DeepSpeed's.
+    """
     trainer = read_json(member(folder, _TRAINER_STATE, named_by=folder))
     if not isinstance(trainer, dict):
         raise Damaged(os.path.join(folder, _TRAINER_STATE), "is not a JSON object")
@@ -151,17 +196,30 @@ def _from_trainer(folder: str, names: list[str], lazy: bool) -> Foreign:
     state["trainer_state"] = trainer
     if rng:
         state["rng_state"] = rng
-    notes = () if weights is not None else (f"{folder}: holds no weights (model.safetensors or pytorch_model.bin)",)
+    notes = (
+        ()
+        if weights is not None
+        else (f"{folder}: holds no weights (model.safetensors or pytorch_model.bin)",)
+    )
     return Foreign(
-        path=folder, format="huggingface", state=state, step=step if type(step) is int and step >= 0 else None, notes=notes, rng=rng
+        path=folder,
+        format="huggingface",
+        state=state,
+        step=step if type(step) is int and step >= 0 else None,
+        notes=notes,
+        rng=rng,
     )
 
 
 def trainer_state(source: str, step: int | None = None) -> dict[str, Any]:
-    """Return the trainer state of the checkpoint that `open_source` would read, or {} if it is not a Trainer's."""
+    """Return the trainer state of the checkpoint that `open_source` would read, or {} if it is not
+    a Trainer's.
+    """
     folder = _trainer_checkpoint(source, step) if os.path.isdir(source) else source
     place = os.path.join(folder, _TRAINER_STATE)
-    found = read_json(member(folder, _TRAINER_STATE, named_by=folder)) if os.path.isfile(place) else {}
+    found = (
+        read_json(member(folder, _TRAINER_STATE, named_by=folder)) if os.path.isfile(place) else {}
+    )
     return found if isinstance(found, dict) else {}
 
 
@@ -169,7 +227,12 @@ def step_of(state: Any) -> int | None:
     """Return the step recorded in a state, if any."""
     for name in ("global_step", "step", "iteration", "iter", "iter_num"):
         value = state.get(name) if isinstance(state, dict) else None
-        if isinstance(value, torch.Tensor) and value.numel() == 1 and not value.is_floating_point() and not value.is_complex():
+        if (
+            isinstance(value, torch.Tensor)
+            and value.numel() == 1
+            and not value.is_floating_point()
+            and not value.is_complex()
+        ):
             value = int(value)
         if type(value) is int and 0 <= value < 10**12:
             return value

@@ -1,4 +1,7 @@
-"""Load the weights and optimizer state of any source into a live DeepSpeed engine. Each rank reads only the rows of its ranges."""
+"""Load the weights and optimizer state of any source into a live DeepSpeed engine.
+
+Each rank reads only the rows of its ranges.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +22,20 @@ from unbroken.state.engine import MASTER
 
 
 @torch.no_grad()
-def put_weights(engines: Iterable[DeepSpeedView], values: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> None:
-    """Copy each value into its live tensor and into that tensor's master, which would otherwise overwrite it at the first update."""
+def put_weights(
+    engines: Iterable[DeepSpeedView], values: Sequence[tuple[torch.Tensor, torch.Tensor]]
+) -> None:
+    """Copy each value into its live tensor and into that tensor's master, which would otherwise
+    overwrite it at the first update.
+    """
     masters: dict[int, tuple[Segment, torch.Tensor]] = {}
     for engine in engines:
         engine.drop_gathered()
-        masters |= {id(segment.parameter): (segment, partition.master) for partition in engine.partitions for segment in partition.segments}
+        masters |= {
+            id(segment.parameter): (segment, partition.master)
+            for partition in engine.partitions
+            for segment in partition.segments
+        }
     for live, value in values:
         if zero3.is_partitioned(live):
             zero3.shard_of(live).copy_(_elements(value, zero3.box_of(live)))
@@ -36,9 +47,16 @@ def put_weights(engines: Iterable[DeepSpeedView], values: Sequence[tuple[torch.T
 
 
 def excuse_frozen(live: Live, found: Pairing) -> list[str]:
-    """Do not count frozen weights as missing if the source has left them all out, as the Trainer does for LoRA. Returns a note if so."""
-    frozen = {name for name, tensor in live.tensors.items() if isinstance(tensor, torch.nn.Parameter) and not tensor.requires_grad}
-    untied = {names[0] for names in live.needed if len(names) == 1}  # DeepSpeed keeps a tied weight under its second name
+    """Do not count frozen weights as missing if the source has left them all out, as the Trainer
+    does for LoRA. Returns a note if so.
+    """
+    frozen = {
+        name
+        for name, tensor in live.tensors.items()
+        if isinstance(tensor, torch.nn.Parameter) and not tensor.requires_grad
+    }
+    # DeepSpeed keeps a tied weight under its second name.
+    untied = {names[0] for names in live.needed if len(names) == 1}
     left_out = frozen.intersection(found.missing)
     if not left_out or frozen & untied & found.pairs.keys():
         return []
@@ -47,21 +65,38 @@ def excuse_frozen(live: Live, found: Pairing) -> list[str]:
 
 
 def fitted_to_engine(
-    engine: DeepSpeedView, names: Mapping[int, str], saved: Mapping[str, Any], listed: Sequence[str], notes: list[str]
+    engine: DeepSpeedView,
+    names: Mapping[int, str],
+    saved: Mapping[str, Any],
+    listed: Sequence[str],
+    notes: list[str],
 ) -> dict[str, Any]:
-    """Like `fitted`, for the optimizer as the script built it, before DeepSpeed replaced its parameters."""
+    """Like `fitted`, for the optimizer as the script built it, before DeepSpeed replaced its
+    parameters.
+    """
     assert engine.optimizer is not None
     groups = _members(engine)
     shaped = {id(parameter): zero3.full_form(parameter) for group in groups for parameter in group}
     original = copy.copy(engine.optimizer)
     pairs = zip(engine.optimizer.param_groups, groups, strict=True)
-    original.param_groups = [options | {"params": [shaped[id(parameter)] for parameter in group]} for options, group in pairs]
-    state = fitted(original, {id(form): names[key] for key, form in shaped.items()}, saved, listed, notes)
+    original.param_groups = [
+        options | {"params": [shaped[id(parameter)] for parameter in group]}
+        for options, group in pairs
+    ]
+    state = fitted(
+        original, {id(form): names[key] for key, form in shaped.items()}, saved, listed, notes
+    )
     forms = list(shaped.values())
     for number, values in state["state"].items():
         for key, value in values.items():
-            if key != "step" and value is not None and not (torch.is_tensor(value) and value.shape == forms[number].shape):
-                raise Unfit([f"{key} does not have one value per element, so ZeRO cannot partition it"])
+            if (
+                key != "step"
+                and value is not None
+                and not (torch.is_tensor(value) and value.shape == forms[number].shape)
+            ):
+                raise Unfit(
+                    [f"{key} does not have one value per element, so ZeRO cannot partition it"]
+                )
     return state
 
 
@@ -72,7 +107,10 @@ def put_optimizer(engine: DeepSpeedView, state: Mapping[str, Any]) -> None:
     assert optimizer is not None
     for group, options in zip(optimizer.param_groups, state["param_groups"], strict=True):
         group.update(options | {"params": group["params"]})
-    numbers = {id(parameter): number for number, parameter in enumerate(p for group in _members(engine) for p in group)}
+    numbers = {
+        id(parameter): number
+        for number, parameter in enumerate(p for group in _members(engine) for p in group)
+    }
     for partition in engine.partitions:
         moments: dict[str, Any] = {}
         for segment in partition.segments:
@@ -82,15 +120,28 @@ def put_optimizer(engine: DeepSpeedView, state: Mapping[str, Any]) -> None:
                 elif value is not None:
                     if key != MASTER and key not in moments:
                         moments[key] = torch.zeros_like(partition.master, requires_grad=False)
-                    segment.of(moments.get(key, partition.master)).copy_(_elements(value, segment.box))
+                    segment.of(moments.get(key, partition.master)).copy_(
+                        _elements(value, segment.box)
+                    )
         if moments:
             optimizer.state[partition.master] = moments
 
 
-def common_extras(saved: dict[Any, Any], live: dict[Any, Any]) -> tuple[dict[Any, Any], dict[Any, Any]]:
-    """Leave out the counters of an engine that only one side has. `live` itself is returned if nothing is left out of it."""
-    one_sided = {key for key in saved.keys() ^ live.keys() if str(key).partition(" ")[0] == EXTRAS_KEY}
-    kept = {key: value for key, value in live.items() if key not in one_sided} if one_sided & live.keys() else live
+def common_extras(
+    saved: dict[Any, Any], live: dict[Any, Any]
+) -> tuple[dict[Any, Any], dict[Any, Any]]:
+    """Leave out the counters of an engine that only one side has.
+
+    `live` itself is returned if nothing is left out of it.
+    """
+    one_sided = {
+        key for key in saved.keys() ^ live.keys() if str(key).partition(" ")[0] == EXTRAS_KEY
+    }
+    kept = (
+        {key: value for key, value in live.items() if key not in one_sided}
+        if one_sided & live.keys()
+        else live
+    )
     return {key: value for key, value in saved.items() if key not in one_sided}, kept
 
 

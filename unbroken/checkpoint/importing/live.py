@@ -1,7 +1,10 @@
-"""Load a foreign checkpoint into the live objects of a new run. Everything is compared first, and one error lists all mismatches.
+"""Load a foreign checkpoint into the live objects of a new run.
 
-Weights are matched by name. Optimizer state is matched by name if the source has names, otherwise by parameter order. The step and the data
-position are not imported: the run starts at step 0, at the beginning of its data.
+Everything is compared first, and one error lists all mismatches.
+
+Weights are matched by name. Optimizer state is matched by name if the source has names, otherwise
+by parameter order. The step and the data position are not imported: the run starts at step 0, at
+the beginning of its data.
 """
 
 from __future__ import annotations
@@ -42,7 +45,8 @@ _LOOSE = frozenset({"verbose", "_is_initial", "_get_lr_called_within_step", "_in
 
 
 class StartReport(Struct, frozen=True, kw_only=True):
-    """The result of `start_from`: the parts `taken` and `missing`, the names `left_over`, and `notes` on the matching.
+    """The result of `start_from`: the parts `taken` and `missing`, the names `left_over`, and
+    `notes` on the matching.
 
     `lost` describes the quantisation error, and is "" for an exact source.
     """
@@ -56,7 +60,8 @@ class StartReport(Struct, frozen=True, kw_only=True):
     left_over: list[str] = []
     notes: list[str] = []
     lost: str = ""
-    damage: str = ""  # found while reading this rank's shards: all ranks must load an older checkpoint
+    # Found while reading this rank's shards: all ranks must load an older checkpoint.
+    damage: str = ""
 
     def lines(self) -> list[str]:
         """Format the report for the startup banner."""
@@ -73,19 +78,30 @@ class StartReport(Struct, frozen=True, kw_only=True):
 
     def facts(self) -> dict[str, Any]:
         """Return the origin to store permanently with the run. It is identical on every rank."""
-        origin = {"source": short_name(self.source), "format": self.format, "step": self.step, "root": self.root}
-        return origin | {"taken": list(self.taken)} | ({"quantised": self.lost} if self.lost else {})
+        origin = {
+            "source": short_name(self.source),
+            "format": self.format,
+            "step": self.step,
+            "root": self.root,
+        }
+        return (
+            origin | {"taken": list(self.taken)} | ({"quantised": self.lost} if self.lost else {})
+        )
 
 
 def _first(lines: list[str]) -> list[str]:
-    return lines[:_MAX_LISTED] + ([f"and {len(lines) - _MAX_LISTED} more"] if len(lines) > _MAX_LISTED else [])
+    return lines[:_MAX_LISTED] + (
+        [f"and {len(lines) - _MAX_LISTED} more"] if len(lines) > _MAX_LISTED else []
+    )
 
 
 @dataclass
 class _Plan:
     """The pending loads, and the mismatches found."""
 
-    report: dict[str, list[str]] = field(default_factory=lambda: {"taken": [], "missing": [], "left_over": [], "notes": []})
+    report: dict[str, list[str]] = field(
+        default_factory=lambda: {"taken": [], "missing": [], "left_over": [], "notes": []}
+    )
     missing: list[str] = field(default_factory=list)
     unexpected: list[str] = field(default_factory=list)
     wrong: list[str] = field(default_factory=list)
@@ -95,24 +111,36 @@ class _Plan:
         self.report["missing"].append(f"{part}: not in the source, starts fresh")
 
 
-def start_from(state: TrainingState, spec: StartFrom, rank: int, *, lazy: bool = False, below: int | None = None) -> StartReport:
+def start_from(
+    state: TrainingState,
+    spec: StartFrom,
+    rank: int,
+    *,
+    lazy: bool = False,
+    below: int | None = None,
+) -> StartReport:
     """Load a source into the live objects of a new run.
 
     Args:
         state: The live objects.
         spec: The source, and the parts to take.
         rank: This rank, which gets its own random state.
-        lazy: Read only this rank's shards. The caller must then check the report's `damage` on all ranks.
+        lazy: Read only this rank's shards. The caller must then check the report's `damage` on all
+            ranks.
         below: The step of an earlier report with `damage`.
 
     Returns:
         What was taken, missing and left over.
 
     Raises:
-        LayoutMismatch: It names every mismatch, and the live objects are unchanged. See `open_source` for other errors.
+        LayoutMismatch: It names every mismatch, and the live objects are unchanged. See
+            `open_source` for other errors.
     """
     if state.parts.divider is not None:
-        raise Refused("start_from cannot fill a Megatron model. Start the new run with Megatron's --load or --pretrained-checkpoint")
+        raise Refused(
+            "start_from cannot fill a Megatron model. Start the new run with Megatron's --load or "
+            "--pretrained-checkpoint"
+        )
     sharded.reshard(state.parts.models)
     foreign = open_source(spec.source, spec.step, lossy=spec.allow_lossy, lazy=lazy, below=below)
     try:
@@ -120,7 +148,9 @@ def start_from(state: TrainingState, spec: StartFrom, rank: int, *, lazy: bool =
     except Damaged as error:
         if not foreign.is_newest:
             raise
-        return StartReport(source=spec.source, format=foreign.format, step=foreign.step, damage=str(error))
+        return StartReport(
+            source=spec.source, format=foreign.format, step=foreign.step, damage=str(error)
+        )
 
 
 def load_weights(state: TrainingState, source: Foreign) -> None:
@@ -143,8 +173,10 @@ def _load(state: TrainingState, foreign: Foreign, spec: StartFrom, rank: int) ->
         lines = [f"missing in the source: {name}" for name in plan.missing]
         lines += [f"not in the live model: {name}" for name in plan.unexpected]
         raise LayoutMismatch(
-            f"{spec.source} does not fit the live objects, which are untouched; a dict takes parts, or what fits: "
-            "start_from={'source': ..., 'take': ['model'], 'strict': False}:\n  " + "\n  ".join(map(printable, lines + plan.wrong)),
+            f"{spec.source} does not fit the live objects, which are untouched; a dict takes "
+            "parts, or what fits: start_from={'source': ..., 'take': ['model'], 'strict': "
+            "False}:\n"
+            "  " + "\n  ".join(map(printable, lines + plan.wrong)),
             tuple(plan.missing),
             tuple(plan.unexpected),
             tuple(plan.wrong),
@@ -156,15 +188,22 @@ def _load(state: TrainingState, foreign: Foreign, spec: StartFrom, rank: int) ->
         raise
     except Exception as error:  # re-raised: a user's object rejected state that looked compatible
         raise LayoutMismatch(
-            f"{spec.source}: a live object could not load its state ({type(error).__name__}: {error}); create them all again, and "
-            "leave that part out with take="
+            f"{spec.source}: a live object could not load its state ({type(error).__name__}: "
+            f"{error}); create them all again, and leave that part out with take="
         ) from error
     if parts.progress and not spec.goes_on:
         told = ", ".join(f"{name} {value}" for name, value in parts.progress.items())
         plan.report["notes"].append(
-            f"the source was saved at {told}; this run counts its own steps from 0, and starts its data from the beginning"
+            f"the source was saved at {told}; this run counts its own steps from 0, and starts "
+            "its data from the beginning"
         )
-    report = StartReport(source=spec.source, format=foreign.format, step=foreign.step, root=foreign.root, lost=foreign.lost)
+    report = StartReport(
+        source=spec.source,
+        format=foreign.format,
+        step=foreign.step,
+        root=foreign.root,
+        lost=foreign.lost,
+    )
     return replace(report, **plan.report)
 
 
@@ -172,11 +211,14 @@ def _weights(state: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -
     if "model" not in spec.take:
         return
     if not parts.model:
-        plan.wrong.append("model: the source holds no recognizable weights (a dict of names and tensors)")
+        plan.wrong.append(
+            "model: the source holds no recognizable weights (a dict of names and tensors)"
+        )
         return
     live = Live.of(state, parts.model.keys())
     engines = list(_deepspeed_engines(state).values())
-    found = pair(live, parts.model, cast=spec.cast or any(engine.partitions for engine in engines))  # the masters keep the precision
+    # The masters keep the precision.
+    found = pair(live, parts.model, cast=spec.cast or any(engine.partitions for engine in engines))
     plan.report["notes"] += into_deepspeed.excuse_frozen(live, found) if engines else []
     if spec.strict or not found.pairs:
         plan.missing += found.missing
@@ -185,7 +227,10 @@ def _weights(state: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -
         if not found.pairs:
             plan.wrong.append("model: no name in the source is one of the live model's")
     else:
-        plan.report["missing"] += [f"weights {name}: not in the source, keep their initial values" for name in found.missing]
+        plan.report["missing"] += [
+            f"weights {name}: not in the source, keep their initial values"
+            for name in found.missing
+        ]
         plan.report["left_over"] += found.unexpected
         plan.report["notes"] += [f"not taken: {text}" for text in found.mismatched]
     bad = {text.partition(":")[0] for text in found.mismatched}
@@ -202,7 +247,9 @@ def _weights(state: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -
                 sharded.local(tensor).copy_(sharded.part_of(parts.model[source], tensor))
 
     def put_into_engines() -> None:
-        into_deepspeed.put_weights(engines, [(live.tensors[name], parts.model[source]) for name, source in use.items()])
+        into_deepspeed.put_weights(
+            engines, [(live.tensors[name], parts.model[source]) for name, source in use.items()]
+        )
 
     plan.acts += [put_into_engines if engines else put, state.mark_imported]
 
@@ -216,13 +263,17 @@ def _optimizers(training_state: TrainingState, parts: Parts, spec: StartFrom, pl
         plan.lacks("optimizer state")
         return
     if live.keys() != parts.optimizers.keys():
-        plan.wrong.append(f"optimizers: {_keys(parts.optimizers)} in the source, {_keys(live)} live")
+        plan.wrong.append(
+            f"optimizers: {_keys(parts.optimizers)} in the source, {_keys(live)} live"
+        )
         return
     for key, optimizer in live.items():
         label, notes = f"optimizer {key}".strip(), plan.report["notes"]
         saved, listed = parts.optimizers[key], parts.names.get(key, [])
         fit, put = partial(fitted, optimizer), partial(_put_optimizer, optimizer)
-        if (engine := _deepspeed_engines(training_state).get(key)) is not None and engine.partitions:
+        if (
+            engine := _deepspeed_engines(training_state).get(key)
+        ) is not None and engine.partitions:
             fit = partial(into_deepspeed.fitted_to_engine, engine)
             put = partial(into_deepspeed.put_optimizer, engine)
         try:
@@ -231,13 +282,23 @@ def _optimizers(training_state: TrainingState, parts: Parts, spec: StartFrom, pl
             plan.wrong += [f"{label}: {line}" for line in error.lines]
             continue
         if not _has_names(saved, listed):
-            notes.append(f"{label}: matched by the order of its parameters, since the source has no names; shapes agree")
-        plan.report["taken"].append(f"{label} state ({len(state['state'])} of {sum(len(g['params']) for g in state['param_groups'])})")
+            notes.append(
+                f"{label}: matched by the order of its parameters, since the source has no names; "
+                "shapes agree"
+            )
+        plan.report["taken"].append(
+            f"{label} state ({len(state['state'])} of "
+            f"{sum(len(g['params']) for g in state['param_groups'])})"
+        )
         plan.acts.append(partial(put, state))
 
 
 def _deepspeed_engines(state: TrainingState) -> dict[str, DeepSpeedView]:
-    return {key: engine for key, engine in state.parts.engines.items() if isinstance(engine, DeepSpeedView)}
+    return {
+        key: engine
+        for key, engine in state.parts.engines.items()
+        if isinstance(engine, DeepSpeedView)
+    }
 
 
 def _put_optimizer(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
@@ -246,7 +307,10 @@ def _put_optimizer(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> N
 
 def _has_names(saved: Mapping[str, Any], listed: list[str]) -> bool:
     groups = saved["param_groups"]
-    return bool(listed) or all("param_names" in g or all(isinstance(p, str) and not p.isdecimal() for p in g["params"]) for g in groups)
+    return bool(listed) or all(
+        "param_names" in g or all(isinstance(p, str) and not p.isdecimal() for p in g["params"])
+        for g in groups
+    )
 
 
 def _schedulers(training_state: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -> None:
@@ -258,15 +322,21 @@ def _schedulers(training_state: TrainingState, parts: Parts, spec: StartFrom, pl
         plan.lacks("scheduler")
         return
     if live.keys() != parts.schedulers.keys():
-        plan.wrong.append(f"schedulers: {_keys(parts.schedulers)} in the source, {_keys(live)} live")
+        plan.wrong.append(
+            f"schedulers: {_keys(parts.schedulers)} in the source, {_keys(live)} live"
+        )
         return
     for key, scheduler in live.items():
         label = f"scheduler {key}".strip()
         now, saved = scheduler.state_dict(), loaded(parts.schedulers[key])
         gone, new = sorted(set(saved) - set(now) - _LOOSE), sorted(set(now) - set(saved) - _LOOSE)
-        kinds = [name for name in sorted(set(saved) & set(now)) if not _same_kind(now[name], saved[name])]
+        kinds = [
+            name for name in sorted(set(saved) & set(now)) if not _same_kind(now[name], saved[name])
+        ]
         if gone or new or kinds:
-            why = [f"has {gone}, which the live one lacks"] * bool(gone) + [f"lacks {new}"] * bool(new)
+            why = [f"has {gone}, which the live one lacks"] * bool(gone) + [f"lacks {new}"] * bool(
+                new
+            )
             why += [f"has values of another kind for {kinds}"] * bool(kinds)
             plan.wrong.append(f"{label}: another class or version: the source {'; '.join(why)}")
             continue
@@ -280,7 +350,12 @@ def _same_kind(live: Any, value: Any) -> bool:
         return True
     if isinstance(live, list | tuple) and isinstance(value, list | tuple):
         return len(live) == len(value)
-    return live is None or value is None or isinstance(value, type(live)) or isinstance(live, type(value))
+    return (
+        live is None
+        or value is None
+        or isinstance(value, type(live))
+        or isinstance(live, type(value))
+    )
 
 
 def _scaler(state: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) -> None:
@@ -292,8 +367,12 @@ def _scaler(state: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) ->
     if saved is None or not now:
         plan.lacks("loss scaler")
         return
-    if set(saved) != set(now) or not all(isinstance(value, int | float) for value in saved.values()):
-        plan.wrong.append(f"scaler: {sorted(map(str, saved))} in the source, {sorted(now)} live, of numbers")
+    if set(saved) != set(now) or not all(
+        isinstance(value, int | float) for value in saved.values()
+    ):
+        plan.wrong.append(
+            f"scaler: {sorted(map(str, saved))} in the source, {sorted(now)} live, of numbers"
+        )
         return
     plan.report["taken"].append("loss scaler")
     plan.acts.append(lambda: scaler.load_state_dict(dict(saved)))
@@ -301,7 +380,11 @@ def _scaler(state: TrainingState, parts: Parts, spec: StartFrom, plan: _Plan) ->
 
 def _extras(state: TrainingState, foreign: Foreign, spec: StartFrom, plan: _Plan) -> None:
     """Plan to load extras. Only unbroken runs have them in a known location."""
-    saved = foreign.state.get("extras") if foreign.format == "unbroken" and isinstance(foreign.state, Mapping) else None
+    saved = (
+        foreign.state.get("extras")
+        if foreign.format == "unbroken" and isinstance(foreign.state, Mapping)
+        else None
+    )
     if not state.parts.extras or "extras" not in spec.take:
         return
     if not isinstance(saved, dict):
@@ -323,7 +406,9 @@ def _extras(state: TrainingState, foreign: Foreign, spec: StartFrom, plan: _Plan
 
 
 def _own_pieces(state: TrainingState, extras: dict[Any, Any]) -> dict[str, tuple[Piece, Buffer]]:
-    """Flatten the source's extras, with only this rank's box of each tensor that is sharded here."""
+    """Flatten the source's extras, with only this rank's box of each tensor that is
+    sharded here.
+    """
     deferred: dict[int, DeferredTensor] = {}
 
     def stand_in(tensor: DeferredTensor) -> torch.Tensor:
@@ -339,13 +424,23 @@ def _own_pieces(state: TrainingState, extras: dict[Any, Any]) -> dict[str, tuple
         if isinstance(item.data, bytes):
             pieces[piece.pointer] = piece, item.data
         else:
-            part = deferred.get(item.data.data_ptr(), item.data)[(box or whole(piece.shape)).slices(whole(piece.shape))]
-            pieces[piece.pointer] = piece if box is None else shard_piece(piece, box), host_bytes(part)
+            part = deferred.get(item.data.data_ptr(), item.data)[
+                (box or whole(piece.shape)).slices(whole(piece.shape))
+            ]
+            pieces[piece.pointer] = (
+                piece if box is None else shard_piece(piece, box),
+                host_bytes(part),
+            )
     return pieces
 
 
-def _streams(training_state: TrainingState, foreign: Foreign, spec: StartFrom, rank: int, plan: _Plan) -> None:
-    """Plan to load the RNG state that is used outside units. Inside units, it derives from the seed."""
+def _streams(
+    training_state: TrainingState, foreign: Foreign, spec: StartFrom, rank: int, plan: _Plan
+) -> None:
+    """Plan to load the RNG state that is used outside units.
+
+    Inside units, it derives from the seed.
+    """
     if "rng" not in spec.take or not foreign.rng:
         return
     if rank not in foreign.rng:

@@ -1,4 +1,6 @@
-"""Read an unbroken checkpoint as an import source: a Store's state as saved, or a run's with torch's names and numbering."""
+"""Read an unbroken checkpoint as an import source: a Store's state as saved, or a run's with
+torch's names and numbering.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,10 @@ from unbroken.store.tiers.disk import DiskTier
 
 
 class Own(NamedTuple):
-    """A checkpoint's state. `lost` describes its quantisation error. `is_newest` means that the source names no step."""
+    """A checkpoint's state.
+
+    `lost` describes its quantisation error. `is_newest` means that the source names no step.
+    """
 
     state: Any
     step: int
@@ -40,16 +45,31 @@ class Own(NamedTuple):
     is_newest: bool
 
 
-def read_own(source: str, step: int | None, *, lossy: bool = False, lazy: bool = False, below: int | None = None) -> Own | None:
-    """Read DIR, DIR@STEP or DIR@LINEAGE:STEP, or return None if the source is not an unbroken folder. See `open_source`.
+def read_own(
+    source: str,
+    step: int | None,
+    *,
+    lossy: bool = False,
+    lazy: bool = False,
+    below: int | None = None,
+) -> Own | None:
+    """Read DIR, DIR@STEP or DIR@LINEAGE:STEP, or return None if the source is not an unbroken
+    folder.
 
-    Raises ValueError if two steps are given, and otherwise the errors of `unbroken.open(...).load()`.
+    See `open_source`.
+
+    Raises ValueError if two steps are given, and otherwise the errors of
+    `unbroken.open(...).load()`.
     """
-    directory, lineage, named = chosen(source) if "@" in os.path.basename(source) else (*locate(source), None)
+    directory, lineage, named = (
+        chosen(source) if "@" in os.path.basename(source) else (*locate(source), None)
+    )
     if not os.path.isdir(directory) or not os.path.lexists(os.path.join(directory, paths.RUN)):
         return None
     if step is not None and named is not None and step != named:
-        raise ValueError(f"{source}: names step {named}, and step {step} is asked for: give one of them")
+        raise ValueError(
+            f"{source}: names step {named}, and step {step} is asked for: give one of them"
+        )
     wanted = step if named is None else named
     tier = DiskTier(directory)
     with naming(tier.root):
@@ -60,8 +80,18 @@ def read_own(source: str, step: int | None, *, lossy: bool = False, lazy: bool =
         return read_run(repository, wanted, lossy=lossy, lazy=lazy, below=below)
 
 
-def read_run(repository: Repository, wanted: int | None, *, lossy: bool = False, lazy: bool = False, below: int | None = None) -> Own:
-    """Like `read_own`, for an open run in any storage. `wanted` is the step, or None for the newest."""
+def read_run(
+    repository: Repository,
+    wanted: int | None,
+    *,
+    lossy: bool = False,
+    lazy: bool = False,
+    below: int | None = None,
+) -> Own:
+    """Like `read_own`, for an open run in any storage.
+
+    `wanted` is the step, or None for the newest.
+    """
     use = partial(_open_lazily if lazy else _read_whole, repository)
     if wanted is None:
         found = reader.newest_good(repository, use, lossy=lossy, below=below)
@@ -70,25 +100,44 @@ def read_run(repository: Repository, wanted: int | None, *, lossy: bool = False,
     (pieces, built), commit = found.value, found.commit
     if not pieces:
         raise NoCheckpoint("its newest checkpoint is empty")
-    parts, notes = portable.state_dicts(pieces, built) if "/model/parameters" in pieces else (assemble(pieces, built), [])
+    parts, notes = (
+        portable.state_dicts(pieces, built)
+        if "/model/parameters" in pieces
+        else (assemble(pieces, built), [])
+    )
     notes += [f"passed over: {bad}" for bad in found.passed_over]
     lost = in_words(commit.loss) if isinstance(commit.loss, Loss) and not is_exact(commit) else ""
     return Own(parts, commit.step, commit.state_root, notes, lost, wanted is None)
 
 
-def _read_whole(repository: Repository, commit: CommitEntry) -> tuple[reader.Pieces, dict[str, torch.Tensor]]:
+def _read_whole(
+    repository: Repository, commit: CommitEntry
+) -> tuple[reader.Pieces, dict[str, torch.Tensor]]:
     return reader.read_commit(repository, commit, portable.is_needed), {}
 
 
-def _open_lazily(repository: Repository, commit: CommitEntry) -> tuple[reader.Pieces, dict[str, torch.Tensor]]:
+def _open_lazily(
+    repository: Repository, commit: CommitEntry
+) -> tuple[reader.Pieces, dict[str, torch.Tensor]]:
     """Return the pieces, and deferred tensors for the large ones, whose pieces have no bytes."""
     state = reader.open_checked(repository, commit)
     tree = DcpTree(state) if is_dcp(state) else None
-    stored_as = {at: at for at, stored in state.pieces.items() if portable.is_needed(stored)} if tree is None else tree.stored_as
-    structures = tuple(at.removesuffix(CLASS_KEY) for at in state.pieces if at.endswith(f"/{CLASS_KEY}"))  # such as sparse tensors
+    stored_as = (
+        {at: at for at, stored in state.pieces.items() if portable.is_needed(stored)}
+        if tree is None
+        else tree.stored_as
+    )
+    # Such as sparse tensors.
+    structures = tuple(
+        at.removesuffix(CLASS_KEY) for at in state.pieces if at.endswith(f"/{CLASS_KEY}")
+    )
 
     def read(piece: Piece, box: Box) -> torch.Tensor:
-        ((_, data),) = state.read([piece.pointer]) if box.shape == piece.shape else state.read_boxes({piece.pointer: box})
+        ((_, data),) = (
+            state.read([piece.pointer])
+            if box.shape == piece.shape
+            else state.read_boxes({piece.pointer: box})
+        )
         try:
             return tensors.read(piece.dtype, box.shape, raw(data), adopt=True)
         except ValueError as error:
@@ -98,10 +147,19 @@ def _open_lazily(repository: Repository, commit: CommitEntry) -> tuple[reader.Pi
     pieces: reader.Pieces = {}
     for at, name in stored_as.items():
         piece = state.pieces[name].piece
-        if piece.dtype in tensors.DTYPES and is_large(state.pieces[name].size_bytes) and not name.startswith(structures):
-            built[at] = DeferredTensor(piece.shape, tensors.DTYPES[piece.dtype], partial(read, piece))
+        if (
+            piece.dtype in tensors.DTYPES
+            and is_large(state.pieces[name].size_bytes)
+            and not name.startswith(structures)
+        ):
+            built[at] = DeferredTensor(
+                piece.shape, tensors.DTYPES[piece.dtype], partial(read, piece)
+            )
             pieces[at] = piece, b""
     if tree is not None:
         return pieces | {at: tree[at] for at in tree if at not in built}, built
-    small = [*state.read(at for at in stored_as if at not in built), *state.read_rank(0, lambda piece: piece.kind == "per_rank")]
+    small = [
+        *state.read(at for at in stored_as if at not in built),
+        *state.read_rank(0, lambda piece: piece.kind == "per_rank"),
+    ]
     return pieces | {stored.piece.pointer: (stored.piece, data) for stored, data in small}, built

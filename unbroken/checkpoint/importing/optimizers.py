@@ -1,4 +1,6 @@
-"""Match foreign optimizer state to a live optimizer: by parameter name if the source has names, otherwise by order."""
+"""Match foreign optimizer state to a live optimizer: by parameter name if the source has names,
+otherwise by order.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,19 @@ _OF_THE_HOST = ("foreach", "fused", "capturable", "differentiable")
 """Options that only select an implementation. The live optimizer's values are kept."""
 
 _MOMENTS = frozenset(
-    {"exp_avg", "exp_avg_sq", "max_exp_avg_sq", "exp_inf", "momentum_buffer", "square_avg", "grad_avg", "acc_delta", "sum", "prev", "ax"}
+    {
+        "exp_avg",
+        "exp_avg_sq",
+        "max_exp_avg_sq",
+        "exp_inf",
+        "momentum_buffer",
+        "square_avg",
+        "grad_avg",
+        "acc_delta",
+        "sum",
+        "prev",
+        "ax",
+    }
 )
 """What torch's optimizers keep for each element."""
 
@@ -31,16 +45,24 @@ class Unfit(Exception):
 
 
 def fitted(
-    optimizer: torch.optim.Optimizer, names: Mapping[int, str], saved: Mapping[str, Any], listed: Sequence[str], notes: list[str]
+    optimizer: torch.optim.Optimizer,
+    names: Mapping[int, str],
+    saved: Mapping[str, Any],
+    listed: Sequence[str],
+    notes: list[str],
 ) -> dict[str, Any]:
-    """Return a state dict for `optimizer.load_state_dict`, numbered like its parameters. Nothing is changed.
+    """Return a state dict for `optimizer.load_state_dict`, numbered like its parameters.
 
-    `names` maps ids to names, and `listed` has the source's names by index. Options that differ from the script's are added to `notes`.
-    Raises Unfit with every mismatch.
+    Nothing is changed.
+
+    `names` maps ids to names, and `listed` has the source's names by index. Options that differ
+    from the script's are added to `notes`. Raises Unfit with every mismatch.
     """
     groups, state = saved.get("param_groups"), saved.get("state", {})
     live = optimizer.param_groups
-    if not isinstance(groups, list) or not all(isinstance(g, Mapping) and isinstance(g.get("params"), list | tuple) for g in groups):
+    if not isinstance(groups, list) or not all(
+        isinstance(g, Mapping) and isinstance(g.get("params"), list | tuple) for g in groups
+    ):
         raise Unfit(["its param_groups are not a list of groups with params"])
     if not isinstance(state, Mapping):
         raise Unfit(["its state is not a dict"])
@@ -57,8 +79,14 @@ def fitted(
         key = label if label in state else str(label)
         known.add(key)
         if key in state:
-            out_state[numbers[id(parameter)]] = _checked(state[key], parameter, names[id(parameter)], wrong)
-    wrong += [f"state for {key!r}, which is not a parameter of any group" for key in list(state)[:20] if key not in known]
+            out_state[numbers[id(parameter)]] = _checked(
+                state[key], parameter, names[id(parameter)], wrong
+            )
+    wrong += [
+        f"state for {key!r}, which is not a parameter of any group"
+        for key in list(state)[:20]
+        if key not in known
+    ]
     is_builtin = type(optimizer).__module__.startswith("torch.")
     out_groups = [
         _options(number, group, kept, notes, wrong, is_builtin=is_builtin)
@@ -72,13 +100,21 @@ def fitted(
 
 
 def _order(
-    optimizer: torch.optim.Optimizer, names: Mapping[int, str], groups: list[Any], listed: Sequence[str], wrong: list[str]
+    optimizer: torch.optim.Optimizer,
+    names: Mapping[int, str],
+    groups: list[Any],
+    listed: Sequence[str],
+    wrong: list[str],
 ) -> dict[Any, torch.Tensor]:
     """The source's number (or name) of each parameter -> the live one."""
     found: dict[Any, torch.Tensor] = {}
     for number, (group, saved) in enumerate(zip(optimizer.param_groups, groups, strict=True)):
         labels = list(saved["params"])
-        if not all(type(label) in (int, str) for label in labels) or len(set(labels)) != len(labels) or found.keys() & set(labels):
+        if (
+            not all(type(label) in (int, str) for label in labels)
+            or len(set(labels)) != len(labels)
+            or found.keys() & set(labels)
+        ):
             wrong.append(f"group {number} has parameters without a number or name, or one twice")
             continue
         told = _told(labels, saved, listed)
@@ -89,7 +125,10 @@ def _order(
         matched = _same_names(list(live), told)
         if matched is None:
             gone, new = sorted(set(told) - set(live))[:20], sorted(set(live) - set(told))[:20]
-            wrong.append(f"group {number} has {gone or 'no parameters'} in the source where the live one has {new}")
+            wrong.append(
+                f"group {number} has {gone or 'no parameters'} in the source where the live one "
+                f"has {new}"
+            )
             continue
         found |= {label: live[matched[name]] for label, name in zip(labels, told, strict=True)}
     return found
@@ -98,7 +137,11 @@ def _order(
 def _told(labels: list[Any], saved: Mapping[str, Any], listed: Sequence[str]) -> list[str] | None:
     """Names of a group's parameters, where the source has any."""
     named = saved.get("param_names")
-    if isinstance(named, list) and len(named) == len(labels) and all(isinstance(name, str) for name in named):
+    if (
+        isinstance(named, list)
+        and len(named) == len(labels)
+        and all(isinstance(name, str) for name in named)
+    ):
         return named
     if labels and all(isinstance(label, str) and not label.isdecimal() for label in labels):
         return labels
@@ -108,7 +151,10 @@ def _told(labels: list[Any], saved: Mapping[str, Any], listed: Sequence[str]) ->
 
 
 def _same_names(live: list[str], told: list[str]) -> dict[str, str] | None:
-    """Map stored names to live names, stripping wrapper prefixes if that makes all match. Returns None if they do not match."""
+    """Map stored names to live names, stripping wrapper prefixes if that makes all match.
+
+    Returns None if they do not match.
+    """
     for mine, _ in peeled({name: name for name in live}):
         for other, _ in peeled({name: name for name in told}):
             if mine.keys() == other.keys() and len(mine) == len(live) == len(told):
@@ -117,7 +163,8 @@ def _same_names(live: list[str], told: list[str]) -> dict[str, str] | None:
 
 
 def _checked(values: Any, parameter: torch.Tensor, name: str, wrong: list[str]) -> Any:
-    """Check one parameter's state without knowing its optimizer: moments have the parameter's shape, and a step is a number.
+    """Check one parameter's state without knowing its optimizer: moments have the parameter's
+    shape, and a step is a number.
 
     Any other tensor of the parameter's rank must have its shape, or size 1 in factored dimensions.
     """
@@ -126,8 +173,14 @@ def _checked(values: Any, parameter: torch.Tensor, name: str, wrong: list[str]) 
         return {}
     for key, value in values.items():
         if not _is_fit(key, value, parameter):
-            what = f"{name_of(value.dtype)}{list(value.shape)}" if torch.is_tensor(value) else f"{str(value)[:40]!r}"
-            wrong.append(f"{name}: {key} is {what} in the source, the parameter {list(parameter.shape)}")
+            what = (
+                f"{name_of(value.dtype)}{list(value.shape)}"
+                if torch.is_tensor(value)
+                else f"{str(value)[:40]!r}"
+            )
+            wrong.append(
+                f"{name}: {key} is {what} in the source, the parameter {list(parameter.shape)}"
+            )
     return dict(values)
 
 
@@ -140,37 +193,71 @@ def _is_fit(key: str, value: Any, parameter: torch.Tensor) -> bool:
         if torch.nn.parameter.is_lazy(parameter):
             return True
         if key in _MOMENTS:
-            return value.shape == parameter.shape and (value.is_floating_point() or value.is_complex())
-        return value.dim() != parameter.dim() or all(have in (1, want) for have, want in zip(value.shape, parameter.shape, strict=True))
+            return value.shape == parameter.shape and (
+                value.is_floating_point() or value.is_complex()
+            )
+        return value.dim() != parameter.dim() or all(
+            have in (1, want) for have, want in zip(value.shape, parameter.shape, strict=True)
+        )
     return key not in _MOMENTS or (value is None and key == "momentum_buffer")
 
 
 def _options(
-    number: int, live: Mapping[str, Any], saved: Mapping[str, Any], notes: list[str], wrong: list[str], *, is_builtin: bool
+    number: int,
+    live: Mapping[str, Any],
+    saved: Mapping[str, Any],
+    notes: list[str],
+    wrong: list[str],
+    *,
+    is_builtin: bool,
 ) -> dict[str, Any]:
-    """Return the live group's options with the source's values. Implementation flags such as `fused` stay unchanged."""
+    """Return the live group's options with the source's values.
+
+    Implementation flags such as `fused` stay unchanged.
+    """
     out = {key: value for key, value in live.items() if key not in _OWN_TEXT}
     for key, value in saved.items():
-        # Import a scheduler's entry only if a live scheduler uses it. Otherwise a restarted process would lack it and fail to resume.
+        # Import a scheduler's entry only if a live scheduler uses it. Otherwise a restarted process
+        # would lack it and fail to resume.
         if key in _OWN_TEXT or key in _OF_THE_HOST or (key == "initial_lr" and key not in live):
             continue
-        if key not in live and _is_number(value) and live.keys() - _OWN_TEXT <= saved.keys() and not is_builtin:
+        if (
+            key not in live
+            and _is_number(value)
+            and live.keys() - _OWN_TEXT <= saved.keys()
+            and not is_builtin
+        ):
             out[key] = value  # added by the optimizer as it ran, such as a step count
         elif key not in live:
-            wrong.append(f"group {number} has an option {str(key)[:60]!r}, which the live optimizer does not know: another class?")
+            wrong.append(
+                f"group {number} has an option {str(key)[:60]!r}, which the live optimizer does "
+                "not know: another class?"
+            )
         elif not _alike(live[key], value):
-            wrong.append(f"group {number}: {key} is {str(value)[:60]!r} in the source, {live[key]!r} live: the types differ")
+            wrong.append(
+                f"group {number}: {key} is {str(value)[:60]!r} in the source, {live[key]!r} live: "
+                "the types differ"
+            )
         else:
             if repr(live[key]) != repr(value):
-                notes.append(f"optimizer, group {number}: {key}={live[key]!r} in the script is not used, the source has {value!r}")
+                notes.append(
+                    f"optimizer, group {number}: {key}={live[key]!r} in the script is not used, "
+                    f"the source has {value!r}"
+                )
             out[key] = value
     return out
 
 
 def _alike(live: Any, value: Any) -> bool:
-    """Return True if both are numbers (or one-element tensors), both are flags, or both are equally long lists of matching kinds."""
+    """Return True if both are numbers (or one-element tensors), both are flags, or both are equally
+    long lists of matching kinds.
+    """
     if isinstance(live, list | tuple) or isinstance(value, list | tuple):
-        both = isinstance(live, list | tuple) and isinstance(value, list | tuple) and len(live) == len(value)
+        both = (
+            isinstance(live, list | tuple)
+            and isinstance(value, list | tuple)
+            and len(live) == len(value)
+        )
         return both and all(map(_alike, live, value))
     if live is None or isinstance(live, bool) or isinstance(value, bool):
         return live is None or type(live) is type(value)

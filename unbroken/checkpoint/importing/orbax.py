@@ -1,4 +1,7 @@
-"""Convert an Orbax checkpoint through TensorStore, one array at a time. Needs neither JAX, Orbax nor torch."""
+"""Convert an Orbax checkpoint through TensorStore, one array at a time.
+
+Needs neither JAX, Orbax nor torch.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +74,10 @@ class _Array:
 
     def read(self) -> np.ndarray[Any, Any]:
         if (size := self.size_bytes) > available_memory_bytes():
-            raise Refused(f"{self.where}: this array takes {size} bytes, more than the free memory of this host")
+            raise Refused(
+                f"{self.where}: this array takes {size} bytes, more than the free memory of this "
+                "host"
+            )
         try:
             return np.asarray(self.store.read().result(), order="C")
         except ValueError as error:
@@ -86,18 +92,32 @@ class _Array:
 
 
 def is_orbax(source: str) -> bool:
-    """Return True for the folder of an Orbax checkpoint, of one of its items, or of a `CheckpointManager`."""
+    """Return True for the folder of an Orbax checkpoint, of one of its items, or of a
+    `CheckpointManager`.
+    """
     return os.path.isdir(source) and (_is_checkpoint(source) or bool(_steps(source)))
 
 
-def import_orbax(source: str, directory: str, step: int | None, *, clock: Clock, nonces: Nonces) -> Imported:
-    """Atomically create a Store folder from an Orbax checkpoint. See `unbroken.import_checkpoint`."""
+def import_orbax(
+    source: str, directory: str, step: int | None, *, clock: Clock, nonces: Nonces
+) -> Imported:
+    """Atomically create a Store folder from an Orbax checkpoint.
+
+    See `unbroken.import_checkpoint`.
+    """
     directory, not_stored = new_folder(directory), list[str]()
     folder, recorded = _choose(os.path.abspath(source), step)
     state = _read_item(folder, not_stored, 0)
     if not state:
-        raise Refused(f"{folder}: holds no pytree with a {_TREE} file. Save it again with a current version of Orbax")
-    if isinstance(state, dict) and list(state) in _UNNAMED_ITEMS and not os.path.exists(os.path.join(folder, _TREE)):
+        raise Refused(
+            f"{folder}: holds no pytree with a {_TREE} file. Save it again with a current version "
+            "of Orbax"
+        )
+    if (
+        isinstance(state, dict)
+        and list(state) in _UNNAMED_ITEMS
+        and not os.path.exists(os.path.join(folder, _TREE))
+    ):
         (state,) = state.values()
     parts = [_part(*marker("Orbax")), *_parts(state, "", 0)]
     at = recorded if recorded is not None else step or 0
@@ -126,7 +146,11 @@ def _is_checkpoint(folder: str) -> bool:
 def _steps(folder: str) -> dict[int, str]:
     """Return the names of a manager's finished checkpoints by step."""
     matches = (_STEP.fullmatch(name) for name in os.listdir(folder))
-    return {int(match[1]): match[0] for match in matches if match and _is_checkpoint(os.path.join(folder, match[0]))}
+    return {
+        int(match[1]): match[0]
+        for match in matches
+        if match and _is_checkpoint(os.path.join(folder, match[0]))
+    }
 
 
 def _choose(source: str, step: int | None) -> tuple[str, int | None]:
@@ -142,12 +166,17 @@ def _choose(source: str, step: int | None) -> tuple[str, int | None]:
     steps = _steps(source)
     chosen = max(steps) if step is None else step
     if chosen not in steps:
-        raise NoCheckpoint(f"{source}: there is no step {step}; there are {', '.join(map(str, sorted(steps)))}")
+        raise NoCheckpoint(
+            f"{source}: there is no step {step}; there are {', '.join(map(str, sorted(steps)))}"
+        )
     return member(source, steps[chosen], named_by=source), chosen
 
 
 def _read_item(folder: str, not_stored: list[str], depth: int) -> Any:
-    """Return a pytree or a JSON item, or a dict of the items in the subfolders. It is empty if there is none."""
+    """Return a pytree or a JSON item, or a dict of the items in the subfolders.
+
+    It is empty if there is none.
+    """
     names = sorted(os.listdir(folder))
     if _TREE in names:
         return _read_tree(folder, not_stored)
@@ -159,7 +188,9 @@ def _read_item(folder: str, not_stored: list[str], depth: int) -> Any:
     items = {}
     for name in names:
         if os.path.isdir(os.path.join(folder, name)):
-            if (item := _read_item(member(folder, name, named_by=folder), not_stored, depth + 1)) != {}:
+            if (
+                item := _read_item(member(folder, name, named_by=folder), not_stored, depth + 1)
+            ) != {}:
                 items[name] = item
             elif not depth:
                 not_stored.append(f"{name}: an item that is neither a pytree nor JSON")
@@ -168,7 +199,11 @@ def _read_item(folder: str, not_stored: list[str], depth: int) -> Any:
 
 def _read_tree(folder: str, not_stored: list[str]) -> Any:
     tree = _parse(folder, _TREE, _Tree)
-    strings = _parse(folder, "_strings.json", dict[str, str]) if os.path.exists(os.path.join(folder, "_strings.json")) else {}
+    strings = (
+        _parse(folder, "_strings.json", dict[str, str])
+        if os.path.exists(os.path.join(folder, "_strings.json"))
+        else {}
+    )
     generators, top = _key_generators(folder), dict[str, Any]()
     for leaf in tree.tree_metadata.values():
         name, kind = ".".join(key.key for key in leaf.key_metadata), leaf.value_metadata.value_type
@@ -177,8 +212,15 @@ def _read_tree(folder: str, not_stored: list[str]) -> Any:
             value = strings[name]
         elif kind in ("None", "NamedTuple", *_EMPTY):
             value = _EMPTY[kind]() if kind in _EMPTY else None
-        elif kind in ("jax.Array", "np.ndarray", "scalar") and not leaf.value_metadata.skip_deserialize:
-            value = _Array(_open(folder, name, tree), f"{folder}: {name}", f"{KEY}{generators[name]}" if name in generators else "")
+        elif (
+            kind in ("jax.Array", "np.ndarray", "scalar")
+            and not leaf.value_metadata.skip_deserialize
+        ):
+            value = _Array(
+                _open(folder, name, tree),
+                f"{folder}: {name}",
+                f"{KEY}{generators[name]}" if name in generators else "",
+            )
             value = value.read().item() if kind == "scalar" and not value.store.shape else value
         else:
             not_stored.append(f"{name}: a value of type {kind}")
@@ -196,9 +238,17 @@ def _read_tree(folder: str, not_stored: list[str]) -> Any:
 def _key_generators(folder: str) -> dict[str, str]:
     """Return the generator of each typed PRNG key by name."""
     name = "array_metadatas/process_0"
-    listed = _parse(folder, name, dict[str, list[dict[str, _ArrayMetadata]]]) if os.path.exists(os.path.join(folder, name)) else {}
+    listed = (
+        _parse(folder, name, dict[str, list[dict[str, _ArrayMetadata]]])
+        if os.path.exists(os.path.join(folder, name))
+        else {}
+    )
     arrays = [array for entry in listed.get("array_metadatas", ()) for array in entry.values()]
-    return {array.param_name: str(found) for array in arrays if (found := (array.ext_metadata or {}).get("random_key_impl"))}
+    return {
+        array.param_name: str(found)
+        for array in arrays
+        if (found := (array.ext_metadata or {}).get("random_key_impl"))
+    }
 
 
 def _parse(folder: str, name: str, kind: Any) -> Any:
@@ -216,26 +266,42 @@ def _open(folder: str, name: str, tree: _Tree) -> Any:
         raise MissingExtra("tensorstore", "orbax") from error
 
     if os.path.exists(os.path.join(folder, "manifest.ocdbt")):
-        files: dict[str, Any] = {"driver": "ocdbt", "base": {"driver": "file", "path": f"{folder}/"}, "path": f"{name}/"}
+        files: dict[str, Any] = {
+            "driver": "ocdbt",
+            "base": {"driver": "file", "path": f"{folder}/"},
+            "path": f"{name}/",
+        }
     else:
         files = {"driver": "file", "path": f"{member(folder, name, named_by=folder)}/"}
-    # A missing chunk would otherwise read as zeros. Older versions of Orbax omit such chunks on purpose.
-    spec = {"kvstore": files, "fill_missing_data_reads": not tree.store_array_data_equal_to_fill_value}
+    # A missing chunk would otherwise read as zeros. Older versions of Orbax omit such chunks on
+    # purpose.
+    spec = {
+        "kvstore": files,
+        "fill_missing_data_reads": not tree.store_array_data_equal_to_fill_value,
+    }
     try:
-        return tensorstore.open(spec | {"driver": "zarr3" if tree.use_zarr3 else "zarr"}, open=True, read=True).result()
+        return tensorstore.open(
+            spec | {"driver": "zarr3" if tree.use_zarr3 else "zarr"}, open=True, read=True
+        ).result()
     except ValueError as error:
         raise _damaged(f"{folder}: {name}", error) from error
 
 
 def _damaged(where: str, error: ValueError) -> Damaged:
-    return Damaged(where, str(error).partition(" [")[0])  # the rest lists TensorStore's source locations
+    # The rest lists TensorStore's source locations.
+    return Damaged(where, str(error).partition(" [")[0])
 
 
 def _parts(value: Any, pointer: str, depth: int) -> list[AnyPart]:
     if depth > MAX_DEPTH or len(pointer) > MAX_POINTER_CHARS:
-        raise Refused(f"{pointer[:200]}: a path of more than {MAX_DEPTH} levels or {MAX_POINTER_CHARS} characters")
+        raise Refused(
+            f"{pointer[:200]}: a path of more than {MAX_DEPTH} levels or {MAX_POINTER_CHARS} "
+            "characters"
+        )
     if isinstance(value, _Array):
-        piece = array_piece(pointer, value.store.dtype.numpy_dtype.name, value.store.shape, value.kind)
+        piece = array_piece(
+            pointer, value.store.dtype.numpy_dtype.name, value.store.shape, value.kind
+        )
         return [LatePart(piece, value.size_bytes, value.read_bytes)]
     if isinstance(value, _Items) and value.keys() == set(map(str, range(len(value)))):
         value = [value[str(index)] for index in range(len(value))]
@@ -248,7 +314,11 @@ def _parts(value: Any, pointer: str, depth: int) -> list[AnyPart]:
         encoded = scalars.encode(value)
         assert encoded is not None, "JSON and Orbax have no other leaves"
         return [_part(Piece(pointer=pointer, dtype=encoded[0]), encoded[2])]
-    below = (part for name, child in children.items() for part in _parts(child, f"{pointer}/{name}", depth + 1))
+    below = (
+        part
+        for name, child in children.items()
+        for part in _parts(child, f"{pointer}/{name}", depth + 1)
+    )
     return [_part(*container(pointer, dtype, list(children))), *below]
 
 

@@ -1,4 +1,6 @@
-"""Classify the entries of a foreign state as weights, optimizers, schedulers, scaler, progress or unrecognised."""
+"""Classify the entries of a foreign state as weights, optimizers, schedulers, scaler, progress or
+unrecognised.
+"""
 
 from __future__ import annotations
 
@@ -10,20 +12,69 @@ import torch
 
 from unbroken.checkpoint.importing.foreign import Foreign, step_of
 
-_MODEL = ("model", "state_dict", "model_state_dict", "model_state", "net", "weights", "module", "params")
-_OPTIMIZER = ("optimizer", "optimizer_states", "optimizer_state_dict", "optim", "optimizer_state", "optimizers", "opt")
-_SCHEDULER = ("scheduler", "lr_schedulers", "lr_scheduler", "scheduler_state_dict", "lr_scheduler_state_dict", "schedulers", "sched")
-_SCALER = ("scaler", "MixedPrecision", "scaler_state_dict", "grad_scaler", "native_amp_scaling_state")
-_TOLD = ("global_step", "step", "iteration", "iter", "iter_num", "epoch", "trainer_state", "rng_state", "counters", "data")
+_MODEL = (
+    "model",
+    "state_dict",
+    "model_state_dict",
+    "model_state",
+    "net",
+    "weights",
+    "module",
+    "params",
+)
+_OPTIMIZER = (
+    "optimizer",
+    "optimizer_states",
+    "optimizer_state_dict",
+    "optim",
+    "optimizer_state",
+    "optimizers",
+    "opt",
+)
+_SCHEDULER = (
+    "scheduler",
+    "lr_schedulers",
+    "lr_scheduler",
+    "scheduler_state_dict",
+    "lr_scheduler_state_dict",
+    "schedulers",
+    "sched",
+)
+_SCALER = (
+    "scaler",
+    "MixedPrecision",
+    "scaler_state_dict",
+    "grad_scaler",
+    "native_amp_scaling_state",
+)
+_TOLD = (
+    "global_step",
+    "step",
+    "iteration",
+    "iter",
+    "iter_num",
+    "epoch",
+    "trainer_state",
+    "rng_state",
+    "counters",
+    "data",
+)
 _OURS = ("optimizer_parameters", "modes")
-"""Keys that our own export adds. `Run` ignores them, because the live objects have the same information."""
+"""Keys that our own export adds.
+
+`Run` ignores them, because the live objects have the same information.
+"""
 
 _VERSIONS = ("pytorch-lightning_version",)
 
 
 @dataclass(kw_only=True)
 class Parts:
-    """Parts by what they are. Several optimizers or schedulers are listed in their order, under their keys where they have any."""
+    """Parts by what they are.
+
+    Several optimizers or schedulers are listed in their order, under their keys where they have
+    any.
+    """
 
     model: Mapping[str, torch.Tensor] = field(default_factory=dict)
     optimizers: dict[str, Mapping[str, Any]] = field(default_factory=dict)
@@ -47,8 +98,12 @@ def understand(foreign: Foreign) -> Parts:
         return parts
     used = set(_TOLD) | set(_OURS) | set(_VERSIONS)
     used |= _take(state, _MODEL, lambda value, _: _take_model(value, parts))
-    used |= _take(state, _OPTIMIZER, lambda value, _: _keyed(value, parts.optimizers, _is_optimizer))
-    used |= _take(state, _SCHEDULER, lambda value, _: _keyed(value, parts.schedulers, _is_scheduler))
+    used |= _take(
+        state, _OPTIMIZER, lambda value, _: _keyed(value, parts.optimizers, _is_optimizer)
+    )
+    used |= _take(
+        state, _SCHEDULER, lambda value, _: _keyed(value, parts.schedulers, _is_scheduler)
+    )
     used |= _take(state, _SCALER, lambda value, _: _take_scaler(value, parts))
     _take(state, ("optimizer_parameters",), lambda value, _: _take_names(value, parts))
     step, epoch = foreign.step if foreign.step is not None else step_of(state), state.get("epoch")
@@ -82,7 +137,10 @@ def _take(state: Mapping[Any, Any], names: tuple[str, ...], take: Any) -> set[st
 
 
 def _is_weights(value: Any) -> bool:
-    """Return True for a mapping with string keys and at least one tensor. It may also hold modules' extra state."""
+    """Return True for a mapping with string keys and at least one tensor.
+
+    It may also hold modules' extra state.
+    """
     if not isinstance(value, Mapping) or not all(isinstance(name, str) for name in value):
         return False
     return any(torch.is_tensor(one) for one in value.values()) and all(
@@ -91,7 +149,9 @@ def _is_weights(value: Any) -> bool:
 
 
 def _weights(value: Mapping[str, Any], prefix: str, parts: Parts) -> None:
-    parts.model = dict(parts.model) | {prefix + name: one for name, one in value.items() if torch.is_tensor(one)}
+    parts.model = dict(parts.model) | {
+        prefix + name: one for name, one in value.items() if torch.is_tensor(one)
+    }
     parts.left_over += [prefix + name for name, one in value.items() if not torch.is_tensor(one)]
 
 
@@ -99,7 +159,11 @@ def _take_model(value: Any, parts: Parts) -> bool:
     if _is_weights(value):
         _weights(value, "", parts)
         return True
-    if isinstance(value, Mapping) and value and all(isinstance(key, str) and _is_weights(one) for key, one in value.items()):
+    if (
+        isinstance(value, Mapping)
+        and value
+        and all(isinstance(key, str) and _is_weights(one) for key, one in value.items())
+    ):
         for key, one in value.items():  # several models, each under its key
             _weights(one, f"{key}.", parts)
         return True
@@ -122,7 +186,11 @@ def _keyed(value: Any, into: dict[str, Mapping[str, Any]], is_one: Any) -> bool:
         into[""] = value
     elif isinstance(value, list) and all(is_one(one) for one in value):
         into.update({"" if len(value) == 1 else str(i): one for i, one in enumerate(value)})
-    elif isinstance(value, Mapping) and value and all(isinstance(key, str) and is_one(one) for key, one in value.items()):
+    elif (
+        isinstance(value, Mapping)
+        and value
+        and all(isinstance(key, str) and is_one(one) for key, one in value.items())
+    ):
         into.update(value)
     else:
         return False
@@ -139,5 +207,9 @@ def _take_scaler(value: Any, parts: Parts) -> bool:
 def _take_names(value: Any, parts: Parts) -> bool:
     """Names of each optimizer's parameters by number, as our own export lists them."""
     table = {"": value} if isinstance(value, list) else value if isinstance(value, Mapping) else {}
-    parts.names = {key: list(names) for key, names in table.items() if isinstance(names, list) and all(isinstance(n, str) for n in names)}
+    parts.names = {
+        key: list(names)
+        for key, names in table.items()
+        if isinstance(names, list) and all(isinstance(n, str) for n in names)
+    }
     return True

@@ -12,13 +12,18 @@ _NUMPY_WORDS = 624
 
 
 def as_streams(saved: Any, device: str) -> dict[str, Any]:
-    """{"python": random.getstate(), "numpy": numpy.random.get_state(), "cpu": tensor, "cuda": tensor} for `Streams.write`.
+    """{"python": random.getstate(), "numpy": numpy.random.get_state(), "cpu": tensor, "cuda":
+    tensor} for `Streams.write`.
 
     ValueError where something is missing or is no such state.
     """
     if not isinstance(saved, dict) or not {"python", "numpy", "cpu"} <= saved.keys():
         raise ValueError("python, numpy and cpu are not all there")
-    state: dict[str, Any] = {"python": _python(saved["python"]), "numpy": _numpy(saved["numpy"]), "torch": {"cpu": _torch(saved["cpu"])}}
+    state: dict[str, Any] = {
+        "python": _python(saved["python"]),
+        "numpy": _numpy(saved["numpy"]),
+        "torch": {"cpu": _torch(saved["cpu"])},
+    }
     if device != "cpu" and isinstance(saved.get(device), torch.Tensor):
         state["torch"][device] = _bytes(saved[device])
     return state
@@ -32,7 +37,11 @@ def _python(value: Any) -> dict[str, Any]:
         and value[0] == 3
         and isinstance(value[1], tuple | list)
     )
-    if not is_one or len(value[1]) != _PYTHON_WORDS or not all(type(w) is int and 0 <= w < 1 << 32 for w in value[1]):
+    if (
+        not is_one
+        or len(value[1]) != _PYTHON_WORDS
+        or not all(type(w) is int and 0 <= w < 1 << 32 for w in value[1])
+    ):
         raise ValueError("python: is not a state of random.Random")
     if value[1][-1] > _NUMPY_WORDS or not (value[2] is None or type(value[2]) is float):
         raise ValueError("python: is not a state of random.Random")
@@ -47,9 +56,19 @@ def _numpy(value: Any) -> dict[str, Any]:
         and value[0] == "MT19937"
         and isinstance(value[1], np.ndarray)
     )
-    if not is_one or value[1].shape != (_NUMPY_WORDS,) or value[1].dtype != np.uint32 or type(value[2]) is not int:
+    if (
+        not is_one
+        or value[1].shape != (_NUMPY_WORDS,)
+        or value[1].dtype != np.uint32
+        or type(value[2]) is not int
+    ):
         raise ValueError("numpy: is not a state of its legacy generator")
-    if not 0 <= value[2] <= _NUMPY_WORDS or type(value[3]) is not int or value[3] not in (0, 1) or not isinstance(value[4], float):
+    if (
+        not 0 <= value[2] <= _NUMPY_WORDS
+        or type(value[3]) is not int
+        or value[3] not in (0, 1)
+        or not isinstance(value[4], float)
+    ):
         raise ValueError("numpy: is not a state of its legacy generator")
     return {
         "name": "MT19937",

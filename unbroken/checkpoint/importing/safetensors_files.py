@@ -1,4 +1,7 @@
-"""safetensors: one file, or several with `model.safetensors.index.json`. JSON and the tensors' bytes: there is nothing to execute."""
+"""safetensors: one file, or several with `model.safetensors.index.json`.
+
+JSON and the tensors' bytes: there is nothing to execute.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +25,17 @@ def is_safetensors(path: str) -> bool:
     """Return True if the file starts like safetensors: a header length, then a brace."""
     with open(path, "rb") as file:
         head = file.read(9)
-    return len(head) == 9 and head[8:] == b"{" and struct.unpack("<Q", head[:8])[0] <= _MAX_HEADER_BYTES
+    return (
+        len(head) == 9
+        and head[8:] == b"{"
+        and struct.unpack("<Q", head[:8])[0] <= _MAX_HEADER_BYTES
+    )
 
 
 def read_safetensors(path: str) -> dict[str, torch.Tensor]:
-    """Map the tensors of one file, by name. Raises Damaged if the header's sizes or offsets are inconsistent, or MissingExtra.
+    """Map the tensors of one file, by name.
+
+    Raises Damaged if the header's sizes or offsets are inconsistent, or MissingExtra.
 
     The format has no checksums, so corrupt values are not detected.
     """
@@ -38,42 +47,62 @@ def read_safetensors(path: str) -> dict[str, torch.Tensor]:
     with open(path, "rb") as file:
         head = file.read(8)
     if len(head) < 8 or struct.unpack("<Q", head)[0] > min(size - 8, _MAX_HEADER_BYTES):
-        raise Damaged(path, f"is truncated or not a safetensors file: its header is longer than its {size} bytes")
+        raise Damaged(
+            path,
+            f"is truncated or not a safetensors file: its header is longer than its {size} bytes",
+        )
     try:
         with safe_open(path, framework="pt", device="cpu") as opened:
-            return {name: opened.get_tensor(name) for name in opened.keys()}  # noqa: SIM118  (it is no dict)
+            # It is no dict.
+            return {name: opened.get_tensor(name) for name in opened.keys()}  # noqa: SIM118
     except (SafetensorError, ValueError, RuntimeError, OverflowError, KeyError, TypeError) as error:
         raise Damaged(path, f"is not a valid safetensors file ({str(error)[:200]})") from error
 
 
 def read_shards(folder: str) -> dict[str, torch.Tensor]:
-    """The tensors of all files that an index names. Refused for names outside the folder, Damaged where index and files disagree."""
+    """The tensors of all files that an index names.
+
+    Refused for names outside the folder, Damaged where index and files disagree.
+    """
     place = member(folder, INDEX, named_by=folder)
     content = read_json(place)
     table = content.get("weight_map") if isinstance(content, dict) else None
     if not isinstance(table, dict) or not table:
         raise Damaged(place, "has no weight_map")
-    files = {str(name): member(folder, name, named_by=place) for name in dict.fromkeys(map(_text, table.values()))}
+    files = {
+        str(name): member(folder, name, named_by=place)
+        for name in dict.fromkeys(map(_text, table.values()))
+    }
     out: dict[str, torch.Tensor] = {}
     for name, path in files.items():
         found = read_safetensors(path)
         listed = {weight for weight, file in table.items() if file == name}
         if listed != found.keys():
             wrong = sorted(listed ^ found.keys())
-            raise Damaged(path, f"holds other tensors than {INDEX} says: {', '.join(wrong[:5])}{' ...' if len(wrong) > 5 else ''}")
+            raise Damaged(
+                path,
+                f"holds other tensors than {INDEX} says: "
+                f"{', '.join(wrong[:5])}{' ...' if len(wrong) > 5 else ''}",
+            )
         out |= found
     return out
 
 
 def weights_of(folder: str) -> dict[str, torch.Tensor] | None:
-    """The weights of a folder, from shards or one file; None where there are none. Refused where two files could be meant."""
+    """The weights of a folder, from shards or one file; None where there are none.
+
+    Refused where two files could be meant.
+    """
     if os.path.lexists(os.path.join(folder, INDEX)):
         return read_shards(folder)
     if os.path.lexists(os.path.join(folder, SINGLE)):
         return read_safetensors(member(folder, SINGLE, named_by=folder))
     names = sorted(name for name in os.listdir(folder) if name.endswith(".safetensors"))
     if len(names) > 1:
-        raise Refused(f"{folder}: holds {len(names)} safetensors files and no {INDEX}: give the path of one file")
+        raise Refused(
+            f"{folder}: holds {len(names)} safetensors files and no {INDEX}: give the path of one "
+            "file"
+        )
     return read_safetensors(member(folder, names[0], named_by=folder)) if names else None
 
 

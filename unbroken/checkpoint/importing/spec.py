@@ -1,4 +1,7 @@
-"""Validate `start_from=`. Does not import torch, because options are also parsed in processes without it."""
+"""Validate `start_from=`.
+
+Does not import torch, because options are also parsed in processes without it.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,8 @@ def check_start_from(value: Any) -> StartFrom | None:
     unknown = sorted(str(key) for key in given if key not in _KEYS)
     if unknown or "source" not in given:
         raise ValueError(
-            f"give a path, or a dict with 'source' and any of {', '.join(_KEYS[1:])}" + (f"; not {unknown[0]!r}" if unknown else "")
+            f"give a path, or a dict with 'source' and any of {', '.join(_KEYS[1:])}"
+            + (f"; not {unknown[0]!r}" if unknown else "")
         )
     source, step = given["source"], as_int(given.get("step"))
     if not isinstance(source, str | os.PathLike) or not os.fspath(source):
@@ -71,7 +75,13 @@ def _path(text: str) -> str:
 
 
 def _taken(value: Any) -> tuple[str, ...]:
-    names = (value,) if isinstance(value, str) else tuple(value) if isinstance(value, list | tuple) else ()
+    names = (
+        (value,)
+        if isinstance(value, str)
+        else tuple(value)
+        if isinstance(value, list | tuple)
+        else ()
+    )
     names = tuple(map(as_choice, names))
     wrong = [name for name in names if name not in PARTS]
     if not names or wrong:

@@ -1,7 +1,10 @@
-"""Build values from the description of a `torch.save` pickle. No name in the file is imported or called.
+"""Build values from the description of a `torch.save` pickle.
 
-Tensors, arrays and built-in containers are built by the functions in this module. An instance of any other class is read as data: a
-`Namespace`, dataclass or OmegaConf node becomes a dict or list, a path becomes a string, an enum member its value, a class its name.
+No name in the file is imported or called.
+
+Tensors, arrays and built-in containers are built by the functions in this module. An instance of
+any other class is read as data: a `Namespace`, dataclass or OmegaConf node becomes a dict or list,
+a path becomes a string, an enum member its value, a class its name.
 """
 
 from __future__ import annotations
@@ -18,9 +21,20 @@ from unbroken.core.pickles import Elsewhere, Global, Made, Table
 from unbroken.state.tensors import DTYPES
 
 _STORAGES = {
-    "Double": "float64", "Float": "float32", "Half": "float16", "BFloat16": "bfloat16", "Long": "int64", "Int": "int32", "Short": "int16",
-    "Char": "int8", "Byte": "uint8", "Bool": "bool", "ComplexDouble": "complex128", "ComplexFloat": "complex64", "storage.Untyped": "uint8",
-}  # fmt: skip
+    "Double": "float64",
+    "Float": "float32",
+    "Half": "float16",
+    "BFloat16": "bfloat16",
+    "Long": "int64",
+    "Int": "int32",
+    "Short": "int16",
+    "Char": "int8",
+    "Byte": "uint8",
+    "Bool": "bool",
+    "ComplexDouble": "complex128",
+    "ComplexFloat": "complex64",
+    "storage.Untyped": "uint8",
+}
 STORAGE_DTYPES = {f"torch.{name}Storage": DTYPES[dtype] for name, dtype in _STORAGES.items()}
 
 _NUMPY = ("numpy._core.multiarray", "numpy.core.multiarray")
@@ -29,10 +43,13 @@ SCALARS = frozenset(f"{module}.scalar" for module in _NUMPY)
 
 
 def _tensor(storage: torch.Tensor, offset: int, size: Any, stride: Any, *rest: Any) -> torch.Tensor:
-    """`rest` holds requires_grad and hooks, then optionally a dtype and the conjugate and negative bits."""
+    """`rest` holds requires_grad and hooks, then optionally a dtype and the conjugate and negative
+    bits.
+    """
     dtype = next((one for one in rest[2:] if isinstance(one, torch.dtype)), storage.dtype)
     flags = next((one for one in rest[2:] if isinstance(one, dict)), {})
-    tensor = _typed(storage.untyped_storage(), dtype).as_strided(size, stride, offset)  # checks the bounds
+    # Checks the bounds.
+    tensor = _typed(storage.untyped_storage(), dtype).as_strided(size, stride, offset)
     tensor = tensor.conj() if flags.get("conj") else tensor
     return torch._neg_view(tensor) if flags.get("neg") else tensor
 
@@ -52,7 +69,10 @@ TENSORS: dict[str, Callable[..., Any]] = {
 BUILDERS: dict[str, Callable[..., Any]] = {
     **TENSORS,
     **dict.fromkeys(ARRAYS, lambda *_: np.empty(0, np.int8)),
-    **dict.fromkeys(SCALARS, lambda dtype, data: np.frombuffer(data, dtype, 1)[0] if dtype.itemsize else dtype.type()),
+    **dict.fromkeys(
+        SCALARS,
+        lambda dtype, data: np.frombuffer(data, dtype, 1)[0] if dtype.itemsize else dtype.type(),
+    ),
     "numpy.dtype": lambda code, *_: np.dtype(code, copy=True),
     "torch._tensor._rebuild_from_type_v2": lambda name, _kind, args, _state: TENSORS[name](*args),
     "torch.serialization._get_layout": str,
@@ -61,14 +81,19 @@ BUILDERS: dict[str, Callable[..., Any]] = {
     "collections.OrderedDict": OrderedDict,
     "collections.Counter": Counter,
     "_codecs.encode": lambda text, _: text.encode("latin1"),
-    "builtins.bytearray": lambda data=b"", *_: bytearray(data.encode("latin1") if isinstance(data, str) else memoryview(data)),
+    "builtins.bytearray": lambda data=b"", *_: bytearray(
+        data.encode("latin1") if isinstance(data, str) else memoryview(data)
+    ),
     "builtins.set": set,
     "builtins.complex": complex,
 }
 
 
 class ValueBuilder:
-    """Builds each described object once, so shared tensors stay shared. `storage` returns the bytes of a storage by its key."""
+    """Builds each described object once, so shared tensors stay shared.
+
+    `storage` returns the bytes of a storage by its key.
+    """
 
     def __init__(self, storage: Callable[[str], torch.UntypedStorage]) -> None:
         self._storage = storage

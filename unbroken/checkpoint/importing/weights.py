@@ -1,4 +1,6 @@
-"""Match foreign weights to live ones by name, ignoring wrapper prefixes if that makes all match, and report every mismatch."""
+"""Match foreign weights to live ones by name, ignoring wrapper prefixes if that makes all match,
+and report every mismatch.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +17,19 @@ from unbroken.state.training_state import TrainingState
 from unbroken.state.zero3 import full_form
 
 WRAPPERS = ("module.", "_orig_mod.", "model.")
-"""The prefixes of DDP and DataParallel, of torch.compile, and of a LightningModule's usual model attribute."""
+"""The prefixes of DDP and DataParallel, of torch.compile, and of a LightningModule's usual model
+attribute.
+"""
 
 _INNER = re.compile(r"(?:(?<=^)|(?<=\.))(?:module|_orig_mod)\.")
 
 
 @dataclass
 class Pairing:
-    """The matched pairs of foreign and live tensors, and the mismatches. `stripped` describes the ignored prefixes."""
+    """The matched pairs of foreign and live tensors, and the mismatches.
+
+    `stripped` describes the ignored prefixes.
+    """
 
     pairs: dict[str, str] = field(default_factory=dict)
     missing: list[str] = field(default_factory=list)
@@ -33,7 +40,10 @@ class Pairing:
 
 @dataclass
 class Live:
-    """Live tensors under all their names. Each entry of `needed` lists one tensor's names, of which a source must have at least one."""
+    """Live tensors under all their names.
+
+    Each entry of `needed` lists one tensor's names, of which a source must have at least one.
+    """
 
     tensors: dict[str, torch.Tensor]
     needed: list[list[str]]
@@ -42,13 +52,16 @@ class Live:
     def of(cls, state: TrainingState, source_names: Collection[str] = ()) -> Live:
         """Collect parameters and buffers. Non-persistent buffers are optional.
 
-        A quantized weight stands for its inner tensors if the source has such names, as a checkpoint of the same model does.
+        A quantized weight stands for its inner tensors if the source has such names, as a
+        checkpoint of the same model does.
         """
         found: dict[str, torch.Tensor] = {}
         for key, model in state.parts.models.items():
             for name, value in (names.parameters(model) | names.buffers(model)).items():
                 parts = wrappers.leaves(value, name)
-                is_stored_inside = name not in parts and any(other.endswith(tuple(parts)) for other in source_names)
+                is_stored_inside = name not in parts and any(
+                    other.endswith(tuple(parts)) for other in source_names
+                )
                 if not is_stored_inside:
                     parts = {name: value}
                 for path, tensor in parts.items():
@@ -62,11 +75,16 @@ class Live:
 
 
 def peeled(given: Mapping[str, str]) -> Iterator[tuple[dict[str, str], str]]:
-    """Strip common prefixes one at a time. Yields the map from stripped to original names, and what was stripped."""
+    """Strip common prefixes one at a time.
+
+    Yields the map from stripped to original names, and what was stripped.
+    """
     current, gone = dict(given), ""
     for _ in range(MAX_DEPTH):
         yield current, gone
-        prefix = next((w for w in WRAPPERS if current and all(name.startswith(w) for name in current)), None)
+        prefix = next(
+            (w for w in WRAPPERS if current and all(name.startswith(w) for name in current)), None
+        )
         if prefix is None:
             break
         current = {name.removeprefix(prefix): value for name, value in current.items()}
@@ -77,7 +95,10 @@ def peeled(given: Mapping[str, str]) -> Iterator[tuple[dict[str, str], str]]:
 
 
 def pair(live: Live, foreign: Mapping[str, torch.Tensor], *, cast: bool) -> Pairing:
-    """Match the tensors, using the prefix stripping that leaves the fewest unmatched. Ties go to the simplest."""
+    """Match the tensors, using the prefix stripping that leaves the fewest unmatched.
+
+    Ties go to the simplest.
+    """
     best: Pairing | None = None
     ours, theirs = {name: name for name in live.tensors}, {name: name for name in foreign}
     for mine, mine_gone in (*peeled(ours), *_without_stages(ours)):
@@ -85,7 +106,10 @@ def pair(live: Live, foreign: Mapping[str, torch.Tensor], *, cast: bool) -> Pair
             found = _matched(live, mine, other)
             found.stripped = "; ".join(
                 text
-                for text, gone in ((f"names in the source lose {other_gone}", other_gone), (f"live names lose {mine_gone}", mine_gone))
+                for text, gone in (
+                    (f"names in the source lose {other_gone}", other_gone),
+                    (f"live names lose {mine_gone}", mine_gone),
+                )
                 if gone
             )
             if best is None or _rest(found) < _rest(best):
@@ -98,7 +122,9 @@ def pair(live: Live, foreign: Mapping[str, torch.Tensor], *, cast: bool) -> Pair
 
 
 def _without_stages(given: Mapping[str, str]) -> Iterator[tuple[dict[str, str], str]]:
-    """Yield the names that the tensors of pipeline stages have in the whole model, unless they are ambiguous."""
+    """Yield the names that the tensors of pipeline stages have in the whole model, unless they are
+    ambiguous.
+    """
     bare = {re.sub(r"^stage\d+\.", "", name): value for name, value in given.items()}
     if len(bare) == len(given) and bare != given:
         yield bare, "their stage"
@@ -128,10 +154,20 @@ def _misfit(name: str, live: torch.Tensor, foreign: torch.Tensor, *, cast: bool)
     reason = refusal(foreign)
     castable = foreign.dtype is live.dtype or (cast and torch.can_cast(foreign.dtype, live.dtype))
     if torch.nn.parameter.is_lazy(live):
-        return [] if reason is None and castable else [f"{name}: {reason or form(foreign)} in the source, uninitialized {live.dtype} live"]
+        return (
+            []
+            if reason is None and castable
+            else [
+                f"{name}: {reason or form(foreign)} in the source, uninitialized {live.dtype} live"
+            ]
+        )
     if reason is None and foreign.shape == live.shape and castable:
         return []
-    hint = "; cast=True converts it" if reason is None and foreign.shape == live.shape and not cast else ""
+    hint = (
+        "; cast=True converts it"
+        if reason is None and foreign.shape == live.shape and not cast
+        else ""
+    )
     return [f"{name}: {reason or form(foreign)} in the source, {form(live)} live{hint}"]
 
 
@@ -143,8 +179,15 @@ def _drifted(live: Live, found: Pairing, foreign: Mapping[str, torch.Tensor]) ->
         first = foreign[found.pairs[have[0]]] if have else None
         for name in have[1:]:
             other = foreign[found.pairs[name]]
-            if first is not None and other is not first and not _is_same(first, other, live.tensors[name]):
-                wrong.append(f"{name}: is one tensor with {have[0]} here, and the source has other values for it")
+            if (
+                first is not None
+                and other is not first
+                and not _is_same(first, other, live.tensors[name])
+            ):
+                wrong.append(
+                    f"{name}: is one tensor with {have[0]} here, and the source has other values "
+                    "for it"
+                )
     return wrong
 
 
@@ -153,4 +196,8 @@ def _is_same(first: torch.Tensor, other: torch.Tensor, live: torch.Tensor) -> bo
     if (first.shape, first.dtype) != (other.shape, other.dtype):
         return False
     is_sharded = sharded.is_distributed(live) and live.shape == first.shape
-    return torch.equal(sharded.part_of(first, live), sharded.part_of(other, live)) if is_sharded else torch.equal(first, other)
+    return (
+        torch.equal(sharded.part_of(first, live), sharded.part_of(other, live))
+        if is_sharded
+        else torch.equal(first, other)
+    )

@@ -10,17 +10,31 @@ from unbroken.cli.demo.story import PHASES, Curve, Episode, Recovery
 from unbroken.web.charts import Axis, coordinates, marker, percent, plot
 from unbroken.web.markup import Child, Html, table, tag
 
-PHASE_COLOURS = dict(zip(PHASES, ("detection", "restart", "snapshot", "restore", "evaluation", "recomputed", "startup"), strict=True))
+PHASE_COLOURS = dict(
+    zip(
+        PHASES,
+        ("detection", "restart", "snapshot", "restore", "evaluation", "recomputed", "startup"),
+        strict=True,
+    )
+)
 
 
-def losses(reference: Sequence[Curve], attempts: Sequence[Curve], episodes: Sequence[Episode]) -> Html:
+def losses(
+    reference: Sequence[Curve], attempts: Sequence[Curve], episodes: Sequence[Episode]
+) -> Html:
     """Draw the loss of both runs over the steps, with the numbered faults."""
     last = max(curve.first_step + len(curve.losses) - 1 for curve in reference)
     x = Axis(0, last)
-    y = Axis.around(np.array([loss for curve in (*reference, *attempts) for loss in curve.losses]), 0.05)
+    y = Axis.around(
+        np.array([loss for curve in (*reference, *attempts) for loss in curve.losses]), 0.05
+    )
 
     def line(colour: str, points: Mapping[int, float]) -> Html:
-        return tag("polyline", colour, points=coordinates(x.share(list(points)), y.share(list(points.values()))))
+        return tag(
+            "polyline",
+            colour,
+            points=coordinates(x.share(list(points)), y.share(list(points.values()))),
+        )
 
     shapes = [line("reference", _points(curve, 0, curve.survives_to)) for curve in reference]
     surviving: dict[int, float] = {}
@@ -28,8 +42,17 @@ def losses(reference: Sequence[Curve], attempts: Sequence[Curve], episodes: Sequ
         surviving |= _points(curve, 0, curve.survives_to)
         if len(discarded := _points(curve, curve.survives_to, last)) > 1:
             shapes.append(line("discarded", discarded))
-    marks = [marker(one.step / last, "failure", one.title, str(number)) for number, one in enumerate(episodes, 1)]
-    return plot("loss of both runs by step", x.ticks(8, whole=True), y.ticks(5), [shapes, line("kept", surviving)], marks)
+    marks = [
+        marker(one.step / last, "failure", one.title, str(number))
+        for number, one in enumerate(episodes, 1)
+    ]
+    return plot(
+        "loss of both runs by step",
+        x.ticks(8, whole=True),
+        y.ticks(5),
+        [shapes, line("kept", surviving)],
+        marks,
+    )
 
 
 def phases(recoveries: Sequence[Recovery]) -> Html:
@@ -47,9 +70,17 @@ def phases(recoveries: Sequence[Recovery]) -> Html:
 
 
 def _span(colour: str, start: float, end: float) -> Html | None:
-    return tag("rect", colour, x=percent(start), width=percent(end - start), height=10) if end > start else None
+    return (
+        tag("rect", colour, x=percent(start), width=percent(end - start), height=10)
+        if end > start
+        else None
+    )
 
 
 def _points(curve: Curve, first: int, last: int) -> dict[int, float]:
     """Return the curve's losses for steps first..last, by step."""
-    return {step: loss for step, loss in enumerate(curve.losses, curve.first_step) if first <= step <= last}
+    return {
+        step: loss
+        for step, loss in enumerate(curve.losses, curve.first_step)
+        if first <= step <= last
+    }

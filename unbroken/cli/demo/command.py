@@ -21,13 +21,21 @@ SIGNS = {"strike": ("✕", "red"), "bad": ("!", "red"), "good": ("✓", "green")
 
 
 def command(
-    directory: Annotated[str, typer.Option("--dir", metavar="DIR", help="Where to write; must be empty or missing.")] = "demo-run",
-    seed: Annotated[int, typer.Option(min=0, metavar="N", help="Seed of the data, the model and the faults.")] = 0,
+    directory: Annotated[
+        str, typer.Option("--dir", metavar="DIR", help="Where to write; must be empty or missing.")
+    ] = "demo-run",
+    seed: Annotated[
+        int, typer.Option(min=0, metavar="N", help="Seed of the data, the model and the faults.")
+    ] = 0,
     ranks: Annotated[int, typer.Option(min=2, max=4, metavar="N", help="Training processes.")] = 3,
-    policy: Annotated[str, typer.Option(metavar="NAME", help="The recovery policy: barrier, async or shadow.")] = "barrier",
+    policy: Annotated[
+        str, typer.Option(metavar="NAME", help="The recovery policy: barrier, async or shadow.")
+    ] = "barrier",
     as_json: JsonOption = False,
 ) -> None:
-    """Train a small GPT through seven kinds of fault, and certify that the result has the same bits as without them."""
+    """Train a small GPT through seven kinds of fault, and certify that the result has the same bits
+    as without them.
+    """
     with errors_as_exit_codes(as_json):
         if find_spec("torch") is None:  # only the demo's child processes import it
             raise MissingExtra("torch", "torch")
@@ -40,7 +48,11 @@ def command(
             raise ValueError(f"--policy {policy!r}: choose one of {', '.join(POLICIES)}")
 
         def run(tell: Callable[[Told], None]) -> DemoResult | PolicyDemoResult:
-            return run_demo(directory, seed, ranks, tell) if name == "barrier" else run_policy_demo(directory, seed, ranks, name, tell)
+            return (
+                run_demo(directory, seed, ranks, tell)
+                if name == "barrier"
+                else run_policy_demo(directory, seed, ranks, name, tell)
+            )
 
         if as_json:
             result = run(_say)

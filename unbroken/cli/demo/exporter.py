@@ -1,4 +1,6 @@
-"""A synthetic DCGM exporter, which gives each of the demo's nodes a GPU that can be made to fail."""
+"""A synthetic DCGM exporter, which gives each of the demo's nodes a GPU that can be made
+to fail.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,10 @@ FATAL_SCRAPE = 8
 
 
 class Exporter(HTTPServer):
-    """Serves one trace for each node on loopback. Add a node's name to `failing` to make its corrected memory errors grow."""
+    """Serves one trace for each node on loopback.
+
+    Add a node's name to `failing` to make its corrected memory errors grow.
+    """
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
@@ -29,8 +34,15 @@ class Exporter(HTTPServer):
         """Return the node's next readings."""
         self._scrapes[node] += node in self.failing
         count = self._scrapes[node]
-        readings = {"GPU_TEMP": 60, "ECC_SBE_VOL_TOTAL": count * ERRORS_PER_SCRAPE, "ROW_REMAP_FAILURE": int(count >= FATAL_SCRAPE)}
-        return "".join(f'DCGM_FI_DEV_{name}{{gpu="0",modelName="synthetic"}} {value}\n' for name, value in readings.items())
+        readings = {
+            "GPU_TEMP": 60,
+            "ECC_SBE_VOL_TOTAL": count * ERRORS_PER_SCRAPE,
+            "ROW_REMAP_FAILURE": int(count >= FATAL_SCRAPE),
+        }
+        return "".join(
+            f'DCGM_FI_DEV_{name}{{gpu="0",modelName="synthetic"}} {value}\n'
+            for name, value in readings.items()
+        )
 
     def handle_error(self, request: object, client_address: object) -> None:
         """Ignore a client that was killed during its request."""
@@ -41,7 +53,9 @@ class _Handler(BaseHTTPRequestHandler):
     timeout = 2
 
     def do_GET(self) -> None:
-        self.wfile.write(f"HTTP/1.0 200 OK\r\n\r\n{self.server.scrape(self.path.lstrip('/'))}".encode())
+        self.wfile.write(
+            f"HTTP/1.0 200 OK\r\n\r\n{self.server.scrape(self.path.lstrip('/'))}".encode()
+        )
 
     def log_message(self, *_: object) -> None:
         pass

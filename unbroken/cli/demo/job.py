@@ -1,4 +1,6 @@
-"""Run the demo's training script with `unbroken run`, on nodes that are groups of processes of this machine."""
+"""Run the demo's training script with `unbroken run`, on nodes that are groups of processes of this
+machine.
+"""
 
 from __future__ import annotations
 
@@ -30,9 +32,15 @@ POLL_S = 0.1
 TAIL_BYTES = 4000
 
 _STEP_LINE = re.compile(rb"step (\d+) loss (\S+)\n")
-_DIE_WITH_DEMO = "import os, sys; from unbroken.core.os import die_with_parent; die_with_parent(); os.execv(sys.argv[1], sys.argv[1:])"
+_DIE_WITH_DEMO = (
+    "import os, sys; from unbroken.core.os import die_with_parent; die_with_parent(); "
+    "os.execv(sys.argv[1], sys.argv[1:])"
+)
 _USER_SETTINGS = ("UNBROKEN_", "PET_", "SLURM")
-"""These must not reach the job. With them, a synthetic fault could page someone or cordon a real node."""
+"""These must not reach the job.
+
+With them, a synthetic fault could page someone or cordon a real node.
+"""
 
 T = TypeVar("T")
 
@@ -41,7 +49,8 @@ class Job(ExitStack):
     """The launchers of one run folder. Leaving the context kills whatever is left of them.
 
     Attributes:
-        output: The file with the output of all launchers and workers. It and `fault_log` are next to the run folder.
+        output: The file with the output of all launchers and workers. It and `fault_log` are next
+            to the run folder.
         nodes: The live launchers by name.
         step: The step that rank 0 has printed last.
     """
@@ -59,28 +68,67 @@ class Job(ExitStack):
         self._tell = tell
         self._clock = SystemClock()
         self._read_bytes = 0
-        self._scratch = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="demo", dir="/tmp")))  # socket paths must be short
+        # Socket paths must be short.
+        self._scratch = Path(
+            self.enter_context(tempfile.TemporaryDirectory(prefix="demo", dir="/tmp"))
+        )
         (self._scratch / "unbroken.toml").touch()
         self.callback(lambda: self.kill(self.nodes))
 
     def start(
-        self, node: str, flags: Sequence[str], faults: Sequence[Fault] = (), settings: Mapping[str, str] | None = None, devices: str = ""
+        self,
+        node: str,
+        flags: Sequence[str],
+        faults: Sequence[Fault] = (),
+        settings: Mapping[str, str] | None = None,
+        devices: str = "",
     ) -> None:
-        """Start a node's launcher with these flags, injected faults and `UNBROKEN_*` settings. `devices` names its simulated GPUs."""
-        given = {"faults": msgspec.json.encode(faults).decode(), "fault_log": self.fault_log, **(settings or {})}
-        variables = {f"UNBROKEN_{name.upper()}": str(value) for name, value in given.items()}
-        self.spawn(node, ["-m", "unbroken", "run", *flags, *self._script], variables | {"CUDA_VISIBLE_DEVICES": devices})
+        """Start a node's launcher with these flags, injected faults and `UNBROKEN_*` settings.
 
-    def spawn(self, node: str, arguments: Sequence[str], variables: Mapping[str, str], cwd: Path | None = None) -> None:
-        """Start Python as a node's launcher, with these variables in place of the user's settings."""
+        `devices` names its simulated GPUs.
+        """
+        given = {
+            "faults": msgspec.json.encode(faults).decode(),
+            "fault_log": self.fault_log,
+            **(settings or {}),
+        }
+        variables = {f"UNBROKEN_{name.upper()}": str(value) for name, value in given.items()}
+        self.spawn(
+            node,
+            ["-m", "unbroken", "run", *flags, *self._script],
+            variables | {"CUDA_VISIBLE_DEVICES": devices},
+        )
+
+    def spawn(
+        self,
+        node: str,
+        arguments: Sequence[str],
+        variables: Mapping[str, str],
+        cwd: Path | None = None,
+    ) -> None:
+        """Start Python as a node's launcher, with these variables in place of the
+        user's settings.
+        """
         (self._scratch / node).mkdir(mode=0o700, exist_ok=True)
-        environment = {name: value for name, value in whole_environment().items() if not name.startswith(_USER_SETTINGS)}
+        environment = {
+            name: value
+            for name, value in whole_environment().items()
+            if not name.startswith(_USER_SETTINGS)
+        }
         environment |= {"UNBROKEN_CONFIG": str(self._scratch / "unbroken.toml"), **variables}
-        environment |= dict.fromkeys(("XDG_RUNTIME_DIR", "TMPDIR"), str(self._scratch / node)) | {"OMP_NUM_THREADS": "1"}
+        environment |= dict.fromkeys(("XDG_RUNTIME_DIR", "TMPDIR"), str(self._scratch / node)) | {
+            "OMP_NUM_THREADS": "1"
+        }
         command = [sys.executable, "-c", _DIE_WITH_DEMO, sys.executable, *arguments]
         with open(self.output, "ab") as output:
             self.nodes[node] = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=environment, cwd=cwd, start_new_session=True
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                env=environment,
+                cwd=cwd,
+                start_new_session=True,
             )
 
     def processes(self, node: str) -> Iterable[tuple[int, int]]:
@@ -88,7 +136,10 @@ class Job(ExitStack):
         return processes_with(f"XDG_RUNTIME_DIR={self._scratch / node}")
 
     def kill(self, nodes: Iterable[str]) -> int:
-        """Kill all processes of these nodes as a power failure does: none sees another one die. Returns their number."""
+        """Kill all processes of these nodes as a power failure does: none sees another one die.
+
+        Returns their number.
+        """
         names, frozen = list(nodes), dict[int, int]()
         count = -1
         while count < len(frozen):  # a process may fork before it is frozen
@@ -113,7 +164,8 @@ class Job(ExitStack):
         """Wait until `condition` returns a true value, and return it.
 
         Raises:
-            GaveUp: A launcher has failed, all have exited, or the time is up. The message has the end of their output.
+            GaveUp: A launcher has failed, all have exited, or the time is up. The message has the
+                end of their output.
         """
         deadline_s = self._clock.monotonic() + TIMEOUT_S
         while True:
@@ -122,9 +174,16 @@ class Job(ExitStack):
             if not any(codes) and (result := condition()):
                 return result
             if any(codes) or None not in codes or self._clock.monotonic() > deadline_s:
-                why = f"ended with exit code {next(filter(None, codes), 0)}" if any(codes) or None not in codes else "timed out"
+                why = (
+                    f"ended with exit code {next(filter(None, codes), 0)}"
+                    if any(codes) or None not in codes
+                    else "timed out"
+                )
                 tail = self.output.read_bytes()[-TAIL_BYTES:].decode(errors="replace")
-                raise GaveUp(f"The job in {self.directory} {why} while {self.owner} waited for {what}. The end of {self.output}:\n{tail}")
+                raise GaveUp(
+                    f"The job in {self.directory} {why} while {self.owner} waited for {what}. The "
+                    f"end of {self.output}:\n{tail}"
+                )
             self._clock.sleep(POLL_S)
 
     def finish(self) -> None:
@@ -132,7 +191,9 @@ class Job(ExitStack):
         self.until("its end", lambda: all(launcher.poll() == 0 for launcher in self.nodes.values()))
 
     def is_idle(self, node: str) -> bool:
-        """Return True if none of the processes that a launcher has started is computing, as while it imports torch."""
+        """Return True if none of the processes that a launcher has started is computing, as while
+        it imports torch.
+        """
         with suppress(psutil.NoSuchProcess):
             states = {child.status() for child in psutil.Process(self.nodes[node].pid).children()}
             return not states & {psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP}

@@ -1,4 +1,6 @@
-"""The demo's sequence: train under faults, repeat the run without them, and certify that both agree."""
+"""The demo's sequence: train under faults, repeat the run without them, and certify that both
+agree.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,15 @@ from unbroken.cli.demo.narrator import Tell, Told
 from unbroken.cli.demo.plan import INTERVAL_STEPS, plan_faults
 from unbroken.cli.demo.report import PRICE, Pages, claims, render
 from unbroken.cli.demo.scenario import Scenario
-from unbroken.cli.demo.story import FaultCost, Recovery, Spread, costs, curves, read_accounts, spread
+from unbroken.cli.demo.story import (
+    FaultCost,
+    Recovery,
+    Spread,
+    costs,
+    curves,
+    read_accounts,
+    spread,
+)
 from unbroken.core.corruption import Corruption
 from unbroken.core.events import CAPTURED
 from unbroken.planner.budget import Cost, cost_of
@@ -75,8 +85,17 @@ def run_demo(directory: str, seed: int, ranks: int, tell: Tell) -> DemoResult:
     root, plan = require_empty(directory), plan_faults(seed, ranks)
     root.mkdir(parents=True, exist_ok=True)
     script_args = ["--seed", str(seed), "--lose-at-most", f"{INTERVAL_STEPS} steps"]
-    tell(Told("act", f"A small GPT trains on {ranks} nodes, simulated on this machine, while seven things go wrong."))
-    with serving() as exporter, Job(root / "interrupted", [*script_args, "--steps", "0"], tell) as job:
+    tell(
+        Told(
+            "act",
+            f"A small GPT trains on {ranks} nodes, simulated on this machine, while seven things "
+            "go wrong.",
+        )
+    )
+    with (
+        serving() as exporter,
+        Job(root / "interrupted", [*script_args, "--steps", "0"], tell) as job,
+    ):
         scenario = Scenario(job, plan, exporter, tell)
         steps = scenario.play()
     train_reference(root / "reference", script_args, steps, tell)
@@ -104,14 +123,24 @@ def train_reference(directory: Path, script_args: Sequence[str], steps: int, tel
 def claim_lines(certificate: Certificate, own: Mapping[str, bool]) -> list[Told]:
     """Format a certificate, and the caller's `own` claims, for the terminal."""
     prefixes = {True: "", False: "NOT TRUE: ", None: "Not checked: "}
-    lines = [Told("good" if holds else "bad", prefixes[holds] + text) for text, holds in {**own, **claims(certificate)}.items()]
+    lines = [
+        Told("good" if holds else "bad", prefixes[holds] + text)
+        for text, holds in {**own, **claims(certificate)}.items()
+    ]
     lines += [Told("note", f"Limit: {text}") for text in certificate.differences]
     lines += [Told("bad", f"Problem: {text}") for text in certificate.problems]
-    return [*lines, Told("good", f"Certified, grade {certificate.grade}.") if certificate.certified else Told("bad", "NOT certified.")]
+    return [
+        *lines,
+        Told("good", f"Certified, grade {certificate.grade}.")
+        if certificate.certified
+        else Told("bad", "NOT certified."),
+    ]
 
 
 def _prove(root: Path, seed: int, scenario: Scenario, tell: Tell) -> DemoResult:
-    interrupted, reference = (Repository.open(DiskTier(str(root / name))) for name in ("interrupted", "reference"))
+    interrupted, reference = (
+        Repository.open(DiskTier(str(root / name))) for name in ("interrupted", "reference")
+    )
     certificate = certify(interrupted.tier, against=reference.tier)
     ledger, accounts = read_ledger(interrupted), read_accounts(interrupted)
     cost = cost_of(ledger, PRICE)
@@ -133,10 +162,21 @@ def _prove(root: Path, seed: int, scenario: Scenario, tell: Tell) -> DemoResult:
         tell(told)
     tell(Told("act", "The cost"))
     for fault in pages.faults:
-        tell(Told("note", f"{fault.title:25}{fault.lost_s:5.1f} s lost,{fault.steps_redone:3} steps repeated"))
+        tell(
+            Told(
+                "note",
+                f"{fault.title:25}{fault.lost_s:5.1f} s lost,{fault.steps_redone:3} steps repeated",
+            )
+        )
     spent, lost = Money(cost.spent, cost.currency), Money(sum(cost.lost.values()), cost.currency)
     productive = f"{ledger.productive_s:.0f} of {ledger.wall_s:.0f} s were productive"
-    tell(Told("note", f"{productive}. At an assumed {PRICE} per node-hour, {lost} of {spent} went to lost time."))
+    tell(
+        Told(
+            "note",
+            f"{productive}. At an assumed {PRICE} per node-hour, {lost} of {spent} went to lost "
+            "time.",
+        )
+    )
     tell(Told("note", f"Charts and details: {report}"))
     return DemoResult(
         certified=certificate.certified,

@@ -11,7 +11,11 @@ Kind = Literal["act", "note", "strike", "good", "bad", "progress"]
 
 
 class Told(Struct, frozen=True):
-    """One output line. "act" starts a section, "strike" is an injected fault, and "progress" is shown only until the next line."""
+    """One output line.
+
+    "act" starts a section, "strike" is an injected fault, and "progress" is shown only until the
+    next line.
+    """
 
     kind: Kind
     text: str

@@ -30,7 +30,8 @@ class Plan(Struct, frozen=True, kw_only=True):
         hang: Freezes a worker after the restart.
         lost_rank: The rank whose node dies.
         failing_rank: The rank whose node reports memory errors.
-        flips: Flip a bit just before the third snapshot of the node that is given them, whichever rank it has.
+        flips: Flip a bit just before the third snapshot of the node that is given them, whichever
+            rank it has.
     """
 
     seed: int
@@ -54,8 +55,17 @@ def plan_faults(seed: int, ranks: int) -> Plan:
         seed=seed,
         ranks=ranks,
         kill=Fault(at=at, step=step, rank=dice.randrange(ranks), generation=0),
-        hang=Fault(at="step.forward", step=step + 2 * INTERVAL_STEPS, rank=dice.randrange(ranks), generation=1, action="stop"),
+        hang=Fault(
+            at="step.forward",
+            step=step + 2 * INTERVAL_STEPS,
+            rank=dice.randrange(ranks),
+            generation=1,
+            action="stop",
+        ),
         lost_rank=victims[0],
         failing_rank=victims[-1],
-        flips=tuple(Fault(at="capture.begin", step=0, skip=2, rank=rank, action="flip", seed=seed) for rank in range(ranks)),
+        flips=tuple(
+            Fault(at="capture.begin", step=0, skip=2, rank=rank, action="flip", seed=seed)
+            for rank in range(ranks)
+        ),
     )

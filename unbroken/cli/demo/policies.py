@@ -1,4 +1,6 @@
-"""The demo of the async and shadow policies: ranks are killed inside collectives, the others keep training, and the bits are the same."""
+"""The demo of the async and shadow policies: ranks are killed inside collectives, the others keep
+training, and the bits are the same.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +20,20 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
 
 TOTAL_STEPS = 80
-_KILLS = (("exchange.scatter", range(6, 12)), ("step.backward", range(26, 32)), ("exchange.gather", range(46, 52)))
+_KILLS = (
+    ("exchange.scatter", range(6, 12)),
+    ("step.backward", range(26, 32)),
+    ("exchange.gather", range(46, 52)),
+)
 """A kill is postponed until the previous victim's replacement has joined."""
 
 
 class PolicyDemoResult(Struct, frozen=True, kw_only=True):
-    """The results. `pauses_s` has, for each kill, the time that the survivors lost at the failure and when the replacement joined."""
+    """The results.
+
+    `pauses_s` has, for each kill, the time that the survivors lost at the failure and when the
+    replacement joined.
+    """
 
     certified: bool
     grade: str
@@ -38,7 +48,9 @@ class PolicyDemoResult(Struct, frozen=True, kw_only=True):
     problems: list[str]
 
 
-def run_policy_demo(directory: str, seed: int, ranks: int, policy: str, tell: Tell) -> PolicyDemoResult:
+def run_policy_demo(
+    directory: str, seed: int, ranks: int, policy: str, tell: Tell
+) -> PolicyDemoResult:
     """Train a reference and a run under faults in `directory`, and compare them.
 
     Raises:
@@ -47,14 +59,29 @@ def run_policy_demo(directory: str, seed: int, ranks: int, policy: str, tell: Te
     """
     root, dice = require_empty(directory), random.Random(f"unbroken demo {seed} {ranks} {policy}")
     root.mkdir(parents=True, exist_ok=True)
-    faults = [Fault(at=at, step=dice.choice(steps), rank=dice.randrange(ranks), generation=i) for i, (at, steps) in enumerate(_KILLS)]
+    faults = [
+        Fault(at=at, step=dice.choice(steps), rank=dice.randrange(ranks), generation=i)
+        for i, (at, steps) in enumerate(_KILLS)
+    ]
     script_args = ["--steps", str(TOTAL_STEPS), "--seed", str(seed), "--lose-at-most", "10 min"]
-    tell(Told("act", f"A small GPT trains on {ranks} ranks with --policy {policy}. Ranks are killed, and the others keep training."))
+    tell(
+        Told(
+            "act",
+            f"A small GPT trains on {ranks} ranks with --policy {policy}. Ranks are killed, and "
+            "the others keep training.",
+        )
+    )
     with Job(root / "interrupted", script_args, tell) as job:
         job.start("node0", ["--policy", policy, "--nproc-per-node", str(ranks)], faults)
         for number in range(len(faults)):
             for struck in _await_kill(job, number):
-                tell(Told("strike", f"Rank {struck.rank} is killed in {MOMENTS[struck.at]} of step {struck.step}."))
+                tell(
+                    Told(
+                        "strike",
+                        f"Rank {struck.rank} is killed in {MOMENTS[struck.at]} of step "
+                        f"{struck.step}.",
+                    )
+                )
         job.finish()
     train_reference(root / "reference", script_args, TOTAL_STEPS, tell)
     return _prove(root, policy, len(job.strikes()), tell)
@@ -70,13 +97,24 @@ def _prove(root: Path, policy: str, kills: int, tell: Tell) -> PolicyDemoResult:
     interrupted = DiskTier(str(root / "interrupted"))
     certificate = certify(interrupted, against=DiskTier(str(root / "reference")))
     failures = read_ledger(Repository.open(interrupted)).failures
-    restarts = (root / "interrupted-output.txt").read_text(errors="replace").count("workers started again")
-    own = {"No survivor was restarted.": not restarts, "No completed step was lost.": not certificate.steps_lost_total}
+    restarts = (
+        (root / "interrupted-output.txt").read_text(errors="replace").count("workers started again")
+    )
+    own = {
+        "No survivor was restarted.": not restarts,
+        "No completed step was lost.": not certificate.steps_lost_total,
+    }
     for told in claim_lines(certificate, own):
         tell(told)
     tell(Told("act", "The cost"))
     for failure in failures:
-        tell(Told("note", f"Step {failure.step + 1}, {failure.detail}. They paused for {failure.outage_s:.2f} s."))
+        tell(
+            Told(
+                "note",
+                f"Step {failure.step + 1}, {failure.detail}. They paused for "
+                f"{failure.outage_s:.2f} s.",
+            )
+        )
     return PolicyDemoResult(
         certified=certificate.certified,
         grade=certificate.grade,

@@ -45,7 +45,10 @@ class Pages(Struct, frozen=True, kw_only=True):
 
 
 def claims(certificate: Certificate) -> dict[str, bool | None]:
-    """Return the certificate's main claims, and whether each holds. None means that it was not checked."""
+    """Return the certificate's main claims, and whether each holds.
+
+    None means that it was not checked.
+    """
     return {
         f"All {certificate.steps} losses are bit-identical.": certificate.losses_equal,
         "The weights and the optimizer state are bit-identical.": certificate.state_root_equal,
@@ -56,25 +59,41 @@ def claims(certificate: Certificate) -> dict[str, bool | None]:
 def render(pages: Pages) -> str:
     """Return the page as HTML text."""
     certificate = pages.certificate
-    verdict = "Seven faults, and the same bits as without them" if certificate.certified else "The two runs are not shown to be equal"
+    verdict = (
+        "Seven faults, and the same bits as without them"
+        if certificate.certified
+        else "The two runs are not shown to be equal"
+    )
     intro = (
-        f"A small GPT trained for {certificate.steps} steps on {certificate.world_sizes[0]} nodes, which were simulated on one machine. "
-        "The reference is the same script on one node with 2 ranks, without faults. "
-        f"Costs assume {PRICE} per node-hour."
+        f"A small GPT trained for {certificate.steps} steps on {certificate.world_sizes[0]} "
+        "nodes, which were simulated on one machine. The reference is the same script on one node "
+        f"with 2 ranks, without faults. Costs assume {PRICE} per node-hour."
     )
     return document(
         f"unbroken: demo, seed {pages.seed}",
-        tag("section", f"verdict wide {'fine' if certificate.certified else 'act'}", tag("h2", "", verdict), tag("p", "", intro)),
+        tag(
+            "section",
+            f"verdict wide {'fine' if certificate.certified else 'act'}",
+            tag("h2", "", verdict),
+            tag("p", "", intro),
+        ),
         _section(
             "Loss (nats per byte)",
             "The thin line lies within the thick one at every step.",
             losses(pages.reference, pages.attempts, pages.episodes),
-            legend([("reference", "reference"), ("kept", "under faults"), ("discarded", "computed twice")]),
+            legend(
+                [
+                    ("reference", "reference"),
+                    ("kept", "under faults"),
+                    ("discarded", "computed twice"),
+                ]
+            ),
         ),
         _faults(pages),
         _section(
             "Certificate",
-            "To repeat it, run “unbroken certify interrupted --against reference” in the folder of this page.",
+            "To repeat it, run “unbroken certify interrupted --against reference” in the folder "
+            "of this page.",
             _certificate(certificate),
         ),
         tag("div", "wide", time_section(pages.history)),
@@ -84,10 +103,19 @@ def render(pages: Pages) -> str:
 
 def _faults(pages: Pages) -> Html:
     rows: list[list[Child]] = [
-        [tag("span", "name", f"{number}. {fault.title}"), " ".join(episode.lines), str(fault.steps_redone), duration(fault.lost_s)]
+        [
+            tag("span", "name", f"{number}. {fault.title}"),
+            " ".join(episode.lines),
+            str(fault.steps_redone),
+            duration(fault.lost_s),
+        ]
         for number, (episode, fault) in enumerate(zip(pages.episodes, pages.faults, strict=True), 1)
     ]
-    return _section("Faults", "The training script has no code for them.", table(["", "what happened", "redone", "lost"], rows, (2, 3)))
+    return _section(
+        "Faults",
+        "The training script has no code for them.",
+        table(["", "what happened", "redone", "lost"], rows, (2, 3)),
+    )
 
 
 def _section(title: str, text: str, *parts: Child) -> Html:
@@ -97,11 +125,15 @@ def _section(title: str, text: str, *parts: Child) -> Html:
 def _recoveries(pages: Pages) -> Html:
     capture, stall = pages.capture_s, pages.stall_s
     cost = (
-        f"Saving in between: {capture.n} snapshots, each copied to memory in {capture.median * 1000:.0f} ms (median; at most "
-        f"{capture.max * 1000:.0f}); training waited {stall.median * 1000:.0f} ms for each (at most {stall.max * 1000:.0f}). Writing them "
-        "to disk overlaps with training."
+        f"Saving in between: {capture.n} snapshots, each copied to memory in "
+        f"{capture.median * 1000:.0f} ms (median; at most {capture.max * 1000:.0f}); training "
+        f"waited {stall.median * 1000:.0f} ms for each (at most {stall.max * 1000:.0f}). Writing "
+        "them to disk overlaps with training."
     )
-    keys = legend((PHASE_COLOURS[name], f"{name.replace('_', ' ')}: {text}") for name, text in PHASE_WORDS.items())
+    keys = legend(
+        (PHASE_COLOURS[name], f"{name.replace('_', ' ')}: {text}")
+        for name, text in PHASE_WORDS.items()
+    )
     text = "From each kill until the failed step is applied by all ranks, in seconds."
     return _section("Recoveries", text, phases(pages.recoveries), keys, tag("p", "", cost))
 
@@ -116,7 +148,12 @@ def _certificate(certificate: Certificate) -> Html:
 
     rows = (
         ("Certified", certificate.certified),
-        ("Grade", "exact: equal to the reference, bit for bit" if certificate.grade == "exact" else certificate.grade),
+        (
+            "Grade",
+            "exact: equal to the reference, bit for bit"
+            if certificate.grade == "exact"
+            else certificate.grade,
+        ),
         *((text.rstrip("."), holds) for text, holds in claims(certificate).items()),
         ("Every repeated step gave the same bits twice", certificate.superseded_equal),
         ("Silent corruption found", [str(corruption) for corruption in certificate.corruptions]),
@@ -125,5 +162,8 @@ def _certificate(certificate: Certificate) -> Html:
         ("Problems", certificate.problems),
         ("Checkpoints kept", certificate.num_checkpoints),
     )
-    root = [f"Hash of the whole state at step {certificate.final_step}", tag("code", "", certificate.final_root)]
+    root = [
+        f"Hash of the whole state at step {certificate.final_step}",
+        tag("code", "", certificate.final_root),
+    ]
     return table(["claim", "result"], [*([name, word(value)] for name, value in rows), root])

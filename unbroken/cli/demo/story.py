@@ -1,4 +1,6 @@
-"""Read the demo's measurements from its run folder: loss curves, the phases of each recovery and the cost of each fault."""
+"""Read the demo's measurements from its run folder: loss curves, the phases of each recovery and
+the cost of each fault.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,9 @@ NODE, POWER = "node", "power"
 
 
 class Curve(Struct, frozen=True, kw_only=True):
-    """The losses of one generation: `losses[i]` is that of step `first_step + i`; steps after `survives_to` were done again later."""
+    """The losses of one generation: `losses[i]` is that of step `first_step + i`; steps after
+    `survives_to` were done again later.
+    """
 
     first_step: int
     losses: list[float]
@@ -38,7 +42,9 @@ class Curve(Struct, frozen=True, kw_only=True):
 
 
 class Account(Struct, kw_only=True):
-    """One generation's starting point, events and step times (in monotonic seconds), from its journal."""
+    """One generation's starting point, events and step times (in monotonic seconds), from its
+    journal.
+    """
 
     world_size: int
     base_step: int
@@ -65,10 +71,13 @@ class Spread(Struct, frozen=True, kw_only=True):
 
 
 class Recovery(Struct, frozen=True, kw_only=True):
-    """One recovery, from the fault until all ranks have applied the interrupted step. The seven phases sum to `total_s`.
+    """One recovery, from the fault until all ranks have applied the interrupted step.
 
-    `at` and `step` locate the fault, and `kills` counts the killed processes. The run resumed from `base_step` in `source`, and
-    `is_rescued` if the surviving ranks saved that step after the fault.
+    The seven phases sum to `total_s`.
+
+    `at` and `step` locate the fault, and `kills` counts the killed processes. The run resumed from
+    `base_step` in `source`, and `is_rescued` if the surviving ranks saved that step after the
+    fault.
     """
 
     at: str
@@ -93,7 +102,9 @@ class Recovery(Struct, frozen=True, kw_only=True):
 
 
 class Episode(Struct, kw_only=True):
-    """One fault: the step that it interrupted, its Unix time, and the lines that were reported about it."""
+    """One fault: the step that it interrupted, its Unix time, and the lines that were reported
+    about it.
+    """
 
     title: str
     step: int = 0
@@ -102,7 +113,9 @@ class Episode(Struct, kw_only=True):
 
 
 class FaultCost(Struct, frozen=True, kw_only=True):
-    """The steps that a fault made the run repeat, and the time that it cost, including those steps."""
+    """The steps that a fault made the run repeat, and the time that it cost, including
+    those steps.
+    """
 
     title: str
     step: int
@@ -116,10 +129,13 @@ def costs(episodes: Sequence[Episode], ledger: Ledger) -> list[FaultCost]:
     found = []
     for index, episode in enumerate(episodes, 1):
         own = [one for one in ledger.incidents if bisect(times_s, one.at_s + one.outage_s) == index]
-        last_step = max([episode.step - 1, *(one.step for one in own)])  # a power failure also loses the journal's last lines
+        # A power failure also loses the journal's last lines.
+        last_step = max([episode.step - 1, *(one.step for one in own)])
         redone = last_step - min((one.resumed_step for one in own), default=last_step)
         lost_s = sum(sum(one.lost_s.values()) for one in own)
-        found.append(FaultCost(title=episode.title, step=episode.step, steps_redone=redone, lost_s=lost_s))
+        found.append(
+            FaultCost(title=episode.title, step=episode.step, steps_redone=redone, lost_s=lost_s)
+        )
     return found
 
 
@@ -136,24 +152,43 @@ def curves(history: History) -> list[Curve]:
 
 
 def read_accounts(repository: Repository) -> dict[int, Account]:
-    """Read each generation's journal. A corrupt one is read up to the damage, which `certify` reports."""
+    """Read each generation's journal.
+
+    A corrupt one is read up to the damage, which `certify` reports.
+    """
     found: dict[int, Account] = {}
     for generation in repository.log.state.generations:
-        account = found.setdefault(generation.number, Account(world_size=generation.world_size, base_step=generation.base_step))
+        account = found.setdefault(
+            generation.number,
+            Account(world_size=generation.world_size, base_step=generation.base_step),
+        )
         with contextlib.suppress(Damaged, FileNotFoundError):
-            for line in read_journal(repository.tier, repository.lineage, generation.number, generation.nonce):
+            for line in read_journal(
+                repository.tier, repository.lineage, generation.number, generation.nonce
+            ):
                 account.take(line.record)
     return found
 
 
 def spread(accounts: Mapping[int, Account], name: str, fact: str) -> Spread:
-    """Summarise the value `fact` over the events called `name`. All fields are zero if there are none."""
+    """Summarise the value `fact` over the events called `name`.
+
+    All fields are zero if there are none.
+    """
     events = [event for account in accounts.values() for event in account.events]
-    values = [float(event.facts[fact]) for event in events if event.name == name and fact in event.facts]
-    return Spread(median=statistics.median(values) if values else 0.0, max=max(values, default=0.0), n=len(values))
+    values = [
+        float(event.facts[fact]) for event in events if event.name == name and fact in event.facts
+    ]
+    return Spread(
+        median=statistics.median(values) if values else 0.0,
+        max=max(values, default=0.0),
+        n=len(values),
+    )
 
 
-def recovery_from(struck: Struck, accounts: Mapping[int, Account], kills: int = 1, noticed_s: float | None = None) -> Recovery | None:
+def recovery_from(
+    struck: Struck, accounts: Mapping[int, Account], kills: int = 1, noticed_s: float | None = None
+) -> Recovery | None:
     """Time the recovery from a kill, or return None if the journal does not have all of it.
 
     Args:
@@ -163,10 +198,12 @@ def recovery_from(struck: Struck, accounts: Mapping[int, Account], kills: int = 
         noticed_s: When the kill was noticed, if no launcher survived to record that.
     """
     for account in (account for number, account in accounts.items() if number > struck.generation):
-        step = max(struck.step, account.base_step + 1)  # a node's death may let the step in progress complete
+        # A node's death may let the step in progress complete.
+        step = max(struck.step, account.base_step + 1)
         moments = _moments(account, step, noticed_s)
         if all(name in moments for name in PHASES):
-            times = list(accumulate([struck.time_s, *(moments[name] for name in PHASES)], max))  # an empty phase may seem negative
+            # An empty phase may seem negative.
+            times = list(accumulate([struck.time_s, *(moments[name] for name in PHASES)], max))
             return Recovery(
                 at=struck.at,
                 step=step,
@@ -177,17 +214,24 @@ def recovery_from(struck: Struck, accounts: Mapping[int, Account], kills: int = 
                 world_size=account.world_size,
                 is_rescued=_was_rescued(accounts.get(struck.generation), account.base_step),
                 total_s=times[-1] - times[0],
-                **{f"{name}_s": later - earlier for name, (earlier, later) in zip(PHASES, pairwise(times), strict=True)},
+                **{
+                    f"{name}_s": later - earlier
+                    for name, (earlier, later) in zip(PHASES, pairwise(times), strict=True)
+                },
             )
     return None
 
 
 def _was_rescued(failed: Account | None, step: int) -> bool:
-    return failed is not None and any(event.name == RESCUED.name and event.step == step for event in failed.events)
+    return failed is not None and any(
+        event.name == RESCUED.name and event.step == step for event in failed.events
+    )
 
 
 def _moments(account: Account, step: int, noticed_s: float | None) -> dict[str, float]:
-    """Return when each recovery phase ended on the monotonic clock, from the launcher's and the trainer's events."""
+    """Return when each recovery phase ended on the monotonic clock, from the launcher's and the
+    trainer's events.
+    """
     at = {} if noticed_s is None else {"detect": noticed_s}
     for event in account.events:
         if event.name in (RECOVERY.name, START.name):
@@ -195,5 +239,8 @@ def _moments(account: Account, step: int, noticed_s: float | None) -> dict[str, 
     if "process" in at:
         at["respawn"] = at["process"]
     if step in account.applied:
-        at |= {"compensate": account.applied.get(step - 1, 0.0), "first_step": account.applied[step]}
+        at |= {
+            "compensate": account.applied.get(step - 1, 0.0),
+            "first_step": account.applied[step],
+        }
     return at

@@ -12,7 +12,9 @@ MAX_BYTES = 4 << 20
 
 
 def library_text(max_bytes: int = MAX_BYTES) -> bytes:
-    """The sources of the standard library's top-level modules, in the order of their names, cut at `max_bytes`."""
+    """The sources of the standard library's top-level modules, in the order of their names, cut at
+    `max_bytes`.
+    """
     folder = Path(sysconfig.get_paths()["stdlib"])
     taken = bytearray()
     for path in sorted(folder.glob("*.py")):
@@ -23,11 +25,17 @@ def library_text(max_bytes: int = MAX_BYTES) -> bytes:
 
 
 class ByteWindows:
-    """A dataset: sample i is (x, y), both [context] int64, y shifted by one byte. Windows do not overlap; `text` is read once."""
+    """A dataset: sample i is (x, y), both [context] int64, y shifted by one byte.
+
+    Windows do not overlap; `text` is read once.
+    """
 
     def __init__(self, text: bytes, context: int = 64) -> None:
         if len(text) <= context:
-            raise ValueError(f"{len(text)} bytes of text give no sample of {context} bytes: use more text or a shorter context")
+            raise ValueError(
+                f"{len(text)} bytes of text give no sample of {context} bytes: use more text or a "
+                "shorter context"
+            )
         self.data = torch.frombuffer(bytearray(text), dtype=torch.uint8)
         self.context = context
 

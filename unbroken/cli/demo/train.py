@@ -1,4 +1,6 @@
-"""Trains a small GPT on the standard library's sources. Nothing in it knows about faults: kill it at any moment, it ends in the same bits.
+"""Trains a small GPT on the standard library's sources.
+
+Nothing in it knows about faults: kill it at any moment, it ends in the same bits.
 
 unbroken run --nproc-per-node 3 unbroken/cli/demo/train.py runs/gpt
 """
@@ -31,7 +33,9 @@ def learning_rate(step: int, total_steps: int) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("directory", help="the run's folder; if it holds a run already, that run continues")
+    parser.add_argument(
+        "directory", help="the run's folder; if it holds a run already, that run continues"
+    )
     parser.add_argument("--steps", type=int, default=100, help="0 trains until the job is stopped")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--lose-at-most", default="30s")
@@ -41,7 +45,10 @@ def main() -> None:
     model = ByteGPT()
     matrices = [p for p in model.parameters() if p.dim() >= 2]
     vectors = [p for p in model.parameters() if p.dim() < 2]
-    optimizer = torch.optim.AdamW([{"params": matrices, "weight_decay": 0.1}, {"params": vectors, "weight_decay": 0.0}], lr=2e-3)
+    optimizer = torch.optim.AdamW(
+        [{"params": matrices, "weight_decay": 0.1}, {"params": vectors, "weight_decay": 0.0}],
+        lr=2e-3,
+    )
     scheduler = LambdaLR(optimizer, lambda step: learning_rate(step, DECAY_STEPS))
     ema = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.98))  # type: ignore[no-untyped-call]
     data = unbroken.Batches(ByteWindows(library_text()), global_batch=16, seed=args.seed)

@@ -1,1 +1,3 @@
-"""`unbroken selftest`: run small unchanged jobs on this machine, plainly and attached with a kill, and compare them."""
+"""`unbroken selftest`: run small unchanged jobs on this machine, plainly and attached with a kill,
+and compare them.
+"""

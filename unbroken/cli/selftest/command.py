@@ -21,15 +21,33 @@ HEADER = ("job", "equal bits", "device memory", "host memory", "throughput", "re
 
 def command(
     *,
-    device: Annotated[str, typer.Option(metavar="TYPE", help="Such as cuda or cpu. Fails if there is none.")] = "auto",
-    jobs: Annotated[list[str] | None, typer.Option("--job", metavar="NAME", help="ddp, fsdp2, zero3 or qlora. May be repeated.")] = None,
-    ranks: Annotated[int | None, typer.Option(min=1, metavar="N", help="By default one per device, or 3 on CPUs.")] = None,
-    steps: Annotated[int | None, typer.Option(min=10, metavar="N", help="By default 200, or 40 with the small model.")] = None,
-    small: Annotated[bool, typer.Option("--small", help="Use the CPUs' small model on accelerators too.")] = False,
-    scratch: Annotated[str | None, typer.Option(metavar="DIR", help="Where to put the temporary run folders.")] = None,
+    device: Annotated[
+        str, typer.Option(metavar="TYPE", help="Such as cuda or cpu. Fails if there is none.")
+    ] = "auto",
+    jobs: Annotated[
+        list[str] | None,
+        typer.Option("--job", metavar="NAME", help="ddp, fsdp2, zero3 or qlora. May be repeated."),
+    ] = None,
+    ranks: Annotated[
+        int | None,
+        typer.Option(min=1, metavar="N", help="By default one per device, or 3 on CPUs."),
+    ] = None,
+    steps: Annotated[
+        int | None,
+        typer.Option(min=10, metavar="N", help="By default 200, or 40 with the small model."),
+    ] = None,
+    small: Annotated[
+        bool, typer.Option("--small", help="Use the CPUs' small model on accelerators too.")
+    ] = False,
+    scratch: Annotated[
+        str | None, typer.Option(metavar="DIR", help="Where to put the temporary run folders.")
+    ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Run small unchanged jobs on this machine's devices, plainly and attached with a kill. Exits with 1 unless their bits are equal."""
+    """Run small unchanged jobs on this machine's devices, plainly and attached with a kill.
+
+    Exits with 1 unless their bits are equal.
+    """
     with errors_as_exit_codes(as_json):
         if find_spec("torch") is None:
             raise MissingExtra("torch", "torch")
@@ -37,7 +55,9 @@ def command(
         with showing_progress("Starting", as_json):
             from unbroken.cli.selftest.main import run_selftest
 
-            result = run_selftest(device, jobs or (), say, ranks=ranks, steps=steps, is_small=small, scratch=scratch)
+            result = run_selftest(
+                device, jobs or (), say, ranks=ranks, steps=steps, is_small=small, scratch=scratch
+            )
     (print_json if as_json else _print)(result)
     raise typer.Exit(0 if result.passed else 1)
 
@@ -46,18 +66,27 @@ def _print(result: SelfTestResult) -> None:
     out = console()
     print_rows([HEADER, *map(_row, result.jobs)])
     out.print(
-        "\nMemory is what attaching adds, and throughput is relative to the plain job. One kill cost the repeated steps and the restart."
+        "\nMemory is what attaching adds, and throughput is relative to the plain job. One kill "
+        "cost the repeated steps and the restart."
     )
     for job in result.jobs:
         if job.detail:
-            out.print(styled(f"{job.job}: {job.verdict}. ", "dim" if job.verdict == "skipped" else "red", job.detail))
+            out.print(
+                styled(
+                    f"{job.job}: {job.verdict}. ",
+                    "dim" if job.verdict == "skipped" else "red",
+                    job.detail,
+                )
+            )
     where = f" on {result.ranks} x {result.device} with torch {result.torch_version}."
     if result.device == "cpu":
         where += " No accelerator was tested."
     if result.passed:
         out.print(styled("passed", "bold green", where))
     else:
-        out.print(styled("failed", "bold red", f"{where} The output and the runs are in {result.folder}"))
+        out.print(
+            styled("failed", "bold red", f"{where} The output and the runs are in {result.folder}")
+        )
 
 
 def _row(job: JobResult) -> list[str]:
@@ -69,4 +98,8 @@ def _row(job: JobResult) -> list[str]:
         (job.restart_s, 1, "{:.1f} s"),
     )
     equal = {True: "yes", False: "no", None: job.verdict}[job.equal_bits]
-    return [job.job, equal, *("n/a" if value is None else form.format(value * scale) for value, scale, form in figures)]
+    return [
+        job.job,
+        equal,
+        *("n/a" if value is None else form.format(value * scale) for value, scale, form in figures),
+    ]

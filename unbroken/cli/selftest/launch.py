@@ -1,4 +1,6 @@
-"""Launch one of the self-test's scripts, kill a rank from outside, and measure it from its output."""
+"""Launch one of the self-test's scripts, kill a rank from outside, and measure it from
+its output.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,10 @@ from unbroken.core.os import signal_process
 
 WARM_UP_SHARE = 0.1
 KILL_SHARE = 0.6
-"""Throughput is measured between these shares of the steps. Host memory is read at the second, and then a rank is killed."""
+"""Throughput is measured between these shares of the steps.
+
+Host memory is read at the second, and then a rank is killed.
+"""
 
 _NODE = "node"
 _REPORT_LINE = re.compile(re.escape(MARK) + rb"(\{[^{}\n]*\})\n")
@@ -30,7 +35,11 @@ _REPORT_LINE = re.compile(re.escape(MARK) + rb"(\{[^{}\n]*\})\n")
 
 @dataclass
 class Measured:
-    """One launch. `reports` are in the order of the output, and `host_bytes` is the proportional set size of all its processes."""
+    """One launch.
+
+    `reports` are in the order of the output, and `host_bytes` is the proportional set size of all
+    its processes.
+    """
 
     reports: list[Report] = field(default_factory=list)
     step_s: float = 0.0
@@ -45,14 +54,19 @@ class Measured:
     @property
     def device_bytes(self) -> int | None:
         """The most memory that was in use on any device after a step."""
-        return max((report.device_bytes for report in self.reports if report.device_bytes is not None), default=None)
+        return max(
+            (report.device_bytes for report in self.reports if report.device_bytes is not None),
+            default=None,
+        )
 
     def steps_of(self, rank: int) -> list[Report]:
         """Return a rank's steps, including repeated ones."""
         return [report for report in self.reports if report.rank == rank and report.step]
 
     def around_restart(self) -> tuple[Report, Report] | None:
-        """Return rank 0's last step before the restart and its first after it, or None if it has made none in a new process."""
+        """Return rank 0's last step before the restart and its first after it, or None if it has
+        made none in a new process.
+        """
         steps = self.steps_of(0)
         before = [report for report in steps if report.pid == steps[0].pid]
         return (before[-1], steps[len(before)]) if len(before) < len(steps) else None
@@ -70,7 +84,9 @@ class Launch(Job):
         self._steps = steps
         self._measured = Measured()
 
-    def measure(self, arguments: Sequence[str], variables: Mapping[str, str], *, kills: bool) -> Measured:
+    def measure(
+        self, arguments: Sequence[str], variables: Mapping[str, str], *, kills: bool
+    ) -> Measured:
         """Run Python with these arguments to its end. Raises GaveUp if it fails or stalls."""
         measured = self._measured
         first, last = (max(1, int(share * self._steps)) for share in (WARM_UP_SHARE, KILL_SHARE))
@@ -88,7 +104,9 @@ class Launch(Job):
         return measured
 
     def output_of(self, arguments: Sequence[str], variables: Mapping[str, str]) -> str:
-        """Run Python with these arguments, and return the end of its output, whatever its exit code."""
+        """Run Python with these arguments, and return the end of its output, whatever its exit
+        code.
+        """
         progress.begin(self._label)
         self.spawn(_NODE, arguments, variables, cwd=self.directory)
         with contextlib.suppress(GaveUp):
@@ -117,7 +135,9 @@ class Launch(Job):
         return total
 
     def _kill_a_rank(self) -> None:
-        victim = secrets.choice(list({report.rank: report.pid for report in self._measured.reports}.values()))
+        victim = secrets.choice(
+            list({report.rank: report.pid for report in self._measured.reports}.values())
+        )
         for pid, fd in self.processes(_NODE):
             if pid == victim:
                 self._measured.killed_s = self._clock.monotonic()

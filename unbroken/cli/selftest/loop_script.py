@@ -1,4 +1,7 @@
-"""A plain PyTorch loop with DDP or FSDP2 around the demo's model. It saves nothing, and has no code to resume."""
+"""A plain PyTorch loop with DDP or FSDP2 around the demo's model.
+
+It saves nothing, and has no code to resume.
+"""
 
 from __future__ import annotations
 
@@ -27,11 +30,17 @@ def main() -> None:
     """Train one epoch."""
     workload, device = set_up()
     dist.init_process_group(dist.get_default_backend_for_device(device))
-    model = parallelize(ByteGPT(width=workload.width, depth=workload.depth, context=workload.context).to(device), workload.job, device)
+    model = parallelize(
+        ByteGPT(width=workload.width, depth=workload.depth, context=workload.context).to(device),
+        workload.job,
+        device,
+    )
     slow_down(model, workload)
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-4)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, workload.steps)
-    tokens = torch.randint(VOCABULARY, (workload.steps * workload.batch * dist.get_world_size(), workload.context + 1))
+    tokens = torch.randint(
+        VOCABULARY, (workload.steps * workload.batch * dist.get_world_size(), workload.context + 1)
+    )
     dataset = TensorDataset(tokens[:, :-1], tokens[:, 1:])
     loader = DataLoader(dataset, workload.batch, sampler=DistributedSampler(dataset))
     torch.manual_seed(1 + dist.get_rank())

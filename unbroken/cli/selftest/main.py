@@ -27,9 +27,17 @@ CPU_RANKS = 3
 
 SMALL = {"steps": 40, "width": 128, "depth": 2, "context": 128, "batch": 2, "pause_ms": 100}
 LARGE = {"steps": 200, "width": 1024, "depth": 8, "context": 512, "batch": 8, "pause_ms": 0}
-"""About 0.4 and 100 million parameters. The pause stands for a device's work, and makes a small job last until its first snapshots."""
+"""About 0.4 and 100 million parameters.
 
-_VARIABLES = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
+The pause stands for a device's work, and makes a small job last until its first snapshots.
+"""
+
+_VARIABLES = {
+    "CUBLAS_WORKSPACE_CONFIG": ":4096:8",
+    "GLOO_SOCKET_IFNAME": "lo",
+    "HF_HUB_OFFLINE": "1",
+    "HF_HUB_DISABLE_TELEMETRY": "1",
+}
 
 
 class JobKind(NamedTuple):
@@ -44,14 +52,20 @@ JOBS = {
     "ddp": JobKind("loop_script.py", flags=("--loops",)),
     "fsdp2": JobKind("loop_script.py", flags=("--loops",)),
     "zero3": JobKind("trainer_script.py", packages=("transformers", "accelerate", "deepspeed")),
-    "qlora": JobKind("trainer_script.py", packages=("transformers", "accelerate", "peft", "bitsandbytes")),
+    "qlora": JobKind(
+        "trainer_script.py", packages=("transformers", "accelerate", "peft", "bitsandbytes")
+    ),
 }
 
-Verdict = Literal["exact", "differs", "nondeterministic", "not-resumed", "failed", "plain-failed", "skipped"]
+Verdict = Literal[
+    "exact", "differs", "nondeterministic", "not-resumed", "failed", "plain-failed", "skipped"
+]
 
 
 class JobResult(Struct, frozen=True, kw_only=True):
-    """One job's attached launch, compared with its plain one. A figure that could not be measured is None.
+    """One job's attached launch, compared with its plain one.
+
+    A figure that could not be measured is None.
 
     Attributes:
         detail: What the verdict means, unless it is "exact".
@@ -93,7 +107,8 @@ def choose_device(requested: str) -> str:
         raise CheckFailed(f"{error}. To test the CPUs instead, pass --device cpu") from error
     if requested not in ("auto", found):
         raise CheckFailed(
-            f"--device {requested}: torch {torch.__version__} finds no such device, only {found}. Check the driver and the build of torch"
+            f"--device {requested}: torch {torch.__version__} finds no such device, only {found}. "
+            "Check the driver and the build of torch"
         )
     return found
 
@@ -117,7 +132,9 @@ def run_selftest(
             raise CheckFailed(f"--job {name} {missing}")
     ranks = ranks or (CPU_RANKS if device == "cpu" else device_count())
     if device != "cpu" and ranks > device_count():
-        raise ValueError(f"--ranks {ranks}: each rank needs a device, and there are {device_count()}")
+        raise ValueError(
+            f"--ranks {ranks}: each rank needs a device, and there are {device_count()}"
+        )
     if scratch is not None and not Path(scratch).is_dir():
         raise ValueError(f"--scratch {scratch!r}: name a folder that exists")
     sizes = SMALL if is_small or device == "cpu" else LARGE
@@ -128,14 +145,23 @@ def run_selftest(
         cleanup.callback(shutil.rmtree, root, ignore_errors=True)
         results = []
         for name in dict.fromkeys(names or JOBS):
-            workload = Workload(job=name, device=device, pretrained=str(root / name / "pretrained"), **sizes)
+            workload = Workload(
+                job=name, device=device, pretrained=str(root / name / "pretrained"), **sizes
+            )
             results.append(JobTest(root / name, workload, ranks, say).run())
             say(f"{name}: {results[-1].verdict}")
         passed = all(result.verdict in ("exact", "skipped") for result in results)
         if not passed:
             cleanup.pop_all()
     folder = None if passed else str(root)
-    return SelfTestResult(passed=passed, device=device, ranks=ranks, torch_version=str(torch.__version__), jobs=results, folder=folder)
+    return SelfTestResult(
+        passed=passed,
+        device=device,
+        ranks=ranks,
+        torch_version=str(torch.__version__),
+        jobs=results,
+        folder=folder,
+    )
 
 
 def _missing(name: str, device: str) -> str:
@@ -147,16 +173,30 @@ def _missing(name: str, device: str) -> str:
 
 
 class JobTest:
-    """The launches of one job. Its script is copied out of the package, so that it is treated as a user's."""
+    """The launches of one job.
 
-    def __init__(self, folder: Path, workload: Workload, ranks: int, say: Callable[[str], None]) -> None:
+    Its script is copied out of the package, so that it is treated as a user's.
+    """
+
+    def __init__(
+        self, folder: Path, workload: Workload, ranks: int, say: Callable[[str], None]
+    ) -> None:
         self._folder = folder
         self._workload = workload
         self._ranks = ranks
         self._say = say
         self._kind = JOBS[workload.job]
-        self._variables = _VARIABLES | ({"DS_ACCELERATOR": "cpu", "CUDA_VISIBLE_DEVICES": ""} if workload.device == "cpu" else {})
-        self._script = ["--nproc-per-node", str(ranks), str(folder / self._kind.script), msgspec.json.encode(workload).decode()]
+        self._variables = _VARIABLES | (
+            {"DS_ACCELERATOR": "cpu", "CUDA_VISIBLE_DEVICES": ""}
+            if workload.device == "cpu"
+            else {}
+        )
+        self._script = [
+            "--nproc-per-node",
+            str(ranks),
+            str(folder / self._kind.script),
+            msgspec.json.encode(workload).decode(),
+        ]
         self._attach = ["--attach", str(folder / "run"), *self._kind.flags]
 
     def run(self) -> JobResult:
@@ -169,49 +209,86 @@ class JobTest:
         try:
             result = self._compare_with(self.launch("plain"))
         except GaveUp as error:
-            return JobResult(job=job, verdict="plain-failed", detail=f"The job fails without unbroken. {error}")
+            return JobResult(
+                job=job, verdict="plain-failed", detail=f"The job fails without unbroken. {error}"
+            )
         if result.verdict == "exact":
             shutil.rmtree(self._folder, ignore_errors=True)
         return result
 
     def launch(self, name: Literal["plain", "attached", "plain-again"]) -> Measured:
-        """Run the script to its end, under torchrun or attached with a kill. Raises GaveUp if it fails."""
+        """Run the script to its end, under torchrun or attached with a kill.
+
+        Raises GaveUp if it fails.
+        """
         is_attached = name == "attached"
         label = f"{self._workload.job}, {name}"
         self._say(
-            f"{label}: {self._workload.steps} steps on {self._ranks} x {self._workload.device}{', with a kill' if is_attached else ''}"
+            f"{label}: {self._workload.steps} steps on {self._ranks} x "
+            f"{self._workload.device}{', with a kill' if is_attached else ''}"
         )
         launcher = ["unbroken", "run", *self._attach] if is_attached else ["torch.distributed.run"]
         with Launch(self._folder / name, label, self._workload.steps) as launch:
-            arguments = ["-m", *launcher, "--standalone", "--local-addr", "127.0.0.1", *self._script]
+            arguments = [
+                "-m",
+                *launcher,
+                "--standalone",
+                "--local-addr",
+                "127.0.0.1",
+                *self._script,
+            ]
             measured = launch.measure(arguments, self._variables, kills=is_attached)
         if len(measured.weights) != self._ranks:
-            raise GaveUp(f"Only {len(measured.weights)} of {self._ranks} ranks have reported their weights in {launch.output}.")
+            raise GaveUp(
+                f"Only {len(measured.weights)} of {self._ranks} ranks have reported their weights "
+                f"in {launch.output}."
+            )
         return measured
 
     def locate_difference(self) -> str:
         """Have `unbroken check` name the first variables that a resume changes."""
-        with Launch(self._folder / "check", f"{self._workload.job}, check", self._workload.steps) as launch:
-            arguments = ["-m", "unbroken", "check", "--scratch", str(self._folder), *self._attach, *self._script]
+        with Launch(
+            self._folder / "check", f"{self._workload.job}, check", self._workload.steps
+        ) as launch:
+            arguments = [
+                "-m",
+                "unbroken",
+                "check",
+                "--scratch",
+                str(self._folder),
+                *self._attach,
+                *self._script,
+            ]
             return launch.output_of(arguments, self._variables)
 
     def _compare_with(self, plain: Measured) -> JobResult:
         try:
             attached = self.launch("attached")
         except GaveUp as error:
-            return JobResult(job=self._workload.job, verdict="failed", detail=f"The job fails only when it is attached. {error}")
+            return JobResult(
+                job=self._workload.job,
+                verdict="failed",
+                detail=f"The job fails only when it is attached. {error}",
+            )
         result = _figures(self._workload.job, plain, attached)
         if not result.equal_bits:
             if self.launch("plain-again").weights != plain.weights:
                 detail = (
-                    "Two plain launches differ too, so kernels or collectives are nondeterministic here, and no resume can be verified."
+                    "Two plain launches differ too, so kernels or collectives are "
+                    "nondeterministic here, and no resume can be verified."
                 )
                 return replace(result, verdict="nondeterministic", detail=detail)
-            detail = f"Two plain launches agree, so this is a fault of unbroken. `unbroken check` says:\n{self.locate_difference()}"
+            detail = (
+                "Two plain launches agree, so this is a fault of unbroken. `unbroken check` "
+                f"says:\n{self.locate_difference()}"
+            )
             return replace(result, verdict="differs", detail=detail)
         restart = attached.around_restart()
         if restart is None or restart[1].step == 1:
-            detail = "No training was resumed after the kill, so equal bits prove nothing. If the job took only seconds, raise --steps."
+            detail = (
+                "No training was resumed after the kill, so equal bits prove nothing. If the job "
+                "took only seconds, raise --steps."
+            )
             return replace(result, verdict="not-resumed", detail=detail)
         return result
 
@@ -228,5 +305,9 @@ def _figures(job: str, plain: Measured, attached: Measured) -> JobResult:
         result = replace(result, added_device_bytes=attached.device_bytes - plain.device_bytes)
     if (restart := attached.around_restart()) is not None:
         before, after = restart
-        result = replace(result, steps_repeated=max(0, before.step + 1 - after.step), restart_s=after.time_s - attached.killed_s)
+        result = replace(
+            result,
+            steps_repeated=max(0, before.step + 1 - after.step),
+            restart_s=after.time_s - attached.killed_s,
+        )
     return result

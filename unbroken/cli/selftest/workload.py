@@ -1,4 +1,6 @@
-"""What the self-test's scripts share: their settings, their device, and the lines from which they are measured."""
+"""What the self-test's scripts share: their settings, their device, and the lines from which they
+are measured.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,8 @@ class Report(Struct, frozen=True, kw_only=True):
     """A rank's line after a step. Its last line has the digest of its `weights` instead.
 
     Attributes:
-        device_bytes: All memory in use on its device, as the driver counts it. That includes NCCL's buffers and torch's cache.
+        device_bytes: All memory in use on its device, as the driver counts it. That includes NCCL's
+            buffers and torch's cache.
     """
 
     rank: int
@@ -45,7 +48,9 @@ class Report(Struct, frozen=True, kw_only=True):
 
 
 def set_up() -> tuple[Workload, torch.device]:
-    """Read the settings, select this rank's device, and make its kernels deterministic where torch can."""
+    """Read the settings, select this rank's device, and make its kernels deterministic where torch
+    can.
+    """
     workload = msgspec.json.decode(sys.argv[1], type=Workload)
     torch.use_deterministic_algorithms(True)
     torch.manual_seed(0)
@@ -75,11 +80,18 @@ def report_weights(model: torch.nn.Module) -> None:
     """Print a digest of this rank's weights or shards. It uses none of the code under test."""
     digest = hashlib.sha256()
     for parameter in model.parameters():
-        shard = parameter.to_local() if hasattr(parameter, "to_local") else getattr(parameter, "ds_tensor", parameter)
+        shard = (
+            parameter.to_local()
+            if hasattr(parameter, "to_local")
+            else getattr(parameter, "ds_tensor", parameter)
+        )
         digest.update(shard.data.cpu().reshape(-1).view(torch.uint8).numpy().tobytes())
     _print(weights=digest.hexdigest())
 
 
 def _print(**fields: Any) -> None:
-    report = Report(rank=int(os.environ["RANK"]), pid=os.getpid(), time_s=time.monotonic(), **fields)
-    os.write(1, MARK + msgspec.json.encode(report) + b"\n")  # one write, so that the ranks' lines do not mix
+    report = Report(
+        rank=int(os.environ["RANK"]), pid=os.getpid(), time_s=time.monotonic(), **fields
+    )
+    # One write, so that the ranks' lines do not mix.
+    os.write(1, MARK + msgspec.json.encode(report) + b"\n")

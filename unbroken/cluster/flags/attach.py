@@ -1,4 +1,6 @@
-"""The command line of `unbroken run --attach`: decide what the program is, and merge flags with those of a launcher inside it."""
+"""The command line of `unbroken run --attach`: decide what the program is, and merge flags with
+those of a launcher inside it.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,17 @@ from unbroken.core.attachment import Attachment
 from unbroken.core.ports import whole_environment
 from unbroken.store.tiers.choose import absolute
 
-MEETING = ("standalone", "nnodes", "node_rank", "master_addr", "master_port", "rdzv_backend", "rdzv_endpoint", "rdzv_id", "rdzv_conf")
+MEETING = (
+    "standalone",
+    "nnodes",
+    "node_rank",
+    "master_addr",
+    "master_port",
+    "rdzv_backend",
+    "rdzv_endpoint",
+    "rdzv_id",
+    "rdzv_conf",
+)
 """The flags that say how the nodes meet."""
 
 _NOT_PASSED_ON = ("attach", "loops", "loops_in", "json", "module", "no_python", "run_path")
@@ -25,8 +37,11 @@ _PYTHON = re.compile(r"python[\d.]*")
 _MAX_FIRST_LINE = 4096
 
 
-def attach(made: ArgumentParser, args: Namespace, given: Collection[str], argv: Sequence[str]) -> Attachment:
-    """Return the attachment, and rewrite `args` to start either the script's ranks or the command as one process.
+def attach(
+    made: ArgumentParser, args: Namespace, given: Collection[str], argv: Sequence[str]
+) -> Attachment:
+    """Return the attachment, and rewrite `args` to start either the script's ranks or the command
+    as one process.
 
     Args:
         made: The parser of `args`.
@@ -40,7 +55,10 @@ def attach(made: ArgumentParser, args: Namespace, given: Collection[str], argv: 
     if not args.attach:
         raise ValueError("--attach needs a run folder")
     attachment = Attachment(
-        directory=absolute(args.attach), loops=args.loops, loops_in=tuple(args.loops_in or ()), arguments=shlex.join(argv)
+        directory=absolute(args.attach),
+        loops=args.loops,
+        loops_in=tuple(args.loops_in or ()),
+        arguments=shlex.join(argv),
     )
     _drop_interpreter(args)
     is_script = args.no_python or args.module or args.training_script.endswith(".py")
@@ -49,31 +67,54 @@ def attach(made: ArgumentParser, args: Namespace, given: Collection[str], argv: 
     flags = flags_of(made, args, [name for name in given if name not in _NOT_PASSED_ON])
     if not is_script:
         _find_program(args)
-    vars(args).update(nnodes="1", nproc_per_node="1", node_rank=0, master_port=None, rdzv_endpoint="", rdzv_conf="", standalone=True)
+    vars(args).update(
+        nnodes="1",
+        nproc_per_node="1",
+        node_rank=0,
+        master_port=None,
+        rdzv_endpoint="",
+        rdzv_conf="",
+        standalone=True,
+    )
     return structs.replace(attachment, flags=flags)
 
 
 def tasks_to_compare(args: Namespace, given: Collection[str]) -> Step | None:
-    """Return the Slurm step if only the tasks' run folders can tell whether they are one job. Call before `attach`."""
-    step = None if args.attach is None or is_placed(args, given) else undecided_step(whole_environment())
+    """Return the Slurm step if only the tasks' run folders can tell whether they are one job.
+
+    Call before `attach`.
+    """
+    step = (
+        None
+        if args.attach is None or is_placed(args, given)
+        else undecided_step(whole_environment())
+    )
     if step is None or "nnodes" not in given:
         return step
-    return step if args.nnodes == "1" and len(step.tasks) == 1 else None  # as from --nnodes $SLURM_NNODES
+    # As from --nnodes $SLURM_NNODES.
+    return step if args.nnodes == "1" and len(step.tasks) == 1 else None
 
 
 def as_one_job(attachment: Attachment, step: Step, args: Namespace, given: set[str]) -> Attachment:
-    """Rewrite `args` and `given` for tasks that attach the same folder, and return the attachment."""
+    """Rewrite `args` and `given` for tasks that attach the same folder, and return
+    the attachment.
+    """
     if not attachment.is_rank:
         return structs.replace(attachment, slurm_nodes=len(step.tasks))
     given.discard("nnodes")
-    if "nproc_per_node" not in given and max(step.tasks) > 1:  # the plain command has a rank for each task, whatever the number of GPUs
+    # The plain command has a rank for each task, whatever the number of GPUs.
+    if "nproc_per_node" not in given and max(step.tasks) > 1:
         args.nproc_per_node = str(step.tasks[step.node])
         given.add("nproc_per_node")
     return attachment
 
 
-def flags_of(made: ArgumentParser, args: Namespace, names: Collection[str] | None = None) -> dict[str, str]:
-    """Turn parsed flags back into text, by name: those in `names`, or else those that differ from their defaults."""
+def flags_of(
+    made: ArgumentParser, args: Namespace, names: Collection[str] | None = None
+) -> dict[str, str]:
+    """Turn parsed flags back into text, by name: those in `names`, or else those that differ from
+    their defaults.
+    """
     flags = {}
     for action in made._actions:
         value = getattr(args, action.dest, None)
@@ -89,7 +130,8 @@ def flags_of(made: ArgumentParser, args: Namespace, names: Collection[str] | Non
 def combined(theirs: Mapping[str, str], ours: Mapping[str, str], slurm_nodes: int = 0) -> list[str]:
     """Return the flags of a launcher inside the command, overridden by those of `unbroken run`.
 
-    If ours place the nodes, they do so alone. Stacks pass a loopback address and a random port, which the nodes could not agree on.
+    If ours place the nodes, they do so alone. Stacks pass a loopback address and a random port,
+    which the nodes could not agree on.
     """
     is_for_one_node = theirs.get("nnodes", "=1").endswith(("=1", "=1:1"))
     if slurm_nodes and is_for_one_node:
@@ -109,19 +151,31 @@ def _wants_ranks(given: Collection[str]) -> bool:
 
 def _is_launcher(args: Namespace) -> bool:
     may_launch = ("llamafactory.cli", "trl.cli", "swift.cli.main")
-    return bool(args.module and (only_launches(args) or args.training_script.startswith(may_launch)))
+    return bool(
+        args.module and (only_launches(args) or args.training_script.startswith(may_launch))
+    )
 
 
 def only_launches(args: Namespace) -> bool:
     """Return True if the program never trains in its own process."""
     if args.module:
-        return bool(args.training_script.startswith(("torch.distributed.", "accelerate.commands.", "deepspeed.launcher.")))
+        return bool(
+            args.training_script.startswith(
+                ("torch.distributed.", "accelerate.commands.", "deepspeed.launcher.")
+            )
+        )
     return os.path.basename(args.training_script) in ("torchrun", "accelerate", "deepspeed")
 
 
 def _drop_interpreter(args: Namespace) -> None:
-    """Turn `python train.py` and `python -m train` into the forms that the fork server runs, if `python` is this interpreter."""
-    if args.module or args.no_python or not _is_this_python(shutil.which(args.training_script) or ""):
+    """Turn `python train.py` and `python -m train` into the forms that the fork server runs, if
+    `python` is this interpreter.
+    """
+    if (
+        args.module
+        or args.no_python
+        or not _is_this_python(shutil.which(args.training_script) or "")
+    ):
         return
     words = list(args.training_script_args)
     if words[:1] == ["-u"]:  # workers are unbuffered anyway
@@ -136,7 +190,10 @@ def _drop_interpreter(args: Namespace) -> None:
 
 
 def _find_program(args: Namespace) -> None:
-    """Look the command up as a shell does. One that this interpreter would run, such as a package's entry point, is forked."""
+    """Look the command up as a shell does.
+
+    One that this interpreter would run, such as a package's entry point, is forked.
+    """
     path = shutil.which(args.training_script)
     if path is None:
         raise ValueError(f"no such command: {args.training_script}")
@@ -149,8 +206,12 @@ def _find_program(args: Namespace) -> None:
 
 
 def _is_this_python(path: str) -> bool:
-    """Compare the folders too: the interpreters of all virtual environments are links to one file."""
+    """Compare the folders too: the interpreters of all virtual environments are links to
+    one file.
+    """
     folder, name = os.path.split(path)
     if not _PYTHON.fullmatch(name) or not os.path.exists(path):
         return False
-    return os.path.samefile(folder, os.path.dirname(sys.executable)) and os.path.samefile(path, sys.executable)
+    return os.path.samefile(folder, os.path.dirname(sys.executable)) and os.path.samefile(
+        path, sys.executable
+    )

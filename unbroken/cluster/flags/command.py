@@ -13,7 +13,12 @@ import torch
 from msgspec import Struct, structs
 from torch.distributed.elastic.events.handlers import get_logging_handler
 from torch.distributed.launcher.api import LaunchConfig
-from torch.distributed.run import config_from_args, determine_local_world_size, get_args_parser, parse_min_max_nnodes
+from torch.distributed.run import (
+    config_from_args,
+    determine_local_world_size,
+    get_args_parser,
+    parse_min_max_nnodes,
+)
 
 from unbroken.cluster.dashboard import require_dashboard
 from unbroken.cluster.flags.attach import as_one_job, attach, only_launches, tasks_to_compare
@@ -42,7 +47,8 @@ class Command(Struct, frozen=True, kw_only=True):
 
     Attributes:
         has_rendezvous: Without it, this launcher is its own leader.
-        attached_step: The Slurm step, if its tasks are one job provided that they attach the same folder.
+        attached_step: The Slurm step, if its tasks are one job provided that they attach the same
+            folder.
     """
 
     config: LaunchConfig
@@ -79,23 +85,44 @@ def parser() -> ArgumentParser:
     """torchrun's own parser with our defaults, and --json."""
     made: ArgumentParser = get_args_parser()
     made.prog = "unbroken run"
-    made.description = "Start a training script like torchrun does, and start it again when a worker dies."
-    made.add_argument("--json", action="store_true", help="Print how it ended as one JSON object on the last line.")
+    made.description = (
+        "Start a training script like torchrun does, and start it again when a worker dies."
+    )
+    made.add_argument(
+        "--json",
+        action="store_true",
+        help="Print how it ended as one JSON object on the last line.",
+    )
     _add_attach_flags(made)
     _add_restart_flags(made)
-    made.add_argument("--dashboard", metavar="[HOST:]PORT", help="Serve the dashboard and its /metrics on the node of rank 0.")
+    made.add_argument(
+        "--dashboard",
+        metavar="[HOST:]PORT",
+        help="Serve the dashboard and its /metrics on the node of rank 0.",
+    )
     made.add_argument(
         "--steer",
         action="store_true",
-        help="Adapt the snapshot interval and the verify budget to the failure rate and to health risks.",
+        help=(
+            "Adapt the snapshot interval and the verify budget to the failure rate and to health "
+            "risks."
+        ),
     )
     if "PET_MAX_RESTARTS" not in os.environ:
         made.set_defaults(max_restarts=None)
     helps = {
-        "nnodes": "Number of nodes. With MIN:MAX, launchers beyond MAX wait as spares, and without a spare the job shrinks down to MIN.",
-        "max_restarts": "Restarts without a new checkpoint before giving up (default: 100, and 3 equal errors before any step).",
-        "nproc_per_node": "Workers per node: a number, auto, cpu, gpu or xpu. MIN:MAX starts MAX, and continues with fewer, down to MIN, "
-        "when a device is broken and has no spare.",
+        "nnodes": (
+            "Number of nodes. With MIN:MAX, launchers beyond MAX wait as spares, and without a "
+            "spare the job shrinks down to MIN."
+        ),
+        "max_restarts": (
+            "Restarts without a new checkpoint before giving up (default: 100, and 3 equal errors "
+            "before any step)."
+        ),
+        "nproc_per_node": (
+            "Workers per node: a number, auto, cpu, gpu or xpu. MIN:MAX starts MAX, and continues "
+            "with fewer, down to MIN, when a device is broken and has no spare."
+        ),
     }
     for action in made._actions:
         action.help = helps.get(action.dest, action.help)
@@ -111,20 +138,29 @@ def _add_attach_flags(made: ArgumentParser) -> None:
     made.add_argument(
         "--attach",
         metavar="DIR",
-        help="Protect an unchanged job that is built on the Hugging Face Trainer, Lightning, torchtitan or Megatron-LM, and keep its "
-        "run in DIR. The script may then be any command, after `--`. The other flags override those of a launcher inside the command.",
+        help=(
+            "Protect an unchanged job that is built on the Hugging Face Trainer, Lightning, "
+            "torchtitan or Megatron-LM, and keep its run in DIR. The script may then be any "
+            "command, after `--`. The other flags override those of a launcher inside the command."
+        ),
     )
     made.add_argument(
         "--loops",
         action="store_true",
-        help="With --attach, also protect a training loop that has no trainer, by rewriting it in memory and saving its variables. "
-        "Test the script first: unbroken check --attach DIR --loops ...",
+        help=(
+            "With --attach, also protect a training loop that has no trainer, by rewriting it in "
+            "memory and saving its variables. Test the script first: unbroken check --attach DIR "
+            "--loops ..."
+        ),
     )
     made.add_argument(
         "--loops-in",
         action="append",
         metavar="PACKAGE",
-        help="With --loops, also look for the loop in this installed package. The job prints this flag if it needs it. Repeatable.",
+        help=(
+            "With --loops, also look for the loop in this installed package. The job prints this "
+            "flag if it needs it. Repeatable."
+        ),
     )
 
 
@@ -132,33 +168,46 @@ def _add_restart_flags(made: ArgumentParser) -> None:
     made.add_argument(
         "--requeue",
         action="store_true",
-        help="Under Slurm, requeue the job when it has stopped for its time limit or a preemption, but not after scancel.",
+        help=(
+            "Under Slurm, requeue the job when it has stopped for its time limit or a preemption, "
+            "but not after scancel."
+        ),
     )
     made.add_argument(
         "--preload",
         default=None,
         metavar="MODULES",
-        help="Comma-separated modules that the fork server imports for all workers; empty turns the server off. "
-        "Default: torch, and the installed libraries that the script imports.",
+        help=(
+            "Comma-separated modules that the fork server imports for all workers; empty turns "
+            "the server off. Default: torch, and the installed libraries that the script imports."
+        ),
     )
     made.add_argument(
         "--survivors",
         default=None,
         type=str.lower,
         choices=("restart", "stay"),
-        help="When a worker dies, restart all workers (default), or only that one while the others roll back in place.",
+        help=(
+            "When a worker dies, restart all workers (default), or only that one while the others "
+            "roll back in place."
+        ),
     )
     helps = {setting.name: setting.help for setting in POLICY_SETTINGS}
     made.add_argument("--policy", type=str.lower, choices=POLICIES, help=helps["policy"])
-    made.add_argument("--compensate", type=str.lower, choices=COMPENSATIONS, help=helps["compensate"])
+    made.add_argument(
+        "--compensate", type=str.lower, choices=COMPENSATIONS, help=helps["compensate"]
+    )
     made.add_argument("--shadows", type=int, metavar="K", help=helps["shadows"])
     made.add_argument(
         "--standby",
         default=None,
         type=str.lower,
         metavar="{plain,context,hot,N}",
-        help="What waits for a restart: plain processes (default), ones that hold a device context, or hot standbys, which run the "
-        "set-up while the job trains. N keeps that many hot standbys per node, each with a copy of the state on the device.",
+        help=(
+            "What waits for a restart: plain processes (default), ones that hold a device "
+            "context, or hot standbys, which run the set-up while the job trains. N keeps that "
+            "many hot standbys per node, each with a copy of the state on the device."
+        ),
     )
 
 
@@ -184,7 +233,8 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         attached_step = tasks_to_compare(args, given)
         attachment = None if args.attach is None else attach(made, args, given, argv)
         is_command = attachment is not None and not attachment.is_rank
-        if is_command and attached_step is not None and max(attached_step.tasks) > 1:  # each task would start all of its node's ranks
+        # Each task would start all of its node's ranks.
+        if is_command and attached_step is not None and max(attached_step.tasks) > 1:
             attached_step = None
         if is_one_job and attachment is not None and attached_step is not None:
             attachment = as_one_job(attachment, attached_step, args, given)
@@ -229,7 +279,8 @@ def parse(argv: Sequence[str], scratch: str, *, is_one_job: bool = False) -> Com
         end_signals=newer_option(args, "signals_to_handle"),
         preload=modules(settings["preload"].value),
         learns_imports=settings["preload"].origin == "default",
-        devices=_devices(options) if has_leader else Devices(),  # no node could tell its own fault from a peer's
+        # No node could tell its own fault from a peer's.
+        devices=_devices(options) if has_leader else Devices(),
         grace_s=settings["grace_s"].value,
         survivors=survivors,
         policy=policy,
@@ -247,7 +298,11 @@ def _program(args: Namespace) -> tuple[str, ...]:
     if args.run_path:
         raise ValueError("--run-path is not supported: give the script itself")
     if not (args.module or args.no_python or os.path.exists(args.training_script)):
-        hint = f". To protect a command, use: unbroken run --attach DIR -- {args.training_script} ..." if _is_command(args) else ""
+        hint = (
+            f". To protect a command, use: unbroken run --attach DIR -- {args.training_script} ..."
+            if _is_command(args)
+            else ""
+        )
         raise ValueError(f"no such script: {args.training_script}{hint}")
     how = ["-m"] if args.module else ["--exec"] if args.no_python else []
     return (*how, args.training_script, *args.training_script_args)
@@ -260,14 +315,18 @@ def _is_command(args: Namespace) -> bool:
 def _settings(args: Namespace, *, is_command: bool) -> dict[str, Found]:
     """Resolve the launcher settings from flags, variables and the settings file.
 
-    A command is a single worker without peers. The settings about peers are left to the launcher inside it.
+    A command is a single worker without peers. The settings about peers are left to the launcher
+    inside it.
     """
     if args.steer:
         os.environ["UNBROKEN_STEER"] = "true"
     given = {name: value for name in _LAUNCH_FLAGS if (value := getattr(args, name)) is not None}
     if is_command:
-        is_forked = not (args.no_python or only_launches(args))  # a launcher brings its own fork server, and would only wait for this one
-        is_hot = is_forked and gather(LAUNCH, given, read_file(find_file()))["standby"].value == "hot"
+        # A launcher brings its own fork server, and would only wait for this one.
+        is_forked = not (args.no_python or only_launches(args))
+        is_hot = (
+            is_forked and gather(LAUNCH, given, read_file(find_file()))["standby"].value == "hot"
+        )
         given |= {"survivors": "restart", "standby": "hot" if is_hot else "plain"}
         if not is_forked:
             given["preload"] = ""
@@ -275,9 +334,14 @@ def _settings(args: Namespace, *, is_command: bool) -> dict[str, Found]:
     if dashboard := settings["dashboard"].value:
         require_dashboard(dashboard[0])
     if _has_hot_standbys(settings) and (args.no_python or not modules(settings["preload"].value)):
-        raise ValueError("hot standbys are forked, so they cannot be used with --no-python or an empty --preload")
+        raise ValueError(
+            "hot standbys are forked, so they cannot be used with --no-python or an empty --preload"
+        )
     if settings["standby"].value == "hot" and settings["launch_record"].value == "off":
-        raise ValueError("--standby hot needs the launch record to keep the standbys from the job's files: remove launch_record=off")
+        raise ValueError(
+            "--standby hot needs the launch record to keep the standbys from the job's files: "
+            "remove launch_record=off"
+        )
     return settings
 
 
@@ -289,18 +353,32 @@ def _require_event_handler(name: str) -> None:
     try:
         get_logging_handler(name)
     except KeyError:
-        raise ValueError(f"--event-log-handler: no handler is called {name!r}. Give console or null") from None
+        raise ValueError(
+            f"--event-log-handler: no handler is called {name!r}. Give console or null"
+        ) from None
 
 
 def _fill_rendezvous(args: Namespace) -> None:
     """Give the job of a single node an id of its own, unless it was given an address."""
-    if parse_min_max_nnodes(args.nnodes)[1] == 1 and not args.rdzv_endpoint and args.master_port is None:
-        args.rdzv_backend, args.rdzv_endpoint, args.rdzv_id = "c10d", "localhost:0", str(uuid.uuid4())
+    if (
+        parse_min_max_nnodes(args.nnodes)[1] == 1
+        and not args.rdzv_endpoint
+        and args.master_port is None
+    ):
+        args.rdzv_backend, args.rdzv_endpoint, args.rdzv_id = (
+            "c10d",
+            "localhost:0",
+            str(uuid.uuid4()),
+        )
     args.master_port = args.master_port or 29500
 
 
-def _restart_options(args: Namespace, settings: Mapping[str, Found], *, is_command: bool) -> Options:
-    """Read --max-restarts and --nproc-per-node, and leave them in `args` in the form that torchrun accepts."""
+def _restart_options(
+    args: Namespace, settings: Mapping[str, Found], *, is_command: bool
+) -> Options:
+    """Read --max-restarts and --nproc-per-node, and leave them in `args` in the form that torchrun
+    accepts.
+    """
     budget = settings["max_restarts"].value if args.max_restarts is None else args.max_restarts
     options = Options() if budget is None else Options(max_restarts=budget, same_start=None)
     args.max_restarts = options.max_restarts
@@ -310,29 +388,54 @@ def _restart_options(args: Namespace, settings: Mapping[str, Found], *, is_comma
         raise ValueError(f"--nproc-per-node: at least 1 process, not {max_workers}")
     min_workers = max_workers if least is None else int(least) if least.isdecimal() else 0
     if not 1 <= min_workers <= max_workers:
-        raise ValueError(f"--nproc-per-node: MIN:MAX needs 1 <= MIN <= MAX, not {least}:{args.nproc_per_node}")
-    if max_workers > 1 or (_has_hot_standbys(settings) and not is_command):  # workers are only forked if it is set
-        os.environ.setdefault("OMP_NUM_THREADS", "1" if max_workers > 1 else str(torch.get_num_threads()))
-    return structs.replace(options, min_workers=min_workers, max_workers=max_workers, outage_s=settings["outage_timeout_s"].value)
+        raise ValueError(
+            f"--nproc-per-node: MIN:MAX needs 1 <= MIN <= MAX, not {least}:{args.nproc_per_node}"
+        )
+    # Workers are only forked if it is set.
+    if max_workers > 1 or (_has_hot_standbys(settings) and not is_command):
+        os.environ.setdefault(
+            "OMP_NUM_THREADS", "1" if max_workers > 1 else str(torch.get_num_threads())
+        )
+    return structs.replace(
+        options,
+        min_workers=min_workers,
+        max_workers=max_workers,
+        outage_s=settings["outage_timeout_s"].value,
+    )
 
 
-def _survivors(args: Namespace, settings: Mapping[str, Found], policy: PolicyOptions, *, has_leader: bool) -> str:
+def _survivors(
+    args: Namespace, settings: Mapping[str, Found], policy: PolicyOptions, *, has_leader: bool
+) -> str:
     """Return "stay" or "restart". `has_leader` is False if each node decides its own restarts."""
     if policy.continues and not (settings["preload"].value and has_leader):
         raise ValueError(
-            f"--policy {policy.name} needs the fork server (--preload) and the c10d or static rendezvous: use --policy barrier"
+            f"--policy {policy.name} needs the fork server (--preload) and the c10d or static "
+            "rendezvous: use --policy barrier"
         )
     if policy.continues and args.survivors == "restart":
-        raise ValueError(f"--policy {policy.name} keeps the survivors running: remove --survivors restart")
+        raise ValueError(
+            f"--policy {policy.name} keeps the survivors running: remove --survivors restart"
+        )
     chosen = settings["survivors"]
     has_count = _has_hot_standbys(settings) and settings["standby"].value != "hot"
-    return "stay" if policy.continues or (has_count and chosen.origin == "default") else str(chosen.value)
+    return (
+        "stay"
+        if policy.continues or (has_count and chosen.origin == "default")
+        else str(chosen.value)
+    )
 
 
 def _given_flags(made: ArgumentParser, argv: Sequence[str]) -> set[str]:
-    """Return the names of the flags that the command line or a PET_* variable sets, even to their default."""
+    """Return the names of the flags that the command line or a PET_* variable sets, even to their
+    default.
+    """
     args = made.parse_args(list(argv), Namespace(**{action.dest: None for action in made._actions}))
-    return {name for name, value in vars(args).items() if value is not None or f"PET_{name.upper()}" in os.environ}
+    return {
+        name
+        for name, value in vars(args).items()
+        if value is not None or f"PET_{name.upper()}" in os.environ
+    }
 
 
 def _split_range(workers: str) -> tuple[str | None, str]:
@@ -342,7 +445,10 @@ def _split_range(workers: str) -> tuple[str | None, str]:
 
 
 def _devices(options: Options) -> Devices:
-    """Return the workers' devices. torch is queried only when necessary, because it may have to load a driver."""
+    """Return the workers' devices.
+
+    torch is queried only when necessary, because it may have to load a driver.
+    """
     num_workers = options.max_workers
     is_listed = not whole_environment().keys().isdisjoint(VARIABLES)
     accelerator = current_accelerator() if num_workers > 1 and not is_listed else None

@@ -1,4 +1,6 @@
-"""Settings of the launcher, besides torchrun's own flags: explicit flag > UNBROKEN_* environment > [launch] of unbroken.toml > default."""
+"""Settings of the launcher, besides torchrun's own flags: explicit flag > UNBROKEN_* environment >
+[launch] of unbroken.toml > default.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +13,25 @@ from unbroken.core.intervals import to_seconds
 from unbroken.core.limits import GRACE_S
 from unbroken.core.policy_options import SETTINGS as POLICY_SETTINGS
 from unbroken.core.restart_policy import OUTAGE_S
-from unbroken.core.settings import Setting, Table, choice, find_file, gather, number, read_file, whole
+from unbroken.core.settings import (
+    Setting,
+    Table,
+    choice,
+    find_file,
+    gather,
+    number,
+    read_file,
+    whole,
+)
 
 MAX_HOT_STANDBYS = 64
 
 
 PRELOAD = "torch,torch._dynamo,unbroken.training.run_loop.run"
-"""A worker's slowest imports, which a restart should not repeat. The first optimizer imports `torch._dynamo`."""
+"""A worker's slowest imports, which a restart should not repeat.
+
+The first optimizer imports `torch._dynamo`.
+"""
 
 
 def _seconds(value: Any) -> float:
@@ -43,7 +57,9 @@ def _standby(value: Any) -> str | int:
         with suppress(ValueError):
             return choice("plain", "context", "hot")(value)
         raise ValueError('give "plain", "context", "hot" or a number of hot standbys')
-    return whole(int(value) if isinstance(value, str) else value, at_least=0, at_most=MAX_HOT_STANDBYS)
+    return whole(
+        int(value) if isinstance(value, str) else value, at_least=0, at_most=MAX_HOT_STANDBYS
+    )
 
 
 def _address(value: Any) -> tuple[str, int]:
@@ -55,7 +71,9 @@ def _address(value: Any) -> tuple[str, int]:
 
 def _modules(value: Any) -> str:
     if not isinstance(value, str):
-        raise ValueError('give names of modules in one text, separated by commas, such as "torch,mypackage.data"')
+        raise ValueError(
+            'give names of modules in one text, separated by commas, such as "torch,mypackage.data"'
+        )
     return value
 
 
@@ -65,50 +83,74 @@ LAUNCH = Table(
         Setting(
             name="preload",
             default=PRELOAD,
-            help="Modules that the fork server imports; empty turns it off. If unset, it also adds the libraries that the script imports.",
+            help=(
+                "Modules that the fork server imports; empty turns it off. If unset, it also adds "
+                "the libraries that the script imports."
+            ),
             check=_modules,
         ),
         Setting(
             name="max_restarts",
             default=None,
-            help="Restarts without a new checkpoint before the launcher gives up. Default: 100, and 3 equal errors before any step.",
+            help=(
+                "Restarts without a new checkpoint before the launcher gives up. Default: 100, "
+                "and 3 equal errors before any step."
+            ),
             check=lambda value: whole(value, at_least=0),
             from_text=number,
         ),
         Setting(
             name="outage_timeout_s",
             default=OUTAGE_S,
-            help="How long the job is tried again during an outage of storage, the network or a service. 0 treats one as any other error.",
+            help=(
+                "How long the job is tried again during an outage of storage, the network or a "
+                "service. 0 treats one as any other error."
+            ),
             check=_seconds,
         ),
         Setting(
             name="survivors",
             default="restart",
-            help="After a failure, restart all workers, or only the lost ones while the others stay. standby=N makes 'stay' the default.",
+            help=(
+                "After a failure, restart all workers, or only the lost ones while the others "
+                "stay. standby=N makes 'stay' the default."
+            ),
             check=choice("restart", "stay"),
         ),
         Setting(
             name="standby",
             default="plain",
-            help='What waits for a restart: "plain" processes, ones with a device "context", "hot" standbys, or N of those per node.',
+            help=(
+                'What waits for a restart: "plain" processes, ones with a device "context", "hot" '
+                "standbys, or N of those per node."
+            ),
             check=_standby,
         ),
         Setting(
             name="node_timeout_s",
             default=NODE_TIMEOUT_S,
-            help="A node that is silent for this long is lost. The other timeouts between launchers derive from it.",
+            help=(
+                "A node that is silent for this long is lost. The other timeouts between "
+                "launchers derive from it."
+            ),
             check=_node_timeout,
         ),
         Setting(
             name="grace_s",
             default=GRACE_S,
-            help="What workers get to finish their step and commit after a signal, before they are killed.",
+            help=(
+                "What workers get to finish their step and commit after a signal, before they are "
+                "killed."
+            ),
             check=_seconds,
         ),
         Setting(
             name="on_signal",
             default=None,
-            help='After a stop signal to one worker or launcher, "stop" the job, or let that part "leave" and be replaced.',
+            help=(
+                'After a stop signal to one worker or launcher, "stop" the job, or let that part '
+                '"leave" and be replaced.'
+            ),
             check=choice("stop", "leave"),
         ),
         Setting(
@@ -131,7 +173,10 @@ LAUNCH = Table(
 
 
 def preload_in_force() -> tuple[str, ...]:
-    """Return the modules that the fork server imports when no flag is given. Raises ValueError for a bad setting."""
+    """Return the modules that the fork server imports when no flag is given.
+
+    Raises ValueError for a bad setting.
+    """
     return modules(gather(LAUNCH, {}, read_file(find_file()))["preload"].value)
 
 

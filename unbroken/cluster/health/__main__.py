@@ -1,4 +1,7 @@
-"""The monitor's process. It exits when the launcher closes its standard input, even if a driver or a file system hangs."""
+"""The monitor's process.
+
+It exits when the launcher closes its standard input, even if a driver or a file system hangs.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,9 @@ def _work(updates: queue.SimpleQueue[Update | None]) -> None:
         except Exception as error:  # noqa: BLE001 - the next round may succeed
             if type(error) not in logged:
                 logged.add(type(error))
-                logger.warning("A health check failed, which does not affect the job: %s", describe(error))
+                logger.warning(
+                    "A health check failed, which does not affect the job: %s", describe(error)
+                )
         update = Update(update.options, update.placement)
         with contextlib.suppress(queue.Empty):
             update = updates.get(timeout=monitor.tick_s)
@@ -40,7 +45,9 @@ def _work(updates: queue.SimpleQueue[Update | None]) -> None:
 def main() -> None:
     """Pass the launcher's updates to the monitoring thread."""
     guard_folders()
-    for number in stop_signals():  # job-wide signals are meant for the workers; unlike SIG_IGN, a handler is not inherited by tools
+    # job-wide signals are meant for the workers; unlike SIG_IGN, a handler is not inherited by
+    # tools.
+    for number in stop_signals():
         signal.signal(number, lambda *_: None)
     updates: queue.SimpleQueue[Update | None] = queue.SimpleQueue()
     worker = threading.Thread(target=_work, args=(updates,), daemon=True)

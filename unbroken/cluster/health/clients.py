@@ -15,8 +15,13 @@ NOTIFY_TIMEOUT_S = 10.0
 
 
 def notify(target: str, document: object) -> None:
-    """Post JSON to a URL, or pass it to a command's standard input. Logs a failure without `target`, which may hold a token."""
-    thread = threading.Thread(target=_deliver, args=(target, msgspec.json.encode(document) + b"\n"), daemon=True)
+    """Post JSON to a URL, or pass it to a command's standard input.
+
+    Logs a failure without `target`, which may hold a token.
+    """
+    thread = threading.Thread(
+        target=_deliver, args=(target, msgspec.json.encode(document) + b"\n"), daemon=True
+    )
     thread.start()
     thread.join(NOTIFY_TIMEOUT_S)
 
@@ -28,11 +33,17 @@ def _deliver(target: str, body: bytes) -> None:
 
     try:
         if is_webhook(target):
-            urlopen(Request(target, body, {"Content-Type": "application/json"}), timeout=NOTIFY_TIMEOUT_S).close()
+            urlopen(
+                Request(target, body, {"Content-Type": "application/json"}),
+                timeout=NOTIFY_TIMEOUT_S,
+            ).close()
         elif code := tools.run(shlex.split(target), NOTIFY_TIMEOUT_S, body)[0]:
             logger.warning("health_notify failed: exit code %d", code)
     except HTTPError as error:
         error.close()
         logger.warning("health_notify failed: HTTP status %d", error.code)
     except (OSError, ValueError, HTTPException) as error:
-        logger.warning("health_notify failed: %s", error if isinstance(error, OSError) else type(error).__name__)
+        logger.warning(
+            "health_notify failed: %s",
+            error if isinstance(error, OSError) else type(error).__name__,
+        )

@@ -1,6 +1,8 @@
-"""Every launcher's part in a migration: pass its node's drain request to the leader, and keep its entry in the roster.
+"""Every launcher's part in a migration: pass its node's drain request to the leader, and keep its
+entry in the roster.
 
-Node 0 also journals each request and its outcome, and asks for a snapshot. This runs in a daemon thread that nothing waits for (I17).
+Node 0 also journals each request and its outcome, and asks for a snapshot. This runs in a daemon
+thread that nothing waits for (I17).
 """
 
 from __future__ import annotations
@@ -32,13 +34,19 @@ from unbroken.health.verdicts import DAILY_RISK, FILE_NAME, NodeVerdict, State
 
 POLL_S = 2.0
 POLLS_PER_S = 1000
-"""Of all launchers together, each with a few file operations. A preemption notice is still read every `POLL_S`."""
+"""Of all launchers together, each with a few file operations.
+
+A preemption notice is still read every `POLL_S`.
+"""
 
 FAILING_PREPARE_S = 10
 """A failing node may die at any moment, so its drain waits no longer than this for the spare."""
 
 JOURNALLED_FILE = "health/drains.json"
-"""The last action that was journalled for each request. It is a file because node 0 itself may be replaced."""
+"""The last action that was journalled for each request.
+
+It is a file because node 0 itself may be replaced.
+"""
 
 
 class Standing(NamedTuple):
@@ -58,7 +66,9 @@ class Drainer:
         clock: Dates the requests.
     """
 
-    def __init__(self, options: HealthOptions, publish: Callable[[Standing], None], clock: Clock) -> None:
+    def __init__(
+        self, options: HealthOptions, publish: Callable[[Standing], None], clock: Clock
+    ) -> None:
         self._options = options
         self._publish = publish
         self._clock = clock
@@ -69,7 +79,9 @@ class Drainer:
         self._renewed_s = self._polled_s = -math.inf
         self._warned: set[str] = set()
 
-    def run(self, placement: Callable[[], Placement | None], closing: threading.Event, delay_s: float) -> None:
+    def run(
+        self, placement: Callable[[], Placement | None], closing: threading.Event, delay_s: float
+    ) -> None:
         """Tick until `closing` is set, then leave the roster."""
         self._publish(self._published)
         while not closing.wait(delay_s):
@@ -86,18 +98,31 @@ class Drainer:
         known = self._notice
         self._read_notice()
         gap_s = placement.num_nodes / POLLS_PER_S
-        if gap_s > POLL_S and self._notice == known and self._clock.monotonic() - self._polled_s < gap_s:
+        if (
+            gap_s > POLL_S
+            and self._notice == known
+            and self._clock.monotonic() - self._polled_s < gap_s
+        ):
             return
         self._polled_s = self._clock.monotonic()
         base = placement.shared_directory(self._options)
         node = placement.node
         now_s = unix_time(self._clock)
         drain = stored = read_new_json(drains.drain_path(base, node), Drain) if base else None
-        if drain is not None and drain.launcher and (drain.launcher != placement.launcher or not self._notice):
+        if (
+            drain is not None
+            and drain.launcher
+            and (drain.launcher != placement.launcher or not self._notice)
+        ):
             drain = None
         if drain is None and self._notice:
-            drain = Drain(node, f"preemption notice: {self._notice}", "preemption", now_s, placement.launcher)
-        verdict = read_json(node_directory(placement.verdicts_directory(self._options), node) / FILE_NAME, NodeVerdict)
+            drain = Drain(
+                node, f"preemption notice: {self._notice}", "preemption", now_s, placement.launcher
+            )
+        verdict = read_json(
+            node_directory(placement.verdicts_directory(self._options), node) / FILE_NAME,
+            NodeVerdict,
+        )
         state = verdict.at(now_s).state if verdict else "healthy"
         try:
             if base is None:
@@ -106,7 +131,16 @@ class Drainer:
                 drains.drain_path(base, node).unlink(missing_ok=True)
             elif drain is not None and drain != stored:
                 drains.write(base, drain)
-            self._enrol(base, Launcher(node, None if placement.is_spare else placement.index, placement.min_nodes, state), now_s)
+            self._enrol(
+                base,
+                Launcher(
+                    node,
+                    None if placement.is_spare else placement.index,
+                    placement.min_nodes,
+                    state,
+                ),
+                now_s,
+            )
             if placement.index == 0:  # first, because this node may be the one that leaves
                 self._journal(base, placement, now_s)
         finally:  # a full disk must not keep the job on a node that is about to be preempted
@@ -116,8 +150,18 @@ class Drainer:
 
     def _standing(self, drain: Drain | None, state: State) -> Standing:
         limit_s = self._options.prepare_s
-        wait_s = 0 if self._notice else min(limit_s, FAILING_PREPARE_S) if state == "failing" else limit_s
-        return Standing(drain.reason if drain else "", list(DAILY_RISK).index(state), wait_s if limit_s else None)
+        wait_s = (
+            0
+            if self._notice
+            else min(limit_s, FAILING_PREPARE_S)
+            if state == "failing"
+            else limit_s
+        )
+        return Standing(
+            drain.reason if drain else "",
+            list(DAILY_RISK).index(state),
+            wait_s if limit_s else None,
+        )
 
     def _read_notice(self) -> None:
         try:
@@ -151,20 +195,41 @@ class Drainer:
                 action = "drain"
                 text = _announcement(drain, entry, drains.read_roster(base, now_s), requests)
             elif done[node] == "drain" and entry.index is None:
-                undo = "" if drain.launcher else f" After its repair, run: unbroken drain {base} {node} --undo"
+                undo = (
+                    ""
+                    if drain.launcher
+                    else f" After its repair, run: unbroken drain {base} {node} --undo"
+                )
                 action = "drained"
                 text = f"{node} is drained, and training continues without it.{undo}"
             else:
                 continue
-            facts = {"action": action, "text": text, "nodes": [node], "snapshot": action == "drain" and placement.run is not None}
-            facts |= {"cause": drain.cause, "reason": drain.reason, "scheduler": drain.scheduler} if drain else {}
-            if placement.folder and ask_agent(placement.run, [Note(name=HEALTH.name, at={}, facts=facts)]) is None:
+            facts = {
+                "action": action,
+                "text": text,
+                "nodes": [node],
+                "snapshot": action == "drain" and placement.run is not None,
+            }
+            facts |= (
+                {"cause": drain.cause, "reason": drain.reason, "scheduler": drain.scheduler}
+                if drain
+                else {}
+            )
+            if (
+                placement.folder
+                and ask_agent(placement.run, [Note(name=HEALTH.name, at={}, facts=facts)]) is None
+            ):
                 return  # the workers are starting
-            done = {name: last for name, last in (done | {node: action}).items() if last != "undrain"}
+            done = {
+                name: last for name, last in (done | {node: action}).items() if last != "undrain"
+            }
             logger.warning("health: %s", text)
             write_json(base / JOURNALLED_FILE, done)
             if self._options.notify:
-                notify(self._options.notify, facts | {"time": self._clock.utc(), "run": placement.folder or None})
+                notify(
+                    self._options.notify,
+                    facts | {"time": self._clock.utc(), "run": placement.folder or None},
+                )
 
     def _warn_once(self, what: str, error: Exception) -> None:
         if what not in self._warned:
@@ -172,7 +237,9 @@ class Drainer:
             logger.warning("%s, which does not affect the job: %s", what, describe(error))
 
 
-def _announcement(drain: Drain, entry: Launcher, roster: list[Launcher], requests: dict[str, Drain]) -> str:
+def _announcement(
+    drain: Drain, entry: Launcher, roster: list[Launcher], requests: dict[str, Drain]
+) -> str:
     text = f"Draining {drain.node}: {drain.reason}."
     if drain.scheduler and drain.cause == "user":
         text += f" It is {SCHEDULERS.get(drain.scheduler, drain.scheduler)}."

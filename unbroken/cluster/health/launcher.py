@@ -18,23 +18,37 @@ from unbroken.core.os import hostname
 from unbroken.core.ports import SystemNonces
 
 
-def supervise_health(options: HealthOptions, config: LaunchConfig, launcher: Launcher, links: WorkerLinks) -> HealthSupervisor:
+def supervise_health(
+    options: HealthOptions, config: LaunchConfig, launcher: Launcher, links: WorkerLinks
+) -> HealthSupervisor:
     """Start the background threads. The caller closes the result."""
 
     def publish(standing: Standing) -> None:
         launcher.meeting.publish(**standing._asdict())
 
-    return HealthSupervisor(options, _Locator(options, config, launcher.meeting, links), lambda: launcher.history, publish)
+    return HealthSupervisor(
+        options,
+        _Locator(options, config, launcher.meeting, links),
+        lambda: launcher.history,
+        publish,
+    )
 
 
 class _Locator:
-    """Returns this node's position in the job, or None before the rendezvous. The node's name never changes, whatever its index."""
+    """Returns this node's position in the job, or None before the rendezvous.
 
-    def __init__(self, options: HealthOptions, config: LaunchConfig, meeting: Meeting, links: WorkerLinks) -> None:
+    The node's name never changes, whatever its index.
+    """
+
+    def __init__(
+        self, options: HealthOptions, config: LaunchConfig, meeting: Meeting, links: WorkerLinks
+    ) -> None:
         self._options = options
         self._meeting = meeting
         self._links = links
-        self._job = text_digest(config.run_id, config.rdzv_endpoint, hostname() if config.max_nodes == 1 else "")[:16]
+        self._job = text_digest(
+            config.run_id, config.rdzv_endpoint, hostname() if config.max_nodes == 1 else ""
+        )[:16]
         self._id = SystemNonces().nonce()
         self._max_nodes = config.max_nodes
 
@@ -51,7 +65,12 @@ class _Locator:
         min_nodes = rules.min_nodes if rules.has_spares else None
         return Placement(
             job=self._job,
-            node=node_name(self._options.node, master, os.getpid() if min_nodes else index or 0, self._max_nodes),
+            node=node_name(
+                self._options.node,
+                master,
+                os.getpid() if min_nodes else index or 0,
+                self._max_nodes,
+            ),
             launcher=self._id,
             index=-1 if index is None else index,
             num_nodes=size,

@@ -1,4 +1,6 @@
-"""Every node's part: sample the hardware and the ranks, probe the neighbours, record telemetry and publish a report."""
+"""Every node's part: sample the hardware and the ranks, probe the neighbours, record telemetry and
+publish a report.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,15 @@ from unbroken.health.files import job_directory, read_json, write_json
 from unbroken.health.indicators import INDICATORS
 from unbroken.health.job.gathering import Gatherer
 from unbroken.health.job.readings import node_readings
-from unbroken.health.job.reports import BASELINE_FILE, Baseline, NodeReport, RankTimes, read_reports, report_path, write_report
+from unbroken.health.job.reports import (
+    BASELINE_FILE,
+    Baseline,
+    NodeReport,
+    RankTimes,
+    read_reports,
+    report_path,
+    write_report,
+)
 from unbroken.health.monitor import Monitor
 from unbroken.health.network.links import Link
 from unbroken.health.network.prober import Prober, neighbours
@@ -49,25 +59,40 @@ MAX_FINDINGS = 32
 NODES_REVIEWED_PER_S = 1000
 """In a larger job, news waits for a few seconds after a review, which visits every node."""
 
-_DEVICE_ERROR = re.compile(r"\b(ECC|NVLink|Xid)\b|unspecified launch failure|(CUDA|HIP) error: unknown error|busy or unavailable")
+_DEVICE_ERROR = re.compile(
+    r"\b(ECC|NVLink|Xid)\b|unspecified launch failure|(CUDA|HIP) error: unknown error|busy or "
+    r"unavailable"
+)
 
 
 class NodeMonitor:
-    """Call `tick` every `tick_s` seconds. `root` is the directory that contains `dev`, `proc` and `sys`.
+    """Call `tick` every `tick_s` seconds.
 
-    A node without ranks only checks its hardware and keeps its own verdict, by which the leader chooses among spares.
+    `root` is the directory that contains `dev`, `proc` and `sys`.
+
+    A node without ranks only checks its hardware and keeps its own verdict, by which the leader
+    chooses among spares.
     """
 
-    def __init__(self, options: HealthOptions, placement: Placement, clock: Clock, root: Path = Path("/")) -> None:
+    def __init__(
+        self, options: HealthOptions, placement: Placement, clock: Clock, root: Path = Path("/")
+    ) -> None:
         self.tick_s = max(MIN_TICK_S, options.interval_s / PROBES_PER_SAMPLE)
         self._options = options
         self._clock = clock
         checks = [options.check] if options.check else []
         self._collectors = node_collectors(
-            clock, timeout_s=SOURCE_TIMEOUT_S, since_s=KERNEL_LOG_S, dcgm_url=options.dcgm, checks=checks, root=root
+            clock,
+            timeout_s=SOURCE_TIMEOUT_S,
+            since_s=KERNEL_LOG_S,
+            dcgm_url=options.dcgm,
+            checks=checks,
+            root=root,
         )
         try:
-            self._hardware = Monitor(clock, Predictor(), model_path=Path(options.model) if options.model else None)
+            self._hardware = Monitor(
+                clock, Predictor(), model_path=Path(options.model) if options.model else None
+            )
         except (ValueError, MissingExtra) as error:
             logger.warning("health_model is ignored: %s", error)
             self._hardware = Monitor(clock, Predictor())
@@ -75,16 +100,28 @@ class NodeMonitor:
         self._join(placement)
 
     def tick(self, placement: Placement, failures: Sequence[Failure] = ()) -> None:
-        """Probe one link, and take a sample if one is due or the job has failed. Raises OSError if a result cannot be stored."""
-        if placement.folder and not is_object(placement.folder) and not Path(placement.folder, "run.json").exists():
-            placement = replace(placement, folder="", run=None)  # not yet created, refused or deleted
+        """Probe one link, and take a sample if one is due or the job has failed.
+
+        Raises OSError if a result cannot be stored.
+        """
+        if (
+            placement.folder
+            and not is_object(placement.folder)
+            and not Path(placement.folder, "run.json").exists()
+        ):
+            # Not yet created, refused or deleted.
+            placement = replace(placement, folder="", run=None)
         if placement != self._placement:
             self.close()
             self._join(placement)
         known = self._faults
         if (launch := tell(Ask(), placement.link)) is not None:
             self._faults = list(launch.faults.values())
-        is_due = bool(failures) or known != self._faults or self._clock.monotonic() - self._sampled_s >= self._options.interval_s
+        is_due = (
+            bool(failures)
+            or known != self._faults
+            or self._clock.monotonic() - self._sampled_s >= self._options.interval_s
+        )
         try:
             if is_due:
                 self._sample()
@@ -109,7 +146,10 @@ class NodeMonitor:
         if self._placement.is_spare:
             return
         self._gatherer.withdraw()
-        for path in (report_path(self._directory, self._placement.index), routes_path(self._directory, self._placement.ranks[0])):
+        for path in (
+            report_path(self._directory, self._placement.index),
+            routes_path(self._directory, self._placement.ranks[0]),
+        ):
             with contextlib.suppress(OSError):
                 path.unlink()
 
@@ -117,14 +157,32 @@ class NodeMonitor:
         self._placement, options, run = placement, self._options, _run_in_folder(placement)
         self._nodes = placement.verdicts_directory(options)
         self._directory = job_directory(*run[:2]) if run else self._nodes / ".jobs" / placement.job
-        is_shared = placement.num_nodes > 1 and bool(run or options.dir)  # otherwise each node reviews itself
-        self._prober = Prober(placement.master, placement.ranks[0]) if is_shared and not placement.is_spare else None
+        # Otherwise each node reviews itself.
+        is_shared = placement.num_nodes > 1 and bool(run or options.dir)
+        self._prober = (
+            Prober(placement.master, placement.ranks[0])
+            if is_shared and not placement.is_spare
+            else None
+        )
         reviews = placement.index == 0 or not (is_shared or placement.is_spare)
-        self._reviewer = Reviewer(options, placement, self._directory, self._nodes, self._clock) if reviews else None
-        self._report = NodeReport(placement.node, placement.index, placement.ranks, contact=self._prober.contact if self._prober else None)
+        self._reviewer = (
+            Reviewer(options, placement, self._directory, self._nodes, self._clock)
+            if reviews
+            else None
+        )
+        self._report = NodeReport(
+            placement.node,
+            placement.index,
+            placement.ranks,
+            contact=self._prober.contact if self._prober else None,
+        )
         self._recorder: Recorder | None = None
         self._routes: Routes | None = None
-        self._gatherer = Gatherer(self._directory, placement.index if self._prober else 0, placement.num_nodes if self._prober else 1)
+        self._gatherer = Gatherer(
+            self._directory,
+            placement.index if self._prober else 0,
+            placement.num_nodes if self._prober else 1,
+        )
         self._reviewed_s: float = -math.inf
         self._announced: set[tuple[str, str, str]] | None = None
         self._baseline: Baseline = Baseline()
@@ -136,16 +194,32 @@ class NodeMonitor:
         self._sampled_s = self._clock.monotonic()
         status = ask_agent(self._placement.run)
         self._review_protection(status)
-        rank_times = msgspec.convert(status.facts.get("rank_times", {}) if status else {}, dict[int, RankTimes], str_keys=True)
+        rank_times = msgspec.convert(
+            status.facts.get("rank_times", {}) if status else {},
+            dict[int, RankTimes],
+            str_keys=True,
+        )
         if status is not None and (rank := status.facts.get("copies_from")) is not None:
             self._source = rank // len(self._placement.ranks)
-        self._report = replace(self._report, rank_times=rank_times, links=self._prober.links if self._prober else [])
+        self._report = replace(
+            self._report, rank_times=rank_times, links=self._prober.links if self._prober else []
+        )
         sample = collect(self._collectors, self._clock, SOURCE_TIMEOUT_S)
         sample.devices += _job_devices(self._report)
         findings, risk = self._hardware.assess(sample)
-        findings = sorted([*self._faults, *findings], key=lambda finding: finding.severity != "failing")[:MAX_FINDINGS]
-        self._report = replace(self._report, findings=findings, model_risk=risk, cpu_busy_pct=psutil.cpu_percent(), time=self._clock.utc())
-        self._report = replace(self._report, readings=node_readings(sample.devices), unchecked=blind_spots(sample))
+        findings = sorted(
+            [*self._faults, *findings], key=lambda finding: finding.severity != "failing"
+        )[:MAX_FINDINGS]
+        self._report = replace(
+            self._report,
+            findings=findings,
+            model_risk=risk,
+            cpu_busy_pct=psutil.cpu_percent(),
+            time=self._clock.utc(),
+        )
+        self._report = replace(
+            self._report, readings=node_readings(sample.devices), unchecked=blind_spots(sample)
+        )
         self._publish()
         if self._options.record_mib:
             self._recorder = self._recorder or self._recorder_for(self._report.node)
@@ -153,27 +227,45 @@ class NodeMonitor:
 
     def _review_protection(self, status: StatusReply | None) -> None:
         if status is not None and self._reviewer is not None and self._placement.index == 0:
-            self._reviewer.review_protection(Unprotected.parse(status.facts.get(unprotected.STATUS_KEY)))
+            self._reviewer.review_protection(
+                Unprotected.parse(status.facts.get(unprotected.STATUS_KEY))
+            )
 
     def _publish(self) -> None:
         self._nodes.mkdir(parents=True, exist_ok=True)
         if self._placement.is_spare:
-            update_verdict(self._nodes, self._report.node, unix_time(self._clock), self._report.findings, self._report.model_risk)
+            update_verdict(
+                self._nodes,
+                self._report.node,
+                unix_time(self._clock),
+                self._report.findings,
+                self._report.model_risk,
+            )
             return
         if self._gatherer.is_relayed and self._report.first_verdict is None:
             report = self._report
-            verdict = update_verdict(self._nodes, report.node, unix_time(self._clock), report.findings, report.model_risk)
+            verdict = update_verdict(
+                self._nodes, report.node, unix_time(self._clock), report.findings, report.model_risk
+            )
             self._report = replace(report, first_verdict=verdict)
         self._directory.mkdir(parents=True, exist_ok=True)
-        self._fresh_since_s = write_report(self._directory, self._report) - 3 * max(self._options.interval_s, SOURCE_TIMEOUT_S)
-        problems = {(finding.device, finding.rule, str(finding.severity)) for finding in self._report.findings}
+        self._fresh_since_s = write_report(self._directory, self._report) - 3 * max(
+            self._options.interval_s, SOURCE_TIMEOUT_S
+        )
+        problems = {
+            (finding.device, finding.rule, str(finding.severity))
+            for finding in self._report.findings
+        }
         problems |= _link_faults(self._report.links)
         if problems != self._announced:
             self._gatherer.announce()
             self._announced = problems
 
     def _record_failure(self, failure: Failure) -> None:
-        """Keep the telemetry of the node that caused a failure. Node 0 does that for a node that is gone."""
+        """Keep the telemetry of the node that caused a failure.
+
+        Node 0 does that for a node that is gone.
+        """
         if failure.asked_to_end:
             return
         node = self._report.node if failure.rank in self._placement.ranks else None
@@ -181,11 +273,15 @@ class NodeMonitor:
             node = self._lose(self._reviewer, failure.rank) if self._reviewer is not None else None
         if node is not None and self._options.record_mib:
             code = dict(failure.codes).get(failure.rank, 0)
-            is_fault = code < 0 or code == HANG_EXIT_CODE or bool(_DEVICE_ERROR.search(failure.error))
+            is_fault = (
+                code < 0 or code == HANG_EXIT_CODE or bool(_DEVICE_ERROR.search(failure.error))
+            )
             self._recorder_for(node).preserve(self._clock.utc(), failed=is_fault)
 
     def _lose(self, reviewer: Reviewer, rank: int) -> str | None:
-        return reviewer.lose(rank, lambda index: read_reports(self._directory, [index], self._fresh_since_s))
+        return reviewer.lose(
+            rank, lambda index: read_reports(self._directory, [index], self._fresh_since_s)
+        )
 
     def _recorder_for(self, node: str) -> Recorder:
         return Recorder(self._nodes, node, self._options.record_mib * MIB)
@@ -196,7 +292,9 @@ class NodeMonitor:
             wanted.append(self._source)
         if refresh or len({link.peer for link in prober.links}) < len(wanted):
             reports = read_reports(self._directory, wanted, self._fresh_since_s)
-            prober.set_peers({report.index: report.contact for report in reports if report.contact is not None})
+            prober.set_peers(
+                {report.index: report.contact for report in reports if report.contact is not None}
+            )
             self._baseline = read_json(self._directory / BASELINE_FILE, Baseline) or Baseline()
         prober.probe_next(self._baseline.bytes_per_s, self._source)
         if _link_faults(prober.links) != _link_faults(self._report.links):
@@ -215,7 +313,9 @@ class NodeMonitor:
             return
         if self._gatherer.take_news() or is_due:
             self._reviewed_s = now_s
-            reviewer.review([self._report, *self._gatherer.others(self._fresh_since_s, newest_of=reviewer.lost)])
+            reviewer.review(
+                [self._report, *self._gatherer.others(self._fresh_since_s, newest_of=reviewer.lost)]
+            )
             self._baseline = reviewer.baseline
 
 
@@ -224,14 +324,27 @@ def _link_faults(links: list[Link]) -> set[tuple[str, str, str]]:
 
 
 def _run_in_folder(placement: Placement) -> tuple[str, str, int] | None:
-    """Return the job's run, unless it is in a bucket. Monitors only exchange files through a file system."""
+    """Return the job's run, unless it is in a bucket.
+
+    Monitors only exchange files through a file system.
+    """
     return None if placement.run is None or is_object(placement.run[0]) else placement.run
 
 
 def _job_devices(report: NodeReport) -> list[Device]:
-    """Present ranks and links as devices, so that they are recorded and a model can learn from them."""
-    readings = [(Device(f"rank{rank}", "rank", "heartbeat"), asdict(times)) for rank, times in report.rank_times.items()]
-    readings += [(Device(f"{link.interface}:node{link.peer}", "link", "probe"), asdict(link)) for link in report.links]
+    """Present ranks and links as devices, so that they are recorded and a model can learn from
+    them.
+    """
+    readings = [
+        (Device(f"rank{rank}", "rank", "heartbeat"), asdict(times))
+        for rank, times in report.rank_times.items()
+    ]
+    readings += [
+        (Device(f"{link.interface}:node{link.peer}", "link", "probe"), asdict(link))
+        for link in report.links
+    ]
     for device, values in readings:
-        device.values = {name: values[name] for name in INDICATORS[device.kind] if values[name] is not None}
+        device.values = {
+            name: values[name] for name in INDICATORS[device.kind] if values[name] is not None
+        }
     return [device for device, _ in readings]

@@ -16,7 +16,16 @@ from msgspec import Struct
 
 from unbroken.core.failures import Failure
 from unbroken.core.intervals import to_seconds
-from unbroken.core.settings import Found, Setting, boolean, choice, number, option, settings_of, whole
+from unbroken.core.settings import (
+    Found,
+    Setting,
+    boolean,
+    choice,
+    number,
+    option,
+    settings_of,
+    whole,
+)
 from unbroken.health.files import NODES
 from unbroken.store.tiers.choose import is_object
 
@@ -59,7 +68,11 @@ def _node(value: Any) -> str:
 
 
 def _command(value: Any) -> str:
-    if not isinstance(value, str) or not (words := shlex.split(value)) or shutil.which(words[0]) is None:
+    if (
+        not isinstance(value, str)
+        or not (words := shlex.split(value))
+        or shutil.which(words[0]) is None
+    ):
         raise ValueError("give a command line whose program is on PATH or has a full path")
     return value
 
@@ -70,12 +83,20 @@ def _exporter(value: Any) -> str:
     try:
         return exporter_url(str(value)).geturl()
     except ValueError:
-        raise ValueError("give an HTTP address without credentials, such as http://localhost:9400/metrics") from None
+        raise ValueError(
+            "give an HTTP address without credentials, such as http://localhost:9400/metrics"
+        ) from None
 
 
 def _metadata_url(value: Any) -> str:
     url = urlsplit(str(value))
-    if not is_webhook(str(value)) or not url.hostname or url.port == 0 or url.username is not None or not url.path.strip("/"):
+    if (
+        not is_webhook(str(value))
+        or not url.hostname
+        or url.port == 0
+        or url.username is not None
+        or not url.path.strip("/")
+    ):
         raise ValueError("give the full HTTP address of the notice in the cloud's metadata service")
     return str(value)
 
@@ -94,9 +115,14 @@ class HealthOptions:
     """The monitor's settings. Their names in `[launch]` begin with `health_`."""
 
     interval_s: float = option(30.0, _interval, "Time between samples.")
-    dir: str | None = option(None, _directory, "Where verdicts and telemetry are kept. Default: in the run folder.")
+    dir: str | None = option(
+        None, _directory, "Where verdicts and telemetry are kept. Default: in the run folder."
+    )
     record_mib: int = option(
-        32, lambda value: whole(value, at_least=0, at_most=1 << 13), "Telemetry kept per node. 0 records none.", from_text=number
+        32,
+        lambda value: whole(value, at_least=0, at_most=1 << 13),
+        "Telemetry kept per node. 0 records none.",
+        from_text=number,
     )
     node: str | None = option(None, _node, "This node's name in all reports.")
     check: str | None = option(
@@ -108,10 +134,22 @@ class HealthOptions:
     )
     dcgm: str | None = option(None, _exporter, "A DCGM exporter to scrape.")
     model: str | None = option(None, _model, "A model from `unbroken health train`.")
-    notify: str | None = option(None, _target, "Receives each alert as JSON.", shown=lambda value: "<hidden>", is_secret=True)
+    notify: str | None = option(
+        None,
+        _target,
+        "Receives each alert as JSON.",
+        shown=lambda value: "<hidden>",
+        is_secret=True,
+    )
     migrate: bool = option(False, boolean, "Move off a node that is at risk.")
-    cordon: str | None = option(None, choice("slurm", "kubernetes"), "Keep new jobs off a node that is at risk.")
-    preemption_url: str | None = option(None, _metadata_url, "Where the cloud announces this node's preemption. A notice drains the node.")
+    cordon: str | None = option(
+        None, choice("slurm", "kubernetes"), "Keep new jobs off a node that is at risk."
+    )
+    preemption_url: str | None = option(
+        None,
+        _metadata_url,
+        "Where the cloud announces this node's preemption. A notice drains the node.",
+    )
     prepare_s: int = option(
         120,
         lambda value: whole(value, at_least=0, at_most=86400),
@@ -121,7 +159,12 @@ class HealthOptions:
 
 
 SETTINGS = (
-    Setting(name="health", default=True, help="Monitor the hardware, the network and the ranks.", check=boolean),
+    Setting(
+        name="health",
+        default=True,
+        help="Monitor the hardware, the network and the ranks.",
+        check=boolean,
+    ),
     *settings_of(HealthOptions, prefix="health_"),
 )
 
@@ -138,7 +181,8 @@ class Placement(Struct, frozen=True, kw_only=True):
         master: The address of node 0.
         scratch, link: The launcher's temporary directory and its socket.
         folder: The run's location, which spares know too.
-        run: The run folder, the lineage and the agent's first rank, once the workers have opened a run.
+        run: The run folder, the lineage and the agent's first rank, once the workers have opened a
+            run.
     """
 
     job: str
@@ -168,7 +212,9 @@ class Placement(Struct, frozen=True, kw_only=True):
         return Path(options.dir or Path(self._run_folder() or self.scratch, NODES))
 
     def _run_folder(self) -> Path | None:
-        exists = self.folder and not is_object(self.folder) and os.path.exists(f"{self.folder}/run.json")
+        exists = (
+            self.folder and not is_object(self.folder) and os.path.exists(f"{self.folder}/run.json")
+        )
         return Path(self.folder) if exists else None
 
 
@@ -181,6 +227,9 @@ class Update(Struct, frozen=True):
 
 
 def health_options(settings: Mapping[str, Found]) -> HealthOptions | None:
-    """Pick the monitor's options from the launcher's settings. Returns None if monitoring is off."""
+    """Pick the monitor's options from the launcher's settings.
+
+    Returns None if monitoring is off.
+    """
     values = {one.name: settings[f"health_{one.name}"].value for one in fields(HealthOptions)}
     return HealthOptions(**values) if settings["health"].value else None

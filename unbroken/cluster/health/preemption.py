@@ -1,4 +1,7 @@
-"""Read a cloud's preemption notice. Only the address that the user gives is contacted: no default, no proxy and no redirect."""
+"""Read a cloud's preemption notice.
+
+Only the address that the user gives is contacted: no default, no proxy and no redirect.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,10 @@ from unbroken.core.log import logger
 TIMEOUT_S = 2.0
 MAX_BYTES = 1 << 16
 ABSENT_UNTIL_NOTICE = ("/spot/instance-action", "/events/recommendations/rebalance")
-"""AWS answers these paths with 404 while there is no notice. Elsewhere, 404 suggests a wrong path."""
+"""AWS answers these paths with 404 while there is no notice.
+
+Elsewhere, 404 suggests a wrong path.
+"""
 
 AZURE_EVENTS = ("Preempt", "Terminate", "Reboot", "Redeploy")
 GOOGLE_NOTICES = {
@@ -39,7 +45,9 @@ class _Answer(msgspec.Struct):
 
 
 class NoticeReader:
-    """Understands the metadata services of AWS, Google Cloud and Azure, and tells them apart by their answers."""
+    """Understands the metadata services of AWS, Google Cloud and Azure, and tells them apart by
+    their answers.
+    """
 
     def __init__(self, url: str) -> None:
         self._url = urlsplit(url)
@@ -47,7 +55,10 @@ class NoticeReader:
         self._expects_404 = self._url.path.endswith(ABSENT_UNTIL_NOTICE)
 
     def read(self) -> str:
-        """Return the notice, or "" if there is none. Raises OSError if the service gives no valid answer."""
+        """Return the notice, or "" if there is none.
+
+        Raises OSError if the service gives no valid answer.
+        """
         path = self._url.path + (f"?{self._url.query}" if self._url.query else "")
         status, body = self._request("GET", path)
         if status == 401:  # AWS requires a session token, and it has expired
@@ -56,7 +67,11 @@ class NoticeReader:
         if status == 404:
             if not self._expects_404:
                 self._expects_404 = True
-                logger.warning("health_preemption_url gives HTTP status 404, which counts as no notice. Check its path, %s", self._url.path)
+                logger.warning(
+                    "health_preemption_url gives HTTP status 404, which counts as no notice. "
+                    "Check its path, %s",
+                    self._url.path,
+                )
             return ""
         if status == 200 and body in GOOGLE_NOTICES:
             return "the instance is about to be stopped" if GOOGLE_NOTICES[body] else ""
@@ -67,19 +82,37 @@ class NoticeReader:
 
     def _new_token(self) -> str:
         try:
-            return self._request("PUT", "/latest/api/token", {"X-aws-ec2-metadata-token-ttl-seconds": "21600"})[1].decode("latin-1")
+            return self._request(
+                "PUT", "/latest/api/token", {"X-aws-ec2-metadata-token-ttl-seconds": "21600"}
+            )[1].decode("latin-1")
         except TimeoutError:
-            raise OSError("no session token arrived. In a container on EC2, set the instance's HttpPutResponseHopLimit to 2") from None
+            raise OSError(
+                "no session token arrived. In a container on EC2, set the instance's "
+                "HttpPutResponseHopLimit to 2"
+            ) from None
 
     def _describe(self, answer: _Answer) -> str:
         if answer.events is None:
-            return f"{answer.action} at {answer.time}" if answer.action else f"rebalance recommended at {answer.rebalance_time}"
-        if events := [event for event in answer.events if event.event_type in AZURE_EVENTS]:  # they may concern other machines of the set
-            name = self._request("GET", "/metadata/instance/compute/name?api-version=2021-02-01&format=text")[1].decode()
+            return (
+                f"{answer.action} at {answer.time}"
+                if answer.action
+                else f"rebalance recommended at {answer.rebalance_time}"
+            )
+        # They may concern other machines of the set.
+        if events := [event for event in answer.events if event.event_type in AZURE_EVENTS]:
+            name = self._request(
+                "GET", "/metadata/instance/compute/name?api-version=2021-02-01&format=text"
+            )[1].decode()
             events = [event for event in events if name in event.resources]
-        return f"{events[0].event_type.lower()} at {events[0].not_before or 'any moment'}" if events else ""
+        return (
+            f"{events[0].event_type.lower()} at {events[0].not_before or 'any moment'}"
+            if events
+            else ""
+        )
 
-    def _request(self, method: str, path: str, headers: dict[str, str] | None = None) -> tuple[int, bytes]:
+    def _request(
+        self, method: str, path: str, headers: dict[str, str] | None = None
+    ) -> tuple[int, bytes]:
         connect = HTTPSConnection if self._url.scheme == "https" else HTTPConnection
         try:
             with contextlib.closing(connect(self._url.netloc, timeout=TIMEOUT_S)) as connection:

@@ -1,4 +1,5 @@
-"""Node 0's part: turn all nodes' reports into verdicts, and act on a new risk by warning, notifying and requesting a snapshot.
+"""Node 0's part: turn all nodes' reports into verdicts, and act on a new risk by warning, notifying
+and requesting a snapshot.
 
 If the user has opted in, it also requests the node's drain, and cordons it in the scheduler.
 """
@@ -25,9 +26,22 @@ from unbroken.core.unprotected import Unprotected
 from unbroken.health import drains
 from unbroken.health.files import read_json, write_json
 from unbroken.health.job.alerts import Alert, AlertHistory, decide
-from unbroken.health.job.diagnosis import Problem, bad_links, good_rates, poorly_connected, stragglers
+from unbroken.health.job.diagnosis import (
+    Problem,
+    bad_links,
+    good_rates,
+    poorly_connected,
+    stragglers,
+)
 from unbroken.health.job.migration import Decision, decide_drain
-from unbroken.health.job.reports import BASELINE_FILE, SUMMARY_FILE, Baseline, JobHealth, NodeReport, RankTimes
+from unbroken.health.job.reports import (
+    BASELINE_FILE,
+    SUMMARY_FILE,
+    Baseline,
+    JobHealth,
+    NodeReport,
+    RankTimes,
+)
 from unbroken.health.records import Finding
 from unbroken.health.verdicts import PROBATION_S, update_verdict
 
@@ -39,14 +53,31 @@ AVOID_INTERVALS = 10
 """Transfers return to a node only after it has been fine for this long."""
 MAX_UNDELIVERED = 8
 MAX_DETAILED_NODES = 1024
-"""The summary has the links and readings of the first nodes, and of as many others that are not healthy."""
-LOST = Finding("host", "failing", "node_lost", "the node was lost while it ran a job", "Check it before it is used again.")
+"""The summary has the links and readings of the first nodes, and of as many others that are not
+healthy.
+"""
+LOST = Finding(
+    "host",
+    "failing",
+    "node_lost",
+    "the node was lost while it ran a job",
+    "Check it before it is used again.",
+)
 
 
 class Reviewer:
-    """Reviews a job whose monitors meet in `directory`, and keeps the nodes' verdicts under `nodes`."""
+    """Reviews a job whose monitors meet in `directory`, and keeps the nodes' verdicts under
+    `nodes`.
+    """
 
-    def __init__(self, options: HealthOptions, placement: Placement, directory: Path, nodes: Path, clock: Clock) -> None:
+    def __init__(
+        self,
+        options: HealthOptions,
+        placement: Placement,
+        directory: Path,
+        nodes: Path,
+        clock: Clock,
+    ) -> None:
         self._options = options
         self._placement = placement
         self._directory = directory
@@ -71,13 +102,20 @@ class Reviewer:
         return self._lost.keys()
 
     def lose(self, rank: int, read: Callable[[int], Sequence[NodeReport]]) -> str | None:
-        """Mark the node of a rank as lost until a newer report arrives than `read` gives for its index. Returns its name, if known."""
+        """Mark the node of a rank as lost until a newer report arrives than `read` gives for its
+        index. Returns its name, if known.
+        """
         for report in self._members.values():
             if rank in report.ranks:
-                self._lost[report.index] = next((one for one in read(report.index) if one.node == report.node), report)
-                self._verdicts[report.node] = update_verdict(self._nodes, report.node, unix_time(self._clock), [LOST])
+                self._lost[report.index] = next(
+                    (one for one in read(report.index) if one.node == report.node), report
+                )
+                self._verdicts[report.node] = update_verdict(
+                    self._nodes, report.node, unix_time(self._clock), [LOST]
+                )
                 if base := self._placement.shared_directory(self._options):
-                    with contextlib.suppress(OSError):  # a launcher that is still alive enrols again
+                    # A launcher that is still alive enrols again.
+                    with contextlib.suppress(OSError):
                         drains.launcher_path(base, report.node).unlink()
                 return report.node
         return None
@@ -86,7 +124,9 @@ class Reviewer:
         """Judge the current reports, raise the alert that is due and publish the result."""
         now_s = unix_time(self._clock)
         reports = [report for report in reports if report != self._lost.get(report.index)]
-        problems = [Problem(report.node, finding) for report in reports for finding in report.findings]
+        problems = [
+            Problem(report.node, finding) for report in reports for finding in report.findings
+        ]
         problems += self._confirmed([*stragglers(reports), *bad_links(reports)])
         findings = defaultdict(list)
         for node, finding in problems:
@@ -101,77 +141,154 @@ class Reviewer:
             self._consider_draining(now_s, reports)
 
         self.baseline = Baseline(good_rates(reports), self._avoided(reports))
-        silent = sorted(set(range(self._placement.num_nodes)) - {report.index for report in reports})
-        unhealthy = [report.node for report in reports if self._verdicts[report.node].state != "healthy"]
-        detailed = {*(report.node for report in reports[:MAX_DETAILED_NODES]), *unhealthy[:MAX_DETAILED_NODES]}
+        silent = sorted(
+            set(range(self._placement.num_nodes)) - {report.index for report in reports}
+        )
+        unhealthy = [
+            report.node for report in reports if self._verdicts[report.node].state != "healthy"
+        ]
+        detailed = {
+            *(report.node for report in reports[:MAX_DETAILED_NODES]),
+            *unhealthy[:MAX_DETAILED_NODES],
+        }
         summary = JobHealth(
             checked_s=now_s,
             nodes=list(self._verdicts.values()),
             silent=silent,
             link_faults=findings[""],
             rank_times=self._latest_times(reports),
-            links={report.node: report.links if report.node in detailed else [] for report in reports},
+            links={
+                report.node: report.links if report.node in detailed else [] for report in reports
+            },
             ranks={report.node: report.ranks for report in reports},
-            silent_names={index: self._members[index].node for index in silent if index in self._members and index not in self._lost},
-            readings={report.node: report.readings for report in reports if report.readings and report.node in detailed},
+            silent_names={
+                index: self._members[index].node
+                for index in silent
+                if index in self._members and index not in self._lost
+            },
+            readings={
+                report.node: report.readings
+                for report in reports
+                if report.readings and report.node in detailed
+            },
             telemetry=str(self._nodes.absolute()),
             unchecked=dict(Counter(part for report in reports for part in report.unchecked)),
         )
-        for name, record in ((HISTORY_FILE, self._history), (BASELINE_FILE, self.baseline), (SUMMARY_FILE, summary)):
+        for name, record in (
+            (HISTORY_FILE, self._history),
+            (BASELINE_FILE, self.baseline),
+            (SUMMARY_FILE, summary),
+        ):
             write_json(self._directory / name, record)
 
     def review_protection(self, problem: Unprotected | None) -> None:
-        """Notify once when the run's snapshots begin to be rejected. The worker has logged and journalled it."""
+        """Notify once when the run's snapshots begin to be rejected.
+
+        The worker has logged and journalled it.
+        """
         if problem is not None and not self._is_unprotected and self._options.notify:
-            alert = asdict(Alert(str(problem), "failing", [], snapshot=False)) | {"unprotected": problem}
-            notify(self._options.notify, alert | {"time": self._clock.utc(), "run": self._placement.folder or None})
+            alert = asdict(Alert(str(problem), "failing", [], snapshot=False)) | {
+                "unprotected": problem
+            }
+            notify(
+                self._options.notify,
+                alert | {"time": self._clock.utc(), "run": self._placement.folder or None},
+            )
         self._is_unprotected = problem is not None
 
     def _latest_times(self, reports: Sequence[NodeReport]) -> dict[int, RankTimes]:
-        """Keep a rank's last times while its worker is down. Otherwise the last summary of a job would lack the ranks that exit first."""
-        kept = {rank: self._rank_times[rank] for report in reports for rank in report.ranks if rank in self._rank_times}
-        self._rank_times = kept | {rank: times for report in reports for rank, times in report.rank_times.items()}
+        """Keep a rank's last times while its worker is down.
+
+        Otherwise the last summary of a job would lack the ranks that exit first.
+        """
+        kept = {
+            rank: self._rank_times[rank]
+            for report in reports
+            for rank in report.ranks
+            if rank in self._rank_times
+        }
+        self._rank_times = kept | {
+            rank: times for report in reports for rank, times in report.rank_times.items()
+        }
         return self._rank_times
 
     def _avoided(self, reports: Sequence[NodeReport]) -> frozenset[int]:
         now_s = self._clock.monotonic()
-        nodes = poorly_connected(reports) | {report.node for report in reports if self._verdicts[report.node].state == "failing"}
-        self._avoided_until_s |= dict.fromkeys(nodes, now_s + AVOID_INTERVALS * self._options.interval_s)
-        return frozenset(report.ranks[0] for report in reports if now_s < self._avoided_until_s.get(report.node, now_s))
+        nodes = poorly_connected(reports) | {
+            report.node for report in reports if self._verdicts[report.node].state == "failing"
+        }
+        self._avoided_until_s |= dict.fromkeys(
+            nodes, now_s + AVOID_INTERVALS * self._options.interval_s
+        )
+        return frozenset(
+            report.ranks[0]
+            for report in reports
+            if now_s < self._avoided_until_s.get(report.node, now_s)
+        )
 
     def _confirmed(self, problems: list[Problem]) -> list[Problem]:
         now_s = self._clock.monotonic()
-        self._first_seen_s = {problem.key: self._first_seen_s.get(problem.key, now_s) for problem in problems}
-        return [problem for problem in problems if now_s - self._first_seen_s[problem.key] >= CONFIRM_INTERVALS * self._options.interval_s]
+        self._first_seen_s = {
+            problem.key: self._first_seen_s.get(problem.key, now_s) for problem in problems
+        }
+        return [
+            problem
+            for problem in problems
+            if now_s - self._first_seen_s[problem.key]
+            >= CONFIRM_INTERVALS * self._options.interval_s
+        ]
 
-    def _update_verdicts(self, now_s: float, reports: Sequence[NodeReport], findings: dict[str, list[Finding]]) -> None:
+    def _update_verdicts(
+        self, now_s: float, reports: Sequence[NodeReport], findings: dict[str, list[Finding]]
+    ) -> None:
         known = {report.node for report in self._members.values()}
-        healthy = {node: verdict for node, verdict in self._verdicts.items() if verdict.state == "healthy"}
+        healthy = {
+            node: verdict for node, verdict in self._verdicts.items() if verdict.state == "healthy"
+        }
         for report in reports:
             first = report.first_verdict
-            if first is not None and first.state == "healthy" and report.node not in self._verdicts and report.node not in known:
+            if (
+                first is not None
+                and first.state == "healthy"
+                and report.node not in self._verdicts
+                and report.node not in known
+            ):
                 healthy[report.node] = first
         self._verdicts = {
             node: verdict
             for node, verdict in self._verdicts.items()
-            if verdict.at(now_s).state != "healthy" and now_s - verdict.since_s < PROBATION_S["failing"]
+            if verdict.at(now_s).state != "healthy"
+            and now_s - verdict.since_s < PROBATION_S["failing"]
         }
         for report in reports:
             self._members[report.index] = report
             self._lost.pop(report.index, None)
             verdict, own = healthy.get(report.node), findings[report.node]
-            if verdict is None or verdict.updated(now_s, own, report.model_risk) != verdict:  # most nodes need no file access
+            # Most nodes need no file access.
+            if verdict is None or verdict.updated(now_s, own, report.model_risk) != verdict:
                 verdict = update_verdict(self._nodes, report.node, now_s, own, report.model_risk)
             self._verdicts[report.node] = verdict
             if verdict.state == "probation" and report.node not in known:
-                logger.warning("health: %s is on probation after: %s", report.node, verdict.reasons[0].reason)
+                logger.warning(
+                    "health: %s is on probation after: %s", report.node, verdict.reasons[0].reason
+                )
 
     def _alert(self, alert: Alert) -> None:
         placement, options = self._placement, self._options
-        facts = asdict(alert) | {"snapshot": alert.snapshot and placement.run is not None and placement.index == 0}
+        facts = asdict(alert) | {
+            "snapshot": alert.snapshot and placement.run is not None and placement.index == 0
+        }
         advice = " Requesting a snapshot." if facts["snapshot"] else ""
-        live = [node for node in alert.nodes if all(node != lost.node for lost in self._lost.values())]
-        if alert.snapshot and live and placement.min_nodes and not options.migrate and (base := placement.shared_directory(options)):
+        live = [
+            node for node in alert.nodes if all(node != lost.node for lost in self._lost.values())
+        ]
+        if (
+            alert.snapshot
+            and live
+            and placement.min_nodes
+            and not options.migrate
+            and (base := placement.shared_directory(options))
+        ):
             advice += f" To move the job off the node: unbroken drain {base} {live[0]}"
         self._report(f"WARNING: health: {alert.text}{advice}", facts)
 
@@ -183,11 +300,19 @@ class Reviewer:
         requests = drains.read_drains(base)
         drained_s = read_json(self._directory / DRAINED_FILE, dict[str, float]) or {}
         training = {report.node for report in reports}
-        spares = drains.spares(drains.read_roster(base, now_s, without=training), requests) if options.migrate else []
+        spares = (
+            drains.spares(drains.read_roster(base, now_s, without=training), requests)
+            if options.migrate
+            else []
+        )
         decision = decide_drain(
             now_s,
             drained_s,
-            [verdict for verdict in verdicts if verdict.node not in requests and (options.migrate or verdict.state == "failing")],
+            [
+                verdict
+                for verdict in verdicts
+                if verdict.node not in requests and (options.migrate or verdict.state == "failing")
+            ],
             num_nodes=self._placement.num_nodes,
             has_spare=any(spare.state in ("healthy", "probation") for spare in spares),
             confirm_s=CONFIRM_INTERVALS * options.interval_s,
@@ -196,13 +321,21 @@ class Reviewer:
             return
         if decision.held_back:
             self._held_back = decision.node, decision.held_back
-            text = f"{decision.node} is not drained automatically: {decision.held_back}. To drain it: unbroken drain {base} {decision.node}"
+            text = (
+                f"{decision.node} is not drained automatically: {decision.held_back}. To drain "
+                f"it: unbroken drain {base} {decision.node}"
+            )
             self._report_action("hold", decision, text)
             return
-        write_json(self._directory / DRAINED_FILE, drained_s | {decision.node: now_s})  # first, so that no error can lift the rate limit
-        scheduler = self._cordon(decision)  # before the move, which ends this reviewer if it is node 0's
+        # First, so that no error can lift the rate limit.
+        write_json(self._directory / DRAINED_FILE, drained_s | {decision.node: now_s})
+        # Before the move, which ends this reviewer if it is node 0's.
+        scheduler = self._cordon(decision)
         if options.migrate:
-            drains.write(base, drains.Drain(decision.node, decision.reason, "risk", now_s, scheduler=scheduler))
+            drains.write(
+                base,
+                drains.Drain(decision.node, decision.reason, "risk", now_s, scheduler=scheduler),
+            )
 
     def _cordon(self, decision: Decision) -> str:
         """Return the scheduler in which the node is now cordoned, or ""."""
@@ -211,21 +344,37 @@ class Reviewer:
         try:
             cordon(scheduler, decision.node, decision.reason)
         except OSError as error:
-            self._report_action("cordon_failed", decision, f"{decision.node} could not be {SCHEDULERS[scheduler]}: {error}.")
+            self._report_action(
+                "cordon_failed",
+                decision,
+                f"{decision.node} could not be {SCHEDULERS[scheduler]}: {error}.",
+            )
             return ""
-        self._report_action("cordon", decision, f"{decision.node} is {SCHEDULERS[scheduler]}, because {decision.reason}.")
+        self._report_action(
+            "cordon",
+            decision,
+            f"{decision.node} is {SCHEDULERS[scheduler]}, because {decision.reason}.",
+        )
         return scheduler
 
     def _report_action(self, action: str, decision: Decision, text: str) -> None:
-        self._report(f"health: {text}", {"action": action, "text": text, "nodes": [decision.node], "reason": decision.reason})
+        self._report(
+            f"health: {text}",
+            {"action": action, "text": text, "nodes": [decision.node], "reason": decision.reason},
+        )
 
     def _report(self, line: str, facts: dict[str, Any]) -> None:
         """Log, journal and notify."""
         logger.warning("%s", line)
-        self._undelivered.append(Note(name=HEALTH.name, at={"alert": self._clock.monotonic()}, facts=facts))
+        self._undelivered.append(
+            Note(name=HEALTH.name, at={"alert": self._clock.monotonic()}, facts=facts)
+        )
         self._deliver()
         if self._options.notify:
-            notify(self._options.notify, facts | {"time": self._clock.utc(), "run": self._placement.folder or None})
+            notify(
+                self._options.notify,
+                facts | {"time": self._clock.utc(), "run": self._placement.folder or None},
+            )
 
     def _deliver(self) -> None:
         if self._undelivered and ask_agent(self._placement.run, self._undelivered) is not None:

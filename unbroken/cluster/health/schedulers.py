@@ -1,4 +1,7 @@
-"""Keep new jobs off a node: drain it in Slurm, or cordon it in Kubernetes. Neither ends the jobs that are running there."""
+"""Keep new jobs off a node: drain it in Slurm, or cordon it in Kubernetes.
+
+Neither ends the jobs that are running there.
+"""
 
 from __future__ import annotations
 
@@ -24,13 +27,27 @@ def cordon(scheduler: str, node: str, reason: str | None) -> None:
         OSError: The scheduler could not be reached, or refused.
     """
     if scheduler == "slurm":
-        change = ["State=UNDRAIN"] if reason is None else ["State=DRAIN", f"Reason=unbroken: {' '.join(reason.split())}"]
-        _run(["scontrol", "update", f"NodeName={node}", *change], "It needs Slurm's operator rights")
+        change = (
+            ["State=UNDRAIN"]
+            if reason is None
+            else ["State=DRAIN", f"Reason=unbroken: {' '.join(reason.split())}"]
+        )
+        _run(
+            ["scontrol", "update", f"NodeName={node}", *change], "It needs Slurm's operator rights"
+        )
         return
-    patch = msgspec.json.encode({"metadata": {"annotations": {"unbroken/reason": reason}}, "spec": {"unschedulable": reason is not None}})
+    patch = msgspec.json.encode(
+        {
+            "metadata": {"annotations": {"unbroken/reason": reason}},
+            "spec": {"unschedulable": reason is not None},
+        }
+    )
     fix = "It needs the right to patch nodes, and health_node set to spec.nodeName"
     if shutil.which("kubectl") or not environment("KUBERNETES_SERVICE_HOST"):
-        _run(["kubectl", "patch", "--type=merge", f"--patch={patch.decode()}", "--", "node", node], fix)
+        _run(
+            ["kubectl", "patch", "--type=merge", f"--patch={patch.decode()}", "--", "node", node],
+            fix,
+        )
     elif (status := _patch_from_pod(node, patch)) != 200:
         raise OSError(f"the Kubernetes API server answered with HTTP status {status}. {fix}")
 
@@ -45,18 +62,31 @@ def _run(command: list[str], fix: str) -> None:
 
 
 def _patch_from_pod(node: str, patch: bytes) -> int:
-    """Patch a node with the pod's service account, because training images seldom contain kubectl. Returns the HTTP status."""
+    """Patch a node with the pod's service account, because training images seldom contain kubectl.
+
+    Returns the HTTP status.
+    """
     import ssl
     from http.client import HTTPException, HTTPSConnection
 
-    headers = {"Authorization": f"Bearer {(SERVICE_ACCOUNT / 'token').read_text().strip()}", "Content-Type": "application/merge-patch+json"}
+    headers = {
+        "Authorization": f"Bearer {(SERVICE_ACCOUNT / 'token').read_text().strip()}",
+        "Content-Type": "application/merge-patch+json",
+    }
     host = environment("KUBERNETES_SERVICE_HOST")
     port = int(environment("KUBERNETES_SERVICE_PORT", "443"))
-    connection = HTTPSConnection(host, port, timeout=TIMEOUT_S, context=ssl.create_default_context(cafile=SERVICE_ACCOUNT / "ca.crt"))
+    connection = HTTPSConnection(
+        host,
+        port,
+        timeout=TIMEOUT_S,
+        context=ssl.create_default_context(cafile=SERVICE_ACCOUNT / "ca.crt"),
+    )
     try:
         connection.request("PATCH", f"/api/v1/nodes/{quote(node, safe='')}", patch, headers)
         return connection.getresponse().status
     except HTTPException as error:
-        raise OSError(f"the Kubernetes API server gave no valid answer ({type(error).__name__})") from None
+        raise OSError(
+            f"the Kubernetes API server gave no valid answer ({type(error).__name__})"
+        ) from None
     finally:
         connection.close()

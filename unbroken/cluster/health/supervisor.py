@@ -1,4 +1,7 @@
-"""Run the health monitor beside a launcher, and keep it informed. The launcher's main thread only starts and closes this."""
+"""Run the health monitor beside a launcher, and keep it informed.
+
+The launcher's main thread only starts and closes this.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,9 @@ EXIT_TIMEOUT_S = 2.0
 
 
 class HealthSupervisor:
-    """Starts the monitor from a daemon thread, and restarts it if it dies. A second thread runs the `Drainer`.
+    """Starts the monitor from a daemon thread, and restarts it if it dies.
+
+    A second thread runs the `Drainer`.
 
     Args:
         options: The monitor's settings.
@@ -47,11 +52,24 @@ class HealthSupervisor:
         self._process: subprocess.Popen[bytes] | None = None
         self._closing = threading.Event()
         delay_s = min(START_DELAY_S, options.interval_s)
-        monitoring = "health monitor", self._run_monitor, self._closing, delay_s, "this node is no longer monitored"
-        self._thread = threading.Thread(target=supervise, args=monitoring, name="health supervisor", daemon=True)
+        monitoring = (
+            "health monitor",
+            self._run_monitor,
+            self._closing,
+            delay_s,
+            "this node is no longer monitored",
+        )
+        self._thread = threading.Thread(
+            target=supervise, args=monitoring, name="health supervisor", daemon=True
+        )
         self._thread.start()
         drainer = Drainer(options, publish, SystemClock())
-        self._drainer = threading.Thread(target=drainer.run, args=(placement, self._closing, delay_s), name="drainer", daemon=True)
+        self._drainer = threading.Thread(
+            target=drainer.run,
+            args=(placement, self._closing, delay_s),
+            name="drainer",
+            daemon=True,
+        )
         self._drainer.start()
 
     def close(self) -> None:
@@ -70,8 +88,12 @@ class HealthSupervisor:
             while process.poll() is None and not is_last:
                 is_last = self._closing.is_set()
                 placement = self._placement()
-                if placement is not None and ((failures := self._new_failures()) or placement != sent):
-                    pipe.write(msgspec.json.encode(Update(self._options, placement, failures)) + b"\n")
+                if placement is not None and (
+                    (failures := self._new_failures()) or placement != sent
+                ):
+                    pipe.write(
+                        msgspec.json.encode(Update(self._options, placement, failures)) + b"\n"
+                    )
                     pipe.flush()
                     sent = placement
                 self._closing.wait(min(POLL_S, self._options.interval_s))
@@ -79,6 +101,10 @@ class HealthSupervisor:
 
     def _new_failures(self) -> tuple[Failure, ...]:
         recent = self._failures()[-MAX_FAILURES_SENT:]
-        new = tuple(replace(failure, message="") for failure in recent if failure.at_s not in self._sent_failures)
+        new = tuple(
+            replace(failure, message="")
+            for failure in recent
+            if failure.at_s not in self._sent_failures
+        )
         self._sent_failures = {failure.at_s for failure in recent}
         return new

@@ -1,1 +1,4 @@
-"""One node's launcher: it watches its workers, and starts and stops them. Start reading at `loop.py`."""
+"""One node's launcher: it watches its workers, and starts and stops them.
+
+Start reading at `loop.py`.
+"""

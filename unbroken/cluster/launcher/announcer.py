@@ -21,8 +21,9 @@ from unbroken.planner.board import RENEW_S, advanced
 from unbroken.planner.launches import LaunchRecorder
 
 NO_RUN_WARNING = (
-    "WARNING: the script had not opened an unbroken run, and is restarted from its first line. Unless it loads its own checkpoint, it "
-    "begins at step 0 and may overwrite that checkpoint. Pass --max-restarts 0 to turn restarts off"
+    "WARNING: the script had not opened an unbroken run, and is restarted from its first line. "
+    "Unless it loads its own checkpoint, it begins at step 0 and may overwrite that checkpoint. "
+    "Pass --max-restarts 0 to turn restarts off"
 )
 
 
@@ -34,7 +35,12 @@ class Announcer:
     """
 
     def __init__(
-        self, monitor: ProgressMonitor, launches: LaunchRecorder, bulletin: Bulletin | None, clock: Clock, say: Callable[[str], None]
+        self,
+        monitor: ProgressMonitor,
+        launches: LaunchRecorder,
+        bulletin: Bulletin | None,
+        clock: Clock,
+        say: Callable[[str], None],
     ) -> None:
         self.num_restarts = 0
         self.excluded: tuple[Move, ...] = ()
@@ -63,7 +69,11 @@ class Announcer:
         before = self.excluded
         self.excluded = tuple(excluded(job.moves))
         for move in self.excluded:
-            if move not in before and (job.failure is None or move != job.failure.move) and move.outcome not in job.reason:
+            if (
+                move not in before
+                and (job.failure is None or move != job.failure.move)
+                and move.outcome not in job.reason
+            ):
                 self._say(f"{move.outcome}: {move.reason}")
         if is_training:
             self._over = job.waiting
@@ -71,12 +81,15 @@ class Announcer:
         if job.standstill is not None and job.phase == "running":
             waiting = job.standstill.waiting
         if (waiting, self.excluded) != (self._board.waiting, self._board.excluded):
-            self._board = Board(time_s=unix_time(self._clock), waiting=waiting, excluded=self.excluded)
+            self._board = Board(
+                time_s=unix_time(self._clock), waiting=waiting, excluded=self.excluded
+            )
         self._launches.post(self._board)
         # The agent would still show a wait for an exit when this launcher has gone.
         if job.standstill is None or job.standstill.cause.stage != "exit":
             self._post_to_agent()
-        # An empty board removes the stored one. A launcher that supervises another would remove that one's.
+        # An empty board removes the stored one. A launcher that supervises another would remove
+        # that one's.
         has_news = self._board != Board() or self._monitor.has_own_run
         if self._bulletin is not None:
             self._bulletin.post(self._board if node.holds_run and has_news else None)
@@ -92,8 +105,19 @@ class Announcer:
             self._posted = Posted(time_s=board.time_s, waiting=board.waiting)
             self._monitor.send(self._posted)
 
-    def recovered(self, job: JobState, node: NodeState, detected_s: float | None, *, is_alone: bool, has_coordinator: bool) -> None:
-        """Record that workers have started again. `has_coordinator`: this node had rank 0 in the last round too."""
+    def recovered(
+        self,
+        job: JobState,
+        node: NodeState,
+        detected_s: float | None,
+        *,
+        is_alone: bool,
+        has_coordinator: bool,
+    ) -> None:
+        """Record that workers have started again.
+
+        `has_coordinator`: this node had rank 0 in the last round too.
+        """
         failure, respawn_s = job.failure, self._clock.monotonic()
         at = {"detect": detected_s or respawn_s, "respawn": respawn_s}
         self.num_restarts += 1
@@ -104,16 +128,28 @@ class Announcer:
             self._monitor.note(RECOVERY, at, facts)
         elif node.index == 0 and (job.run or self._monitor.directory):
             self._monitor.note_for_next_agent(RECOVERY, at, facts)
-        if self.num_restarts == 1 and self._monitor.directory is None and not job.run and job.waiting is None:
+        if (
+            self.num_restarts == 1
+            and self._monitor.directory is None
+            and not job.run
+            and job.waiting is None
+        ):
             self._say(NO_RUN_WARNING)
         who = f"rank {', '.join(map(str, job.lost))}" if job.lost else "workers"
         after = "they stopped" if failure is None else "the failure was seen"
         self._say(f"{who} started again {(respawn_s - at['detect']) * 1000:.0f} ms after {after}")
 
     def joined(self, job: JobState, node: NodeState) -> None:
-        """Record the failure in whose place this spare has got rank 0. No other launcher can reach the journal."""
+        """Record the failure in whose place this spare has got rank 0.
+
+        No other launcher can reach the journal.
+        """
         if job.failure is not None and job.run and node.index == 0:
-            facts = {"attempt": job.round} | _facts_of(job.failure, node.host) | _changes(job, is_alone=False)
+            facts = (
+                {"attempt": job.round}
+                | _facts_of(job.failure, node.host)
+                | _changes(job, is_alone=False)
+            )
             self._monitor.note_for_next_agent(RECOVERY, {"respawn": self._clock.monotonic()}, facts)
 
 
@@ -131,7 +167,10 @@ def _changes(job: JobState, *, is_alone: bool) -> dict[str, Any]:
     """Return what the journal's event says about the nodes and devices of the new round."""
     failure, facts = job.failure, dict[str, Any]()
     if not is_alone:
-        facts |= {"nodes": len(job.members), "node_lost": failure is not None and failure.is_node_lost}
+        facts |= {
+            "nodes": len(job.members),
+            "node_lost": failure is not None and failure.is_node_lost,
+        }
     if failure is not None and failure.node:
         facts["node"] = failure.node
     if failure is not None and failure.move is not None and failure.evicted:

@@ -1,7 +1,9 @@
-"""Find out, before any worker starts, whether all tasks of a Slurm step attach the same command to the same folder.
+"""Find out, before any worker starts, whether all tasks of a Slurm step attach the same command to
+the same folder.
 
-`task_vote` would find that out too late: a script that expects all its ranks, as Lightning's does, fails before it opens a run.
-The tasks meet at a `TCPStore` on the first one, which holds no secret and no command.
+`task_vote` would find that out too late: a script that expects all its ranks, as Lightning's does,
+fails before it opens a run. The tasks meet at a `TCPStore` on the first one, which holds no secret
+and no command.
 """
 
 from __future__ import annotations
@@ -36,7 +38,9 @@ _LATE = "late"
 class AttachedTasks:
     """One task's part in the decision."""
 
-    def __init__(self, step: Step, argv: Sequence[str], directory: str, timeouts: Timeouts, clock: Clock) -> None:
+    def __init__(
+        self, step: Step, argv: Sequence[str], directory: str, timeouts: Timeouts, clock: Clock
+    ) -> None:
         self._step = step
         self._directory = directory
         self._timeouts = timeouts
@@ -46,32 +50,44 @@ class AttachedTasks:
         self._deadline_s = clock.monotonic() + self._patience_s
 
     def are_one_job(self, say: Callable[[str], None]) -> bool:
-        """Wait for the other tasks, and return the decision. Tasks that cannot reach each other are separate jobs."""
+        """Wait for the other tasks, and return the decision.
+
+        Tasks that cannot reach each other are separate jobs.
+        """
         result, problem = _LATE, f"not all tasks answered within {self._patience_s:g} s"
         try:
             result = self._host() if self._step.is_first else self._join()
         except ERRORS as error:
             problem = str(error).partition("\n")[0]
         if result == _LATE:
-            fix = f"Pass --nnodes {len(self._step.tasks)} for one job, or --standalone for separate ones"
+            fix = (
+                f"Pass --nnodes {len(self._step.tasks)} for one job, or --standalone for separate "
+                "ones"
+            )
             say(f"the Slurm tasks could not compare their run folders ({problem}). {fix}")
         return result == _TOGETHER
 
     def _host(self) -> str:
-        store = PrefixStore(self._step.name, serve(self._step.first_address(), self._step.port(2), self._timeouts))
+        store = PrefixStore(
+            self._step.name, serve(self._step.first_address(), self._step.port(2), self._timeouts)
+        )
         with proof_of_sharing(self._directory) as proof:
             store.set("proof", proof)
             store.set("command", self._command)
             result = self._result(store)
-        self._wait_until(lambda: store.add("informed", 0) == sum(self._step.tasks) - 1)  # the store ends with this call
+        # The store ends with this call.
+        self._wait_until(lambda: store.add("informed", 0) == sum(self._step.tasks) - 1)
         return result
 
     def _join(self) -> str:
         host, port = self._step.first_address(), self._step.port(2)
-        if not self._wait_until(lambda: self._is_listening(host, port)):  # TCPStore would log each attempt
+        # TCPStore would log each attempt.
+        if not self._wait_until(lambda: self._is_listening(host, port)):
             return _LATE
         timeout = timedelta(seconds=self._timeouts.node_s)
-        store: Any = PrefixStore(self._step.name, TCPStore(host, port, wait_for_workers=False, timeout=timeout))
+        store: Any = PrefixStore(
+            self._step.name, TCPStore(host, port, wait_for_workers=False, timeout=timeout)
+        )
         is_same = store.get("command").decode() == self._command
         is_shared = os.path.exists(store.get("proof") or b"/")
         if not (is_same and is_shared):
@@ -88,7 +104,10 @@ class AttachedTasks:
         return str(store.compare_set("result", "", _LATE).decode())
 
     def _is_listening(self, host: str, port: int) -> bool:
-        with contextlib.suppress(OSError), socket.create_connection((host, port), self._timeouts.suspect_s):
+        with (
+            contextlib.suppress(OSError),
+            socket.create_connection((host, port), self._timeouts.suspect_s),
+        ):
             return True
         return False
 

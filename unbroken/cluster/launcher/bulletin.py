@@ -1,4 +1,7 @@
-"""Pass the job's `Board` on to the run folder and the webhook. A thread does that, because the storage may be what the job waits for."""
+"""Pass the job's `Board` on to the run folder and the webhook.
+
+A thread does that, because the storage may be what the job waits for.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,9 @@ class Bulletin:
         notify: Delivers an alert to `health_notify`, if that is set.
     """
 
-    def __init__(self, location: Callable[[], str], notify: Callable[[object], None] | None, clock: Clock) -> None:
+    def __init__(
+        self, location: Callable[[], str], notify: Callable[[object], None] | None, clock: Clock
+    ) -> None:
         self._location = location
         self._notify = notify
         self._clock = clock
@@ -68,7 +73,8 @@ class Bulletin:
             self._alert(board, announced, location)
             announced = board
             if location and (board.waiting is not None or (location, board) != written):
-                with contextlib.suppress(UnbrokenError, OSError, ValueError, ImportError):  # the next turn tries again
+                # The next turn tries again.
+                with contextlib.suppress(UnbrokenError, OSError, ValueError, ImportError):
                     tier = tier_at(location, retry_s=0, timeout_s=STORAGE_TIMEOUT_S)
                     write_board(tier, advanced(board, unix_time(self._clock)))
                     written = location, board
@@ -77,10 +83,18 @@ class Bulletin:
         if self._notify is None:
             return
         new = [move for move in board.excluded if move not in before.excluded]
-        alerts = [Alert(f"{move.outcome}: {move.reason}", "failing", [move.part.node], snapshot=False) for move in new]
+        alerts = [
+            Alert(f"{move.outcome}: {move.reason}", "failing", [move.part.node], snapshot=False)
+            for move in new
+        ]
         if _has_lasted(board) and not _has_lasted(before):
             alerts.append(Alert(f"The job is {board.waiting}", "suspect", [], snapshot=False))
-        facts = {"waiting": board.waiting, "excluded": new, "time": self._clock.utc(), "run": location or None}
+        facts = {
+            "waiting": board.waiting,
+            "excluded": new,
+            "time": self._clock.utc(),
+            "run": location or None,
+        }
         for alert in alerts:
             self._notify(msgspec.to_builtins(alert) | facts)
 

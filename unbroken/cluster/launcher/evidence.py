@@ -1,4 +1,6 @@
-"""Describe how this node's workers failed, from their exit codes, their error files and the agent's view of the run."""
+"""Describe how this node's workers failed, from their exit codes, their error files and the agent's
+view of the run.
+"""
 
 from __future__ import annotations
 
@@ -33,19 +35,25 @@ from unbroken.diagnosis.error_rules import NO_SPACE
 from unbroken.diagnosis.hangs import Late
 
 _STORE_ERROR = re.compile(r"(unbroken\.core\.errors\.)?(Permanent|Transient): ")
-"""These names say whether one request is worth repeating, which would mislead in an error that is being waited out."""
+"""These names say whether one request is worth repeating, which would mislead in an error that is
+being waited out.
+"""
 
 WEDGED_S = 15.0
 """The watchdog needs a few seconds to write the stacks and to have the last step rescued."""
 
 NOT_REOPENED = (
-    "The program has ended before its training loop, so the training is unfinished. If it refuses its own earlier output, add its option "
-    "to resume or to overwrite, and start the command again. The run continues from its last snapshot."
+    "The program has ended before its training loop, so the training is unfinished. If it refuses "
+    "its own earlier output, add its option to resume or to overwrite, and start the command "
+    "again. The run continues from its last snapshot."
 )
 
 
 class Evidence:
-    """Collects what the leader's restart policy needs to know of this node. Call `started` whenever workers have been started."""
+    """Collects what the leader's restart policy needs to know of this node.
+
+    Call `started` whenever workers have been started.
+    """
 
     def __init__(self, pool: WorkerPool, monitor: ProgressMonitor) -> None:
         self._pool = pool
@@ -57,7 +65,9 @@ class Evidence:
         self._oom_kills = oom_kills()
 
     def started(self) -> None:
-        """Note that a generation which the agent has shown before is not that of the present workers."""
+        """Note that a generation which the agent has shown before is not that of the present
+        workers.
+        """
         self._before = self._latest
         self._pool.links.attempt = Attempt()
         self._is_hung = False
@@ -69,46 +79,74 @@ class Evidence:
         return self._is_new(progress) and (progress.applied or 0) > (progress.base or 0)
 
     def is_wedged(self, now_s: float) -> bool:
-        """Return True if the watchdog has ended the workers a while ago, and none has exited. A file server's clients are left to wait."""
+        """Return True if the watchdog has ended the workers a while ago, and none has exited.
+
+        A file server's clients are left to wait.
+        """
         if now_s - self._looked_s < WEDGED_S:
             return False
         progress, was_hung = self._monitor.progress(), self._is_hung
         is_storage = progress.late is not None and progress.late.kind == "storage"
-        self._looked_s, self._is_hung = now_s, self._is_new(progress) and bool(progress.hang) and not is_storage
+        self._looked_s, self._is_hung = (
+            now_s,
+            self._is_new(progress) and bool(progress.hang) and not is_storage,
+        )
         return was_hung and self._is_hung
 
     def is_repeat(self, previous: Failure | None) -> bool:
         """Return True if workers have raised an error without getting past the previous failure."""
         codes = self._pool.codes.values()
-        if previous is None or any(code < 0 or code in (HANG_EXIT_CODE, *FINAL_EXIT_CODES) for code in codes):
+        if previous is None or any(
+            code < 0 or code in (HANG_EXIT_CODE, *FINAL_EXIT_CODES) for code in codes
+        ):
             return False
         progress = self._monitor.progress()
-        return not self._is_new(progress) or (progress.applied or 0) < (previous.step or 0) or not self.has_stepped()
+        return (
+            not self._is_new(progress)
+            or (progress.applied or 0) < (previous.step or 0)
+            or not self.has_stepped()
+        )
 
     def only_mistakes(self, codes: Mapping[int, int]) -> bool:
-        """Return True if all these failures are programming errors that would recur, and this launch has completed no step."""
+        """Return True if all these failures are programming errors that would recur, and this
+        launch has completed no step.
+        """
         if self._pool.setup.config.max_nodes > 1 or self._before.generation is not None:
             return False
         # A script without a run may have done any number of steps.
         kinds = MISTAKES if self._monitor.directory is None else EARLY_MISTAKES
         files = self._pool.logs.files.error_files
-        return all(is_mistake(code, files.get(local, ""), kinds) for local, code in codes.items()) and not self._monitor.has_trained()
+        return (
+            all(is_mistake(code, files.get(local, ""), kinds) for local, code in codes.items())
+            and not self._monitor.has_trained()
+        )
 
     def hear_late_ranks(self, clock: Clock) -> None:
         """If a collective has timed out, get the stacks of the workers that still run."""
-        hear_late_ranks(self._pool.logs.files.error_files.values(), [one.pid for one in self._pool.living.values()], clock)
+        hear_late_ranks(
+            self._pool.logs.files.error_files.values(),
+            [one.pid for one in self._pool.living.values()],
+            clock,
+        )
 
-    def failure(self, causes: dict[int, int], detected_s: float, hang: Late | None = None) -> Failure:
-        """Describe the failures in `causes`, by local rank. Without any, the result still has the step that the workers had reached.
+    def failure(
+        self, causes: dict[int, int], detected_s: float, hang: Late | None = None
+    ) -> Failure:
+        """Describe the failures in `causes`, by local rank.
 
-        A worker that had reported its error but was still on its way out when we killed it counts as failed: often it is the cause.
-        `hang` is the diagnosis of workers that were ended outside their loop.
+        Without any, the result still has the step that the workers had reached.
+
+        A worker that had reported its error but was still on its way out when we killed it counts
+        as failed: often it is the cause. `hang` is the diagnosis of workers that were ended outside
+        their loop.
         """
         pool, progress = self._pool, self._monitor.progress()
         ranks = pool.assignment.ranks
         files = pool.logs.files.error_files
         is_new = self._is_new(progress)
-        causes = causes | {local: 1 for local, path in files.items() if local not in pool.codes and has_error(path)}
+        causes = causes | {
+            local: 1 for local, path in files.items() if local not in pool.codes and has_error(path)
+        }
         failed = {ranks[local]: (code, files.get(local, "")) for local, code in causes.items()}
         rank, error = root_cause(failed) if failed else (-1, "")
         code, error_file = failed.get(rank, (0, ""))
@@ -139,31 +177,63 @@ class Evidence:
         if failure.kind == "storage" and re.search(NO_SPACE, failure.summary):
             failure = replace(failure, is_run_full=usable_bytes(self._monitor.directory or "") < 0)
         if failure.kind in OUTAGES:
-            failure = replace(failure, error=_STORE_ERROR.sub("", failure.error), summary=_STORE_ERROR.sub("", failure.summary))
-        if pool.has_unkillable and failure.kind != "storage":  # it keeps its device's memory until the node is rebooted
-            failure = replace(failure, broken="node", summary=f"{failure.summary or failure.error} (a worker cannot be killed)")
+            failure = replace(
+                failure,
+                error=_STORE_ERROR.sub("", failure.error),
+                summary=_STORE_ERROR.sub("", failure.summary),
+            )
+        # It keeps its device's memory until the node is rebooted.
+        if pool.has_unkillable and failure.kind != "storage":
+            failure = replace(
+                failure,
+                broken="node",
+                summary=f"{failure.summary or failure.error} (a worker cannot be killed)",
+            )
         return self._with_workers_reports(replace(failure, is_shared=is_shared(failure, failed)))
 
     def _with_early_exit(self, failure: Failure) -> Failure:
-        """Name the first rank that has exited with 0 before the end of the training. The others have only lost their peer."""
+        """Name the first rank that has exited with 0 before the end of the training.
+
+        The others have only lost their peer.
+        """
         pool = self._pool
         if not pool.left_early:
             return failure
         local = pool.left_early[0]
-        blamed = replace(failure, rank=pool.assignment.ranks[local], summary="", line="", batch="", message="")
+        blamed = replace(
+            failure, rank=pool.assignment.ranks[local], summary="", line="", batch="", message=""
+        )
         if pool.codes.get(local):
-            error = f"exit code 0 before it had reopened the unfinished run in {pool.links.launch.awaited or pool.links.unfinished}"
+            error = (
+                "exit code 0 before it had reopened the unfinished run in "
+                f"{pool.links.launch.awaited or pool.links.unfinished}"
+            )
             said = last_line(pool.logs.files.error_files.get(local, ""))
-            return replace(blamed, kind="refused", error=f"{error} (its last output: {said})" if said else error, message=NOT_REOPENED)
+            return replace(
+                blamed,
+                kind="refused",
+                error=f"{error} (its last output: {said})" if said else error,
+                message=NOT_REOPENED,
+            )
         if failure.kind == "peer":
-            return replace(blamed, kind="unknown", error="exit code 0 while the other ranks were training")
+            return replace(
+                blamed, kind="unknown", error="exit code 0 while the other ranks were training"
+            )
         return failure
 
     def _with_workers_reports(self, failure: Failure) -> Failure:
         attempt, ranks = self._pool.links.attempt, self._pool.assignment.ranks
-        if failure.codes and (corrupt := [rank for rank in attempt.corrupt if rank in ranks]):  # all ranks exit with the same error
+        # All ranks exit with the same error.
+        if failure.codes and (corrupt := [rank for rank in attempt.corrupt if rank in ranks]):
             reason = attempt.corrupt[corrupt[0]]
-            return replace(failure, rank=corrupt[0], kind="device", broken="device", summary=reason, is_shared=len(corrupt) > 1)
+            return replace(
+                failure,
+                rank=corrupt[0],
+                kind="device",
+                broken="device",
+                summary=reason,
+                is_shared=len(corrupt) > 1,
+            )
         if attempt.blamed is not None:
             return replace(failure, step=attempt.blamed)
         if attempt.skippable is not None and failure.kind in SKIPPABLE:
@@ -171,4 +241,7 @@ class Evidence:
         return failure
 
     def _is_new(self, progress: Progress) -> bool:
-        return progress.generation is not None and (progress.run, progress.generation) != (self._before.run, self._before.generation)
+        return progress.generation is not None and (progress.run, progress.generation) != (
+            self._before.run,
+            self._before.generation,
+        )

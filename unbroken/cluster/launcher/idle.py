@@ -1,4 +1,6 @@
-"""What a launcher does while it has no workers: prepare the next round, take part in tests, wait as a spare, or leave."""
+"""What a launcher does while it has no workers: prepare the next round, take part in tests, wait as
+a spare, or leave.
+"""
 
 from __future__ import annotations
 
@@ -46,37 +48,56 @@ class Idle:
         self._now = around.clock.monotonic
         self.spare = Spare(pool, around.monitor, around.clock)
         standbys = pool.setup.hot_standbys
-        self.standbys = StandbyKeeper(standbys, meeting, pool, rounds) if standbys is not None and standbys.count else None
+        self.standbys = (
+            StandbyKeeper(standbys, meeting, pool, rounds)
+            if standbys is not None and standbys.count
+            else None
+        )
         self.tester = around.tester and around.tester(pool, around.clock)
         self._idle_since_s = self._now()
 
     def begin(self) -> None:
-        """Note that the workers have just stopped. The waits for the leader and for the other nodes count from here."""
+        """Note that the workers have just stopped.
+
+        The waits for the leader and for the other nodes count from here.
+        """
         self._idle_since_s = self._now()
         self._leader.reset_silence()
         if self.standbys is not None:
             self.standbys.confirm()
 
     def end(self, job: JobState) -> None:
-        """Note that workers have just started, and end the standbys that were meant for this round."""
+        """Note that workers have just started, and end the standbys that were meant for
+        this round.
+        """
         self.spare.started()
         if self.standbys is not None:
             self.standbys.started(job)
 
     def get_ready(self, job: JobState, *, is_skipped: bool) -> None:
-        """Do what the next round needs of this node, or wait as a spare. `is_skipped`: the current round runs without this node."""
+        """Do what the next round needs of this node, or wait as a spare.
+
+        `is_skipped`: the current round runs without this node.
+        """
         meeting, node = self._meeting, self._meeting.node
         if is_skipped:  # other nodes' workers may have used the store
             meeting.publish(round=job.round, status="waiting", failure=None, store_port=0)
         if node.holds_run and job.first not in ("", node.id):
-            self._around.monitor.release(wait=True)  # its coordinator would keep the lease from the next one
+            # Its coordinator would keep the lease from the next one.
+            self._around.monitor.release(wait=True)
             meeting.publish(holds_run=False)
         if job.first == node.id or node.stays:
             self._rounds.open_store()
-        is_spare = job.index_of(node.id) is None and meeting.endpoint.rules.has_spares and not node.signal
+        is_spare = (
+            job.index_of(node.id) is None and meeting.endpoint.rules.has_spares and not node.signal
+        )
         if job.absent:
             self._say_once(f"waiting for other nodes at {meeting.endpoint}: {job.absent}")
-        elif job.phase == "stopping" and job.waiting is not None and job.waiting != self._rounds.job.waiting:
+        elif (
+            job.phase == "stopping"
+            and job.waiting is not None
+            and job.waiting != self._rounds.job.waiting
+        ):
             self._say_once(str(job.waiting))
         elif job.phase in ("running", "resizing") and is_spare:
             is_excluded = node.id in excluded_nodes(job.moves)
@@ -104,22 +125,36 @@ class Idle:
             if (result := tester.result()) is not None:
                 self._meeting.publish(tested=result)
         elif (seat := test.seat_of(node.id, job.members)) is not None:
-            self._say_once("testing this node's devices" + (" and its connection to another node" if seat.num_nodes > 1 else ""))
+            self._say_once(
+                "testing this node's devices"
+                + (" and its connection to another node" if seat.num_nodes > 1 else "")
+            )
             self._rounds.place_workers(job)
             with self._around.inbox.interrupting():
                 tester.start(test, seat)
 
     def leave(self, job: JobState | None) -> JobState | None:
-        """After a stop signal, wait for the other nodes only as long as they need this one, and within the grace period."""
+        """After a stop signal, wait for the other nodes only as long as they need this one, and
+        within the grace period.
+        """
         node = self._meeting.node
         if not node.signal:
             return None
-        is_late = job is None or self._now() > min(self._stop.kill_at_s, self._idle_since_s + self._around.grace_s)
+        is_late = job is None or self._now() > min(
+            self._stop.kill_at_s, self._idle_since_s + self._around.grace_s
+        )
         is_needed = job is not None and job.phase != "gathering" and job.needs(node)
         if node.is_leaving and (is_late or not is_needed):
-            return ended(128 + node.signal, f"{signal.Signals(node.signal).name}: {node} has left the job, which is not finished")
+            return ended(
+                128 + node.signal,
+                f"{signal.Signals(node.signal).name}: {node} has left the job, which is not "
+                "finished",
+            )
         if is_late:
-            return ended(0 if node.status == "finished" else 128 + node.signal, "asked to stop, but other nodes have not stopped")
+            return ended(
+                0 if node.status == "finished" else 128 + node.signal,
+                "asked to stop, but other nodes have not stopped",
+            )
         return None
 
     def give_up_on_leader(self) -> JobState | None:
@@ -127,11 +162,18 @@ class Idle:
         meeting = self._meeting
         endpoint = self._meeting.endpoint
         silent_s = self._leader.silent_s
-        timeout_s = endpoint.rules.join_timeout_s if self._leader.has_reached else endpoint.connect_timeout_s
+        timeout_s = (
+            endpoint.rules.join_timeout_s
+            if self._leader.has_reached
+            else endpoint.connect_timeout_s
+        )
         if silent_s > timeout_s:
             fix = "Check that node 0 is running and that the address and port are right"
             longer = "To wait longer, pass --rdzv-conf read_timeout=S,join_timeout=S"
-            problem = f"{meeting.node} could not reach node 0 at {endpoint} within {timeout_s:g} s ({meeting.error})"
+            problem = (
+                f"{meeting.node} could not reach node 0 at {endpoint} within {timeout_s:g} s "
+                f"({meeting.error})"
+            )
             return ended(GaveUp.exit_code, f"{problem}. {fix}. {longer}")
         if silent_s >= LOOK_INTERVAL_S:
             self._say_once(f"waiting up to {timeout_s:g} s for node 0 at {endpoint}")

@@ -1,4 +1,6 @@
-"""Watch this node's workers outside their training loop, and end them when the leader finds that the whole job stands still."""
+"""Watch this node's workers outside their training loop, and end them when the leader finds that
+the whole job stands still.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +62,12 @@ class IdleWorkers:
             self._meeting.publish(has_looped=True, idleness=None)
             return
         standstill = job.standstill
-        if standstill is not None and standstill.is_overdue and standstill.node == node.id and node.idleness is not None:
+        if (
+            standstill is not None
+            and standstill.is_overdue
+            and standstill.node == node.id
+            and node.idleness is not None
+        ):
             self._end(node.idleness, standstill.lasted_s)
             return
         now_s = self._around.clock.monotonic()
@@ -74,11 +81,21 @@ class IdleWorkers:
             self._meeting.publish(idleness=idleness)
 
     def _is_watching(self, job: JobState) -> bool:
-        """A script that only uses the launcher has no known stages. A launcher inside the command watches its workers itself."""
+        """A script that only uses the launcher has no known stages.
+
+        A launcher inside the command watches its workers itself.
+        """
         links = self._pool.links
-        if not self._knows_all_nodes or not links.detects_hangs or links.inner_paths or not self._pool.living:
+        if (
+            not self._knows_all_nodes
+            or not links.detects_hangs
+            or links.inner_paths
+            or not self._pool.living
+        ):
             return False
-        if any(self._staged([process.pid]).stage == "loop" for process in self._pool.living.values()):
+        if any(
+            self._staged([process.pid]).stage == "loop" for process in self._pool.living.values()
+        ):
             return False
         return self._is_attached or job.idle_start_s is not None
 
@@ -86,19 +103,37 @@ class IdleWorkers:
         """Return the stage of a worker, which may be a wrapper around the processes that train."""
         links = self._pool.links
         reported = {pid: links.stages[pid] for pid in pids if pid in links.stages}
-        known = [one for pid, one in reported.items() if one.stage != "exit" or pid == pids[0]]  # a forked child's exit is its own
-        return min(known, key=lambda one: _order(one.stage), default=Staged("finish" if links.has_looped else "start"))
+        # A forked child's exit is its own.
+        known = [one for pid, one in reported.items() if one.stage != "exit" or pid == pids[0]]
+        return min(
+            known,
+            key=lambda one: _order(one.stage),
+            default=Staged("finish" if links.has_looped else "start"),
+        )
 
     def _examine(self, samples: dict[int, Evidence], now_s: float) -> Idleness | None:
         pool = self._pool
-        trees = {pool.assignment.ranks[local]: [one.pid, *descendants(one.pid)] for local, one in pool.living.items()}
+        trees = {
+            pool.assignment.ranks[local]: [one.pid, *descendants(one.pid)]
+            for local, one in pool.living.items()
+        }
         stages = {rank: self._staged(pids).stage for rank, pids in trees.items()}
         if "loop" in stages.values():
             return None
-        has_moved = self._transfers.has_moved([pid for pids in trees.values() for pid in pids], now_s)
-        ranks = {rank: self._evidence(pids, samples.get(pids[0]), now_s - self._looked_s) for rank, pids in trees.items()}
+        has_moved = self._transfers.has_moved(
+            [pid for pids in trees.values() for pid in pids], now_s
+        )
+        ranks = {
+            rank: self._evidence(pids, samples.get(pids[0]), now_s - self._looked_s)
+            for rank, pids in trees.items()
+        }
         states = {evidence.state for evidence in ranks.values()}
-        if has_moved or states & {"working", "debugged"} or states == {"frozen"} or self._around.monitor.progress().is_busy:
+        if (
+            has_moved
+            or states & {"working", "debugged"}
+            or states == {"frozen"}
+            or self._around.monitor.progress().is_busy
+        ):
             return None
         stage = min(stages.values(), key=_order)
         late = _diagnose(ranks, stage, pool.assignment.world_size)
@@ -113,11 +148,20 @@ class IdleWorkers:
             return Evidence("debugged")
         if process.state == "T":
             return Evidence("frozen")
-        if sample is not None and sample.state in ("waiting", "debugged") and sample.waits_in != "backward":  # a wait for peers may spin
+        # A wait for peers may spin.
+        if (
+            sample is not None
+            and sample.state in ("waiting", "debugged")
+            and sample.waits_in != "backward"
+        ):
             return sample
         if abs(self._cpu_s[worker] - before_s) > BUSY_SHARE * since_s:
             return Evidence("working")
-        return Evidence("stuck", sample.place if sample else "", is_on_storage=any(map(waits_for_file_server, pids)))
+        return Evidence(
+            "stuck",
+            sample.place if sample else "",
+            is_on_storage=any(map(waits_for_file_server, pids)),
+        )
 
     def _end(self, idleness: Idleness, lasted_s: float) -> None:
         """Count the workers as exited, so that the launcher kills them."""
@@ -129,7 +173,9 @@ class IdleWorkers:
                 pool.exited(local, self._staged([process.pid]).exit_code)
             return
         when = "before" if idleness.stage == "start" else "after"
-        self.hang = replace(idleness.late, text=f"{text} {when} the training loop.", seconds=lasted_s)
+        self.hang = replace(
+            idleness.late, text=f"{text} {when} the training loop.", seconds=lasted_s
+        )
         pool.codes.update(dict.fromkeys(pool.living, HANG_EXIT_CODE))
 
 
@@ -140,5 +186,8 @@ def _order(stage: Stage) -> int:
 def _diagnose(ranks: dict[int, Evidence], stage: Stage, world_size: int) -> Late:
     if stage != "exit":
         return Late.of(diagnose(ranks, world_size), 0.0)
-    text = f"{subject(sorted(ranks), 'has', 'have')} reached the end of the script, but a thread or an exit handler does not return."
+    text = (
+        f"{subject(sorted(ranks), 'has', 'have')} reached the end of the script, but a thread or "
+        "an exit handler does not return."
+    )
     return Late(kind="stuck", rank=min(ranks), text=text)

@@ -23,7 +23,14 @@ class LeaderContact:
         has_reached: Whether the leader has ever answered.
     """
 
-    def __init__(self, meeting: Meeting, pool: WorkerPool, rounds: Rounds, announcer: Announcer, around: Surroundings) -> None:
+    def __init__(
+        self,
+        meeting: Meeting,
+        pool: WorkerPool,
+        rounds: Rounds,
+        announcer: Announcer,
+        around: Surroundings,
+    ) -> None:
         self._meeting = meeting
         self._pool = pool
         self._rounds = rounds
@@ -50,7 +57,10 @@ class LeaderContact:
         job = self._last_heard = self._meeting.job()
         if job is not None:
             self.has_reached, self._reached_s = True, self._now()
-            if job.leader.term and job.leader.id == self._meeting.node.id != self._rounds.job.leader.id:
+            if (
+                job.leader.term
+                and job.leader.id == self._meeting.node.id != self._rounds.job.leader.id
+            ):
                 node = self._meeting.node
                 who = f"the spare {node.host}" if node.index is None else str(node)
                 self._say_once(f"{who} now leads the job")
@@ -65,9 +75,13 @@ class LeaderContact:
         return () if index is None else tuple(started.ranks_of(index))
 
     def note_failure(self, job: JobState) -> None:
-        """Take in the leader's verdict. Each failure passes here once, also the last one, with what follows in `job.reason`."""
+        """Take in the leader's verdict.
+
+        Each failure passes here once, also the last one, with what follows in `job.reason`.
+        """
         node = self._meeting.node
-        # The failure that has brought a spare into the job was that of the node that had its ranks (I20).
+        # The failure that has brought a spare into the job was that of the node that had its ranks
+        # (I20).
         known = (*self.history[-1:], self._rounds.job.failure)
         if job.failure is not None and job.failure not in known and node.round >= 0:
             self.history = remembered(self.history, job.failure)
@@ -75,11 +89,18 @@ class LeaderContact:
                 self._say_once(job.reason)
 
     def publish_progress(self, end_signal: signal.Signals | None) -> None:
-        """Tell the leader of a stop signal, and of the run's folder and the sizes that fit once they are known."""
+        """Tell the leader of a stop signal, and of the run's folder and the sizes that fit once
+        they are known.
+        """
         meeting, monitor = self._meeting, self._around.monitor
         if end_signal is not None and not meeting.node.signal:
             meeting.publish(signal=int(end_signal), is_leaving=meeting.endpoint.leaves_on_signal)
-        if not self._is_alone and meeting.node.index == 0 and not meeting.node.run and monitor.progress().generation is not None:
+        if (
+            not self._is_alone
+            and meeting.node.index == 0
+            and not meeting.node.run
+            and monitor.progress().generation is not None
+        ):
             meeting.publish(run=monitor.directory)
         if self._pool.links.attempt.fits != meeting.node.fits:
             meeting.publish(fits=self._pool.links.attempt.fits)
@@ -89,7 +110,9 @@ class LeaderContact:
         attempt, node = self._pool.links.attempt, self._meeting.node
         if attempt.has_stepped and not node.start_s:
             self._meeting.publish(start_s=self._now() - self._rounds.started_s)
-        paces = tuple(attempt.paces[rank] for rank in self._pool.assignment.ranks if rank in attempt.paces)
+        paces = tuple(
+            attempt.paces[rank] for rank in self._pool.assignment.ranks if rank in attempt.paces
+        )
         is_known = bool(node.paces) and all(map(Pace.is_close_to, paces, node.paces))
         if len(paces) == len(self._pool.processes) and not is_known:
             self._meeting.publish(paces=paces)

@@ -1,8 +1,11 @@
-"""The launcher of one node. It runs its workers round by round, reports how they ended, and does what the leader decides.
+"""The launcher of one node.
 
-A single node is a job of one, whose leader is called in process. When the kernel reports a worker's death, the other workers and their
-descendants get SIGKILL. They hold nothing that is needed, because the node agent owns the memory snapshots. On one node, the next workers
-start about 50 ms after detection.
+It runs its workers round by round, reports how they ended, and does what the leader decides.
+
+A single node is a job of one, whose leader is called in process. When the kernel reports a worker's
+death, the other workers and their descendants get SIGKILL. They hold nothing that is needed,
+because the node agent owns the memory snapshots. On one node, the next workers start about 50 ms
+after detection.
 """
 
 from __future__ import annotations
@@ -32,23 +35,37 @@ from unbroken.core.os import HANG_EXIT_CODE, wait_any
 from unbroken.worker.link import Notice
 
 LAST_WORDS_S = 2.0
-"""How long to wait for the other ranks' errors. Ranks that hit the same bug exit some tenths of a second apart."""
+"""How long to wait for the other ranks' errors.
+
+Ranks that hit the same bug exit some tenths of a second apart.
+"""
 
 PAUSE_S = 300.0
-"""How long workers may take to reach a step boundary and commit when the job is resized. No scheduler is waiting for them."""
+"""How long workers may take to reach a step boundary and commit when the job is resized.
+
+No scheduler is waiting for them.
+"""
 
 FIRST_START_S = 60.0
-"""After this long, a restart is prepared although the workers have not opened a run. They may never do so."""
+"""After this long, a restart is prepared although the workers have not opened a run.
+
+They may never do so.
+"""
 
 TRAINING_S = 60.0
 """An outage is shown as over once the workers have finished a step, or have run for this long."""
 
 
 class Launcher:
-    """Runs one node until the job ends. All launchers of a job exit with the same code and reason."""
+    """Runs one node until the job ends.
+
+    All launchers of a job exit with the same code and reason.
+    """
 
     def __init__(self, meeting: Meeting, pool: WorkerPool, around: Surroundings) -> None:
-        self.announcer = Announcer(around.monitor, around.launches, around.bulletin, around.clock, around.say)
+        self.announcer = Announcer(
+            around.monitor, around.launches, around.bulletin, around.clock, around.say
+        )
         self.meeting = meeting
         self._pool = pool
         self._around = around
@@ -63,7 +80,15 @@ class Launcher:
         self._stop = StopRequest(pool, self._replacer, around)
         self._rounds = Rounds(meeting, pool, self.announcer, around.clock)
         self._leader = LeaderContact(meeting, pool, self._rounds, self.announcer, around)
-        self._idle = Idle(meeting, pool, around, rounds=self._rounds, leader=self._leader, stop=self._stop, announcer=self.announcer)
+        self._idle = Idle(
+            meeting,
+            pool,
+            around,
+            rounds=self._rounds,
+            leader=self._leader,
+            stop=self._stop,
+            announcer=self.announcer,
+        )
         self._idle_workers = IdleWorkers(meeting, pool, around)
         self._shortages = Shortages(pool, around)
         self._detected_s: float | None = None
@@ -94,7 +119,10 @@ class Launcher:
         self._stop.end_signal = sig
 
     def run(self) -> JobState:
-        """Return the job's last state. Raises Interrupted if a signal arrives while no worker has anything to finish."""
+        """Return the job's last state.
+
+        Raises Interrupted if a signal arrives while no worker has anything to finish.
+        """
         try:
             self.meeting.open()
         except OSError as error:
@@ -106,7 +134,8 @@ class Launcher:
                     before = self.meeting.node
                     if (end := self.step()) is not None:
                         return end
-                    if self.meeting.node == before:  # otherwise the leader may have its answer already
+                    # Otherwise the leader may have its answer already.
+                    if self.meeting.node == before:
                         self._wait()
             finally:
                 if self._idle.tester is not None:
@@ -116,7 +145,10 @@ class Launcher:
                     self._pool.end_strays()
 
     def step(self) -> JobState | None:
-        """Act on what has happened since the last call. Returns the job's last state once this launcher must exit."""
+        """Act on what has happened since the last call.
+
+        Returns the job's last state once this launcher must exit.
+        """
         if not self._pool.is_started:
             return self._await_round()
         if not self._may_keep_running():
@@ -127,7 +159,10 @@ class Launcher:
         around, pool = self._around, self._pool
         if not pool.is_started:
             with around.inbox.interrupting():
-                wait_any([*self.meeting.fds, *(self._idle.tester.fds if self._idle.tester else ())], LOOK_INTERVAL_S)
+                wait_any(
+                    [*self.meeting.fds, *(self._idle.tester.fds if self._idle.tester else ())],
+                    LOOK_INTERVAL_S,
+                )
             return
         fds = [around.inbox.fd, pool.links.fd, *self.meeting.fds]
         if pool.wait(fds, min(LOOK_INTERVAL_S, max(0.001, self._stop.kill_at_s - self._now()))):
@@ -138,7 +173,9 @@ class Launcher:
         self._offer_imports()
 
     def _may_prepare(self) -> bool:
-        """The fork server repeats the workers' imports, which must not take a core from a first start."""
+        """The fork server repeats the workers' imports, which must not take a core from a first
+        start.
+        """
         has_free_core = len(os.sched_getaffinity(0)) > len(self._pool.processes)
         is_late = self._rounds.job.round > 0 or self._now() - self._rounds.started_s > FIRST_START_S
         return has_free_core or is_late or self._pool.links.has_looped
@@ -150,10 +187,17 @@ class Launcher:
 
     def _keep_standbys(self) -> None:
         keeper, job = self._idle.standbys, self.meeting.peek()
-        if keeper is None or job is None or self.end_signal is not None or self._replacer.notice is not None:
+        if (
+            keeper is None
+            or job is None
+            or self.end_signal is not None
+            or self._replacer.notice is not None
+        ):
             return
         if job.phase == "running" and job.round == self._rounds.job.round:
-            keeper.beside_workers(job, has_stepped=self._evidence.has_stepped(), can_stay=self._can_stay())
+            keeper.beside_workers(
+                job, has_stepped=self._evidence.has_stepped(), can_stay=self._can_stay()
+            )
 
     # While this node has no workers
 
@@ -178,7 +222,10 @@ class Launcher:
         return self._idle.leave(job)
 
     def _name_launch(self, job: JobState) -> None:
-        """Tell workers and standbys which launch they belong to. A spare also learns which run they must find."""
+        """Tell workers and standbys which launch they belong to.
+
+        A spare also learns which run they must find.
+        """
         if not job.members:
             return
         launch = self._pool.links.launch
@@ -193,13 +240,21 @@ class Launcher:
         pool = self._pool
         node = self.meeting.node
         before = self._rounds.job
-        was_drained = job.round > node.round + 1  # it has waited as a spare since its workers stopped
+        # It has waited as a spare since its workers stopped.
+        was_drained = job.round > node.round + 1
         self._rounds.close_stores()
         assignment, notice = self._rounds.enter(job)
         index, ranks = assignment.index, assignment.ranks
-        is_moved = (before.index_of(node.id), len(before.members), before.world_size) != (index, len(job.members), job.world_size)
+        is_moved = (before.index_of(node.id), len(before.members), before.world_size) != (
+            index,
+            len(job.members),
+            job.world_size,
+        )
         if is_moved and not self._is_alone:
-            self._say(f"node {index} of {len(job.members)}: ranks {ranks[0]} to {ranks[-1]} of {job.world_size}")
+            self._say(
+                f"node {index} of {len(job.members)}: ranks {ranks[0]} to {ranks[-1]} of "
+                f"{job.world_size}"
+            )
         self._rounds.place_workers(job)
         if is_moved and before.members and not self._idle.spare.has_released and not job.promotes:
             pool.clear_standbys()
@@ -249,14 +304,18 @@ class Launcher:
         return True
 
     def _stop_workers(self) -> None:
-        """End this node's part in the round, and report how it went. Every node comes here after a failure anywhere in the job."""
+        """End this node's part in the round, and report how it went.
+
+        Every node comes here after a failure anywhere in the job.
+        """
         pool = self._pool
         meeting = self.meeting
         was_pausing = self._is_pausing
         self._detected_s = self._detected_s or self._now()
         if self._replacer.why_not:
             self._say(self._replacer.why_not)
-        # The survivors are still alive here. Exit codes that arrive from now on are not taken for causes.
+        # The survivors are still alive here. Exit codes that arrive from now on are not taken for
+        # causes.
         if pool.living and not was_pausing:
             self._around.monitor.rescue(self._leader.gone_ranks())
         pool.stop()
@@ -267,7 +326,8 @@ class Launcher:
             pool.end_strays()
         if was_pausing:
             if meeting.node.drain and meeting.node.index == 0:
-                self._around.monitor.release(wait=True)  # this launcher stays, and its coordinator would keep the lease from the next one
+                # This launcher stays, and its coordinator would keep the lease from the next one.
+                self._around.monitor.release(wait=True)
             pool.links.launch.restart = ""
         self._pause_until_s = math.inf
         self._idle.begin()
@@ -285,9 +345,12 @@ class Launcher:
         if self._keeps_survivors and self.end_signal is None:
             # The leader needs both to replace a lost worker, so they go out before it is asked.
             self._rounds.open_store()
-            self.meeting.publish(stays=self._can_stay(), is_joining=notice is not None and notice.is_started)
+            self.meeting.publish(
+                stays=self._can_stay(), is_joining=notice is not None and notice.is_started
+            )
         job = self._leader.hear()
-        if self.end_signal is not None:  # the workers keep their grace period, unless they have no peer to finish their step with
+        # The workers keep their grace period, unless they have no peer to finish their step with.
+        if self.end_signal is not None:
             return not pool.vacant and (notice is None or notice.is_started)
         if job is not None:
             self.announcer.show(job, self.meeting.node, is_training=self._is_training(job))
@@ -295,7 +358,10 @@ class Launcher:
         if self._keeps_survivors:
             self._publish_waiting(is_held=action in ("hold", "replace"))
         if job is None:
-            return action != "kill" and self._leader.silent_s <= self.meeting.endpoint.rules.timeouts.node_s
+            return (
+                action != "kill"
+                and self._leader.silent_s <= self.meeting.endpoint.rules.timeouts.node_s
+            )
         if action in ("hold", "replace"):
             return self._keep_workers(job)
         if action == "pause" and not self._is_pausing:
@@ -306,18 +372,31 @@ class Launcher:
         return action != "kill" and self._now() <= self._pause_until_s
 
     def _hear_all(self) -> None:
-        """Give the other ranks time to report their errors before they are killed. A bug that all of them have is no part's fault."""
+        """Give the other ranks time to report their errors before they are killed.
+
+        A bug that all of them have is no part's fault.
+        """
         pool, deadline_s = self._pool, self._now() + LAST_WORDS_S
         is_repeat = (
-            pool.links.launch.moves_ranks and self._rounds.job.waiting is None and self._evidence.is_repeat(self._rounds.job.failure)
+            pool.links.launch.moves_ranks
+            and self._rounds.job.waiting is None
+            and self._evidence.is_repeat(self._rounds.job.failure)
         )
         is_repeat = is_repeat and not self._can_stay()
-        while not pool.has_ended and (is_repeat or self._evidence.only_mistakes(pool.codes)) and self._now() < deadline_s:
+        while (
+            not pool.has_ended
+            and (is_repeat or self._evidence.only_mistakes(pool.codes))
+            and self._now() < deadline_s
+        ):
             pool.wait([], deadline_s - self._now())
             pool.poll()
 
     def _is_training(self, job: JobState) -> bool:
-        return job.waiting is None or self._now() - self._rounds.started_s > TRAINING_S or self._evidence.has_stepped()
+        return (
+            job.waiting is None
+            or self._now() - self._rounds.started_s > TRAINING_S
+            or self._evidence.has_stepped()
+        )
 
     @property
     def _is_pausing(self) -> bool:
@@ -334,7 +413,10 @@ class Launcher:
         self._detected_s = self._detected_s or self._now()
         failure = self._failure()
         self._replacer.end_pending()
-        self.meeting.publish(failure=failure, lost=tuple(self._pool.assignment.ranks[local] for local in sorted(self._pool.vacant)))
+        self.meeting.publish(
+            failure=failure,
+            lost=tuple(self._pool.assignment.ranks[local] for local in sorted(self._pool.vacant)),
+        )
 
     def _publish_waiting(self, *, is_held: bool) -> None:
         """Tell the leader whether the workers wait for a peer."""
@@ -347,12 +429,19 @@ class Launcher:
             self.meeting.publish(failure=None)
 
     def _keep_workers(self, job: JobState) -> bool:
-        """Act on a replacement that the leader has decided. Returns False if this node's workers cannot stay."""
-        if not self._can_stay() or any(self._pool.assignment.ranks[local] in job.lost for local in self._pool.living):
+        """Act on a replacement that the leader has decided.
+
+        Returns False if this node's workers cannot stay.
+        """
+        if not self._can_stay() or any(
+            self._pool.assignment.ranks[local] in job.lost for local in self._pool.living
+        ):
             return False
         if job.phase == "replacing":
             if job.lost:
-                self._replacer.announce(Notice(attempt=job.round + 1, lost=job.lost, store=job.survivors_store))
+                self._replacer.announce(
+                    Notice(attempt=job.round + 1, lost=job.lost, store=job.survivors_store)
+                )
             if job.absent:
                 self._say_once(job.reason)
                 self._say_once(f"waiting for other nodes at {self.meeting.endpoint}: {job.absent}")
@@ -374,10 +463,20 @@ class Launcher:
     # Reports
 
     def _failure(self) -> Failure:
-        causes = {local: code for local, code in self._pool.codes.items() if code and local not in self._replacer.cancelled}
-        return self._evidence.failure(causes, self._detected_s or self._now(), self._idle_workers.hang)
+        causes = {
+            local: code
+            for local, code in self._pool.codes.items()
+            if code and local not in self._replacer.cancelled
+        }
+        return self._evidence.failure(
+            causes, self._detected_s or self._now(), self._idle_workers.hang
+        )
 
     def _recovered(self, *, has_coordinator: bool) -> None:
         self.announcer.recovered(
-            self._rounds.job, self.meeting.node, self._detected_s, is_alone=self._is_alone, has_coordinator=has_coordinator
+            self._rounds.job,
+            self.meeting.node,
+            self._detected_s,
+            is_alone=self._is_alone,
+            has_coordinator=has_coordinator,
         )

@@ -1,4 +1,6 @@
-"""Treat a path that has worked in this launch and has disappeared as an outage, whatever error the job makes of it."""
+"""Treat a path that has worked in this launch and has disappeared as an outage, whatever error the
+job makes of it.
+"""
 
 from __future__ import annotations
 
@@ -18,14 +20,20 @@ _OF_THE_PROGRAM = ("script", "data", "refused", "storage", "unknown")
 
 
 class LostPaths:
-    """One launcher's view of the mounts. While none is lost, it touches no file system, because one may hang."""
+    """One launcher's view of the mounts.
+
+    While none is lost, it touches no file system, because one may hang.
+    """
 
     def __init__(self) -> None:
         self._directory = os.getcwd()
         self._needed: set[str] = set()
 
     def prepare(self, launch: Launch, run: str | None) -> None:
-        """Tell the next workers what is missing. They fail before the script can write below a mount point that it needs."""
+        """Tell the next workers what is missing.
+
+        They fail before the script can write below a mount point that it needs.
+        """
         lost = self._lost([run or ""])
         launch.lost_mounts = tuple(sorted(lost))
         launch.needed_mount = min(lost & self._needed, default="")
@@ -37,12 +45,15 @@ class LostPaths:
                 with contextlib.suppress(OSError):
                     os.chdir(self._directory)
 
-    def explain(self, failure: Failure, run: str | None, *, is_repeated_setup: bool, lacks_file: bool) -> Failure:
+    def explain(
+        self, failure: Failure, run: str | None, *, is_repeated_setup: bool, lacks_file: bool
+    ) -> Failure:
         """Return the failure as an outage of storage, if it is one.
 
         Args:
             run: The run's folder.
-            is_repeated_setup: It has come before the run was opened, in code that an earlier attempt has passed.
+            is_repeated_setup: It has come before the run was opened, in code that an earlier
+                attempt has passed.
             lacks_file: Its error is a FileNotFoundError.
         """
         if failure.kind not in _OF_THE_PROGRAM or dict(failure.codes).get(failure.rank, 0) <= 0:
@@ -54,11 +65,14 @@ class LostPaths:
         if not point and not (is_repeated_setup and lacks_file):
             return failure
         summary = not_mounted(point) if point else failure.summary
-        codes = tuple((rank, min(code, 1)) for rank, code in failure.codes)  # no refusal is final then
+        # No refusal is final then.
+        codes = tuple((rank, min(code, 1)) for rank, code in failure.codes)
         return replace(failure, kind="storage", codes=codes, summary=summary, is_mistake=False)
 
     def _lost(self, used: Iterable[str]) -> set[str]:
         lost = set(filter(mounts.is_lost, mounts.refresh()))
         if lost:
-            self._needed.update(mounts.point_of(os.path.join(self._directory, path)) for path in (".", *used))
+            self._needed.update(
+                mounts.point_of(os.path.join(self._directory, path)) for path in (".", *used)
+            )
         return lost

@@ -1,4 +1,6 @@
-"""A launcher's part in a node test: run one `cluster/node_test.py` on each of its devices, and sum up how they ended."""
+"""A launcher's part in a node test: run one `cluster/node_test.py` on each of its devices, and sum
+up how they ended.
+"""
 
 from __future__ import annotations
 
@@ -70,28 +72,50 @@ class NodeTester:
         for local, env in enumerate(self._pool.environments(assignment)):
             self._path(local).unlink(missing_ok=True)
             env.pop(ATTACHMENT, None)
-            self._processes.append(self._create(("-m", "unbroken.cluster.node_test", str(self._path(local))), env))
+            self._processes.append(
+                self._create(("-m", "unbroken.cluster.node_test", str(self._path(local))), env)
+            )
 
     def result(self) -> TestResult | None:
         """Return the result once there is one, and end the test."""
-        reports = [read_json(self._path(local), Report) or Report("start") for local in range(len(self._processes))]
+        reports = [
+            read_json(self._path(local), Report) or Report("start")
+            for local in range(len(self._processes))
+        ]
         is_late = self._clock.monotonic() > self._deadline_s
         has_ended = [
             is_late or report.error or report.stage == "passed" or process.exit_code() is not None
             for report, process in zip(reports, self._processes, strict=True)
         ]
-        own = [local for local, report in enumerate(reports) if has_ended[local] and report.stage in ("host", "device")]
-        is_computing = any(not ended and report.stage != "collective" for ended, report in zip(has_ended, reports, strict=True))
+        own = [
+            local
+            for local, report in enumerate(reports)
+            if has_ended[local] and report.stage in ("host", "device")
+        ]
+        is_computing = any(
+            not ended and report.stage != "collective"
+            for ended, report in zip(has_ended, reports, strict=True)
+        )
         if is_computing or not (own or all(has_ended)):
             return None
         name = self.name
-        failed = [reports[local] for local in own] or [report for report in reports if report.stage != "passed"]
+        failed = [reports[local] for local in own] or [
+            report for report in reports if report.stage != "passed"
+        ]
         self.stop()
         if not failed:
             return TestResult(name)
-        error = failed[0].error.partition("\n")[0][:MAX_ERROR_CHARS] or f"the check of the {failed[0].stage} did not return"
+        error = (
+            failed[0].error.partition("\n")[0][:MAX_ERROR_CHARS]
+            or f"the check of the {failed[0].stage} did not return"
+        )
         is_one_device = len(own) == 1 and failed[0].stage == "device"
-        return TestResult(name, error, is_own_fault=bool(own), device=self._pool.devices.of(own[0]) or "" if is_one_device else "")
+        return TestResult(
+            name,
+            error,
+            is_own_fault=bool(own),
+            device=self._pool.devices.of(own[0]) or "" if is_one_device else "",
+        )
 
     def stop(self) -> None:
         """Kill the workers of the running test."""
@@ -110,6 +134,18 @@ class NodeTester:
         server = self._pool.setup.server
         if server is not None and self._pool.can_fork:
             with contextlib.suppress(ServerLost):
-                return Process(ForkedProcess(server.fork(Order(argv=argv, env=env, stdout=os.devnull, stderr=os.devnull))))
+                return Process(
+                    ForkedProcess(
+                        server.fork(Order(argv=argv, env=env, stdout=os.devnull, stderr=os.devnull))
+                    )
+                )
         command = [sys.executable, "-m", "unbroken.worker", *argv]
-        return Process(subprocess.Popen(command, env=env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True))
+        return Process(
+            subprocess.Popen(
+                command,
+                env=env,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                start_new_session=True,
+            )
+        )

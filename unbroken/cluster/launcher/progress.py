@@ -1,7 +1,7 @@
 """The launcher's view of a run: its folder, and its progress as reported by the node agent.
 
-All queries are best effort with short timeouts. A job without an agent is still restarted, but the rules that need its progress do not
-apply.
+All queries are best effort with short timeouts. A job without an agent is still restarted, but the
+rules that need its progress do not apply.
 """
 
 from __future__ import annotations
@@ -36,7 +36,9 @@ T = TypeVar("T")
 
 
 class Progress(Struct, frozen=True, kw_only=True):
-    """The current generation and its base, last applied and last committed steps. Unknown values are None.
+    """The current generation and its base, last applied and last committed steps.
+
+    Unknown values are None.
 
     Attributes:
         run: The folder and lineage of the most recently opened run.
@@ -60,9 +62,11 @@ class Progress(Struct, frozen=True, kw_only=True):
 
 
 class ProgressMonitor:
-    """An observer's connection to the agent of the workers' run, made when there is one, made again when it broke.
+    """An observer's connection to the agent of the workers' run, made when there is one, made again
+    when it broke.
 
-    A script may open several runs, one after the other: the connection follows, and the agent of the run before may end.
+    A script may open several runs, one after the other: the connection follows, and the agent of
+    the run before may end.
     """
 
     def __init__(self, links: WorkerLinks) -> None:
@@ -78,7 +82,9 @@ class ProgressMonitor:
 
     @property
     def has_own_run(self) -> bool:
-        """True once this launcher's own workers have opened a run, and not those of a launcher inside its command."""
+        """True once this launcher's own workers have opened a run, and not those of a launcher
+        inside its command.
+        """
         return bool(self._links.launch.runs)
 
     def look(self) -> None:
@@ -87,32 +93,46 @@ class ProgressMonitor:
 
     def progress(self) -> Progress:
         """Query the run's progress."""
-        reply = self._with_agent(lambda agent: agent.ask(Status(), StatusReply, ANSWER_TIMEOUT_S)[0])
+        reply = self._with_agent(
+            lambda agent: agent.ask(Status(), StatusReply, ANSWER_TIMEOUT_S)[0]
+        )
         if reply is None or self._run is None:
             return Progress()
         return _progress("@".join(self._run[:2]), reply.facts)
 
     def has_trained(self) -> bool:
-        """Return True if the newest run has advanced since it was opened, or if its progress is unknown."""
+        """Return True if the newest run has advanced since it was opened, or if its progress is
+        unknown.
+        """
         progress = self.progress()
-        return self.directory is not None and (progress.base is None or progress.applied != progress.base)
+        return self.directory is not None and (
+            progress.base is None or progress.applied != progress.base
+        )
 
     def committed(self) -> int | None:
-        """The newest committed step as the agent says, or, when it has gone, the folder; None where neither does."""
+        """The newest committed step as the agent says, or, when it has gone, the folder; None where
+        neither does.
+        """
         committed, told = self.progress().committed, self._links.run
         if committed is not None or told is None:
             return committed
         directory, lineage, _ = told
         try:
-            return max((commit.step for commit in Repository.open(tier_at(directory), lineage).visible()), default=None)
+            return max(
+                (commit.step for commit in Repository.open(tier_at(directory), lineage).visible()),
+                default=None,
+            )
         except AGENT_ERRORS:
             return None
 
     def rescue(self, gone: tuple[int, ...] = ()) -> None:
-        """Have the agent save the last finished step from the workers that are alive, and wait for that. Call before ending them."""
+        """Have the agent save the last finished step from the workers that are alive, and wait for
+        that. Call before ending them.
+        """
 
         def ask(agent: AgentClient) -> None:
-            agent.ask(Status(), StatusReply, ANSWER_TIMEOUT_S)  # an agent that does not answer must not delay the restart
+            # An agent that does not answer must not delay the restart.
+            agent.ask(Status(), StatusReply, ANSWER_TIMEOUT_S)
             agent.ask(Rescue(gone=gone), Rescue, RESCUE_S + ANSWER_TIMEOUT_S)
 
         self._with_agent(ask)
@@ -125,14 +145,21 @@ class ProgressMonitor:
         """Send a message that has no answer."""
         self._with_agent(lambda agent: agent.send(message))
 
-    def note_for_next_agent(self, kind: EventType[Open], at: dict[str, float], facts: dict[str, Any]) -> None:
-        """Leave an event with rank 0, whose agent does not exist yet. A script that opens no run never fetches it."""
+    def note_for_next_agent(
+        self, kind: EventType[Open], at: dict[str, float], facts: dict[str, Any]
+    ) -> None:
+        """Leave an event with rank 0, whose agent does not exist yet.
+
+        A script that opens no run never fetches it.
+        """
         notes = self._links.launch.notes
         if len(notes) < MAX_NOTES:
             notes.append(Note(name=kind.name, at=at, facts=facts))
 
     def release(self, *, wait: bool = False) -> None:
-        """Let the agent exit and free its memory, because this node has no ranks any more. It first makes its snapshots durable.
+        """Let the agent exit and free its memory, because this node has no ranks any more.
+
+        It first makes its snapshots durable.
 
         Args:
             wait: Return when it has exited. A coordinator holds the run's lease until then.
@@ -154,7 +181,10 @@ class ProgressMonitor:
             client.close()
 
     def _with_agent(self, act: Callable[[AgentClient], T]) -> T | None:
-        """Call `act` with the agent of the run that was opened last. Returns None if there is none, or if it fails."""
+        """Call `act` with the agent of the run that was opened last.
+
+        Returns None if there is none, or if it fails.
+        """
         run = self._links.run
         if run != self._run or (self._client is not None and self._client.lost):
             self.close()
@@ -165,7 +195,13 @@ class ProgressMonitor:
             if self._client is None:
                 hello = Hello(role="launcher", pid=os.getpid())
                 self._client = AgentClient.open(
-                    run[0], hello, SystemClock(), start=False, lineage=run[1], first_rank=run[2], timeout_s=ANSWER_TIMEOUT_S
+                    run[0],
+                    hello,
+                    SystemClock(),
+                    start=False,
+                    lineage=run[1],
+                    first_rank=run[2],
+                    timeout_s=ANSWER_TIMEOUT_S,
                 )
             return act(self._client)
         except AGENT_ERRORS:
@@ -179,7 +215,9 @@ def _progress(run: str, facts: dict[str, Any]) -> Progress:
         return value if isinstance(value, int) and not isinstance(value, bool) else None
 
     hang = facts.get("hang")
-    hang = hang if isinstance(hang, dict) and hang.get("generation") == facts.get("generation") else {}
+    hang = (
+        hang if isinstance(hang, dict) and hang.get("generation") == facts.get("generation") else {}
+    )
     return Progress(
         run=run,
         generation=number("generation"),

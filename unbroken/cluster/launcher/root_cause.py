@@ -1,4 +1,6 @@
-"""Find and explain the root cause among several worker failures, from their exit codes, error files, last output and stacks."""
+"""Find and explain the root cause among several worker failures, from their exit codes, error
+files, last output and stacks.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,16 @@ import msgspec
 from msgspec.structs import replace
 
 from unbroken.cluster.launcher.progress import Progress
-from unbroken.core.failures import FINAL_EXIT_CODES, HANGS, HEARSAY, OUTAGES, CauseKind, Failure, describe, fingerprint
+from unbroken.core.failures import (
+    FINAL_EXIT_CODES,
+    HANGS,
+    HEARSAY,
+    OUTAGES,
+    CauseKind,
+    Failure,
+    describe,
+    fingerprint,
+)
 from unbroken.core.limits import DUMP_WAIT_S
 from unbroken.core.os import HANG_EXIT_CODE, ask_for_stacks
 from unbroken.core.ports import Clock
@@ -33,8 +44,18 @@ MAX_MESSAGE_CHARS = 8000
 MISTAKES = frozenset({"ValueError", "TypeError", "SyntaxError", "ImportError", "FileNotFoundError"})
 """Exception types, including subclasses, that recur when the same program is restarted."""
 
-EARLY_MISTAKES = MISTAKES | {"NameError", "AttributeError", "LookupError", "AssertionError", "NotImplementedError", "SystemExit"}
-"""Types that are taken to recur only before the first step. Later, a device fault or transient condition may cause them."""
+EARLY_MISTAKES = MISTAKES | {
+    "NameError",
+    "AttributeError",
+    "LookupError",
+    "AssertionError",
+    "NotImplementedError",
+    "SystemExit",
+}
+"""Types that are taken to recur only before the first step.
+
+Later, a device fault or transient condition may cause them.
+"""
 
 MAX_ERROR_FILE_BYTES = 1 << 20
 """A worker's error file larger than this is not read."""
@@ -46,16 +67,34 @@ USAGE_EXIT_CODE = 2
 """The conventional exit code for invalid arguments (argparse, click, Hydra)."""
 
 MIN_NCCL_TIMEOUT_S = 60.0
-"""NCCL's watchdog aborts a rank whose collective times out. An abort after a stall of this length is taken to be that."""
+"""NCCL's watchdog aborts a rank whose collective times out.
 
-_OWN_SIGNALS = (signal.SIGABRT, signal.SIGSEGV, signal.SIGBUS, signal.SIGILL, signal.SIGFPE, signal.SIGTRAP)
+An abort after a stall of this length is taken to be that.
+"""
+
+_OWN_SIGNALS = (
+    signal.SIGABRT,
+    signal.SIGSEGV,
+    signal.SIGBUS,
+    signal.SIGILL,
+    signal.SIGFPE,
+    signal.SIGTRAP,
+)
 """The signals that a process brings on itself. Its output says nothing about any other."""
 
-_HANG_KINDS: dict[str, CauseKind] = {"device": "device_hang", "storage": "storage", "mismatch": "mismatch", "working": "slow_rank"}
+_HANG_KINDS: dict[str, CauseKind] = {
+    "device": "device_hang",
+    "storage": "storage",
+    "mismatch": "mismatch",
+    "working": "slow_rank",
+}
 
 
-def explain(failure: Failure, error_files: Mapping[int, str], progress: Progress, *, was_oom_kill: bool) -> Failure:
-    """Add the kind, line and batch to a failure, and replace its rank if that one has only waited for another.
+def explain(
+    failure: Failure, error_files: Mapping[int, str], progress: Progress, *, was_oom_kill: bool
+) -> Failure:
+    """Add the kind, line and batch to a failure, and replace its rank if that one has only waited
+    for another.
 
     Args:
         failure: With the rank and error of `root_cause`, and without a place.
@@ -63,9 +102,12 @@ def explain(failure: Failure, error_files: Mapping[int, str], progress: Progress
         progress: The agent's report on this attempt, or an empty one.
         was_oom_kill: The kernel's OOM killer has ended a process during the attempt.
     """
-    if progress.hang and _has_raised(path := error_files.get(progress.hanging, "")):  # its threads or exit handlers kept it alive
+    # Its threads or exit handlers kept it alive.
+    if progress.hang and _has_raised(path := error_files.get(progress.hanging, "")):
         rank, error = root_cause({progress.hanging: (1, path)})
-        return _about_exception(replace(failure, rank=rank, error=error, message=whole_message(1, path)), 1, path)
+        return _about_exception(
+            replace(failure, rank=rank, error=error, message=whole_message(1, path)), 1, path
+        )
     if progress.hang:
         verdict = progress.late or Late(rank=progress.hanging, text=progress.hang)
         error = f"{describe(HANG_EXIT_CODE)}: {progress.hang}"
@@ -73,7 +115,11 @@ def explain(failure: Failure, error_files: Mapping[int, str], progress: Progress
     if not failure.codes:
         return failure
     code, path = dict(failure.codes)[failure.rank], error_files.get(failure.rank, "")
-    failure = _about_exception(failure, code, path) if code > 0 and has_error(path) else _about_exit(failure, code, path)
+    failure = (
+        _about_exception(failure, code, path)
+        if code > 0 and has_error(path)
+        else _about_exit(failure, code, path)
+    )
     has_lost_process = code == -signal.SIGKILL or "killed by signal: Killed" in failure.error
     if was_oom_kill and has_lost_process:
         error = f"{failure.error}: the kernel's OOM killer has ended it"
@@ -81,21 +127,34 @@ def explain(failure: Failure, error_files: Mapping[int, str], progress: Progress
     late = progress.late
     if failure.kind == "timeout":
         late = late or _late_by_files(error_files)
-    elif code != -signal.SIGABRT or failure.kind not in ("unknown", "peer") or late is None or late.seconds < MIN_NCCL_TIMEOUT_S:
+    elif (
+        code != -signal.SIGABRT
+        or failure.kind not in ("unknown", "peer")
+        or late is None
+        or late.seconds < MIN_NCCL_TIMEOUT_S
+    ):
         return failure
     if late is None:
         return failure
-    return _as_hang(replace(failure, error=f"a collective's timeout on another rank: {late.text}"), late)
+    return _as_hang(
+        replace(failure, error=f"a collective's timeout on another rank: {late.text}"), late
+    )
 
 
 def is_shared(failure: Failure, failed: Mapping[int, tuple[int, str]]) -> bool:
-    """Return True if another rank in `failed` has the error of the root cause. The watchdog ends all ranks after one has hung."""
+    """Return True if another rank in `failed` has the error of the root cause.
+
+    The watchdog ends all ranks after one has hung.
+    """
     others = (root_cause({rank: end})[1] for rank, end in failed.items() if rank != failure.rank)
     return failure.kind not in HANGS and fingerprint(failure.error) in map(fingerprint, others)
 
 
 def hear_late_ranks(error_files: Iterable[str], living_pids: Iterable[int], clock: Clock) -> None:
-    """After a collective's timeout, make the other workers write their stacks. Call before they are killed."""
+    """After a collective's timeout, make the other workers write their stacks.
+
+    Call before they are killed.
+    """
     if any(map(_has_timed_out, error_files)):
         for pid in living_pids:
             ask_for_stacks(pid)
@@ -105,8 +164,9 @@ def hear_late_ranks(error_files: Iterable[str], living_pids: Iterable[int], cloc
 def root_cause(failed: Mapping[int, tuple[int, str]]) -> tuple[int, str]:
     """Return the rank whose failure explains the others, and a description of that failure.
 
-    `failed` maps global ranks to their exit code and error file. A rank's own failure explains the errors of ranks that lost their
-    connection to it. Among own failures, a signal wins, and then the earliest.
+    `failed` maps global ranks to their exit code and error file. A rank's own failure explains the
+    errors of ranks that lost their connection to it. Among own failures, a signal wins, and then
+    the earliest.
     """
     ranked = []
     for rank, (code, path) in failed.items():
@@ -118,13 +178,25 @@ def root_cause(failed: Mapping[int, tuple[int, str]]) -> tuple[int, str]:
             line = reading.line[:MAX_ERROR_CHARS]
             moment_ns = _beside(path, OUTPUT_SUFFIX)[1] if hearsay else 0
         is_own_signal = code < 0 and not hearsay
-        ranked.append((hearsay, not is_own_signal, not reading.broken, moment_ns, rank, describe(code) + (f": {line}" if line else "")))
+        ranked.append(
+            (
+                hearsay,
+                not is_own_signal,
+                not reading.broken,
+                moment_ns,
+                rank,
+                describe(code) + (f": {line}" if line else ""),
+            )
+        )
     *_, rank, error = min(ranked)
     return rank, error
 
 
 def whole_message(code: int, path: str) -> str:
-    """Return the full error if it is longer than the quoted first line, else "". The remedy is often on a later line."""
+    """Return the full error if it is longer than the quoted first line, else "".
+
+    The remedy is often on a later line.
+    """
     text = read_error_file(path)[0].strip() if code > 0 else ""
     return text[:MAX_MESSAGE_CHARS] if text[:MAX_ERROR_CHARS] != text or "\n" in text else ""
 
@@ -141,7 +213,9 @@ def has_error(path: str) -> bool:
 
 
 def is_mistake(code: int, path: str, kinds: frozenset[str] = MISTAKES) -> bool:
-    """Return True if the failure is an error in the program or its arguments, which a restart would repeat. `path` is the error file."""
+    """Return True if the failure is an error in the program or its arguments, which a restart would
+    repeat. `path` is the error file.
+    """
     reading = _read_exception(path) if code > 0 and has_error(path) else _read_exit(code, path)
     if reading.kind in (*OUTAGES, "node", "device"):
         return False
@@ -151,7 +225,9 @@ def is_mistake(code: int, path: str, kinds: frozenset[str] = MISTAKES) -> bool:
 
 
 def read_error_file(path: str) -> tuple[str, int]:
-    """Return the message and modification time (ns) of a TorchElastic error file, or ("", 0) if it cannot be read."""
+    """Return the message and modification time (ns) of a TorchElastic error file, or ("", 0) if it
+    cannot be read.
+    """
     message, moment_ns = _message(path)
     text = message.get("message") if isinstance(message, dict) else message
     return (text, moment_ns) if isinstance(text, str) else ("", 0)
@@ -170,7 +246,16 @@ def _has_raised(path: str) -> bool:
 
 def _as_hang(failure: Failure, late: Late) -> Failure:
     kind = _HANG_KINDS.get(late.kind, "hang")
-    return replace(failure, rank=late.rank, kind=kind, summary=late.text, line=late.line, batch="", is_mistake=False, broken="")
+    return replace(
+        failure,
+        rank=late.rank,
+        kind=kind,
+        summary=late.text,
+        line=late.line,
+        batch="",
+        is_mistake=False,
+        broken="",
+    )
 
 
 def _about_exception(failure: Failure, code: int, path: str) -> Failure:
@@ -193,7 +278,9 @@ def _about_exit(failure: Failure, code: int, path: str) -> Failure:
     reading = _read_exit(code, path)
     line = script_line(_dumped_stack(path)) if code < 0 else ""
     is_refusal = reading.kind == "unknown" and code in FINAL_EXIT_CODES
-    return replace(failure, kind="refused" if is_refusal else reading.kind, broken=reading.broken, line=line)
+    return replace(
+        failure, kind="refused" if is_refusal else reading.kind, broken=reading.broken, line=line
+    )
 
 
 def _read_exception(path: str) -> Reading:
@@ -203,9 +290,14 @@ def _read_exception(path: str) -> Reading:
 
 
 def _read_exit(code: int, path: str) -> Reading:
-    """Classify the end of a worker that has left no error file. A shell reports its child's signal as 128 + n."""
+    """Classify the end of a worker that has left no error file.
+
+    A shell reports its child's signal as 128 + n.
+    """
     number = code - 128 if code > 128 else -code
-    may_have_said_why = number in _OWN_SIGNALS or (0 < code <= 128 and code != HANG_EXIT_CODE) or code == 255
+    may_have_said_why = (
+        number in _OWN_SIGNALS or (0 < code <= 128 and code != HANG_EXIT_CODE) or code == 255
+    )
     reading = read_output(_beside(path, OUTPUT_SUFFIX)[0]) if may_have_said_why else None
     if reading is not None and reading.kind != "unknown":
         return reading
@@ -216,18 +308,34 @@ def _read_exit(code: int, path: str) -> Reading:
 
 
 def _late_by_files(error_files: Mapping[int, str]) -> Late | None:
-    """Find who has caused a timeout in a job without an agent. The ranks that have failed were waiting."""
+    """Find who has caused a timeout in a job without an agent.
+
+    The ranks that have failed were waiting.
+    """
     ranks: dict[int, Evidence] = {}
     for rank, path in error_files.items():
-        stack = parse_traceback(_extra(path, "py_callstack")) if has_error(path) else _dumped_stack(path)
+        stack = (
+            parse_traceback(_extra(path, "py_callstack"))
+            if has_error(path)
+            else _dumped_stack(path)
+        )
         sample = Sample(stack, _dumped_collectives(path, rank))
         evidence = examine(sample, sample)
         if has_error(path) or _has_timed_out(path):
-            evidence = Evidence("waiting", script_line(stack), evidence.waits_in or "a collective", calls=sample.recording.calls)
+            evidence = Evidence(
+                "waiting",
+                script_line(stack),
+                evidence.waits_in or "a collective",
+                calls=sample.recording.calls,
+            )
         if stack or sample.recording.calls:
             ranks[rank] = evidence
     diagnosis = diagnose(ranks, len(ranks)) if ranks else None
-    return Late.of(diagnosis, 0.0) if diagnosis and (diagnosis.ranks or diagnosis.kind == "mismatch") else None
+    return (
+        Late.of(diagnosis, 0.0)
+        if diagnosis and (diagnosis.ranks or diagnosis.kind == "mismatch")
+        else None
+    )
 
 
 def _dumped_collectives(error_file: str, rank: int) -> Recording:
@@ -264,6 +372,8 @@ def _message(path: str) -> tuple[Any, int]:
         if not os.path.isfile(path) or found.st_size > MAX_ERROR_FILE_BYTES:
             return None, 0
         with open(path, "rb") as file:
-            return msgspec.json.decode(file.read(), type=dict[str, Any]).get("message"), found.st_mtime_ns
+            return msgspec.json.decode(file.read(), type=dict[str, Any]).get(
+                "message"
+            ), found.st_mtime_ns
     except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
         return None, 0

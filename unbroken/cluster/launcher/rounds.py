@@ -24,7 +24,9 @@ class Rounds:
         started_s: When that was.
     """
 
-    def __init__(self, meeting: Meeting, pool: WorkerPool, announcer: Announcer, clock: Clock) -> None:
+    def __init__(
+        self, meeting: Meeting, pool: WorkerPool, announcer: Announcer, clock: Clock
+    ) -> None:
         self._meeting = meeting
         self._pool = pool
         self._announcer = announcer
@@ -37,17 +39,40 @@ class Rounds:
         self.started_s = self._now()
 
     def enter(self, job: JobState) -> tuple[Assignment, Notice | None]:
-        """Make `job` the current round. Returns this node's part, and the notice for the workers if the round starts only some ranks."""
+        """Make `job` the current round.
+
+        Returns this node's part, and the notice for the workers if the round starts only some
+        ranks.
+        """
         meeting, index = self._meeting, job.index_of(self._meeting.node.id)
         assert index is not None, "only members start workers"
         name = meeting.node.host if self.job.members else meeting.endpoint.node_name(index)
-        fresh = {"failure": None, "stays": False, "lost": (), "is_joining": bool(job.lost), "store_port": 0, "is_prepared": False}
+        fresh = {
+            "failure": None,
+            "stays": False,
+            "lost": (),
+            "is_joining": bool(job.lost),
+            "store_port": 0,
+            "is_prepared": False,
+        }
         fresh |= {"has_looped": False, "idleness": None}
-        meeting.publish(host=name, index=index, round=job.round, status="running", holds_run=index == 0, paces=(), start_s=0.0, **fresh)
+        meeting.publish(
+            host=name,
+            index=index,
+            round=job.round,
+            status="running",
+            holds_run=index == 0,
+            paces=(),
+            start_s=0.0,
+            **fresh,
+        )
         self.job, self.started_s = job, self._now()
         self._announcer.begin_round()
-        self._pool.links.launch.bad_step = job.failure.step or 0 if job.failure is not None and job.failure.skips else 0
-        # Survivors may still use the store of the last round, and a script's own process group that of its first.
+        self._pool.links.launch.bad_step = (
+            job.failure.step or 0 if job.failure is not None and job.failure.skips else 0
+        )
+        # Survivors may still use the store of the last round, and a script's own process group that
+        # of its first.
         self._stores.append(self._next_store)
         self._next_store = None
         del self._stores[1:-2]
@@ -56,10 +81,18 @@ class Rounds:
         assignment = assignment_in(job, index)
         if not job.lost:
             return assignment, None
-        return assignment, Notice(attempt=job.round, lost=job.lost, store=job.survivors_store, env=assignment.round_variables())
+        return assignment, Notice(
+            attempt=job.round,
+            lost=job.lost,
+            store=job.survivors_store,
+            env=assignment.round_variables(),
+        )
 
     def open_store(self) -> None:
-        """Open the store for the next round's workers. Each round has its own, so that no worker reads the address of a dead one."""
+        """Open the store for the next round's workers.
+
+        Each round has its own, so that no worker reads the address of a dead one.
+        """
         if not self._meeting.node.store_port:
             self._next_store = self._meeting.open_store()
             self._meeting.publish(store_port=self._next_store.port)

@@ -1,7 +1,8 @@
-"""Tell the spares which libraries the workers import, so that a spare's first start is as quick as a restart.
+"""Tell the spares which libraries the workers import, so that a spare's first start is as quick as
+a restart.
 
-The list goes through the run's storage, because the leader's store is not authenticated. A thread reads and writes it, because that
-storage may be slow.
+The list goes through the run's storage, because the leader's store is not authenticated. A thread
+reads and writes it, because that storage may be slow.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ MAX_BYTES = 64 << 20
 
 
 class SharedImports:
-    """Call `offer` periodically while this node has workers, and `take` while it waits as a spare. Both are best effort."""
+    """Call `offer` periodically while this node has workers, and `take` while it waits as a spare.
+
+    Both are best effort.
+    """
 
     def __init__(self, server: ForkServer, clock: Clock) -> None:
         self._server = server
@@ -62,7 +66,8 @@ class SharedImports:
 
     def _in_background(self, job: JobState, work: Callable[[Tier], None]) -> None:
         def attempt() -> None:
-            with contextlib.suppress(UnbrokenError, OSError, ValueError, ImportError, zlib.error):  # the next turn tries again
+            # The next turn tries again.
+            with contextlib.suppress(UnbrokenError, OSError, ValueError, ImportError, zlib.error):
                 work(tier_at(job.run, retry_s=0, timeout_s=STORAGE_TIMEOUT_S))
 
         self._due_s = self._now() + INTERVAL_S
@@ -90,5 +95,8 @@ class SharedImports:
 
 
 def _name(node: NodeState, job: JobState) -> str:
-    """Return how the paths begin. An earlier launch, or a node with another role, may run another script."""
+    """Return how the paths begin.
+
+    An earlier launch, or a node with another role, may run another script.
+    """
     return f"{IMPORTS}/{text_digest(job.leader.job)[:16]}-{text_digest(node.role)[:16]}-"

@@ -14,16 +14,22 @@ from unbroken.core.messages import Retrying
 from unbroken.diagnosis.error_rules import SHARED_MEMORY
 
 LACK_S = 86400.0
-"""A restart this long after the last lack of memory takes slots in memory again. A leak may have caused it."""
+"""A restart this long after the last lack of memory takes slots in memory again.
+
+A leak may have caused it.
+"""
 
 GIVEN_BACK = (
-    "the job has run out of host memory, so unbroken frees its own: snapshots are staged on disk, without peer copies or hot standbys. "
-    "Checkpoints and restarts continue, and a lost node goes back to the newest checkpoint"
+    "the job has run out of host memory, so unbroken frees its own: snapshots are staged on disk, "
+    "without peer copies or hot standbys. Checkpoints and restarts continue, and a lost node goes "
+    "back to the newest checkpoint"
 )
 
 
 class Shortages:
-    """All nodes act alike, because they have the same needs and would otherwise fail one after the other."""
+    """All nodes act alike, because they have the same needs and would otherwise fail one after the
+    other.
+    """
 
     def __init__(self, pool: WorkerPool, around: Surroundings) -> None:
         self._pool = pool
@@ -36,7 +42,8 @@ class Shortages:
             return
         launch = self._pool.links.launch
         now_s = self._around.clock.monotonic()
-        has_run_out = failure.kind == "host_memory" and not re.search(SHARED_MEMORY, failure.error)  # slots are not in /dev/shm
+        # Slots are not in /dev/shm.
+        has_run_out = failure.kind == "host_memory" and not re.search(SHARED_MEMORY, failure.error)
         is_new = has_run_out and not launch.lacks_memory
         if has_run_out:
             self._lacked_s = now_s
@@ -47,4 +54,10 @@ class Shortages:
             self._around.say(GIVEN_BACK)
         launch.lacks_memory = now_s - self._lacked_s < LACK_S
         is_over_quota = failure.kind == "storage" and os.strerror(errno.EDQUOT) in failure.summary
-        self._around.monitor.send(Retrying(is_after_outage=failure.kind in OUTAGES, lacks_memory=is_new, is_over_quota=is_over_quota))
+        self._around.monitor.send(
+            Retrying(
+                is_after_outage=failure.kind in OUTAGES,
+                lacks_memory=is_new,
+                is_over_quota=is_over_quota,
+            )
+        )

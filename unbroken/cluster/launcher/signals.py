@@ -33,7 +33,11 @@ class Interrupted(BaseException):
 
 
 class SignalInbox:
-    """Queues signals. `fd` is readable while any are pending. Use it only in the main thread of a process that owns its signals."""
+    """Queues signals.
+
+    `fd` is readable while any are pending. Use it only in the main thread of a process that owns
+    its signals.
+    """
 
     def __init__(self, signals: Iterable[signal.Signals]) -> None:
         self._signals = tuple(signals)
@@ -42,7 +46,10 @@ class SignalInbox:
         self.fd, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def install(self) -> None:
-        """Install the signal handlers. Under `nohup`, SIGHUP stays ignored, also in the processes that this one starts."""
+        """Install the signal handlers.
+
+        Under `nohup`, SIGHUP stays ignored, also in the processes that this one starts.
+        """
         for sig in self._signals:
             if sig == signal.SIGHUP and signal.getsignal(sig) == signal.SIG_IGN:
                 continue

@@ -1,6 +1,8 @@
-"""What a launcher does while it has no ranks: it prepares to replace a node, or frees the memory of the ranks that it had.
+"""What a launcher does while it has no ranks: it prepares to replace a node, or frees the memory of
+the ranks that it had.
 
-Its single standbys do not know which ranks they will get, so they wait when the script asks. `standbys.py` has those that do know.
+Its single standbys do not know which ranks they will get, so they wait when the script asks.
+`standbys.py` has those that do know.
 """
 
 from __future__ import annotations
@@ -17,21 +19,28 @@ from unbroken.core.ports import Clock
 
 
 class Spare:
-    """Call `wait` periodically while the job runs without this node, and `started` once the node has workers.
+    """Call `wait` periodically while the job runs without this node, and `started` once the node
+    has workers.
 
     Attributes:
-        has_released: The agent of the node's former ranks has been told to exit. A connection to it would keep it alive.
+        has_released: The agent of the node's former ranks has been told to exit. A connection to it
+            would keep it alive.
         imports: What the workers of other nodes import. None without a fork server.
     """
 
     def __init__(self, pool: WorkerPool, monitor: ProgressMonitor, clock: Clock) -> None:
         self.has_released = False
-        self.imports = None if pool.setup.server is None else SharedImports(pool.setup.server, clock)
+        self.imports = (
+            None if pool.setup.server is None else SharedImports(pool.setup.server, clock)
+        )
         self._pool = pool
         self._monitor = monitor
 
     def wait(self, node: NodeState, job: JobState, *, is_wanted: bool) -> bool:
-        """Keep standby processes if the node `is_wanted`. Returns True if the leader has asked for workers, and they are ready."""
+        """Keep standby processes if the node `is_wanted`.
+
+        Returns True if the leader has asked for workers, and they are ready.
+        """
         server = self._pool.setup.server
         standbys = self._pool.setup.hot_standbys
         is_asked = node.id in job.preparing
@@ -44,7 +53,14 @@ class Spare:
         if server is None or standbys is None:
             return is_asked
         size = job.world_size
-        likely = Assignment(index=0, num_nodes=len(job.members), ranks=range(node.workers), world_size=size, role_rank=0, role_size=size)
+        likely = Assignment(
+            index=0,
+            num_nodes=len(job.members),
+            ranks=range(node.workers),
+            world_size=size,
+            role_rank=0,
+            role_size=size,
+        )
         if is_wanted and self.imports is not None and self.imports.take(node, job):
             self._pool.prepare_first_start(likely)
         server.stand_by(node.workers, [])
@@ -53,12 +69,15 @@ class Spare:
         if standbys.fits_job and (job.last_standby_group or not node.stays):
             return is_asked and standbys.is_ready()
         standbys.reserve(node.workers if is_asked and self._pool.can_fork else 0)
-        if job.run and is_wanted and standbys.is_short():  # a script that opens no run would train instead of waiting
+        # A script that opens no run would train instead of waiting.
+        if job.run and is_wanted and standbys.is_short():
             standbys.fill(self._pool.environments(likely), PER_ATTEMPT + PER_NODE)
         return is_asked and standbys.is_ready()
 
     def started(self) -> None:
-        """End the standbys of a drain that could not become workers, because they hold device memory."""
+        """End the standbys of a drain that could not become workers, because they hold device
+        memory.
+        """
         self.has_released = False
         if self._pool.setup.hot_standbys is not None:
             self._pool.setup.hot_standbys.reserve(0)

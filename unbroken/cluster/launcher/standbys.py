@@ -1,4 +1,6 @@
-"""Start and end this node's hot standbys: its part of each group that the leader plans, or single ones if survivors stay."""
+"""Start and end this node's hot standbys: its part of each group that the leader plans, or single
+ones if survivors stay.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,10 @@ from unbroken.cluster.pool.workers import WorkerPool
 from unbroken.core.os import available_memory_bytes
 
 MIN_FREE_SHARE = 0.15
-"""Of the host memory that was available at the launch. Standbys give way before the snapshots have to."""
+"""Of the host memory that was available at the launch.
+
+Standbys give way before the snapshots have to.
+"""
 
 MIN_FREE_DEVICE_SHARE = 0.1
 """With less, a device gets no second standby."""
@@ -25,41 +30,67 @@ MIN_FREE_DEVICE_SHARE = 0.1
 class StandbyKeeper:
     """Publishes the node's `standbys` and `wants_standbys`."""
 
-    def __init__(self, standbys: HotStandbys, meeting: Meeting, pool: WorkerPool, rounds: Rounds) -> None:
+    def __init__(
+        self, standbys: HotStandbys, meeting: Meeting, pool: WorkerPool, rounds: Rounds
+    ) -> None:
         self._standbys = standbys
         self._meeting = meeting
         self._pool = pool
         self._rounds = rounds
         rules = meeting.endpoint.rules
-        # A given number of standbys leaves no room for the spare's groups, and single ones still serve after the loss of a node.
-        self._can_form_groups = rules.max_nodes == pool.setup.config.max_nodes and (standbys.fits_job or not rules.has_spares)
+        # A given number of standbys leaves no room for the spare's groups, and single ones still
+        # serve after the loss of a node.
+        self._can_form_groups = rules.max_nodes == pool.setup.config.max_nodes and (
+            standbys.fits_job or not rules.has_spares
+        )
         self._min_free_bytes = int(MIN_FREE_SHARE * available_memory_bytes())
         self._parts: dict[int, StandbyPart] = {}
         self._stores: dict[int, Any] = {}
 
     def beside_workers(self, job: JobState, *, has_stepped: bool, can_stay: bool) -> None:
-        """Call periodically while the workers run. Their first step is more urgent, and a script that opens no run would never wait."""
+        """Call periodically while the workers run.
+
+        Their first step is more urgent, and a script that opens no run would never wait.
+        """
         pool, standbys = self._pool, self._standbys
         if not pool.can_stand_by:
             standbys.clear()
         is_due = has_stepped and pool.can_stand_by and not pool.links.launch.lacks_memory
         is_due = is_due and self._rounds.devices_in(job) == pool.devices
         # Only if a failure restarts all workers is everything about the next round known.
-        uses_groups = not can_stay and self._can_form_groups and standbys.count >= len(pool.processes)
+        uses_groups = (
+            not can_stay and self._can_form_groups and standbys.count >= len(pool.processes)
+        )
         self._follow_plan(job, is_due=is_due and uses_groups)
-        if is_due and not uses_groups and not self._parts and standbys.is_short() and self._has_room():
+        if (
+            is_due
+            and not uses_groups
+            and not self._parts
+            and standbys.is_short()
+            and self._has_room()
+        ):
             standbys.fill(pool.environments(pool.assignment))
 
     def as_spare(self, job: JobState, *, is_wanted: bool) -> None:
         """Call periodically while the job runs without this node."""
-        is_due = is_wanted and self._standbys.fits_job and bool(job.last_standby_group) and self._pool.can_fork
+        is_due = (
+            is_wanted
+            and self._standbys.fits_job
+            and bool(job.last_standby_group)
+            and self._pool.can_fork
+        )
         if is_due and not self._parts:
             self._rounds.place_workers(job)
         self._follow_plan(job, is_due=is_due)
 
     def confirm(self) -> None:
-        """Call when the workers have stopped. The leader then chooses among the groups that are still whole."""
-        self._parts = {number: self._refreshed(number, part) for number, part in self._parts.items()}
+        """Call when the workers have stopped.
+
+        The leader then chooses among the groups that are still whole.
+        """
+        self._parts = {
+            number: self._refreshed(number, part) for number, part in self._parts.items()
+        }
         self._meeting.publish(standbys=dict(self._parts), wants_standbys=False)
 
     def started(self, job: JobState) -> None:
@@ -67,23 +98,33 @@ class StandbyKeeper:
         for number in self._parts:
             self._standbys.end_group(number)
         self._parts = {}
-        self._stores = {number: store for number, store in self._stores.items() if number == job.promotes}
+        self._stores = {
+            number: store for number, store in self._stores.items() if number == job.promotes
+        }
         self._meeting.publish(standbys={}, wants_standbys=False)
 
     def _follow_plan(self, job: JobState, *, is_due: bool) -> None:
         standbys, launcher = self._standbys, self._meeting.node.id
         if standbys.fits_job and standbys.pids and available_memory_bytes() < self._min_free_bytes:
             standbys.give_way()
-        groups = {group.number: group for group in job.standby_groups if group.index_of(launcher, job) is not None}
+        groups = {
+            group.number: group
+            for group in job.standby_groups
+            if group.index_of(launcher, job) is not None
+        }
         for number in self._parts.keys() - groups.keys():
             standbys.end_group(number)
             self._stores.pop(number, None)
         self._parts = {number: self._advanced(group, job) for number, group in groups.items()}
-        wants = is_due and standbys.may_start and (standbys.fits_job or not groups) and self._has_room()
+        wants = (
+            is_due and standbys.may_start and (standbys.fits_job or not groups) and self._has_room()
+        )
         self._meeting.publish(standbys=dict(self._parts), wants_standbys=wants)
 
     def _advanced(self, group: StandbyGroup, job: JobState) -> StandbyPart:
-        """Open the group's store on its first node, and start the standbys once the leader has passed on the address."""
+        """Open the group's store on its first node, and start the standbys once the leader has
+        passed on the address.
+        """
         part = self._parts.get(group.number)
         if part is None:
             index = group.index_of(self._meeting.node.id, job)
@@ -94,7 +135,9 @@ class StandbyKeeper:
                 part = replace(part, store_port=self._stores[group.number].port)
         if part.stage == "planned" and group.store is not None:
             following = replace(job, round=job.round + 1, store=group.store, lost=())
-            self._standbys.start_group(group.number, self._pool.environments(assignment_in(following, part.index)))
+            self._standbys.start_group(
+                group.number, self._pool.environments(assignment_in(following, part.index))
+            )
             part = replace(part, stage="started")
         return self._refreshed(group.number, part)
 
@@ -102,14 +145,22 @@ class StandbyKeeper:
         return replace(part, stage=self._standbys.stage_of(number)) if part.is_running else part
 
     def _has_room(self) -> bool:
-        """A standby is taken to need as much as a worker. An explicit number of them is the user's decision."""
+        """A standby is taken to need as much as a worker.
+
+        An explicit number of them is the user's decision.
+        """
         pool, standbys = self._pool, self._standbys
         if not standbys.fits_job:
             return True
-        if any(one.free_device_share < MIN_FREE_DEVICE_SHARE for one in list(pool.links.parked.values())):
+        if any(
+            one.free_device_share < MIN_FREE_DEVICE_SHARE
+            for one in list(pool.links.parked.values())
+        ):
             return False
         if self._parts:
-            return available_memory_bytes() > self._min_free_bytes + 2 * _private_bytes(standbys.pids) // len(self._parts)
+            return available_memory_bytes() > self._min_free_bytes + 2 * _private_bytes(
+                standbys.pids
+            ) // len(self._parts)
         workers = [process.pid for process in pool.living.values()] if pool.is_started else []
         missing_bytes = self._min_free_bytes + _private_bytes(workers) - available_memory_bytes()
         if missing_bytes > 0:

@@ -30,7 +30,10 @@ class StopRequest:
         self.kill_at_s = math.inf
 
     def obey(self) -> None:
-        """Forward the first signal and start the grace period. A second Ctrl-C, or the end of that period, kills the workers."""
+        """Forward the first signal and start the grace period.
+
+        A second Ctrl-C, or the end of that period, kills the workers.
+        """
         now_s = self._now()
         for sig in self._around.inbox.take():
             if self.end_signal is None:
@@ -42,24 +45,38 @@ class StopRequest:
             self._pool.kill()
 
     def recognise(self) -> None:
-        """Treat a worker killed by a stop signal, before it had a step to finish, as a request to stop the whole job."""
-        if self._pool.links.launch.replaces_signalled:  # only a signal that this launcher has got too is meant for the job
+        """Treat a worker killed by a stop signal, before it had a step to finish, as a request to
+        stop the whole job.
+        """
+        # Only a signal that this launcher has got too is meant for the job.
+        if self._pool.links.launch.replaces_signalled:
             self.obey()
             return
         failed = set(self._pool.codes.values()) - {0}
         asked = [sig for sig in stop_signals() if failed & {-sig, 128 + sig}]
         if asked and not any(code < 0 and -code not in asked for code in failed):
-            ranks = [self._pool.assignment.ranks[local] for local, code in self._pool.codes.items() if code in (-asked[0], 128 + asked[0])]
-            self._around.say(f"{name_ranks(ranks)} got {asked[0].name}, so the job stops before it has finished")
+            ranks = [
+                self._pool.assignment.ranks[local]
+                for local, code in self._pool.codes.items()
+                if code in (-asked[0], 128 + asked[0])
+            ]
+            self._around.say(
+                f"{name_ranks(ranks)} got {asked[0].name}, so the job stops before it has finished"
+            )
             self._begin(asked[0])
 
     def take_late(self) -> None:
-        """Note a signal that has come while the workers were stopped. There is nobody to forward it to."""
+        """Note a signal that has come while the workers were stopped.
+
+        There is nobody to forward it to.
+        """
         self.end_signal = self.end_signal or next(iter(self._around.inbox.take()), None)
 
     def _begin(self, sig: signal.Signals) -> None:
         self.end_signal = sig
         links = self._pool.links
         outer = tell(Ask(), links.supervisor)  # it passes on most signals as SIGTERM
-        links.launch.stop_signal = outer.stop_signal if outer is not None and outer.stop_signal else sig.name
+        links.launch.stop_signal = (
+            outer.stop_signal if outer is not None and outer.stop_signal else sig.name
+        )
         self.kill_at_s = self._now() + self._pool.ask_to_end(sig, self._around.grace_s)

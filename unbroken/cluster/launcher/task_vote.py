@@ -1,9 +1,11 @@
 """Find out whether the tasks of a Slurm step are a sweep or one job, if `--nnodes` does not say.
 
-Each task starts its workers as a job of its own. A worker that opens a run waits before it writes anything. The first two tasks to get
-there decide for all. If they name the same run, the second is refused, because a run has one writer. A sweep may expect that and take
-another folder, so only if the refusal ends the script do all tasks start again as one job. In every other case they continue, also if they
-cannot reach each other. They meet at a `TCPStore` on the first task, which holds no secret and no command.
+Each task starts its workers as a job of its own. A worker that opens a run waits before it writes
+anything. The first two tasks to get there decide for all. If they name the same run, the second is
+refused, because a run has one writer. A sweep may expect that and take another folder, so only if
+the refusal ends the script do all tasks start again as one job. In every other case they continue,
+also if they cannot reach each other. They meet at a `TCPStore` on the first task, which holds no
+secret and no command.
 """
 
 from __future__ import annotations
@@ -45,13 +47,18 @@ class OneJob(BaseException):
 
 
 class TaskVote:
-    """One task's part in the decision. It runs in a thread from `start` on, and releases the workers at its end.
+    """One task's part in the decision.
+
+    It runs in a thread from `start` on, and releases the workers at its end.
 
     Attributes:
-        is_one_job: The tasks must train together. The workers then keep waiting until they are killed.
+        is_one_job: The tasks must train together. The workers then keep waiting until they are
+            killed.
     """
 
-    def __init__(self, step: Step, argv: Sequence[str], links: WorkerLinks, timeouts: Timeouts, clock: Clock) -> None:
+    def __init__(
+        self, step: Step, argv: Sequence[str], links: WorkerLinks, timeouts: Timeouts, clock: Clock
+    ) -> None:
         self.is_one_job = False
         self._step = step
         self._timeouts = timeouts
@@ -71,7 +78,10 @@ class TaskVote:
         self._thread.start()
 
     def report_failure(self) -> None:
-        """Report that a worker has failed. If it had been refused its run, wait for the decision."""
+        """Report that a worker has failed.
+
+        If it had been refused its run, wait for the decision.
+        """
         if self._launch.refused:
             self._has_failed.set()
             self._is_decided.wait(self._timeouts.node_s)
@@ -80,7 +90,8 @@ class TaskVote:
         """Tell the others that this task will open no run."""
         self._has_ended.set()
         if self._thread.is_alive() and not self.is_one_job:
-            self._thread.join(4 * POLL_S)  # the others would log an error if the store vanished before they have read it
+            # The others would log an error if the store vanished before they have read it.
+            self._thread.join(4 * POLL_S)
 
     def _run(self) -> None:
         with contextlib.suppress(*ERRORS):
@@ -92,8 +103,15 @@ class TaskVote:
                     self._launch.refused = b""
                     self._launch.is_undecided = False
                 self._is_decided.set()
-            informed, deadline_s = store.add("informed", 1), self._clock.monotonic() + TASK_TIMEOUT_S
-            while self._step.is_first and informed < sum(self._step.tasks) and self._clock.monotonic() < deadline_s:
+            informed, deadline_s = (
+                store.add("informed", 1),
+                self._clock.monotonic() + TASK_TIMEOUT_S,
+            )
+            while (
+                self._step.is_first
+                and informed < sum(self._step.tasks)
+                and self._clock.monotonic() < deadline_s
+            ):
                 self._clock.sleep(POLL_S)
                 informed = store.add("informed", 0)
 
@@ -102,15 +120,22 @@ class TaskVote:
         if self._step.is_first:
             return PrefixStore(self._step.name, serve(host, port, self._timeouts))
         while True:
-            is_last_attempt = self._has_ended.is_set()  # the store may have started since, and the others wait until they hear of the end
+            # The store may have started since, and the others wait until they hear of the end.
+            is_last_attempt = self._has_ended.is_set()
             try:
-                socket.create_connection((host, port), self._timeouts.suspect_s).close()  # TCPStore would log each attempt
+                # TCPStore would log each attempt.
+                socket.create_connection((host, port), self._timeouts.suspect_s).close()
                 break
             except OSError:
                 if is_last_attempt or self._is_late():
                     raise
                 self._has_ended.wait(POLL_S)
-        return PrefixStore(self._step.name, TCPStore(host, port, wait_for_workers=False, timeout=timedelta(seconds=self._timeouts.node_s)))
+        return PrefixStore(
+            self._step.name,
+            TCPStore(
+                host, port, wait_for_workers=False, timeout=timedelta(seconds=self._timeouts.node_s)
+            ),
+        )
 
     def _decide(self, store: Any) -> str:
         def propose(result: str) -> str:
@@ -128,7 +153,9 @@ class TaskVote:
                     elif turn == 2 and store.get("run").decode() != text_digest(run):
                         return propose(_APART)
                     elif turn == 2:
-                        store.set("proof", stack.enter_context(proof_of_sharing(run.partition("\0")[0])))
+                        store.set(
+                            "proof", stack.enter_context(proof_of_sharing(run.partition("\0")[0]))
+                        )
                 if turn == 1 and store.check(["proof"]) and not store.check(["shared"]):
                     if not os.path.exists(store.get("proof") or b"/"):
                         return propose(_APART)
@@ -145,7 +172,10 @@ class TaskVote:
             return propose(_APART)
 
     def _refuse(self, run: str) -> str:
-        """Refuse `run` to this task's workers. Returns the result once the script has failed or asked for another run, else ""."""
+        """Refuse `run` to this task's workers.
+
+        Returns the result once the script has failed or asked for another run, else "".
+        """
         self._launch.refused = os.fsencode(run)
         if len(self._wanted) > 1:
             return _APART
@@ -154,19 +184,33 @@ class TaskVote:
     def _is_late(self) -> bool:
         if self._opened_s is None and self._wanted:
             self._opened_s = self._clock.monotonic()
-        return self._opened_s is not None and self._clock.monotonic() - self._opened_s > 2 * self._timeouts.node_s
+        return (
+            self._opened_s is not None
+            and self._clock.monotonic() - self._opened_s > 2 * self._timeouts.node_s
+        )
 
 
 @contextlib.contextmanager
 def voting(
-    step: Step | None, argv: Sequence[str], links: WorkerLinks, timeouts: Timeouts, say: Callable[[str], None]
+    step: Step | None,
+    argv: Sequence[str],
+    links: WorkerLinks,
+    timeouts: Timeouts,
+    say: Callable[[str], None],
 ) -> Iterator[TaskVote | None]:
-    """Take part in the decision while this task's workers run. Yields None if there is nothing to decide."""
+    """Take part in the decision while this task's workers run.
+
+    Yields None if there is nothing to decide.
+    """
     if step is None or not step.is_undecided:
         yield None
         return
     if step.is_first:
-        at_once = f"pass --nnodes {len(step.tasks)}" if len(step.tasks) > 1 else "use one task and --nproc-per-node"
+        at_once = (
+            f"pass --nnodes {len(step.tasks)}"
+            if len(step.tasks) > 1
+            else "use one task and --nproc-per-node"
+        )
         unless = "" if step.is_wrapped else " unless they open the same run"
         say(f"each Slurm task is a job of its own{unless}. To start as one job, {at_once}")
     if step.is_wrapped:  # the wrapper may expect a refusal's exit code and take another folder
@@ -185,11 +229,16 @@ def voting(
 
 @contextlib.contextmanager
 def proof_of_sharing(location: str) -> Iterator[str]:
-    """Yield a temporary file near a run folder, or "" for a bucket. On each node's own disk, equal paths are different folders."""
+    """Yield a temporary file near a run folder, or "" for a bucket.
+
+    On each node's own disk, equal paths are different folders.
+    """
     if not os.path.isabs(location):
         yield ""
         return
-    nearest = next(folder for folder in (Path(location), *Path(location).parents) if folder.is_dir())
+    nearest = next(
+        folder for folder in (Path(location), *Path(location).parents) if folder.is_dir()
+    )
     with tempfile.NamedTemporaryFile(dir=nearest, prefix=".unbroken-") as file:
         yield file.name
 
@@ -204,7 +253,12 @@ class TaskOfItsOwn(JobOfOne):
 
     def job(self) -> JobState:
         node = self.node
-        if node.failure is not None and node.failure.codes and node.failure != self._reported and not node.signal:
+        if (
+            node.failure is not None
+            and node.failure.codes
+            and node.failure != self._reported
+            and not node.signal
+        ):
             self._reported = node.failure
             self._vote.report_failure()
         if self._vote.is_one_job:

@@ -1,1 +1,4 @@
-"""The launcher that decides for the whole job, and the others' connection to it. Start reading at `membership.py`."""
+"""The launcher that decides for the whole job, and the others' connection to it.
+
+Start reading at `membership.py`.
+"""

@@ -12,19 +12,29 @@ def screen_newcomers(roster: Roster) -> list[Node]:
     own = roster.own.state
     known = {node.state.id for node in roster.members.values()} | roster.job.rejected.keys()
     waiting = []
-    for node in [node for node in roster.nodes.values() if node.state.id not in known and not roster.is_suspect(node)]:
+    for node in [
+        node
+        for node in roster.nodes.values()
+        if node.state.id not in known and not roster.is_suspect(node)
+    ]:
         state = node.state
         if difference := _difference(state, own):
-            if roster.job.round >= 0 or state.config.get("--rdzv-id") != own.config.get("--rdzv-id"):
+            if roster.job.round >= 0 or state.config.get("--rdzv-id") != own.config.get(
+                "--rdzv-id"
+            ):
                 roster.reject(state, difference)
-            elif state.round >= 0:  # the others were training: this node is the one that came back changed
+            elif state.round >= 0:
+                # The others were training: this node is the one that came back changed.
                 roster.reject(own, difference)
             else:
                 roster.end(Refused.exit_code, difference)
         elif not roster.rules.has_spares and _is_surplus(roster, node):
             size = roster.rules.max_nodes
             taken = f"all its {size} nodes" if state.index is None else f"a live node {state.index}"
-            fix = f"Check --nnodes and --node-rank. With --nnodes {size}:{size} on all nodes, further ones wait as spares"
+            fix = (
+                f"Check --nnodes and --node-rank. With --nnodes {size}:{size} on all nodes, "
+                "further ones wait as spares"
+            )
             roster.reject(state, f"{state} cannot join: the job already has {taken}. {fix}")
         elif not state.is_leaving:
             waiting.append(node)
@@ -34,7 +44,13 @@ def screen_newcomers(roster: Roster) -> list[Node]:
 def _is_surplus(roster: Roster, node: Node) -> bool:
     indexes = range(roster.rules.max_nodes) if node.state.index is None else [node.state.index]
     holders = map(roster.members.get, indexes)
-    return all(one and one.heard_s > node.arrived_s + 1 and not roster.is_suspect(one) and not one.state.is_leaving for one in holders)
+    return all(
+        one
+        and one.heard_s > node.arrived_s + 1
+        and not roster.is_suspect(one)
+        and not one.state.is_leaving
+        for one in holders
+    )
 
 
 def _difference(state: NodeState, own: NodeState) -> str:
@@ -44,8 +60,8 @@ def _difference(state: NodeState, own: NodeState) -> str:
             continue
         if key.startswith(SCRIPT_ARGUMENT):  # only digests are published
             return (
-                f"{state} and {own} differ in {key}. Give all nodes the same arguments and run folder; if they must "
-                "differ, pass --rdzv-conf check_args=false on all nodes"
+                f"{state} and {own} differ in {key}. Give all nodes the same arguments and run "
+                "folder; if they must differ, pass --rdzv-conf check_args=false on all nodes"
             )
         return f"{state} has {key} {found}, but {own} has {expected}. Use the same on all nodes"
     return ""

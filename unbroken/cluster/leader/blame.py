@@ -1,4 +1,7 @@
-"""Find a round's root cause among the reports of all nodes, and the place that it points to. These functions are pure."""
+"""Find a round's root cause among the reports of all nodes, and the place that it points to.
+
+These functions are pure.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +22,14 @@ _NOT_A_PLACE = ("peer", "timeout", "mismatch", "refused")
 """The kinds whose rank has only waited for another, or has done as the script says."""
 
 
-def root_cause(job: JobState, members: Sequence[NodeState], lost: Sequence[int], *, is_alone: bool) -> Failure:
+def root_cause(
+    job: JobState, members: Sequence[NodeState], lost: Sequence[int], *, is_alone: bool
+) -> Failure:
     """Describe why a round has ended. `lost` has the indexes of the members that are gone."""
     gone = set(lost)
-    reports = [state.failure for index, state in enumerate(members) if index not in gone and state.failure]
+    reports = [
+        state.failure for index, state in enumerate(members) if index not in gone and state.failure
+    ]
     causes = [report for report in reports if report.codes]
     if lost or not causes:
         cause = _without_report(job, lost, is_alone=is_alone)
@@ -30,42 +37,70 @@ def root_cause(job: JobState, members: Sequence[NodeState], lost: Sequence[int],
         cause = _located(min(causes, key=_precedence), causes, job, members)
         cause = replace(cause, codes=_exit_codes(cause, causes))
     index = job.index_of_rank(cause.rank)
-    if (lost or causes) and not is_alone and index is not None:  # a loss of contact singles out no node
+    # A loss of contact singles out no node.
+    if (lost or causes) and not is_alone and index is not None:
         cause = replace(cause, node=members[index].host)
-    progress = reports[0] if reports else cause  # node 0's agent keeps the journal, so it knows the exact step
+    # Node 0's agent keeps the journal, so it knows the exact step.
+    progress = reports[0] if reports else cause
     step = cause.step if cause.is_skippable else progress.step
-    return replace(cause, index=index or 0, run=progress.run, step=step, committed=progress.committed)
+    return replace(
+        cause, index=index or 0, run=progress.run, step=step, committed=progress.committed
+    )
 
 
 def _without_report(job: JobState, lost: Sequence[int], *, is_alone: bool) -> Failure:
     ranks = job.ranks_of(min(lost, default=len(job.members) - 1))
-    killed = Failure(at_s=0, codes=tuple((rank, -int(signal.SIGKILL)) for rank in ranks), rank=ranks[0], error="its launcher's SIGKILL")
+    killed = Failure(
+        at_s=0,
+        codes=tuple((rank, -int(signal.SIGKILL)) for rank in ranks),
+        rank=ranks[0],
+        error="its launcher's SIGKILL",
+    )
     if lost:
         return replace(killed, error=NODE_LOST, kind="node")
-    return killed if is_alone else replace(killed, error="the loss of contact between the launchers", kind="network")
+    return (
+        killed
+        if is_alone
+        else replace(killed, error="the loss of contact between the launchers", kind="network")
+    )
 
 
-def _located(cause: Failure, causes: Sequence[Failure], job: JobState, members: Sequence[NodeState]) -> Failure:
+def _located(
+    cause: Failure, causes: Sequence[Failure], job: JobState, members: Sequence[NodeState]
+) -> Failure:
     """Add the smallest part that has all ranks with this error (I20)."""
     index = job.index_of_rank(cause.rank)
     num_alike = sum(other.is_like(cause) for other in causes)
     # Two parts may break at once, but not most of them. A bad link is reported by both of its ends.
-    is_spread = num_alike > 1 and not cause.broken and (cause.kind == "network" or 2 * num_alike > len(members))
+    is_spread = (
+        num_alike > 1
+        and not cause.broken
+        and (cause.kind == "network" or 2 * num_alike > len(members))
+    )
     if index is None or cause.kind in _NOT_A_PLACE or is_spread or cause.is_run_full:
         return cause
     if cause.is_shared:
         return replace(cause, place=place_of(members[index]))
-    return replace(cause, place=place_of_worker(members[index], cause.rank - job.ranks_of(index)[0], job.moves))
+    return replace(
+        cause, place=place_of_worker(members[index], cause.rank - job.ranks_of(index)[0], job.moves)
+    )
 
 
 def _precedence(failure: Failure) -> tuple[int, bool, bool]:
-    """Order failures from different nodes, whose clocks cannot be compared: the likeliest root cause first."""
-    is_certain = any(code < 0 or code in (HANG_EXIT_CODE, *FINAL_EXIT_CODES) for _, code in failure.codes)
+    """Order failures from different nodes, whose clocks cannot be compared: the likeliest root
+    cause first.
+    """
+    is_certain = any(
+        code < 0 or code in (HANG_EXIT_CODE, *FINAL_EXIT_CODES) for _, code in failure.codes
+    )
     return HEARSAY.get(failure.kind, 0), not failure.broken, not is_certain
 
 
 def _exit_codes(cause: Failure, causes: Sequence[Failure]) -> tuple[tuple[int, int], ...]:
-    """Return the failed ranks with their codes. Of many, keep the root cause's node, and the first rank with each code."""
+    """Return the failed ranks with their codes.
+
+    Of many, keep the root cause's node, and the first rank with each code.
+    """
     codes = [pair for one in causes for pair in one.codes]
     if len(codes) <= MAX_CODES:
         return tuple(codes)

@@ -1,8 +1,9 @@
 """Choose the launcher that leads a job, with a lease in a compare-and-swap register.
 
-The leader renews the lease. Another launcher takes it when the leader's connection closes, or when the leader is silent and the renewals
-have stopped. Each launcher measures that on its own clock. The lease only provides liveness: if two launchers lead for a moment, the
-commit log still accepts only one history (I16).
+The leader renews the lease. Another launcher takes it when the leader's connection closes, or when
+the leader is silent and the renewals have stopped. Each launcher measures that on its own clock.
+The lease only provides liveness: if two launchers lead for a moment, the commit log still accepts
+only one history (I16).
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ class Election:
         timeouts: The job's timeouts.
     """
 
-    def __init__(self, own_id: str, entry: Leader, candidate: Callable[[], Leader], timeouts: Timeouts) -> None:
+    def __init__(
+        self, own_id: str, entry: Leader, candidate: Callable[[], Leader], timeouts: Timeouts
+    ) -> None:
         self.leader = self._entry = entry
         self._own_id = own_id
         self._candidate = candidate
@@ -42,13 +45,17 @@ class Election:
         return self.leader.id == self._own_id
 
     def is_confirmed(self, now_s: float) -> bool:
-        """Return True if the register named this launcher recently. A leader that was frozen must start no workers before that."""
+        """Return True if the register named this launcher recently.
+
+        A leader that was frozen must start no workers before that.
+        """
         return now_s - self._confirmed_s < self._timeouts.lease_s
 
     def renew(self, now_s: float, register: Register, *, has_nodes: bool) -> None:
         """Renew the lease when that is due, or learn of a successor. Call on the leader.
 
-        A leader that cannot gather enough nodes stops renewing, so that launchers which cannot reach it may take over.
+        A leader that cannot gather enough nodes stops renewing, so that launchers which cannot
+        reach it may take over.
         """
         if now_s - self._confirmed_s < self._timeouts.renew_s:
             return
@@ -56,11 +63,22 @@ class Election:
         if holder is not None and holder.id != self._own_id:
             self.leader = holder
             return
-        self._confirmed_s = now_s  # even if the write fails: a full disk must not prevent a restart from memory
-        if (has_nodes or holder is None) and not register.swap(version, msgspec.json.encode(self.leader)):
+        # Even if the write fails: a full disk must not prevent a restart from memory.
+        self._confirmed_s = now_s
+        if (has_nodes or holder is None) and not register.swap(
+            version, msgspec.json.encode(self.leader)
+        ):
             self._confirmed_s = -math.inf
 
-    def watch(self, now_s: float, register: Register | None, *, silent_s: float, is_closed: bool, may_lead: bool = True) -> None:
+    def watch(
+        self,
+        now_s: float,
+        register: Register | None,
+        *,
+        silent_s: float,
+        is_closed: bool,
+        may_lead: bool = True,
+    ) -> None:
         """Follow a new leader, or take over from a lost one. Call on the other launchers.
 
         Args:
@@ -81,7 +99,9 @@ class Election:
             self.leader = self._entry if is_closed or is_lost else self.leader
         elif holder != self.leader:
             self.leader = holder
-        elif may_lead and (is_closed or (is_lost and now_s - self._changed_s > self._timeouts.lease_s)):
+        elif may_lead and (
+            is_closed or (is_lost and now_s - self._changed_s > self._timeouts.lease_s)
+        ):
             own = replace(self._candidate(), job=holder.job, term=holder.term + 1)
             if register.swap(version, msgspec.json.encode(own)):
                 self.leader = own
@@ -92,5 +112,6 @@ def _read(register: Register) -> tuple[int, Leader | None]:
     version, value = register.read()
     try:
         return version, msgspec.json.decode(value, type=Leader)
-    except (msgspec.MsgspecError, ValueError, RecursionError):  # absent or damaged: the leader writes it again
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        # Absent or damaged: the leader writes it again.
         return version, None

@@ -16,7 +16,13 @@ from unbroken.cluster.leader.job_state import SCRIPT_ARGUMENT, NodeState
 from unbroken.cluster.leader.rules import Rules
 from unbroken.core.build import build_id
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.hosts import TLS_VARIABLE, Timeouts, node_name, require_job_size, require_open_files
+from unbroken.core.hosts import (
+    TLS_VARIABLE,
+    Timeouts,
+    node_name,
+    require_job_size,
+    require_open_files,
+)
 from unbroken.core.os import hostname
 from unbroken.core.ports import SystemNonces, environment
 from unbroken.store.logs import etcd
@@ -38,7 +44,8 @@ class Endpoint:
 
     Attributes:
         is_host: None if the first launcher to bind the port hosts.
-        lease: Holds the leader's lease. None means the run's storage, which is known once workers have opened it.
+        lease: Holds the leader's lease. None means the run's storage, which is known once workers
+            have opened it.
         leaves_on_signal: A signal ends only this node's part in the job.
         given_name: The setting `health_node`.
     """
@@ -54,18 +61,30 @@ class Endpoint:
     given_name: str | None = None
 
     def node_name(self, index: int | None) -> str:
-        """Return this node's name. Only launchers that share a host need their index for it, unless the job has spares."""
+        """Return this node's name.
+
+        Only launchers that share a host need their index for it, unless the job has spares.
+        """
         label = os.getpid() if self.rules.has_spares else index
-        return node_name(self.given_name, self.host, label or 0, 1 if label is None else self.rules.max_nodes)
+        return node_name(
+            self.given_name, self.host, label or 0, 1 if label is None else self.rules.max_nodes
+        )
 
     def __str__(self) -> str:
         return f"{self.host}:{self.port}"
 
 
 def endpoint_of(
-    config: LaunchConfig, program: list[str], timeouts: Timeouts, *, has_spares: bool, name: str | None = None, outage_s: float = 0
+    config: LaunchConfig,
+    program: list[str],
+    timeouts: Timeouts,
+    *,
+    has_spares: bool,
+    name: str | None = None,
+    outage_s: float = 0,
 ) -> Endpoint | None:
-    """Return the endpoint, or None for a single node and for the backends that are left to TorchElastic.
+    """Return the endpoint, or None for a single node and for the backends that are left to
+    TorchElastic.
 
     Args:
         config: torchrun's parsed flags.
@@ -73,7 +92,8 @@ def endpoint_of(
         timeouts: The job's timeouts.
         has_spares: `--nnodes` was given as MIN:MAX.
         name: The name that the user gave this node.
-        outage_s: The setting `outage_timeout_s`. A `join_timeout` that the user has given takes precedence.
+        outage_s: The setting `outage_timeout_s`. A `join_timeout` that the user has given takes
+            precedence.
 
     Raises:
         ValueError: A flag is invalid.
@@ -84,7 +104,9 @@ def endpoint_of(
     is_static = config.rdzv_backend == "static"
     if most == 1:
         return None
-    conf = RendezvousParameters(config.rdzv_backend, config.rdzv_endpoint, config.run_id, least, most, **config.rdzv_configs)
+    conf = RendezvousParameters(
+        config.rdzv_backend, config.rdzv_endpoint, config.run_id, least, most, **config.rdzv_configs
+    )
     if config.rdzv_backend not in ("static", "c10d") or conf.get("store_type", "tcp") != "tcp":
         return None
     require_job_size(least * config.nproc_per_node, least)
@@ -93,16 +115,32 @@ def endpoint_of(
     index = conf.get_as_int("rank") if is_static else None
     if index is not None and (index < 0 or (index >= most and not has_spares)):
         raise ValueError(f"--node-rank {index}: must be from 0 to {most - 1} with --nnodes {most}")
-    if has_spares and index == 0:  # torchrun's default, which all nodes have unless --node-rank is given
+    # torchrun's default, which all nodes have unless --node-rank is given.
+    if has_spares and index == 0:
         index = None
-    is_pod = bool(environment("KUBERNETES_SERVICE_HOST"))  # one that exits with 0 counts as completed, and is not replaced
-    same = {"unbroken version": unbroken.__version__, "unbroken build": build_id(), "--rdzv-id": config.run_id}
-    same |= {"--nnodes": f"{least}:{most}" if has_spares else str(most), "node_timeout_s": f"{timeouts.node_s:g}"}
+    # One that exits with 0 counts as completed, and is not replaced.
+    is_pod = bool(environment("KUBERNETES_SERVICE_HOST"))
+    same = {
+        "unbroken version": unbroken.__version__,
+        "unbroken build": build_id(),
+        "--rdzv-id": config.run_id,
+    }
+    same |= {
+        "--nnodes": f"{least}:{most}" if has_spares else str(most),
+        "node_timeout_s": f"{timeouts.node_s:g}",
+    }
     same[TLS_VARIABLE] = "set" if environment(TLS_VARIABLE) else "unset"
     if conf.get_as_bool("check_args", environment("UNBROKEN_SEVERAL_NODES") != "1"):
         same |= {"script": os.path.basename(program[0]), "torch version": str(torch.__version__)}
-        same |= {f"{SCRIPT_ARGUMENT} {number}": text_digest(ascii(word))[:8] for number, word in enumerate(program[1:], 1)}
-    join_s = conf.get_as_int("join_timeout") or (conf.get_as_int("timeout") if is_static else None) or JOIN_TIMEOUT_S
+        same |= {
+            f"{SCRIPT_ARGUMENT} {number}": text_digest(ascii(word))[:8]
+            for number, word in enumerate(program[1:], 1)
+        }
+    join_s = (
+        conf.get_as_int("join_timeout")
+        or (conf.get_as_int("timeout") if is_static else None)
+        or JOIN_TIMEOUT_S
+    )
     last_call_s = min(conf.get_as_int("last_call_timeout", LAST_CALL_S) or 0, join_s / 2)
     node = structs.replace(_node(config), address=config.local_addr or "", index=index, config=same)
     endpoint = Endpoint(
@@ -118,42 +156,70 @@ def endpoint_of(
             timeouts=timeouts,
         ),
         is_host=conf.get_as_bool("is_host") if index is None else index == 0,
-        connect_timeout_s=conf.get_as_int("read_timeout") or (join_s if is_static else min(join_s, CONNECT_TIMEOUT_S)),
+        connect_timeout_s=conf.get_as_int("read_timeout")
+        or (join_s if is_static else min(join_s, CONNECT_TIMEOUT_S)),
         node=node,
         given_name=name,
-        lease=lease_at(conf.get("lease"), f"{config.run_id}@{host}:{port}", timeouts) if conf.get("lease") else None,
+        lease=lease_at(conf.get("lease"), f"{config.run_id}@{host}:{port}", timeouts)
+        if conf.get("lease")
+        else None,
         leaves_on_signal=leaves_on_signal(config, default=has_spares or is_pod),
     )
     return replace(endpoint, node=structs.replace(node, host=endpoint.node_name(index)))
 
 
 def own_endpoint(config: LaunchConfig, timeouts: Timeouts, name: str | None) -> Endpoint:
-    """Return the endpoint of a launcher that is its own leader. The workers of a single node meet on loopback."""
+    """Return the endpoint of a launcher that is its own leader.
+
+    The workers of a single node meet on loopback.
+    """
     host = "127.0.0.1" if config.max_nodes == 1 else config.local_addr or hostname()
     node = structs.replace(_node(config), host=node_name(name, host, 0, 1), address=host)
     rules = Rules(min_nodes=1, max_nodes=1, timeouts=timeouts)
-    return Endpoint(host=host, port=0, rules=rules, is_host=True, connect_timeout_s=0, node=node, given_name=name)
+    return Endpoint(
+        host=host,
+        port=0,
+        rules=rules,
+        is_host=True,
+        connect_timeout_s=0,
+        node=node,
+        given_name=name,
+    )
 
 
 def _node(config: LaunchConfig) -> NodeState:
-    return NodeState(id=SystemNonces().nonce(), host="", workers=config.nproc_per_node, role=config.role)
+    return NodeState(
+        id=SystemNonces().nonce(), host="", workers=config.nproc_per_node, role=config.role
+    )
 
 
 def leaves_on_signal(config: LaunchConfig, *, default: bool) -> bool:
-    """Return True if a signalled launcher leaves the job unfinished, with exit code 128 + n. Raises ValueError for a bad `on_signal`."""
+    """Return True if a signalled launcher leaves the job unfinished, with exit code 128 + n.
+
+    Raises ValueError for a bad `on_signal`.
+    """
     on_signal: str = config.rdzv_configs.get("on_signal", "leave" if default else "stop")
     if on_signal not in ("leave", "stop"):
-        raise ValueError(f"--rdzv-conf on_signal={on_signal}: give stop to end the job, or leave to let it continue without this node")
+        raise ValueError(
+            f"--rdzv-conf on_signal={on_signal}: give stop to end the job, or leave to let it "
+            "continue without this node"
+        )
     return on_signal == "leave"
 
 
 def reports_unfinished(config: LaunchConfig) -> bool:
-    """Return True if a stopped job must not exit with 0, which Slurm would record as COMPLETED. A given `on_signal=stop` still does."""
+    """Return True if a stopped job must not exit with 0, which Slurm would record as COMPLETED.
+
+    A given `on_signal=stop` still does.
+    """
     return bool(environment("SLURM_JOB_ID")) and config.rdzv_configs.get("on_signal") != "stop"
 
 
 def lease_at(location: str, job: str, timeouts: Timeouts) -> Register:
-    """Return the register for a job's lease in a folder, a bucket or etcd. Sends no request. Raises ValueError for a bad location."""
+    """Return the register for a job's lease in a folder, a bucket or etcd.
+
+    Sends no request. Raises ValueError for a bad location.
+    """
     key = f"{LEASES}/{text_digest(job)[:16]}"
     try:
         if "://" in location and location.partition("://")[0] in etcd.SCHEMES:

@@ -1,4 +1,7 @@
-"""The records that the launchers of a job exchange. Each publishes a `NodeState`, and the leader publishes the `JobState`."""
+"""The records that the launchers of a job exchange.
+
+Each publishes a `NodeState`, and the leader publishes the `JobState`.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,10 @@ class Leader(Struct, frozen=True, kw_only=True):
 
 
 class TestResult(Struct, frozen=True):
-    """A node's result in the test `name`. If it `is_own_fault`, it has failed before the collective, and perhaps on one `device`."""
+    """A node's result in the test `name`.
+
+    If it `is_own_fault`, it has failed before the collective, and perhaps on one `device`.
+    """
 
     __test__ = False
 
@@ -49,7 +55,8 @@ class TestResult(Struct, frozen=True):
 
 
 class Idleness(Struct, frozen=True, kw_only=True):
-    """A node's workers are outside their training loop, and none of them computes or transfers data.
+    """A node's workers are outside their training loop, and none of them computes or transfers
+    data.
 
     Attributes:
         stage: The earliest that one of them is in.
@@ -63,7 +70,10 @@ class Idleness(Struct, frozen=True, kw_only=True):
 
 
 class Standstill(Struct, frozen=True, kw_only=True):
-    """All nodes have been idle for `lasted_s`. `cause` is the report of the launcher `node`, which acts once the job `is_overdue`."""
+    """All nodes have been idle for `lasted_s`.
+
+    `cause` is the report of the launcher `node`, which acts once the job `is_overdue`.
+    """
 
     node: str
     cause: Idleness
@@ -79,7 +89,12 @@ class Standstill(Struct, frozen=True, kw_only=True):
         """What the job's views show."""
         late = self.cause.late
         who = f"rank {late.rank}" if late.rank >= 0 else "the workers"
-        return Waiting(subject=f"{who} to {self.cause.stage}", error=late.text, lasted_s=self.lasted_s, limit_s=self.limit_s)
+        return Waiting(
+            subject=f"{who} to {self.cause.stage}",
+            error=late.text,
+            lasted_s=self.lasted_s,
+            limit_s=self.limit_s,
+        )
 
 
 class StandbyGroup(Struct, frozen=True, kw_only=True):
@@ -127,26 +142,33 @@ class NodeState(Struct, frozen=True, kw_only=True):
         config: Settings that must be equal on all nodes, by the name that an error gives them.
         address: Where other nodes reach it.
         alive_port: Closes when the launcher exits.
-        store_port: Of an unused store for workers, or 0. The node of rank 0 needs one, and so do survivors.
-        round: The last round in which it started workers. `status` and `failure` refer to that round.
-        failure: Why its workers failed. `codes` is empty if they were only stopped; the step is then still known.
-            While its status is "running", a failure means that its workers wait for a lost peer.
+        store_port: Of an unused store for workers, or 0. The node of rank 0 needs one, and so do
+            survivors.
+        round: The last round in which it started workers. `status` and `failure` refer to that
+            round.
+        failure: Why its workers failed. `codes` is empty if they were only stopped; the step is
+            then still known. While its status is "running", a failure means that its workers wait
+            for a lost peer.
         stays: Its running workers, if it has any, can be kept while others are replaced.
         lost: The ranks of its workers that have failed and wait for a replacement.
         is_joining: Its workers have not yet completed the replacement that began `round`.
-        risk: From 0 for a healthy node to 3 for a failing one. Spares with a lower risk are used first.
+        risk: From 0 for a healthy node to 3 for a failing one. Spares with a lower risk are used
+            first.
         signal: The signal that asked this launcher to end, or 0.
         is_leaving: The job should continue without this node.
         drain: Why this node should give up its ranks, if the job can do without it.
-        prepare_s: How long its drain may wait for a spare to prepare. None if no spare should start early in its place.
+        prepare_s: How long its drain may wait for a spare to prepare. None if no spare should start
+            early in its place.
         is_prepared: It is among the job's `preparing` launchers, and has done so.
         run: The location of the run that its workers opened.
         holds_run: Its agent is the coordinator, and must exit before another node gets rank 0.
         tested: Its last result. `can_test` is False for a launcher that takes part in no tests.
-        paces, start_s: Those of its workers, if the job has spares, and how long they took to reach their first step.
+        paces, start_s: Those of its workers, if the job has spares, and how long they took to reach
+            their first step.
         has_looped: Its workers have entered their training loop in `round`.
         fits: What its rank 0 has reported.
-        standbys: Its part in each of the job's `standby_groups`, by number. It `wants_standbys` if it has room for one more.
+        standbys: Its part in each of the job's `standby_groups`, by number. It `wants_standbys` if
+            it has room for one more.
         beat: Changes for as long as the launcher lives.
     """
 
@@ -188,11 +210,17 @@ class NodeState(Struct, frozen=True, kw_only=True):
     beat: int = 0
 
     def __str__(self) -> str:
-        return f"the node on {self.host}" if self.index is None else f"node {self.index} ({self.host})"
+        return (
+            f"the node on {self.host}" if self.index is None else f"node {self.index} ({self.host})"
+        )
 
 
 class Member(Struct, frozen=True, array_like=True):
-    """A node that has ranks. `role_rank` is its first, and `role_size` the number of all, counting only the nodes with its role."""
+    """A node that has ranks.
+
+    `role_rank` is its first, and `role_size` the number of all, counting only the nodes with its
+    role.
+    """
 
     id: str
     host: str
@@ -208,7 +236,10 @@ def members_of(states: Sequence[NodeState]) -> tuple[Member, ...]:
     for state in states:
         firsts.append(sizes[state.role])
         sizes[state.role] += state.workers
-    return tuple(Member(state.id, state.host, state.workers, first, sizes[state.role]) for state, first in zip(states, firsts, strict=True))
+    return tuple(
+        Member(state.id, state.host, state.workers, first, sizes[state.role])
+        for state, first in zip(states, firsts, strict=True)
+    )
 
 
 class Seat(NamedTuple):
@@ -222,7 +253,10 @@ class Seat(NamedTuple):
 
 
 class NodeTest(Struct, frozen=True, kw_only=True):
-    """Asks idle nodes to test their devices, and a collective within each group. Without `groups`, all members form pairs."""
+    """Asks idle nodes to test their devices, and a collective within each group.
+
+    Without `groups`, all members form pairs.
+    """
 
     name: str
     store: tuple[str, int]
@@ -232,19 +266,32 @@ class NodeTest(Struct, frozen=True, kw_only=True):
         """Return a launcher's part, if it has one. `members` are the job's."""
         groups: dict[int, Sequence[Member]] = dict(enumerate(self.groups))
         if not groups:
-            pairs = (pair_of(index, len(members)) for index, member in enumerate(members) if member.id == launcher)
+            pairs = (
+                pair_of(index, len(members))
+                for index, member in enumerate(members)
+                if member.id == launcher
+            )
             groups = {pair.start: members[pair.start : pair.stop] for pair in pairs}
         for number, group in groups.items():
             sizes = [member.workers for member in group]
             for position, member in enumerate(group):
                 if member.id == launcher:
                     first = sum(sizes[:position])
-                    return Seat(number, position, len(group), range(first, first + member.workers), sum(sizes))
+                    return Seat(
+                        number,
+                        position,
+                        len(group),
+                        range(first, first + member.workers),
+                        sum(sizes),
+                    )
         return None
 
 
 def pair_of(index: int, num_nodes: int) -> range:
-    """Return the indexes that are tested together with this one. An odd node joins the last pair."""
+    """Return the indexes that are tested together with this one.
+
+    An odd node joins the last pair.
+    """
     last_start = max(0, num_nodes // 2 - 1) * 2
     start = min(index - index % 2, last_start)
     return range(start, num_nodes if start == last_start else start + 2)
@@ -254,34 +301,44 @@ class JobState(Struct, frozen=True, kw_only=True):
     """What the leader publishes.
 
     Attributes:
-        phase: "resizing" stops the workers at a step boundary, and "stopping" at once. "replacing" keeps them running until the `lost`
-            ranks can start again. "moved" only points to another `leader`.
-        members: The nodes of `round`, by index. In a large job, most launchers know only the `workers` of the others.
+        phase: "resizing" stops the workers at a step boundary, and "stopping" at once. "replacing"
+            keeps them running until the `lost` ranks can start again. "moved" only points to
+            another `leader`.
+        members: The nodes of `round`, by index. In a large job, most launchers know only the
+            `workers` of the others.
         first: The launcher that will have rank 0 in the next round, and must open a store for it.
         store: The host and port at which the workers of `round` meet.
         peer: The address of a member on another host than `store`, if there is one.
-        lost: The ranks that are being replaced, or the only ones that `round` has started. Empty if it has started all.
-        gone: While the workers stop: ranks that have died without a rescue, so that no node waits for them. It may lack some.
+        lost: The ranks that are being replaced, or the only ones that `round` has started. Empty if
+            it has started all.
+        gone: While the workers stop: ranks that have died without a rescue, so that no node waits
+            for them. It may lack some.
         continues: The `store` of the round whose other workers `round` has kept.
         survivors_store: Where the survivors can meet while ranks are `lost`.
         reason: Why the last round ended, or the job.
         failure: What ended the last round. None if that was planned.
-        preparing: The spares that are about to replace drained nodes, and should start their workers ahead of time.
+        preparing: The spares that are about to replace drained nodes, and should start their
+            workers ahead of time.
         moves: Where ranks were moved, and which parts are left out, oldest first.
         test: The test that the next round waits for.
-        waiting: What else it waits for. After an outage, this stays set during the round that tries again.
-        idle_start_s: The longest that all ranks were idle on their way to the training loop. None until they have reached it once.
+        waiting: What else it waits for. After an outage, this stays set during the round that tries
+            again.
+        idle_start_s: The longest that all ranks were idle on their way to the training loop. None
+            until they have reached it once.
         absent: The nodes that the next round waits for.
         rejected: The launchers that must exit, with the reason.
         run: The location of the first run that the job opened. The lease is there by default.
         fits: The world sizes that keep the global batch.
-        standby_groups: Those that prepare the next round. `last_standby_group` is the highest number so far.
+        standby_groups: Those that prepare the next round. `last_standby_group` is the highest
+            number so far.
         promotes: The number of the group that has become the workers of `round`, or 0.
     """
 
     leader: Leader = field(default_factory=Leader)
     round: int = -1
-    phase: Literal["gathering", "running", "replacing", "resizing", "stopping", "ended", "moved"] = "gathering"
+    phase: Literal[
+        "gathering", "running", "replacing", "resizing", "stopping", "ended", "moved"
+    ] = "gathering"
     members: tuple[Member, ...] = ()
     first: str = ""
     store: tuple[str, int] = ("", 0)
@@ -323,7 +380,9 @@ class JobState(Struct, frozen=True, kw_only=True):
 
     def index_of(self, launcher: str) -> int | None:
         """Return a launcher's node index, or None if it has no ranks."""
-        return next((index for index, member in enumerate(self.members) if member.id == launcher), None)
+        return next(
+            (index for index, member in enumerate(self.members) if member.id == launcher), None
+        )
 
     def index_of_rank(self, rank: int) -> int | None:
         """Return the index of the node that has a rank, or None."""
@@ -331,7 +390,10 @@ class JobState(Struct, frozen=True, kw_only=True):
         return next((index for index, end in enumerate(ends) if 0 <= rank < end), None)
 
     def needs(self, node: NodeState) -> bool:
-        """Return True if the workers must reach a step boundary before this launcher leaves. A change of leader restarts them."""
+        """Return True if the workers must reach a step boundary before this launcher leaves.
+
+        A change of leader restarts them.
+        """
         return self.index_of(node.id) is not None or (node.id == self.leader.id and not node.stays)
 
     def ranks_of(self, index: int) -> range:
@@ -341,7 +403,11 @@ class JobState(Struct, frozen=True, kw_only=True):
 
 
 Action = Literal["continue", "start", "skip", "pause", "hold", "replace", "kill", "exit"]
-_WHILE_RUNNING: dict[str, Action] = {"running": "continue", "resizing": "pause", "replacing": "hold"}
+_WHILE_RUNNING: dict[str, Action] = {
+    "running": "continue",
+    "resizing": "pause",
+    "replacing": "hold",
+}
 
 
 def action_for(node: NodeState, job: JobState | None, started: JobState) -> Action:
@@ -353,15 +419,20 @@ def action_for(node: NodeState, job: JobState | None, started: JobState) -> Acti
         started: The state under which the launcher last started workers.
 
     Returns:
-        "pause" stops the workers at a step boundary. "skip" acknowledges a round that ended before this launcher saw it start. "hold"
-        announces the lost ranks to the workers, and "replace" takes the workers into the next round.
+        "pause" stops the workers at a step boundary. "skip" acknowledges a round that ended before
+        this launcher saw it start. "hold" announces the lost ranks to the workers, and "replace"
+        takes the workers into the next round.
     """
     if node.status == "running":
         if job is None:  # the next leader may keep them
             return "continue" if node.stays or not started.leader_has_ranks else "kill"
         if (job.round, job.store) == (started.round, started.store):
             return _WHILE_RUNNING.get(job.phase, "kill")
-        is_next = (job.phase, job.round, job.continues) == ("running", started.round + 1, started.store)
+        is_next = (job.phase, job.round, job.continues) == (
+            "running",
+            started.round + 1,
+            started.store,
+        )
         return "replace" if is_next and job.index_of(node.id) == node.index else "kill"
     if job is None:
         return "continue"

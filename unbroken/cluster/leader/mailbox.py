@@ -1,8 +1,9 @@
 """The keys in the leader's store, through which the launchers' states and the job's state travel.
 
-A follower writes its state when that changes, and otherwise only a short heartbeat. It polls the version of the job's state. In a large
-job it does not get the list of members, which would cost n² bytes per round, but only its own entry and the sizes of the nodes. A few
-*deputies* do get the list, and only they can succeed the leader.
+A follower writes its state when that changes, and otherwise only a short heartbeat. It polls the
+version of the job's state. In a large job it does not get the list of members, which would cost n²
+bytes per round, but only its own entry and the sizes of the nodes. A few *deputies* do get the
+list, and only they can succeed the leader.
 """
 
 from __future__ import annotations
@@ -39,8 +40,9 @@ _decode_state = msgspec.json.Decoder(NodeState).decode
 
 def announce(store: Any, job: JobState, previous: JobState | None = None) -> None:
     """Publish the job's state. `previous` is the one that this leader announced last."""
-    # The store sets the keys in order, and may answer followers in between. So the sizes, which name their round, come first, and the
-    # job comes last: a follower that finds the same round in both has read that round's seat and members.
+    # The store sets the keys in order, and may answer followers in between. So the sizes, which
+    # name their round, come first, and the job comes last: a follower that finds the same round in
+    # both has read that round's seat and members.
     values: dict[str, bytes] = {}
     if len(job.members) <= MAX_LISTED_NODES:
         values = {_JOB: msgspec.json.encode(job), _SIZES: b""}
@@ -54,8 +56,14 @@ def announce(store: Any, job: JobState, previous: JobState | None = None) -> Non
 
 def _seating(job: JobState) -> dict[str, bytes]:
     name = _round_of(job)
-    runs = [(workers, len(list(alike))) for workers, alike in groupby(member.workers for member in job.members)]
-    values = {_SIZES: b"%s %s" % (name, msgspec.json.encode(runs)), _MEMBERS: msgspec.json.encode(job.members)}
+    runs = [
+        (workers, len(list(alike)))
+        for workers, alike in groupby(member.workers for member in job.members)
+    ]
+    values = {
+        _SIZES: b"%s %s" % (name, msgspec.json.encode(runs)),
+        _MEMBERS: msgspec.json.encode(job.members),
+    }
     for index, member in enumerate(job.members):
         values[f"{_SEATS}/{member.id}"] = b"%s %s" % (name, msgspec.json.encode((index, member)))
     return values
@@ -88,7 +96,8 @@ class LeaderMailbox:
         for name, raw in zip(outdated, self._get(IDS, outdated), strict=True):
             with contextlib.suppress(*ERRORS):
                 states.append(state := _decode_state(raw))
-                self._states[name] = _digest(raw), state  # the state may be newer than the heartbeat
+                # The state may be newer than the heartbeat.
+                self._states[name] = _digest(raw), state
         return states
 
     def _discover(self) -> None:
@@ -97,10 +106,17 @@ class LeaderMailbox:
         if ids == self._ids:
             return
         self._ids = ids
-        names = [name for name in dict.fromkeys(ids.decode(errors="replace").split()) if name not in self._beats]
-        if not has_all(self._store, [f"{folder}/{name}" for name in names for folder in (IDS, _BEATS)]):
+        names = [
+            name
+            for name in dict.fromkeys(ids.decode(errors="replace").split())
+            if name not in self._beats
+        ]
+        if not has_all(
+            self._store, [f"{folder}/{name}" for name in names for folder in (IDS, _BEATS)]
+        ):
             names = [name for name in names if self._store.check([f"{IDS}/{name}"])]
-            for name in names:  # an older version writes no heartbeats, and must still be told that it does not fit
+            # An older version writes no heartbeats, and must still be told that it does not fit.
+            for name in names:
                 self._store.append(f"{_BEATS}/{name}", "")
         self._beats |= dict.fromkeys(names)
 
@@ -124,7 +140,10 @@ class FollowerMailbox:
             store.append(key, "")
 
     def job(self) -> JobState | None:
-        """Return the job's state. While a new one is being written, that is the previous one, or None."""
+        """Return the job's state.
+
+        While a new one is being written, that is the previous one, or None.
+        """
         version = self._store.add(VERSION, 0)  # `get` would take two round trips
         if version != self._version and (job := self._read()) is not None:
             self._job = job
@@ -146,7 +165,9 @@ class FollowerMailbox:
         self.sent = state
 
     def _read(self, *, as_deputy: bool = False) -> JobState | None:
-        raw, sizes, seat, *listed = self._store.multi_get([_JOB, _SIZES, self._seat, *[_MEMBERS] * as_deputy])
+        raw, sizes, seat, *listed = self._store.multi_get(
+            [_JOB, _SIZES, self._seat, *[_MEMBERS] * as_deputy]
+        )
         job = msgspec.json.decode(raw, type=JobState)
         if job.members or not sizes:
             return job
@@ -158,14 +179,26 @@ class FollowerMailbox:
         elif self._members[0] != _round_of(job):
             runs = msgspec.json.decode(sizes, type=list[tuple[int, int]])
             of_round, _, seat = seat.partition(b" ")
-            own = msgspec.json.decode(seat, type=tuple[int, Member]) if of_round == _round_of(job) else None
-            if own is not None and own[0] % math.ceil(sum(count for _, count in runs) / NUM_DEPUTIES) == 1:
+            own = (
+                msgspec.json.decode(seat, type=tuple[int, Member])
+                if of_round == _round_of(job)
+                else None
+            )
+            if (
+                own is not None
+                and own[0] % math.ceil(sum(count for _, count in runs) / NUM_DEPUTIES) == 1
+            ):
                 return self._read(as_deputy=True)
             self._members = _round_of(job), self._abridged(runs, own)
         return replace(job, members=self._members[1])
 
-    def _abridged(self, runs: list[tuple[int, int]], own: tuple[int, Member] | None) -> tuple[Member, ...]:
-        """Return members without names, except for this launcher's. `runs` has pairs of a size and a number of nodes."""
+    def _abridged(
+        self, runs: list[tuple[int, int]], own: tuple[int, Member] | None
+    ) -> tuple[Member, ...]:
+        """Return members without names, except for this launcher's.
+
+        `runs` has pairs of a size and a number of nodes.
+        """
         members: list[Member] = []
         for workers, count in runs:
             members += [Member("", "", workers)] * count

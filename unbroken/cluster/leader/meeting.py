@@ -1,4 +1,7 @@
-"""How a launcher learns the job's state. This module has the job of one; `rendezvous.py` has that of several nodes."""
+"""How a launcher learns the job's state.
+
+This module has the job of one; `rendezvous.py` has that of several nodes.
+"""
 
 from __future__ import annotations
 
@@ -95,14 +98,18 @@ class JobOfOne(Meeting):
 
     def job(self) -> JobState:
         self._beat += 1
-        return self._membership.update(self.clock.monotonic(), [replace(self.node, beat=self._beat)])
+        return self._membership.update(
+            self.clock.monotonic(), [replace(self.node, beat=self._beat)]
+        )
 
     def peek(self) -> JobState | None:
         return self._membership.job
 
 
 class ElasticRendezvous(JobOfOne):
-    """The backends other than c10d and static. Each node decides its own restarts, and gets its ranks from TorchElastic's rendezvous.
+    """The backends other than c10d and static.
+
+    Each node decides its own restarts, and gets its ranks from TorchElastic's rendezvous.
 
     Args:
         waiting: The context in which to wait for the other nodes.
@@ -120,7 +127,9 @@ class ElasticRendezvous(JobOfOne):
     ) -> None:
         super().__init__(endpoint, options, clock)
         where = config.rdzv_backend, config.rdzv_endpoint, config.run_id
-        parameters = RendezvousParameters(*where, config.min_nodes, config.max_nodes, config.local_addr, **config.rdzv_configs)
+        parameters = RendezvousParameters(
+            *where, config.min_nodes, config.max_nodes, config.local_addr, **config.rdzv_configs
+        )
         self._handler = get_rendezvous_handler(parameters)
         self._max_nodes = config.max_nodes
         self._waiting = waiting
@@ -131,7 +140,8 @@ class ElasticRendezvous(JobOfOne):
     def job(self) -> JobState:
         job = super().job()
         if job.phase == "ended" and not job.exit_code:
-            # The other nodes' workers may still use this node's store. As under torchrun, a node that does not come is no error.
+            # The other nodes' workers may still use this node's store. As under torchrun, a node
+            # that does not come is no error.
             with self._waiting(), contextlib.suppress(Exception):
                 barrier(self._store, len(self._met.members), "unbroken/finished")
         if job.phase != "running":
@@ -141,7 +151,11 @@ class ElasticRendezvous(JobOfOne):
                 self._met = self._meet(job)
             except RendezvousGracefulExitError:
                 return JobState(phase="ended", reason="another node closed the rendezvous")
-        elif self.node.status == "running" and not self.node.signal and self._handler.num_nodes_waiting() > 0:
+        elif (
+            self.node.status == "running"
+            and not self.node.signal
+            and self._handler.num_nodes_waiting() > 0
+        ):
             self._say("nodes joined or left")
             return replace(self._met, phase="stopping")
         return self._met
@@ -160,7 +174,14 @@ class ElasticRendezvous(JobOfOne):
             self._store = store = found.store
             store.set(f"{_MEMBERS}/{found.rank}", msgspec.json.encode(self.node).decode())
             if found.rank == 0:
-                states = [msgspec.json.decode(store.get(f"{_MEMBERS}/{index}"), type=NodeState) for index in range(found.world_size)]
-                store.set(_MEMBERS, msgspec.json.encode((members_of(states), job.store[1])).decode())
-            members, port = msgspec.json.decode(store.get(_MEMBERS), type=tuple[tuple[Member, ...], int])
+                states = [
+                    msgspec.json.decode(store.get(f"{_MEMBERS}/{index}"), type=NodeState)
+                    for index in range(found.world_size)
+                ]
+                store.set(
+                    _MEMBERS, msgspec.json.encode((members_of(states), job.store[1])).decode()
+                )
+            members, port = msgspec.json.decode(
+                store.get(_MEMBERS), type=tuple[tuple[Member, ...], int]
+            )
         return replace(job, members=members, store=(found.bootstrap_store_info.master_addr, port))

@@ -1,7 +1,7 @@
 """The leader's decisions: when the workers start, restart and stop. Start at `Membership.update`.
 
-No decision does I/O or reads a clock. If the job shrinks, the last node fills the gap, so that only its ranks change. If all surviving
-workers can stay, a round starts only the ranks that were lost.
+No decision does I/O or reads a clock. If the job shrinks, the last node fills the gap, so that only
+its ranks change. If all surviving workers can stay, a round starts only the ranks that were lost.
 """
 
 from __future__ import annotations
@@ -19,7 +19,13 @@ from unbroken.cluster.leader.placement import moved, nearest_first, with_workers
 from unbroken.cluster.leader.resizing import Resizing
 from unbroken.cluster.leader.roster import Node, Roster
 from unbroken.cluster.leader.rules import Rules
-from unbroken.cluster.leader.seating import assign, forget_old_moves, not_evicted, room_of, spares_for
+from unbroken.cluster.leader.seating import (
+    assign,
+    forget_old_moves,
+    not_evicted,
+    room_of,
+    spares_for,
+)
 from unbroken.cluster.leader.standby_groups import group_for, plan_groups
 from unbroken.cluster.leader.standstills import Standstills
 from unbroken.core.board import Waiting, subject_of
@@ -35,13 +41,26 @@ MAX_NAMED = 8
 
 MAX_GONE_RANKS = 256
 MAX_REPLACED_RANKS = 4096
-"""Limit on the list of ranks that every launcher receives. If more are lost at once, all workers restart."""
+"""Limit on the list of ranks that every launcher receives.
+
+If more are lost at once, all workers restart.
+"""
 
 
 class Membership:
-    """Folds the launchers' states into the job's. A successor continues from `previous`, the last state that it received."""
+    """Folds the launchers' states into the job's.
 
-    def __init__(self, own: NodeState, rules: Rules, options: Options, now_s: float, previous: JobState | None = None) -> None:
+    A successor continues from `previous`, the last state that it received.
+    """
+
+    def __init__(
+        self,
+        own: NodeState,
+        rules: Rules,
+        options: Options,
+        now_s: float,
+        previous: JobState | None = None,
+    ) -> None:
         self._roster = Roster(own, rules, now_s)
         self._options = options
         self._resizing = Resizing(self._roster)
@@ -64,13 +83,23 @@ class Membership:
         """See `Roster.others_have_left`."""
         return self._roster.others_have_left
 
-    def update(self, now_s: float, states: Iterable[NodeState], closed: Iterable[str] = (), *, may_start: bool = True) -> JobState:
-        """Take in the launchers' states and the ids of those whose connection has just closed, and return the job's state."""
+    def update(
+        self,
+        now_s: float,
+        states: Iterable[NodeState],
+        closed: Iterable[str] = (),
+        *,
+        may_start: bool = True,
+    ) -> JobState:
+        """Take in the launchers' states and the ids of those whose connection has just closed, and
+        return the job's state.
+        """
         roster = self._roster
         roster.hear(now_s, states, closed)
         waiting = screen_newcomers(roster) if roster.job.phase != "ended" else []
 
-        # Each phase may lead into the next, so that one call can take the job from a failure to its next round.
+        # Each phase may lead into the next, so that one call can take the job from a failure to its
+        # next round.
         if roster.job.phase in ("running", "resizing"):
             self._supervise(waiting)
         if roster.job.phase == "running":
@@ -88,16 +117,34 @@ class Membership:
     def _take_over(self, previous: JobState) -> None:
         roster = self._roster
         for index, member in enumerate(previous.members):
-            state = NodeState(id=member.id, host=member.host, workers=member.workers, index=index, round=previous.round, status="running")
-            absent = Node(replace(state, stays=True), roster.now_s, roster.now_s, is_closed=member.id == previous.leader.id)
+            state = NodeState(
+                id=member.id,
+                host=member.host,
+                workers=member.workers,
+                index=index,
+                round=previous.round,
+                status="running",
+            )
+            absent = Node(
+                replace(state, stays=True),
+                roster.now_s,
+                roster.now_s,
+                is_closed=member.id == previous.leader.id,
+            )
             roster.members[index] = roster.nodes.setdefault(member.id, absent)
         self._is_planned = previous.phase == "resizing"
         previous = replace(previous, test=None, waiting=None)
-        roster.job = replace(previous, phase="gathering" if previous.phase == "gathering" else "stopping")
+        roster.job = replace(
+            previous, phase="gathering" if previous.phase == "gathering" else "stopping"
+        )
         if previous.phase == "running" and not previous.leader_has_ranks:
             roster.job = previous
         elif previous.phase in ("running", "replacing") and roster.own.state.stays:
-            roster.job = replace(previous, phase="replacing", lost=previous.lost if previous.phase == "replacing" else ())
+            roster.job = replace(
+                previous,
+                phase="replacing",
+                lost=previous.lost if previous.phase == "replacing" else (),
+            )
 
     # While the workers run
 
@@ -107,22 +154,37 @@ class Membership:
         busy = [node for node in members if roster.status(node) != "finished"]
         if roster.job.phase == "running":
             forget_old_moves(roster)
-            roster.job = self._standstills.update(roster.job, [node.state for node in busy], roster.now_s - self._started_s)
+            roster.job = self._standstills.update(
+                roster.job, [node.state for node in busy], roster.now_s - self._started_s
+            )
         if (fits := members[0].state.fits) is not None:
             roster.job = replace(roster.job, fits=fits)
         if not roster.job.run:
             roster.job = replace(roster.job, run=members[0].state.run)
-        if roster.job.phase == "running" and (reason := self._resizing.reason(waiting, is_training=len(busy) == len(members))):
+        if roster.job.phase == "running" and (
+            reason := self._resizing.reason(waiting, is_training=len(busy) == len(members))
+        ):
             roster.job = replace(roster.job, phase="resizing", reason=reason, failure=None)
             self._is_planned = True
         asked = roster.asked_to_end()
         if not busy and (asked or not self._is_planned):
-            because = f"{signal.Signals(asked.signal).name} on {asked}: " if asked and not roster.is_alone else ""
+            because = (
+                f"{signal.Signals(asked.signal).name} on {asked}: "
+                if asked and not roster.is_alone
+                else ""
+            )
             roster.end(0, f"{because}all workers ended by themselves")
-        elif not busy or any(roster.status(node) == "waiting" or (node.state.is_joining and len(busy) < len(members)) for node in busy):
+        elif not busy or any(
+            roster.status(node) == "waiting" or (node.state.is_joining and len(busy) < len(members))
+            for node in busy
+        ):
             roster.job = replace(roster.job, phase="stopping")
         elif self._has_losses(busy, waiting):
-            roster.job = replace(roster.job, phase="replacing" if roster.job.phase == "running" else "stopping", lost=())
+            roster.job = replace(
+                roster.job,
+                phase="replacing" if roster.job.phase == "running" else "stopping",
+                lost=(),
+            )
             self._since_s = roster.now_s
 
     def _has_losses(self, members: list[Node], waiting: list[Node]) -> bool:
@@ -130,10 +192,15 @@ class Membership:
         running = [node.state for node in members if roster.status(node) == "running"]
         if any(state.failure for state in running) and any(map(roster.is_suspect, members)):
             return True
-        return any(state.lost for state in running) or any(roster.is_lost(node, waiting) for node in members)
+        return any(state.lost for state in running) or any(
+            roster.is_lost(node, waiting) for node in members
+        )
 
     def _replace(self, waiting: list[Node], *, may_start: bool) -> None:
-        """Keep the surviving workers, and start a round for the lost ranks once they have nodes. Otherwise stop all workers."""
+        """Keep the surviving workers, and start a round for the lost ranks once they have nodes.
+
+        Otherwise stop all workers.
+        """
         roster = self._roster
         job = roster.job
         gone = [index for index, node in roster.members.items() if roster.is_suspect(node)]
@@ -141,12 +208,17 @@ class Membership:
             roster.job = replace(job, phase="stopping")
             return
         kept = [node for node in roster.members.values() if not roster.is_suspect(node)]
-        lost = {rank for index in gone for rank in job.ranks_of(index)} | {rank for node in kept for rank in node.state.lost}
+        lost = {rank for index in gone for rank in job.ranks_of(index)} | {
+            rank for node in kept for rank in node.state.lost
+        }
         if not lost and not job.lost:  # a leader without ranks was lost
             roster.job = replace(job, phase="running")
             return
         is_able = all(roster.status(node) == "running" and node.state.stays for node in kept)
-        is_ending = any(node.state.signal for node in roster.members.values()) or roster.now_s - self._since_s > roster.rules.join_timeout_s
+        is_ending = (
+            any(node.state.signal for node in roster.members.values())
+            or roster.now_s - self._since_s > roster.rules.join_timeout_s
+        )
         is_too_much = len(lost) == job.world_size or len(lost) > MAX_REPLACED_RANKS
         if not is_able or is_ending or is_too_much or not lost.issuperset(job.lost):
             roster.job = replace(job, phase="stopping")
@@ -154,7 +226,9 @@ class Membership:
         host = next((node.state for node in kept if node.state.store_port), None)
         if host is None:
             return
-        roster.job = replace(job, lost=tuple(sorted(lost)), survivors_store=(host.address, host.store_port))
+        roster.job = replace(
+            job, lost=tuple(sorted(lost)), survivors_store=(host.address, host.store_port)
+        )
         if not all(node.state.failure for node in kept):  # the restart policy needs the step
             return
         failure = self._root_cause(gone)
@@ -162,11 +236,19 @@ class Membership:
         members = roster.members | spares_for(roster, gone, waiting)
         absent = [index for index in gone if members[index] is roster.members[index]]
         seated = set(members.values())
-        has_misfit = any(not node.state.drain and node not in seated for node in not_evicted(roster, waiting))
+        has_misfit = any(
+            not node.state.drain and node not in seated for node in not_evicted(roster, waiting)
+        )
         can_shrink = len(members) - len(absent) >= roster.min_nodes and roster.knows_spares
         must_restart_all = bool(absent) and (has_misfit or can_shrink)
         must_pause = verdict.outage is not None and verdict.outage.pause_s > 0
-        if verdict.decision != "restart" or verdict.move or verdict.undone or must_pause or must_restart_all:
+        if (
+            verdict.decision != "restart"
+            or verdict.move
+            or verdict.undone
+            or must_pause
+            or must_restart_all
+        ):
             roster.job = replace(roster.job, phase="stopping")
             return
         roster.job = replace(roster.job, reason=verdict.reason, absent=_named(absent))
@@ -178,62 +260,102 @@ class Membership:
     # After a failure
 
     def _gone_ranks(self) -> tuple[int, ...]:
-        """Return the ranks of the nodes that are lost or suspect, and those that were killed or have lost their device."""
+        """Return the ranks of the nodes that are lost or suspect, and those that were killed or
+        have lost their device.
+        """
         roster = self._roster
         gone: list[int] = []
         for index, node in roster.members.items():
             failure = node.state.failure
             if roster.is_suspect(node):
                 gone += roster.job.ranks_of(index)
-            elif failure is not None and failure.rank >= 0 and (failure.is_from_outside or failure.broken):
+            elif (
+                failure is not None
+                and failure.rank >= 0
+                and (failure.is_from_outside or failure.broken)
+            ):
                 gone.append(failure.rank)
             if len(gone) >= MAX_GONE_RANKS:
                 break
         return tuple(gone)
 
     def _decide(self, waiting: list[Node]) -> None:
-        """Once every node has stopped its workers or is lost, apply the restart policy to the root cause."""
+        """Once every node has stopped its workers or is lost, apply the restart policy to the root
+        cause.
+        """
         roster = self._roster
-        lost = [index for index, node in roster.members.items() if roster.status(node) not in ("waiting", "finished")]
+        lost = [
+            index
+            for index, node in roster.members.items()
+            if roster.status(node) not in ("waiting", "finished")
+        ]
         if not all(roster.is_suspect(roster.members[index]) for index in lost):
             return
         if self._stopped_s is None:
             self._stopped_s = roster.now_s
         asked, own = roster.asked_to_end(), roster.own.state.failure
-        is_explained = roster.is_alone and not (own and own.codes)  # the launcher has said why it stopped its workers
+        # The launcher has said why it stopped its workers.
+        is_explained = roster.is_alone and not (own and own.codes)
         if not asked and (self._is_planned or is_explained):
             roster.job = replace(roster.job, failure=None, waiting=None)
         elif not self._conclude(self._root_cause(lost), waiting, roster.now_s - self._stopped_s):
             return
-        self._since_s = self._since_s if roster.job.absent else roster.now_s  # survivors may have waited for a node already
+        # Survivors may have waited for a node already.
+        self._since_s = self._since_s if roster.job.absent else roster.now_s
         self._since_s = max(self._since_s, self._paused_until_s)
         self._testing.forget()
         if roster.job.phase != "ended":
             roster.job = replace(roster.job, phase="gathering", test=None)
 
     def _conclude(self, failure: Failure, waiting: list[Node], waited_s: float) -> bool:
-        """Decide what follows a failure. Returns False while that depends on a test, or on a spare that may still come."""
+        """Decide what follows a failure.
+
+        Returns False while that depends on a test, or on a spare that may still come.
+        """
         roster = self._roster
         if (tested := self._testing.locate(failure, self._history, waiting)) is None:
             return False
         failure, rules = tested, roster.rules
         verdict = self._judge(failure, waiting)
-        if verdict.decision == "stop" and verdict.culprit is not None and rules.has_spares and waited_s < rules.last_call_s:
+        if (
+            verdict.decision == "stop"
+            and verdict.culprit is not None
+            and rules.has_spares
+            and waited_s < rules.last_call_s
+        ):
             subject = f"a spare in place of {verdict.culprit}"
-            awaited = Waiting(subject=subject, error=failure.summary or failure.error, lasted_s=0, limit_s=rules.last_call_s)
+            awaited = Waiting(
+                subject=subject,
+                error=failure.summary or failure.error,
+                lasted_s=0,
+                limit_s=rules.last_call_s,
+            )
             roster.job = replace(roster.job, waiting=awaited)
             return False
         self._remember(failure, verdict)
         if verdict.decision == "stop":
             asked = roster.asked_to_end()
-            roster.end(exit_code(self._history, asked.signal if asked else None, self._options), verdict.reason)
+            roster.end(
+                exit_code(self._history, asked.signal if asked else None, self._options),
+                verdict.reason,
+            )
         return True
 
     def _root_cause(self, lost: list[int]) -> Failure:
         roster = self._roster
-        failure = root_cause(roster.job, [node.state for node in roster.members.values()], lost, is_alone=roster.is_alone)
+        failure = root_cause(
+            roster.job,
+            [node.state for node in roster.members.values()],
+            lost,
+            is_alone=roster.is_alone,
+        )
         at_s = roster.now_s if self._stopped_s is None else self._stopped_s
-        return replace(failure, at_s=at_s, ran_s=at_s - self._started_s, asked_to_end=roster.asked_to_end() is not None)
+        return replace(
+            failure,
+            at_s=at_s,
+            ran_s=at_s - self._started_s,
+            asked_to_end=roster.asked_to_end() is not None,
+        )
 
     def _judge(self, failure: Failure, waiting: list[Node]) -> Verdict:
         roster = self._roster
@@ -241,7 +363,13 @@ class Membership:
         verdict = decide(roster.now_s, remembered(self._history, failure), self._options, room)
         if roster.is_alone:
             return verdict
-        return replace(verdict, reason=f"node {failure.index} ({roster.members[failure.index].state.host}): {verdict.reason}")
+        return replace(
+            verdict,
+            reason=(
+                f"node {failure.index} ({roster.members[failure.index].state.host}): "
+                f"{verdict.reason}"
+            ),
+        )
 
     def _remember(self, failure: Failure, verdict: Verdict) -> None:
         """Put a verdict into effect."""
@@ -251,11 +379,19 @@ class Membership:
         if outage is not None:
             self._paused_until_s = failure.at_s + outage.pause_s
             error = failure.summary or failure.error
-            awaited = Waiting(subject=subject_of(failure.kind), error=error, lasted_s=outage.lasted_s, limit_s=outage.limit_s)
+            awaited = Waiting(
+                subject=subject_of(failure.kind),
+                error=error,
+                lasted_s=outage.lasted_s,
+                limit_s=outage.limit_s,
+            )
             awaited = replace(awaited, remedy=Cause.of(failure, "").remedy)
         self._history = remembered(self._history, failure)
         self._roster.job = replace(
-            moved(self._roster.job, verdict.move, verdict.undone), reason=verdict.reason, failure=failure, waiting=awaited
+            moved(self._roster.job, verdict.move, verdict.undone),
+            reason=verdict.reason,
+            failure=failure,
+            waiting=awaited,
         )
 
     # Before a round
@@ -269,7 +405,11 @@ class Membership:
         nodes = [roster.members.get(index) or beyond.pop() for index in range(count)]
         is_known = roster.knows_spares and (roster.job.round >= 0 or roster.is_settled(nodes))
         is_enough = count == rules.max_nodes or (count >= roster.min_nodes and is_known)
-        roster.job = replace(roster.job, absent="" if is_enough else named, first=nodes[0].state.id if is_enough else "")
+        roster.job = replace(
+            roster.job,
+            absent="" if is_enough else named,
+            first=nodes[0].state.id if is_enough else "",
+        )
         is_ready = is_enough and may_start and self._is_ready(nodes)
         if not is_ready:
             self._testing.forget()
@@ -277,24 +417,45 @@ class Membership:
         if is_ready and not self._testing.test_newcomers(nodes, waiting):
             roster.job = replace(roster.job, lost=(), continues=("", 0))
             self._start_round(nodes)
-        elif roster.job.test is None and roster.now_s - self._since_s > (limit_s := self._patience_s(may_start=may_start)):
-            what = f"{named or 'a node'} of {rules.max_nodes} did not join" if may_start else "the leader's lease could not be read"
+        elif roster.job.test is None and roster.now_s - self._since_s > (
+            limit_s := self._patience_s(may_start=may_start)
+        ):
+            what = (
+                f"{named or 'a node'} of {rules.max_nodes} did not join"
+                if may_start
+                else "the leader's lease could not be read"
+            )
             fix = "Start the job again, or allow more time with --rdzv-conf join_timeout=SECONDS"
             roster.end(GaveUp.exit_code, f"{what} within {limit_s:g} s. {fix}")
 
     def _is_ready(self, nodes: list[Node]) -> bool:
         roster = self._roster
         # The former coordinator first writes what only it holds.
-        holders = [node for node in roster.nodes.values() if node.state.holds_run and not roster.is_suspect(node)]
-        is_idle = all(node.state.status != "running" for node in nodes) and all(node is nodes[0] for node in holders)
+        holders = [
+            node
+            for node in roster.nodes.values()
+            if node.state.holds_run and not roster.is_suspect(node)
+        ]
+        is_idle = all(node.state.status != "running" for node in nodes) and all(
+            node is nodes[0] for node in holders
+        )
         return is_idle and bool(nodes[0].state.store_port) and roster.now_s >= self._paused_until_s
 
     def _patience_s(self, *, may_start: bool) -> float:
-        """Return how long to wait for nodes. One that is silent may be behind a network outage, unlike one that has exited."""
+        """Return how long to wait for nodes.
+
+        One that is silent may be behind a network outage, unlike one that has exited.
+        """
         roster = self._roster
         members = (roster.nodes[member.id] for member in roster.job.members)
-        is_silent = any(roster.is_suspect(node) and not node.is_closed and node.state.status != "left" for node in members)
-        return max(roster.rules.join_timeout_s, roster.rules.outage_timeout_s if is_silent or not may_start else 0)
+        is_silent = any(
+            roster.is_suspect(node) and not node.is_closed and node.state.status != "left"
+            for node in members
+        )
+        return max(
+            roster.rules.join_timeout_s,
+            roster.rules.outage_timeout_s if is_silent or not may_start else 0,
+        )
 
     def _start_round(self, nodes: list[Node]) -> None:
         roster = self._roster
@@ -316,7 +477,9 @@ class Membership:
             store=group.store if group else (states[0].address, states[0].store_port),
             promotes=group.number if group else 0,
             standby_groups=(),
-            peer=next((state.address for state in states if state.address != states[0].address), ""),
+            peer=next(
+                (state.address for state in states if state.address != states[0].address), ""
+            ),
             preparing=(),
             gone=(),
             standstill=None,
@@ -330,4 +493,8 @@ def remembered(history: list[Failure], failure: Failure) -> list[Failure]:
 
 
 def _named(indexes: list[int]) -> str:
-    return f"node {', '.join(map(str, indexes[:MAX_NAMED]))}{' and more' * (len(indexes) > MAX_NAMED)}" if indexes else ""
+    return (
+        f"node {', '.join(map(str, indexes[:MAX_NAMED]))}{' and more' * (len(indexes) > MAX_NAMED)}"
+        if indexes
+        else ""
+    )

@@ -1,7 +1,8 @@
 """Find a bad node by testing the nodes in pairs. This module does no I/O and reads no clock.
 
-A pair that fails has at least one bad node, or shares an outage. Each of the two is tested again with another partner. A node is blamed
-only if it has passed no test, and has failed with a partner that has passed one.
+A pair that fails has at least one bad node, or shares an outage. Each of the two is tested again
+with another partner. A node is blamed only if it has passed no test, and has failed with a partner
+that has passed one.
 """
 
 from __future__ import annotations
@@ -9,7 +10,14 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
-from unbroken.cluster.leader.job_state import NODE_TEST_S, JobState, NodeState, NodeTest, members_of, pair_of
+from unbroken.cluster.leader.job_state import (
+    NODE_TEST_S,
+    JobState,
+    NodeState,
+    NodeTest,
+    members_of,
+    pair_of,
+)
 from unbroken.cluster.leader.placement import place_of, with_workers
 from unbroken.core.failures import Failure, Place
 
@@ -22,7 +30,10 @@ MARGIN_S = 30.0
 
 
 def has_unknown_place(failure: Failure, *, is_alone: bool) -> bool:
-    """Return True if a part may have caused a failure that does not say which. Either end of a link may report its fault."""
+    """Return True if a part may have caused a failure that does not say which.
+
+    Either end of a link may report its fault.
+    """
     if failure.is_node_lost or failure.asked_to_end:
         return False
     if failure.place is None and failure.kind in ("hang", "device_hang", "timeout"):
@@ -57,7 +68,10 @@ class NodeTests:
         self._deadline_s = 0.0
 
     def update(self, now_s: float, job: JobState, idle: Mapping[str, NodeState]) -> NodeTest | None:
-        """Return the test that is running. `idle` has the live nodes that can take part, by launcher, the members first."""
+        """Return the test that is running.
+
+        `idle` has the live nodes that can take part, by launcher, the members first.
+        """
         if self._count and self._test is None:
             return None
         if self._test is not None:
@@ -76,24 +90,38 @@ class NodeTests:
 
     def _take_results(self, test: NodeTest, idle: Mapping[str, NodeState]) -> None:
         for group in self._groups:
-            results = {name: idle[name].tested for name in group if name in idle and idle[name].tested.name == test.name}
+            results = {
+                name: idle[name].tested
+                for name in group
+                if name in idle and idle[name].tested.name == test.name
+            }
             if own := {name: result for name, result in results.items() if result.is_own_fault}:
-                self.faults |= {place_of(idle[name], one.device): f"its test failed: {one.error}" for name, one in own.items()}
-            elif len(results) < len(group):  # a node that is gone, or still starting, says nothing about its partner
+                self.faults |= {
+                    place_of(idle[name], one.device): f"its test failed: {one.error}"
+                    for name, one in own.items()
+                }
+            elif len(results) < len(group):
+                # A node that is gone, or still starting, says nothing about its partner.
                 continue
             elif error := next((result.error for result in results.values() if result.error), ""):
                 self.has_failures = True
                 for name in group:  # in a group of three, it is not known with whom
-                    self._failed_with[name] |= dict.fromkeys(set(group) - {name} if len(group) == 2 else (), error)
+                    self._failed_with[name] |= dict.fromkeys(
+                        set(group) - {name} if len(group) == 2 else (), error
+                    )
             else:
                 self._passed.update(group)
-        self._doubted = [name for name in self._failed_with if name not in self._passed and name in idle]
+        self._doubted = [
+            name for name in self._failed_with if name not in self._passed and name in idle
+        ]
 
     def _next_test(self, job: JobState, idle: Mapping[str, NodeState]) -> NodeTest | None:
         self._count += 1
         name = f"{self._name}/{self._count}"
         if self._count == 1 and not self._doubted:  # a list of all pairs would grow with the job
-            pairs = dict.fromkeys(pair_of(index, len(job.members)) for index in range(len(job.members)))
+            pairs = dict.fromkeys(
+                pair_of(index, len(job.members)) for index in range(len(job.members))
+            )
             self._groups = [[job.members[index].id for index in pair] for pair in pairs]
             return NodeTest(name=name, store=self._store)
         if self.faults or self._count > MAX_TESTS or len(self._doubted) > MAX_DOUBTED:
@@ -101,24 +129,40 @@ class NodeTests:
         self._groups = self._new_pairs(idle)
         if not self._groups:
             return None
-        groups = tuple(members_of(with_workers([idle[one] for one in group], job.moves)) for group in self._groups)
+        groups = tuple(
+            members_of(with_workers([idle[one] for one in group], job.moves))
+            for group in self._groups
+        )
         return NodeTest(name=name, store=self._store, groups=groups)
 
     def _new_pairs(self, idle: Mapping[str, NodeState]) -> list[list[str]]:
         """Give each doubted node a partner that it has not had, if possible one that has passed."""
-        partners = sorted(idle, key=lambda name: (name not in self._passed, name in self._doubted))[: 3 * MAX_DOUBTED]
+        partners = sorted(idle, key=lambda name: (name not in self._passed, name in self._doubted))[
+            : 3 * MAX_DOUBTED
+        ]
         pairs: list[list[str]] = []
         for name in sorted(self._doubted, key=lambda name: len(self._failed_with.get(name, ()))):
             busy, had = {one for pair in pairs for one in pair}, self._failed_with.get(name, {})
             is_decided = len(had) > 1 and not self._passed.isdisjoint(had)
-            free = [other for other in partners if other != name and other not in busy and other not in had]
+            free = [
+                other
+                for other in partners
+                if other != name and other not in busy and other not in had
+            ]
             if name in idle and name not in busy and free and not is_decided:
                 pairs.append([name, free[0]])
         return pairs
 
     def _blame(self, idle: Mapping[str, NodeState]) -> None:
         for name in self._doubted:
-            good = [(partner, error) for partner, error in self._failed_with.get(name, {}).items() if partner in self._passed]
+            good = [
+                (partner, error)
+                for partner, error in self._failed_with.get(name, {}).items()
+                if partner in self._passed
+            ]
             if good and name in idle and good[0][0] in idle:
                 partner, error = good[0]
-                self.faults[place_of(idle[name])] = f"a collective failed with {idle[partner].host}, which works with other nodes: {error}"
+                self.faults[place_of(idle[name])] = (
+                    f"a collective failed with {idle[partner].host}, which works with other "
+                    f"nodes: {error}"
+                )

@@ -1,4 +1,7 @@
-"""Where ranks run once the leader's moves are applied, and where else they could. These functions are pure."""
+"""Where ranks run once the leader's moves are applied, and where else they could.
+
+These functions are pure.
+"""
 
 from __future__ import annotations
 
@@ -41,8 +44,18 @@ def excluded_nodes(moves: Sequence[Move]) -> dict[str, Move]:
     return {move.part.launcher: move for move in excluded(moves) if not move.part.device}
 
 
-def room_for(index: int, members: Sequence[NodeState], spares: Sequence[NodeState], moves: tuple[Move, ...], *, min_nodes: int) -> Room:
-    """Describe the alternatives to the node with this index. `spares` are in order of preference."""
+def room_for(
+    index: int,
+    members: Sequence[NodeState],
+    spares: Sequence[NodeState],
+    moves: tuple[Move, ...],
+    *,
+    min_nodes: int,
+) -> Room:
+    """Describe the alternatives to the node with this index.
+
+    `spares` are in order of preference.
+    """
     members = with_workers(members, moves)
     state, out = members[index], excluded_nodes(moves)
     devices = devices_of(state, moves)
@@ -53,22 +66,36 @@ def room_for(index: int, members: Sequence[NodeState], spares: Sequence[NodeStat
     idle_nodes = [place_of(spare) for spare in spares if spare.id not in out]
     idle_nodes += [place_of(spare) for spare in spares if place_of(spare) in suspects]
 
-    # A neighbour is probably in the same rack. Node 0 comes last, because its agent coordinates the others.
+    # A neighbour is probably in the same rack. Node 0 comes last, because its agent coordinates the
+    # others.
     near = range(max(0, index - MAX_CHOICES), min(len(members), index + MAX_CHOICES))
-    others = [members[other] for other in sorted(near, key=lambda other: (other == 0, abs(other - index))) if other != index]
+    others = [
+        members[other]
+        for other in sorted(near, key=lambda other: (other == 0, abs(other - index)))
+        if other != index
+    ]
     return Room(
         moves=moves,
         spare_devices=tuple(idle_devices),
-        other_devices=() if state.has_fixed_order else tuple(place_of(state, name) for name in devices[: state.workers]),
+        other_devices=()
+        if state.has_fixed_order
+        else tuple(place_of(state, name) for name in devices[: state.workers]),
         spare_nodes=tuple(idle_nodes[:MAX_CHOICES]),
-        other_nodes=tuple(place_of(other) for other in others if (other.workers, other.role) == (state.workers, state.role)),
+        other_nodes=tuple(
+            place_of(other)
+            for other in others
+            if (other.workers, other.role) == (state.workers, state.role)
+        ),
         may_lose_device=bool(devices) and state.workers > state.min_workers,
         may_lose_node=len(members) > min_nodes,
     )
 
 
 def nearest_first(room: Room, place: Place | None) -> Room:
-    """Offer a device's partner first: 0 for 1, 2 for 3. Those two usually share a NUMA node, a PCIe switch and an NVLink bridge."""
+    """Offer a device's partner first: 0 for 1, 2 for 3.
+
+    Those two usually share a NUMA node, a PCIe switch and an NVLink bridge.
+    """
     if place not in room.other_devices:
         return room
     own = room.other_devices.index(place)
@@ -83,7 +110,8 @@ def moved(job: JobState, move: Move | None, undone: Collection[Move] = ()) -> Jo
     moves = [old for old in job.moves if old not in undone]
     if move is None:
         return replace(job, moves=tuple(moves))
-    if move.to is not None and not move.to.device:  # a suspect that has ranks again is an ordinary member
+    # A suspect that has ranks again is an ordinary member.
+    if move.to is not None and not move.to.device:
         moves = [old for old in moves if old.part != move.to or old.kind == "exchange"]
     return _exchange_nodes(replace(job, moves=(*moves, move)), move)
 
@@ -94,7 +122,9 @@ def devices_of(state: NodeState, moves: Sequence[Move]) -> tuple[str, ...]:
 
 
 def _exchange_nodes(job: JobState, move: Move) -> JobState:
-    """Nodes keep their index from round to round, so it is enough to exchange them among the last round's members."""
+    """Nodes keep their index from round to round, so it is enough to exchange them among the last
+    round's members.
+    """
     if move.kind != "exchange" or move.part.device or move.to is None:
         return job
     first, second = job.index_of(move.part.launcher), job.index_of(move.to.launcher)

@@ -1,4 +1,7 @@
-"""One launcher's connection to its job. It leads or follows as the election decides, starting at the rendezvous endpoint."""
+"""One launcher's connection to its job.
+
+It leads or follows as the election decides, starting at the rendezvous endpoint.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,12 @@ class Rendezvous(Meeting):
         self._notified, self._notify = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self.fds.append(self._notified)
         self._timeouts = endpoint.rules.timeouts
-        self._election = Election(self.node.id, Leader(host=endpoint.host, port=endpoint.port), self._candidate, self._timeouts)
+        self._election = Election(
+            self.node.id,
+            Leader(host=endpoint.host, port=endpoint.port),
+            self._candidate,
+            self._timeouts,
+        )
         self._role: Role = FollowerRole(self, self._election.leader)
         self._last: JobState | None = None
         self._lease = endpoint.lease
@@ -49,15 +57,23 @@ class Rendezvous(Meeting):
         return self._role.error
 
     def open(self) -> None:
-        """Host the endpoint or connect to it. Raises OSError if this launcher must host it and cannot."""
+        """Host the endpoint or connect to it.
+
+        Raises OSError if this launcher must host it and cannot.
+        """
         endpoint = self.endpoint
-        self._alive = listen(endpoint.host, 0)  # never accepts: the leader only waits for its connection to be reset
+        # Never accepts: the leader only waits for its connection to be reset.
+        self._alive = listen(endpoint.host, 0)
         self.publish(alive_port=self._alive.getsockname()[1])
-        has_own_name = endpoint.host.startswith(f"{hostname()}.")  # DNS learns a pod's name only after the pod has started
-        if endpoint.is_host or (endpoint.is_host is None and (has_own_name or own_addresses(endpoint.host))):
+        # DNS learns a pod's name only after the pod has started.
+        has_own_name = endpoint.host.startswith(f"{hostname()}.")
+        if endpoint.is_host or (
+            endpoint.is_host is None and (has_own_name or own_addresses(endpoint.host))
+        ):
             try:
                 self._store = serve(endpoint.host, endpoint.port, self._timeouts)
-            except OSError as error:  # usually another launcher has the port, and will accept or reject this one
+            except OSError as error:
+                # Usually another launcher has the port, and will accept or reject this one.
                 if endpoint.is_host:
                     raise OSError(f"cannot listen on {endpoint} ({error.strerror})") from error
             else:
@@ -70,7 +86,9 @@ class Rendezvous(Meeting):
         with contextlib.suppress(BlockingIOError):
             os.read(self._notified, 4096)
         role = self._role
-        is_lost = isinstance(role, FollowerRole) and (role.is_closed or self.clock.monotonic() - role.heard_s > self._timeouts.node_s)
+        is_lost = isinstance(role, FollowerRole) and (
+            role.is_closed or self.clock.monotonic() - role.heard_s > self._timeouts.node_s
+        )
         return None if is_lost and not _has_ended(role.job) else role.job
 
     def peek(self) -> JobState | None:
@@ -101,8 +119,12 @@ class Rendezvous(Meeting):
         if self._store is None:
             self._store = serve(self.endpoint.host, 0, self._timeouts)
         if not self.node.address:
-            self.publish(address=self.endpoint.host if own_addresses(self.endpoint.host) else hostname())
-        return Leader(id=self.node.id, host=self.node.address, port=self._store.port, job=self.node.id)
+            self.publish(
+                address=self.endpoint.host if own_addresses(self.endpoint.host) else hostname()
+            )
+        return Leader(
+            id=self.node.id, host=self.node.address, port=self._store.port, job=self.node.id
+        )
 
     def _take_role(self) -> None:
         leader, old = self._election.leader, self._role
@@ -110,7 +132,9 @@ class Rendezvous(Meeting):
         if isinstance(old, LeaderRole):
             old.thread.join(self._timeouts.suspect_s)
         if self._election.is_leader:
-            membership = Membership(self.node, self.endpoint.rules, self._options, self.clock.monotonic(), self._last)
+            membership = Membership(
+                self.node, self.endpoint.rules, self._options, self.clock.monotonic(), self._last
+            )
             role: Role = LeaderRole(self, leader, self._store, membership, self._may_start)
         else:
             role = FollowerRole(self, leader)
@@ -135,9 +159,17 @@ class Rendezvous(Meeting):
                 self._lease.clear()
 
     def _locate_lease(self, now_s: float) -> None:
-        """Use the run's storage once it is known. The leader waits a moment, so that all launchers know of a lease that exists."""
+        """Use the run's storage once it is known.
+
+        The leader waits a moment, so that all launchers know of a lease that exists.
+        """
         job = self._last
-        if self.endpoint.lease is not None or job is None or not job.run or self._lease_job == job.leader.job:
+        if (
+            self.endpoint.lease is not None
+            or job is None
+            or not job.run
+            or self._lease_job == job.leader.job
+        ):
             return
         self._run_known_s = min(self._run_known_s, now_s)
         if not self._election.is_leader or now_s - self._run_known_s > 2 * BEAT_S:
@@ -151,16 +183,34 @@ class Rendezvous(Meeting):
         try:
             self._locate_lease(now_s)
             if election.is_leader and self._lease is not None:
-                election.renew(now_s, self._lease, has_nodes=role.job is None or not role.job.absent)
+                election.renew(
+                    now_s, self._lease, has_nodes=role.job is None or not role.job.absent
+                )
             elif not election.is_leader and not is_over and not self.node.signal:
                 may_lead = self._last is None or not self._last.is_abridged
-                election.watch(now_s, self._lease, silent_s=now_s - role.heard_s, is_closed=role.is_closed, may_lead=may_lead)
+                election.watch(
+                    now_s,
+                    self._lease,
+                    silent_s=now_s - role.heard_s,
+                    is_closed=role.is_closed,
+                    may_lead=may_lead,
+                )
         except (UnbrokenError, ImportError, *ERRORS) as error:
             if not self._has_warned:
-                logger.warning(f"the leader's lease is unavailable, so no launcher can take over until it is back: {describe(error)}")
+                logger.warning(
+                    "the leader's lease is unavailable, so no launcher can take over until it is "
+                    f"back: {describe(error)}"
+                )
             self._has_warned = True
-        is_stuck = isinstance(role, FollowerRole) and now_s - max(role.began_s, role.heard_s) > self._timeouts.node_s
-        if (election.leader != known or is_over or is_stuck) and self.node.status != "left" and not _has_ended(role.job):
+        is_stuck = (
+            isinstance(role, FollowerRole)
+            and now_s - max(role.began_s, role.heard_s) > self._timeouts.node_s
+        )
+        if (
+            (election.leader != known or is_over or is_stuck)
+            and self.node.status != "left"
+            and not _has_ended(role.job)
+        ):
             self._take_role()
 
 

@@ -1,7 +1,9 @@
-"""The two ends of the launchers' protocol, on torch's TCPStore. Each runs in a thread, so a dead host cannot block a launcher.
+"""The two ends of the launchers' protocol, on torch's TCPStore.
 
-Followers write their `NodeState` to the leader's store and read the `JobState` (see `mailbox`). Like torchrun's, the store is not
-authenticated. It holds no secret and no command.
+Each runs in a thread, so a dead host cannot block a launcher.
+
+Followers write their `NodeState` to the leader's store and read the `JobState` (see `mailbox`).
+Like torchrun's, the store is not authenticated. It holds no secret and no command.
 """
 
 from __future__ import annotations
@@ -23,7 +25,14 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 from unbroken.cluster.leader.endpoint import Endpoint
 from unbroken.cluster.leader.job_state import JobState, Leader, NodeState
-from unbroken.cluster.leader.mailbox import ERRORS, IDS, VERSION, FollowerMailbox, LeaderMailbox, announce
+from unbroken.cluster.leader.mailbox import (
+    ERRORS,
+    IDS,
+    VERSION,
+    FollowerMailbox,
+    LeaderMailbox,
+    announce,
+)
 from unbroken.cluster.leader.membership import Membership
 from unbroken.cluster.leader.rules import BEAT_S, Rules
 from unbroken.compat.pytorch import ADOPTED_SOCKET_OPTIONS
@@ -84,7 +93,10 @@ class Role(ABC):
     def _run(self) -> None: ...
 
     def _beating(self) -> NodeState:
-        return replace(self._launcher.node, beat=int(self._launcher.clock.monotonic() / self._launcher.endpoint.rules.beat_s))
+        return replace(
+            self._launcher.node,
+            beat=int(self._launcher.clock.monotonic() / self._launcher.endpoint.rules.beat_s),
+        )
 
     def _pause(self) -> None:
         self.wake.wait(self._poll_s)
@@ -100,7 +112,14 @@ class Role(ABC):
 class LeaderRole(Role):
     """Runs `Membership` on the states in its own store."""
 
-    def __init__(self, launcher: Launcher, leader: Leader, store: Any, membership: Membership, may_start: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        launcher: Launcher,
+        leader: Leader,
+        store: Any,
+        membership: Membership,
+        may_start: Callable[[], bool],
+    ) -> None:
         super().__init__(launcher, leader)
         self._store = store
         self._membership = membership
@@ -116,7 +135,12 @@ class LeaderRole(Role):
                 while self._is_needed() and not self._is_superseded():
                     closed, states = exits.closed(), self._mailbox.changed_states()
                     exits.watch(states)
-                    job = membership.update(launcher.clock.monotonic(), [self._beating(), *states], closed, may_start=self._may_start())
+                    job = membership.update(
+                        launcher.clock.monotonic(),
+                        [self._beating(), *states],
+                        closed,
+                        may_start=self._may_start(),
+                    )
                     if (job := replace(job, leader=self.leader)) != self.job:
                         announce(self._store, job, self.job)
                     self._heard(job)
@@ -125,16 +149,27 @@ class LeaderRole(Role):
                 launcher.clock.sleep(2 * self._poll_s)
                 self._resign()
         except ERRORS as error:
-            self._heard(JobState(phase="ended", exit_code=1, reason=f"the rendezvous store of {launcher.node} failed: {error}"))
+            self._heard(
+                JobState(
+                    phase="ended",
+                    exit_code=1,
+                    reason=f"the rendezvous store of {launcher.node} failed: {error}",
+                )
+            )
 
     def _resign(self) -> None:
-        """Tell the followers to elect another leader. A pod's address vanishes with it, so no refused connection would tell them."""
+        """Tell the followers to elect another leader.
+
+        A pod's address vanishes with it, so no refused connection would tell them.
+        """
         if not self._is_stopped and self._membership.job.phase != "ended":
             announce(self._store, JobState(phase="moved", leader=self.leader))
             self._launcher.clock.sleep(2 * self._poll_s)
 
     def _is_needed(self) -> bool:
-        has_readers = self._membership.job.phase == "ended" and not self._membership.others_have_left
+        has_readers = (
+            self._membership.job.phase == "ended" and not self._membership.others_have_left
+        )
         return not self._is_stopped and (self._launcher.node.status != "left" or has_readers)
 
     def _claim_key(self) -> str:
@@ -145,11 +180,17 @@ class LeaderRole(Role):
         endpoint = self._launcher.endpoint
         while not self._is_stopped:
             with contextlib.suppress(*ERRORS):
-                _connect(endpoint.host, endpoint.port, endpoint.rules.timeouts)[0].set(self._claim_key(), msgspec.json.encode(self.leader))
+                _connect(endpoint.host, endpoint.port, endpoint.rules.timeouts)[0].set(
+                    self._claim_key(), msgspec.json.encode(self.leader)
+                )
             self._launcher.clock.sleep(2 * BEAT_S)
 
     def _is_superseded(self) -> bool:
-        if self.leader.term or self._membership.job.round >= 0 or not self._store.check([self._claim_key()]):
+        if (
+            self.leader.term
+            or self._membership.job.round >= 0
+            or not self._store.check([self._claim_key()])
+        ):
             return False
         self.leader = msgspec.json.decode(self._store.get(self._claim_key()), type=Leader)
         self._launcher.notify()
@@ -172,7 +213,9 @@ class FollowerRole(Role):
 
     def _follow(self) -> None:
         launcher = self._launcher
-        store, address = _connect(self.leader.host, self.leader.port, launcher.endpoint.rules.timeouts)
+        store, address = _connect(
+            self.leader.host, self.leader.port, launcher.endpoint.rules.timeouts
+        )
         if not launcher.node.address:
             launcher.publish(address=launcher.endpoint.host if is_loopback(address) else address)
         mailbox = FollowerMailbox(store, launcher.node.id)
@@ -193,7 +236,10 @@ class FollowerRole(Role):
 
 
 class _ExitWatch:
-    """Holds an idle connection to each launcher's `alive_port`. The other host resets it when that launcher exits."""
+    """Holds an idle connection to each launcher's `alive_port`.
+
+    The other host resets it when that launcher exits.
+    """
 
     def __init__(self) -> None:
         self._selector = selectors.DefaultSelector()
@@ -203,11 +249,16 @@ class _ExitWatch:
         for state in states:
             if state.id not in self._known and state.alive_port:
                 self._known.add(state.id)
-                with contextlib.suppress(OSError, OverflowError, ValueError):  # without it, the heartbeat decides
-                    family, kind, _, _, address = socket.getaddrinfo(state.address, state.alive_port, type=socket.SOCK_STREAM)[0]
+                # Without it, the heartbeat decides.
+                with contextlib.suppress(OSError, OverflowError, ValueError):
+                    family, kind, _, _, address = socket.getaddrinfo(
+                        state.address, state.alive_port, type=socket.SOCK_STREAM
+                    )[0]
                     connection = socket.socket(family, kind | socket.SOCK_NONBLOCK)
                     connection.connect_ex(address)
-                    self._selector.register(connection, selectors.EVENT_READ, (state.id, connection))
+                    self._selector.register(
+                        connection, selectors.EVENT_READ, (state.id, connection)
+                    )
 
     def closed(self) -> list[str]:
         names = []
@@ -215,7 +266,8 @@ class _ExitWatch:
             name, connection = key.data
             self._selector.unregister(connection)
             with connection:
-                if connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET:  # other errors: it never connected
+                # Other errors: it never connected.
+                if connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET:
                     names.append(name)
         return names
 
@@ -236,7 +288,9 @@ def serve(host: str, port: int, timeouts: Timeouts) -> Any:
     listener, timeout = listen(host, port), timedelta(seconds=timeouts.node_s)
     host, port = host if is_loopback(host) else "127.0.0.1", listener.getsockname()[1]
     adopted = {"master_listen_fd": listener.detach()} | ADOPTED_SOCKET_OPTIONS
-    store: Any = TCPStore(host, port, is_master=True, wait_for_workers=False, timeout=timeout, **adopted)
+    store: Any = TCPStore(
+        host, port, is_master=True, wait_for_workers=False, timeout=timeout, **adopted
+    )
     store.append(IDS, "")
     return store
 
@@ -247,12 +301,21 @@ def _connect(host: str, port: int, timeouts: Timeouts) -> tuple[Any, str]:
 
     def open_store() -> None:
         try:
-            opening.set_result(TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timedelta(seconds=timeouts.suspect_s)))
+            opening.set_result(
+                TCPStore(
+                    host,
+                    port,
+                    is_master=False,
+                    wait_for_workers=False,
+                    timeout=timedelta(seconds=timeouts.suspect_s),
+                )
+            )
         except ERRORS as error:
             opening.set_exception(error)
 
-    # TCPStore retries a refused connection for its whole timeout, which would delay the election. A plain connection shows at once
-    # that the leader has exited, also if its port was still open a moment ago.
+    # TCPStore retries a refused connection for its whole timeout, which would delay the election. A
+    # plain connection shows at once that the leader has exited, also if its port was still open a
+    # moment ago.
     with socket.create_connection((host, port), timeouts.suspect_s) as probe:
         address = probe.getsockname()[0]
         StoreThread(open_store, name="rendezvous").start()

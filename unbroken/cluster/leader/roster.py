@@ -1,4 +1,6 @@
-"""What the leader knows, and all its decisions share: the launchers, which of them have ranks, and the state of the job."""
+"""What the leader knows, and all its decisions share: the launchers, which of them have ranks, and
+the state of the job.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +13,16 @@ from unbroken.cluster.leader.job_state import JobState, NodeState
 from unbroken.cluster.leader.rules import Rules
 
 _CLOSED_BEATS = 3
-"""A closed connection alone stops the workers only after this much silence, because a firewall may have reset it."""
+"""A closed connection alone stops the workers only after this much silence, because a firewall may
+have reset it.
+"""
 
 
 @dataclass(eq=False)
 class Node:
-    """A launcher's latest state, when the leader first and last heard of it, and whether its connection has closed."""
+    """A launcher's latest state, when the leader first and last heard of it, and whether its
+    connection has closed.
+    """
 
     state: NodeState
     arrived_s: float
@@ -63,26 +69,43 @@ class Roster:
             self.nodes[name].is_closed = True
 
     def is_suspect(self, node: Node) -> bool:
-        """A suspect node gets no ranks. It counts as lost if there is a second sign: workers failed, or a replacement has arrived."""
-        return node.is_closed or node.state.status == "left" or self.now_s - node.heard_s > self.rules.timeouts.suspect_s
+        """A suspect node gets no ranks.
+
+        It counts as lost if there is a second sign: workers failed, or a replacement has arrived.
+        """
+        return (
+            node.is_closed
+            or node.state.status == "left"
+            or self.now_s - node.heard_s > self.rules.timeouts.suspect_s
+        )
 
     def is_lost(self, node: Node, waiting: list[Node]) -> bool:
         """Return True if the job should go on without this member."""
         if not self.is_suspect(node):
             return False
         is_replaced = not self.rules.has_spares and bool(waiting)
-        limit_s = _CLOSED_BEATS * self.rules.beat_s if node.is_closed else self.rules.timeouts.node_s
+        limit_s = (
+            _CLOSED_BEATS * self.rules.beat_s if node.is_closed else self.rules.timeouts.node_s
+        )
         return is_replaced or node.state.status == "left" or self.now_s - node.heard_s > limit_s
 
     def status(self, node: Node) -> str:
         """Return what the node does in the current round."""
-        if node.state.round > self.job.round and node.state.status != "running":  # a round of another leader
+        # A round of another leader.
+        if node.state.round > self.job.round and node.state.status != "running":
             return "waiting"
         return node.state.status if node.state.round == self.job.round else "starting"
 
     def asked_to_end(self) -> NodeState | None:
         """Return a member whose signal asks the whole job to end."""
-        return next((node.state for node in self.members.values() if node.state.signal and not node.state.is_leaving), None)
+        return next(
+            (
+                node.state
+                for node in self.members.values()
+                if node.state.signal and not node.state.is_leaving
+            ),
+            None,
+        )
 
     @property
     def min_nodes(self) -> int:
@@ -91,9 +114,13 @@ class Roster:
         return min(counts, default=self.rules.min_nodes)
 
     def largest_fit(self, available: int) -> int:
-        """Return how many of the available nodes should train: the most that keep the global batch, or else all."""
+        """Return how many of the available nodes should train: the most that keep the global batch,
+        or else all.
+        """
         available = min(available, self.rules.max_nodes)
-        return max((count for count in self._fitting_counts() if count <= available), default=available)
+        return max(
+            (count for count in self._fitting_counts() if count <= available), default=available
+        )
 
     def _fitting_counts(self) -> list[int]:
         workers = self.own.state.workers
@@ -122,4 +149,6 @@ class Roster:
 
     def end(self, code: int, reason: str) -> None:
         """Tell all launchers to exit."""
-        self.job = replace(self.job, phase="ended", exit_code=code, reason=reason, test=None, waiting=None)
+        self.job = replace(
+            self.job, phase="ended", exit_code=code, reason=reason, test=None, waiting=None
+        )

@@ -17,9 +17,10 @@ class Rules:
 
     Attributes:
         has_spares: Launchers beyond `max_nodes` wait. Otherwise they are rejected as a mistake.
-        last_call_s: How long to wait for further nodes before starting, or growing, to fewer than `max_nodes`. A job with a broken
-            node waits as long for a spare.
-        outage_timeout_s: Replaces a shorter `join_timeout_s` while nodes that had ranks are silent, or the lease cannot be read.
+        last_call_s: How long to wait for further nodes before starting, or growing, to fewer than
+            `max_nodes`. A job with a broken node waits as long for a spare.
+        outage_timeout_s: Replaces a shorter `join_timeout_s` while nodes that had ranks are silent,
+            or the lease cannot be read.
     """
 
     min_nodes: int

@@ -1,6 +1,7 @@
 """Choose the launchers that get an index, and the spares that take over.
 
-A node keeps its index, so its ranks stay with their memory snapshots, and a spare takes the free index.
+A node keeps its index, so its ranks stay with their memory snapshots, and a spare takes the free
+index.
 """
 
 from __future__ import annotations
@@ -15,14 +16,17 @@ from unbroken.core.isolation import Room
 
 
 def assign(roster: Roster, waiting: list[Node]) -> None:
-    """Give out the indexes: to their holders first, then to those who ask for one, then in order of arrival."""
+    """Give out the indexes: to their holders first, then to those who ask for one, then in order of
+    arrival.
+    """
     rules, out = roster.rules, excluded_nodes(roster.job.moves)
     held = {roster.nodes[member.id]: index for index, member in enumerate(roster.job.members)}
     nodes = not_evicted(roster, (*roster.members.values(), *waiting))
     nodes = [node for node in nodes if not roster.is_suspect(node) and not node.state.is_leaving]
     unwanted = {node for node in nodes if node.state.drain or node.state.id in out}
     nodes.sort(key=lambda node: (node in unwanted, node not in held, _preference(node)))
-    del nodes[max(roster.min_nodes, len(nodes) - len(unwanted)) :]  # those only serve to reach the minimum
+    # Those only serve to reach the minimum.
+    del nodes[max(roster.min_nodes, len(nodes) - len(unwanted)) :]
     if (count := roster.largest_fit(len(nodes))) < min(len(nodes), rules.max_nodes):
         nodes = sorted(nodes, key=lambda node: held.get(node, rules.max_nodes))[:count]
     roster.members = {}
@@ -33,24 +37,47 @@ def assign(roster: Roster, waiting: list[Node]) -> None:
             roster.members[index] = node
         elif index is None or rules.has_spares:
             others.append(node)
-    roster.members |= dict(zip([index for index in range(rules.max_nodes) if index not in roster.members], others, strict=False))
+    roster.members |= dict(
+        zip(
+            [index for index in range(rules.max_nodes) if index not in roster.members],
+            others,
+            strict=False,
+        )
+    )
 
 
 def usable_spares(roster: Roster, waiting: list[Node]) -> list[Node]:
     """Return the waiting launchers against which nothing speaks, the best first."""
     out = excluded_nodes(roster.job.moves)
-    return sorted((node for node in waiting if not node.state.drain and node.state.id not in out), key=_preference)
+    return sorted(
+        (node for node in waiting if not node.state.drain and node.state.id not in out),
+        key=_preference,
+    )
 
 
 def spares_for(roster: Roster, gone: list[int], waiting: list[Node]) -> dict[int, Node]:
     """Choose launchers that can take over these indexes without changing any rank."""
-    ordered = sorted(usable_spares(roster, waiting), key=lambda node: (node.state.risk, node.arrived_s))
-    spares = [node for node in ordered if node.state.status == "waiting" and node.state.round <= roster.job.round]
-    sizes = {state.id: state.workers for state in with_workers([node.state for node in spares], roster.job.moves)}
+    ordered = sorted(
+        usable_spares(roster, waiting), key=lambda node: (node.state.risk, node.arrived_s)
+    )
+    spares = [
+        node
+        for node in ordered
+        if node.state.status == "waiting" and node.state.round <= roster.job.round
+    ]
+    sizes = {
+        state.id: state.workers
+        for state in with_workers([node.state for node in spares], roster.job.moves)
+    }
     chosen = {}
     for index in gone:
-        fitting = (one for one in spares if roster.rules.has_spares or one.state.index in (None, index))
-        if spare := next((one for one in fitting if sizes[one.state.id] == roster.job.members[index].workers), None):
+        fitting = (
+            one for one in spares if roster.rules.has_spares or one.state.index in (None, index)
+        )
+        if spare := next(
+            (one for one in fitting if sizes[one.state.id] == roster.job.members[index].workers),
+            None,
+        ):
             spares.remove(spare)
             chosen[index] = spare
     return chosen
@@ -58,15 +85,28 @@ def spares_for(roster: Roster, gone: list[int], waiting: list[Node]) -> dict[int
 
 def not_evicted(roster: Roster, nodes: Iterable[Node]) -> list[Node]:
     """Leave out the nodes that are known to be broken. One that was only set aside stays."""
-    evicted = {launcher for launcher, move in excluded_nodes(roster.job.moves).items() if move.kind == "evict"}
+    evicted = {
+        launcher
+        for launcher, move in excluded_nodes(roster.job.moves).items()
+        if move.kind == "evict"
+    }
     return [node for node in nodes if node.state.id not in evicted]
 
 
 def room_of(roster: Roster, index: int, waiting: list[Node]) -> Room:
     """Describe where else the ranks of this member could run."""
-    spares = sorted((node for node in waiting if roster.rules.has_spares and not node.state.drain), key=_preference)
+    spares = sorted(
+        (node for node in waiting if roster.rules.has_spares and not node.state.drain),
+        key=_preference,
+    )
     members = [node.state for node in roster.members.values()]
-    return room_for(index, members, [node.state for node in spares], roster.job.moves, min_nodes=roster.min_nodes)
+    return room_for(
+        index,
+        members,
+        [node.state for node in spares],
+        roster.job.moves,
+        min_nodes=roster.min_nodes,
+    )
 
 
 def forget_old_moves(roster: Roster) -> None:
@@ -76,9 +116,13 @@ def forget_old_moves(roster: Roster) -> None:
     members, kept = {member.id for member in roster.job.members}, []
     for move in roster.job.moves:
         node, is_member = roster.nodes.get(move.part.launcher), move.part.launcher in members
-        has_exited = node is not None and (node.is_closed or node.state.status == "left") and not is_member
+        has_exited = (
+            node is not None and (node.is_closed or node.state.status == "left") and not is_member
+        )
         # A new leader has never heard of a launcher that exited before its time.
-        has_exited |= node is None and any(other.state.host == move.part.node for other in roster.nodes.values())
+        has_exited |= node is None and any(
+            other.state.host == move.part.node for other in roster.nodes.values()
+        )
         is_back = is_member and not move.part.device and move.kind != "exchange"
         if not (has_exited or is_back):
             kept.append(move)
@@ -86,5 +130,7 @@ def forget_old_moves(roster: Roster) -> None:
 
 
 def _preference(node: Node) -> tuple[int, int, float]:
-    """Order the candidates for an index: the healthiest first, then those that have trained most recently."""
+    """Order the candidates for an index: the healthiest first, then those that have trained most
+    recently.
+    """
     return node.state.risk, -node.state.round, node.arrived_s

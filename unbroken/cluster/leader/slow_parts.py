@@ -1,7 +1,9 @@
-"""Replace a device or node that stays much slower than its peers. This module does no I/O and reads no clock.
+"""Replace a device or node that stays much slower than its peers.
 
-The part is set aside at a step boundary, so no step is lost. If the same rank is slow on the spare too, its work is the cause, and the
-move is taken back.
+This module does no I/O and reads no clock.
+
+The part is set aside at a step boundary, so no step is lost. If the same rank is slow on the spare
+too, its work is the cause, and the move is taken back.
 """
 
 from __future__ import annotations
@@ -32,7 +34,9 @@ MAX_MISTAKES = 2
 
 
 class _Slow(NamedTuple):
-    """The node with the slowest rank, and the local ranks there that are slow, the slowest first."""
+    """The node with the slowest rank, and the local ranks there that are slow, the
+    slowest first.
+    """
 
     node: int
     local_ranks: tuple[int, ...]
@@ -54,7 +58,11 @@ class SlowParts:
         self._watched = None
 
     def look(
-        self, now_s: float, job: JobState, members: Sequence[NodeState], room_for: Callable[[int], Room]
+        self,
+        now_s: float,
+        job: JobState,
+        members: Sequence[NodeState],
+        room_for: Callable[[int], Room],
     ) -> tuple[Move | None, tuple[Move, ...]]:
         """Return the move that is due, and those to take back."""
         if now_s - self._looked_s < LOOK_S or len(self._acquitted) >= MAX_MISTAKES:
@@ -70,18 +78,27 @@ class SlowParts:
 
         earlier, state = self._moves.pop(slow.node, None), members[slow.node]
         undone = (earlier,) if earlier is not None and earlier in job.moves else ()
-        part = place_of_worker(state, slow.local_ranks[0], job.moves) if len(slow.local_ranks) == 1 else place_of(state)
+        part = (
+            place_of_worker(state, slow.local_ranks[0], job.moves)
+            if len(slow.local_ranks) == 1
+            else place_of(state)
+        )
         has_followed = earlier is not None and earlier.to is not None and earlier.to.contains(part)
         room, spare = room_for(slow.node), None
         if part.device and room.spare_devices and not has_followed:
             spare = room.spare_devices[0]
-        elif room.spare_nodes and not (has_followed and earlier is not None and not earlier.part.device):
+        elif room.spare_nodes and not (
+            has_followed and earlier is not None and not earlier.part.device
+        ):
             part, spare = part.whole_node, room.spare_nodes[0]
         if spare is None:
             if has_followed:
                 self._acquitted.add(slow.node)
             return None, undone if has_followed else ()
-        reason = f"it has computed {slow.factor:.1f} times as long as its peers for {now_s - self._since_s:.0f} s"
+        reason = (
+            f"it has computed {slow.factor:.1f} times as long as its peers for "
+            f"{now_s - self._since_s:.0f} s"
+        )
         self._moves[slow.node] = move = Move(kind="set_aside", part=part, to=spare, reason=reason)
         return move, undone if has_followed else ()
 
@@ -94,7 +111,9 @@ def _slowest(members: Sequence[NodeState], acquitted: set[int]) -> _Slow | None:
     usual_probe_s = median_low(pace.probe_s for pace in paces)
 
     def delay(pace: Pace) -> tuple[float, float]:
-        """Return the share of the job's time that a rank costs, and how many times as long as its peers it needs."""
+        """Return the share of the job's time that a rank costs, and how many times as long as its
+        peers it needs.
+        """
         expected = max(usual_share * pace.units, 0.01)
         excess, factor = pace.forward_share - expected, pace.forward_share / expected
         found = [(0.0, 1.0)]
@@ -106,7 +125,9 @@ def _slowest(members: Sequence[NodeState], acquitted: set[int]) -> _Slow | None:
 
     slowest: _Slow | None = None
     for index, state in enumerate(members):
-        slow = sorted(((*delay(pace), local) for local, pace in enumerate(state.paces)), reverse=True)
+        slow = sorted(
+            ((*delay(pace), local) for local, pace in enumerate(state.paces)), reverse=True
+        )
         loss, factor, _ = slow[0]
         if index not in acquitted and loss > (slowest.loss if slowest else 0.0):
             slowest = _Slow(index, tuple(local for lost, _, local in slow if lost), factor, loss)
@@ -114,7 +135,10 @@ def _slowest(members: Sequence[NodeState], acquitted: set[int]) -> _Slow | None:
 
 
 def _is_worth_it(slow: _Slow, state: NodeState, lasted_s: float) -> bool:
-    """A slowdown may end at any time. So a restart is paid for once it has cost as much, and only if the rest of the run would too."""
+    """A slowdown may end at any time.
+
+    So a restart is paid for once it has cost as much, and only if the rest of the run would too.
+    """
     pace = state.paces[slow.local_ranks[0]]
     is_confirmed = lasted_s >= max(CONFIRM_S, CONFIRM_REPORTS * pace.window_s)
     horizon_s = lasted_s if pace.left_s is None else min(lasted_s, pace.left_s)

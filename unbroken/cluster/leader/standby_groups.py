@@ -1,7 +1,8 @@
 """Plan the next round, so that hot standbys can form its process group in advance.
 
-A process group cannot exchange a member, so each likely next round has standbys of its own. The first has the present nodes. Each further
-one has the spare in place of one node: of those at risk, and in a small job of every node.
+A process group cannot exchange a member, so each likely next round has standbys of its own. The
+first has the present nodes. Each further one has the spare in place of one node: of those at risk,
+and in a small job of every node.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ _NEED_NEW_PROCESSES = (*OUTAGES, "host_memory", "device_memory")
 
 
 def plan_groups(roster: Roster, waiting: list[Node]) -> None:
-    """Drop the groups that have lost a standby or are no longer likely, and add one if the others have finished their set-up."""
+    """Drop the groups that have lost a standby or are no longer likely, and add one if the others
+    have finished their set-up.
+    """
     job = roster.job
     members = [roster.members[index].state for index in range(len(roster.members))]
     if not job.standby_groups and not members[0].wants_standbys:
@@ -53,29 +56,56 @@ def plan_groups(roster: Roster, waiting: list[Node]) -> None:
 
 
 def group_for(job: JobState, states: Sequence[NodeState], next_round: int) -> StandbyGroup | None:
-    """Return the standbys that can become all workers of a round of these nodes. They need not have finished their set-up."""
+    """Return the standbys that can become all workers of a round of these nodes.
+
+    They need not have finished their set-up.
+    """
     failure = job.failure
-    if job.lost or next_round != job.round + 1 or [one.workers for one in states] != [one.workers for one in job.members]:
+    if (
+        job.lost
+        or next_round != job.round + 1
+        or [one.workers for one in states] != [one.workers for one in job.members]
+    ):
         return None
     if failure is not None and failure.kind in _NEED_NEW_PROCESSES:
         return None
-    # The fault may have ended the standby's context too, and its error would count against the device once more.
+    # The fault may have ended the standby's context too, and its error would count against the
+    # device once more.
     faulty = failure.place if failure is not None and failure.kind == "device" else None
     if faulty is not None and any(state.id == faulty.launcher for state in states):
         return None
 
     def fits(group: StandbyGroup, index: int, state: NodeState) -> bool:
         part = state.standbys.get(group.number)
-        return part is not None and part.is_running and part.index == index and part.devices == devices_of(state, job.moves)
+        return (
+            part is not None
+            and part.is_running
+            and part.index == index
+            and part.devices == devices_of(state, job.moves)
+        )
 
-    return next((group for group in job.standby_groups if all(fits(group, *seat) for seat in enumerate(states))), None)
+    return next(
+        (
+            group
+            for group in job.standby_groups
+            if all(fits(group, *seat) for seat in enumerate(states))
+        ),
+        None,
+    )
 
 
-def _likely_rounds(roster: Roster, members: list[NodeState], waiting: list[Node]) -> dict[tuple[str, int], list[NodeState]]:
-    """Return the nodes of each, by the spare and the index that it takes. The likeliest comes first."""
+def _likely_rounds(
+    roster: Roster, members: list[NodeState], waiting: list[Node]
+) -> dict[tuple[str, int], list[NodeState]]:
+    """Return the nodes of each, by the spare and the index that it takes.
+
+    The likeliest comes first.
+    """
     rounds = {("", -1): members}
     is_small = len(members) <= MAX_SPARE_GROUPS
-    indexes = [index for index, state in enumerate(members) if is_small or state.drain or state.risk]
+    indexes = [
+        index for index, state in enumerate(members) if is_small or state.drain or state.risk
+    ]
     indexes.sort(key=lambda index: (not members[index].drain, -members[index].risk))
     for index in indexes[:MAX_SPARE_GROUPS]:
         if spare := spares_for(roster, [index], waiting).get(index):

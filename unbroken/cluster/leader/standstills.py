@@ -1,6 +1,8 @@
-"""Time a job whose ranks are all idle outside the training loop: in their set-up, after the loop, or at their exit.
+"""Time a job whose ranks are all idle outside the training loop: in their set-up, after the loop,
+or at their exit.
 
-The clock runs only while no rank of any node works, so the limits need not cover a download or a rank that prepares data alone.
+The clock runs only while no rank of any node works, so the limits need not cover a download or a
+rank that prepares data alone.
 """
 
 from __future__ import annotations
@@ -15,7 +17,9 @@ from unbroken.cluster.leader.job_state import Idleness, JobState, NodeState, Sta
 from unbroken.core.limits import HANG_FACTOR, HANG_PATIENCE, IDLE_FLOOR_S, STEP_TIMEOUT_S
 
 FIRST_RANK_EXIT_S = 600.0
-"""Rank 0 has the trackers and the uploads, so the exits of other ranks say nothing about its own."""
+"""Rank 0 has the trackers and the uploads, so the exits of other ranks say nothing about
+its own.
+"""
 
 SHOWN_AFTER_S = 30.0
 MAX_TICK_S = 10.0
@@ -23,10 +27,14 @@ MAX_TICK_S = 10.0
 
 
 def limit_s(cause: Idleness, job: JobState, num_alarms: int) -> float:
-    """Return how long all ranks may be idle. `num_alarms` counts the hangs in a row at this stage."""
+    """Return how long all ranks may be idle.
+
+    `num_alarms` counts the hangs in a row at this stage.
+    """
     if cause.stage == "exit":
         return IDLE_FLOOR_S if cause.late.rank > 0 else FIRST_RANK_EXIT_S
-    if cause.stage == "finish" and job.world_size == 1:  # no peer can hold it up, and it may be serving its model
+    # No peer can hold it up, and it may be serving its model.
+    if cause.stage == "finish" and job.world_size == 1:
         return math.inf
     patience: float = HANG_PATIENCE**num_alarms
     if cause.stage == "start" and job.idle_start_s is not None:
@@ -47,12 +55,19 @@ class Standstills:
         self._idle_s = 0.0
 
     def update(self, job: JobState, nodes: Sequence[NodeState], round_s: float) -> JobState:
-        """Return the job with its `standstill` and `idle_start_s`. `nodes` are still in the round, which has run for `round_s`."""
+        """Return the job with its `standstill` and `idle_start_s`.
+
+        `nodes` are still in the round, which has run for `round_s`.
+        """
         since_s = min(max(0.0, round_s - self._looked_s), MAX_TICK_S)
         if round_s < self._looked_s:  # a new round
             self._longest_s = 0.0
         self._looked_s = round_s
-        if self._timed_round != job.round and nodes and all(node.has_looped and node.round == job.round for node in nodes):
+        if (
+            self._timed_round != job.round
+            and nodes
+            and all(node.has_looped and node.round == job.round for node in nodes)
+        ):
             self._timed_round = job.round
             self._num_alarms["start"] = 0
             job = replace(job, idle_start_s=max(job.idle_start_s or 0.0, self._longest_s))
@@ -63,7 +78,9 @@ class Standstills:
             return job if job.standstill is None else replace(job, standstill=None)
         self._idle_s += since_s
         self._longest_s = max(self._longest_s, self._idle_s)
-        node, cause = min(reports.items(), key=lambda item: (item[1].stage == "exit", item[1].late.rank < 0))
+        node, cause = min(
+            reports.items(), key=lambda item: (item[1].stage == "exit", item[1].late.rank < 0)
+        )
         known = job.standstill
         if known is not None and known.is_overdue and known.node in reports:
             return job
@@ -71,7 +88,8 @@ class Standstills:
         standstill = Standstill(node=node, cause=cause, lasted_s=self._idle_s, limit_s=allowed_s)
         if standstill.is_overdue:
             self._num_alarms[cause.stage] += 1
-        elif known is not None or self._idle_s < max(SHOWN_AFTER_S, allowed_s / 10):  # each change is a message to every node
+        elif known is not None or self._idle_s < max(SHOWN_AFTER_S, allowed_s / 10):
+            # Each change is a message to every node.
             return job
         return replace(job, standstill=standstill)
 

@@ -1,8 +1,9 @@
 """Supervise the command of `unbroken run --attach` as a single worker.
 
-The command runs without a rank, as it would in a shell. If it trains by itself, a failure restarts all of it. If it starts a launcher,
-ours runs in that process and owns the restarts. This one then only passes on signals and reports how that launcher ended.
-If that launcher dies, the command starts again.
+The command runs without a rank, as it would in a shell. If it trains by itself, a failure restarts
+all of it. If it starts a launcher, ours runs in that process and owns the restarts. This one then
+only passes on signals and reports how that launcher ended. If that launcher dies, the command
+starts again.
 """
 
 from __future__ import annotations
@@ -26,14 +27,19 @@ from unbroken.worker.forkserver.server import THREADS_VARIABLE
 from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE
 
 LAUNCHER_MARGIN_S = 30.0
-"""A launcher inside the command has the same grace period for its workers, and needs time after it."""
+"""A launcher inside the command has the same grace period for its workers, and needs time
+after it.
+"""
 
 SCRATCH_PREFIX = "unbroken-run-"
 """Of a launcher's private folder."""
 
 
 class Delegated(BaseException):
-    """A command that had started a launcher has ended with `code`. `failures` are those after which it was started again."""
+    """A command that had started a launcher has ended with `code`.
+
+    `failures` are those after which it was started again.
+    """
 
     def __init__(self, code: int) -> None:
         super().__init__(code)
@@ -44,17 +50,23 @@ class Delegated(BaseException):
 class CommandPool(WorkerPool):
     """Runs a command. Its *members* are the launchers and trainers among its processes.
 
-    `stop` raises Delegated if one was a launcher, unless that has died and the command can start again.
+    `stop` raises Delegated if one was a launcher, unless that has died and the command can start
+    again.
 
     Attributes:
-        stand_down: Called when the command starts a launcher, to end the helper processes that the launcher brings itself.
+        stand_down: Called when the command starts a launcher, to end the helper processes that the
+            launcher brings itself.
     """
 
-    def __init__(self, setup: Setup, clock: Clock, say: Callable[[str], None], grace_s: float) -> None:
+    def __init__(
+        self, setup: Setup, clock: Clock, say: Callable[[str], None], grace_s: float
+    ) -> None:
         super().__init__(setup, clock, say)
         self._grace_s = grace_s
         self.stand_down: Callable[[], None] = lambda: None
-        self._exported[THREADS_VARIABLE] = environment("OMP_NUM_THREADS") or str(torch.get_num_threads())
+        self._exported[THREADS_VARIABLE] = environment("OMP_NUM_THREADS") or str(
+            torch.get_num_threads()
+        )
         self._has_delegated = self._has_stood_down = False
         self._is_in_grace = self._is_asked_to_end = False
         self._known: set[int] = set()
@@ -63,7 +75,9 @@ class CommandPool(WorkerPool):
 
     @property
     def has_ended(self) -> bool:
-        """After a stop signal, the members may commit although the wrapper that has started them is gone."""
+        """After a stop signal, the members may commit although the wrapper that has started them is
+        gone.
+        """
         return super().has_ended and not (self._is_in_grace and self._members)
 
     @property
@@ -72,8 +86,15 @@ class CommandPool(WorkerPool):
 
     @property
     def can_stand_by(self) -> bool:
-        """Only for a command that trains in its own process, and in its first training. A launcher inside it has its own standbys."""
-        return self.can_fork and self._known == {self.processes[0].pid} and not self.links.launch.num_trained
+        """Only for a command that trains in its own process, and in its first training.
+
+        A launcher inside it has its own standbys.
+        """
+        return (
+            self.can_fork
+            and self._known == {self.processes[0].pid}
+            and not self.links.launch.num_trained
+        )
 
     def start(self, assignment: Assignment) -> None:
         self._has_delegated = False
@@ -104,13 +125,17 @@ class CommandPool(WorkerPool):
         if not self._has_stood_down:
             self._has_stood_down = True
             self.stand_down()
-        # A launcher reports its outcome before it exits, so the outcomes are counted after the exits.
+        # A launcher reports its outcome before it exits, so the outcomes are counted after the
+        # exits.
         num_gone = sum(pid not in self._members for pid in launchers)
         if num_gone > len(self.links.outcomes):
             self._launcher_died()
 
     def _launcher_died(self) -> None:
-        """Fail at once. A shell would go on as if the training had finished, and may exit with 0."""
+        """Fail at once.
+
+        A shell would go on as if the training had finished, and may exit with 0.
+        """
         is_wrapper = self.processes[0].pid not in self._known
         if is_wrapper and not self._is_asked_to_end:
             self.kill()
@@ -127,7 +152,10 @@ class CommandPool(WorkerPool):
         return grace_s + LAUNCHER_MARGIN_S
 
     def send(self, sig: signal.Signals) -> None:
-        """Signal the members themselves, because wrappers do not. A wrapper is ended, so that it starts nothing more."""
+        """Signal the members themselves, because wrappers do not.
+
+        A wrapper is ended, so that it starts nothing more.
+        """
         for pid, fd in self._members.items():
             if pid != self.processes[0].pid:
                 signal_process(pid, fd, as_stop_signal(sig))
@@ -144,15 +172,25 @@ class CommandPool(WorkerPool):
         super().stop()
         if not self._has_delegated or 0 not in self.codes:
             return
-        has_died = len(self.links.outcomes) < sum(role == "launcher" for _, role in self.links.members)
-        has_left = not has_died and self.links.launch.replaces_signalled and msgspec.json.decode(self.links.outcomes[-1])["end_signal"]
+        has_died = len(self.links.outcomes) < sum(
+            role == "launcher" for _, role in self.links.members
+        )
+        has_left = (
+            not has_died
+            and self.links.launch.replaces_signalled
+            and msgspec.json.decode(self.links.outcomes[-1])["end_signal"]
+        )
         if self._is_asked_to_end or not (has_died or has_left):
             raise Delegated(self.codes[0])
         self.codes[0] = self.codes[0] or 1
-        self._say("the launcher inside the command has " + ("died" if has_died else "left after a signal"))
+        self._say(
+            "the launcher inside the command has " + ("died" if has_died else "left after a signal")
+        )
 
     def end_strays(self) -> None:
-        """Let the workers of a dead launcher commit their step, and then remove what it has left."""
+        """Let the workers of a dead launcher commit their step, and then remove what it
+        has left.
+        """
         for path in self.links.inner_paths[len(self.links.outcomes) :]:
             mark = f"{LAUNCH_FILE}={path}"
             fds = [fd for _, fd in processes_with(mark)]
@@ -165,14 +203,22 @@ class CommandPool(WorkerPool):
         super().end_strays()
 
     def prepare_restart(self) -> None:
-        """Wait until the command trains. Before that, it may be about to start a launcher, and its imports are not the workers'."""
+        """Wait until the command trains.
+
+        Before that, it may be about to start a launcher, and its imports are not the workers'.
+        """
         if self._known and not self._has_delegated:
             super().prepare_restart()
 
     def _argv(self, local: int) -> tuple[str, ...]:
-        """Substitute nothing: `$$` and `${local_rank}` belong to a shell or a launcher inside the command."""
+        """Substitute nothing: `$$` and `${local_rank}` belong to a shell or a launcher inside the
+        command.
+        """
         return self.setup.argv
 
     def _variables(self, assignment: Assignment, local: int) -> dict[str, str]:
-        """Leave out the rank and the addresses. Trainers would take them for a distributed job, and start no ranks of their own."""
+        """Leave out the rank and the addresses.
+
+        Trainers would take them for a distributed job, and start no ranks of their own.
+        """
         return self._exported | {ATTEMPT_VARIABLE: str(assignment.round)}

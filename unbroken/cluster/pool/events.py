@@ -44,14 +44,20 @@ class Events:
         """Record that the wait has ended, and that this node has ranks."""
         self._assignment = assignment
         self.restarts = assignment.round
-        self.launcher("RENDEZVOUS", duration_ms=1000 * (self._clock.monotonic() - self._idle_since_s))
+        self.launcher(
+            "RENDEZVOUS", duration_ms=1000 * (self._clock.monotonic() - self._idle_since_s)
+        )
         self.launcher("ASSIGN_WORKER_RANKS", duration_ms=0.0)
 
     def launcher(self, state: str, **fields: Any) -> None:
         """Record the state of this launcher."""
-        self._record(f"{_STATUS}.{state}", EventSource.AGENT, self._about_group(), state=state, **fields)
+        self._record(
+            f"{_STATUS}.{state}", EventSource.AGENT, self._about_group(), state=state, **fields
+        )
 
-    def worker(self, state: str, local: int, pid: int, code: int | None = None, error_file: str = "") -> None:
+    def worker(
+        self, state: str, local: int, pid: int, code: int | None = None, error_file: str = ""
+    ) -> None:
         """Record the state of a worker. Only one that has failed has a `code`."""
         assignment = self._assignment
         assert assignment is not None, "a worker has a rank"
@@ -64,14 +70,25 @@ class Events:
         }
         listed = {name: [value] for name, value in details.items()}  # torchrun wraps each in a list
         fields = {"state": state, "global_rank": assignment.ranks[local], "worker_id": str(pid)}
-        raw_error = None if code is None else _raw_error(ProcessFailure(local, pid, code, ""), error_file)
-        self._record(f"{_STATUS}.{state}", EventSource.WORKER, self._about_group() | listed, raw_error=raw_error, **fields)
+        raw_error = (
+            None if code is None else _raw_error(ProcessFailure(local, pid, code, ""), error_file)
+        )
+        self._record(
+            f"{_STATUS}.{state}",
+            EventSource.WORKER,
+            self._about_group() | listed,
+            raw_error=raw_error,
+            **fields,
+        )
 
     def timer(self, name: str, request: FileTimerRequest | None) -> None:
         """Record an event of TorchElastic's file timers."""
         details = {"watchdog_event": name}
         if request is not None:
-            details |= {field: str(getattr(request, field)) for field in ("worker_pid", "scope_id", "expiration_time", "signal")}
+            details |= {
+                field: str(getattr(request, field))
+                for field in ("worker_pid", "scope_id", "expiration_time", "signal")
+            }
         self._record(name, EventSource.AGENT, details, state="RUNNING")
 
     @cached_property
@@ -79,9 +96,14 @@ class Events:
         return socket.getfqdn(socket.gethostname())
 
     def _about_group(self) -> dict[str, Any]:
-        return {"group_world_size": self._assignment and self._assignment.num_nodes, "entry_point": self._entry_point}
+        return {
+            "group_world_size": self._assignment and self._assignment.num_nodes,
+            "entry_point": self._entry_point,
+        }
 
-    def _record(self, name: str, source: EventSource, details: dict[str, Any], **fields: Any) -> None:
+    def _record(
+        self, name: str, source: EventSource, details: dict[str, Any], **fields: Any
+    ) -> None:
         config = self._config
         handler = newer_option(config, "event_log_handler")
         if handler == "null":  # the host name may need a slow lookup

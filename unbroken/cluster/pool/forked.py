@@ -22,7 +22,10 @@ from unbroken.worker.forkserver import imports
 from unbroken.worker.forkserver.server import Extend, Order, Park, StandBy, Standing, Started
 
 WARM_UP_TIMEOUT_S = 120.0
-"""Importing torch can take minutes on a cold network file system. After this timeout, workers start without the fork server."""
+"""Importing torch can take minutes on a cold network file system.
+
+After this timeout, workers start without the fork server.
+"""
 
 ORDER_TIMEOUT_S = 30.0
 """One fork takes milliseconds."""
@@ -34,9 +37,14 @@ MAX_SUCCESSORS = 16
 """A script that keeps importing new libraries stops being followed after this many servers."""
 
 ROOM_FOR_TITLES = 4096
-"""Padding, so that process titles overwrite the command line and not the environment, which `orphans.py` reads."""
+"""Padding, so that process titles overwrite the command line and not the environment, which
+`orphans.py` reads.
+"""
 
-SERVER_CODE = "import sys; from unbroken.worker.forkserver.server import main; main(sys.argv[1:])" + " " * ROOM_FOR_TITLES
+SERVER_CODE = (
+    "import sys; from unbroken.worker.forkserver.server import main; main(sys.argv[1:])"
+    + " " * ROOM_FOR_TITLES
+)
 
 
 class ServerLost(RuntimeError):
@@ -56,7 +64,8 @@ class ForkServer:
 
     Args:
         modules: The modules to import before the first worker starts.
-        import_log: A file in which a worker records its further imports for `learn`, or "" to import only `modules`.
+        import_log: A file in which a worker records its further imports for `learn`, or "" to
+            import only `modules`.
     """
 
     def __init__(self, modules: Sequence[str], import_log: str = "") -> None:
@@ -69,7 +78,9 @@ class ForkServer:
         self._tried: set[str] = set()
         self._learned: dict[str, imports.Import] = {}
         self._inherited = imports.variables(dict(os.environb))
-        """The checksums of the variables that this node gives to the server and the workers alike."""
+        """The checksums of the variables that this node gives to the server and the
+        workers alike.
+        """
         self._devices: dict[str, str] = {}
         self._fallback: tuple[subprocess.Popen[bytes] | ForkedProcess, Connection] | None = None
         """The last server that did not know the visible devices, if the present one does."""
@@ -88,7 +99,9 @@ class ForkServer:
         ours, theirs = Pipe()
         command = [sys.executable, "-u", "-c", SERVER_CODE, str(theirs.fileno()), *self._modules]
         environment = dict(whole_environment()) | ONE_THREAD | {"SPT_NOENV": "1"}
-        self._process = subprocess.Popen(command, env=environment, pass_fds=[theirs.fileno()], start_new_session=True)
+        self._process = subprocess.Popen(
+            command, env=environment, pass_fds=[theirs.fileno()], start_new_session=True
+        )
         theirs.close()
         self._connection = ours
 
@@ -99,8 +112,15 @@ class ForkServer:
 
     @property
     def pids(self) -> list[int]:
-        """The server, its successor with any fork of that, and the standby processes. All of them outlive a restart."""
-        servers = (self._process, self._successor.process if self._successor else None, self._fallback[0] if self._fallback else None)
+        """The server, its successor with any fork of that, and the standby processes.
+
+        All of them outlive a restart.
+        """
+        servers = (
+            self._process,
+            self._successor.process if self._successor else None,
+            self._fallback[0] if self._fallback else None,
+        )
         probes = descendants(self._successor.process.pid) if self._successor else ()
         return [*(server.pid for server in servers if server is not None), *probes, *self.standby]
 
@@ -109,10 +129,15 @@ class ForkServer:
         with contextlib.suppress(ServerLost):
             self._warm_up()
 
-    def learn(self, argv: tuple[str, ...], per_worker: tuple[str, ...], say: Callable[[str], None]) -> None:
-        """Preload the libraries that the workers have imported. Call periodically; it never waits for an import.
+    def learn(
+        self, argv: tuple[str, ...], per_worker: tuple[str, ...], say: Callable[[str], None]
+    ) -> None:
+        """Preload the libraries that the workers have imported.
 
-        `Extend` describes `argv` and `per_worker`. Modules that are unsafe to preload are left to the workers, and reported to `say`.
+        Call periodically; it never waits for an import.
+
+        `Extend` describes `argv` and `per_worker`. Modules that are unsafe to preload are left to
+        the workers, and reported to `say`.
         """
         per_worker = tuple(name for name in per_worker if name not in self._devices)
         for name in per_worker:
@@ -120,7 +145,8 @@ class ForkServer:
         if self._successor is not None and self._successor.connection.poll():
             self._hear_successor(self._successor, say)
         entries, self._log_offset = imports.read(self.import_log, self._log_offset)
-        entries = [entry for entry in entries if entry.name not in self._tried]  # each new worker logs the skipped ones again
+        # Each new worker logs the skipped ones again.
+        entries = [entry for entry in entries if entry.name not in self._tried]
         self._tried.update(entry.name for entry in entries)
         self._learned |= {entry.name: entry for entry in entries}
         self._pending += entries
@@ -133,18 +159,27 @@ class ForkServer:
             self.import_log = ""
         ours, theirs = Pipe()
         with theirs, contextlib.suppress(ServerLost):  # the next `fork` reports it
-            request = Extend(entries=tuple(entries), argv=argv, per_worker=per_worker, is_careful=self._is_careful, devices=self._devices)
+            request = Extend(
+                entries=tuple(entries),
+                argv=argv,
+                per_worker=per_worker,
+                is_careful=self._is_careful,
+                devices=self._devices,
+            )
             self._successor = _Successor(ForkedProcess(self._start(request, theirs)), ours, entries)
 
     def use_devices(self, devices: Mapping[str, str]) -> None:
         """Set the variables that list the visible devices of all later workers.
 
-        Libraries such as DeepSpeed count the devices at import. After a change, they are dropped and learned again from the next workers.
+        Libraries such as DeepSpeed count the devices at import. After a change, they are dropped
+        and learned again from the next workers.
         """
         if devices == self._devices:
             return
         self._devices = dict(devices)
-        self._inherited |= imports.variables({os.fsencode(name): os.fsencode(value) for name, value in devices.items()})
+        self._inherited |= imports.variables(
+            {os.fsencode(name): os.fsencode(value) for name, value in devices.items()}
+        )
         self._drop_successor()
         self._log_offset = imports.read(self.import_log, self._log_offset)[1]
         self._pending.clear()
@@ -170,10 +205,17 @@ class ForkServer:
         return [entry.relative_to(self._inherited) for entry in self._learned.values()]
 
     def adopt(self, entries: Sequence[imports.Import]) -> None:
-        """Have `learn` preload another node's imports. Those that it skips are tried again when a worker of this node logs them."""
+        """Have `learn` preload another node's imports.
+
+        Those that it skips are tried again when a worker of this node logs them.
+        """
         if not self.import_log:
             return
-        new = {entry.name: entry.applied_to(self._inherited) for entry in entries if entry.name not in self._learned}
+        new = {
+            entry.name: entry.applied_to(self._inherited)
+            for entry in entries
+            if entry.name not in self._learned
+        }
         self._learned |= new
         self._pending += new.values()
 
@@ -187,14 +229,24 @@ class ForkServer:
             self._stop()
 
     def _hear_successor(self, successor: _Successor, say: Callable[[str], None]) -> None:
-        """Switch to a successor that is ready. If an import was unsafe, queue them all again for a careful one."""
+        """Switch to a successor that is ready.
+
+        If an import was unsafe, queue them all again for a careful one.
+        """
         try:
             warmed = msgspec.json.decode(successor.connection.recv_bytes(), type=Warmed)
         except (EOFError, OSError):
             name = successor.entries[0].name
-            warmed = Warmed(dropped={name: "or a later import ended the fork server"}, spoiled_by=name)
+            warmed = Warmed(
+                dropped={name: "or a later import ended the fork server"}, spoiled_by=name
+            )
         if not warmed.spoiled_by:
-            if warmed.knows_devices and self._fallback is None and self._process is not None and self._connection is not None:
+            if (
+                warmed.knows_devices
+                and self._fallback is None
+                and self._process is not None
+                and self._connection is not None
+            ):
                 self._fallback = self._process, self._connection
                 self._process = self._connection = None
             self._stop()
@@ -206,7 +258,10 @@ class ForkServer:
             return
         self._drop_successor()
         if self._is_careful:
-            say(f"restarts will import {warmed.spoiled_by} and later libraries again, because it {warmed.dropped[warmed.spoiled_by]}")
+            say(
+                f"restarts will import {warmed.spoiled_by} and later libraries again, because it "
+                f"{warmed.dropped[warmed.spoiled_by]}"
+            )
             self.import_log = ""
             self._pending = []
         else:
@@ -217,7 +272,10 @@ class ForkServer:
         for name, reason in skipped.items():
             if (library := name.partition(".")[0]) not in self._reported:
                 self._reported.add(library)
-                say(f"restarts will import {name} and the modules that need it again, because it {reason}")
+                say(
+                    f"restarts will import {name} and the modules that need it again, because it "
+                    f"{reason}"
+                )
 
     def _drop_successor(self) -> None:
         if self._successor is not None:
@@ -238,7 +296,10 @@ class ForkServer:
         self.standby = ()
 
     def fork(self, order: Order) -> int:
-        """Start one worker as a child of this process and return its pid. Raises ServerLost on failure."""
+        """Start one worker as a child of this process and return its pid.
+
+        Raises ServerLost on failure.
+        """
         self._warm_up()
         pid = self.promote(order) or self._start(order)
         self.standby = tuple(other for other in self.standby if other != pid)
@@ -246,16 +307,22 @@ class ForkServer:
         return pid
 
     def park(self, request: Park) -> tuple[int, Connection]:
-        """Start a hot standby, and return its pid and the connection for its orders. Raises ServerLost on failure."""
+        """Start a hot standby, and return its pid and the connection for its orders.
+
+        Raises ServerLost on failure.
+        """
         self._warm_up()
         ours, theirs = Pipe()
         with theirs:
             return self._start(request, theirs), ours
 
     def stand_by(self, count: int, environments: Sequence[dict[str, str]] = ()) -> None:
-        """Keep `count` standby processes, best effort. Each costs a fork, 15 to 24 ms with torch imported.
+        """Keep `count` standby processes, best effort.
 
-        For each worker environment in `environments`, one process creates that worker's device context in advance.
+        Each costs a fork, 15 to 24 ms with torch imported.
+
+        For each worker environment in `environments`, one process creates that worker's device
+        context in advance.
         """
         if not self.has_forked or len(self.standby) >= count:
             return
@@ -269,7 +336,10 @@ class ForkServer:
             adopt_orphans(False)
 
     def _warm_up(self) -> None:
-        """Wait until the server is ready. If a module makes it unsafe to fork, restart it without that module."""
+        """Wait until the server is ready.
+
+        If a module makes it unsafe to fork, restart it without that module.
+        """
         while not self._is_ready:
             warmed = self._hear(Warmed, WARM_UP_TIMEOUT_S)
             self.dropped |= warmed.dropped
@@ -291,7 +361,9 @@ class ForkServer:
             raise ServerLost(started.error)
         return started.pid
 
-    def _say(self, order: Order | StandBy | Extend | Park, attached: Connection | None = None) -> None:
+    def _say(
+        self, order: Order | StandBy | Extend | Park, attached: Connection | None = None
+    ) -> None:
         assert self._connection is not None
         try:
             self._connection.send_bytes(msgspec.json.encode(order))
@@ -311,7 +383,8 @@ class ForkServer:
 
 
 def _kill(process: subprocess.Popen[bytes] | ForkedProcess) -> None:
-    with contextlib.suppress(OSError, subprocess.TimeoutExpired):  # init reaps a process that is stuck in the kernel
+    # init reaps a process that is stuck in the kernel.
+    with contextlib.suppress(OSError, subprocess.TimeoutExpired):
         process.kill()
         process.wait(END_TIMEOUT_S)
 
@@ -324,7 +397,9 @@ class ForkedProcess:
         self.returncode: int | None = None
 
     def poll(self) -> int | None:
-        """Reap the process and return its exit code (negative for a signal), or None if it is running."""
+        """Reap the process and return its exit code (negative for a signal), or None if it is
+        running.
+        """
         if self.returncode is None:
             found, status = os.waitpid(self.pid, os.WNOHANG)
             if found:

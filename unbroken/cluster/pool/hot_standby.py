@@ -1,7 +1,9 @@
-"""The launcher's pool of hot standbys: workers that run the script's set-up ahead of time. `worker/standby` has their own side.
+"""The launcher's pool of hot standbys: workers that run the script's set-up ahead of time.
 
-A single standby replaces one worker while the survivors stay. The standbys of a *group* form the script's process group in advance, so
-they are promoted all together or not at all.
+`worker/standby` has their own side.
+
+A single standby replaces one worker while the survivors stay. The standbys of a *group* form the
+script's process group in advance, so they are promoted all together or not at all.
 """
 
 from __future__ import annotations
@@ -53,7 +55,9 @@ class _Standby(NamedTuple):
 
 
 class HotStandbys:
-    """Keeps `count` single standbys, and offers them each order that `server` gets. It also runs the groups.
+    """Keeps `count` single standbys, and offers them each order that `server` gets.
+
+    It also runs the groups.
 
     Args:
         command: The arguments of `python -m unbroken.worker`.
@@ -85,16 +89,22 @@ class HotStandbys:
 
     @property
     def may_start(self) -> bool:
-        """False after too many exits, and while the fork server lacks the imports, which each standby would repeat."""
+        """False after too many exits, and while the fork server lacks the imports, which each
+        standby would repeat.
+        """
         return self._num_exits < MAX_EXITS and not self._server.is_learning
 
     @property
     def pids(self) -> list[int]:
         """The standbys and the processes that they have started."""
-        return [pid for one in self._waiting for pid in (one.process.pid, *descendants(one.process.pid))]
+        return [
+            pid for one in self._waiting for pid in (one.process.pid, *descendants(one.process.pid))
+        ]
 
     def reserve(self, count: int) -> None:
-        """Keep at least `count` standbys from now on, and end those that only an earlier call wanted."""
+        """Keep at least `count` standbys from now on, and end those that only an earlier call
+        wanted.
+        """
         if (count := max(count, self._permanent)) > self.count:
             self._num_exits = 0
         self.count = count
@@ -113,10 +123,17 @@ class HotStandbys:
                 self._end(one)
         return len(self._of_group(SINGLE)) < self.count and self._num_exits < MAX_EXITS
 
-    def fill(self, environments: Sequence[Mapping[str, str]], unknown: Collection[str] = PER_ATTEMPT) -> None:
-        """Start the missing single standbys, best effort. They take the environments of the local ranks from the last to the first."""
+    def fill(
+        self, environments: Sequence[Mapping[str, str]], unknown: Collection[str] = PER_ATTEMPT
+    ) -> None:
+        """Start the missing single standbys, best effort.
+
+        They take the environments of the local ranks from the last to the first.
+        """
         with contextlib.suppress(ServerLost):
-            for slot in sorted(set(range(self.count)) - {one.slot for one in self._of_group(SINGLE)}):
+            for slot in sorted(
+                set(range(self.count)) - {one.slot for one in self._of_group(SINGLE)}
+            ):
                 local = (-1 - slot) % len(environments)
                 self._start(SINGLE, slot, local, environments[local], unknown)
 
@@ -130,7 +147,10 @@ class HotStandbys:
             self.end_group(number)
 
     def stage_of(self, number: int) -> Literal["started", "waiting", "ended"]:
-        """Return how far a group has got on this node. It ends with any of its standbys, because the others would wait for that one."""
+        """Return how far a group has got on this node.
+
+        It ends with any of its standbys, because the others would wait for that one.
+        """
         group = self._of_group(number)
         for one in group:
             if one.process.poll() is not None or process_facts(one.process.pid).state == "T":
@@ -144,7 +164,10 @@ class HotStandbys:
         return "waiting" if is_waiting else "started"
 
     def promote_member(self, number: int, local: int, order: Order) -> int | None:
-        """Make a worker of a group's standby, and return its pid. It does not answer, because it may be busy with its set-up."""
+        """Make a worker of a group's standby, and return its pid.
+
+        It does not answer, because it may be busy with its set-up.
+        """
         one = next((one for one in self._of_group(number) if one.slot == local), None)
         if one is None:
             return None
@@ -156,8 +179,11 @@ class HotStandbys:
 
     def promote(self, order: Order) -> int | None:
         """Return the pid of a single standby that has taken the order, or None."""
-        fitting = [one for one in self._of_group(SINGLE) if one.order.argv == order.argv]  # the arguments may contain the local rank
-        for one in sorted(fitting, key=lambda one: one.order.env.get("LOCAL_RANK") != order.env.get("LOCAL_RANK")):
+        # The arguments may contain the local rank.
+        fitting = [one for one in self._of_group(SINGLE) if one.order.argv == order.argv]
+        for one in sorted(
+            fitting, key=lambda one: one.order.env.get("LOCAL_RANK") != order.env.get("LOCAL_RANK")
+        ):
             with contextlib.suppress(OSError, EOFError):
                 one.orders.send_bytes(msgspec.json.encode(order))
                 if one.orders.poll(ANSWER_TIMEOUT_S):
@@ -185,7 +211,10 @@ class HotStandbys:
         """Say once that there are no standbys."""
         if not self._has_lacked_room:
             self._has_lacked_room = True
-            self._say(f"hot standbys need {missing_bytes / 1e6:,.0f} MB more host memory. Until then, a restart repeats the set-up")
+            self._say(
+                f"hot standbys need {missing_bytes / 1e6:,.0f} MB more host memory. Until then, a "
+                "restart repeats the set-up"
+            )
 
     def end_group(self, number: int) -> None:
         """End a group's standbys."""
@@ -198,10 +227,26 @@ class HotStandbys:
     def _of_group(self, number: int) -> list[_Standby]:
         return [one for one in self._waiting if one.group == number]
 
-    def _start(self, group: int, slot: int, local: int, environment: Mapping[str, str], unknown: Collection[str]) -> None:
-        env = {name: value for name, value in environment.items() if name not in unknown and name != ERROR_FILE}
-        is_first = env.get("LOCAL_RANK") == "0" and not self._server.has_forked  # no worker has shown this server its imports
-        order = Order(argv=arguments(self._command, local), env=env, import_log=self._server.import_log if is_first else "")
+    def _start(
+        self,
+        group: int,
+        slot: int,
+        local: int,
+        environment: Mapping[str, str],
+        unknown: Collection[str],
+    ) -> None:
+        env = {
+            name: value
+            for name, value in environment.items()
+            if name not in unknown and name != ERROR_FILE
+        }
+        # No worker has shown this server its imports.
+        is_first = env.get("LOCAL_RANK") == "0" and not self._server.has_forked
+        order = Order(
+            argv=arguments(self._command, local),
+            env=env,
+            import_log=self._server.import_log if is_first else "",
+        )
         logs = (f"{self._links.path}.standby-{number}" for number in itertools.count())
         rules = Rules(
             log=next(log for log in logs if all(log != one.log for one in self._waiting)),
@@ -242,6 +287,9 @@ class HotStandbys:
 
 def _describe_end(one: _Standby) -> str:
     how = describe(one.process.returncode or 0)
-    with contextlib.suppress(OSError, IndexError), open(f"{one.log}.2", encoding="utf-8", errors="replace") as file:
+    with (
+        contextlib.suppress(OSError, IndexError),
+        open(f"{one.log}.2", encoding="utf-8", errors="replace") as file,
+    ):
         return f"{how} ({file.read().splitlines()[-1][:MAX_LOG_CHARS]})"
     return how

@@ -54,7 +54,8 @@ class WorkerLinks:
         outcomes: How those launchers have ended.
         inner_paths: The sockets of those launchers.
         stops: The signals after which workers have stopped, by attempt.
-        supervisor: The socket of the `unbroken run --attach` above this launcher, which also learns of each run.
+        supervisor: The socket of the `unbroken run --attach` above this launcher, which also learns
+            of each run.
         unfinished: The folder of the run that was opened last, until the script ends it.
     """
 
@@ -89,7 +90,9 @@ class WorkerLinks:
 
     @property
     def run(self) -> tuple[str, str, int] | None:
-        """The folder and the lineage of the run that was opened last, and this node's first rank in it."""
+        """The folder and the lineage of the run that was opened last, and this node's first rank in
+        it.
+        """
         runs = self._inner_runs or self.launch.runs
         return (runs[-1].directory, runs[-1].lineage, runs[-1].first_rank) if runs else None
 
@@ -131,7 +134,8 @@ class WorkerLinks:
             case link.Opening(run) if self.launch.is_undecided and run not in self.wanted:
                 self.wanted.append(run)
             case link.Opened():
-                if not self.launch.runs:  # a spare knows only of the job's first run, which may be finished
+                # A spare knows only of the job's first run, which may be finished.
+                if not self.launch.runs:
                     self.launch.awaited = ""
                 self.launch.runs.append(request)
                 self.launch.notes.clear()
@@ -188,13 +192,19 @@ class WorkerLinks:
                 with contextlib.suppress(OSError):
                     connection = self._listener.accept()[0]
                     try:
-                        threading.Thread(target=self._answer, args=(connection,), daemon=True).start()
+                        threading.Thread(
+                            target=self._answer, args=(connection,), daemon=True
+                        ).start()
                     except RuntimeError:  # the workers have used up the job's limit on processes
                         self._answer(connection)
 
     def _answer(self, connection: socket.socket) -> None:
         """Serve one request. Each has its own thread, because its sender may be frozen."""
-        with connection, contextlib.suppress(OSError, ValueError, msgspec.MsgspecError), connection.makefile("rb") as stream:
+        with (
+            connection,
+            contextlib.suppress(OSError, ValueError, msgspec.MsgspecError),
+            connection.makefile("rb") as stream,
+        ):
             connection.settimeout(link.TIMEOUT_S)
             pid = peer_credentials(connection)[0]
             request = msgspec.json.decode(stream.readline(), type=link.Request)

@@ -1,4 +1,7 @@
-"""Warn about an attached job that has run for minutes without opening a run. Its framework may have no step that the hooks can see."""
+"""Warn about an attached job that has run for minutes without opening a run.
+
+Its framework may have no step that the hooks can see.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +15,9 @@ from unbroken.core.ports import Clock
 PATIENCE_S = 300.0
 
 WARNING = (
-    f"WARNING: the job has opened no run after {PATIENCE_S / 60:g} minutes. If it is training by now, it is not protected: it has no "
-    "snapshots, and a restart begins at its first line. Its loop then needs --loops or unbroken.follow"
+    f"WARNING: the job has opened no run after {PATIENCE_S / 60:g} minutes. If it is training by "
+    "now, it is not protected: it has no snapshots, and a restart begins at its first line. Its "
+    "loop then needs --loops or unbroken.follow"
 )
 
 

@@ -1,7 +1,8 @@
 """Kill the workers' descendants that left their process group, before the next attempt starts.
 
-Processes in a worker's group are killed with it. The others have lost their parent, so they are found by an environment entry that
-names this launch. The node agent lacks that entry, because it must survive.
+Processes in a worker's group are killed with it. The others have lost their parent, so they are
+found by an environment entry that names this launch. The node agent lacks that entry, because it
+must survive.
 """
 
 from __future__ import annotations
@@ -14,11 +15,16 @@ from unbroken.core.os import processes_with, signal_process, wait_any
 from unbroken.core.ports import Clock
 
 GONE_WITHIN_S = 5.0
-"""A killed process that survives this long is blocked in the kernel, and must not hold up the job."""
+"""A killed process that survives this long is blocked in the kernel, and must not hold up
+the job.
+"""
 
 
 def end_strays(mark: str, spared: Collection[int], clock: Clock) -> list[int]:
-    """Kill every process with `mark` ("NAME=value") in its environment and wait for them. Returns the pids that did not exit."""
+    """Kill every process with `mark` ("NAME=value") in its environment and wait for them.
+
+    Returns the pids that did not exit.
+    """
     deadline_s = clock.monotonic() + GONE_WITHIN_S
     while True:
         living = {}
@@ -36,7 +42,10 @@ def end_strays(mark: str, spared: Collection[int], clock: Clock) -> list[int]:
 
 
 def wait_for_exits(pidfds: Iterable[int], timeout_s: float, clock: Clock) -> set[int]:
-    """Wait until these processes have exited. Returns the descriptors of those that are alive after the timeout."""
+    """Wait until these processes have exited.
+
+    Returns the descriptors of those that are alive after the timeout.
+    """
     alive, deadline_s = set(pidfds), clock.monotonic() + timeout_s
     while alive and (left_s := deadline_s - clock.monotonic()) > 0:
         alive.difference_update(wait_any(sorted(alive), left_s))

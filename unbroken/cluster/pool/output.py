@@ -1,14 +1,19 @@
 """Keep the last output of a worker that fails, which is all that an abort leaves.
 
-A worker with a log file of its own needs nothing: we read the end of the file. Otherwise its standard error goes through a relay.
+A worker with a log file of its own needs nothing: we read the end of the file. Otherwise its
+standard error goes through a relay.
 
-- The launcher's own stream will not do. A pipe or terminal cannot be read back, and in a shared file the lines of C++ name no rank.
-- The worker cannot do it. Native code prints and aborts at once, which also ends a thread that would copy the text.
-- The relay is a process in its own session and not a thread of the launcher. It goes on while the launcher is stalled, after Ctrl-C, and
-  for as long as a worker's child or the agent holds the stream.
+- The launcher's own stream will not do. A pipe or terminal cannot be read back, and in a shared
+  file the lines of C++ name no rank.
+- The worker cannot do it. Native code prints and aborts at once, which also ends a thread that
+  would copy the text.
+- The relay is a process in its own session and not a thread of the launcher. It goes on while the
+  launcher is stalled, after Ctrl-C, and for as long as a worker's child or the agent holds the
+  stream.
 
-A worker gets a pseudo-terminal if the launcher has a terminal, and a named pipe otherwise. Both have a path, so every kind of worker
-opens them as it would a log file. Standard output takes the same way if it has the same destination, which keeps the two in order.
+A worker gets a pseudo-terminal if the launcher has a terminal, and a named pipe otherwise. Both
+have a path, so every kind of worker opens them as it would a log file. Standard output takes the
+same way if it has the same destination, which keeps the two in order.
 """
 
 from __future__ import annotations
@@ -31,14 +36,20 @@ from unbroken.worker.last_words import OUTPUT_SUFFIX
 from unbroken.worker.link import LAUNCH_FILE
 
 ANSWER_TIMEOUT_S = 5.0
-"""The relay answers at once, unless the reader of our output has stopped. It is then not asked again."""
+"""The relay answers at once, unless the reader of our output has stopped.
+
+It is then not asked again.
+"""
 
 _relays: list[subprocess.Popen[bytes]] = []
 """A relay may outlive its round, and is reaped at a later one."""
 
 
 class Output(contextlib.ExitStack):
-    """The streams of one start of the workers, by local rank, until `close`. The paths of named pipes begin with `prefix`."""
+    """The streams of one start of the workers, by local rank, until `close`.
+
+    The paths of named pipes begin with `prefix`.
+    """
 
     def __init__(self, files: LogsDest, prefix: str) -> None:
         super().__init__()
@@ -49,23 +60,35 @@ class Output(contextlib.ExitStack):
         self._offsets: dict[int, int] = {}
 
     def streams(self, local: int) -> tuple[str, str]:
-        """Return the paths of a worker's standard output and error. "" stands for the launcher's own."""
+        """Return the paths of a worker's standard output and error.
+
+        "" stands for the launcher's own.
+        """
         if self._channels is None:
             self._channels = {}
             with contextlib.suppress(OSError):  # the job matters more than its diagnosis
                 self._channels = self._start_relay()
         channel = self._channels.get(local, "") if self._control is not None else ""
-        stdout = self._files.stdouts[local] or (channel if channel and _have_one_destination() else "")
+        stdout = self._files.stdouts[local] or (
+            channel if channel and _have_one_destination() else ""
+        )
         return stdout, self._files.stderrs[local] or channel
 
     def ended(self, local: int, code: int) -> None:
-        """Wait until an exited worker's output has been passed on. If it has failed, write the end beside its error file."""
+        """Wait until an exited worker's output has been passed on.
+
+        If it has failed, write the end beside its error file.
+        """
         tail = self._ask(local)
         if not code or not self._has_error_file(local):
             return
-        with contextlib.suppress(OSError), open(self._files.error_files[local] + OUTPUT_SUFFIX, "wb") as file:
+        with (
+            contextlib.suppress(OSError),
+            open(self._files.error_files[local] + OUTPUT_SUFFIX, "wb") as file,
+        ):
             if self._files.stderrs[local]:
-                tail = self._read_log(local, now_s=os.fstat(file.fileno()).st_mtime)  # a file server has its own clock
+                # A file server has its own clock.
+                tail = self._read_log(local, now_s=os.fstat(file.fileno()).st_mtime)
             file.write(tail)
 
     def close(self) -> None:
@@ -99,7 +122,11 @@ class Output(contextlib.ExitStack):
         return b""
 
     def _start_relay(self) -> dict[int, str]:
-        wanted = [local for local, log in self._files.stderrs.items() if not log and self._has_error_file(local)]
+        wanted = [
+            local
+            for local, log in self._files.stderrs.items()
+            if not log and self._has_error_file(local)
+        ]
         if not wanted:
             return {}
         with contextlib.ExitStack() as relays_ends:
@@ -119,7 +146,8 @@ class Output(contextlib.ExitStack):
         os.mkfifo(path, 0o600)
         self.callback(_remove, path)
         reading = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
-        self.callback(os.close, os.open(path, os.O_WRONLY))  # otherwise the relay would see the end before the worker has opened it
+        # Otherwise the relay would see the end before the worker has opened it.
+        self.callback(os.close, os.open(path, os.O_WRONLY))
         return path, reading
 
     def _open_terminal(self) -> tuple[str, int]:
@@ -135,12 +163,18 @@ class Output(contextlib.ExitStack):
 def _spawn(fds: Sequence[int]) -> None:
     _relays[:] = [process for process in _relays if process.poll() is None]
     command = [sys.executable, "-S", *SAFE_PATH_FLAGS, relay.__file__, *map(str, fds)]
-    env = {name: value for name, value in whole_environment().items() if name != LAUNCH_FILE}  # which would make it a stray
-    # A scheduler signals every process of the job, and the workers then still have things to say. The relay inherits this mask.
+    # Which would make it a stray.
+    env = {name: value for name, value in whole_environment().items() if name != LAUNCH_FILE}
+    # A scheduler signals every process of the job, and the workers then still have things to say.
+    # The relay inherits this mask.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:
         null = subprocess.DEVNULL
-        _relays.append(subprocess.Popen(command, stdin=null, stdout=null, env=env, pass_fds=fds, start_new_session=True))
+        _relays.append(
+            subprocess.Popen(
+                command, stdin=null, stdout=null, env=env, pass_fds=fds, start_new_session=True
+            )
+        )
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 

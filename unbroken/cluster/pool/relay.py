@@ -1,9 +1,12 @@
-"""The process that copies the workers' output to its standard error, and remembers the end of each. `output.py` starts it.
+"""The process that copies the workers' output to its standard error, and remembers the end of each.
+
+`output.py` starts it.
 
 Usage: python relay.py CONTROL_FD CHANNEL_FD...
 
-A request on the control socket is a channel's index. The relay first passes on what is waiting, and then answers with that channel's
-recent output and forgets it. It exits when no process can write to a channel any more. It imports little, because each round starts one.
+A request on the control socket is a channel's index. The relay first passes on what is waiting, and
+then answers with that channel's recent output and forgets it. It exits when no process can write to
+a channel any more. It imports little, because each round starts one.
 """
 
 import fcntl
@@ -24,13 +27,17 @@ MAX_DRAIN_READS = 64
 
 _STDERR = 2
 _ONCE = select.EPOLLIN | select.EPOLLONESHOT
-"""A channel is armed again after each read, so that epoll lists the channels in the order in which they got output."""
+"""A channel is armed again after each read, so that epoll lists the channels in the order in which
+they got output.
+"""
 
 
 def copy_window_size(terminal: int) -> None:
     """Give a pseudo-terminal the size of standard error, which progress bars ask for."""
     try:  # noqa: SIM105  (contextlib takes as long to import as all the rest)
-        fcntl.ioctl(terminal, termios.TIOCSWINSZ, fcntl.ioctl(_STDERR, termios.TIOCGWINSZ, bytes(8)))
+        fcntl.ioctl(
+            terminal, termios.TIOCSWINSZ, fcntl.ioctl(_STDERR, termios.TIOCGWINSZ, bytes(8))
+        )
     except OSError:
         pass
 
@@ -65,7 +72,9 @@ class _Channel:
                 break
         recent = self._recent
         self._recent = []
-        return b"".join(data for moment_s, data in recent if time.monotonic() - moment_s < TAIL_S)[-TAIL_BYTES:]
+        return b"".join(data for moment_s, data in recent if time.monotonic() - moment_s < TAIL_S)[
+            -TAIL_BYTES:
+        ]
 
     def _remember(self, data: bytes) -> None:
         now_s = time.monotonic()
@@ -91,7 +100,8 @@ def _answer(control: int, channels: list[_Channel]) -> bool:
     try:
         request = os.read(control, 16)
         if request:
-            os.write(control, b"=" + channels[int(request)].take_tail())  # an empty message would read as the end
+            # An empty message would read as the end.
+            os.write(control, b"=" + channels[int(request)].take_tail())
     except OSError:
         return False
     return bool(request)

@@ -1,7 +1,8 @@
 """The launcher's side of replacing lost workers while the others keep running.
 
-The launcher announces the loss and starts the replacements. What the survivors do meanwhile is up to them. If they cannot take a further
-loss before the replacements have joined, that loss leads to an ordinary restart of all workers.
+The launcher announces the loss and starts the replacements. What the survivors do meanwhile is up
+to them. If they cannot take a further loss before the replacements have joined, that loss leads to
+an ordinary restart of all workers.
 
 The agent cannot announce the loss, because the coordinator may be on the lost node.
 """
@@ -40,11 +41,15 @@ class WorkerReplacer:
 
     @property
     def is_stuck(self) -> bool:
-        """True if the workers wait for a replacement that has failed, and so cannot finish their step."""
+        """True if the workers wait for a replacement that has failed, and so cannot finish their
+        step.
+        """
         return self._pool.has_failed and self.notice is not None and not self._continues
 
     def can_stay(self) -> bool:
-        """Return True if all workers that have joined can survive the loss of a peer, none has finished, and no replacement has raised."""
+        """Return True if all workers that have joined can survive the loss of a peer, none has
+        finished, and no replacement has raised.
+        """
         pool = self._pool
         if not self._links.launch.keeps_survivors or not all(pool.codes.values()):
             return False
@@ -53,10 +58,17 @@ class WorkerReplacer:
         pending = self._pending()
         if any(pool.codes.get(local, -1) > 0 for local in pending):
             return False
-        return all(self._stays(self._reports.get(process.pid)) for local, process in pool.living.items() if local not in pending)
+        return all(
+            self._stays(self._reports.get(process.pid))
+            for local, process in pool.living.items()
+            if local not in pending
+        )
 
     def end_pending(self) -> None:
-        """Kill the replacements that have not joined yet. They wait in an attempt that a further loss has overtaken."""
+        """Kill the replacements that have not joined yet.
+
+        They wait in an attempt that a further loss has overtaken.
+        """
         pool = self._pool
         for local in self._pending() - pool.codes.keys():
             pool.processes[local].kill()
@@ -65,7 +77,9 @@ class WorkerReplacer:
             self.cancelled.add(local)
 
     def is_stalled(self) -> bool:
-        """Return True if a worker waits because a collective has failed, and no replacement is on its way that explains it."""
+        """Return True if a worker waits because a collective has failed, and no replacement is on
+        its way that explains it.
+        """
         if self._pending():
             return False
         reports = (self._reports.get(process.pid) for process in self._pool.living.values())
@@ -82,7 +96,9 @@ class WorkerReplacer:
             self._links.send(pid, notice)
 
     def start(self, notice: Notice) -> bool:
-        """Announce and start the replacements of the failed workers. Returns False if one of those cannot be killed.
+        """Announce and start the replacements of the failed workers.
+
+        Returns False if one of those cannot be killed.
 
         Raises:
             ServerLost: No process can be forked.
@@ -103,19 +119,38 @@ class WorkerReplacer:
         """Return True if the replacement in progress cannot succeed."""
         if (notice := self.notice) is None:
             return False
-        reports = {process.pid: self._reports.get(process.pid) for process in self._pool.processes.values()}
-        aware = {pid: report.state for pid, report in reports.items() if report is not None and report.attempt >= notice.attempt}
-        late = [str(local) for local, process in self._pool.living.items() if process.pid in self._told - aware.keys()]
+        reports = {
+            process.pid: self._reports.get(process.pid) for process in self._pool.processes.values()
+        }
+        aware = {
+            pid: report.state
+            for pid, report in reports.items()
+            if report is not None and report.attempt >= notice.attempt
+        }
+        late = [
+            str(local)
+            for local, process in self._pool.living.items()
+            if process.pid in self._told - aware.keys()
+        ]
         if notice.is_started and len(aware) == len(reports) and "joining" not in aware.values():
             self.notice = None
         elif not all(self._pool.codes.values()):
-            self.why_not = "a worker has finished before the replacement could join: all workers are started again"
+            self.why_not = (
+                "a worker has finished before the replacement could join: all workers are started "
+                "again"
+            )
         elif late and self._clock.monotonic() - self._since_s > STAY_S:
-            self.why_not = f"local ranks {', '.join(late)} did not rejoin within {STAY_S:g} s: all workers are started again"
+            self.why_not = (
+                f"local ranks {', '.join(late)} did not rejoin within {STAY_S:g} s: all workers "
+                "are started again"
+            )
         return bool(self.why_not)
 
     def reset(self, notice: Notice | None = None) -> None:
-        """Forget all workers, because new ones start. With `notice`, they are the replacements of a lost node."""
+        """Forget all workers, because new ones start.
+
+        With `notice`, they are the replacements of a lost node.
+        """
         self._links.forget()
         self.notice = notice
         self._told = set()
@@ -124,12 +159,19 @@ class WorkerReplacer:
 
     def _pending(self) -> set[int]:
         is_meeting = self.notice is not None and self.notice.is_started
-        return {local for local, process in self._pool.processes.items() if is_meeting and process.pid not in self._reports}
+        return {
+            local
+            for local, process in self._pool.processes.items()
+            if is_meeting and process.pid not in self._reports
+        }
 
     def _stays(self, report: Report | None) -> bool:
         if report is None or report.state == "leaves":
             return False
         if self.notice is None or not self.notice.is_started:
             return True
-        # Under barrier, a worker that has not answered yet may be joining. Under the other policies it takes notices in any number.
-        return report.state != "joining" and (report.attempt >= self.notice.attempt or self._continues)
+        # Under barrier, a worker that has not answered yet may be joining. Under the other policies
+        # it takes notices in any number.
+        return report.state != "joining" and (
+            report.attempt >= self.notice.attempt or self._continues
+        )

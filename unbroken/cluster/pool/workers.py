@@ -1,4 +1,6 @@
-"""This node's workers: start them, see them exit within milliseconds, and kill them with their descendants."""
+"""This node's workers: start them, see them exit within milliseconds, and kill them with their
+descendants.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,9 @@ from unbroken.worker.forkserver.server import THREADS_VARIABLE, Order
 from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE
 
 REAP_TIMEOUT_S = 30
-"""A killed worker that survives this long is blocked in the kernel by a dead disk or device, and is abandoned with a message."""
+"""A killed worker that survives this long is blocked in the kernel by a dead disk or device, and is
+abandoned with a message.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,14 +56,23 @@ class Setup:
     holds_context: bool = False
 
     def can_fork(self, env: Mapping[str, str]) -> bool:
-        """Return True if the workers run Python code in this interpreter, with a given thread count and no NUMA options."""
+        """Return True if the workers run Python code in this interpreter, with a given thread count
+        and no NUMA options.
+        """
         is_python = self.python == sys.executable and self.argv[0] != "--exec"
         has_threads = "OMP_NUM_THREADS" in env or THREADS_VARIABLE in env
-        return self.server is not None and is_python and has_threads and newer_option(self.config, "numa_options") is None
+        return (
+            self.server is not None
+            and is_python
+            and has_threads
+            and newer_option(self.config, "numa_options") is None
+        )
 
 
 class Process:
-    """A worker. It is reaped only after its group has been killed, so that neither id can be reused before that.
+    """A worker.
+
+    It is reaped only after its group has been killed, so that neither id can be reused before that.
 
     Attributes:
         fd: Becomes readable when it exits.
@@ -85,7 +98,9 @@ class Process:
 
 
 class WorkerPool:
-    """The workers by local rank, from `start` until `stop`. What is known about them stays until the next `start`.
+    """The workers by local rank, from `start` until `stop`.
+
+    What is known about them stays until the next `start`.
 
     Attributes:
         codes: The exit codes of the workers that `poll` has seen exit.
@@ -117,7 +132,9 @@ class WorkerPool:
 
     @property
     def living(self) -> dict[int, Process]:
-        return {local: process for local, process in self.processes.items() if local not in self.codes}
+        return {
+            local: process for local, process in self.processes.items() if local not in self.codes
+        }
 
     @property
     def has_ended(self) -> bool:
@@ -149,7 +166,9 @@ class WorkerPool:
         self.vacant = set()
         self.left_early = []
         self.links.launch.awaited = self.links.launch.awaited or self.links.unfinished
-        self._envs = {local: self._variables(assignment, local) for local in range(len(assignment.ranks))}
+        self._envs = {
+            local: self._variables(assignment, local) for local in range(len(assignment.ranks))
+        }
         self._events.assigned(assignment)
         self._no_run.started()
         self.logs = Logs(self.setup.config, assignment.ranks, self._envs, self._events.timer)
@@ -171,7 +190,10 @@ class WorkerPool:
             self._events.worker("START", local, process.pid)
 
     def replace(self, local: int, env: dict[str, str]) -> None:
-        """Start a dead worker again with these further variables. Raises ServerLost if it cannot be forked."""
+        """Start a dead worker again with these further variables.
+
+        Raises ServerLost if it cannot be forked.
+        """
         with contextlib.suppress(OSError):
             if (error_file := self.logs.files.error_files[local]) != os.devnull:
                 os.unlink(error_file)  # left by the previous worker
@@ -200,7 +222,10 @@ class WorkerPool:
         self._output.ended(local, code)
 
     def _judge_success(self, local: int) -> int:
-        """Return the code that an exit with 0 counts as. A restart that has not reopened its unfinished run has failed (I25)."""
+        """Return the code that an exit with 0 counts as.
+
+        A restart that has not reopened its unfinished run has failed (I25).
+        """
         launch = self.links.launch
         if launch.is_stopping or launch.restart:
             return 0
@@ -209,7 +234,10 @@ class WorkerPool:
         return Refused.exit_code if launch.awaited else 0
 
     def wait(self, fds: Sequence[int], timeout_s: float) -> bool:
-        """Wait until a worker exits or one of `fds` is readable. Returns False after the timeout."""
+        """Wait until a worker exits or one of `fds` is readable.
+
+        Returns False after the timeout.
+        """
         return bool(wait_any([*(process.fd for process in self.living.values()), *fds], timeout_s))
 
     def ask_to_end(self, sig: signal.Signals, grace_s: float) -> float:
@@ -230,8 +258,13 @@ class WorkerPool:
             process.kill()
 
     def wait_until_dead(self, locals_: Collection[int]) -> bool:
-        """Wait for killed workers to exit. Returns False if one is still alive after REAP_TIMEOUT_S."""
-        return not wait_for_exits((self.processes[local].fd for local in locals_), REAP_TIMEOUT_S, self._clock)
+        """Wait for killed workers to exit.
+
+        Returns False if one is still alive after REAP_TIMEOUT_S.
+        """
+        return not wait_for_exits(
+            (self.processes[local].fd for local in locals_), REAP_TIMEOUT_S, self._clock
+        )
 
     def stop(self) -> None:
         """Kill and reap the workers. Those that were still running get no exit code."""
@@ -241,12 +274,17 @@ class WorkerPool:
         self._events.stopped()
 
     def record_end(self, exit_code: int, reason: str) -> None:
-        """Record the last events of the launch. As under torchrun, a worker's failure is an event only if no restart follows."""
+        """Record the last events of the launch.
+
+        As under torchrun, a worker's failure is an event only if no restart follows.
+        """
         for local, process in self.processes.items():
             if not exit_code:
                 self._events.worker("SUCCEEDED", local, process.pid)
             elif code := self.codes.get(local):
-                self._events.worker("FAILED", local, process.pid, code, self.logs.files.error_files[local])
+                self._events.worker(
+                    "FAILED", local, process.pid, code, self.logs.files.error_files[local]
+                )
             else:
                 self._events.worker("TERMINATED", local, process.pid)
         if exit_code:
@@ -255,10 +293,19 @@ class WorkerPool:
             self._events.launcher("SUCCEEDED")
 
     def end_strays(self) -> None:
-        """Kill leftover processes, so that none shares a port, the run folder or a device with the next workers."""
-        spared = [pid for owner in (self.setup.server, self.setup.hot_standbys) if owner is not None for pid in owner.pids]
+        """Kill leftover processes, so that none shares a port, the run folder or a device with the
+        next workers.
+        """
+        spared = [
+            pid
+            for owner in (self.setup.server, self.setup.hot_standbys)
+            if owner is not None
+            for pid in owner.pids
+        ]
         for pid in end_strays(f"{LAUNCH_FILE}={self.links.path}", spared, self._clock):
-            self._say(f"process {pid} of the failed attempt cannot be killed: it is blocked in the kernel")
+            self._say(
+                f"process {pid} of the failed attempt cannot be killed: it is blocked in the kernel"
+            )
 
     def use(self, devices: Devices) -> None:
         """Give all later workers these devices, in this order."""
@@ -269,8 +316,12 @@ class WorkerPool:
 
     def _share_devices(self) -> None:
         """Tell the fork server which devices all workers see."""
-        if self.setup.server is not None and not newer_option(self.setup.config, "virtual_local_rank"):
-            self.setup.server.use_devices({name: value for name, value in self._inherited().items() if name in VARIABLES})
+        if self.setup.server is not None and not newer_option(
+            self.setup.config, "virtual_local_rank"
+        ):
+            self.setup.server.use_devices(
+                {name: value for name, value in self._inherited().items() if name in VARIABLES}
+            )
 
     def prepare_restart(self) -> None:
         """Warm up what the next start needs. Call it when nothing is urgent."""
@@ -278,7 +329,10 @@ class WorkerPool:
         if server is None or not self.is_forked:
             return
         server.learn(self._argv(0), tuple(self._envs[0]), self._say)
-        server.stand_by(len(self.processes), self.environments(self.assignment) if self.setup.holds_context else [])
+        server.stand_by(
+            len(self.processes),
+            self.environments(self.assignment) if self.setup.holds_context else [],
+        )
 
     def prepare_first_start(self, likely: Assignment) -> None:
         """Preload the imports that the fork server has adopted. Call periodically on a spare."""
@@ -295,7 +349,9 @@ class WorkerPool:
     def environments(self, assignment: Assignment) -> list[dict[str, str]]:
         """Return all variables that the workers would have under an assignment, by local rank."""
         inherited = self._inherited()
-        return [inherited | self._variables(assignment, local) for local in range(len(assignment.ranks))]
+        return [
+            inherited | self._variables(assignment, local) for local in range(len(assignment.ranks))
+        ]
 
     def _inherited(self) -> dict[str, str]:
         return dict(whole_environment()) | self._exported
@@ -307,9 +363,14 @@ class WorkerPool:
         return arguments(self.setup.argv, local)
 
     def _promote_group(self, standbys: HotStandbys) -> None:
-        """A new worker cannot join a process group that has formed already. So a standby that is gone counts as a worker that has died."""
+        """A new worker cannot join a process group that has formed already.
+
+        So a standby that is gone counts as a worker that has died.
+        """
         for local, env in self._envs.items():
-            pid = standbys.promote_member(self.assignment.standby_group, local, self._order(local, env))
+            pid = standbys.promote_member(
+                self.assignment.standby_group, local, self._order(local, env)
+            )
             if pid is not None:
                 self.processes[local] = Process(ForkedProcess(pid))
             else:
@@ -337,10 +398,13 @@ class WorkerPool:
         if setup.server is None or not self.is_forked:
             args = ("-u", "-m", "unbroken.worker", *self._argv(local))
             handler = start_process(setup.config, setup.python, args, env, stdout, stderr, local)
-            for file in filter(None, (handler._stdout, handler._stderr)):  # its own `close` would end the worker
+            # Its own `close` would end the worker.
+            for file in filter(None, (handler._stdout, handler._stderr)):
                 file.close()
             return Process(handler.proc)
-        process = Process(ForkedProcess(setup.server.fork(self._order(local, env, appends=appends))))
+        process = Process(
+            ForkedProcess(setup.server.fork(self._order(local, env, appends=appends)))
+        )
         while setup.server.dropped:
             name, reason = setup.server.dropped.popitem()
             self._say(f"--preload: {name} is left out: {reason}")

@@ -1,7 +1,8 @@
 """Digests of chunks and pieces, and the state and rank roots built from them.
 
-Up to LEAF_BYTES, a digest is plain BLAKE3. Beyond that it is the BLAKE3 of a tag and the leaf digests. Leaves on different ranks can
-therefore be hashed separately, and a chunk that holds a whole piece has that piece's digest. One pass, 6-8 GB/s per core.
+Up to LEAF_BYTES, a digest is plain BLAKE3. Beyond that it is the BLAKE3 of a tag and the leaf
+digests. Leaves on different ranks can therefore be hashed separately, and a chunk that holds a
+whole piece has that piece's digest. One pass, 6-8 GB/s per core.
 """
 
 from __future__ import annotations
@@ -29,7 +30,9 @@ def leaf_digest(data: Buffer) -> bytes:
 
 
 def join_leaves(leaves: list[bytes]) -> str:
-    """Digest of a byte string from the digests of its leaves, in order; "" bytes have one empty leaf."""
+    """Digest of a byte string from the digests of its leaves, in order; "" bytes have one empty
+    leaf.
+    """
     if len(leaves) == 1:
         return leaves[0].hex()
     return blake3(_TREE + b"".join(leaves)).hexdigest()
@@ -40,11 +43,15 @@ def digest(data: Buffer) -> str:
     view = memoryview(data).cast("B") if not isinstance(data, bytes) else memoryview(data)
     if len(view) <= LEAF_BYTES:
         return blake3(view).hexdigest()
-    return join_leaves([blake3(view[i : i + LEAF_BYTES]).digest() for i in range(0, len(view), LEAF_BYTES)])
+    return join_leaves(
+        [blake3(view[i : i + LEAF_BYTES]).digest() for i in range(0, len(view), LEAF_BYTES)]
+    )
 
 
 def text_digest(*parts: str | bytes) -> str:
-    """Digest of a sequence of short strings, each length-prefixed so that no two sequences collide."""
+    """Digest of a sequence of short strings, each length-prefixed so that no two
+    sequences collide.
+    """
     encoded = [part.encode() if isinstance(part, str) else part for part in parts]
     return blake3(b"".join([len(raw).to_bytes(8, "little") + raw for raw in encoded])).hexdigest()
 
@@ -54,8 +61,18 @@ def _root(tag: bytes, pieces: Iterable[tuple[Piece, str]]) -> str:
     for piece, value in sorted(pieces, key=lambda item: item[0].pointer):
         if piece.kind == OPAQUE:
             continue
-        place = () if piece.offsets is UNSET or piece.global_shape is UNSET else (_text(piece.global_shape), _text(piece.offsets))
-        hasher.update(bytes.fromhex(text_digest(piece.pointer, piece.dtype, _text(piece.shape), *place, bytes.fromhex(value))))
+        place = (
+            ()
+            if piece.offsets is UNSET or piece.global_shape is UNSET
+            else (_text(piece.global_shape), _text(piece.offsets))
+        )
+        hasher.update(
+            bytes.fromhex(
+                text_digest(
+                    piece.pointer, piece.dtype, _text(piece.shape), *place, bytes.fromhex(value)
+                )
+            )
+        )
     return hasher.hexdigest()
 
 
@@ -64,10 +81,14 @@ def _text(numbers: Sequence[int]) -> str:
 
 
 def state_root(pieces: Iterable[tuple[Piece, str]]) -> str:
-    """Root over the logical restored pieces, given as (piece, digest) in any order; others are skipped."""
+    """Root over the logical restored pieces, given as (piece, digest) in any order; others are
+    skipped.
+    """
     return _root(_STATE, (p for p in pieces if p[0].scope == "logical" and p[0].role == "restored"))
 
 
 def rank_root(pieces: Iterable[tuple[Piece, str]]) -> str:
-    """Root over one rank's own restored pieces, given as (piece, digest) in any order; others are skipped."""
+    """Root over one rank's own restored pieces, given as (piece, digest) in any order; others are
+    skipped.
+    """
     return _root(_RANK, (p for p in pieces if p[0].scope == "rank" and p[0].role == "restored"))

@@ -1,7 +1,8 @@
 """Detect NaN and infinity from bit patterns.
 
-Ignoring the sign, a float's pattern grows with its value, followed by infinity and then NaN. The signed and unsigned integer maxima of a
-block therefore decide exactly, without warnings or temporaries. Costs 0.03 to 0.05 s per GB, a third of hashing (`bench/nan_scan.py`).
+Ignoring the sign, a float's pattern grows with its value, followed by infinity and then NaN. The
+signed and unsigned integer maxima of a block therefore decide exactly, without warnings or
+temporaries. Costs 0.03 to 0.05 s per GB, a third of hashing (`bench/nan_scan.py`).
 """
 
 from __future__ import annotations
@@ -14,24 +15,35 @@ from unbroken.core.ports import Buffer
 from unbroken.core.records import Piece
 
 _BLOCK_BYTES = 1 << 20
-"""Each block is read twice, so it must fit in the CPU's cache. With smaller ones, the calls cost more than the scan."""
+"""Each block is read twice, so it must fit in the CPU's cache.
+
+With smaller ones, the calls cost more than the scan.
+"""
 
 NUMBERS_ONLY = frozenset({"parameter", "optimizer_state"})
-"""Kinds of pieces in which infinity is an error. Buffers and frozen parameters may hold it, for example as an attention mask."""
+"""Kinds of pieces in which infinity is an error.
+
+Buffers and frozen parameters may hold it, for example as an attention mask.
+"""
 
 NO_NAN = NUMBERS_ONLY | {"buffer", "frozen"}
 """Kinds of pieces that must not contain NaN.
 
-Excludes user-defined `extras`, and `nan_buffer`: a buffer that already held NaN when the Run was created, such as a table with gaps or
-uninitialised memory.
+Excludes user-defined `extras`, and `nan_buffer`: a buffer that already held NaN when the Run was
+created, such as a table with gaps or uninitialised memory.
 """
 
 PACKED = "packed"
-"""The value of `captured` for a tensor whose floating dtype only carries other bits, as 4-bit weights do under FSDP."""
+"""The value of `captured` for a tensor whose floating dtype only carries other bits, as 4-bit
+weights do under FSDP.
+"""
 
 
 class _Bits(NamedTuple):
-    """The lowest unsigned bit patterns that mean infinity and NaN. They are equal for a type without infinity."""
+    """The lowest unsigned bit patterns that mean infinity and NaN.
+
+    They are equal for a type without infinity.
+    """
 
     width: int
     infinity: int
@@ -55,9 +67,14 @@ _ONE_NAN = {"float8_e4m3fnuz": 0x80, "float8_e5m2fnuz": 0x80, "float8_e8m0fnu": 
 
 
 def fault(dtype: str, data: Buffer) -> str:
-    """Return "NaN" if any of these little-endian elements is NaN, else "inf" if any is infinite, else ""."""
+    """Return "NaN" if any of these little-endian elements is NaN, else "inf" if any is infinite,
+    else "".
+    """
     if dtype in _ONE_NAN:
-        found = any(_ONE_NAN[dtype] in bytes(data[i : i + _BLOCK_BYTES]) for i in range(0, len(data), _BLOCK_BYTES))
+        found = any(
+            _ONE_NAN[dtype] in bytes(data[i : i + _BLOCK_BYTES])
+            for i in range(0, len(data), _BLOCK_BYTES)
+        )
         return "NaN" if found else ""
     kind = _TYPES.get(dtype)
     if kind is None or not len(data):
@@ -76,7 +93,11 @@ def poison(piece: Piece, data: Buffer) -> str:
     if not must_be_number(piece):
         return ""
     found = fault(piece.dtype, data)
-    return f"{piece.pointer} holds {found}" if found == "NaN" or (found and piece.kind in NUMBERS_ONLY) else ""
+    return (
+        f"{piece.pointer} holds {found}"
+        if found == "NaN" or (found and piece.kind in NUMBERS_ONLY)
+        else ""
+    )
 
 
 def _largest(data: Buffer, width: int) -> int:

@@ -1,8 +1,8 @@
 """Convert float32 to bfloat16 or float16 bit-exactly, without torch.
 
-Rounds to nearest even, overflows to infinity and keeps float16 subnormals. NaN follows torch on x86: 0xFFFF in bfloat16, and a quiet NaN
-with sign and upper payload in float16. A copy with another device's NaN does not match. CPU time per GB of float32: 0.2 s for bfloat16, 0.5
-s for float16.
+Rounds to nearest even, overflows to infinity and keeps float16 subnormals. NaN follows torch on
+x86: 0xFFFF in bfloat16, and a quiet NaN with sign and upper payload in float16. A copy with another
+device's NaN does not match. CPU time per GB of float32: 0.2 s for bfloat16, 0.5 s for float16.
 """
 
 from __future__ import annotations
@@ -43,7 +43,11 @@ def _to_float16(bits: Bits) -> Words:
     is_nan = np.isnan(numbers)
     if is_nan.any():
         nan = bits[is_nan]
-        found[is_nan] = ((nan >> np.uint32(16)) & np.uint32(0x8000)) | np.uint32(0x7E00) | ((nan & np.uint32(0x7FFFFF)) >> np.uint32(13))
+        found[is_nan] = (
+            ((nan >> np.uint32(16)) & np.uint32(0x8000))
+            | np.uint32(0x7E00)
+            | ((nan & np.uint32(0x7FFFFF)) >> np.uint32(13))
+        )
     return found
 
 
@@ -68,12 +72,18 @@ def halve(rule: str, master: Buffer, out: memoryview[Any]) -> None:
 
 
 def is_copy(rule: str, master: Buffer, copy: Buffer) -> bool:
-    """Return True if `copy` equals the result of `halve` bit for bit. Stops at the first block that differs."""
+    """Return True if `copy` equals the result of `halve` bit for bit.
+
+    Stops at the first block that differs.
+    """
     _, make = RULES[rule]
     bits, words = np.frombuffer(master, "<u4"), np.frombuffer(copy, "<u2")
     if len(bits) != len(words):
         return False
-    return all(bool((make(bits[at : at + BLOCK]) == words[at : at + BLOCK]).all()) for at in range(0, len(bits), BLOCK))
+    return all(
+        bool((make(bits[at : at + BLOCK]) == words[at : at + BLOCK]).all())
+        for at in range(0, len(bits), BLOCK)
+    )
 
 
 def sample(copy: Buffer) -> bytes:

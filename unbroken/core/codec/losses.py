@@ -12,7 +12,10 @@ _NAN = "7ff8000000000001"
 
 
 def loss_bits(loss: float | None) -> str:
-    """Return a loss as 16 hex digits. A reported NaN has machine-independent bits that differ from those for None."""
+    """Return a loss as 16 hex digits.
+
+    A reported NaN has machine-independent bits that differ from those for None.
+    """
     if loss is None:
         return NO_LOSS
     return _NAN if math.isnan(loss) else struct.pack(">d", loss).hex()

@@ -2,8 +2,9 @@
 
     dtype u8, then the chunk as `core.codec.quantised` makes it
 
-Codec 4 is self-contained and codec 5 is a delta. A chunk records its dtype, so decoding needs only the chunk and its base. The digest
-covers the decoded bytes; the commit records the quantisation error.
+Codec 4 is self-contained and codec 5 is a delta. A chunk records its dtype, so decoding needs only
+the chunk and its base. The digest covers the decoded bytes; the commit records the quantisation
+error.
 """
 
 from __future__ import annotations
@@ -17,7 +18,15 @@ import numpy as np
 from unbroken.core.codec import planes
 from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.codec.planes import NEEDS_BASE, QUANTISED, QUANTISED_DIFFERENCE, Room
-from unbroken.core.codec.quantised import DIFFERENCES, Domain, Scheme, domain_in, floats, quantise, restore
+from unbroken.core.codec.quantised import (
+    DIFFERENCES,
+    Domain,
+    Scheme,
+    domain_in,
+    floats,
+    quantise,
+    restore,
+)
 from unbroken.core.ports import Buffer
 from unbroken.core.records import Deviation
 
@@ -37,16 +46,29 @@ class Quantised(NamedTuple):
     bound: float
 
 
-def encode(data: Buffer, dtype: str, scheme: Scheme, domain: Domain, base: Buffer | None = None) -> Quantised:
-    """Quantise a chunk. For a delta, `base` is the same range as decoded from the previous checkpoint."""
+def encode(
+    data: Buffer, dtype: str, scheme: Scheme, domain: Domain, base: Buffer | None = None
+) -> Quantised:
+    """Quantise a chunk.
+
+    For a delta, `base` is the same range as decoded from the previous checkpoint.
+    """
     made = quantise(data, dtype, scheme, domain, base)
     codec = QUANTISED_DIFFERENCE if domain_in(made.data) in DIFFERENCES else QUANTISED
     old = base if codec in NEEDS_BASE else None
-    return Quantised(codec, bytes([_NUMBERS[dtype]]) + made.data, restore(made.data, dtype, len(data), old), made.bound)
+    return Quantised(
+        codec,
+        bytes([_NUMBERS[dtype]]) + made.data,
+        restore(made.data, dtype, len(data), old),
+        made.bound,
+    )
 
 
 def decode(codec: int, stored: Buffer, size_bytes: int, base: Buffer | None = None) -> Buffer:
-    """Decode a chunk of any codec to `size_bytes` bytes. Raises ValueError for malformed input, before any large allocation."""
+    """Decode a chunk of any codec to `size_bytes` bytes.
+
+    Raises ValueError for malformed input, before any large allocation.
+    """
     if codec not in LOSSY:
         return planes.decode(codec, stored, size_bytes, base)
     view = memoryview(stored).cast("B")
@@ -69,13 +91,19 @@ class Layer(NamedTuple):
     def apply(self, target: memoryview, room: Room) -> None:
         """Decode into the target, like `planes.Unpacked`. The target is unchanged on error."""
         base = bytes(target) if self.codec in NEEDS_BASE else None
-        with suppress(ValueError):  # safe: what then is there has not the digest, and who looks finds out why
+        # Safe: what then is there has not the digest, and who looks finds out why.
+        with suppress(ValueError):
             target[:] = memoryview(decode(self.codec, self.stored, len(target), base)).cast("B")
 
 
 def unpack(codec: int, stored: Buffer, size_bytes: int, room: Room) -> planes.Unpacked | Layer:
-    """Unpack an encoded chunk so that it can be applied to its base. Raises ValueError for malformed input."""
-    return Layer(codec, stored) if codec in LOSSY else planes.unpack(codec, stored, size_bytes, room)
+    """Unpack an encoded chunk so that it can be applied to its base.
+
+    Raises ValueError for malformed input.
+    """
+    return (
+        Layer(codec, stored) if codec in LOSSY else planes.unpack(codec, stored, size_bytes, room)
+    )
 
 
 class Meter:
@@ -89,7 +117,10 @@ class Meter:
         self._last = ""
 
     def add(self, name: str, dtype: str, exact: Buffer, restored: Buffer) -> None:
-        """Measure the next chunk of the tensor `name`. The chunks of one tensor must be consecutive."""
+        """Measure the next chunk of the tensor `name`.
+
+        The chunks of one tensor must be consecutive.
+        """
         if name != self._last:
             self._close()
             self._last = name
@@ -105,13 +136,19 @@ class Meter:
         with np.errstate(over="ignore"):
             self._errors += float((apart**2).sum())
             self._values += float((values**2).sum())
-        self._worst, self._top = max(self._worst, float(apart.max())), max(self._top, float(np.abs(values).max()))
+        self._worst, self._top = (
+            max(self._worst, float(apart.max())),
+            max(self._top, float(np.abs(values).max())),
+        )
 
     def measured(self) -> Deviation:
         """Return the errors measured so far."""
         self._close()
         return Deviation(
-            scheme=self._scheme, num=self._num, largest=self._largest, rms=_ratio(math.sqrt(self._errors), math.sqrt(self._values))
+            scheme=self._scheme,
+            num=self._num,
+            largest=self._largest,
+            rms=_ratio(math.sqrt(self._errors), math.sqrt(self._values)),
         )
 
     def _close(self) -> None:
@@ -124,4 +161,6 @@ def _ratio(error: float, size: float) -> float:
     if not error:
         return 0.0
     found = error / size if size else math.inf
-    return found if math.isfinite(found) and math.isfinite(size) else float(np.finfo(np.float64).max)
+    return (
+        found if math.isfinite(found) and math.isfinite(size) else float(np.finfo(np.float64).max)
+    )

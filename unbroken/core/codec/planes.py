@@ -1,11 +1,13 @@
-"""Lossless chunk compression: split numbers, or their deltas from an older chunk, into byte planes and compress each with zstd.
+"""Lossless chunk compression: split numbers, or their deltas from an older chunk, into byte planes
+and compress each with zstd.
 
     width u8, then for each plane: mode u8 (0 as it is, 1 zstd, 2 one value), length u32, bytes;
     then trailing bytes
 
-The low bytes of trained values look random and the high bytes hardly vary, so planes separate what compresses from what does not. Deltas
-are integer differences of bit patterns, zigzag-encoded so that small ones have zero high bytes. The entropy of a sample selects the codec.
-Planes rarely repeat, so zstd's match search is minimised unless a trial shows that it helps.
+The low bytes of trained values look random and the high bytes hardly vary, so planes separate what
+compresses from what does not. Deltas are integer differences of bit patterns, zigzag-encoded so
+that small ones have zero high bytes. The entropy of a sample selects the codec. Planes rarely
+repeat, so zstd's match search is minimised unless a trial shows that it helps.
 
 Scratch memory is three times the chunk.
 """
@@ -27,7 +29,10 @@ IDENTITY = 0
 PLANES = 1
 DIFFERENCE = 2
 XOR = 3
-"""The registry of codecs: the numbers that files hold. Those that lose something are in `core.codec.lossy`."""
+"""The registry of codecs: the numbers that files hold.
+
+Those that lose something are in `core.codec.lossy`.
+"""
 
 QUANTISED, QUANTISED_DIFFERENCE = 4, 5
 
@@ -53,7 +58,13 @@ _WORTH_IT = 0.98
 """Threshold, relative to the raw size, for a codec to be worth using."""
 
 _SINGLE_BYTES = zstandard.ZstdCompressionParameters(
-    window_log=17, hash_log=6, chain_log=6, search_log=1, min_match=7, target_length=0, strategy=zstandard.STRATEGY_FAST
+    window_log=17,
+    hash_log=6,
+    chain_log=6,
+    search_log=1,
+    min_match=7,
+    target_length=0,
+    strategy=zstandard.STRATEGY_FAST,
 )
 
 Numbers = npt.NDArray[np.unsignedinteger]
@@ -77,7 +88,11 @@ class Room(threading.local):
     def take(self, name: str, size: int) -> memoryview:
         """Return the named buffer. It still holds the data of its previous use."""
         if name not in self._kept or len(self._kept[name]) < size:
-            self._kept[name] = bytearray(size) if size < _ALIGNED_BYTES else mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
+            self._kept[name] = (
+                bytearray(size)
+                if size < _ALIGNED_BYTES
+                else mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
+            )
         return memoryview(self._kept[name])[:size]
 
     def numbers(self, name: str, count: int, width: int) -> Numbers:
@@ -88,31 +103,56 @@ class Room(threading.local):
         """Return a zstd compressor. Level 0 means entropy coding with minimal match search."""
         if level not in self._compressors:
             self._compressors[level] = (
-                zstandard.ZstdCompressor(compression_params=_SINGLE_BYTES) if not level else zstandard.ZstdCompressor(level=level)
+                zstandard.ZstdCompressor(compression_params=_SINGLE_BYTES)
+                if not level
+                else zstandard.ZstdCompressor(level=level)
             )
         return self._compressors[level]
 
 
 def choose(data: Buffer, width: int, base: Buffer | None = None) -> int:
-    """Choose the codec that compresses a sample of the chunk best. `base` has the same size and need not be verified yet."""
+    """Choose the codec that compresses a sample of the chunk best.
+
+    `base` has the same size and need not be verified yet.
+    """
     width = width if width in _WIDTHS else 1
-    codec, share = _choose(_sample(data, width), None if base is None or len(base) != len(data) else _sample(base, width), width)
+    codec, share = _choose(
+        _sample(data, width),
+        None if base is None or len(base) != len(data) else _sample(base, width),
+        width,
+    )
     return IDENTITY if share > _WORTH_IT else codec
 
 
 def encode(data: Buffer, width: int, base: Buffer | None = None, *, level: int = 1) -> Encoded:
-    """Encode with the best codec for a sample: raw, planes, or a delta from an equally long base. `width` is the element size."""
+    """Encode with the best codec for a sample: raw, planes, or a delta from an equally long base.
+
+    `width` is the element size.
+    """
     return encode_as(choose(data, width, base), data, width, base, level=level)
 
 
-def encode_as(codec: int, data: Buffer, width: int, base: Buffer | None = None, *, level: int = 1, room: Room | None = None) -> Encoded:
+def encode_as(
+    codec: int,
+    data: Buffer,
+    width: int,
+    base: Buffer | None = None,
+    *,
+    level: int = 1,
+    room: Room | None = None,
+) -> Encoded:
     """Encode with the codec from `choose`, or store raw if it saves nothing."""
     if codec == IDENTITY:
         return Encoded(IDENTITY, data)
     width, room = width if width in _WIDTHS else 1, room or Room()
     whole = len(data) // width * width
     numbers = _numbers(data, width)
-    planes = _split(codec, numbers, _numbers(base, width) if base is not None and codec in NEEDS_BASE else None, room)
+    planes = _split(
+        codec,
+        numbers,
+        _numbers(base, width) if base is not None and codec in NEEDS_BASE else None,
+        room,
+    )
     parts: list[Buffer] = [bytes([width])]
     for plane in planes:
         mode, coded = _plane(plane, level, room)
@@ -124,22 +164,33 @@ def encode_as(codec: int, data: Buffer, width: int, base: Buffer | None = None, 
 
 
 def decode(codec: int, stored: Buffer, size_bytes: int, base: Buffer | None = None) -> Buffer:
-    """Decode a chunk to `size_bytes` bytes. Raises ValueError for malformed input, before any large allocation."""
+    """Decode a chunk to `size_bytes` bytes.
+
+    Raises ValueError for malformed input, before any large allocation.
+    """
     if codec == IDENTITY:
         if len(stored) != size_bytes:
             raise ValueError(f"{len(stored)} bytes, expected {size_bytes}")
         return stored
     if codec in NEEDS_BASE and (base is None or len(base) != size_bytes):
-        raise ValueError(f"a difference from a chunk of {size_bytes} bytes, but that has {0 if base is None else len(base)}")
+        raise ValueError(
+            f"a difference from a chunk of {size_bytes} bytes, but that has "
+            f"{0 if base is None else len(base)}"
+        )
     room = Room()
     unpacked = unpack(codec, stored, size_bytes, room)
-    target = memoryview(bytearray(size_bytes) if base is None or codec not in NEEDS_BASE else bytearray(base))
+    target = memoryview(
+        bytearray(size_bytes) if base is None or codec not in NEEDS_BASE else bytearray(base)
+    )
     unpacked.apply(target, room)
     return target
 
 
 class Unpacked(NamedTuple):
-    """A chunk's decompressed planes and trailing bytes. Raw planes are views of the stored bytes."""
+    """A chunk's decompressed planes and trailing bytes.
+
+    Raw planes are views of the stored bytes.
+    """
 
     codec: int
     width: int
@@ -150,7 +201,9 @@ class Unpacked(NamedTuple):
         """Decode into `target`, which for a delta must hold the base."""
         count = len(target) // self.width
         numbers = np.frombuffer(target, f"<u{self.width}", count)
-        sums, ones = (room.numbers(name, min(count, _BLOCK), self.width) for name in ("change", "shifted"))
+        sums, ones = (
+            room.numbers(name, min(count, _BLOCK), self.width) for name in ("change", "shifted")
+        )
         for at in range(0, count, _BLOCK):
             goal = numbers[at : at + _BLOCK]
             z, t = sums[: len(goal)], ones[: len(goal)]
@@ -166,7 +219,9 @@ class Unpacked(NamedTuple):
 def unpack(codec: int, stored: Buffer, size_bytes: int, room: Room) -> Unpacked:
     """Decompress a chunk. Raise ValueError for invalid input."""
     parsed = _parse(codec, stored, size_bytes)
-    planes = [_read_plane(one, size_bytes // parsed.width, room.decompressor) for one in parsed.planes]
+    planes = [
+        _read_plane(one, size_bytes // parsed.width, room.decompressor) for one in parsed.planes
+    ]
     while len(planes) > 1 and isinstance(planes[-1], int) and not planes[-1]:
         planes.pop()  # zeros, as the highest ones of small differences are
     return Unpacked(codec, parsed.width, planes, parsed.rest)
@@ -219,14 +274,24 @@ def _entropy(numbers: Numbers) -> float:
     """Return the zero-order entropy of all byte planes, in bytes."""
     planes = numbers.view(np.uint8).reshape(-1, numbers.itemsize)
     counts = np.array([np.bincount(planes[:, k], minlength=256) for k in range(numbers.itemsize)])
-    return float((counts * np.log2(len(numbers) / np.maximum(counts, 1))).sum()) / 8 if len(numbers) else 0.0
+    return (
+        float((counts * np.log2(len(numbers) / np.maximum(counts, 1))).sum()) / 8
+        if len(numbers)
+        else 0.0
+    )
 
 
-def _split(codec: int, numbers: Numbers, base: Numbers | None, room: Room) -> list[npt.NDArray[np.uint8]]:
-    """Split the elements, or their differences from `base`, into byte planes, least significant first."""
+def _split(
+    codec: int, numbers: Numbers, base: Numbers | None, room: Room
+) -> list[npt.NDArray[np.uint8]]:
+    """Split the elements, or their differences from `base`, into byte planes, least significant
+    first.
+    """
     count, width = len(numbers), numbers.itemsize
     planes = room.numbers("planes", count * width, 1).reshape(width, count)
-    change, shifted = (room.numbers(name, min(count, _BLOCK), width) for name in ("change", "shifted"))
+    change, shifted = (
+        room.numbers(name, min(count, _BLOCK), width) for name in ("change", "shifted")
+    )
     for at in range(0, count, _BLOCK):
         some = numbers[at : at + _BLOCK]
         z, t = change[: len(some)], shifted[: len(some)]
@@ -246,7 +311,9 @@ def _split(codec: int, numbers: Numbers, base: Numbers | None, room: Room) -> li
 
 
 def _fold(z: Numbers, t: Numbers) -> None:
-    """Zigzag-encode in place, so that small differences of either sign become small unsigned numbers."""
+    """Zigzag-encode in place, so that small differences of either sign become small unsigned
+    numbers.
+    """
     signed = f"<i{z.itemsize}"
     np.right_shift(z.view(signed), 8 * z.itemsize - 1, out=t.view(signed))
     np.left_shift(z, 1, out=z)
@@ -309,7 +376,9 @@ def _parse(codec: int, stored: Buffer, size_bytes: int) -> _Stored:
         _check(coded[-1], count)
         at += length
     if len(view) - at != size_bytes - count * width:
-        raise ValueError(f"{len(view) - at} bytes after its planes, expected {size_bytes - count * width}")
+        raise ValueError(
+            f"{len(view) - at} bytes after its planes, expected {size_bytes - count * width}"
+        )
     return _Stored(width, coded, view[at:])
 
 
@@ -331,11 +400,17 @@ def _join(target: Numbers, planes: list[npt.NDArray[np.uint8] | int], at: int) -
     """Interleave the planes into `target`, starting at element `at`."""
     columns = target.view(np.uint8).reshape(-1, target.itemsize)
     for k, plane in enumerate(planes):
-        # Widening the lowest plane is vectorised, and it clears the planes that were dropped as zero.
-        np.copyto(columns[:, k] if k else target, plane if isinstance(plane, int) else plane[at : at + len(target)])
+        # Widening the lowest plane is vectorised, and it clears the planes that were dropped as
+        # zero.
+        np.copyto(
+            columns[:, k] if k else target,
+            plane if isinstance(plane, int) else plane[at : at + len(target)],
+        )
 
 
-def _read_plane(coded: _Coded, count: int, decompressor: zstandard.ZstdDecompressor) -> npt.NDArray[np.uint8] | int:
+def _read_plane(
+    coded: _Coded, count: int, decompressor: zstandard.ZstdDecompressor
+) -> npt.NDArray[np.uint8] | int:
     if coded.mode == _CONSTANT:
         return coded.data[0]
     if coded.mode == _RAW:

@@ -4,13 +4,16 @@
     then scales, codes, places of exact elements, exact elements,
     each: codec u8, bytes u64, as `core.codec.planes` makes it
 
-Each block of 128 values is scaled to the range of the code and rounded to FP8 (e4m3) or to an integer of 8, 7, 4 or 3 bits. Weights are
-quantised as deltas from the previous decoded checkpoint, so errors do not accumulate. Second moments are quantised as square roots, or
-deltas of roots: zero stays zero and positive values stay positive, because optimizers divide by them. Other tensors are quantised directly.
+Each block of 128 values is scaled to the range of the code and rounded to FP8 (e4m3) or to an
+integer of 8, 7, 4 or 3 bits. Weights are quantised as deltas from the previous decoded checkpoint,
+so errors do not accumulate. Second moments are quantised as square roots, or deltas of roots: zero
+stays zero and positive values stay positive, because optimizers divide by them. Other tensors are
+quantised directly.
 
-NaN, infinities, negative values under a root and values that would overflow are stored exactly. `bound` is the largest error in the output
-of `restore`; negative zero may become zero. Only correctly rounded IEEE 754 operations are used, so the output is the same on every
-machine. Memory: the result and about twenty slabs of 2^20 elements.
+NaN, infinities, negative values under a root and values that would overflow are stored exactly.
+`bound` is the largest error in the output of `restore`; negative zero may become zero. Only
+correctly rounded IEEE 754 operations are used, so the output is the same on every machine. Memory:
+the result and about twenty slabs of 2^20 elements.
 """
 
 from __future__ import annotations
@@ -69,7 +72,10 @@ class _Way(NamedTuple):
 
 
 class Quantised(NamedTuple):
-    """A quantised tensor. `bound` is the largest possible error, and `num_exact` elements are stored exactly."""
+    """A quantised tensor.
+
+    `bound` is the largest possible error, and `num_exact` elements are stored exactly.
+    """
 
     data: bytes
     bound: float
@@ -83,18 +89,26 @@ def domain_of(piece: Piece) -> Domain:
     return "difference" if piece.kind == "parameter" else "plain"
 
 
-def quantise(data: Buffer, dtype: str, scheme: Scheme, domain: Domain = "plain", base: Buffer | None = None) -> Quantised:
-    """Encode little-endian elements. `base`: as the checkpoint before is restored, of the same size; without one it is no difference.
+def quantise(
+    data: Buffer, dtype: str, scheme: Scheme, domain: Domain = "plain", base: Buffer | None = None
+) -> Quantised:
+    """Encode little-endian elements.
 
-    Where that would save nothing the elements are kept as they are, with bound 0. ValueError for a dtype that is not in DTYPES. Cost: some
-    15 s of CPU time per GB of float32.
+    `base`: as the checkpoint before is restored, of the same size; without one it is no difference.
+
+    Where that would save nothing the elements are kept as they are, with bound 0. ValueError for a
+    dtype that is not in DTYPES. Cost: some 15 s of CPU time per GB of float32.
     """
     width = _width(dtype, len(data))
     if base is None or len(base) != len(data):
         domain = _WITHOUT_BASE.get(domain, domain)
     count = len(data) // width
     raw = np.frombuffer(data, f"<u{width}", count)
-    old = np.frombuffer(base, f"<u{width}", count) if domain in DIFFERENCES and base is not None else None
+    old = (
+        np.frombuffer(base, f"<u{width}", count)
+        if domain in DIFFERENCES and base is not None
+        else None
+    )
     way = _Way(dtype, scheme, domain)
     scale_type = _scale_type(raw, old, way)
     parts, bound = [], 0.0
@@ -103,7 +117,11 @@ def quantise(data: Buffer, dtype: str, scheme: Scheme, domain: Domain = "plain",
         part = _encode(raw[start : start + _SLAB], before, way, scale_type)
         bound = max(bound, part.bound)
         parts.append(part)
-    exact = np.concatenate([part.exact + i * _SLAB for i, part in enumerate(parts)]) if parts else np.empty(0, np.int64)
+    exact = (
+        np.concatenate([part.exact + i * _SLAB for i, part in enumerate(parts)])
+        if parts
+        else np.empty(0, np.int64)
+    )
     steps = np.diff(exact, prepend=0).astype("<u8")
     sections = [
         (b"".join(part.scales.tobytes() for part in parts), scale_type.itemsize),
@@ -111,29 +129,41 @@ def quantise(data: Buffer, dtype: str, scheme: Scheme, domain: Domain = "plain",
         (steps.tobytes(), 8),
         (raw[exact].tobytes(), width),
     ]
-    head = _HEAD.pack(_SCHEMES[scheme], _DOMAINS[domain], scale_type.itemsize, 0, count, len(exact), bound)
+    head = _HEAD.pack(
+        _SCHEMES[scheme], _DOMAINS[domain], scale_type.itemsize, 0, count, len(exact), bound
+    )
     stored = b"".join((head, *(_section(part, wide) for part, wide in sections)))
     if len(stored) < len(data):
         return Quantised(stored, bound, len(exact))
-    return Quantised(_HEAD.pack(0, 0, 0, 0, count, count, 0.0) + _section(bytes(data), width), 0.0, count)
+    return Quantised(
+        _HEAD.pack(0, 0, 0, 0, count, count, 0.0) + _section(bytes(data), width), 0.0, count
+    )
 
 
 def restore(stored: Buffer, dtype: str, size_bytes: int, base: Buffer | None = None) -> bytes:
-    """The elements, each within the bound. ValueError unless `stored` is what `quantise` makes of `size_bytes` such bytes with that base.
+    """The elements, each within the bound.
 
-    Nothing larger than the result is allocated for what `stored` claims. Cost: some 4 s of CPU time per GB of float32.
+    ValueError unless `stored` is what `quantise` makes of `size_bytes` such bytes with that base.
+
+    Nothing larger than the result is allocated for what `stored` claims. Cost: some 4 s of CPU time
+    per GB of float32.
     """
     width = _width(dtype, size_bytes)
     scheme, domain, scale_bytes, count, num_exact, _ = _head(stored)
     if count != size_bytes // width or num_exact > count:
-        raise ValueError(f"{count} elements, {num_exact} of them exact, expected {size_bytes // width}")
+        raise ValueError(
+            f"{count} elements, {num_exact} of them exact, expected {size_bytes // width}"
+        )
     view, at = memoryview(stored).cast("B"), _HEAD.size
     if scheme == "exact":
         data, at = _read_section(view, at, size_bytes)
         _require_end(view, at)
         return bytes(data)
     if domain in DIFFERENCES and (base is None or len(base) != size_bytes):
-        raise ValueError(f"differences from a tensor of {size_bytes} bytes, but that has {0 if base is None else len(base)}")
+        raise ValueError(
+            f"differences from a tensor of {size_bytes} bytes, but that has "
+            f"{0 if base is None else len(base)}"
+        )
     way = _Way(dtype, scheme, domain)
     slabs = [min(_SLAB, count - start) for start in range(0, count, _SLAB)]
     num_codes = sum(-(-slab // 2) if scheme in _NIBBLES else slab for slab in slabs)
@@ -146,13 +176,19 @@ def restore(stored: Buffer, dtype: str, size_bytes: int, base: Buffer | None = N
     if not (np.isfinite(scales).all() and (scales >= 0).all()):
         raise ValueError("invalid scale")
     out = np.empty(count, f"<u{width}")
-    old = np.frombuffer(base, f"<u{width}", count) if domain in DIFFERENCES and base is not None else None
+    old = (
+        np.frombuffer(base, f"<u{width}", count)
+        if domain in DIFFERENCES and base is not None
+        else None
+    )
     code_at = 0
     for number, slab in enumerate(slabs):
         start, length = number * _SLAB, -(-slab // 2) if scheme in _NIBBLES else slab
         some = _unpacked(np.frombuffer(codes, np.uint8, length, code_at), scheme, slab)
         blocks = scales[number * (_SLAB // BLOCK) :][: -(-slab // BLOCK)]
-        out[start : start + slab] = _decode(some, blocks, None if old is None else old[start : start + slab], way)
+        out[start : start + slab] = _decode(
+            some, blocks, None if old is None else old[start : start + slab], way
+        )
         code_at += length
     places = np.cumsum(np.frombuffer(steps, "<u8"))
     if num_exact and ((places >= count).any() or (places[1:] <= places[:-1]).any()):
@@ -162,7 +198,10 @@ def restore(stored: Buffer, dtype: str, size_bytes: int, base: Buffer | None = N
 
 
 def domain_in(stored: Buffer) -> Domain:
-    """Return the stored domain, "plain" if nothing was quantised. Raise ValueError for invalid input."""
+    """Return the stored domain, "plain" if nothing was quantised.
+
+    Raise ValueError for invalid input.
+    """
     return _head(stored)[1]
 
 
@@ -181,7 +220,9 @@ def _width(dtype: str, size_bytes: int) -> int:
     return ITEM_BYTES[dtype]
 
 
-def _encode(raw: planes.Numbers, old: planes.Numbers | None, way: _Way, scale_type: np.dtype[np.floating]) -> _Part:
+def _encode(
+    raw: planes.Numbers, old: planes.Numbers | None, way: _Way, scale_type: np.dtype[np.floating]
+) -> _Part:
     values = floats(raw, way.dtype)
     rounded, usable = _rounded(values, None if old is None else floats(old, way.dtype), way)
     scales = _scales(rounded, way).astype(scale_type)
@@ -194,23 +235,35 @@ def _encode(raw: planes.Numbers, old: planes.Numbers | None, way: _Way, scale_ty
         usable &= (restored == 0) == (values == 0)
     error = np.where(usable, error, 0.0)
     worst = float(error.max(initial=0.0))
-    return _Part(scales, codes, np.flatnonzero(~usable), float(np.nextafter(worst, np.inf)) if worst else 0.0)
+    return _Part(
+        scales, codes, np.flatnonzero(~usable), float(np.nextafter(worst, np.inf)) if worst else 0.0
+    )
 
 
 def _rounded(values: Floats, old: Floats | None, way: _Way) -> tuple[Floats, npt.NDArray[np.bool_]]:
-    """Return the values to quantise, zero where that is impossible, and the mask of the possible ones."""
+    """Return the values to quantise, zero where that is impossible, and the mask of the possible
+    ones.
+    """
     with np.errstate(all="ignore"):
-        found, before = (np.sqrt(values), None if old is None else np.sqrt(old)) if way.domain in _ROOTS else (values, old)
+        found, before = (
+            (np.sqrt(values), None if old is None else np.sqrt(old))
+            if way.domain in _ROOTS
+            else (values, old)
+        )
         found = found if before is None else found - before
     usable = np.isfinite(found)
     return np.where(usable, found, 0.0), usable
 
 
-def _scale_type(raw: planes.Numbers, old: planes.Numbers | None, way: _Way) -> np.dtype[np.floating]:
+def _scale_type(
+    raw: planes.Numbers, old: planes.Numbers | None, way: _Way
+) -> np.dtype[np.floating]:
     """float32, unless a block's scale would be lost or overflow in it."""
     for start in range(0, len(raw), _SLAB):
         before = None if old is None else floats(old[start : start + _SLAB], way.dtype)
-        scales = _scales(_rounded(floats(raw[start : start + _SLAB], way.dtype), before, way)[0], way)
+        scales = _scales(
+            _rounded(floats(raw[start : start + _SLAB], way.dtype), before, way)[0], way
+        )
         used = scales[scales > 0]
         if len(used) and not (_SINGLE.tiny <= used.min() and used.max() <= _SINGLE.max):
             return np.dtype("<f8")
@@ -218,7 +271,10 @@ def _scale_type(raw: planes.Numbers, old: planes.Numbers | None, way: _Way) -> n
 
 
 def _scales(rounded: Floats, way: _Way) -> Floats:
-    """Return each block's maximum over the largest code. It is nonzero for a nonzero block and does not shrink in float32."""
+    """Return each block's maximum over the largest code.
+
+    It is nonzero for a nonzero block and does not shrink in float32.
+    """
     blocks = np.pad(np.abs(rounded), (0, -len(rounded) % BLOCK)).reshape(-1, BLOCK)
     most = blocks.max(axis=1)
     scales = most / way.limit * (1 + 2.0**-22)
@@ -226,7 +282,10 @@ def _scales(rounded: Floats, way: _Way) -> Floats:
 
 
 def _codes(rounded: Floats, scales: Floats, way: _Way) -> Codes:
-    """Return the nearest code of each element. In a square-root domain, only zero gets the zero code."""
+    """Return the nearest code of each element.
+
+    In a square-root domain, only zero gets the zero code.
+    """
     each = np.repeat(scales, BLOCK)[: len(rounded)]
     with np.errstate(all="ignore"):
         small = np.where(each > 0, np.abs(rounded) / each, 0.0)
@@ -293,7 +352,10 @@ def _unpacked(codes: Codes, scheme: str, count: int) -> Codes:
 
 
 def _fp8_table() -> Floats:
-    """Return the value of each e4m3 code. The NaN codes 0x7F and 0xFF map to the largest magnitude."""
+    """Return the value of each e4m3 code.
+
+    The NaN codes 0x7F and 0xFF map to the largest magnitude.
+    """
     size = np.arange(128)
     exponent, mantissa = size >> 3, (size & 7) / 8
     found = np.where(exponent == 0, mantissa * 2.0**-6, (1 + mantissa) * 2.0 ** (exponent - 7))
@@ -339,9 +401,19 @@ def _head(stored: Buffer) -> tuple[str, Domain, int, int, int, float]:
     if len(stored) < _HEAD.size:
         raise ValueError("cut short")
     scheme, domain, scale_bytes, zero, count, num_exact, bound = _HEAD.unpack_from(stored)
-    names = {number: name for name, number in _SCHEMES.items()}, {number: name for name, number in _DOMAINS.items()}
-    if scheme not in names[0] or domain not in names[1] or zero or scale_bytes not in ((0,) if not scheme else (4, 8)):
-        raise ValueError(f"no scheme {scheme} of domain {domain} with scales of {scale_bytes} bytes")
+    names = (
+        {number: name for name, number in _SCHEMES.items()},
+        {number: name for name, number in _DOMAINS.items()},
+    )
+    if (
+        scheme not in names[0]
+        or domain not in names[1]
+        or zero
+        or scale_bytes not in ((0,) if not scheme else (4, 8))
+    ):
+        raise ValueError(
+            f"no scheme {scheme} of domain {domain} with scales of {scale_bytes} bytes"
+        )
     if not 0 <= bound < float("inf"):
         raise ValueError(f"a bound of {bound}")
     return names[0][scheme], names[1][domain], scale_bytes, count, num_exact, bound

@@ -1,1 +1,4 @@
-"""Pure functions that assign samples and random streams to units and fix the order of summation. Uses only NumPy."""
+"""Pure functions that assign samples and random streams to units and fix the order of summation.
+
+Uses only NumPy.
+"""

@@ -1,7 +1,8 @@
 """Decide which rank computes which units of a step, before and after ranks are lost.
 
-The functions are pure. All ranks evaluate them on the same arguments, so a unit's lease costs no message: it is the unit's entry in the
-deal, and is valid only in the process group for which the deal was made. Ranks are numbered within that group.
+The functions are pure. All ranks evaluate them on the same arguments, so a unit's lease costs no
+message: it is the unit's entry in the deal, and is valid only in the process group for which the
+deal was made. Ranks are numbered within that group.
 """
 
 from __future__ import annotations
@@ -24,8 +25,10 @@ class Deal:
     """The assignment of one attempt at a step.
 
     Attributes:
-        units: The units that each rank contributes to the sum, ascending. Every unit of the step appears once (I8).
-        kept: The ranks whose finished gradients of the failed attempt count. They compute only the rest of their units.
+        units: The units that each rank contributes to the sum, ascending. Every unit of the step
+            appears once (I8).
+        kept: The ranks whose finished gradients of the failed attempt count. They compute only the
+            rest of their units.
         dropped: The units that enter the sum with weight 0, without being computed.
         mirrored: By rank, units of another rank that it also computes, without contributing them.
     """
@@ -42,7 +45,8 @@ class Report(Struct, frozen=True, array_like=True):
     Attributes:
         step: The last step that it has applied, or NO_STATE.
         assigned: The units of the next step that it was to compute.
-        finished: The units of the next step whose gradients it still holds. They are partly summed, so they count together or not at all.
+        finished: The units of the next step whose gradients it still holds. They are partly summed,
+            so they count together or not at all.
     """
 
     step: int
@@ -51,7 +55,10 @@ class Report(Struct, frozen=True, array_like=True):
 
 
 class View(NamedTuple):
-    """Who takes part in training, as of a launcher attempt. With the generation and the step, its name is the fencing token."""
+    """Who takes part in training, as of a launcher attempt.
+
+    With the generation and the step, its name is the fencing token.
+    """
 
     attempt: int
     lost: frozenset[int] = frozenset()
@@ -62,11 +69,14 @@ class View(NamedTuple):
     def after(self, attempt: int, lost: Collection[int]) -> View:
         """Return the view after a notice of the launcher, which may be late or a duplicate.
 
-        A notice names every rank without state. An attempt is over once its replacements have joined.
+        A notice names every rank without state. An attempt is over once its replacements have
+        joined.
         """
         if attempt > self.attempt:
             return View(attempt, frozenset(lost))
-        return View(attempt, self.lost.union(lost)) if attempt == self.attempt and self.lost else self
+        return (
+            View(attempt, self.lost.union(lost)) if attempt == self.attempt and self.lost else self
+        )
 
 
 def survivors(world_size: int, lost: Collection[int], replica_size: int = 1) -> list[int]:
@@ -81,20 +91,30 @@ def regular_deal(num_units: int, world_size: int, interleave: int = 1) -> Deal:
     return Deal(tuple(blocks(num_units, world_size, interleave)))
 
 
-def shadow_deal(step: int, num_units: int, world_size: int, primaries: int, replica_size: int = 1) -> Deal:
-    """Divide the units among the first `primaries` ranks. Each other replica mirrors one of theirs, and the next one in the next step."""
+def shadow_deal(
+    step: int, num_units: int, world_size: int, primaries: int, replica_size: int = 1
+) -> Deal:
+    """Divide the units among the first `primaries` ranks.
+
+    Each other replica mirrors one of theirs, and the next one in the next step.
+    """
     shadows = max(0, world_size - primaries)
     units = regular_deal(num_units, world_size - shadows, replica_size).units
-    busy = min(len(units), -(-num_units // replica_size) * replica_size)  # the ranks of the replicas that have units
-    mirrored = {len(units) + number: own for number in range(shadows) if (own := units[(step * shadows + number) % busy])}
+    # The ranks of the replicas that have units.
+    busy = min(len(units), -(-num_units // replica_size) * replica_size)
+    mirrored = {
+        len(units) + number: own
+        for number in range(shadows)
+        if (own := units[(step * shadows + number) % busy])
+    }
     return Deal(units + (range(0),) * shadows, mirrored=mirrored)
 
 
 def donors(reports: Sequence[Report], replica_size: int = 1) -> dict[int, int]:
     """Return, for each rank that lacks the newest applied step, the rank that sends it the state.
 
-    A collective can complete on some ranks and fail on others. If any survivor has applied a step, it counts as applied, and is never
-    computed again.
+    A collective can complete on some ranks and fail on others. If any survivor has applied a step,
+    it counts as applied, and is never computed again.
 
     Raises:
         ValueError: No rank has a shard of the newest step.
@@ -114,40 +134,51 @@ def donors(reports: Sequence[Report], replica_size: int = 1) -> dict[int, int]:
 def recovery_deal(reports: Sequence[Report], num_units: int, *, replay: bool = True) -> Deal:
     """Deal the first step of a new process group.
 
-    Finished gradients are kept, and the other units are divided among the ranks that have the newest state. The rest are busy receiving
-    it. Without `replay`, the units that only lost ranks were to compute are dropped.
+    Finished gradients are kept, and the other units are divided among the ranks that have the
+    newest state. The rest are busy receiving it. Without `replay`, the units that only lost ranks
+    were to compute are dropped.
     """
     newest = max(report.step for report in reports)
     current = [rank for rank, report in enumerate(reports) if report.step == newest]
     units: list[list[int]] = [[] for _ in reports]
     missing = set(range(num_units))
     for rank in current:
-        if missing.issuperset(reports[rank].finished):  # not those of a shadow whose primary has them too
+        # Not those of a shadow whose primary has them too.
+        if missing.issuperset(reports[rank].finished):
             units[rank] += reports[rank].finished
             missing.difference_update(units[rank])
     kept = frozenset(rank for rank in current if units[rank])
     dropped = set() if replay else _droppable(reports, missing, num_units)
     to_compute = sorted(missing - dropped)
-    for number, rank in enumerate(reversed(current)):  # the first ranks get fewer, because they send the state and keep the journal
+    # The first ranks get fewer, because they send the state and keep the journal.
+    for number, rank in enumerate(reversed(current)):
         units[rank] += (to_compute[index] for index in part(len(to_compute), len(current), number))
     units[current[0]] += dropped
     return Deal(tuple(tuple(sorted(own)) for own in units), kept, tuple(sorted(dropped)))
 
 
 def approximate_deal(reports: Sequence[Report], num_units: int, replica_size: int) -> Deal | None:
-    """Deal the first step of a new group of sharded replicas, without the lost ranks' units. Returns None if none can be dropped.
+    """Deal the first step of a new group of sharded replicas, without the lost ranks' units.
 
-    Sharded gradients are never kept, and every rank takes part in every backward pass, so all ranks share the remaining units.
+    Returns None if none can be dropped.
+
+    Sharded gradients are never kept, and every rank takes part in every backward pass, so all ranks
+    share the remaining units.
     """
     if not (dropped := _droppable(reports, set(range(num_units)), num_units)):
         return None
     rest = [unit for unit in range(num_units) if unit not in dropped]
-    first, *others = (tuple(rest[index] for index in block) for block in blocks(len(rest), len(reports), replica_size))
+    first, *others = (
+        tuple(rest[index] for index in block)
+        for block in blocks(len(rest), len(reports), replica_size)
+    )
     return Deal((tuple(sorted((*first, *dropped))), *others), dropped=tuple(sorted(dropped)))
 
 
 def _droppable(reports: Sequence[Report], missing: set[int], num_units: int) -> set[int]:
-    """Return the missing units that only lost ranks were to compute, unless nothing would remain or the failed step was applied."""
+    """Return the missing units that only lost ranks were to compute, unless nothing would remain or
+    the failed step was applied.
+    """
     if len({report.step for report in reports} - {NO_STATE}) > 1:
         return set()
     dropped = missing.difference(*(report.assigned for report in reports))

@@ -19,13 +19,19 @@ from unbroken.core.order.skips import NO_SKIPS, Skips
 from unbroken.core.order.units import SampleOrder
 
 ORDER_VERSION = 3
-"""Version of the ordering rules, frozen by golden values. 1: one data set without skips. 2: adds mixtures and skips. 3: drop_last."""
+"""Version of the ordering rules, frozen by golden values.
+
+1: one data set without skips. 2: adds mixtures and skips. 3: drop_last.
+"""
 
 RECOMPUTABLE = ("batches", "sampler")
 """Kinds of data whose order can be recomputed. The order of a "foreign" loader is unknown."""
 
 SKIPS = "/skips"
-"""Key under which lists of skipped ids are stored by digest. They are too long for run.json but needed to verify the order."""
+"""Key under which lists of skipped ids are stored by digest.
+
+They are too long for run.json but needed to verify the order.
+"""
 
 MAX_NAMED = 16
 """Differences to list in one error."""
@@ -38,12 +44,15 @@ _WHERE = "run.json"
 
 
 def unit_digest(ids: NDArray[np.int64]) -> str:
-    """Return the BLAKE3-128 of a unit's sample ids, as little-endian int64 in loading order, in hex."""
+    """Return the BLAKE3-128 of a unit's sample ids, as little-endian int64 in loading order, in
+    hex.
+    """
     return blake3(np.ascontiguousarray(ids, dtype="<i8").tobytes()).hexdigest(length=_DIGEST_BYTES)
 
 
 def fold_digests(digests: Sequence[str] | NDArray[np.bytes_]) -> tuple[str, ...]:
-    """Return a step's unit digests as the journal stores them: a few as they are, and more as one digest of their concatenation.
+    """Return a step's unit digests as the journal stores them: a few as they are, and more as one
+    digest of their concatenation.
 
     Idempotent. Older journals list every unit, so fold both sides before comparing.
     """
@@ -54,14 +63,25 @@ def fold_digests(digests: Sequence[str] | NDArray[np.bytes_]) -> tuple[str, ...]
 
 
 def describe(kind: str, order: SampleOrder) -> dict[str, Any]:
-    """Describe an order as JSON for run.json. Skipped ids appear by digest, and `units` is stored separately."""
-    facts: dict[str, Any] = {"kind": kind, "global_batch": order.global_batch, "seed": order.seed, "shuffle": order.shuffle}
+    """Describe an order as JSON for run.json.
+
+    Skipped ids appear by digest, and `units` is stored separately.
+    """
+    facts: dict[str, Any] = {
+        "kind": kind,
+        "global_batch": order.global_batch,
+        "seed": order.seed,
+        "shuffle": order.shuffle,
+    }
     facts["epochs"] = order.epochs
     if not order.parts[0].name:
         (only,) = order.parts
         facts |= {"num_samples": only.num_samples} | _skip_facts(only)
     else:
-        facts["datasets"] = {p.name: {"num_samples": p.num_samples, "share": p.share} | _skip_facts(p) for p in order.parts}
+        facts["datasets"] = {
+            p.name: {"num_samples": p.num_samples, "share": p.share} | _skip_facts(p)
+            for p in order.parts
+        }
     if order.drop_last is not None:
         return facts | {"drop_last": order.drop_last, "order": 3}
     is_plain = "num_samples" in facts and "skip" not in facts
@@ -77,8 +97,11 @@ def lists(order: SampleOrder) -> dict[str, Skips]:
     return {part.skips.digest: part.skips for part in order.parts if len(part.skips)}
 
 
-def parse(options: Mapping[str, Any], skips: Mapping[str, Skips] = MappingProxyType({})) -> SampleOrder | None:
-    """Return the order that stored options describe, or None for a foreign loader, no data, or a skip list missing from `skips`.
+def parse(
+    options: Mapping[str, Any], skips: Mapping[str, Skips] = MappingProxyType({})
+) -> SampleOrder | None:
+    """Return the order that stored options describe, or None for a foreign loader, no data, or a
+    skip list missing from `skips`.
 
     Raises Damaged for a bad field, and NewerFormat for an order from a newer version.
     """
@@ -91,10 +114,17 @@ def parse(options: Mapping[str, Any], skips: Mapping[str, Skips] = MappingProxyT
         return None
     version = _integer(data, "data.order")
     if version > ORDER_VERSION:
-        raise NewerFormat(f"{_WHERE}: its sample order has version {version}, this reads <= {ORDER_VERSION}: upgrade unbroken")
+        raise NewerFormat(
+            f"{_WHERE}: its sample order has version {version}, this reads <= {ORDER_VERSION}: "
+            "upgrade unbroken"
+        )
     shuffle = data.get("shuffle")
     if version < 1 or not isinstance(shuffle, bool):
-        raise Damaged(_WHERE, f"options.data.order={version}, options.data.shuffle={shuffle!r}: not facts of an order")
+        raise Damaged(
+            _WHERE,
+            f"options.data.order={version}, options.data.shuffle={shuffle!r}: not facts of an "
+            "order",
+        )
     try:
         parts = _parts(data, skips)
         if parts is None:
@@ -116,7 +146,12 @@ def _parts(data: Mapping[str, Any], skips: Mapping[str, Skips]) -> list[Part] | 
     datasets = data.get("datasets")
     if datasets is None:
         records = {"": data}
-    elif isinstance(datasets, Mapping) and datasets and all(isinstance(record, Mapping) for record in datasets.values()) and all(datasets):
+    elif (
+        isinstance(datasets, Mapping)
+        and datasets
+        and all(isinstance(record, Mapping) for record in datasets.values())
+        and all(datasets)
+    ):
         records = dict(datasets)
     else:
         raise Damaged(_WHERE, "options.data.datasets is not a record of records")
@@ -152,32 +187,45 @@ def _integer(record: Mapping[str, Any], name: str) -> int:
 
 
 def digests(order: SampleOrder, step: int) -> tuple[str, ...]:
-    """Return the digests of all units of `step` (>= 1), or () if the data ends before it. Costs 0.5 microseconds per sample."""
+    """Return the digests of all units of `step` (>= 1), or () if the data ends before it.
+
+    Costs 0.5 microseconds per sample.
+    """
     if order.num_steps is not None and step > order.num_steps:
         return ()
     return tuple(unit_digest(order.unit_ids(step, unit)) for unit in range(order.units))
 
 
 def check_same(stored: Mapping[str, Any], live: Mapping[str, Any]) -> None:
-    """Raise LayoutMismatch, listing both values of each difference, if the data differs from the stored description."""
+    """Raise LayoutMismatch, listing both values of each difference, if the data differs from the
+    stored description.
+    """
     if not isinstance(stored, Mapping):
         raise Damaged(_WHERE, "options.data is not a record")
     before, now = dict(_flat(stored)), dict(_flat(live))
-    changed = [name for name in sorted(before.keys() | now.keys()) if before.get(name) != now.get(name)]
+    changed = [
+        name for name in sorted(before.keys() | now.keys()) if before.get(name) != now.get(name)
+    ]
     if not changed:
         return
-    lines = [f"{name}: the run was created with {before.get(name)!r:.100}, now it is {now.get(name)!r:.100}" for name in changed]
+    lines = [
+        f"{name}: the run was created with {before.get(name)!r:.100}, now it is "
+        f"{now.get(name)!r:.100}"
+        for name in changed
+    ]
     if changed == ["world_size"]:
         remedy = (
-            f"this kind of data continues only at world size {stored.get('world_size')!r:.100}: start that many ranks, "
-            "or begin a new run with unbroken.Batches or unbroken.Sampler, which continue at any world size"
+            f"this kind of data continues only at world size {stored.get('world_size')!r:.100}: "
+            "start that many ranks, or begin a new run with unbroken.Batches or unbroken.Sampler, "
+            "which continue at any world size"
         )
     else:
         remedy = "give the data its old settings, or start a new run in another folder"
     if len(lines) > MAX_NAMED:
         lines[MAX_NAMED:] = [f"and {len(lines) - MAX_NAMED} more"]
     raise LayoutMismatch(
-        "the data is not what this run was created with:\n  " + "\n  ".join(lines) + f"\n{remedy}", mismatched=tuple(changed)
+        "the data is not what this run was created with:\n  " + "\n  ".join(lines) + f"\n{remedy}",
+        mismatched=tuple(changed),
     )
 
 

@@ -1,8 +1,9 @@
 """Interleave several data sets evenly, without a lookup table.
 
-The data sets form a binary tree. At a split with weights a : b, floor((n a + phase) / (a + b)) of the first n positions go left. In this
-Sturmian sequence, any window has the exact share to within one sample. Over the whole tree the error stays below ceil(log2(number of data
-sets)), whereas random draws would be off by the square root of the window. Phases come from the seed.
+The data sets form a binary tree. At a split with weights a : b, floor((n a + phase) / (a + b)) of
+the first n positions go left. In this Sturmian sequence, any window has the exact share to within
+one sample. Over the whole tree the error stays below ceil(log2(number of data sets)), whereas
+random draws would be off by the square root of the window. Phases come from the seed.
 
 Weights and positions are Python integers, so streams can have any length.
 """
@@ -22,7 +23,9 @@ from unbroken.core.order.streams import key_bytes
 
 @dataclass(frozen=True)
 class Part:
-    """One dataset of a stream: its name ("" if it is the only one), size, integer weight and skipped ids."""
+    """One dataset of a stream: its name ("" if it is the only one), size, integer weight and
+    skipped ids.
+    """
 
     name: str
     num_samples: int
@@ -31,13 +34,21 @@ class Part:
 
 
 class Interleaving:
-    """Assigns each stream position to a dataset, as a pure function of (shares, seed). Memory does not grow with the stream."""
+    """Assigns each stream position to a dataset, as a pure function of (shares, seed).
+
+    Memory does not grow with the stream.
+    """
 
     def __init__(self, shares: Sequence[int], seed: int) -> None:
         if not 1 <= len(shares) <= MAX_DATASETS:
-            raise ValueError(f"{len(shares)} data sets: at least one, at most {MAX_DATASETS} can be mixed")
+            raise ValueError(
+                f"{len(shares)} data sets: at least one, at most {MAX_DATASETS} can be mixed"
+            )
         if not all(share >= 1 for share in shares) or sum(shares) > MAX_SHARES:
-            raise ValueError(f"shares must be at least 1 each and at most {MAX_SHARES} together, not {list(shares)!r:.100}")
+            raise ValueError(
+                f"shares must be at least 1 each and at most {MAX_SHARES} together, not "
+                f"{list(shares)!r:.100}"
+            )
         self._below = [0]
         for share in shares:
             self._below.append(self._below[-1] + share)
@@ -57,7 +68,9 @@ class Interleaving:
         middle = (low + high) // 2
         left, both = self._below[middle] - self._below[low], self._below[high] - self._below[low]
         if (low, high) not in self._phases:
-            self._phases[low, high] = int.from_bytes(key_bytes("mixture", self._seed, low, high), "little") % both
+            self._phases[low, high] = (
+                int.from_bytes(key_bytes("mixture", self._seed, low, high), "little") % both
+            )
         return middle, left, both, self._phases[low, high]
 
     def _counts(self, low: int, high: int, n: int) -> list[int]:

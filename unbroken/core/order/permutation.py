@@ -1,8 +1,9 @@
 """A keyed permutation of range(n) that computes any entry directly, without a table.
 
-A Feistel network permutes the smallest power of two >= n. Results outside range(n) are permuted again until they fall inside (cycle
-walking, under two passes on average). An entry costs 0.3 to 0.5 us in a large array, even for 10**12 samples, so a resumed run looks up its
-position instead of replaying a shuffle.
+A Feistel network permutes the smallest power of two >= n. Results outside range(n) are permuted
+again until they fall inside (cycle walking, under two passes on average). An entry costs 0.3 to 0.5
+us in a large array, even for 10**12 samples, so a resumed run looks up its position instead of
+replaying a shuffle.
 """
 
 from __future__ import annotations
@@ -20,7 +21,9 @@ MAX_SAMPLES = 2**62
 _ROUNDS = 8
 _ROUNDS_SMALL = 32
 _SMALL_BITS = 6
-_SPREAD, _MULTIPLY_1, _MULTIPLY_2 = (np.uint64(c) for c in (0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB))
+_SPREAD, _MULTIPLY_1, _MULTIPLY_2 = (
+    np.uint64(c) for c in (0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB)
+)
 _SHIFT_1 = np.uint64(30)
 _SHIFT_2 = np.uint64(27)
 _SHIFT_3 = np.uint64(31)
@@ -29,7 +32,9 @@ Words = NDArray[np.uint64]
 
 
 def _mix(words: Words, key: np.uint64) -> Words:
-    """A keyed hash of each word (SplitMix64 at state key + word * golden ratio): even one-bit words give unrelated values."""
+    """A keyed hash of each word (SplitMix64 at state key + word * golden ratio): even one-bit words
+    give unrelated values.
+    """
     mixed = words * _SPREAD
     mixed += key
     mixed ^= mixed >> _SHIFT_1
@@ -41,7 +46,8 @@ def _mix(words: Words, key: np.uint64) -> Words:
 
 
 class Permutation:
-    """The order of one epoch over `n` samples: `permutation(positions) -> ids`, both int64 of one shape.
+    """The order of one epoch over `n` samples: `permutation(positions) -> ids`, both int64 of one
+    shape.
 
     Depends on (n, seed, epoch) only. O(1) memory; build cost about 3 microseconds.
     """
@@ -56,7 +62,8 @@ class Permutation:
         right = bits // 2
         self._right_bits = np.uint64(right)
         self._masks = (np.uint64((1 << (bits - right)) - 1), np.uint64((1 << right) - 1))
-        rounds = _ROUNDS if bits > _SMALL_BITS else _ROUNDS_SMALL  # with one-bit halves most rounds are affine, so more are needed
+        # With one-bit halves most rounds are affine, so more are needed.
+        rounds = _ROUNDS if bits > _SMALL_BITS else _ROUNDS_SMALL
         keys = key_bytes("permutation", check_seed(seed), epoch, length=8 * rounds)
         self._keys = tuple(np.frombuffer(keys, dtype="<u8").astype(np.uint64))
 
@@ -68,10 +75,14 @@ class Permutation:
         """The positions at which these sample ids stand; ValueError for an id outside [0, n)."""
         return self._walk(ids, self._pass_back, "ids")
 
-    def _walk(self, given: NDArray[np.int64], one_pass: Callable[[Words], Words], what: str) -> NDArray[np.int64]:
+    def _walk(
+        self, given: NDArray[np.int64], one_pass: Callable[[Words], Words], what: str
+    ) -> NDArray[np.int64]:
         given = np.asarray(given, dtype=np.int64)
         if given.size and (int(given.min()) < 0 or int(given.max()) >= self.n):
-            raise ValueError(f"{what} must lie in [0, {self.n}), not [{given.min()}, {given.max()}]")
+            raise ValueError(
+                f"{what} must lie in [0, {self.n}), not [{given.min()}, {given.max()}]"
+            )
         found = one_pass(given.astype(np.uint64).reshape(-1))
         outside = np.flatnonzero(found >= np.uint64(self.n))
         while outside.size:

@@ -24,9 +24,15 @@ class BatchScaling(Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, options: Mapping[str, Any]) -> BatchScaling | None:
-        """Return the rule in the options of `run.json`, or None if the run keeps its global batch."""
+        """Return the rule in the options of `run.json`, or None if the run keeps its
+        global batch.
+        """
         try:
-            return msgspec.convert(options["batch_scaling"], cls) if "batch_scaling" in options else None
+            return (
+                msgspec.convert(options["batch_scaling"], cls)
+                if "batch_scaling" in options
+                else None
+            )
         except msgspec.ValidationError as error:
             raise Damaged("run.json", f"options.batch_scaling: {error}") from error
 
@@ -41,5 +47,11 @@ class BatchScaling(Struct, frozen=True, kw_only=True):
 
     def describe(self, world_size: int) -> str:
         """Describe the batch and the learning rate on this many ranks."""
-        batch = f"global batch {self.units_at(world_size) * self.unit_size} instead of {self.units * self.unit_size}"
-        return f"{batch} on {world_size} ranks, learning rate times {self.lr_factor(world_size):.4g} (batch_scaling={self.rule!r})"
+        batch = (
+            f"global batch {self.units_at(world_size) * self.unit_size} instead of "
+            f"{self.units * self.unit_size}"
+        )
+        return (
+            f"{batch} on {world_size} ranks, learning rate times {self.lr_factor(world_size):.4g} "
+            f"(batch_scaling={self.rule!r})"
+        )

@@ -1,9 +1,11 @@
 """Plan which partial sums the ranks of a sharded model exchange.
 
-A step has ceil(U / W) rounds, and a rank computes at most one unit in each. The ranks of a replica compute consecutive units in a round, so
-their gradients merge into a few nodes of the tree, of which each rank keeps only its shard.
+A step has ceil(U / W) rounds, and a rank computes at most one unit in each. The ranks of a replica
+compute consecutive units in a round, so their gradients merge into a few nodes of the tree, of
+which each rank keeps only its shard.
 
-Ranks exchange in stages, nearest first. In a stage, each member splits its sums among the members and merges what it receives:
+Ranks exchange in stages, nearest first. In a stage, each member splits its sums among the members
+and merges what it receives:
 
     2 replicas of 4 shards, 2 ranks per host
     each round:   (0 1) (2 3) (4 5) (6 7)    inside a host
@@ -51,7 +53,8 @@ class Schedule:
         shards: Ranks per replica.
         per_host: Consecutive ranks that share a host.
         interleave: See `blocks`. Defaults to `shards`, which needs the least memory.
-        dealt: The units of each rank, instead of the regular blocks. A unit that no rank has counts as zero.
+        dealt: The units of each rank, instead of the regular blocks. A unit that no rank has counts
+            as zero.
     """
 
     def __init__(
@@ -67,9 +70,13 @@ class Schedule:
         self.num_units = num_units
         self.world_size = world_size
         self.shards = shards
-        self.blocks: Sequence[Sequence[int]] = dealt or blocks(num_units, world_size, interleave or shards)
+        self.blocks: Sequence[Sequence[int]] = dealt or blocks(
+            num_units, world_size, interleave or shards
+        )
         self.num_rounds = max(map(len, self.blocks))
-        self.dropped = join((Node(0, unit) for unit in set(range(num_units)).difference(*self.blocks)), num_units)
+        self.dropped = join(
+            (Node(0, unit) for unit in set(range(num_units)).difference(*self.blocks)), num_units
+        )
         self.shard_stages = stages_of(shards, per_host)
         self.replica_stages = stages_of(world_size // shards, per_host, stride=shards)
         self._covers: dict[tuple[range, range], list[Node]] = {}
@@ -85,21 +92,38 @@ class Schedule:
         for first in range(0, self.world_size, self.shards):
             held: list[Node] = []
             for number in range(self.num_rounds - 1):
-                held = join([*held, *self._cover(first, self.shards, range(number, number + 1))], self.num_units)
+                held = join(
+                    [*held, *self._cover(first, self.shards, range(number, number + 1))],
+                    self.num_units,
+                )
                 most = max(most, len(held))
         return most
 
     def max_sent(self, stage: Stage) -> float:
-        """Return the most that any rank puts into one exchange of `stage`, as a fraction of the unsharded gradient."""
+        """Return the most that any rank puts into one exchange of `stage`, as a fraction of the
+        unsharded gradient.
+        """
         numbers = range(0 if stage in self.shard_stages else self.num_rounds - 1, self.num_rounds)
         firsts = range(0, self.world_size, stage.stride * stage.size)
-        return max(len(nodes) for number in numbers for first in firsts for nodes in self.senders(stage, first, number)) / stage.stride
+        return (
+            max(
+                len(nodes)
+                for number in numbers
+                for first in firsts
+                for nodes in self.senders(stage, first, number)
+            )
+            / stage.stride
+        )
 
     def _cover(self, rank: int, width: int, rounds: range) -> list[Node]:
         """Return the merged nodes of the `width` aligned ranks around `rank`."""
         ranks = range(rank - rank % width, rank - rank % width + width)
         if (ranks, rounds) not in self._covers:
-            leaves = (Node(0, unit) for other in ranks for unit in self.blocks[other][rounds.start : rounds.stop])
+            leaves = (
+                Node(0, unit)
+                for other in ranks
+                for unit in self.blocks[other][rounds.start : rounds.stop]
+            )
             self._covers[ranks, rounds] = join(leaves, self.num_units)
         return self._covers[ranks, rounds]
 
@@ -116,7 +140,9 @@ def ranks_per_host(hosts: Sequence[Sequence[int]], degree: int = 1) -> int:
 
 
 def stages_of(count: int, per_host: int = 1, *, stride: int = 1) -> list[Stage]:
-    """Return the stages in which `count` ranks that are `stride` apart reach each other, those inside a host first."""
+    """Return the stages in which `count` ranks that are `stride` apart reach each other, those
+    inside a host first.
+    """
     stages = []
     while count > 1:
         size = math.gcd(count, per_host // stride) if per_host % stride == 0 else 1

@@ -17,8 +17,13 @@ class Skips:
 
     def __init__(self, ids: NDArray[np.int64]) -> None:
         if len(ids) > MAX_SKIPPED:
-            raise ValueError(f"{len(ids)} ids are skipped, at most {MAX_SKIPPED} can be: leave them out of the data set (torch's Subset)")
-        if len(ids) and (int(ids[0]) < 0 or int(ids[-1]) >= MAX_SAMPLES or bool((np.diff(ids) <= 0).any())):
+            raise ValueError(
+                f"{len(ids)} ids are skipped, at most {MAX_SKIPPED} can be: leave them out of the "
+                "data set (torch's Subset)"
+            )
+        if len(ids) and (
+            int(ids[0]) < 0 or int(ids[-1]) >= MAX_SAMPLES or bool((np.diff(ids) <= 0).any())
+        ):
             raise ValueError("skipped ids must be ascending, distinct and not negative")
         self.ids = np.ascontiguousarray(ids, dtype="<i8")
         self.digest = blake3(self.ids.tobytes()).hexdigest(length=_DIGEST_BYTES)
@@ -31,7 +36,9 @@ class Skips:
         return {"num": len(self), "digest": self.digest}
 
     def gaps(self) -> NDArray[np.unsignedinteger]:
-        """Return the differences between consecutive ids, starting from -1, in the narrowest type: 2 MB for 10^6 of 10^9 samples."""
+        """Return the differences between consecutive ids, starting from -1, in the narrowest type:
+        2 MB for 10^6 of 10^9 samples.
+        """
         gaps = np.diff(self.ids, prepend=-1).astype(np.uint64)
         return gaps.astype(np.min_scalar_type(int(gaps.max(initial=0))))
 
@@ -39,7 +46,8 @@ class Skips:
     def from_gaps(cls, gaps: NDArray[np.unsignedinteger]) -> Skips:
         """What `gaps` was made from; ValueError if no list of ids gives these."""
         wide = gaps.astype(np.uint64)
-        roughly = float(wide.astype(np.float64).sum())  # rounded, so that the exact sum is compared where int64 surely holds it
+        # Rounded, so that the exact sum is compared where int64 surely holds it.
+        roughly = float(wide.astype(np.float64).sum())
         if len(wide) > MAX_SKIPPED or roughly > 1.5 * MAX_SAMPLES or int(wide.sum()) > MAX_SAMPLES:
             raise ValueError("gaps lead beyond the largest id")
         return cls(np.cumsum(wide.astype(np.int64)) - 1)

@@ -24,7 +24,9 @@ def check_seed(seed: int) -> int:
 def key_bytes(purpose: str, *numbers: int, name: str = "", length: int = 8) -> bytes:
     """Derive `length` bytes from all arguments, in about 2 us. Integers must be in [0, 2**127)."""
     packed = b"".join(number.to_bytes(_INT_BYTES, "little") for number in numbers)
-    return blake3(b"unbroken.order.1/" + purpose.encode() + b"\0" + packed + name.encode()).digest(length=length)
+    return blake3(b"unbroken.order.1/" + purpose.encode() + b"\0" + packed + name.encode()).digest(
+        length=length
+    )
 
 
 def _seed(purpose: str, *numbers: int, name: str = "") -> int:
@@ -32,7 +34,9 @@ def _seed(purpose: str, *numbers: int, name: str = "") -> int:
 
 
 def stream_seed(seed: int, step: int, unit: int, stream: str) -> int:
-    """64-bit seed of one random stream ("python", "numpy", "torch", ...) while unit (step, unit) is computed."""
+    """64-bit seed of one random stream ("python", "numpy", "torch", ...) while unit (step, unit) is
+    computed.
+    """
     return _seed("unit", seed, step, unit, name=stream)
 
 
@@ -42,10 +46,14 @@ def sample_seed(seed: int, epoch: int, position: int) -> int:
 
 
 def rank_seed(seed: int, generation: int, rank: int, stream: str) -> int:
-    """64-bit seed for a new rank's own stream, used outside units; distinct per generation, rank and stream."""
+    """64-bit seed for a new rank's own stream, used outside units; distinct per generation, rank
+    and stream.
+    """
     return _seed("rank", seed, generation, rank, name=stream)
 
 
 def part_seed(seed: int, name: str) -> int:
-    """Return the 64-bit shuffle seed of one dataset in a mixture, so that datasets of equal size get different orders."""
+    """Return the 64-bit shuffle seed of one dataset in a mixture, so that datasets of equal size
+    get different orders.
+    """
     return _seed("part", seed, name=name)

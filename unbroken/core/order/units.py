@@ -1,8 +1,11 @@
-"""Which samples make unit (t, u): an endless stream of samples, cut into global batches, each cut into U units.
+"""Which samples make unit (t, u): an endless stream of samples, cut into global batches, each cut
+into U units.
 
-Step t >= 1 is the update that makes state t; it reads positions [(t-1) G, t G) of the stream. With one data set position p is number
-p % N of epoch p // N, so a batch may straddle epochs. With several, each position belongs to one of them (`order.mixture`), which walks
-on by itself (`core.order.epochs`). Positions are Python integers until they are inside one epoch: no counter overflows, none is a float.
+Step t >= 1 is the update that makes state t; it reads positions [(t-1) G, t G) of the stream. With
+one data set position p is number p % N of epoch p // N, so a batch may straddle epochs. With
+several, each position belongs to one of them (`order.mixture`), which walks on by itself
+(`core.order.epochs`). Positions are Python integers until they are inside one epoch: no counter
+overflows, none is a float.
 """
 
 from __future__ import annotations
@@ -23,7 +26,9 @@ from unbroken.core.values import as_int
 
 
 def part(total: int, num_parts: int, index: int) -> range:
-    """Part `index` of range(total) cut into contiguous parts whose sizes differ by at most one, larger ones first."""
+    """Part `index` of range(total) cut into contiguous parts whose sizes differ by at most one,
+    larger ones first.
+    """
     size, larger = divmod(total, num_parts)
     start = index * size + min(index, larger)
     return range(start, start + size + (index < larger))
@@ -32,7 +37,8 @@ def part(total: int, num_parts: int, index: int) -> range:
 def blocks(num_units: int, world_size: int, interleave: int = 1) -> list[range]:
     """Return the units of each rank. No rank has more than ceil(U / W), and some may have none.
 
-    Each group of `interleave` consecutive ranks gets a contiguous run of units and deals it round-robin:
+    Each group of `interleave` consecutive ranks gets a contiguous run of units and deals it
+    round-robin:
 
         blocks(7, 4)     0 1 | 2 3 | 4 5 | 6
         blocks(7, 4, 2)  0 2 | 1 3 | 4 6 | 5
@@ -48,13 +54,17 @@ def blocks(num_units: int, world_size: int, interleave: int = 1) -> list[range]:
 
 
 def default_units(world_size: int, global_batch: int) -> int:
-    """Return the smallest power of two >= `world_size` that divides `global_batch`. Raises ValueError if there is none."""
+    """Return the smallest power of two >= `world_size` that divides `global_batch`.
+
+    Raises ValueError if there is none.
+    """
     units = 1 << (world_size - 1).bit_length()
     if global_batch % units:
         above = -(-global_batch // units) * units
         raise ValueError(
-            f"global_batch={global_batch} cannot be cut into {units} equal units for {world_size} ranks: "
-            f"make it a multiple of {units} (the next is {above}), or choose the number of units yourself with units="
+            f"global_batch={global_batch} cannot be cut into {units} equal units for {world_size} "
+            f"ranks: make it a multiple of {units} (the next is {above}), or choose the number of "
+            "units yourself with units="
         )
     return units
 
@@ -65,7 +75,9 @@ def _check_count(name: str, value: int, most: int) -> None:
 
 
 class _Share(NamedTuple):
-    """One dataset's part of a stream range: its own positions (`walk`), and their indices in the range (`turns`; None means all)."""
+    """One dataset's part of a stream range: its own positions (`walk`), and their indices in the
+    range (`turns`; None means all).
+    """
 
     part: int
     walk: range
@@ -73,14 +85,17 @@ class _Share(NamedTuple):
 
 
 class SampleOrder:
-    """The order of a whole run, a pure function of its arguments; any unit is looked up by itself, in O(samples of the unit).
+    """The order of a whole run, a pure function of its arguments; any unit is looked up by itself,
+    in O(samples of the unit).
 
-    `samples`: the number of samples of the one data set, or the parts of a mixture. Ids count through the parts in their order: those
-    of part k begin where those of part k - 1 end. `epochs=None` never ends; otherwise (one data set only) the last global batch may be
-    short and its units uneven, possibly empty. Cost per sample: 0.5 us, in a mixture 0.6 us, in large units.
+    `samples`: the number of samples of the one data set, or the parts of a mixture. Ids count
+    through the parts in their order: those of part k begin where those of part k - 1 end.
+    `epochs=None` never ends; otherwise (one data set only) the last global batch may be short and
+    its units uneven, possibly empty. Cost per sample: 0.5 us, in a mixture 0.6 us, in large units.
 
-    With `drop_last` True or False no batch spans two epochs, and an epoch's incomplete last batch is dropped or kept. Epochs that are
-    added by `extended` begin with a new batch too, so that the earlier steps stay as they were.
+    With `drop_last` True or False no batch spans two epochs, and an epoch's incomplete last batch
+    is dropped or kept. Epochs that are added by `extended` begin with a new batch too, so that the
+    earlier steps stay as they were.
     """
 
     def __init__(
@@ -94,7 +109,9 @@ class SampleOrder:
         epochs: int | None = None,
         drop_last: bool | None = None,
     ) -> None:
-        samples, global_batch, units, seed, epochs = map(as_int, (samples, global_batch, units, seed, epochs))
+        samples, global_batch, units, seed, epochs = map(
+            as_int, (samples, global_batch, units, seed, epochs)
+        )
         self.parts = tuple(samples) if isinstance(samples, Sequence) else (Part("", samples),)
         for part_ in self.parts:
             _check_count("num_samples", part_.num_samples, MAX_SAMPLES)
@@ -105,7 +122,10 @@ class SampleOrder:
         if epochs is not None:
             _check_count("epochs", epochs, MAX_SAMPLES)
             if len(self.parts) > 1:
-                raise ValueError("epochs is ambiguous for several data sets: leave epochs out and give the run total_steps")
+                raise ValueError(
+                    "epochs is ambiguous for several data sets: leave epochs out and give the run "
+                    "total_steps"
+                )
         self.global_batch = global_batch
         self.units = units
         self._base_step, self._base_batch = 0, (0, 0)  # the last step before `resized`
@@ -113,7 +133,13 @@ class SampleOrder:
         self.shuffle = shuffle
         self.epochs = epochs
         self.walks = [
-            Epochs(p.num_samples, seed=part_seed(seed, p.name) if p.name else seed, shuffle=shuffle, skips=p.skips) for p in self.parts
+            Epochs(
+                p.num_samples,
+                seed=part_seed(seed, p.name) if p.name else seed,
+                shuffle=shuffle,
+                skips=p.skips,
+            )
+            for p in self.parts
         ]
         self._interleaving = Interleaving([p.share for p in self.parts], seed)
         self._offsets = np.cumsum([0, *(p.num_samples for p in self.parts)]).tolist()
@@ -123,7 +149,10 @@ class SampleOrder:
         if drop_last is not None and len(self.parts) > 1:
             raise ValueError("drop_last is ambiguous for several data sets: leave it out")
         if drop_last and self.walks[0].length < global_batch:
-            raise ValueError(f"drop_last=True would drop all {self.walks[0].length} samples: use a global_batch of at most that size")
+            raise ValueError(
+                f"drop_last=True would drop all {self.walks[0].length} samples: use a "
+                "global_batch of at most that size"
+            )
 
     def extended(self, epochs: int | None) -> SampleOrder:
         """Return the same order with a later end."""
@@ -132,13 +161,21 @@ class SampleOrder:
         return other
 
     def resized(self, step: int, units: int, unit_size: int) -> SampleOrder:
-        """Return the same stream with another batch after `step`. The result does not know the steps before `step`."""
+        """Return the same stream with another batch after `step`.
+
+        The result does not know the steps before `step`.
+        """
         _check_count("units", units, MAX_UNITS)
-        _check_count("global_batch", units * unit_size, self.walks[0].length if self.drop_last else MAX_GLOBAL_BATCH)
+        _check_count(
+            "global_batch",
+            units * unit_size,
+            self.walks[0].length if self.drop_last else MAX_GLOBAL_BATCH,
+        )
         other = copy.copy(self)
         other.units = units
         other.global_batch = units * unit_size
-        other._base_step, other._base_batch = step, (self._batch(step)[0], self._batch(step + 1)[0])  # a finished epoch stays finished
+        # A finished epoch stays finished.
+        other._base_step, other._base_batch = step, (self._batch(step)[0], self._batch(step + 1)[0])
         return other
 
     @property
@@ -177,8 +214,15 @@ class SampleOrder:
         shares = sum(p.share for p in self.parts)
         for p, walk in zip(self.parts, self.walks, strict=True):
             if self.global_batch * p.share > walk.length * MAX_EPOCHS_PER_STEP * shares:
-                what = f"all {walk.length} samples of {p.name!r}" if p.name else f"all {walk.length} samples"
-                raise ValueError(f"global_batch={self.global_batch} would read {what} more than {MAX_EPOCHS_PER_STEP} times in one step")
+                what = (
+                    f"all {walk.length} samples of {p.name!r}"
+                    if p.name
+                    else f"all {walk.length} samples"
+                )
+                raise ValueError(
+                    f"global_batch={self.global_batch} would read {what} more than "
+                    f"{MAX_EPOCHS_PER_STEP} times in one step"
+                )
 
     @property
     def total(self) -> int | None:
@@ -198,7 +242,10 @@ class SampleOrder:
     def positions(self, step: int, unit: int) -> range:
         """Return the unit's range of stream positions. It is empty for a unit without samples."""
         if step < 1 or not 0 <= unit < self.units:
-            raise ValueError(f"steps count from 1 and units from 0 to {self.units - 1}: there is no unit ({step}, {unit})")
+            raise ValueError(
+                f"steps count from 1 and units from 0 to {self.units - 1}: there is no unit "
+                f"({step}, {unit})"
+            )
         first, last = self._batch(step)
         if (num_steps := self.num_steps) is not None and step > num_steps:
             first = last = self._batch(num_steps)[1]
@@ -211,11 +258,16 @@ class SampleOrder:
         for share in self._shares(positions):
             walk = self.walks[share.part]
             found = [walk.ids(span) for span in walk.spans(share.walk)]
-            out[slice(None) if share.turns is None else share.turns] = np.concatenate(found) + self._offsets[share.part]
+            out[slice(None) if share.turns is None else share.turns] = (
+                np.concatenate(found) + self._offsets[share.part]
+            )
         return out
 
     def keys(self, positions: range) -> list[tuple[int, int, int]]:
-        """Return (seed, epoch, position) for each sample of a range. These determine all randomness in loading it."""
+        """Return (seed, epoch, position) for each sample of a range.
+
+        These determine all randomness in loading it.
+        """
         out: list[tuple[int, int, int]] = [(0, 0, 0)] * len(positions)
         for share in self._shares(positions):
             walk = self.walks[share.part]
@@ -225,7 +277,9 @@ class SampleOrder:
         return out
 
     def unit_ids(self, step: int, unit: int) -> NDArray[np.int64]:
-        """Sample ids of unit `unit` of step `step` (>= 1), in order; empty beyond the end of the data."""
+        """Sample ids of unit `unit` of step `step` (>= 1), in order; empty beyond the end of the
+        data.
+        """
         return self.ids(self.positions(step, unit))
 
     def _shares(self, positions: range) -> Iterator[_Share]:

@@ -45,13 +45,21 @@ def read_host(root: Path) -> Sample:
         host.put(f"{resource}_pressure_pct", stalled[1] if stalled else text)
     for indicator, name in (("edac_corrected", "ce_count"), ("edac_uncorrected", "ue_count")):
         host.put_sum(
-            indicator, [_read(path.parent, name) for path in root.glob(f"sys/devices/system/edac/mc/mc*/{name}")] or ["no EDAC driver"]
+            indicator,
+            [
+                _read(path.parent, name)
+                for path in root.glob(f"sys/devices/system/edac/mc/mc*/{name}")
+            ]
+            or ["no EDAC driver"],
         )
     return Sample([host])
 
 
 def read_ports(root: Path) -> Sample:
-    """Read the InfiniBand and Ethernet ports. Virtual interfaces come and go with containers and are left out."""
+    """Read the InfiniBand and Ethernet ports.
+
+    Virtual interfaces come and go with containers and are left out.
+    """
     rdma_ports = []
     for port in sorted(root.glob("sys/class/infiniband/*/ports/*")):
         adapter = port.parents[1]
@@ -67,13 +75,27 @@ def read_ports(root: Path) -> Sample:
             device.put("link_required", False)
         is_ethernet = _read(port, "link_layer") != "InfiniBand"
         is_disabled = "Disabled" in _read(port, "phys_state")
-        rdma_ports.append(Port(device, is_ethernet, is_disabled, _read(adapter, "sys_image_guid"), _read(port, "sm_lid")))
+        rdma_ports.append(
+            Port(
+                device,
+                is_ethernet,
+                is_disabled,
+                _read(adapter, "sys_image_guid"),
+                _read(port, "sm_lid"),
+            )
+        )
     sample = Sample(classify(rdma_ports))
     for port in sorted(root.glob("sys/class/net/*")):
-        if not (port / "device").exists() or (port / "device/physfn").exists() or _read(port, "type") != "1":
+        if (
+            not (port / "device").exists()
+            or (port / "device/physfn").exists()
+            or _read(port, "type") != "1"
+        ):
             continue
         device = Device(port.name, "ethernet", "sysfs")
-        device.put("link_up", False if _read(port, "operstate") == "down" else _read(port, "carrier"))
+        device.put(
+            "link_up", False if _read(port, "operstate") == "down" else _read(port, "carrier")
+        )
         speed = _read(port, "speed")
         device.put("link_rate_gbps", "unknown" if speed == "-1" else speed, 1e-3)
         for indicator, name in ETHERNET_FILES.items():
@@ -83,7 +105,10 @@ def read_ports(root: Path) -> Sample:
 
 
 def _read(directory: Path, name: str) -> str:
-    """Return the contents of a file, or the reason why it cannot be read. A node has about 100, so this avoids pathlib's overhead."""
+    """Return the contents of a file, or the reason why it cannot be read.
+
+    A node has about 100, so this avoids pathlib's overhead.
+    """
     try:
         with open(f"{directory}/{name}", "rb", buffering=0) as file:
             return file.read(PAGE_BYTES).decode(errors="replace").strip()
@@ -113,7 +138,8 @@ class KernelLogReader:
     def __call__(self) -> Sample:
         if self._fd is None:
             self._fd = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK)
-        oldest = self._clock.monotonic() - self._since_s  # both this clock and the log count from boot
+        # Both this clock and the log count from boot.
+        oldest = self._clock.monotonic() - self._since_s
         with open(self._fd, "rb", buffering=1 << 14, closefd=False) as log:
             for _ in range(MAX_RECORDS_PER_SAMPLE):
                 try:

@@ -16,7 +16,8 @@ from unbroken.health.xids import RECOVERY_ACTION, xid_event
 
 SOURCE = "NVML"
 MAX_EVENTS_PER_SAMPLE = 10_000
-_RECOVERY_ACTION_FIELD = 230  # NVML_FI_DEV_GET_GPU_RECOVERY_ACTION, which nvidia-ml-py has from 12.570
+# NVML_FI_DEV_GET_GPU_RECOVERY_ACTION, which nvidia-ml-py has from 12.570.
+_RECOVERY_ACTION_FIELD = 230
 _CORRECTED = nvml.NVML_MEMORY_ERROR_TYPE_CORRECTED
 _UNCORRECTED = nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED
 
@@ -32,7 +33,11 @@ def _field(gpu: Any, *field_ids: int) -> int:
 
 
 def _value(field: Any) -> int:
-    return int(field.value.uiVal if field.valueType == nvml.NVML_VALUE_TYPE_UNSIGNED_INT else field.value.ullVal)
+    return int(
+        field.value.uiVal
+        if field.valueType == nvml.NVML_VALUE_TYPE_UNSIGNED_INT
+        else field.value.ullVal
+    )
 
 
 def _links_up(gpu: Any) -> int:
@@ -49,11 +54,14 @@ def _links(gpu: Any) -> range:
 
 
 def _link_errors(gpu: Any, per_link: Sequence[int], totals: Sequence[int]) -> int:
-    """Return an NVLink error counter, summed over the links. Each generation of GPUs has other fields.
+    """Return an NVLink error counter, summed over the links.
+
+    Each generation of GPUs has other fields.
 
     Args:
         gpu: The device's handle.
-        per_link: The fields of Blackwell and Hopper, which take the link as their scope. The first that is supported counts.
+        per_link: The fields of Blackwell and Hopper, which take the link as their scope. The first
+            that is supported counts.
         totals: The fields of older GPUs.
     """
     links = _links(gpu)
@@ -61,7 +69,8 @@ def _link_errors(gpu: Any, per_link: Sequence[int], totals: Sequence[int]) -> in
         return _field(gpu, *totals)
     for field_id in per_link:
         fields = nvml.nvmlDeviceGetFieldValues(gpu, [(field_id, link) for link in links])
-        if counts := [_value(field) for field in fields if field.nvmlReturn == nvml.NVML_SUCCESS]:  # an inactive link has none
+        # An inactive link has none.
+        if counts := [_value(field) for field in fields if field.nvmlReturn == nvml.NVML_SUCCESS]:
             return sum(counts)
     return _field(gpu, *totals)
 
@@ -84,7 +93,9 @@ QUERIES: dict[str, Callable[[Any], float]] = {
     "temp_c": lambda gpu: nvml.nvmlDeviceGetTemperature(gpu, nvml.NVML_TEMPERATURE_GPU),
     "mem_temp_c": lambda gpu: _field(gpu, nvml.NVML_FI_DEV_MEMORY_TEMP),
     "temp_margin_c": lambda gpu: _newer("nvmlDeviceGetMarginTemperature", gpu),
-    "slowdown_temp_c": lambda gpu: nvml.nvmlDeviceGetTemperatureThreshold(gpu, nvml.NVML_TEMPERATURE_THRESHOLD_SLOWDOWN),
+    "slowdown_temp_c": lambda gpu: nvml.nvmlDeviceGetTemperatureThreshold(
+        gpu, nvml.NVML_TEMPERATURE_THRESHOLD_SLOWDOWN
+    ),
     "power_w": lambda gpu: nvml.nvmlDeviceGetPowerUsage(gpu) / 1000,
     "power_limit_w": lambda gpu: nvml.nvmlDeviceGetEnforcedPowerLimit(gpu) / 1000,
     "util_pct": lambda gpu: nvml.nvmlDeviceGetUtilizationRates(gpu).gpu,
@@ -96,28 +107,44 @@ QUERIES: dict[str, Callable[[Any], float]] = {
     "pcie_gen": nvml.nvmlDeviceGetCurrPcieLinkGeneration,
     "pcie_width": nvml.nvmlDeviceGetCurrPcieLinkWidth,
     "pcie_replays": nvml.nvmlDeviceGetPcieReplayCounter,
-    "ecc_corrected": lambda gpu: nvml.nvmlDeviceGetTotalEccErrors(gpu, _CORRECTED, nvml.NVML_VOLATILE_ECC),
-    "ecc_uncorrected": lambda gpu: nvml.nvmlDeviceGetTotalEccErrors(gpu, _UNCORRECTED, nvml.NVML_VOLATILE_ECC),
-    "ecc_uncorrected_lifetime": lambda gpu: nvml.nvmlDeviceGetTotalEccErrors(gpu, _UNCORRECTED, nvml.NVML_AGGREGATE_ECC),
+    "ecc_corrected": lambda gpu: nvml.nvmlDeviceGetTotalEccErrors(
+        gpu, _CORRECTED, nvml.NVML_VOLATILE_ECC
+    ),
+    "ecc_uncorrected": lambda gpu: nvml.nvmlDeviceGetTotalEccErrors(
+        gpu, _UNCORRECTED, nvml.NVML_VOLATILE_ECC
+    ),
+    "ecc_uncorrected_lifetime": lambda gpu: nvml.nvmlDeviceGetTotalEccErrors(
+        gpu, _UNCORRECTED, nvml.NVML_AGGREGATE_ECC
+    ),
     "remapped_rows_correctable": lambda gpu: _field(gpu, nvml.NVML_FI_DEV_REMAPPED_COR),
     "remapped_rows_uncorrectable": lambda gpu: _field(gpu, nvml.NVML_FI_DEV_REMAPPED_UNC),
     "remap_pending": lambda gpu: _field(gpu, nvml.NVML_FI_DEV_REMAPPED_PENDING),
     "remap_failed": lambda gpu: _field(gpu, nvml.NVML_FI_DEV_REMAPPED_FAILURE),
-    "retired_pages": lambda gpu: _field(gpu, nvml.NVML_FI_DEV_RETIRED_SBE, nvml.NVML_FI_DEV_RETIRED_DBE),
+    "retired_pages": lambda gpu: _field(
+        gpu, nvml.NVML_FI_DEV_RETIRED_SBE, nvml.NVML_FI_DEV_RETIRED_DBE
+    ),
     "retirement_pending": nvml.nvmlDeviceGetRetiredPagesPendingStatus,
     "reset_required": lambda gpu: _field(gpu, _RECOVERY_ACTION_FIELD) != 0,
     "nvlinks_up": _links_up,
     "nvlink_crc_errors": lambda gpu: _link_errors(
         gpu,
         [nvml.NVML_FI_DEV_NVLINK_COUNT_RCV_ERRORS, nvml.NVML_FI_DEV_NVLINK_ERROR_DL_CRC],
-        [nvml.NVML_FI_DEV_NVLINK_CRC_FLIT_ERROR_COUNT_TOTAL, nvml.NVML_FI_DEV_NVLINK_CRC_DATA_ERROR_COUNT_TOTAL],
+        [
+            nvml.NVML_FI_DEV_NVLINK_CRC_FLIT_ERROR_COUNT_TOTAL,
+            nvml.NVML_FI_DEV_NVLINK_CRC_DATA_ERROR_COUNT_TOTAL,
+        ],
     ),
     "nvlink_replays": lambda gpu: _link_errors(
-        gpu, [nvml.NVML_FI_DEV_NVLINK_ERROR_DL_REPLAY], [nvml.NVML_FI_DEV_NVLINK_REPLAY_ERROR_COUNT_TOTAL]
+        gpu,
+        [nvml.NVML_FI_DEV_NVLINK_ERROR_DL_REPLAY],
+        [nvml.NVML_FI_DEV_NVLINK_REPLAY_ERROR_COUNT_TOTAL],
     ),
     "nvlink_recoveries": lambda gpu: _link_errors(
         gpu,
-        [nvml.NVML_FI_DEV_NVLINK_COUNT_LINK_RECOVERY_EVENTS, nvml.NVML_FI_DEV_NVLINK_ERROR_DL_RECOVERY],
+        [
+            nvml.NVML_FI_DEV_NVLINK_COUNT_LINK_RECOVERY_EVENTS,
+            nvml.NVML_FI_DEV_NVLINK_ERROR_DL_RECOVERY,
+        ],
         [nvml.NVML_FI_DEV_NVLINK_RECOVERY_ERROR_COUNT_TOTAL],
     ),
     "sram_threshold_exceeded": _sram_threshold_exceeded,
@@ -128,7 +155,10 @@ QUERIES: dict[str, Callable[[Any], float]] = {
 
 
 class XidListener:
-    """Receives Xids from NVML, which needs no privileges. It reports those of the last `since_s` seconds."""
+    """Receives Xids from NVML, which needs no privileges.
+
+    It reports those of the last `since_s` seconds.
+    """
 
     def __init__(self, since_s: float, clock: Clock) -> None:
         self._clock = clock
@@ -157,8 +187,12 @@ class XidListener:
                     data = nvml.nvmlEventSetWait_v2(self._event_set, 0)
                 except nvml.NVMLError:  # a timeout, or a lost GPU, which its readings show
                     break
-                if data.eventData != RECOVERY_ACTION:  # also sent when a recovery ends; `reset_required` has the state
-                    self._recent.add(self._clock.monotonic(), xid_event(self._names.get(_address(data.device), "gpu"), data.eventData))
+                # Also sent when a recovery ends; `reset_required` has the state.
+                if data.eventData != RECOVERY_ACTION:
+                    self._recent.add(
+                        self._clock.monotonic(),
+                        xid_event(self._names.get(_address(data.device), "gpu"), data.eventData),
+                    )
         return self._recent.at(self._clock.monotonic())
 
 
@@ -167,7 +201,10 @@ def _address(gpu: Any) -> int | None:
 
 
 class NvmlReader:
-    """Reads all GPUs. NVML stays initialized between samples, because initializing it is expensive."""
+    """Reads all GPUs.
+
+    NVML stays initialized between samples, because initializing it is expensive.
+    """
 
     def __init__(self, xids: XidListener | None = None) -> None:
         self._xids = xids
@@ -180,7 +217,10 @@ class NvmlReader:
                 self._driver = nvml.nvmlSystemGetDriverVersion()
             count = nvml.nvmlDeviceGetCount()
         except nvml.NVMLError as error:
-            is_absent = error.value in (nvml.NVML_ERROR_LIBRARY_NOT_FOUND, nvml.NVML_ERROR_DRIVER_NOT_LOADED)
+            is_absent = error.value in (
+                nvml.NVML_ERROR_LIBRARY_NOT_FOUND,
+                nvml.NVML_ERROR_DRIVER_NOT_LOADED,
+            )
             raise (FileNotFoundError if is_absent else OSError)(str(error)) from None
         sample = Sample()
         for index in range(count):
@@ -192,7 +232,9 @@ class NvmlReader:
                 if error.value == nvml.NVML_ERROR_NO_PERMISSION:  # the GPU belongs to another job
                     sample.unavailable[device.id] = str(error)
                 else:
-                    sample.events.append(device_lost(device.id, f"NVML cannot reach the GPU: {error}"))
+                    sample.events.append(
+                        device_lost(device.id, f"NVML cannot reach the GPU: {error}")
+                    )
             else:
                 sample.devices.append(device)
                 if self._xids is not None:
@@ -227,9 +269,13 @@ def _read_fabric(gpu: Any, device: Device) -> None:
     except nvml.NVMLError:  # drivers before 550 have no health mask
         info = nvml.c_nvmlGpuFabricInfo_t()
         nvml.nvmlDeviceGetGpuFabricInfo(gpu, ctypes.byref(info))
-    if info.state == nvml.NVML_GPU_FABRIC_STATE_NOT_SUPPORTED or info.status == nvml.NVML_ERROR_NOT_SUPPORTED:
+    if (
+        info.state == nvml.NVML_GPU_FABRIC_STATE_NOT_SUPPORTED
+        or info.status == nvml.NVML_ERROR_NOT_SUPPORTED
+    ):
         return
     is_completed = info.state == nvml.NVML_GPU_FABRIC_STATE_COMPLETED
     device.put("fabric_pending", not is_completed)
-    device.put("fabric_failed", is_completed and info.status != nvml.NVML_SUCCESS)  # until then, the status means nothing
+    # Until then, the status means nothing.
+    device.put("fabric_failed", is_completed and info.status != nvml.NVML_SUCCESS)
     device.put_fabric_health(getattr(info, "healthMask", 0))

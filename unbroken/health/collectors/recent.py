@@ -6,7 +6,10 @@ from unbroken.health.records import Event, fold
 
 
 class RecentEvents:
-    """Keeps events for `since_s` seconds. Repetitions within a minute share an entry, so a storm takes bounded memory."""
+    """Keeps events for `since_s` seconds.
+
+    Repetitions within a minute share an entry, so a storm takes bounded memory.
+    """
 
     def __init__(self, since_s: float) -> None:
         self._since_s = since_s
@@ -21,5 +24,7 @@ class RecentEvents:
 
     def at(self, now_s: float) -> list[Event]:
         """Forget what has expired, and return the rest."""
-        self._entries = {key: entry for key, entry in self._entries.items() if entry[0] >= now_s - self._since_s}
+        self._entries = {
+            key: entry for key, entry in self._entries.items() if entry[0] >= now_s - self._since_s
+        }
         return fold(event for _, event in self._entries.values())

@@ -1,4 +1,6 @@
-"""Run all collectors concurrently, so that one that hangs or crashes costs only its own readings."""
+"""Run all collectors concurrently, so that one that hangs or crashes costs only its
+own readings.
+"""
 
 from __future__ import annotations
 
@@ -26,10 +28,13 @@ class Collector:
         name: The source's name in reports.
         read: Returns the current readings.
         period_s: Reuse readings that are younger than this.
-        required: Make the node suspect if the source is absent. A source that has answered once is always required.
+        required: Make the node suspect if the source is absent. A source that has answered once is
+            always required.
     """
 
-    def __init__(self, name: str, read: Callable[[], Sample], *, period_s: float = 0, required: bool = False) -> None:
+    def __init__(
+        self, name: str, read: Callable[[], Sample], *, period_s: float = 0, required: bool = False
+    ) -> None:
         self._name = name
         self._read = read
         self._period_s = period_s
@@ -43,25 +48,34 @@ class Collector:
         """Begin a read if one is due and the previous one has returned."""
         if not self._thread.is_alive() and now - self._started >= self._period_s:
             self._started = now
-            self._thread = threading.Thread(target=self._run, name=f"health {self._name}", daemon=True)
+            self._thread = threading.Thread(
+                target=self._run, name=f"health {self._name}", daemon=True
+            )
             self._thread.start()
 
     def result(self, now: float, timeout_s: float) -> Sample:
         """Return the readings, waiting until the read is `timeout_s` old at most."""
         self._thread.join(max(0, self._started + timeout_s + KILL_GRACE_S - now))
-        return self._failure(TimeoutError(f"no answer within {timeout_s:g} s")) if self._thread.is_alive() else self._sample
+        return (
+            self._failure(TimeoutError(f"no answer within {timeout_s:g} s"))
+            if self._thread.is_alive()
+            else self._sample
+        )
 
     def _run(self) -> None:
         try:
             sample = self._read()
-        except Exception as error:  # noqa: BLE001 - reported in the sample; the other sources must still be read
+        except Exception as error:  # noqa: BLE001
+            # - reported in the sample; the other sources must still be read.
             self._sample = self._failure(error)
             return
         present = {device.key: device.id for device in sample.devices}
         for key, name in self._seen.items():
             if key not in present:
                 is_renumbered = name in present.values()
-                sample.events.append(device_lost(key if is_renumbered else name, f"{key} vanished from {self._name}"))
+                sample.events.append(
+                    device_lost(key if is_renumbered else name, f"{key} vanished from {self._name}")
+                )
         self._seen |= present
         self._sample = sample
         self._required = True
@@ -71,12 +85,20 @@ class Collector:
         is_absent = isinstance(error, FileNotFoundError | PermissionError | ValueError)
         if self._required or not is_absent:
             remedy = "Query the source by hand, and check the kernel log for driver errors."
-            sample.events.append(Event("collector", "host", "suspect", f"cannot read {self._name}: {error}", remedy))
+            sample.events.append(
+                Event("collector", "host", "suspect", f"cannot read {self._name}: {error}", remedy)
+            )
         return sample
 
 
 def node_collectors(
-    clock: Clock, *, timeout_s: float, since_s: float, dcgm_url: str | None = None, checks: Sequence[str] = (), root: Path = Path("/")
+    clock: Clock,
+    *,
+    timeout_s: float,
+    since_s: float,
+    dcgm_url: str | None = None,
+    checks: Sequence[str] = (),
+    root: Path = Path("/"),
 ) -> list[Collector]:
     """Create the collectors for this node.
 
@@ -93,21 +115,38 @@ def node_collectors(
     """
     tool = partial(tools.read_tool, timeout_s=timeout_s)
     kernel_log = host.KernelLogReader(root / "dev/kmsg", since_s, clock)
-    # The kernel log is preferred: it has each Xid's details, and those from before this process started.
+    # The kernel log is preferred: it has each Xid's details, and those from before this process
+    # started.
     xids = None if kernel_log.is_readable() else nvml.XidListener(since_s, clock)
     collectors = [
         Collector(nvml.SOURCE, nvml.NvmlReader(xids)),
         Collector(rocm_smi.SOURCE, partial(tool, ROCM_SMI, rocm_smi.parse), period_s=TOOL_PERIOD_S),
-        Collector(npu_smi.SOURCE, partial(tool, ("npu-smi", "info"), npu_smi.parse), period_s=TOOL_PERIOD_S),
+        Collector(
+            npu_smi.SOURCE,
+            partial(tool, ("npu-smi", "info"), npu_smi.parse),
+            period_s=TOOL_PERIOD_S,
+        ),
         Collector("host", partial(host.read_host, root)),
         Collector("sysfs", partial(host.read_ports, root)),
         Collector("kernel log", kernel_log),
         Collector(smartctl.SOURCE, partial(_read_drives, root, timeout_s), period_s=SMART_PERIOD_S),
     ]
     if dcgm_url is not None:
-        collectors.append(Collector(dcgm.SOURCE, partial(tools.read_exporter, tools.exporter_url(dcgm_url), timeout_s), required=True))
+        collectors.append(
+            Collector(
+                dcgm.SOURCE,
+                partial(tools.read_exporter, tools.exporter_url(dcgm_url), timeout_s),
+                required=True,
+            )
+        )
     for command in map(tools.check_command, checks):
-        collectors.append(Collector(tools.check_name(command), partial(tools.read_check, command, timeout_s), required=True))
+        collectors.append(
+            Collector(
+                tools.check_name(command),
+                partial(tools.read_check, command, timeout_s),
+                required=True,
+            )
+        )
     return collectors
 
 
@@ -121,5 +160,10 @@ def collect(collectors: Sequence[Collector], clock: Clock, timeout_s: float) -> 
 def _read_drives(root: Path, timeout_s: float) -> Sample:
     drives = sorted([*root.glob("sys/class/nvme/nvme*"), *root.glob("sys/block/sd*")])
     return merge(
-        tools.read_tool(("smartctl", "-j", "-i", "-H", "-A", str(root / "dev" / drive.name)), smartctl.parse, timeout_s) for drive in drives
+        tools.read_tool(
+            ("smartctl", "-j", "-i", "-H", "-A", str(root / "dev" / drive.name)),
+            smartctl.parse,
+            timeout_s,
+        )
+        for drive in drives
     )

@@ -1,1 +1,4 @@
-"""Check a host and its storage. `probes` measures, `checks` judges with pure functions, and `examine` combines them."""
+"""Check a host and its storage.
+
+`probes` measures, `checks` judges with pure functions, and `examine` combines them.
+"""

@@ -12,7 +12,10 @@ from unbroken.health.doctor.requirements import Needs, judge_disk, judge_memory
 
 
 class Capacity(Struct, frozen=True, kw_only=True):
-    """`held_bytes`: slots that exist already, from the agent. `stored_bytes`: packs in the folder."""
+    """`held_bytes`: slots that exist already, from the agent.
+
+    `stored_bytes`: packs in the folder.
+    """
 
     available_bytes: int
     held_bytes: int
@@ -21,14 +24,20 @@ class Capacity(Struct, frozen=True, kw_only=True):
 
     def judge(self, needs: Needs) -> list[Finding]:
         """Check that memory and disk space suffice."""
-        return [judge_memory(needs, self.available_bytes, self.held_bytes), judge_disk(needs, self.free_bytes, self.stored_bytes)]
+        return [
+            judge_memory(needs, self.available_bytes, self.held_bytes),
+            judge_disk(needs, self.free_bytes, self.stored_bytes),
+        ]
 
 
 def look_around(directory: str, held_bytes: int) -> Capacity:
     """Measure the free memory and disk space. Costs one stat per pack file."""
     free_bytes, _, _ = space(existing(directory))
     return Capacity(
-        available_bytes=available_memory_bytes(), held_bytes=held_bytes, free_bytes=free_bytes, stored_bytes=_stored_bytes(directory)
+        available_bytes=available_memory_bytes(),
+        held_bytes=held_bytes,
+        free_bytes=free_bytes,
+        stored_bytes=_stored_bytes(directory),
     )
 
 
@@ -43,7 +52,11 @@ def existing(path: str) -> str:
 def space(path: str) -> tuple[int, int, int | None]:
     """(free bytes, all bytes, free inodes or None if they are not counted)."""
     found = os.statvfs(path)
-    return found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize, found.f_favail if found.f_files else None
+    return (
+        found.f_bavail * found.f_frsize,
+        found.f_blocks * found.f_frsize,
+        found.f_favail if found.f_files else None,
+    )
 
 
 def _stored_bytes(directory: str) -> int:

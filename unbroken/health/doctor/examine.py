@@ -33,17 +33,29 @@ class Report(Struct, frozen=True, kw_only=True):
     findings: tuple[Finding, ...]
 
 
-def examine(directory: str | None, preload: Sequence[str], clock: Clock, settings: Sequence[Finding] = ()) -> Report:
-    """Check this host and, if given, the location of a run folder. Imports the `preload` modules and writes 64 MiB."""
+def examine(
+    directory: str | None, preload: Sequence[str], clock: Clock, settings: Sequence[Finding] = ()
+) -> Report:
+    """Check this host and, if given, the location of a run folder.
+
+    Imports the `preload` modules and writes 64 MiB.
+    """
     findings = [*_software(preload), *_machine(), *_limits(), *_meeting(clock), *settings]
     if directory is not None:
         findings += _place(os.path.abspath(directory), clock)
-    return Report(ok=all(one.status != "problem" for one in findings), directory=directory, findings=tuple(findings))
+    return Report(
+        ok=all(one.status != "problem" for one in findings),
+        directory=directory,
+        findings=tuple(findings),
+    )
 
 
 def _software(preload: Sequence[str]) -> list[Finding]:
     found = probes.versions()
-    findings = [checks.python(sys.version_info[:3], platform.system()), checks.packages(found, find_spec("jax") is not None)]
+    findings = [
+        checks.python(sys.version_info[:3], platform.system()),
+        checks.packages(found, find_spec("jax") is not None),
+    ]
     if found["torch"] is not None and preload:
         findings.append(checks.fork_safety(*probes.try_fork_server(list(preload))))
     return findings
@@ -53,7 +65,9 @@ def _machine() -> list[Finding]:
     container = limits()
     total_bytes, _ = host_memory_bytes()
     return [
-        checks.threads(len(os.sched_getaffinity(0)), container.processors, environment("OMP_NUM_THREADS")),
+        checks.threads(
+            len(os.sched_getaffinity(0)), container.processors, environment("OMP_NUM_THREADS")
+        ),
         checks.memory(total_bytes, available_memory_bytes(), container.memory_bytes),
         checks.memory_files(probes.try_memory_file()),
         checks.shared_memory(*probes.shared_memory()),
@@ -92,7 +106,11 @@ def _place(directory: str, clock: Clock) -> list[Finding]:
     finding, needs = _what_is_there(directory)
     there = existing(directory)
     free_bytes, all_bytes, names = space(there)
-    findings = [finding, checks.file_system(probes.file_system(there)), checks.disk_room(free_bytes, all_bytes, names)]
+    findings = [
+        finding,
+        checks.file_system(probes.file_system(there)),
+        checks.disk_room(free_bytes, all_bytes, names),
+    ]
     try:
         trial = probes.try_writing(there, clock, free_bytes)
     except OSError as error:
@@ -108,7 +126,9 @@ def _place(directory: str, clock: Clock) -> list[Finding]:
 
 
 def _what_is_there(directory: str) -> tuple[Finding, Needs | None]:
-    """Describe the path and, if it holds a run, the resources needed to resume at the same world size."""
+    """Describe the path and, if it holds a run, the resources needed to resume at the same world
+    size.
+    """
     if not os.path.lexists(directory):
         return checks.folder("does not exist yet: a run will create it", ""), None
     if not os.path.isdir(directory):
@@ -124,5 +144,9 @@ def _what_is_there(directory: str) -> tuple[Finding, Needs | None]:
     if not commits:
         return checks.folder("a run without a checkpoint", ""), None
     newest, keep = commits[-1], found.facts.options.get("keep")
-    needs = Needs(state_bytes=newest.size_bytes, keep=keep if isinstance(keep, int) else KEEP_NEWEST)
-    return checks.folder(f"a run with {len(commits)} checkpoints, the newest of step {newest.step}", ""), needs
+    needs = Needs(
+        state_bytes=newest.size_bytes, keep=keep if isinstance(keep, int) else KEEP_NEWEST
+    )
+    return checks.folder(
+        f"a run with {len(commits)} checkpoints, the newest of step {newest.step}", ""
+    ), needs

@@ -22,8 +22,15 @@ class Finding(Struct, frozen=True, kw_only=True):
 
 
 def judged(name: str, seen: str, *, problem: str = "", warning: str = "") -> Finding:
-    """Return a finding whose status is a problem if `problem` has a remedy, else a warning if `warning` has one."""
-    return Finding(name=name, status="problem" if problem else "warning" if warning else "ok", seen=seen, remedy=problem or warning)
+    """Return a finding whose status is a problem if `problem` has a remedy, else a warning if
+    `warning` has one.
+    """
+    return Finding(
+        name=name,
+        status="problem" if problem else "warning" if warning else "ok",
+        seen=seen,
+        remedy=problem or warning,
+    )
 
 
 def size(num_bytes: float) -> str:

@@ -22,11 +22,16 @@ RETRY_S = 5.0
 
 
 def examine_place(url: str, clock: Clock, nonces: Nonces | None = None) -> Report:
-    """Test the operations that a run needs, with about 40 requests, 17 MiB up and 2 MiB down. Raises ValueError for an invalid URL."""
+    """Test the operations that a run needs, with about 40 requests, 17 MiB up and 2 MiB down.
+
+    Raises ValueError for an invalid URL.
+    """
     try:
         tier = tier_at(url, RETRY_S)
     except MissingExtra as error:
-        return Report(ok=False, directory=url, findings=(judged("client", str(error), problem="install it"),))
+        return Report(
+            ok=False, directory=url, findings=(judged("client", str(error), problem="install it"),)
+        )
     return examine_tier(url, tier, clock, nonces or SystemNonces())
 
 
@@ -39,9 +44,19 @@ def examine_tier(url: str, tier: Tier, clock: Clock, nonces: Nonces) -> Report:
         findings += _promises(found, clock.monotonic() - began_s)
         findings.append(_large(tier, f".probe-{nonces.nonce()}/large", clock))
     except StoreError as error:
-        findings.append(judged("access", describe(error), problem="allow reading, writing, listing and deleting there, and try again"))
+        findings.append(
+            judged(
+                "access",
+                describe(error),
+                problem="allow reading, writing, listing and deleting there, and try again",
+            )
+        )
     level = _level(findings)
-    return Report(ok=all(one.status != "problem" for one in findings), directory=url, findings=(*findings, level))
+    return Report(
+        ok=all(one.status != "problem" for one in findings),
+        directory=url,
+        findings=(*findings, level),
+    )
 
 
 def _promises(found: Probe, seconds: float) -> Iterator[Finding]:
@@ -69,14 +84,21 @@ def _large(tier: Tier, path: str, clock: Clock) -> Finding:
     try:
         tier.create(path, iter(blocks))
         seconds = max(clock.monotonic() - began_s, 1e-6)
-        same = all(digest(tier.read(path, n * BLOCK_BYTES, BLOCK_BYTES)) == digest(blocks[n]) for n in (0, len(blocks) - 1))
+        same = all(
+            digest(tier.read(path, n * BLOCK_BYTES, BLOCK_BYTES)) == digest(blocks[n])
+            for n in (0, len(blocks) - 1)
+        )
         is_whole = same and tier.size(path) == LARGE_BYTES
     finally:
         with suppress(StoreError):  # what cannot be removed is said by the probe
             tier.delete(path)
     seen = f"{size(LARGE_BYTES)} written at {size(LARGE_BYTES / seconds)}/s and read back"
     return judged(
-        "large objects", seen, problem="" if is_whole else "a multipart upload was read back with different content: use another store"
+        "large objects",
+        seen,
+        problem=""
+        if is_whole
+        else "a multipart upload was read back with different content: use another store",
     )
 
 
@@ -84,5 +106,9 @@ def _level(findings: list[Finding]) -> Finding:
     if any(one.status == "problem" for one in findings):
         return judged("level", "unfit: this store is unsafe for checkpoints", problem="see above")
     if any(one.status == "warning" for one in findings):
-        return judged("level", "one writer: checkpoints are safe while only one process writes at a time", warning="see above")
+        return judged(
+            "level",
+            "one writer: checkpoints are safe while only one process writes at a time",
+            warning="see above",
+        )
     return judged("level", "full: concurrent writers are safe, and the newest one wins")

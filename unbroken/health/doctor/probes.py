@@ -35,12 +35,16 @@ MAX_TRIAL_SHARE = 0.1
 NUM_SYNCS = 5
 WARM_UP_TIMEOUT_S = 120.0
 WARM_UP = (
-    "import sys, msgspec; from unbroken.worker.forkserver.server import preload; print(msgspec.json.encode(preload(sys.argv[1:])).decode())"
+    "import sys, msgspec; from unbroken.worker.forkserver.server import preload; "
+    "print(msgspec.json.encode(preload(sys.argv[1:])).decode())"
 )
 
 
 class Trial(Struct, frozen=True, kw_only=True):
-    """Result of the write test. `sync_s` is the median fsync time; `ahead_s` is the file's timestamp minus the local time."""
+    """Result of the write test.
+
+    `sync_s` is the median fsync time; `ahead_s` is the file's timestamp minus the local time.
+    """
 
     bytes_per_s: float
     sync_s: float
@@ -75,7 +79,10 @@ def signal_sets() -> tuple[list[str], list[str]]:
             name, _, value = line.partition(":")
             if name in masks:
                 masks[name] = int(value, 16)
-    blocked, ignored = ([s.name for s in signal.Signals if masks[kind] >> (s - 1) & 1] for kind in ("SigBlk", "SigIgn"))
+    blocked, ignored = (
+        [s.name for s in signal.Signals if masks[kind] >> (s - 1) & 1]
+        for kind in ("SigBlk", "SigIgn")
+    )
     return blocked, ignored
 
 
@@ -121,11 +128,21 @@ def try_memory_file() -> str:
 
 
 def try_fork_server(modules: list[str]) -> tuple[dict[str, str], str]:
-    """Import modules in a new process, as the fork server does. Returns the skipped modules with reasons, and an error or ""."""
+    """Import modules in a new process, as the fork server does.
+
+    Returns the skipped modules with reasons, and an error or "".
+    """
     command = [sys.executable, "-c", WARM_UP, *modules]
     environment = whole_environment() | ONE_THREAD
     try:
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=WARM_UP_TIMEOUT_S, check=False)
+        done = subprocess.run(
+            command,
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=WARM_UP_TIMEOUT_S,
+            check=False,
+        )
     except (OSError, subprocess.TimeoutExpired) as error:
         return {}, f"{type(error).__name__}: {error}"[:300]
     try:
@@ -138,14 +155,19 @@ def try_fork_server(modules: list[str]) -> tuple[dict[str, str], str]:
 def addresses(name: str) -> list[str]:
     """What a host's name resolves to, [] for nothing."""
     with suppress(OSError, UnicodeError):
-        return sorted({str(found[4][0]) for found in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)})
+        return sorted(
+            {str(found[4][0]) for found in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)}
+        )
     return []
 
 
 def try_loopback() -> str:
     """Listen on the loopback interface and connect to it. Returns an error or ""."""
     try:
-        with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname(), timeout=5.0):
+        with (
+            socket.create_server(("127.0.0.1", 0)) as server,
+            socket.create_connection(server.getsockname(), timeout=5.0),
+        ):
             return ""
     except OSError as error:
         return f"{type(error).__name__}: {error}"
@@ -177,7 +199,14 @@ def try_writing(folder: str, clock: Clock, free_bytes: int) -> Trial:
         with _opened(path, os.O_APPEND) as fd:
             sync_s = sorted(_sync(fd, clock) for _ in range(NUM_SYNCS))[NUM_SYNCS // 2]
             has_locks = _has_locks(fd)
-        return Trial(bytes_per_s=bytes_per_s, sync_s=sync_s, direct=direct, link_error=_link(path), has_locks=has_locks, ahead_s=ahead_s)
+        return Trial(
+            bytes_per_s=bytes_per_s,
+            sync_s=sync_s,
+            direct=direct,
+            link_error=_link(path),
+            has_locks=has_locks,
+            ahead_s=ahead_s,
+        )
 
 
 @contextmanager
@@ -201,7 +230,10 @@ def _temporary(folder: str) -> Iterator[str]:
 
 
 def _write(fd: int, num_bytes: int, clock: Clock) -> tuple[bool, float]:
-    """Return whether O_DIRECT works, and the bytes per second with fsync. The data is random, because some file systems compress."""
+    """Return whether O_DIRECT works, and the bytes per second with fsync.
+
+    The data is random, because some file systems compress.
+    """
     block = os.urandom(BLOCK_BYTES)
     began_s = clock.monotonic()
     writer = BlockWriter(fd)

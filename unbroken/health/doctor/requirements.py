@@ -1,4 +1,7 @@
-"""Compare a run's memory and disk needs with the host's capacity. Used at start-up and by `unbroken doctor`."""
+"""Compare a run's memory and disk needs with the host's capacity.
+
+Used at start-up and by `unbroken doctor`.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,10 @@ from unbroken.health.doctor.findings import Finding, judged, size
 
 
 class Needs(Struct, frozen=True, kw_only=True):
-    """The resources of a run with checkpoints of `state_bytes`. The disk holds the newest `keep` and the one being written."""
+    """The resources of a run with checkpoints of `state_bytes`.
+
+    The disk holds the newest `keep` and the one being written.
+    """
 
     state_bytes: int
     keep: int
@@ -26,18 +32,34 @@ class Needs(Struct, frozen=True, kw_only=True):
 
 
 def judge_memory(needs: Needs, available_bytes: int, held_bytes: int = 0) -> Finding:
-    """Check that the slots fit in memory. `held_bytes` are already allocated, and excluded from `available_bytes`."""
+    """Check that the slots fit in memory.
+
+    `held_bytes` are already allocated, and excluded from `available_bytes`.
+    """
     room = available_bytes + held_bytes
     seen = f"{size(needs.memory_bytes)} of memory for snapshots, {size(room)} are available"
     fits = needs.memory_bytes <= room
-    return judged("memory of the run", seen, warning="" if fits else "this does not fit: snapshots will be staged on disk, which is slower")
+    return judged(
+        "memory of the run",
+        seen,
+        warning=""
+        if fits
+        else "this does not fit: snapshots will be staged on disk, which is slower",
+    )
 
 
 def judge_disk(needs: Needs, free_bytes: int, stored_bytes: int = 0) -> Finding:
-    """Check that the checkpoints fit on disk. `stored_bytes` already in the folder count as free, up to the amount needed."""
+    """Check that the checkpoints fit on disk.
+
+    `stored_bytes` already in the folder count as free, up to the amount needed.
+    """
     room = free_bytes + min(stored_bytes, needs.disk_bytes)
-    seen = f"up to {size(needs.disk_bytes)} on disk for {needs.keep + 1} checkpoints (plus milestones), {size(room)} are free"
+    seen = (
+        f"up to {size(needs.disk_bytes)} on disk for {needs.keep + 1} checkpoints (plus "
+        f"milestones), {size(room)} are free"
+    )
     remedy = (
-        "this does not fit: free space, or keep fewer checkpoints (keep=); a save that finds no room is reported and training continues"
+        "this does not fit: free space, or keep fewer checkpoints (keep=); a save that finds no "
+        "room is reported and training continues"
     )
     return judged("disk of the run", seen, warning="" if needs.disk_bytes <= room else remedy)

@@ -1,1 +1,4 @@
-"""Parsers for the output of hardware tools. Each turns text into a `Sample` or raises ValueError."""
+"""Parsers for the output of hardware tools.
+
+Each turns text into a `Sample` or raises ValueError.
+"""

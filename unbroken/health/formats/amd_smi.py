@@ -14,7 +14,8 @@ from unbroken.health.remedies import DIAGNOSE
 
 SOURCE = "amd-smi"
 FIELDS = {
-    "temp_c": ("temperature/edge", "temperature/hotspot", "gpu_temp", "gpu_t"),  # the MI300 has no edge sensor
+    # The MI300 has no edge sensor.
+    "temp_c": ("temperature/edge", "temperature/hotspot", "gpu_temp", "gpu_t"),
     "junction_temp_c": ("temperature/hotspot",),
     "mem_temp_c": ("temperature/mem", "mem_temp", "mem_t"),
     "power_w": ("power/socket_power", "power"),
@@ -54,7 +55,9 @@ def parse_json(text: str) -> Sample:
     """Parse `amd-smi metric --json`. Newer versions put the list of GPUs under `gpu_data`."""
     report = json.loads(text)
     gpus = report.get("gpu_data", [report]) if isinstance(report, dict) else report
-    if not isinstance(gpus, list) or not all(isinstance(gpu, dict) and "gpu" in gpu for gpu in gpus):
+    if not isinstance(gpus, list) or not all(
+        isinstance(gpu, dict) and "gpu" in gpu for gpu in gpus
+    ):
         raise ValueError("it is not a list of GPUs")
     return _sample([dict(_leaves(gpu)) for gpu in gpus])
 
@@ -74,9 +77,15 @@ def parse_monitor(text: str) -> Sample:
 
 def parse_table(text: str) -> Sample:
     """Parse the table that `amd-smi` prints without options. It has two rows for each GPU."""
-    upper = rf"\| *(?P<bdf>[0-9a-f:]+\.\d) +(?P<name>[^|]*?) *\| *(?:{_VALUE})(?: %)? +(?P<gpu_temp>{_VALUE})(?: °C)? +(?P<double_ecc>\S+)"
+    upper = (
+        rf"\| *(?P<bdf>[0-9a-f:]+\.\d) +(?P<name>[^|]*?) *\| *(?:{_VALUE})(?: %)? "
+        rf"+(?P<gpu_temp>{_VALUE})(?: °C)? +(?P<double_ecc>\S+)"
+    )
     power = rf" +(?P<power>{_VALUE})(?:/(?P<pwr_cap>{_VALUE}) W)? *\|"
-    lower = rf"\s*\| *(?P<gpu>\d+) [^|]*\| *(?P<gfx_util>{_VALUE})[^|]*?(?:(?P<vram_used>\d+)/(?P<vram_total>\d+) MB)? *\|"
+    lower = (
+        rf"\s*\| *(?P<gpu>\d+) [^|]*\| *(?P<gfx_util>{_VALUE})[^|"
+        r"]*?(?:(?P<vram_used>\d+)/(?P<vram_total>\d+) MB)? *\|"
+    )
     gpus = [match.groupdict("N/A") for match in re.finditer(upper + power + lower, text)]
     if len(gpus) != len(re.findall(r"\| *[0-9a-f]{4}:[0-9a-f:]+\.\d ", text)):
         raise ValueError("a GPU's rows are incomplete")
@@ -96,17 +105,33 @@ def _leaves(fields: dict[str, object], prefix: str = "") -> Iterator[tuple[str, 
 def _sample(gpus: list[dict[str, str]]) -> Sample:
     sample = Sample()
     for fields in gpus:
-        device = Device(f"gpu{fields['gpu']}", "gpu", SOURCE, fields.get("name"), pci=pci_address(fields.get("bdf", "")))
+        device = Device(
+            f"gpu{fields['gpu']}",
+            "gpu",
+            SOURCE,
+            fields.get("name"),
+            pci=pci_address(fields.get("bdf", "")),
+        )
         for indicator, paths in FIELDS.items():
             for path in filter(fields.__contains__, paths):
                 device.put(indicator, _UNIT.sub("", fields[path]))
-        blocks = [value for path, value in fields.items() if re.fullmatch(r"ecc_blocks/\w+/uncorrectable_count", path)]
+        blocks = [
+            value
+            for path, value in fields.items()
+            if re.fullmatch(r"ecc_blocks/\w+/uncorrectable_count", path)
+        ]
         device.put_sum("ecc_uncorrected", blocks)
         for indicator, section in (("retirement_pending", "pending"), ("remap_failed", "un_res")):
-            if pages := [f"{path} {value}" for path, value in fields.items() if path.partition("/")[0] == section]:
+            if pages := [
+                f"{path} {value}"
+                for path, value in fields.items()
+                if path.partition("/")[0] == section
+            ]:
                 device.put(indicator, any("page_address" in page for page in pages))
         if re.fullmatch(r"[1-9]\d*", fields.get("ecc/total_deferred_count", "")):
-            sample.events.append(Event("amdgpu", device.id, "suspect", "GPU memory holds poisoned data", DIAGNOSE))
+            sample.events.append(
+                Event("amdgpu", device.id, "suspect", "GPU memory holds poisoned data", DIAGNOSE)
+            )
         if re.search("STATUS_(ERROR|MULTIPLE)", fields.get("xgmi_err", "")):
             sample.events.append(Event("amdgpu", device.id, "suspect", "XGMI link error", DIAGNOSE))
         sample.devices.append(device)

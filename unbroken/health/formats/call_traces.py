@@ -1,4 +1,7 @@
-"""Find the driver in which a task hangs or the kernel crashed. Only the call trace after the kernel's complaint names it."""
+"""Find the driver in which a task hangs or the kernel crashed.
+
+Only the call trace after the kernel's complaint names it.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +12,15 @@ from unbroken.health.records import Event
 MAX_TRACE_LINES = 150
 
 _BOUNDARY = re.compile(
-    r"(?P<hang>blocked (?:in I/O wait )?for more than \d+ sec|soft lockup - CPU|hard LOCKUP|detected (?:expedited )?stall| state:D )"
-    r"|(?P<crash>BUG: (?:kernel NULL|unable to handle)|kernel BUG at|general protection fault[:,]|Unable to handle kernel)"
-    r"|</TASK>|---\[ end trace|WARNING: CPU|invoked oom-killer|page allocation failure"
+    r"(?P<hang>blocked (?:in I/O wait )?for more than \d+ sec|soft lockup - CPU|hard LOCKUP|"
+    r"detected (?:expedited )?stall| state:D )|(?P<crash>BUG: (?:kernel NULL|unable to handle)|"
+    r"kernel BUG at|general protection fault[:,]|Unable to handle kernel)|</TASK>|---\[ end trace|"
+    r"WARNING: CPU|invoked oom-killer|page allocation failure"
 )
-_DRIVERS = r"nvidia\w*|nv_peer_mem|gdrdrv|amd(?:gpu|kfd|ttm|_sched)|drv_\w+|ascend\w*|mlx[45]_\w+|ib_(?:core|uverbs)|efa|bnxt_re"
+_DRIVERS = (
+    r"nvidia\w*|nv_peer_mem|gdrdrv|amd(?:gpu|kfd|ttm|_sched)|drv_\w+|ascend\w*|mlx[45]_\w+|"
+    r"ib_(?:core|uverbs)|efa|bnxt_re"
+)
 _FRAME = re.compile(rf"(?P<guess>\? )?[\w.]+\+0x[0-9a-f]+/0x[0-9a-f]+ \[(?P<driver>{_DRIVERS})[] ]")
 _REMEDY = "Check that the devices still answer. If they do not, drain and reboot the node."
 
@@ -26,7 +33,9 @@ class CallTraces:
         self._lines_left = 0
 
     def parse_line(self, line: str) -> Event | None:
-        """Return an event for the first frame of a trace that is in the driver of an accelerator or a network adapter."""
+        """Return an event for the first frame of a trace that is in the driver of an accelerator or
+        a network adapter.
+        """
         if boundary := _BOUNDARY.search(line):
             self._problem = boundary.lastgroup
             self._lines_left = MAX_TRACE_LINES
@@ -39,4 +48,6 @@ class CallTraces:
             return None
         what = "a task hangs" if self._problem == "hang" else "the kernel crashed"
         self._problem = None
-        return Event("driver", "host", "suspect", f"{what} in the {frame['driver']} driver", _REMEDY)
+        return Event(
+            "driver", "host", "suspect", f"{what} in the {frame['driver']} driver", _REMEDY
+        )

@@ -1,4 +1,6 @@
-"""Parse a scrape of NVIDIA's DCGM exporter, with the field names from before and after version 4.9."""
+"""Parse a scrape of NVIDIA's DCGM exporter, with the field names from before and after
+version 4.9.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,11 @@ FIELDS = {
     "mem_temp_c": ("MEMORY_TEMP", "MEMORY_TEMP_CELSIUS"),
     "slowdown_temp_c": ("SLOWDOWN_TEMP",),
     "power_w": ("POWER_USAGE", "BOARD_POWER_WATTS"),
-    "power_limit_w": ("ENFORCED_POWER_LIMIT", "POWER_MGMT_LIMIT", "BOARD_POWER_LIMIT_ENFORCED_WATTS"),
+    "power_limit_w": (
+        "ENFORCED_POWER_LIMIT",
+        "POWER_MGMT_LIMIT",
+        "BOARD_POWER_LIMIT_ENFORCED_WATTS",
+    ),
     "util_pct": ("GPU_UTIL", "GPU_UTIL_RATIO"),
     "fan_pct": ("FAN_SPEED",),
     "mem_used_mib": ("FB_USED", "FB_USED_BYTES"),
@@ -32,7 +38,11 @@ FIELDS = {
     "remap_pending": ("ROW_REMAP_PENDING",),
     "remap_failed": ("ROW_REMAP_FAILURE", "ROW_REMAP_FAILED"),
     "retirement_pending": ("RETIRED_PENDING", "PAGE_RETIRED_PENDING"),
-    "nvlink_replays": ("NVLINK_REPLAY_ERROR_COUNT_TOTAL", "NVLINK_REPLAY_TOTAL", "NVLINK_ERROR_DL_REPLAY"),
+    "nvlink_replays": (
+        "NVLINK_REPLAY_ERROR_COUNT_TOTAL",
+        "NVLINK_REPLAY_TOTAL",
+        "NVLINK_ERROR_DL_REPLAY",
+    ),
     "nvlink_recoveries": (
         *("NVLINK_RECOVERY_ERROR_COUNT_TOTAL", "NVLINK_RECOVERY_TOTAL", "NVLINK_ERROR_DL_RECOVERY"),
         *("NVLINK_COUNT_LINK_RECOVERY_EVENTS", "NVLINK_RECOVERY_EVENT_TOTAL"),
@@ -42,7 +52,9 @@ FIELDS = {
 }
 SUMMED = {
     "retired_pages": re.compile("(PAGE_)?RETIRED_[SD]BE(_TOTAL)?"),
-    "nvlink_crc_errors": re.compile(r"NVLINK_(CRC_\w+_TOTAL|ERROR_DL_CRC|COUNT_RX_ERRORS|RX_ERROR_TOTAL)"),
+    "nvlink_crc_errors": re.compile(
+        r"NVLINK_(CRC_\w+_TOTAL|ERROR_DL_CRC|COUNT_RX_ERRORS|RX_ERROR_TOTAL)"
+    ),
 }
 SCALES = {"HERTZ": 1e-6, "BYTES": 1 / MIB, "RATIO": 100}
 
@@ -62,7 +74,9 @@ def parse(text: str) -> Sample:
         labels = {name.lower(): value for name, value in _LABEL.findall(series[2] or "")}
         if index := labels.get("gpu") or labels.get("uuid"):
             field = series[1].removeprefix("DCGM_FI_DEV_")
-            gpus.setdefault((labels.get("hostname", ""), index), []).append((field, labels, float(series[3])))
+            gpus.setdefault((labels.get("hostname", ""), index), []).append(
+                (field, labels, float(series[3]))
+            )
     sample = Sample()
     has_many_hosts = len({host for host, _ in gpus}) > 1
     for (host, index), metrics in gpus.items():
@@ -73,11 +87,22 @@ def parse(text: str) -> Sample:
 def _add_gpu(sample: Sample, name: str, metrics: list[tuple[str, dict[str, str], float]]) -> None:
     labels = metrics[0][1]
     driver = labels.get("dcgm_fi_driver_version") or labels.get("dcgm_fi_system_driver_version")
-    device = Device(name, "gpu", SOURCE, labels.get("modelname"), labels.get("uuid"), pci_address(labels.get("pci_bus_id", "")), driver)
-    fields: dict[str, dict[str, str]] = {}  # field -> MIG instance, or "" for the whole GPU -> reading
+    device = Device(
+        name,
+        "gpu",
+        SOURCE,
+        labels.get("modelname"),
+        labels.get("uuid"),
+        pci_address(labels.get("pci_bus_id", "")),
+        driver,
+    )
+    # Field -> MIG instance, or "" for the whole GPU -> reading.
+    fields: dict[str, dict[str, str]] = {}
     xids = set()
     for field, labels, value in metrics:
-        fields.setdefault(field, {})[labels.get("gpu_i_id", "")] = "blank" if _is_blank(value) else str(value)
+        fields.setdefault(field, {})[labels.get("gpu_i_id", "")] = (
+            "blank" if _is_blank(value) else str(value)
+        )
         if _is_blank(value):
             continue
         if field in ("XID_ERRORS", "XID_ERROR"):
@@ -90,9 +115,16 @@ def _add_gpu(sample: Sample, name: str, metrics: list[tuple[str, dict[str, str],
         for field in filter(fields.__contains__, names):
             readings = [fields[field][""]] if "" in fields[field] else list(fields[field].values())
             is_per_instance = field.startswith("FB_") and "blank" not in readings
-            device.put(indicator, sum(map(float, readings)) if is_per_instance else readings[0], SCALES.get(field.rpartition("_")[2], 1))
+            device.put(
+                indicator,
+                sum(map(float, readings)) if is_per_instance else readings[0],
+                SCALES.get(field.rpartition("_")[2], 1),
+            )
     for indicator, pattern in SUMMED.items():
-        device.put_sum(indicator, [next(iter(fields[field].values())) for field in fields if pattern.fullmatch(field)])
+        device.put_sum(
+            indicator,
+            [next(iter(fields[field].values())) for field in fields if pattern.fullmatch(field)],
+        )
     sample.devices.append(device)
     sample.events += [xid_event(name, code) for code in sorted(xids - {0})]
 
@@ -104,7 +136,8 @@ def _put_state(device: Device, field: str, value: int) -> None:
         device.put("reset_required", value != 0)
     elif field == "FABRIC_HEALTH_MASK":
         device.put_fabric_health(value)
-    elif field == "FABRIC_MANAGER_STATUS" and 1 <= value <= 4:  # not started, in progress, success, failure
+    elif field == "FABRIC_MANAGER_STATUS" and 1 <= value <= 4:
+        # Not started, in progress, success, failure.
         device.put("fabric_pending", value <= 2)
         device.put("fabric_failed", value == 4)
 

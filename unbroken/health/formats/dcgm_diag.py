@@ -9,7 +9,9 @@ import msgspec
 from unbroken.health.records import MAX_MESSAGE_CHARS, Event, Sample, Verdict
 
 RESULT_ROW = r"^ *\|[^|]*\| *(GPU ?\d+: )?(Pass|Fail|Warn|Skip)\b[^|]*\| *$"
-_SETUP_TESTS = re.compile("(?i)software|denylist|blacklist|librar|permissions|environment|processes|inforom|fabric")
+_SETUP_TESTS = re.compile(
+    "(?i)software|denylist|blacklist|librar|permissions|environment|processes|inforom|fabric"
+)
 """These fail if the node is set up wrongly, which need not be a fault of the hardware."""
 
 
@@ -55,19 +57,32 @@ def parse_table(text: str) -> Sample:
 def parse_json(text: str) -> Sample:
     """Parse `dcgmi diag -j`."""
     document = msgspec.json.decode(text, type=dict[str, object])
-    reports = [msgspec.convert(value, _Report) for value in document.values() if isinstance(value, dict)]
+    reports = [
+        msgspec.convert(value, _Report) for value in document.values() if isinstance(value, dict)
+    ]
     results = []
-    for test in (test for report in reports for category in report.test_categories for test in category.tests):
+    for test in (
+        test for report in reports for category in report.test_categories for test in category.tests
+    ):
         for result in filter(None, [*test.results, test.test_summary]):
-            gpus = " ".join(str(one) for one in (result.gpu_id, result.gpu_ids, result.entity_id) if one is not None)
+            gpus = " ".join(
+                str(one)
+                for one in (result.gpu_id, result.gpu_ids, result.entity_id)
+                if one is not None
+            )
             warnings = [result.warnings] if isinstance(result.warnings, str) else result.warnings
-            detail = " ".join(one if isinstance(one, str) else str(one.get("warning", "")) for one in warnings)
+            detail = " ".join(
+                one if isinstance(one, str) else str(one.get("warning", "")) for one in warnings
+            )
             results.append((test.name, result.status.capitalize(), gpus, detail))
     return _sample(results)
 
 
 def _sample(results: list[tuple[str, str, str, str]]) -> Sample:
-    """Turn (test, status, GPU numbers, warning) into events. A result for the whole node counts unless one names the GPUs."""
+    """Turn (test, status, GPU numbers, warning) into events.
+
+    A result for the whole node counts unless one names the GPUs.
+    """
     if all(status == "Skip" for _, status, _, _ in results):
         raise ValueError("no test has run")
     sample = Sample(covers={"accelerators"})
@@ -81,7 +96,10 @@ def _sample(results: list[tuple[str, str, str, str]]) -> Sample:
         summary = f"dcgmi diag: {test} {'failed' if status == 'Fail' else 'gave a warning'}"
         message = " ".join(warning.split())[:MAX_MESSAGE_CHARS] or None
         remedy = "Follow the warning that dcgmi printed, then run the test again."
-        sample.events += [Event("diag", device, _severity(test, status), summary, remedy, message=message) for device in devices]
+        sample.events += [
+            Event("diag", device, _severity(test, status), summary, remedy, message=message)
+            for device in devices
+        ]
     return sample
 
 

@@ -1,4 +1,7 @@
-"""Recognize which tools wrote a saved file, and parse it. One file may hold the output of several."""
+"""Recognize which tools wrote a saved file, and parse it.
+
+One file may hold the output of several.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,19 @@ import textwrap
 from collections.abc import Callable
 from typing import NamedTuple
 
-from unbroken.health.formats import amd_smi, dcgm, dcgm_diag, ibstat, kernel_log, npu_smi, nvidia_smi, nvidia_table, rocm_smi, sel, smartctl
+from unbroken.health.formats import (
+    amd_smi,
+    dcgm,
+    dcgm_diag,
+    ibstat,
+    kernel_log,
+    npu_smi,
+    nvidia_smi,
+    nvidia_table,
+    rocm_smi,
+    sel,
+    smartctl,
+)
 from unbroken.health.formats.text import read_text
 from unbroken.health.predictor import Predictor
 from unbroken.health.records import MAX_MESSAGE_CHARS, MIB, Event, Sample, fold, merge
@@ -19,7 +34,11 @@ MAX_REPORTS = 256
 
 
 class Format(NamedTuple):
-    """A tool's output. A line that matches `start` always begins a report, and one that matches `inside` unless it continues one."""
+    """A tool's output.
+
+    A line that matches `start` always begins a report, and one that matches `inside` unless it
+    continues one.
+    """
 
     name: str
     parse: Callable[[str], Sample]
@@ -31,45 +50,88 @@ def _cell(pattern: str) -> str:
     return rf'(?:^|[,;\t|]) *"?(?i:{pattern})"? *(?:[,;\t|]|$)'
 
 
-_QUERY_FIELD = r"(\w+\.)?(temperature|power|memory|utilization|clocks\w*|ecc|remapped_rows|retired_pages|fabric|pcie)\.[\w.]+( ?\[[^]]*\])?"
-XID_TABLE = Format("Xid table", kernel_log.parse_xid_table, f"^(?=.*{_cell('node')}).*{_cell('xid')}")
+_QUERY_FIELD = (
+    r"(\w+\.)?(temperature|power|memory|utilization|clocks\w*|ecc|remapped_rows|retired_pages|"
+    r"fabric|pcie)\.[\w.]+( ?\[[^]]*\])?"
+)
+XID_TABLE = Format(
+    "Xid table", kernel_log.parse_xid_table, f"^(?=.*{_cell('node')}).*{_cell('xid')}"
+)
 TEXT_FORMATS = (
     Format("nvidia-smi", nvidia_table.parse, nvidia_table.FIRST_ROW, r"^ *\| NVIDIA-SMI \d"),
     Format("nvidia-smi -q -x", nvidia_smi.parse_xml, "<nvidia_smi_log", "<!DOCTYPE nvidia_smi_log"),
-    Format("nvidia-smi -q", nvidia_smi.parse_text, f"^Attached GPUs|{nvidia_smi.GPU_LINE}|{nvidia_smi.SECTION_LINE}", "=NVSMI LOG="),
+    Format(
+        "nvidia-smi -q",
+        nvidia_smi.parse_text,
+        f"^Attached GPUs|{nvidia_smi.GPU_LINE}|{nvidia_smi.SECTION_LINE}",
+        "=NVSMI LOG=",
+    ),
     Format("nvidia-smi nvlink -s", nvidia_smi.parse_nvlink, r"^GPU \d+: .*\(UUID: "),
     Format("DCGM exporter", dcgm.parse, "^ *(# HELP )?DCGM_(FI|EXP)_"),
-    Format("dcgmi diag", dcgm_diag.parse_table, dcgm_diag.RESULT_ROW, r"^ *\| *Diagnostic +\| *Result"),
+    Format(
+        "dcgmi diag", dcgm_diag.parse_table, dcgm_diag.RESULT_ROW, r"^ *\| *Diagnostic +\| *Result"
+    ),
     Format("amd-smi", amd_smi.parse_table, r"^ *\| *BDF +GPU-Name", r"^ *\| AMD-SMI \d"),
     Format("amd-smi metric", amd_smi.parse_text, r"^GPU: \d+ *$"),
     Format("amd-smi monitor", amd_smi.parse_monitor, r"^ *GPU +(XCP +)?(POWER|GPU_T|SINGLE_ECC)"),
     Format("npu-smi info", npu_smi.parse, r"\| *NPU\s+Name", r"\| *npu-smi "),
     Format("ibstat", ibstat.parse, "^ *CA:? '"),
     Format("ipmitool sel", sel.parse, sel.ROW),
-    Format("nvidia-smi --format=csv", nvidia_smi.parse_csv, _cell(f"{_QUERY_FIELD}|gpu_recovery_action")),
+    Format(
+        "nvidia-smi --format=csv",
+        nvidia_smi.parse_csv,
+        _cell(f"{_QUERY_FIELD}|gpu_recovery_action"),
+    ),
     XID_TABLE,
 )
 JSON_FORMATS = (
     Format("rocm-smi --json", rocm_smi.parse, r'"card\d+"\s*:'),
     Format("smartctl -j", smartctl.parse, r'"(smartctl|json_format_version|smart_status)"\s*:'),
     Format("dcgmi diag -j", dcgm_diag.parse_json, r'"test_categories"\s*:'),
-    Format("amd-smi metric --json", amd_smi.parse_json, r'"gpu"\s*:\s*\d+,\s*"(usage|power|clock|temperature|pcie|ecc|xgmi_err|retired)'),
+    Format(
+        "amd-smi metric --json",
+        amd_smi.parse_json,
+        r'"gpu"\s*:\s*\d+,\s*"(usage|power|clock|temperature|pcie|ecc|xgmi_err|retired)',
+    ),
 )
 UNSUPPORTED = {
     "mlxlink": (r"^Operational Info|^Troubleshooting Info", "Save the output of ibstat instead."),
-    "ibstatus, ibv_devinfo or rdma": (r"^Infiniband device '|^hca_id:|^link \w+/\d+ .*state ", "Save the output of ibstat instead."),
-    "NCCL": (r"NCCL (INFO|WARN)|ProcessGroupNCCL|nccl\w+Error", "Save the output of dmesg, nvidia-smi -q and ibstat from its nodes."),
-    "rocm-smi": (r"= ROCm System Management Interface =", "Save the output of amd-smi metric, or of rocm-smi --showallinfo --json."),
-    "smartctl": (r"^=== START OF .*SECTION|^Smart Log for NVME", "Save the output of smartctl -j -a instead."),
+    "ibstatus, ibv_devinfo or rdma": (
+        r"^Infiniband device '|^hca_id:|^link \w+/\d+ .*state ",
+        "Save the output of ibstat instead.",
+    ),
+    "NCCL": (
+        r"NCCL (INFO|WARN)|ProcessGroupNCCL|nccl\w+Error",
+        "Save the output of dmesg, nvidia-smi -q and ibstat from its nodes.",
+    ),
+    "rocm-smi": (
+        r"= ROCm System Management Interface =",
+        "Save the output of amd-smi metric, or of rocm-smi --showallinfo --json.",
+    ),
+    "smartctl": (
+        r"^=== START OF .*SECTION|^Smart Log for NVME",
+        "Save the output of smartctl -j -a instead.",
+    ),
     "dcgmi health": (r"Health Monitor Report", "Save the output of dcgmi diag -r 1 instead."),
-    "ipmitool sensor or ipmi-sel": (r"\| *degrees C +\||^ID +\| Date +\| Time", "Save the output of ipmitool sel elist instead."),
-    "sacctmgr": (r"NodeName[ |]+Time ?Start", "Pass the output of sacctmgr -P show events to unbroken simulate --trace."),
+    "ipmitool sensor or ipmi-sel": (
+        r"\| *degrees C +\||^ID +\| Date +\| Time",
+        "Save the output of ipmitool sel elist instead.",
+    ),
+    "sacctmgr": (
+        r"NodeName[ |]+Time ?Start",
+        "Pass the output of sacctmgr -P show events to unbroken simulate --trace.",
+    ),
 }
 """Tools whose output is not read: how to recognize it, and what to run instead."""
 
 _ANY_TEXT_FORMAT = re.compile("|".join(f"{one.start}|{one.inside}" for one in TEXT_FORMATS))
-_COMMANDS = "nvidia-smi|dmesg|journalctl|ibstat|amd-smi|rocm-smi|npu-smi|dcgmi|smartctl|ipmitool|curl|cat"
-_PROMPT = re.compile(rf"^(\$ |```|(\(\S+\) )?\[?[\w.-]+@[\w.-]+[^$#,]{{0,200}}[$#]( |$)|([#>+%] *)?(sudo )?({_COMMANDS})( |$))")
+_COMMANDS = (
+    "nvidia-smi|dmesg|journalctl|ibstat|amd-smi|rocm-smi|npu-smi|dcgmi|smartctl|ipmitool|curl|cat"
+)
+_PROMPT = re.compile(
+    r"^(\$ |```|(\(\S+\) )?\[?[\w.-]+@[\w.-]+[^$#,]{0,200}[$#]( |$)|([#>+%] *)?(sudo "
+    rf")?({_COMMANDS})( |$))"
+)
 _ALARMING = re.compile(r"(?i)\b(error|fail|fault|fatal|critical|uncorrect|timed? ?out)")
 
 Part = tuple[Format, list[str]]
@@ -98,13 +160,20 @@ def parse(text: str) -> Sample:
     json_parts, rest = _split_json(text)
     text_parts, log = _split_text(rest)
     parts = [*text_parts, *json_parts]
-    unsupported = {tool: advice for tool, (signature, advice) in UNSUPPORTED.items() if re.search(signature, rest, re.M)}
+    unsupported = {
+        tool: advice
+        for tool, (signature, advice) in UNSUPPORTED.items()
+        if re.search(signature, rest, re.M)
+    }
     if not parts and not log.events and not log.covers:
         raise ValueError(_unknown_format(unsupported))
 
     samples, errors = [log], {}
     if kernel_log.ends_inside_xid(text):
-        errors["kernel log"] = "truncated kernel log: the last line ends inside an Xid message. Save the complete output again."
+        errors["kernel log"] = (
+            "truncated kernel log: the last line ends inside an Xid message. Save the complete "
+            "output again."
+        )
     for form, lines in parts[-MAX_REPORTS:]:
         try:
             samples.append(_parse_part(form, "\n".join(lines).strip(" \n")))
@@ -114,9 +183,13 @@ def parse(text: str) -> Sample:
     # A damaged part must not hide a fault in another, nor pass for healthy.
     if errors and (len(parts) + bool(log.events) < 2 or not Predictor().assess(0, sample)):
         raise ValueError(next(iter(errors.values())))
-    sample.unavailable |= errors | {tool: f"its output is not read. {advice}" for tool, advice in unsupported.items()}
+    sample.unavailable |= errors | {
+        tool: f"its output is not read. {advice}" for tool, advice in unsupported.items()
+    }
     if len(parts) > MAX_REPORTS:
-        sample.unavailable["earlier reports"] = f"only the last {MAX_REPORTS} of {len(parts)} reports were read"
+        sample.unavailable["earlier reports"] = (
+            f"only the last {MAX_REPORTS} of {len(parts)} reports were read"
+        )
     return sample
 
 
@@ -124,9 +197,18 @@ def _parse_part(form: Format, text: str) -> Sample:
     try:
         sample = form.parse(text)
     except (ValueError, RecursionError) as error:
-        raise ValueError(f"truncated or invalid {form.name} output: {error}. Save the complete output again.") from None
-    if not sample.events and not sample.covers and not any(one.values or one.missing for one in sample.devices):
-        raise ValueError(f"this {form.name} output has no readings and may be truncated. Save the complete output again.")
+        raise ValueError(
+            f"truncated or invalid {form.name} output: {error}. Save the complete output again."
+        ) from None
+    if (
+        not sample.events
+        and not sample.covers
+        and not any(one.values or one.missing for one in sample.devices)
+    ):
+        raise ValueError(
+            f"this {form.name} output has no readings and may be truncated. Save the complete "
+            "output again."
+        )
     return sample
 
 
@@ -145,7 +227,9 @@ def _split_json(text: str) -> tuple[list[Part], str]:
         form = next((one for one in JSON_FORMATS if re.search(one.inside, document)), None)
         if form is not None:
             parts.append((form, [document]))
-        if end < 0:  # where a broken document ends is unknown, so all that follows is still searched for other output
+        # Where a broken document ends is unknown, so all that follows is still searched for other
+        # output.
+        if end < 0:
             break
         rest.append(text[position : start if form else end])
         position = end
@@ -153,7 +237,10 @@ def _split_json(text: str) -> tuple[list[Part], str]:
 
 
 def _split_text(text: str) -> tuple[list[Part], Sample]:
-    """Return the reports in a text, and what its log lines say. A report lasts until a shell prompt or the next report."""
+    """Return the reports in a text, and what its log lines say.
+
+    A report lasts until a shell prompt or the next report.
+    """
     parts: list[Part] = []
     events: list[Event] = []
     log, parser = Sample(), kernel_log.LogParser()
@@ -163,7 +250,8 @@ def _split_text(text: str) -> tuple[list[Part], Sample]:
         if _PROMPT.match(head):
             current = None
             continue
-        is_row = current is XID_TABLE and re.match(r"[^[]*[,;\t|].*NVRM", head)  # the table may quote each message
+        # The table may quote each message.
+        is_row = current is XID_TABLE and re.match(r"[^[]*[,;\t|].*NVRM", head)
         if not is_row:
             is_log_line, event = kernel_log.is_log_line(head), parser.parse_line(head)
             if is_log_line:
@@ -178,7 +266,10 @@ def _split_text(text: str) -> tuple[list[Part], Sample]:
         if current is not None:
             parts[-1][1].append(line)
         elif _ALARMING.search(head):
-            log.unavailable.setdefault("other lines", f"their format is unknown; the first is {head.strip()[:MAX_MESSAGE_CHARS]!r}")
+            log.unavailable.setdefault(
+                "other lines",
+                f"their format is unknown; the first is {head.strip()[:MAX_MESSAGE_CHARS]!r}",
+            )
     log.events = fold(events)
     return parts, log
 

@@ -20,12 +20,22 @@ def parse(text: str) -> Sample:
             state, rate = _field(body, "State"), _field(body, "Rate")
             if not state or not rate or "Port GUID" not in body:
                 raise ValueError(f"adapter {name} is incomplete")
-            device = Device(f"{name}:{number}", "infiniband", "ibstat", _field(head, "CA type") or None)
+            device = Device(
+                f"{name}:{number}", "infiniband", "ibstat", _field(head, "CA type") or None
+            )
             device.put("link_up", state == "Active")
             device.put("link_rate_gbps", rate)
             is_ethernet = _field(body, "Link layer") == "Ethernet"
             is_disabled = _field(body, "Physical state") == "Disabled"
-            ports.append(Port(device, is_ethernet, is_disabled, _field(head, "System image GUID"), _field(body, "SM lid")))
+            ports.append(
+                Port(
+                    device,
+                    is_ethernet,
+                    is_disabled,
+                    _field(head, "System image GUID"),
+                    _field(body, "SM lid"),
+                )
+            )
     return Sample(classify(ports))
 
 

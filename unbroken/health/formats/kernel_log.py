@@ -1,4 +1,6 @@
-"""Find hardware errors in dmesg, /dev/kmsg, syslog, journalctl and Fabric Manager output, and in the complaints of vendor tools."""
+"""Find hardware errors in dmesg, /dev/kmsg, syslog, journalctl and Fabric Manager output, and in
+the complaints of vendor tools.
+"""
 
 from __future__ import annotations
 
@@ -19,33 +21,58 @@ MAX_LINE_CHARS = 2048
 
 _ADDRESS = r"\b[0-9a-fA-F]{4,8}:[0-9a-fA-F]{2}:[0-9a-fA-F]{2}\.\d"
 _BRACKETED_TIME = (
-    r"[-+ ]*\d+\.\d+(?: *<[ \d.]+>)?|<[ \d.]+>"  # seconds since boot, and the differences of dmesg -d and -H
+    # Seconds since boot, and the differences of dmesg -d and -H.
+    r"[-+ ]*\d+\.\d+(?: *<[ \d.]+>)?|<[ \d.]+>"
     r"|[^\W\d]+\.? ?\d+ \d\d:\d\d|\d+月 ?\d+ \d\d:\d\d"  # dmesg -H
     r"|[^\W\d][^]]{3,20} \d\d:\d\d:\d\d \d{4}"  # dmesg -T, in any language
 )
 _LOG_LINE = re.compile(
-    rf"(?:^|[\s:>])\[(?:{_BRACKETED_TIME})\]|^\d+,\d+,\d+,[-c+][,;]|^kern +:|^[\d-]{{10}}T[\d:]{{8}},\d{{6}}[-+]"
-    rf"| kernel: |NVRM: |SXid \(|\] \[tid \d+\]|^(?:<\d+>)?[\w-]+ {_ADDRESS}: |^Linux version \d|\"(?:msg|MESSAGE)\" ?: "
+    rf"(?:^|[\s:>])\[(?:{_BRACKETED_TIME})\]|^\d+,\d+,\d+,[-c+][,;]|^kern +:|"
+    r"^[\d-]{10}T[\d:]{8},\d{6}[-+]| kernel: |NVRM: |SXid \(|\] \[tid \d+\]|^(?:<\d+>)?[\w-]+ "
+    rf"{_ADDRESS}: |^Linux version \d|\"(?:msg|MESSAGE)\" ?: "
 )
 _STAMP = re.compile(
-    rf"(\d{{4}}-\d\d-\d\d[T ][\d:.,+Z-]+)|^(\w{{3}} +\d+ [\d:]{{8}})|\[({_BRACKETED_TIME}|\w{{3}} \d+ \d{{4}} [\d:]{{8}})\]"
+    rf"(\d{{4}}-\d\d-\d\d[T ][\d:.,+Z-]+)|^(\w{{3}} +\d+ [\d:]{{8}})|\[({_BRACKETED_TIME}|\w{{3}} "
+    r"\d+ \d{4} [\d:]{8})\]"
 )
 _KMSG = re.compile(r"\d+,\d+,(\d+),")
 _XID = re.compile(r"\b(S?Xid) \(([^)]{1,60})\): (\d{1,6})(,.*| .*|$)")
 _FABRIC_MANAGER = re.compile(r"NVSwitch ((?:non-)?fatal) error (\d{1,6})(.*)")
-_REQUESTER = re.compile(r"(?:Request device \[|device=)(?:0x)?([0-9a-f]{2}):(?:0x)?([0-9a-f]{2})\.\d")
+_REQUESTER = re.compile(
+    r"(?:Request device \[|device=)(?:0x)?([0-9a-f]{2}):(?:0x)?([0-9a-f]{2})\.\d"
+)
 """An IOMMU names a device without its PCI domain."""
 
-_DATE_FORMATS = ("%Y-%m-%dT%H:%M:%S", "%Y-%m-%d %H:%M:%S", "%b %d %H:%M:%S", "%a %b %d %H:%M:%S", "%b%d %H:%M", "%b %d %H:%M")
+_DATE_FORMATS = (
+    "%Y-%m-%dT%H:%M:%S",
+    "%Y-%m-%d %H:%M:%S",
+    "%b %d %H:%M:%S",
+    "%a %b %d %H:%M:%S",
+    "%b%d %H:%M",
+    "%b %d %H:%M",
+)
 _NPU = re.compile(r"\b(?:dev|device|phy)_?(?:id)?=(\d+)")
 _BOOT_RECORD = re.compile(r"(?<!\})\[Hardware Error\]: *(event severity|Error \d+, type): fatal")
-"""The kernel numbers the firmware's reports of this boot, as in "{1}[Hardware Error]", but not those of the previous one."""
+"""The kernel numbers the firmware's reports of this boot, as in "{1}[Hardware Error]", but not
+those of the previous one.
+"""
 
 _HARDWARE_ERROR = re.compile(r"(?i)\b(hardware|hw) (error|failure|fault)")
-_SEVERE = re.compile(r"(?i)\b(uncorrect(able|ed)|unrecoverable|(double|multi).bit|parity error|ecc error)")
+_SEVERE = re.compile(
+    r"(?i)\b(uncorrect(able|ed)|unrecoverable|(double|multi).bit|parity error|ecc error)"
+)
 _FATAL = re.compile(r"(?i)(?<!non[- ])\bfatal\b(?! reporter)")
-_HARMLESS = re.compile(r"(?i)\b(0|no) (new )?(\w+ )?(uncorrect|hardware err)|errors?[:=] *0\b|error source|bluetooth")
-_KEYWORDS = re.compile("|".join(["Xid|NVSwitch|(?i:error|fa[iu]l|fatal|unco|unre|.bit)", *(source.marker.pattern for source in SOURCES)]))
+_HARMLESS = re.compile(
+    r"(?i)\b(0|no) (new )?(\w+ )?(uncorrect|hardware err)|errors?[:=] *0\b|error source|bluetooth"
+)
+_KEYWORDS = re.compile(
+    "|".join(
+        [
+            "Xid|NVSwitch|(?i:error|fa[iu]l|fatal|unco|unre|.bit)",
+            *(source.marker.pattern for source in SOURCES),
+        ]
+    )
+)
 
 
 def is_log_line(line: str) -> bool:
@@ -93,7 +120,9 @@ class LogParser:
         if "Error records from previous boot" in line:
             self._has_boot_records = True
         if self._has_boot_records and _BOOT_RECORD.search(line):
-            return Event("mce", "host", "suspect", "fatal hardware error before the last reboot", BMC)
+            return Event(
+                "mce", "host", "suspect", "fatal hardware error before the last reboot", BMC
+            )
         device = _device(line)
         # The driver spreads one message over three lines, and names the GPU in the first.
         if "NVRM: The NVIDIA GPU" in line:
@@ -115,14 +144,18 @@ def ends_inside_xid(text: str) -> bool:
 
 
 def parse_xid_table(text: str) -> Sample:
-    """Parse a fleet's Xid history: a CSV file with the columns `node` and `xid`, and optionally `gpu` and `time`."""
+    """Parse a fleet's Xid history: a CSV file with the columns `node` and `xid`, and optionally
+    `gpu` and `time`.
+    """
     events = []
     for row in table_rows(text):
         code = to_number(row.get("xid"))
         if not row.get("node") or code is None or code % 1:
             raise ValueError(f"each row needs a node and a whole number as xid, but one is {row}")
         gpu = to_number(row.get("gpu"))  # pandas writes 3.0 in a column with gaps
-        event = xid_event(f"{row['node']}/gpu{row.get('gpu', '') if gpu is None else gpu}", int(code))
+        event = xid_event(
+            f"{row['node']}/gpu{row.get('gpu', '') if gpu is None else gpu}", int(code)
+        )
         event.time = row.get("time")
         events.append(event)
     return Sample(events=fold(event for event in events if event.xid))
@@ -145,7 +178,8 @@ def _seconds(line: str) -> float:
 def _device(line: str) -> str:
     if requester := _REQUESTER.search(line):
         return pci_address(f"0000:{requester[1]}:{requester[2]}.0") or "host"
-    # A PCIe port reports errors that it "received from" a device, so the last address is the one at fault.
+    # A PCIe port reports errors that it "received from" a device, so the last address is the one at
+    # fault.
     if addresses := re.findall(_ADDRESS, line):
         return pci_address(addresses[-1]) or "host"
     if "[ascend]" in line and (npu := _NPU.search(line)):
@@ -154,11 +188,18 @@ def _device(line: str) -> str:
 
 
 def _known_error(line: str, device: str) -> Event | None:
-    rules = ((source.kind, rule) for source in SOURCES if source.marker.search(line) for rule in source.rules)
+    rules = (
+        (source.kind, rule)
+        for source in SOURCES
+        if source.marker.search(line)
+        for rule in source.rules
+    )
     for kind, rule in rules:
         if match := re.search(rule.pattern, line):
             captured = match.groupdict()
-            event = Event(kind, captured.get("device") or device, rule.severity, rule.summary, rule.remedy)
+            event = Event(
+                kind, captured.get("device") or device, rule.severity, rule.summary, rule.remedy
+            )
             if "errors" in captured:
                 event.corrected = int(captured["errors"][:15] or 1)
             return event
@@ -166,10 +207,19 @@ def _known_error(line: str, device: str) -> Event | None:
 
 
 def _unknown_error(line: str, device: str) -> Event | None:
-    """Report a line that no rule knows if it speaks of a hardware error. Words such as "fatal" count only from a device's driver."""
+    """Report a line that no rule knows if it speaks of a hardware error.
+
+    Words such as "fatal" count only from a device's driver.
+    """
     is_from_driver = device != "host" or "NVRM: " in line
     is_severe = _SEVERE.search(line) or (is_from_driver and _FATAL.search(line))
     is_reported = _HARDWARE_ERROR.search(line) or (is_severe and is_log_line(line))
     if not is_reported or _HARMLESS.search(line):
         return None
-    return Event("unknown", device, "suspect", "unrecognized hardware error", "Look the message up in the vendor's documentation.")
+    return Event(
+        "unknown",
+        device,
+        "suspect",
+        "unrecognized hardware error",
+        "Look the message up in the vendor's documentation.",
+    )

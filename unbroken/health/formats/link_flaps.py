@@ -1,4 +1,7 @@
-"""Find network links that keep going down and up in a kernel log. One change is normal, as at boot or when a cable is moved."""
+"""Find network links that keep going down and up in a kernel log.
+
+One change is normal, as at boot or when a cable is moved.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,8 @@ _STATE = r"(?P<state>(?i:up|down|active))\b"
 _CHANGES = (
     re.compile(rf"(?P<port>[\w.-]+: Port:? \d+) Link {_STATE}"),  # the RDMA core
     re.compile(rf"\(slave (?P<port>[\w.-]+)\): link status definitely {_STATE}"),
-    re.compile(rf"link status definitely {_STATE} for interface (?P<port>[\w.-]+)"),  # bonding before Linux 5.3
+    # Bonding before Linux 5.3.
+    re.compile(rf"link status definitely {_STATE} for interface (?P<port>[\w.-]+)"),
     re.compile(rf"\b(?P<port>(?!NIC)[a-z][\w.-]*):? (NIC (\w+ )?)?[Ll]ink (is )?{_STATE}"),
 )
 _NOT_A_CABLE = re.compile(r"SATA|pcie|PCIe|NVRM|[Nn][Vv][Ll]ink|\b(veth|docker|cali|tap|usb|wl)")
@@ -31,7 +35,10 @@ class LinkFlaps:
         self._drops_s: dict[str, deque[float]] = {}
 
     def parse_line(self, line: str, time_s: float) -> Event | None:
-        """Return an event if this line makes a link count as flapping. In a log without times, all drops count."""
+        """Return an event if this line makes a link count as flapping.
+
+        In a log without times, all drops count.
+        """
         match = next(filter(None, (pattern.search(line) for pattern in _CHANGES)), None)
         if match is None or _NOT_A_CABLE.search(line):
             return None
@@ -39,7 +46,8 @@ class LinkFlaps:
         if match["state"].lower() != "down":
             self._down.discard(port)
             return None
-        if port in self._down or len(self._drops_s) > MAX_PORTS:  # the driver and the bond both report one drop
+        # The driver and the bond both report one drop.
+        if port in self._down or len(self._drops_s) > MAX_PORTS:
             return None
         self._down.add(port)
         drops_s = self._drops_s.setdefault(port, deque(maxlen=MIN_DROPS))
@@ -50,4 +58,10 @@ class LinkFlaps:
             return None
         address = re.search(_ADDRESS, line)
         device = pci_address(address[0]) if address else None
-        return Event("network", device or port.partition(":")[0], "suspect", "the link keeps going down", CABLE)
+        return Event(
+            "network",
+            device or port.partition(":")[0],
+            "suspect",
+            "the link keeps going down",
+            CABLE,
+        )

@@ -1,6 +1,7 @@
 """Parse nvidia-smi's XML, text and CSV reports.
 
-All three are flattened to paths such as `temperature/gpu_temp`, so one table covers every layout and driver version.
+All three are flattened to paths such as `temperature/gpu_temp`, so one table covers every layout
+and driver version.
 """
 
 from __future__ import annotations
@@ -14,7 +15,9 @@ from unbroken.health.records import Device, Event, Sample, device_lost, pci_addr
 
 SOURCE = "nvidia-smi"
 GPU_LINE = r"^ *GPU [0-9A-Fa-f]+:[0-9A-Fa-f:.]+ *$"
-SECTION_LINE = r"^\s*(Fabric|ECC Errors|Remapped Rows|Retired Pages|Clocks (Event|Throttle) Reasons) *$"
+SECTION_LINE = (
+    r"^\s*(Fabric|ECC Errors|Remapped Rows|Retired Pages|Clocks (Event|Throttle) Reasons) *$"
+)
 """The headings with which an excerpt of `nvidia-smi -q` may begin."""
 _POWER = "(gpu_)?power_readings"
 _REASON = r"clocks_(event|throttle)_reasons/(hw_slowdown/|clocks_\w+_reason_)?"
@@ -30,7 +33,10 @@ FIELDS = {
         f"{_POWER}/average_power_draw|power/draw/average",
         f"{_POWER}/instant(aneous)?_power_draw|power/draw/instant",
     ],
-    "power_limit_w": [rf"{_POWER}/(\w+/)?(current|enforced)_power_limit|enforced/power/limit", f"{_POWER}/power_limit|power/limit"],
+    "power_limit_w": [
+        rf"{_POWER}/(\w+/)?(current|enforced)_power_limit|enforced/power/limit",
+        f"{_POWER}/power_limit|power/limit",
+    ],
     "util_pct": ["utilization/gpu(_util)?"],
     "fan_pct": ["fan[_/]speed"],
     "mem_used_mib": ["(fb_memory_usage|memory)/used"],
@@ -45,10 +51,16 @@ FIELDS = {
     "throttle_hw_thermal": [f"{_REASON}hw_thermal_slowdown"],
     "throttle_power_brake": [f"{_REASON}hw_power_brake_slowdown"],
     "throttle_hw_slowdown": [f"{_REASON}hw_slowdown"],
-    "ecc_corrected": ["ecc_errors/volatile/([sd]ram_correctable|single_bit/total)|ecc/errors/corrected/volatile/total"],
-    "ecc_uncorrected": [r"ecc_errors/volatile/([sd]ram_uncorrectable\w*|double_bit/total)|ecc/errors/uncorrected/volatile/total"],
+    "ecc_corrected": [
+        "ecc_errors/volatile/([sd]ram_correctable|single_bit/total)|ecc/errors/corrected/volatile/total"
+    ],
+    "ecc_uncorrected": [
+        r"ecc_errors/volatile/([sd]ram_uncorrectable\w*|double_bit/total)|"
+        r"ecc/errors/uncorrected/volatile/total"
+    ],
     "ecc_uncorrected_lifetime": [
-        r"ecc_errors/aggregate/([sd]ram_uncorrectable\w*|double_bit/total)|ecc/errors/uncorrected/aggregate/total"
+        r"ecc_errors/aggregate/([sd]ram_uncorrectable\w*|double_bit/total)|"
+        r"ecc/errors/uncorrected/aggregate/total"
     ],
     "sram_threshold_exceeded": ["ecc.*/sram(_threshold_exceeded|/thresholdexceeded)"],
     "remapped_rows_correctable": ["remapped_rows(/remapped_row_corr|/correctable(_error)?)?"],
@@ -63,7 +75,10 @@ FIELDS = {
 """Path patterns for each indicator, in order of preference."""
 SUMMED = ("ecc_corrected", "ecc_uncorrected", "ecc_uncorrected_lifetime", "retired_pages")
 
-_NOT_APPLICABLE = re.compile(r"(?i)\[?(n/a|not supported|unknown error|err!|gpu (is|req)|insufficient perm|requested func|function not|$)")
+_NOT_APPLICABLE = re.compile(
+    r"(?i)\[?(n/a|not supported|unknown error|err!|gpu (is|req)|insufficient perm|requested func|"
+    r"function not|$)"
+)
 STATES = {
     "reset_required": {
         "gpu_recovery_action": "none",
@@ -72,15 +87,21 @@ STATES = {
     "repair_pending": {"(ecc.*/)?(channel|tpc)_repair_pending": "no"},
     "inforom_corrupted": {"inforom/checksum_validation": "valid"},
     "fabric_pending": {"fabric/state": "completed"},
-    "fabric_failed": {"fabric/status": "(nvml_)?success", "fabric/health/summary": "healthy|limited.*"},
+    "fabric_failed": {
+        "fabric/status": "(nvml_)?success",
+        "fabric/health/summary": "healthy|limited.*",
+    },
     "fabric_degraded": {
         "fabric/health/summary": "(un)?healthy",
         "fabric/health/bandwidth": "full|false",
-        "fabric/health/(route_recovery_in_progress|route_unhealthy|access_timeout_recovery)": "false|no",
+        "fabric/health/(route_recovery_in_progress|route_unhealthy|access_timeout_recovery)": "false|no",  # noqa: E501
         "fabric/health/incorrect_configuration": "none|false|no",
     },
 }
-"""For each flag, the paths that decide it and their good values. Any other value is a fault, because drivers keep adding them."""
+"""For each flag, the paths that decide it and their good values.
+
+Any other value is a fault, because drivers keep adding them.
+"""
 
 
 def parse_xml(text: str) -> Sample:
@@ -94,7 +115,12 @@ def parse_xml(text: str) -> Sample:
     except ElementTree.ParseError as error:
         raise ValueError(str(error)) from None
     header = {child.tag: child.text or "" for child in root}
-    return _sample([header | {"pci/bus_id": gpu.get("id", "")} | dict(_leaves(gpu)) for gpu in root.findall("gpu")])
+    return _sample(
+        [
+            header | {"pci/bus_id": gpu.get("id", "")} | dict(_leaves(gpu))
+            for gpu in root.findall("gpu")
+        ]
+    )
 
 
 def parse_text(text: str) -> Sample:
@@ -104,7 +130,8 @@ def parse_text(text: str) -> Sample:
     parents: list[tuple[int, str]] = []
     is_excerpt = not re.search(GPU_LINE, text, re.M)
     for line in filter(str.strip, text.expandtabs(4).splitlines()):
-        if is_excerpt and re.match(SECTION_LINE, line):  # as grep leaves it: a heading that repeats belongs to the next GPU
+        # As grep leaves it: a heading that repeats belongs to the next GPU.
+        if is_excerpt and re.match(SECTION_LINE, line):
             parents = []
             if not gpus or _path(line) in gpus[-1]:
                 gpus.append({})
@@ -123,8 +150,14 @@ def parse_text(text: str) -> Sample:
 
 
 def parse_csv(text: str) -> Sample:
-    """Parse `nvidia-smi --query-gpu=... --format=csv`. Of several rows for one GPU, the last counts."""
-    rows = [{_path(column): re.sub(r"^(\d+),(\d\d?)\b", r"\1.\2", cell) for column, cell in row.items()} for row in table_rows(text)]
+    """Parse `nvidia-smi --query-gpu=... --format=csv`.
+
+    Of several rows for one GPU, the last counts.
+    """
+    rows = [
+        {_path(column): re.sub(r"^(\d+),(\d\d?)\b", r"\1.\2", cell) for column, cell in row.items()}
+        for row in table_rows(text)
+    ]
     for row in rows:  # guard against what a spreadsheet adds
         if "index" in row:
             row["index"] = row["index"].removesuffix(".0")
@@ -132,14 +165,19 @@ def parse_csv(text: str) -> Sample:
             raise ValueError(f"{row['index']!r} is not a GPU index")
         if grouped := [cell for cell in row.values() if re.fullmatch(r"\d{1,3}[.,\s]\d{3}", cell)]:
             raise ValueError(f"{grouped[0]!r} has a thousands separator")
-    latest = {row.get("index") or row.get("pci/bus_id") or row.get("uuid") or number: row for number, row in enumerate(rows)}
+    latest = {
+        row.get("index") or row.get("pci/bus_id") or row.get("uuid") or number: row
+        for number, row in enumerate(rows)
+    }
     return _sample(list(latest.values()))
 
 
 def parse_nvlink(text: str) -> Sample:
     """Parse `nvidia-smi nvlink -s`."""
     sample = Sample()
-    for index, name, uuid, body in re.findall(r"^GPU (\d+): (.*) \(UUID: (\S+)\)(.*(?:\n(?!GPU ).*)*)", text, re.M):
+    for index, name, uuid, body in re.findall(
+        r"^GPU (\d+): (.*) \(UUID: (\S+)\)(.*(?:\n(?!GPU ).*)*)", text, re.M
+    ):
         links = re.findall(r"^\s*Link \d+:(.*)", body, re.M)
         if not all("GB/s" in link or "inactive" in link for link in links):
             raise ValueError(f"a link of GPU {index} has no speed")
@@ -154,7 +192,13 @@ def parse_nvlink(text: str) -> Sample:
 
 def query_failed(device: str, reading: str) -> Event:
     """Describe a reading that the driver should have and could not get."""
-    return Event("query", device, "suspect", f"the driver returned an error for {reading}", "Check the kernel log for Xids.")
+    return Event(
+        "query",
+        device,
+        "suspect",
+        f"the driver returned an error for {reading}",
+        "Check the kernel log for Xids.",
+    )
 
 
 def _path(label: str) -> str:
@@ -176,11 +220,16 @@ def _sample(gpus: list[dict[str, str]]) -> Sample:
         sample.devices.append(device)
         if any("GPU is lost" in value for value in fields.values()):
             sample.events.append(device_lost(device.id, "the driver reports the GPU as lost"))
-        elif failed := [path for path, value in fields.items() if "Unknown Error" in value or "ERR!" in value]:
+        elif failed := [
+            path for path, value in fields.items() if "Unknown Error" in value or "ERR!" in value
+        ]:
             sample.events.append(query_failed(device.id, failed[0]))
     attached = gpus[0].get("attached_gpus", "") if gpus else ""
-    if attached.isdecimal() and int(attached) > len(gpus):  # not a fault: `nvidia-smi -i` selects GPUs
-        sample.unavailable["other GPUs"] = f"the report covers {len(gpus)} of {attached} attached GPUs"
+    # Not a fault: `nvidia-smi -i` selects GPUs.
+    if attached.isdecimal() and int(attached) > len(gpus):
+        sample.unavailable["other GPUs"] = (
+            f"the report covers {len(gpus)} of {attached} attached GPUs"
+        )
     return sample
 
 
@@ -193,29 +242,51 @@ def _device(index: int, fields: dict[str, str]) -> Device:
         name=fields.get("product_name") or fields.get("name"),
         uuid=uuid if uuid.startswith("GPU-") else None,
         pci=pci_address(fields.get("pci/bus_id", "")),
-        driver=(fields.get("kmd_version") or fields.get("driver_version", "")).partition(" ")[0] or None,
+        driver=(fields.get("kmd_version") or fields.get("driver_version", "")).partition(" ")[0]
+        or None,
     )
     if any("GPU requires reset" in value for value in fields.values()):
         device.put("reset_required", True)
     for indicator, good_values in STATES.items():
         _put_state(device, indicator, good_values, fields)
     for indicator, patterns in FIELDS.items():
-        found = [value for pattern in map(re.compile, patterns) for path, value in fields.items() if value and pattern.fullmatch(path)]
+        found = [
+            value
+            for pattern in map(re.compile, patterns)
+            for path, value in fields.items()
+            if value and pattern.fullmatch(path)
+        ]
         if indicator in SUMMED:
             device.put_sum(indicator, found)
         else:
             for value in found:
                 device.put(indicator, value)
-    device.put_sum("ecc_uncorrected", [value for path, value in fields.items() if re.fullmatch(_UNCORRECTED_PART, path)])
-    mask = fields.get("clocks_event_reasons/active") or fields.get("clocks_throttle_reasons/active", "")
+    device.put_sum(
+        "ecc_uncorrected",
+        [value for path, value in fields.items() if re.fullmatch(_UNCORRECTED_PART, path)],
+    )
+    mask = fields.get("clocks_event_reasons/active") or fields.get(
+        "clocks_throttle_reasons/active", ""
+    )
     if mask.startswith("0x"):
         device.put_throttle_mask(int(mask, 16))
     return device
 
 
-def _put_state(device: Device, indicator: str, good_values: dict[str, str], fields: dict[str, str]) -> None:
-    found = [(value, good) for pattern, good in good_values.items() for path, value in fields.items() if re.fullmatch(pattern, path)]
-    faults = [not re.fullmatch(good, value, re.I) for value, good in found if not _NOT_APPLICABLE.match(value)]
+def _put_state(
+    device: Device, indicator: str, good_values: dict[str, str], fields: dict[str, str]
+) -> None:
+    found = [
+        (value, good)
+        for pattern, good in good_values.items()
+        for path, value in fields.items()
+        if re.fullmatch(pattern, path)
+    ]
+    faults = [
+        not re.fullmatch(good, value, re.I)
+        for value, good in found
+        if not _NOT_APPLICABLE.match(value)
+    ]
     if faults:
         device.put(indicator, any(faults))
     elif found:

@@ -1,4 +1,7 @@
-"""Parse the table that `nvidia-smi` prints without options. It has two or three rows for each GPU."""
+"""Parse the table that `nvidia-smi` prints without options.
+
+It has two or three rows for each GPU.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +10,16 @@ import re
 from unbroken.health.formats.nvidia_smi import SOURCE, query_failed
 from unbroken.health.records import Device, Sample, pci_address
 
-FIRST_ROW = r"^ *\| *\d+ [^|]* (On|Off|TCC|WDDM|MCDM|N/A|ERR!) *\| *[0-9A-Fa-f]{4,8}:[0-9A-Fa-f]{2}:[0-9A-Fa-f]{2}\.\d[^|]*\|"
+FIRST_ROW = (
+    r"^ *\| *\d+ [^|]* (On|Off|TCC|WDDM|MCDM|N/A|ERR!) *\| "
+    r"*[0-9A-Fa-f]{4,8}:[0-9A-Fa-f]{2}:[0-9A-Fa-f]{2}\.\d[^|]*\|"
+)
 
 
 def parse(text: str) -> Sample:
     """Parse the GPUs' rows."""
-    text = re.sub(r"\[?(Unknown Error|GPU is lost|GPU requires reset)\]?", "ERR!", text)  # some drivers spell the error out
+    # Some drivers spell the error out.
+    text = re.sub(r"\[?(Unknown Error|GPU is lost|GPU requires reset)\]?", "ERR!", text)
     lines = [line for line in text.splitlines() if line.strip()]
     driver = re.search(r"(?:Driver|KMD) Version: *([\d.]+)", text)
     sample = Sample()
@@ -36,11 +43,14 @@ def _cells(row: str) -> list[str]:
 
 def _device(upper: list[str], lower: list[str]) -> Device:
     index, *name = upper[0].split()
-    device = Device(f"gpu{index}", "gpu", SOURCE, " ".join(name[:-1]), pci=pci_address(upper[1]))  # the last word is the persistence mode
+    # The last word is the persistence mode.
+    device = Device(f"gpu{index}", "gpu", SOURCE, " ".join(name[:-1]), pci=pci_address(upper[1]))
     readings = re.fullmatch(r"(\S+) +(\S+) +\S+ +(N/A|[^\s/]+) */ *(\S+)", lower[0])
     if readings is None:
         raise ValueError(f"the second row of GPU {index} has unexpected columns")
-    for indicator, value in zip(("fan_pct", "temp_c", "power_w", "power_limit_w"), readings.groups(), strict=True):
+    for indicator, value in zip(
+        ("fan_pct", "temp_c", "power_w", "power_limit_w"), readings.groups(), strict=True
+    ):
         device.put(indicator, value)
     used, _, total = lower[1].partition(" / ")
     device.put("mem_used_mib", used)

@@ -11,7 +11,8 @@ from unbroken.health.records import MIB, Device, Sample, pci_address
 
 SOURCE = "rocm-smi"
 FIELDS = {
-    "temp_c": ("temperature (sensor edge) (c)", "temperature (sensor junction) (c)"),  # the MI300 has no edge sensor
+    # The MI300 has no edge sensor.
+    "temp_c": ("temperature (sensor edge) (c)", "temperature (sensor junction) (c)"),
     "junction_temp_c": ("temperature (sensor junction) (c)",),
     "mem_temp_c": ("temperature (sensor memory) (c)", "temperature (sensor mem) (c)"),
     "power_w": ("average graphics package power (w)", "current socket graphics package power (w)"),
@@ -29,13 +30,23 @@ FIELDS = {
 def parse(text: str) -> Sample:
     """Parse a report made with any selection of `--show` options."""
     report = msgspec.json.decode(json_part(text), type=dict[str, dict[str, object]])
-    sections = {name: {key.lower().rstrip(": "): str(value) for key, value in fields.items()} for name, fields in report.items()}
+    sections = {
+        name: {key.lower().rstrip(": "): str(value) for key, value in fields.items()}
+        for name, fields in report.items()
+    }
     driver = sections.get("system", {}).get("driver version")
     sample = Sample()
     for card, fields in sections.items():
         if not card.startswith("card"):
             continue
-        device = Device(card, "gpu", SOURCE, fields.get("card series"), pci=pci_address(fields.get("pci bus", "")), driver=driver)
+        device = Device(
+            card,
+            "gpu",
+            SOURCE,
+            fields.get("card series"),
+            pci=pci_address(fields.get("pci bus", "")),
+            driver=driver,
+        )
         for indicator, names in FIELDS.items():
             for name in names:
                 device.put(indicator, fields.get(name), 1 / MIB if name.endswith("(b)") else 1)

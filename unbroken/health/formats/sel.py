@@ -12,10 +12,14 @@ from unbroken.health.records import MAX_MESSAGE_CHARS, Event, Sample, fold
 ROW = r"^ *[0-9a-fA-F]{1,4} \| +(\d+[-/.]\d+[-/.]\d+|Pre-Init) +\|"
 
 _FAULT = re.compile(
-    r"(?i)\b(IERR|MCERR|CATERR|[PS]ERR|uncorrect|(?<!non-)fatal|machine check|thermal trip|non-recoverable|(upper|lower) critical"
-    r"|critical over|parity|fail|fault|logging limit|device disabled|AC lost|redundancy lost|critical stop|transition to critical)"
+    r"(?i)\b(IERR|MCERR|CATERR|[PS]ERR|uncorrect|(?<!non-)fatal|machine check|thermal trip|"
+    r"non-recoverable|(upper|lower) critical|critical over|parity|fail|fault|logging limit|device "
+    r"disabled|AC lost|redundancy lost|critical stop|transition to critical)"
 )
-_REMEDY = "Check the part that the entry names. If it has been repaired since, clear the log with ipmitool sel clear."
+_REMEDY = (
+    "Check the part that the entry names. If it has been repaired since, clear the log with "
+    "ipmitool sel clear."
+)
 
 
 def parse(text: str) -> Sample:
@@ -29,6 +33,17 @@ def parse(text: str) -> Sample:
             asserted.pop((sensor, what), None)
         elif _FAULT.search(f"{sensor} {what}"):
             summary = f"the BMC logged {sensor}: {what}"[:MAX_MESSAGE_CHARS]
-            event = Event("sel", "host", "suspect", summary, _REMEDY, time=f"{date} {time}", message=line.strip()[:MAX_MESSAGE_CHARS])
+            event = Event(
+                "sel",
+                "host",
+                "suspect",
+                summary,
+                _REMEDY,
+                time=f"{date} {time}",
+                message=line.strip()[:MAX_MESSAGE_CHARS],
+            )
             asserted.setdefault((sensor, what), []).append(event)
-    return Sample(events=fold(event for events in asserted.values() for event in events), covers={"BMC event log"})
+    return Sample(
+        events=fold(event for events in asserted.values() for event in events),
+        covers={"BMC event log"},
+    )

@@ -53,10 +53,16 @@ def parse(text: str) -> Sample:
     device = Device(report.device.get("name", "disk"), "disk", SOURCE, report.model_name)
     device.put("temp_c", report.temperature.get("current"))
     device.put("reallocated_sectors", report.scsi_grown_defect_list)
-    failed = {attribute.id for attribute in report.ata_smart_attributes.table if attribute.when_failed == "now"}
+    failed = {
+        attribute.id
+        for attribute in report.ata_smart_attributes.table
+        if attribute.when_failed == "now"
+    }
     if failed and failed <= ATA_WEAR:
         device.put("wear_pct", 100)
-        device.missing["smart_failed"] = "the self-assessment fails only because the rated endurance is used up"
+        device.missing["smart_failed"] = (
+            "the self-assessment fails only because the rated endurance is used up"
+        )
     elif isinstance(passed := report.smart_status.get("passed"), bool):
         device.put("smart_failed", not passed)
     for indicator, field in NVME_FIELDS.items():
@@ -66,11 +72,21 @@ def parse(text: str) -> Sample:
             device.put(ATA_ATTRIBUTES[attribute.id], attribute.raw.get("value"))
     sample = Sample([device])
     if not device.values:
-        reason = "; ".join(message.get("string", "") for message in report.smartctl.messages) or "smartctl -a reports no SMART data"
+        reason = (
+            "; ".join(message.get("string", "") for message in report.smartctl.messages)
+            or "smartctl -a reports no SMART data"
+        )
         device.missing = dict.fromkeys(DISK, reason)
         sample.unavailable[device.id] = reason
-        if "NVMe Status" in reason:  # the drive itself refused, which a lack of permission does not explain
+        # The drive itself refused, which a lack of permission does not explain.
+        if "NVMe Status" in reason:
             sample.events.append(
-                Event("query", device.id, "suspect", reason, "Check the kernel log, and replace the drive if it persists.")
+                Event(
+                    "query",
+                    device.id,
+                    "suspect",
+                    reason,
+                    "Check the kernel log, and replace the drive if it persists.",
+                )
             )
     return sample

@@ -10,9 +10,14 @@ from unbroken.core.text import decode, delimiters, read_file
 
 
 def read_text(path: str, max_bytes: int) -> str:
-    """Read a file as `read_file` does. Invalid bytes are replaced, line ends are unified and terminal colours are dropped."""
+    """Read a file as `read_file` does.
+
+    Invalid bytes are replaced, line ends are unified and terminal colours are dropped.
+    """
     text = decode(read_file(path, max_bytes), "replace")
-    return re.sub(r"\x1b\[[0-9;]*m", "", text.replace("\r\n", "\n").replace("\r", "\n").replace("\xa0", " "))
+    return re.sub(
+        r"\x1b\[[0-9;]*m", "", text.replace("\r\n", "\n").replace("\r", "\n").replace("\xa0", " ")
+    )
 
 
 def delimiter(text: str) -> str:
@@ -21,16 +26,26 @@ def delimiter(text: str) -> str:
 
 
 def table_rows(text: str) -> list[dict[str, str]]:
-    """Parse a table into rows keyed by lower-case column name. Skips empty rows and repeated headers."""
+    """Parse a table into rows keyed by lower-case column name.
+
+    Skips empty rows and repeated headers.
+    """
     try:
-        lines = [[cell.strip() for cell in row] for row in csv.reader(io.StringIO(text), delimiter=delimiter(text), skipinitialspace=True)]
+        lines = [
+            [cell.strip() for cell in row]
+            for row in csv.reader(
+                io.StringIO(text), delimiter=delimiter(text), skipinitialspace=True
+            )
+        ]
     except csv.Error as error:
         raise ValueError(str(error)) from None
     header, rows = lines[0], []
     for number, cells in enumerate(lines, 1):
         if any(cells) and cells != header:
             if len(cells) != len(header):
-                raise ValueError(f"row {number} has {len(cells)} fields and the header has {len(header)}")
+                raise ValueError(
+                    f"row {number} has {len(cells)} fields and the header has {len(header)}"
+                )
             rows.append(dict(zip(map(str.lower, header), cells, strict=True)))
     return rows
 

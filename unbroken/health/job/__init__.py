@@ -1,1 +1,3 @@
-"""The health of a whole job: what its nodes report, which of them is at fault, and when to raise an alert."""
+"""The health of a whole job: what its nodes report, which of them is at fault, and when to raise an
+alert.
+"""

@@ -1,4 +1,7 @@
-"""Decide when problems deserve an alert and a snapshot. The decision is pure; its history is stored, so restarts do not repeat alerts."""
+"""Decide when problems deserve an alert and a snapshot.
+
+The decision is pure; its history is stored, so restarts do not repeat alerts.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,10 @@ MAX_NODES_NAMED = 256
 
 
 class Alert(Struct, frozen=True):
-    """What is logged, journalled and sent to `health_notify`. A `widespread` alert stands for many nodes and takes no snapshot."""
+    """What is logged, journalled and sent to `health_notify`.
+
+    A `widespread` alert stands for many nodes and takes no snapshot.
+    """
 
     text: str
     severity: Verdict
@@ -30,38 +36,72 @@ class Alert(Struct, frozen=True):
 
 
 class AlertHistory(Struct, frozen=True):
-    """When each reported problem was last seen, and the times of the last alerts, in Unix seconds."""
+    """When each reported problem was last seen, and the times of the last alerts, in
+    Unix seconds.
+    """
 
     seen_s: dict[str, float] = {}
     alerted_s: float | None = None
     widespread_s: float | None = None
 
 
-def decide(now_s: float, history: AlertHistory, problems: Sequence[Problem], num_nodes: int) -> tuple[Alert | None, AlertHistory]:
-    """Return the alert that is due, if any, and the new history. A problem that meets the rate limit is reported later if it lasts."""
+def decide(
+    now_s: float, history: AlertHistory, problems: Sequence[Problem], num_nodes: int
+) -> tuple[Alert | None, AlertHistory]:
+    """Return the alert that is due, if any, and the new history.
+
+    A problem that meets the rate limit is reported later if it lasts.
+    """
     current = dict.fromkeys((problem.key for problem in problems), now_s)
-    seen_s = {key: current.get(key, time_s) for key, time_s in history.seen_s.items() if now_s - time_s < FORGET_S}
+    seen_s = {
+        key: current.get(key, time_s)
+        for key, time_s in history.seen_s.items()
+        if now_s - time_s < FORGET_S
+    }
     history = replace(history, seen_s=seen_s)
-    new = sorted((problem for problem in problems if problem.key not in seen_s), key=lambda problem: problem.finding.severity != "failing")
+    new = sorted(
+        (problem for problem in problems if problem.key not in seen_s),
+        key=lambda problem: problem.finding.severity != "failing",
+    )
     if not new:
         return None, history
 
-    # One rule that fires on many nodes points to the job, the fabric or the rule itself. It must not hide another fault on one node.
+    # One rule that fires on many nodes points to the job, the fabric or the rule itself. It must
+    # not hide another fault on one node.
     affected: dict[tuple[str, str], set[str]] = {}
     for node, finding in problems:
         affected.setdefault((finding.rule, finding.severity), set()).add(node or finding.device)
     many = max(WIDESPREAD_NODES, WIDESPREAD_SHARE * num_nodes)
-    isolated = [problem for problem in new if len(affected[problem.finding.rule, problem.finding.severity]) < many]
+    isolated = [
+        problem
+        for problem in new
+        if len(affected[problem.finding.rule, problem.finding.severity]) < many
+    ]
     reported = isolated or new
     severity = worst(problem.finding for problem in reported)
     nodes = sorted({problem.node for problem in reported} - {""})
-    last_s, gap_s = (history.alerted_s, MIN_GAP_S[severity]) if isolated else (history.widespread_s, FORGET_S)
+    last_s, gap_s = (
+        (history.alerted_s, MIN_GAP_S[severity]) if isolated else (history.widespread_s, FORGET_S)
+    )
     if last_s is not None and abs(now_s - last_s) < gap_s:
         return None, history
-    history = replace(history, seen_s=seen_s | dict.fromkeys((problem.key for problem in reported), now_s))
+    history = replace(
+        history, seen_s=seen_s | dict.fromkeys((problem.key for problem in reported), now_s)
+    )
     if not isolated:
-        text = f"Many nodes have the same problem, so the cause is probably shared and no action is taken. For example: {new[0]}"
-        return Alert(text, severity, nodes[:MAX_NODES_NAMED], snapshot=False, widespread=True), replace(history, widespread_s=now_s)
-    more = [f"{len(isolated) - MAX_LISTED} more problems are not listed."] if len(isolated) > MAX_LISTED else []
+        text = (
+            "Many nodes have the same problem, so the cause is probably shared and no action is "
+            f"taken. For example: {new[0]}"
+        )
+        return Alert(
+            text, severity, nodes[:MAX_NODES_NAMED], snapshot=False, widespread=True
+        ), replace(history, widespread_s=now_s)
+    more = (
+        [f"{len(isolated) - MAX_LISTED} more problems are not listed."]
+        if len(isolated) > MAX_LISTED
+        else []
+    )
     text = "\n".join([*map(str, isolated[:MAX_LISTED]), *more])
-    return Alert(text, severity, nodes[:MAX_NODES_NAMED], snapshot=True), replace(history, alerted_s=now_s)
+    return Alert(text, severity, nodes[:MAX_NODES_NAMED], snapshot=True), replace(
+        history, alerted_s=now_s
+    )

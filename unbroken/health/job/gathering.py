@@ -1,6 +1,7 @@
 """Bring all reports to node 0 in two levels, so that no node reads more than a few hundred files.
 
-The first node of each group of nodes joins the group's reports into one file. Node 0 reads these files, and the reports of its own group.
+The first node of each group of nodes joins the group's reports into one file. Node 0 reads these
+files, and the reports of its own group.
 """
 
 from __future__ import annotations
@@ -19,7 +20,10 @@ GROUP_NODES = 64
 
 
 class Gatherer:
-    """One node's part. `since_s` is as in `read_reports`. The methods that write raise OSError if that fails."""
+    """One node's part.
+
+    `since_s` is as in `read_reports`. The methods that write raise OSError if that fails.
+    """
 
     def __init__(self, directory: Path, index: int, num_nodes: int) -> None:
         self._directory = directory
@@ -43,7 +47,10 @@ class Gatherer:
         write_json(self._news_path(self._first), secrets.token_hex(8))
 
     def take_news(self) -> bool:
-        """Return True if a report was announced since the last call. Call on node 0 and on the nodes that relay, before reading."""
+        """Return True if a report was announced since the last call.
+
+        Call on node 0 and on the nodes that relay, before reading.
+        """
         known = self._news
         self._news = read_json(self._news_path(self._first), str)
         return known != self._news
@@ -53,7 +60,9 @@ class Gatherer:
         has_news = self.take_news()
         if has_news or is_due:
             reports = read_reports(self._directory, self._group(self._first), since_s)
-            write_json(self._group_path(self._first), [replace(report, contact=None) for report in reports])
+            write_json(
+                self._group_path(self._first), [replace(report, contact=None) for report in reports]
+            )
         if has_news:
             write_json(self._news_path(0), secrets.token_hex(8))
 
@@ -64,7 +73,10 @@ class Gatherer:
                 self._group_path(self._first).unlink()
 
     def others(self, since_s: float, newest_of: Collection[int] = ()) -> list[NodeReport]:
-        """Return the reports of the other nodes. Call on node 0. Those `newest_of` are read singly, since a group's file may be behind."""
+        """Return the reports of the other nodes.
+
+        Call on node 0. Those `newest_of` are read singly, since a group's file may be behind.
+        """
         reports = read_reports(self._directory, self._group(0)[1:], since_s)
         for first in range(GROUP_NODES, self._num_nodes, GROUP_NODES):
             group = self._group(first)
@@ -72,8 +84,14 @@ class Gatherer:
             if relayed is None:  # a silent first node must not silence its group
                 reports += read_reports(self._directory, group, since_s)
                 continue
-            reports += [report for report in relayed if report.index in group and report.index not in newest_of]
-            reports += read_reports(self._directory, [index for index in newest_of if index in group], since_s)
+            reports += [
+                report
+                for report in relayed
+                if report.index in group and report.index not in newest_of
+            ]
+            reports += read_reports(
+                self._directory, [index for index in newest_of if index in group], since_s
+            )
         return sorted(reports, key=lambda report: report.index)
 
     def _group(self, first: int) -> range:

@@ -1,4 +1,7 @@
-"""Decide whether a node that is at risk is drained automatically. The decision is pure, and returns its reason."""
+"""Decide whether a node that is at risk is drained automatically.
+
+The decision is pure, and returns its reason.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +26,22 @@ class Decision(NamedTuple):
 
 
 def decide_drain(
-    now_s: float, drained_s: Mapping[str, float], verdicts: Sequence[NodeVerdict], *, num_nodes: int, has_spare: bool, confirm_s: float
+    now_s: float,
+    drained_s: Mapping[str, float],
+    verdicts: Sequence[NodeVerdict],
+    *,
+    num_nodes: int,
+    has_spare: bool,
+    confirm_s: float,
 ) -> Decision | None:
-    """Choose at most one node to drain. The leader separately refuses to take the job below its minimum size.
+    """Choose at most one node to drain.
+
+    The leader separately refuses to take the job below its minimum size.
 
     Args:
         now_s: Unix time.
-        drained_s: When nodes were drained automatically. None is drained twice in a day, so a user's undo stands.
+        drained_s: When nodes were drained automatically. None is drained twice in a day, so a
+            user's undo stands.
         verdicts: Those of the training nodes that are not drained already.
         num_nodes: The size of the job.
         has_spare: A spare without findings is waiting.
@@ -42,15 +54,23 @@ def decide_drain(
         if not due:
             continue
         first = min(due, key=lambda verdict: verdict.since_s)
-        decision = Decision(first.node, f"it is {state}: {first.reasons[0].reason} ({first.reasons[0].device})")
+        decision = Decision(
+            first.node, f"it is {state}: {first.reasons[0].reason} ({first.reasons[0].device})"
+        )
         many = min(max(WIDESPREAD_NODES, WIDESPREAD_SHARE * num_nodes), max(2, num_nodes))
         if sum(verdict.state in alarming for verdict in verdicts) >= many:
-            return decision._replace(held_back="many nodes alarm at once, so the cause is probably shared")
+            return decision._replace(
+                held_back="many nodes alarm at once, so the cause is probably shared"
+            )
         if len(recent_s) >= max(DAILY_NODES, int(DAILY_SHARE * num_nodes)):
-            return decision._replace(held_back=f"{len(recent_s)} nodes were drained within a day, which is the limit")
+            return decision._replace(
+                held_back=f"{len(recent_s)} nodes were drained within a day, which is the limit"
+            )
         if state == "suspect" and not has_spare:
             return decision._replace(held_back="no healthy spare is waiting")
         if any(abs(now_s - time_s) < MIN_GAP_S[state] for time_s in recent_s.values()):
-            return decision._replace(held_back=f"another node was drained less than {MIN_GAP_S[state]} s ago")
+            return decision._replace(
+                held_back=f"another node was drained less than {MIN_GAP_S[state]} s ago"
+            )
         return decision
     return None

@@ -22,8 +22,11 @@ class Outlook(Struct, frozen=True):
     text: str
 
 
-def outlook(health: JobHealth, roster: Sequence[Launcher], scaling: BatchScaling | None) -> Outlook | None:
-    """Apply the run's batch rule to the capacity that is left without the suspect, failing and draining nodes.
+def outlook(
+    health: JobHealth, roster: Sequence[Launcher], scaling: BatchScaling | None
+) -> Outlook | None:
+    """Apply the run's batch rule to the capacity that is left without the suspect, failing and
+    draining nodes.
 
     Args:
         health: The verdicts and drain requests.
@@ -33,7 +36,9 @@ def outlook(health: JobHealth, roster: Sequence[Launcher], scaling: BatchScaling
     Returns:
         None if no training node is at risk.
     """
-    unfit = {verdict.node for verdict in health.nodes if verdict.state in ("suspect", "failing")} | {drain.node for drain in health.drains}
+    unfit = {
+        verdict.node for verdict in health.nodes if verdict.state in ("suspect", "failing")
+    } | {drain.node for drain in health.drains}
     training = [one for one in roster if one.index is not None]
     if not (leaving := [one.node for one in training if one.node in unfit]) or not health.ranks:
         return None
@@ -41,9 +46,20 @@ def outlook(health: JobHealth, roster: Sequence[Launcher], scaling: BatchScaling
     num_nodes = len(training) - max(0, len(leaving) - num_spares)
     without = f"without {', '.join(leaving[:MAX_NAMED])}{' and more' * (len(leaving) > MAX_NAMED)}"
     if num_nodes < (training[0].min_nodes or len(training)):
-        return Outlook(leaving, None, 1.0, f"{without}: too few nodes are left, and training waits for more")
+        return Outlook(
+            leaving, None, 1.0, f"{without}: too few nodes are left, and training waits for more"
+        )
     world_size = num_nodes * max(map(len, health.ranks.values()))
-    how = "a spare takes over" if num_nodes == len(training) else f"the job shrinks to {num_nodes} of {len(training)} nodes"
+    how = (
+        "a spare takes over"
+        if num_nodes == len(training)
+        else f"the job shrinks to {num_nodes} of {len(training)} nodes"
+    )
     if scaling is None:
         return Outlook(leaving, world_size, 1.0, f"{without}: {how}")
-    return Outlook(leaving, world_size, scaling.lr_factor(world_size), f"{without}: {how}; {scaling.describe(world_size)}")
+    return Outlook(
+        leaving,
+        world_size,
+        scaling.lr_factor(world_size),
+        f"{without}: {how}; {scaling.describe(world_size)}",
+    )

@@ -44,13 +44,52 @@ def judge_preflight(devices: list[DeviceResult], reports: Sequence[NodeReport]) 
     typical = median_high([one.flops for one in devices if one.flops] or [0.0])
     for one in devices:
         if one.flops is None:
-            problems.append(Problem(one.node, Finding(one.device, "failing", "preflight", str(one.error), "Do not use this device.")))
-        elif one.flops < typical * (MIN_CPU_SPEED_SHARE if one.device == "cpu" else MIN_SPEED_SHARE):
+            problems.append(
+                Problem(
+                    one.node,
+                    Finding(
+                        one.device,
+                        "failing",
+                        "preflight",
+                        str(one.error),
+                        "Do not use this device.",
+                    ),
+                )
+            )
+        elif one.flops < typical * (
+            MIN_CPU_SPEED_SHARE if one.device == "cpu" else MIN_SPEED_SHARE
+        ):
             reason = f"a matrix product ran at {one.flops / typical:.0%} of the median speed"
-            problems.append(Problem(one.node, Finding(one.device, "suspect", "preflight", reason, "Run `unbroken health` on the node.")))
+            problems.append(
+                Problem(
+                    one.node,
+                    Finding(
+                        one.device,
+                        "suspect",
+                        "preflight",
+                        reason,
+                        "Run `unbroken health` on the node.",
+                    ),
+                )
+            )
     for report in reports:
-        for peer in {link.peer for link in report.links} - {link.peer for link in report.links if link.state != "unreachable"}:
+        for peer in {link.peer for link in report.links} - {
+            link.peer for link in report.links if link.state != "unreachable"
+        }:
             path = f"from {report.node} to {reports[peer].node}"
-            problems.append(Problem("", Finding(path, "failing", "network", "no connection", "Allow TCP between the nodes.")))
+            problems.append(
+                Problem(
+                    "",
+                    Finding(
+                        path, "failing", "network", "no connection", "Allow TCP between the nodes."
+                    ),
+                )
+            )
     bad_nodes = sorted({problem.node for problem in problems} - {""})
-    return Preflight(not problems, bad_nodes, list(map(str, problems)), devices, {report.node: report.links for report in reports})
+    return Preflight(
+        not problems,
+        bad_nodes,
+        list(map(str, problems)),
+        devices,
+        {report.node: report.links for report in reports},
+    )

@@ -1,7 +1,7 @@
 """What the monitors of a job exchange through its directory.
 
-Each node writes a `NodeReport` and reads those of its two neighbours. Only node 0 gets them all (see `gathering`). It writes
-`Baseline` for the other nodes and `JobHealth` for `unbroken status`.
+Each node writes a `NodeReport` and reads those of its two neighbours. Only node 0 gets them all
+(see `gathering`). It writes `Baseline` for the other nodes and `JobHealth` for `unbroken status`.
 """
 
 from __future__ import annotations
@@ -58,7 +58,9 @@ class NodeReport(Struct, frozen=True):
 
 
 class Baseline(Struct, frozen=True):
-    """The rate of good links by interface, and the first rank of each node that transfers should avoid."""
+    """The rate of good links by interface, and the first rank of each node that transfers should
+    avoid.
+    """
 
     bytes_per_s: dict[str, float] = {}
     avoided: frozenset[int] = frozenset()
@@ -74,10 +76,12 @@ class JobHealth(Struct, frozen=True):
         links: The links to each node.
         ranks: The ranks of each node that reports.
         drains: The standing drain requests. `read_health` adds them.
-        silent_names: The names of the `silent` nodes that have reported before, and are not known to be lost.
+        silent_names: The names of the `silent` nodes that have reported before, and are not known
+            to be lost.
         readings: The newest readings of each node that has accelerators.
         telemetry: The directory with the nodes' telemetry, as node 0 sees it.
-        unchecked: The parts that monitors cannot see, such as "kernel log", each with its number of nodes.
+        unchecked: The parts that monitors cannot see, such as "kernel log", each with its number of
+            nodes.
     """
 
     checked_s: float
@@ -94,11 +98,16 @@ class JobHealth(Struct, frozen=True):
     unchecked: dict[str, int] = {}
 
     def data_wait(self) -> str:
-        """Return a sentence if the median rank spends most of its step waiting for data, and otherwise ""."""
+        """Return a sentence if the median rank spends most of its step waiting for data, and
+        otherwise "".
+        """
         if not self.rank_times:
             return ""
         loader_s = median(times.loader_s for times in self.rank_times.values())
-        step_s = median(times.loader_s + times.compute_s + times.collective_s for times in self.rank_times.values())
+        step_s = median(
+            times.loader_s + times.compute_s + times.collective_s
+            for times in self.rank_times.values()
+        )
         if loader_s <= max(step_s / 2, MIN_DATA_WAIT_S):
             return ""
         return f"The job mostly waits for data: {loader_s:.2f} s of each {step_s:.2f} s step."
@@ -113,7 +122,11 @@ def read_health(run: str, lineage: str, now_s: float) -> JobHealth | None:
     health = read_json(job_directory(run, lineage) / SUMMARY_FILE, JobHealth)
     if health is None:
         return None
-    return replace(health, nodes=[verdict.at(now_s) for verdict in health.nodes], drains=list(read_drains(Path(run)).values()))
+    return replace(
+        health,
+        nodes=[verdict.at(now_s) for verdict in health.nodes],
+        drains=list(read_drains(Path(run)).values()),
+    )
 
 
 def report_path(directory: Path, index: int) -> Path:
@@ -122,12 +135,22 @@ def report_path(directory: Path, index: int) -> Path:
 
 
 def write_report(directory: Path, report: NodeReport) -> float:
-    """Publish a report for this user only, because it holds the listener's secret. Returns the time on the file server's clock."""
+    """Publish a report for this user only, because it holds the listener's secret.
+
+    Returns the time on the file server's clock.
+    """
     path = report_path(directory, report.index)
     write_json(path, report, 0o600)
     return path.stat().st_mtime
 
 
 def read_reports(directory: Path, indexes: Iterable[int], since_s: float) -> list[NodeReport]:
-    """Return the reports written after `since_s` on the file server's clock. The nodes' own clocks need not agree."""
-    return [report for index in indexes if (report := read_json(report_path(directory, index), NodeReport, since_s))]
+    """Return the reports written after `since_s` on the file server's clock.
+
+    The nodes' own clocks need not agree.
+    """
+    return [
+        report
+        for index in indexes
+        if (report := read_json(report_path(directory, index), NodeReport, since_s))
+    ]

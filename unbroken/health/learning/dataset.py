@@ -1,4 +1,7 @@
-"""Turn telemetry into one row of features per node and five minutes. No feature looks past the time of its row."""
+"""Turn telemetry into one row of features per node and five minutes.
+
+No feature looks past the time of its row.
+"""
 
 from __future__ import annotations
 
@@ -26,30 +29,45 @@ MAX_ROWS = 2_000_000
 
 @dataclass(frozen=True)
 class Dataset:
-    """Features and failure onsets. Both tables have the columns `node` and `time` and are sorted by time."""
+    """Features and failure onsets.
+
+    Both tables have the columns `node` and `time` and are sorted by time.
+    """
 
     rows: pd.DataFrame
     failures: pd.DataFrame
 
     def after(self, time: float) -> Dataset:
         """Return the part that is later than `time`."""
-        return Dataset(self.rows[self.rows["time"] > time], self.failures[self.failures["time"] > time])
+        return Dataset(
+            self.rows[self.rows["time"] > time], self.failures[self.failures["time"] > time]
+        )
 
     def labels(self, horizon_s: float, lead_s: float = 0) -> Flags:
-        """Mark the rows whose node fails more than `lead_s` and at most `horizon_s` seconds later."""
+        """Mark the rows whose node fails more than `lead_s` and at most `horizon_s`
+        seconds later.
+        """
         earliest = self.rows[KEYS].assign(time=self.rows["time"] + lead_s)
-        failures = self.failures.assign(onset=self.failures["time"]).astype({"node": earliest["node"].dtype})
-        following = pd.merge_asof(earliest, failures, on="time", by="node", direction="forward", allow_exact_matches=False)
+        failures = self.failures.assign(onset=self.failures["time"]).astype(
+            {"node": earliest["node"].dtype}
+        )
+        following = pd.merge_asof(
+            earliest, failures, on="time", by="node", direction="forward", allow_exact_matches=False
+        )
         return np.asarray(following["onset"] - following["time"] <= horizon_s - lead_s)
 
 
-def load_dataset(paths: list[Path], failures_path: Path | None = None, time_unit: TimeUnit | None = None) -> Dataset:
+def load_dataset(
+    paths: list[Path], failures_path: Path | None = None, time_unit: TimeUnit | None = None
+) -> Dataset:
     """Load telemetry, one file at a time.
 
     Args:
-        paths: Tables, or directories of tables. A `failed` column marks the samples at which a node was down.
+        paths: Tables, or directories of tables. A `failed` column marks the samples at which a node
+            was down.
         failures_path: A table with the `time` and `node` of further failures.
-        time_unit: The unit of times that could be seconds or serial dates. By default the other tables decide.
+        time_unit: The unit of times that could be seconds or serial dates. By default the other
+            tables decide.
 
     Raises:
         ValueError: A table is invalid, failures are not given, or the data exceeds `MAX_ROWS`.
@@ -61,23 +79,42 @@ def load_dataset(paths: list[Path], failures_path: Path | None = None, time_unit
         if table.drop(columns=KEYS).notna().any(axis=None):
             summaries.append(summarize(table))
         if sum(map(len, summaries)) > MAX_ROWS:
-            raise ValueError(f"the telemetry exceeds {MAX_ROWS:,} five-minute node intervals. Pass fewer nodes or days.")
+            raise ValueError(
+                f"the telemetry exceeds {MAX_ROWS:,} five-minute node intervals. Pass fewer nodes "
+                "or days."
+            )
     if not summaries:
-        raise ValueError("the telemetry has no readings. It needs at least one numeric column besides time and node.")
+        raise ValueError(
+            "the telemetry has no readings. It needs at least one numeric column besides time and "
+            "node."
+        )
     if not reports:
-        raise ValueError("no failures are given. Add a `failed` column (0 or 1), or pass --failures FILE with time and node.")
+        raise ValueError(
+            "no failures are given. Add a `failed` column (0 or 1), or pass --failures FILE with "
+            "time and node."
+        )
     summary, down = pd.concat(summaries), pd.concat(reports, ignore_index=True)
-    summary = summary.groupby(KEYS).agg({name: name.rpartition(":")[2] for name in summary})  # an interval can span two files
+    # An interval can span two files.
+    summary = summary.groupby(KEYS).agg({name: name.rpartition(":")[2] for name in summary})
     # Recognizing a node that is already down is not a prediction.
     rows = add_trends(summary.drop(pd.MultiIndex.from_frame(_round_up(down)), errors="ignore"))
-    is_covered = down["node"].isin(rows["node"]) & (down["time"] <= rows["time"].max() + SAME_FAILURE_S)
+    is_covered = down["node"].isin(rows["node"]) & (
+        down["time"] <= rows["time"].max() + SAME_FAILURE_S
+    )
     return Dataset(rows, onsets(down[is_covered]))
 
 
-def _read_tables(paths: list[Path], failures_path: Path | None, unit: TimeUnit | None) -> Iterator[pd.DataFrame]:
-    """Yield the telemetry and the failures. A table with ambiguous times counts seconds only if the other telemetry does."""
+def _read_tables(
+    paths: list[Path], failures_path: Path | None, unit: TimeUnit | None
+) -> Iterator[pd.DataFrame]:
+    """Yield the telemetry and the failures.
+
+    A table with ambiguous times counts seconds only if the other telemetry does.
+    """
     ambiguous, inferred = [], unit
-    telemetry = [path for path in paths if not failures_path or path.resolve() != failures_path.resolve()]
+    telemetry = [
+        path for path in paths if not failures_path or path.resolve() != failures_path.resolve()
+    ]
     for path in progress.track("Reading tables", telemetry, len(telemetry)):
         try:
             table = read_table(path, unit)
@@ -93,15 +130,23 @@ def _read_tables(paths: list[Path], failures_path: Path | None, unit: TimeUnit |
 
 
 def onsets(down: pd.DataFrame) -> pd.DataFrame:
-    """Keep the first report of each failure. Reports from a node that are at most an hour apart are one failure."""
+    """Keep the first report of each failure.
+
+    Reports from a node that are at most an hour apart are one failure.
+    """
     down = down[KEYS].sort_values("time")
     return down[~(down.groupby("node")["time"].diff() <= SAME_FAILURE_S)]
 
 
 def summarize(table: pd.DataFrame) -> pd.DataFrame:
-    """Reduce the readings of a node's devices to their minimum, mean and maximum in each interval."""
+    """Reduce the readings of a node's devices to their minimum, mean and maximum in
+    each interval.
+    """
     groups = _round_up(table.dropna(axis=1, how="all")).groupby(KEYS)
-    return pd.concat([groups.agg(statistic).add_suffix(f":{statistic}") for statistic in ("min", "mean", "max")], axis=1)
+    return pd.concat(
+        [groups.agg(statistic).add_suffix(f":{statistic}") for statistic in ("min", "mean", "max")],
+        axis=1,
+    )
 
 
 def add_trends(summary: pd.DataFrame) -> pd.DataFrame:
@@ -110,7 +155,13 @@ def add_trends(summary: pd.DataFrame) -> pd.DataFrame:
     means = [name for name in summary if name.endswith(":mean")]
     parts = [rows]
     for lag in LAGS_S:
-        earlier = pd.merge_asof(rows[KEYS].assign(time=rows["time"] - lag), rows[KEYS + means], on="time", by="node", tolerance=lag)
+        earlier = pd.merge_asof(
+            rows[KEYS].assign(time=rows["time"] - lag),
+            rows[KEYS + means],
+            on="time",
+            by="node",
+            tolerance=lag,
+        )
         parts.append((rows[means] - earlier[means]).add_suffix(f"_change_{lag}s"))
     return pd.concat(parts, axis=1)
 

@@ -16,7 +16,16 @@ from scipy.special import expit
 
 from unbroken.core import progress
 from unbroken.health.formats.text import read_text
-from unbroken.health.learning.dataset import KEYS, LAGS_S, STEP_S, Dataset, Flags, Floats, add_trends, summarize
+from unbroken.health.learning.dataset import (
+    KEYS,
+    LAGS_S,
+    STEP_S,
+    Dataset,
+    Flags,
+    Floats,
+    add_trends,
+    summarize,
+)
 from unbroken.health.learning.scoring import Score, score_alarms
 from unbroken.health.recorder import telemetry_rows
 from unbroken.health.records import MIB, Sample
@@ -57,10 +66,14 @@ class Model(msgspec.Struct, dict=True):
         """Read a model. Raises ValueError if the file is not an intact model."""
         try:
             model = msgspec.json.decode(read_text(str(path), 16 * MIB), type=cls)
-            if _digest(model.trees) != model.trees_sha256 or model._booster.num_feature() != len(model.features):
+            if _digest(model.trees) != model.trees_sha256 or model._booster.num_feature() != len(
+                model.features
+            ):
                 raise ValueError("its trees are damaged")
         except (ValueError, lightgbm.basic.LightGBMError) as error:
-            raise ValueError(f"{path} is not a usable model: {error}. Create one with `unbroken health train`.") from None
+            raise ValueError(
+                f"{path} is not a usable model: {error}. Create one with `unbroken health train`."
+            ) from None
         return model
 
     def save(self, path: Path) -> None:
@@ -71,11 +84,21 @@ class Model(msgspec.Struct, dict=True):
         partial.replace(path)
 
     def probabilities(self, rows: pd.DataFrame) -> Floats:
-        """Return the failure probability for each row. Raises ValueError if the rows have none of the model's features."""
+        """Return the failure probability for each row.
+
+        Raises ValueError if the rows have none of the model's features.
+        """
         if rows.columns.intersection(self.features).empty:
             names = sorted({name.rpartition(":")[0] for name in self.features})
-            raise ValueError(f"the telemetry has none of the readings that the model was trained on: {', '.join(names)}")
-        margins = np.asarray(self._booster.predict(rows.reindex(columns=self.features).to_numpy(float), raw_score=True))
+            raise ValueError(
+                "the telemetry has none of the readings that the model was trained on: "
+                f"{', '.join(names)}"
+            )
+        margins = np.asarray(
+            self._booster.predict(
+                rows.reindex(columns=self.features).to_numpy(float), raw_score=True
+            )
+        )
         return np.asarray(expit(self.slope * margins + self.intercept))
 
     @cached_property
@@ -83,7 +106,9 @@ class Model(msgspec.Struct, dict=True):
         return lightgbm.Booster(model_str=self.trees)
 
 
-def train(data: Dataset, threshold: float, horizon_s: float = HORIZON_S, lead_s: float = 0) -> Model:
+def train(
+    data: Dataset, threshold: float, horizon_s: float = HORIZON_S, lead_s: float = 0
+) -> Model:
     """Fit and calibrate a model on the earliest 70 % of the rows.
 
     Args:
@@ -101,10 +126,23 @@ def train(data: Dataset, threshold: float, horizon_s: float = HORIZON_S, lead_s:
     columns = past.rows.drop(columns=KEYS)
     features, labels = columns.to_numpy(float), past.labels(horizon_s, lead_s)
     progress.begin("Calibrating")
-    slope, intercept = calibrate(out_of_fold_margins(features, labels, past.rows["time"].to_numpy(), horizon_s), labels)
+    slope, intercept = calibrate(
+        out_of_fold_margins(features, labels, past.rows["time"].to_numpy(), horizon_s), labels
+    )
     progress.begin("Fitting the model")
     trees = fit_trees(features, labels).model_to_string()
-    return Model(1, list(columns), horizon_s, lead_s, float(trained_until), threshold, slope, intercept, _digest(trees), trees)
+    return Model(
+        1,
+        list(columns),
+        horizon_s,
+        lead_s,
+        float(trained_until),
+        threshold,
+        slope,
+        intercept,
+        _digest(trees),
+        trees,
+    )
 
 
 def evaluate(model: Model, data: Dataset) -> Score:
@@ -112,10 +150,15 @@ def evaluate(model: Model, data: Dataset) -> Score:
     unseen = data.after(model.trained_until)
     if unseen.rows.empty:
         end = pd.Timestamp(model.trained_until, unit="s")
-        raise ValueError(f"the model was trained on data up to {end} UTC, and the telemetry ends by then. Pass later telemetry.")
+        raise ValueError(
+            f"the model was trained on data up to {end} UTC, and the telemetry ends by then. Pass "
+            "later telemetry."
+        )
     probabilities = model.probabilities(unseen.rows)
     score = score_alarms(unseen, probabilities >= model.threshold, model.horizon_s, model.lead_s)
-    score.brier_score = float(np.mean((probabilities - unseen.labels(model.horizon_s, model.lead_s)) ** 2))
+    score.brier_score = float(
+        np.mean((probabilities - unseen.labels(model.horizon_s, model.lead_s)) ** 2)
+    )
     return score
 
 
@@ -125,21 +168,33 @@ def fit_trees(features: Floats, labels: Flags) -> lightgbm.Booster:
 
 
 def out_of_fold_margins(features: Floats, labels: Flags, times: Floats, gap: float) -> Floats:
-    """Return log-odds for each block of consecutive rows, from trees that saw nothing within `gap` of that block."""
+    """Return log-odds for each block of consecutive rows, from trees that saw nothing within `gap`
+    of that block.
+    """
     margins = np.empty(len(labels))
     for block in np.array_split(np.arange(len(labels)), NUM_FOLDS):
-        rest = (times < times[block[0]] - gap) | (times > times[block[-1]] + gap) if len(block) else block
+        rest = (
+            (times < times[block[0]] - gap) | (times > times[block[-1]] + gap)
+            if len(block)
+            else block
+        )
         if len(np.unique(labels[rest])) < 2:
             raise ValueError(
-                "too few failures: the first 70 % of the telemetry needs healthy periods, and failures in at least two of its quarters. "
-                "Record for longer, and check that the failures use the same node names and time zone."
+                "too few failures: the first 70 % of the telemetry needs healthy periods, and "
+                "failures in at least two of its quarters. Record for longer, and check that the "
+                "failures use the same node names and time zone."
             )
-        margins[block] = fit_trees(features[rest], labels[rest]).predict(features[block], raw_score=True)
+        margins[block] = fit_trees(features[rest], labels[rest]).predict(
+            features[block], raw_score=True
+        )
     return margins
 
 
 def calibrate(margins: Floats, labels: Flags) -> tuple[float, float]:
-    """Return the slope and intercept of Platt scaling. Smoothed targets keep a few failures from implying certainty."""
+    """Return the slope and intercept of Platt scaling.
+
+    Smoothed targets keep a few failures from implying certainty.
+    """
     positives = int(labels.sum())
     targets = np.where(labels, (positives + 1) / (positives + 2), 1 / (len(labels) - positives + 2))
 
@@ -162,11 +217,19 @@ class RiskEstimator:
         """Return the probability of a failure within the model's horizon."""
         # Keep at most one earlier sample per 30 seconds.
         self._history = {
-            time: rows for time, rows in self._history.items() if now - time < max(LAGS_S) + STEP_S and time // 30 != now // 30
+            time: rows
+            for time, rows in self._history.items()
+            if now - time < max(LAGS_S) + STEP_S and time // 30 != now // 30
         }
         self._history[now] = telemetry_rows(sample)
-        table = pd.DataFrame({**row, "node": "", "time": time - now} for time, rows in self._history.items() for row in rows)
-        return float(self.model.probabilities(add_trends(summarize(table.drop(columns="device"))).tail(1))[0])
+        table = pd.DataFrame(
+            {**row, "node": "", "time": time - now}
+            for time, rows in self._history.items()
+            for row in rows
+        )
+        return float(
+            self.model.probabilities(add_trends(summarize(table.drop(columns="device"))).tail(1))[0]
+        )
 
 
 def _digest(trees: str) -> str:

@@ -31,7 +31,8 @@ def score_alarms(data: Dataset, is_raised: Flags, horizon_s: float, lead_s: floa
     Args:
         data: The rows and the failures.
         is_raised: One flag for each row.
-        horizon_s: An alarm is right if its node fails within this time. The node raises no other alarm meanwhile.
+        horizon_s: An alarm is right if its node fails within this time. The node raises no other
+            alarm meanwhile.
         lead_s: A failure that comes sooner than this after the alarm does not count.
     """
     failures = {node: times.tolist() for node, times in data.failures.groupby("node")["time"]}
@@ -42,7 +43,11 @@ def score_alarms(data: Dataset, is_raised: Flags, horizon_s: float, lead_s: floa
         if time - last_alarm.get(node, -math.inf) < horizon_s:
             continue
         last_alarm[node] = time
-        hits = {(node, onset): onset - time for onset in failures.get(node, ()) if onset > time and lead_s <= onset - time <= horizon_s}
+        hits = {
+            (node, onset): onset - time
+            for onset in failures.get(node, ())
+            if onset > time and lead_s <= onset - time <= horizon_s
+        }
         leads |= hits
         alarms += 1
         false_alarms += not hits

@@ -17,23 +17,48 @@ from unbroken.health.records import MIB
 MAX_FILE_BYTES = 512 * MIB
 MAX_TITLE_LINES = 50
 ALIASES = {"timestamp": "time", "host": "node", "hostname": "node", "failure": "failed"}
-NOT_READINGS = {"time", "node", "device", "gpu", "index", "uuid", "pci", "name", "driver", "label", "target"}
+NOT_READINGS = {
+    "time",
+    "node",
+    "device",
+    "gpu",
+    "index",
+    "uuid",
+    "pci",
+    "name",
+    "driver",
+    "label",
+    "target",
+}
 SUFFIXES = (".csv", ".csv.gz", ".parquet")
 
 
 def find_tables(paths: list[Path]) -> list[Path]:
-    """Replace each directory with the non-empty tables below it, and each run folder with its telemetry."""
+    """Replace each directory with the non-empty tables below it, and each run folder with its
+    telemetry.
+    """
     files = []
     roots = (path / NODES if (path / NODES).is_dir() else path for path in paths)
     for path in roots:
-        found = sorted(one for one in path.rglob("*") if one.name.endswith(SUFFIXES) and one.stat().st_size) if path.is_dir() else [path]
+        found = (
+            sorted(
+                one for one in path.rglob("*") if one.name.endswith(SUFFIXES) and one.stat().st_size
+            )
+            if path.is_dir()
+            else [path]
+        )
         if not found:
-            raise ValueError(f"{path} contains no CSV or Parquet file. Record some with `unbroken health --watch --record DIR`.")
+            raise ValueError(
+                f"{path} contains no CSV or Parquet file. Record some with `unbroken health "
+                "--watch --record DIR`."
+            )
         files += found
     return files
 
 
-def read_table(path: Path, unit: TimeUnit | None = None, *, with_readings: bool = True) -> pd.DataFrame:
+def read_table(
+    path: Path, unit: TimeUnit | None = None, *, with_readings: bool = True
+) -> pd.DataFrame:
     """Return `node`, `time` in Unix seconds, and the numeric columns. Text columns are left out.
 
     Raises:
@@ -41,16 +66,29 @@ def read_table(path: Path, unit: TimeUnit | None = None, *, with_readings: bool 
         ValueError: The file is unreadable, lacks a column, or has an invalid or ambiguous value.
     """
     try:
-        raw = (pd.read_parquet(path) if path.suffix == ".parquet" else _read_csv(path)).dropna(how="all")
-        raw = raw.reset_index(drop=not any(raw.index.names)).rename(columns=lambda name: "_".join(str(name).lower().split()))
-        raw = raw.rename(columns={alias: name for alias, name in ALIASES.items() if name not in raw})
+        raw = (pd.read_parquet(path) if path.suffix == ".parquet" else _read_csv(path)).dropna(
+            how="all"
+        )
+        raw = raw.reset_index(drop=not any(raw.index.names)).rename(
+            columns=lambda name: "_".join(str(name).lower().split())
+        )
+        raw = raw.rename(
+            columns={alias: name for alias, name in ALIASES.items() if name not in raw}
+        )
         if "time" not in raw or "node" not in raw or raw.columns.has_duplicates:
-            raise ValueError(f"the first row must name distinct columns, including time and node; found {list(raw.columns)[:8]}")
+            raise ValueError(
+                "the first row must name distinct columns, including time and node; found "
+                f"{list(raw.columns)[:8]}"
+            )
         _require(raw["node"], raw["node"].notna(), "a node name")
         columns = {"node": raw["node"].astype(str).str.strip(), "time": _seconds(raw["time"], unit)}
         if with_readings:
             for name in raw.columns:
-                if name not in NOT_READINGS and not name.startswith("unnamed:") and (numbers := _numbers(raw[name])) is not None:
+                if (
+                    name not in NOT_READINGS
+                    and not name.startswith("unnamed:")
+                    and (numbers := _numbers(raw[name])) is not None
+                ):
                     columns[name] = numbers
         return pd.DataFrame(columns)
     except AmbiguousTimes as error:
@@ -61,23 +99,35 @@ def read_table(path: Path, unit: TimeUnit | None = None, *, with_readings: bool 
 
 def _read_csv(path: Path) -> pd.DataFrame:
     text = read_text(str(path), MAX_FILE_BYTES).lstrip("\n").rstrip("\x1a")
-    if re.fullmatch(r"(telemetry|failure|error)-\d{8}\.csv", path.name):  # the recorder may be in the middle of a row
+    # The recorder may be in the middle of a row.
+    if re.fullmatch(r"(telemetry|failure|error)-\d{8}\.csv", path.name):
         text = text.rpartition("\n")[0]
     titles = text[:MIB].split("\n")[:MAX_TITLE_LINES]
     skipped = next((number for number, line in enumerate(titles) if _is_header(line)), 0)
     first, _, body = text.split("\n", skipped)[-1].partition("\n")
     options = {"sep": delimiter(first), "skipinitialspace": True, "low_memory": False}
-    keys = {name: str for name in pd.read_csv(io.StringIO(first), **options).columns if _key(name) in ("node", "time")}
+    keys = {
+        name: str
+        for name in pd.read_csv(io.StringIO(first), **options).columns
+        if _key(name) in ("node", "time")
+    }
     body = re.sub(rf"(?m)^(#.*|{re.escape(first)})$", "", body)
     body = _without_thousands_points(body, delimiter(first))
-    return pd.read_csv(io.BytesIO(f"{first}\n{body}".encode()), dtype=keys, na_values=["[N/A]", "-"], **options)
+    return pd.read_csv(
+        io.BytesIO(f"{first}\n{body}".encode()), dtype=keys, na_values=["[N/A]", "-"], **options
+    )
 
 
 def _without_thousands_points(body: str, separator: str) -> str:
-    """Read 1.200 as 1200 if the table's other numbers have decimal commas. A column of such cells alone does not show that."""
+    """Read 1.200 as 1200 if the table's other numbers have decimal commas.
+
+    A column of such cells alone does not show that.
+    """
     start, end = rf'(?m)(?<![^{separator}\n"])', rf'(?![^{separator}\n"])'
     quote = '"' if separator == "," else ""
-    if re.search(rf"{start}{quote}-?\d+,\d\d?{quote}{end}", body[:MIB]) and not re.search(rf"{start}-?\d+\.\d\d?{end}", body):
+    if re.search(rf"{start}{quote}-?\d+,\d\d?{quote}{end}", body[:MIB]) and not re.search(
+        rf"{start}-?\d+\.\d\d?{end}", body
+    ):
         return re.sub(rf"{start}(-?[1-9]\d{{0,2}})\.(\d{{3}}){end}", r"\1\2", body)
     return body
 
@@ -92,29 +142,54 @@ def _is_header(line: str) -> bool:
 
 
 def _seconds(column: pd.Series, unit: TimeUnit | None) -> pd.Series:
-    codes, distinct = pd.factorize(column, use_na_sentinel=False)  # each time is repeated for every device
+    # Each time is repeated for every device.
+    codes, distinct = pd.factorize(column, use_na_sentinel=False)
     text = pd.Series(distinct).astype(str).fillna("").str.strip()
     is_rounded = text.str.fullmatch(r"\d([.,]\d{1,5})?E\+(09|1\d)").to_numpy(bool)
-    _require(column, pd.Series(~is_rounded[codes]), "all its digits, but a spreadsheet has rounded it. Export the column as text")
+    _require(
+        column,
+        pd.Series(~is_rounded[codes]),
+        "all its digits, but a spreadsheet has rounded it. Export the column as text",
+    )
     seconds = pd.Series(to_unix_seconds(text, _to_numbers(text), unit).to_numpy()[codes])
-    _require(column, seconds.between(0, 1e10), "Unix time, or an unambiguous date such as 2025-03-01T12:00:00Z")
+    _require(
+        column,
+        seconds.between(0, 1e10),
+        "Unix time, or an unambiguous date such as 2025-03-01T12:00:00Z",
+    )
     return seconds
 
 
 def _numbers(column: pd.Series) -> pd.Series | None:
     numbers = column
     if not pd.api.types.is_numeric_dtype(column):
-        text = column.astype(str).str.strip().str.lower().replace({"true": "1", "yes": "1", "false": "0", "no": "0"})
+        text = (
+            column.astype(str)
+            .str.strip()
+            .str.lower()
+            .replace({"true": "1", "yes": "1", "false": "0", "no": "0"})
+        )
         numbers = _to_numbers(text)
-        if column.name != "failed" and numbers.isna().all() and not text.str.fullmatch(r"[^\w]{0,2}\d[\d.,]*( ?[^\w ]\w?| \w+)?").any():
+        if (
+            column.name != "failed"
+            and numbers.isna().all()
+            and not text.str.fullmatch(r"[^\w]{0,2}\d[\d.,]*( ?[^\w ]\w?| \w+)?").any()
+        ):
             return None
-        _require(column, numbers.notna() | column.isna(), "a plain number such as 1234.5, or an empty cell")
+        _require(
+            column,
+            numbers.notna() | column.isna(),
+            "a plain number such as 1234.5, or an empty cell",
+        )
     numbers = numbers.astype(float)
     return numbers.where(np.isfinite(numbers))
 
 
 def _to_numbers(text: pd.Series) -> pd.Series:
-    """Parse numbers with either decimal mark and any grouping. A column that fits both marks, such as "1,234" alone, gives NaN."""
+    """Parse numbers with either decimal mark and any grouping.
+
+    A column that fits both marks, such as "1,234" alone, gives NaN.
+    """
     text = text.str.replace("−", "-").str.replace("[ '’\u202f](?=\\d{3}\\b)", "", regex=True)
     point = text.str.fullmatch(r"[-+]?(\d+|[1-9]\d{0,2}(,\d{3})+)(\.\d+)?", na=False)
     comma = text.str.fullmatch(r"[-+]?(\d+|[1-9]\d{0,2}(\.\d{3})+)(,\d+)?", na=False)
@@ -129,4 +204,6 @@ def _to_numbers(text: pd.Series) -> pd.Series:
 def _require(column: pd.Series, is_valid: pd.Series, expected: str) -> None:
     if not is_valid.all():
         row = is_valid.idxmin()
-        raise ValueError(f"data row {row + 1} has {column.name}={str(column[row])[:60]!r}. Expected {expected}.")
+        raise ValueError(
+            f"data row {row + 1} has {column.name}={str(column[row])[:60]!r}. Expected {expected}."
+        )

@@ -34,7 +34,11 @@ def to_unix_seconds(text: pd.Series, numbers: pd.Series, unit: TimeUnit | None) 
         AmbiguousTimes: Neither the column nor `unit` settles that.
     """
     dates = _from_dates(text[numbers.isna()])
-    return _from_numbers(numbers.dropna(), "days" if len(dates) else unit).reindex(text.index).fillna(dates)
+    return (
+        _from_numbers(numbers.dropna(), "days" if len(dates) else unit)
+        .reindex(text.index)
+        .fillna(dates)
+    )
 
 
 def _from_dates(text: pd.Series) -> pd.Series:
@@ -56,13 +60,23 @@ def _from_numbers(numbers: pd.Series, unit: TimeUnit | None) -> pd.Series:
     for scale in (1e3, 1e6, 1e9):  # milli-, micro- and nanoseconds
         numbers = numbers.mask((numbers / scale).between(YEAR_2000_S, 1e10), numbers / scale)
     is_serial, is_unix = numbers.between(*SERIAL_DATES), numbers >= YEAR_2000_S
-    if unit == "seconds" or (unit is None and not (is_serial | is_unix).all()) or not is_serial.any():
+    if (
+        unit == "seconds"
+        or (unit is None and not (is_serial | is_unix).all())
+        or not is_serial.any()
+    ):
         return numbers
-    is_dense = numbers.sort_values().diff().median() < 1  # as seconds, that would be several samples a second
+    # As seconds, that would be several samples a second.
+    is_dense = numbers.sort_values().diff().median() < 1
     if unit is None and not is_dense and not is_unix.any():
-        raise AmbiguousTimes(f"time={numbers.max():g} could be seconds or a spreadsheet's date. Pass --time-unit seconds or days.")
+        raise AmbiguousTimes(
+            f"time={numbers.max():g} could be seconds or a spreadsheet's date. Pass --time-unit "
+            "seconds or days."
+        )
     return ((numbers - SERIAL_UNIX_EPOCH) * 86400).round().where(is_serial, numbers.where(is_unix))
 
 
 def _parse(text: pd.Series, form: str) -> pd.Series:
-    return (pd.to_datetime(text, format=form, utc=True, errors="coerce") - pd.Timestamp(0, tz="UTC")).dt.total_seconds()
+    return (
+        pd.to_datetime(text, format=form, utc=True, errors="coerce") - pd.Timestamp(0, tz="UTC")
+    ).dt.total_seconds()

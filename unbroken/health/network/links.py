@@ -1,4 +1,7 @@
-"""Judge and rank links from their recent probes. These functions are pure, and both have hysteresis."""
+"""Judge and rank links from their recent probes.
+
+These functions are pure, and both have hysteresis.
+"""
 
 from __future__ import annotations
 
@@ -41,12 +44,20 @@ class Link(Struct, frozen=True):
     @property
     def symptom(self) -> str:
         """What is wrong with a degraded link."""
-        return f"{self.loss or 0:.1%} packet loss" if self.state == "lossy" else f"only {(self.bytes_per_s or 0) * 8e-6:,.0f} Mb/s"
+        return (
+            f"{self.loss or 0:.1%} packet loss"
+            if self.state == "lossy"
+            else f"only {(self.bytes_per_s or 0) * 8e-6:,.0f} Mb/s"
+        )
 
 
 def is_unusual(probe: Probe | None, reference_bytes_per_s: float) -> bool:
     """Return True if a probe should be repeated at once to confirm it."""
-    return probe is None or bool(probe.loss) or probe.ceiling_bytes_per_s < SLOW_FROM * reference_bytes_per_s
+    return (
+        probe is None
+        or bool(probe.loss)
+        or probe.ceiling_bytes_per_s < SLOW_FROM * reference_bytes_per_s
+    )
 
 
 def judge(link: Link, probes: Sequence[Probe | None], reference_bytes_per_s: float) -> Link:
@@ -82,16 +93,24 @@ def judge(link: Link, probes: Sequence[Probe | None], reference_bytes_per_s: flo
 def rank(previous: Sequence[T], links: Mapping[T, Link]) -> list[T]:
     """Order the keys of `links` from best to worst.
 
-    Good links come first, then unmeasured, degraded and unreachable ones. Within a class, a link overtakes another in the `previous`
-    order only if it is twice as fast.
+    Good links come first, then unmeasured, degraded and unreachable ones. Within a class, a link
+    overtakes another in the `previous` order only if it is twice as fast.
     """
     ranking: list[T] = []
     for key in dict.fromkeys(key for key in (*previous, *links) if key in links):
-        position = next((index for index, other in enumerate(ranking) if _overtakes(links[key], links[other])), len(ranking))
+        position = next(
+            (index for index, other in enumerate(ranking) if _overtakes(links[key], links[other])),
+            len(ranking),
+        )
         ranking.insert(position, key)
     return ranking
 
 
 def _overtakes(link: Link, other: Link) -> bool:
-    own, others = ((one.state == "unreachable", one.is_degraded, one.bytes_per_s is None) for one in (link, other))
-    return own < others or (own == others and (link.bytes_per_s or 0) > OVERTAKE_RATIO * (other.bytes_per_s or 0))
+    own, others = (
+        (one.state == "unreachable", one.is_degraded, one.bytes_per_s is None)
+        for one in (link, other)
+    )
+    return own < others or (
+        own == others and (link.bytes_per_s or 0) > OVERTAKE_RATIO * (other.bytes_per_s or 0)
+    )

@@ -1,8 +1,9 @@
 """Measure the latency, loss and bandwidth from a peer to this node.
 
-Both ends first prove that they know the listener's secret. The listener then sends a burst of datagrams, which gives the loss, and one
-block over TCP, which gives the bandwidth. A busy CPU must not look like a bad link: latency comes from the kernel, datagrams wait in the
-socket until they are counted, and both ends report how long they waited for a CPU.
+Both ends first prove that they know the listener's secret. The listener then sends a burst of
+datagrams, which gives the loss, and one block over TCP, which gives the bandwidth. A busy CPU must
+not look like a bad link: latency comes from the kernel, datagrams wait in the socket until they are
+counted, and both ends report how long they waited for a CPU.
 """
 
 from __future__ import annotations
@@ -39,9 +40,11 @@ class Probe(NamedTuple):
 
     Attributes:
         latency_s: The round-trip time.
-        loss: The share of datagrams lost. None if none arrived, which means that a firewall blocks UDP.
+        loss: The share of datagrams lost. None if none arrived, which means that a firewall blocks
+            UDP.
         bytes_per_s: The measured rate, a lower bound of the link's.
-        ceiling_bytes_per_s: The rate without the time that slow start and scheduling can explain, an upper bound.
+        ceiling_bytes_per_s: The rate without the time that slow start and scheduling can explain,
+            an upper bound.
     """
 
     latency_s: float
@@ -51,12 +54,17 @@ class Probe(NamedTuple):
 
 
 class ProbeListener:
-    """Answers probes on a daemon thread, one at a time. Listens on all interfaces unless `loopback` is set."""
+    """Answers probes on a daemon thread, one at a time.
+
+    Listens on all interfaces unless `loopback` is set.
+    """
 
     def __init__(self, *, loopback: bool) -> None:
         both = not loopback and socket.has_dualstack_ipv6()
         family = socket.AF_INET6 if both else socket.AF_INET
-        self._socket = socket.create_server(("127.0.0.1" if loopback else "", 0), family=family, dualstack_ipv6=both)
+        self._socket = socket.create_server(
+            ("127.0.0.1" if loopback else "", 0), family=family, dualstack_ipv6=both
+        )
         self.port: int = self._socket.getsockname()[1]
         self.secret = secrets.token_bytes(32)
         threading.Thread(target=self._serve, name="probe listener", daemon=True).start()
@@ -85,7 +93,8 @@ class ProbeListener:
         with _datagram_socket(connection) as datagrams:
             datagrams.connect((connection.getpeername()[0], int.from_bytes(request[-2:], "big")))
             for _ in range(NUM_DATAGRAMS):
-                with contextlib.suppress(OSError):  # a datagram that a local filter drops is lost like any other
+                # A datagram that a local filter drops is lost like any other.
+                with contextlib.suppress(OSError):
                     datagrams.send(nonce)
         waited_s = _cpu_wait_s()
         connection.sendall(hmac.digest(self.secret, b"reply" + request, "sha256"))
@@ -96,31 +105,47 @@ class ProbeListener:
 
 def measure(address: str, port: int, secret: bytes) -> Probe:
     """Probe a listener. Raises OSError if it is unreachable or has another secret."""
-    with socket.create_connection((address, port), TIMEOUT_S) as connection, _datagram_socket(connection) as datagrams:
+    with (
+        socket.create_connection((address, port), TIMEOUT_S) as connection,
+        _datagram_socket(connection) as datagrams,
+    ):
         _configure(connection)
         nonce = _receive(connection, _NONCE_BYTES)
         request = secrets.token_bytes(_NONCE_BYTES) + datagrams.getsockname()[1].to_bytes(2, "big")
         connection.sendall(request + hmac.digest(secret, b"request" + nonce + request, "sha256"))
         _verify(connection, secret, b"reply" + request)
-        latency_s = _kernel_counter(connection, socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT_US) / 1e6
+        latency_s = (
+            _kernel_counter(connection, socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT_US) / 1e6
+        )
 
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, BLOCK_BYTES)  # wake up once, not for each packet
+        # Wake up once, not for each packet.
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, BLOCK_BYTES)
         waited_s, began_s = _cpu_wait_s(), time.monotonic()
         connection.sendall(b"\0")
-        received = connection.recv_into(_DISCARDED, BLOCK_BYTES, socket.MSG_WAITALL | socket.MSG_TRUNC)
+        received = connection.recv_into(
+            _DISCARDED, BLOCK_BYTES, socket.MSG_WAITALL | socket.MSG_TRUNC
+        )
         elapsed_s, waited_s = time.monotonic() - began_s, _cpu_wait_s() - waited_s
         if received == BLOCK_BYTES:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
             waited_s += _SECONDS.unpack(_receive(connection, _SECONDS.size))[0]
-        elif not received or elapsed_s < TIMEOUT_S / 2:  # otherwise the link is too slow for the whole block
+        elif not received or elapsed_s < TIMEOUT_S / 2:
+            # Otherwise the link is too slow for the whole block.
             raise ConnectionError("the peer closed the connection")
         arrived = _count(datagrams, nonce)
     unexplained_s = max(1e-9, elapsed_s - waited_s - SLOW_START_ROUNDS * latency_s - JITTER_S)
-    return Probe(latency_s, 1 - arrived / NUM_DATAGRAMS if arrived else None, received / elapsed_s, received / unexplained_s)
+    return Probe(
+        latency_s,
+        1 - arrived / NUM_DATAGRAMS if arrived else None,
+        received / elapsed_s,
+        received / unexplained_s,
+    )
 
 
 def _count(datagrams: socket.socket, nonce: bytes) -> int:
-    """Count the datagrams that reached this host, including those that found the socket's buffer full."""
+    """Count the datagrams that reached this host, including those that found the socket's buffer
+    full.
+    """
     arrived = _kernel_counter(datagrams, socket.SOL_SOCKET, _SO_MEMINFO, _SOCKET_DROPS)
     for _ in range(3 * NUM_DATAGRAMS):
         try:
@@ -132,7 +157,9 @@ def _count(datagrams: socket.socket, nonce: bytes) -> int:
 
 
 def _configure(connection: socket.socket) -> None:
-    """Use the kernel's timeouts instead of Python's, so that a whole block takes one system call."""
+    """Use the kernel's timeouts instead of Python's, so that a whole block takes one
+    system call.
+    """
     connection.settimeout(None)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
@@ -154,7 +181,9 @@ def _receive(connection: socket.socket, size: int) -> bytes:
 
 
 def _verify(connection: socket.socket, secret: bytes, message: bytes) -> None:
-    if not hmac.compare_digest(_receive(connection, _PROOF_BYTES), hmac.digest(secret, message, "sha256")):
+    if not hmac.compare_digest(
+        _receive(connection, _PROOF_BYTES), hmac.digest(secret, message, "sha256")
+    ):
         raise PermissionError("the peer does not know the secret")
 
 

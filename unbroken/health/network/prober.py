@@ -1,4 +1,5 @@
-"""Probe a node's two neighbours in the ring of nodes, and the node whose snapshots it copies, on each network that they share.
+"""Probe a node's two neighbours in the ring of nodes, and the node whose snapshots it copies, on
+each network that they share.
 
 The cost does not grow with the job.
 """
@@ -49,7 +50,9 @@ class Prober:
 
     def __init__(self, master: str, first_rank: int) -> None:
         self._listener = ProbeListener(loopback=is_loopback(master))
-        interfaces = {name: found for name, found in psutil.net_if_addrs().items() if not is_loopback(master)}
+        interfaces = {
+            name: found for name, found in psutil.net_if_addrs().items() if not is_loopback(master)
+        }
         self._names = {one.address: name for name, found in interfaces.items() for one in found}
         self._networks = {
             one.address: ipaddress.ip_network(f"{one.address}/{one.netmask}", strict=False)
@@ -58,7 +61,8 @@ class Prober:
             if one.family == socket.AF_INET and one.netmask and not is_loopback(one.address)
         }
         primary = "127.0.0.1" if is_loopback(master) else _source_address(master)
-        if is_loopback(primary) and not is_loopback(master):  # node 0's name resolves to loopback here, but not on the other nodes
+        # Node 0's name resolves to loopback here, but not on the other nodes.
+        if is_loopback(primary) and not is_loopback(master):
             primary = master
         addresses = tuple(dict.fromkeys([primary, *self._networks]))[:MAX_ADDRESSES]
         self.contact = Contact(first_rank, addresses, self._listener.port, self._listener.secret)
@@ -79,13 +83,25 @@ class Prober:
         """Choose the nodes to probe, by index. The measurements of unchanged peers are kept."""
         if peers == self._peers:
             return
-        kept = {key: link for key, link in self._links.items() if peers.get(link.peer) == self._peers[link.peer]}
-        self._links = {(index, link.address): link for index, peer in peers.items() for link in self._links_from(index, peer)} | kept
+        kept = {
+            key: link
+            for key, link in self._links.items()
+            if peers.get(link.peer) == self._peers[link.peer]
+        }
+        self._links = {
+            (index, link.address): link
+            for index, peer in peers.items()
+            for link in self._links_from(index, peer)
+        } | kept
         self._probes = {key: self._probes[key] if key in kept else [] for key in self._links}
         self._peers, self._ranking = peers, rank(self._ranking, self._links)
 
     def probe_next(self, job_rates: Mapping[str, float], source: int | None = None) -> None:
-        """Probe one link. Every other turn goes to the best link from `source`, whose snapshots are copied, or else from any peer."""
+        """Probe one link.
+
+        Every other turn goes to the best link from `source`, whose snapshots are copied, or else
+        from any peer.
+        """
         self._turn += 1
         best = {key[0]: key for key in reversed(self._ranking)}
         in_use = [best[source]] if source in best else list(best.values())
@@ -97,7 +113,10 @@ class Prober:
             self.probe(self._links[key], job_rates)
 
     def probe(self, link: Link, job_rates: Mapping[str, float]) -> None:
-        """Probe one of `links`, and repeat that to confirm an unusual result. `job_rates` has the rate of good links by interface."""
+        """Probe one of `links`, and repeat that to confirm an unusual result.
+
+        `job_rates` has the rate of good links by interface.
+        """
         key, peer = (link.peer, link.address), self._peers[link.peer]
         reference = max(job_rates.get(link.interface, 0), self._best_rates.get(link.interface, 0))
         for _ in range(WINDOW):
@@ -111,13 +130,24 @@ class Prober:
                 break
         if len(probes) > 1:
             sustained = min(probe.bytes_per_s if probe else 0 for probe in probes)
-            self._best_rates[link.interface] = max(sustained, self._best_rates.get(link.interface, 0))
+            self._best_rates[link.interface] = max(
+                sustained, self._best_rates.get(link.interface, 0)
+            )
         self._ranking = rank(self._ranking, self._links)
 
     def routes(self, avoided: frozenset[int]) -> Routes:
-        """Return the advice for transfers. `avoided` are the nodes that others found degraded; own measurements take precedence."""
-        best = {self._peers[link.peer].first_rank: link for link in reversed(self.links) if link.bytes_per_s}
-        degraded = avoided.difference(best) | {peer for peer, link in best.items() if link.is_degraded}
+        """Return the advice for transfers.
+
+        `avoided` are the nodes that others found degraded; own measurements take precedence.
+        """
+        best = {
+            self._peers[link.peer].first_rank: link
+            for link in reversed(self.links)
+            if link.bytes_per_s
+        }
+        degraded = avoided.difference(best) | {
+            peer for peer, link in best.items() if link.is_degraded
+        }
         return Routes({peer: link.address for peer, link in best.items()}, degraded, avoided)
 
     def close(self) -> None:
@@ -131,13 +161,19 @@ class Prober:
         shared = [
             address
             for address in others  # container bridges have the same address on every host
-            if address not in self._names and any(ipaddress.ip_address(address) in network for network in self._networks.values())
+            if address not in self._names
+            and any(ipaddress.ip_address(address) in network for network in self._networks.values())
         ]
-        return [Link(index, one, self._names.get(_source_address(one), "default")) for one in [primary, *shared][:MAX_LINKS_PER_PEER]]
+        return [
+            Link(index, one, self._names.get(_source_address(one), "default"))
+            for one in [primary, *shared][:MAX_LINKS_PER_PEER]
+        ]
 
 
 def _source_address(host: str) -> str:
-    """Return the local address from which `host` is reached, or this host's name if there is no route. Sends no packet."""
+    """Return the local address from which `host` is reached, or this host's name if there is no
+    route. Sends no packet.
+    """
     with contextlib.suppress(OSError, UnicodeError):
         family, kind, _, _, address = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind) as route:

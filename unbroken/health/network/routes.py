@@ -1,4 +1,7 @@
-"""The monitor's advice for transfers between nodes. As in the agent, a node is identified by its lowest rank."""
+"""The monitor's advice for transfers between nodes.
+
+As in the agent, a node is identified by its lowest rank.
+"""
 
 from __future__ import annotations
 
@@ -35,11 +38,16 @@ class Routes(Struct, frozen=True):
         return sorted(peers, key=self.degraded.__contains__)
 
     def address(self, peer: int, default: str) -> str:
-        """Return the peer's address on the best interface. Fall back to `default` if it fails: the peer may have been replaced."""
+        """Return the peer's address on the best interface.
+
+        Fall back to `default` if it fails: the peer may have been replaced.
+        """
         return self.addresses.get(peer, default)
 
     def routed(self, part: SnapshotPart, peer: int) -> SnapshotPart:
-        """Give a peer's part the address to try first, unless it has one on the interface that the job has named."""
+        """Give a peer's part the address to try first, unless it has one on the interface that the
+        job has named.
+        """
         return replace(part, faster_host=part.faster_host or self.address(peer, ""))
 
 

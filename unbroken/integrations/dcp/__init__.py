@@ -1,10 +1,11 @@
-"""Storage plug-ins for `torch.distributed.checkpoint` (DCP): `save`, `async_save` and `load`, with resharding to any mesh.
+"""Storage plug-ins for `torch.distributed.checkpoint` (DCP): `save`, `async_save` and `load`, with
+resharding to any mesh.
 
     dcp.save(state, storage_writer=StorageWriter("checkpoints", step=100))
     dcp.load(state, storage_reader=StorageReader("checkpoints"))        # or "s3://bucket/run"
 
-Each rank writes its share, and the coordinator commits them atomically. Values that DCP would pickle are stored with their types, or
-refused by name.
+Each rank writes its share, and the coordinator commits them atomically. Values that DCP would
+pickle are stored with their types, or refused by name.
 """
 
 from __future__ import annotations
@@ -78,17 +79,22 @@ def warn_all(notes: Sequence[str]) -> None:
 
 
 class StorageWriter(TorchStorageWriter):
-    """A DCP writer that keeps all steps in one folder. Create one per save, or reuse one with `checkpoint_id="folder/step-100"`.
+    """A DCP writer that keeps all steps in one folder.
 
-    DCP wraps errors in `CheckpointException.failures`: Fenced if another process is writing, Refused for a step out of order, and TypeError
-    for a value that would need pickle. A failed save commits nothing and leaves older checkpoints intact.
+    Create one per save, or reuse one with `checkpoint_id="folder/step-100"`.
+
+    DCP wraps errors in `CheckpointException.failures`: Fenced if another process is writing,
+    Refused for a step out of order, and TypeError for a value that would need pickle. A failed save
+    commits nothing and leaves older checkpoints intact.
 
     Args:
-        url: Folder visible to all ranks, or an s3://, gs:// or az:// URL. Optional with `checkpoint_id`.
+        url: Folder visible to all ranks, or an s3://, gs:// or az:// URL. Optional with
+            `checkpoint_id`.
         step: Step of this checkpoint. Steps must increase.
         keep: Number of recent checkpoints to keep, in addition to milestones.
         milestone: Never remove this checkpoint.
-        full_every: Store lossless deltas, with a full checkpoint at least this often, such as "100 steps" or "6h".
+        full_every: Store lossless deltas, with a full checkpoint at least this often, such as "100
+            steps" or "6h".
         lineage: "main", or a branch made with `unbroken branch`.
     """
 
@@ -109,18 +115,27 @@ class StorageWriter(TorchStorageWriter):
         self._step = checked_step(step)
         self._keep = keep
         self._milestone = bool(milestone) or scratch.is_redirected()
-        full = Interval() if full_every is None else parse_interval(full_every, "full_every", or_both=True)
+        full = (
+            Interval()
+            if full_every is None
+            else parse_interval(full_every, "full_every", or_both=True)
+        )
         self._full_every = FullEvery(full.steps, full.seconds)
         self._lineage = check_lineage(lineage)
         self._place: Place | None = None
         self._travelled: Loaded | None = None
 
     def reset(self, checkpoint_id: Url | None = None) -> None:
-        self._place = None if checkpoint_id is None else place_of(self._url, checkpoint_id, self._step)
+        self._place = (
+            None if checkpoint_id is None else place_of(self._url, checkpoint_id, self._step)
+        )
 
     def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
         if not kwargs.get("use_collectives", True):
-            raise ValueError("use_collectives=False is not supported, because all ranks commit a checkpoint together: leave it out")
+            raise ValueError(
+                "use_collectives=False is not supported, because all ranks commit a checkpoint "
+                "together: leave it out"
+            )
         _ = self._step_now  # a missing one is said before anything is planned
 
     def prepare_local_plan(self, plan: SavePlan) -> SavePlan:
@@ -130,21 +145,31 @@ class StorageWriter(TorchStorageWriter):
         if len(plans) == 1:
             return plans  # begun in write_data, when it is known that everything can be stored
         ticket = self._plan(plans)
-        return [dataclasses.replace(plan, storage_data=(ticket, rank)) for rank, plan in enumerate(plans)]
+        return [
+            dataclasses.replace(plan, storage_data=(ticket, rank))
+            for rank, plan in enumerate(plans)
+        ]
 
     def write_data(self, plan: SavePlan, planner: SavePlanner) -> Future[list[WriteResult]]:
         parts, folder = parts_of(plan, planner), self._folder()
 
         def write(ticket: Ticket, rank: int) -> Receipt:
             peers = Peers(folder.tier, ticket, rank)
-            receipt = folder.writer.write(ticket, rank, NodeState(parts, {rank: ()}), fetch=peers.fetch, announce=peers.announce)
+            receipt = folder.writer.write(
+                ticket,
+                rank,
+                NodeState(parts, {rank: ()}),
+                fetch=peers.fetch,
+                announce=peers.announce,
+            )
             failpoint("sharing.share_written")
             return receipt
 
         if isinstance(plan.storage_data, tuple):
             receipt = write(*plan.storage_data)
         else:
-            folder.wait_alone()  # until `finish` has ended: threads of one process may save at the same time
+            # Until `finish` has ended: threads of one process may save at the same time.
+            folder.wait_alone()
             try:
                 receipt = write(self._plan([plan]), 0)
             except BaseException:  # raised again: whatever it was, others must not wait for it
@@ -153,14 +178,24 @@ class StorageWriter(TorchStorageWriter):
                 raise
         done: Future[list[WriteResult]] = Future()
         own = WriteResult(MetadataIndex(""), 0, receipt)  # of a rank without items, too
-        done.set_result([own, *(WriteResult(item.index, item.tensor_storage_size() or 0, None) for item in plan.items)])
+        done.set_result(
+            [
+                own,
+                *(
+                    WriteResult(item.index, item.tensor_storage_size() or 0, None)
+                    for item in plan.items
+                ),
+            ]
+        )
         return done
 
     def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
         folder = self._folder()
         receipts: list[Receipt] = [of_rank[0].storage_data for of_rank in results]
         try:
-            notes = folder.commit(self._step_now, receipts, index_part(self._step_now, metadata), keep=self._keep)
+            notes = folder.commit(
+                self._step_now, receipts, index_part(self._step_now, metadata), keep=self._keep
+            )
         finally:
             self._let_go(folder)
             if len(results) == 1:
@@ -183,16 +218,25 @@ class StorageWriter(TorchStorageWriter):
     def _step_now(self) -> int:
         step = self._target().step
         if step is None:
-            raise ValueError("no step: give StorageWriter(..., step=100), or checkpoint_id='folder/step-100'")
+            raise ValueError(
+                "no step: give StorageWriter(..., step=100), or checkpoint_id='folder/step-100'"
+            )
         return step
 
     def _let_go(self, folder: Shared) -> None:
-        """In an asynchronous saver process, release the folder after each save so that the parent can save too."""
+        """In an asynchronous saver process, release the folder after each save so that the parent
+        can save too.
+        """
         if self._travelled is not None:
             folder.leave()
 
     def _plan(self, plans: Sequence[SavePlan]) -> Ticket:
-        return self._folder().plan(self._step_now, planned_holdings(plans), milestone=self._milestone, full_every=self._full_every)
+        return self._folder().plan(
+            self._step_now,
+            planned_holdings(plans),
+            milestone=self._milestone,
+            full_every=self._full_every,
+        )
 
     def _target(self) -> Place:
         return self._place or place_of(self._url, None, self._step)
@@ -215,24 +259,34 @@ class StorageWriter(TorchStorageWriter):
 
 
 class StorageReader(TorchStorageReader):
-    """A DCP reader for checkpoints of `StorageWriter`, on any mesh. Each rank reads and verifies only what it needs.
+    """A DCP reader for checkpoints of `StorageWriter`, on any mesh.
 
-    Without `step`, all ranks verify their data before any tensor changes, and each caches up to 2 GiB. With `step`, data is verified as it
-    is loaded. DCP wraps errors such as NoCheckpoint and Damaged in `CheckpointException`.
+    Each rank reads and verifies only what it needs.
 
-    Optimizer state is matched by parameter name if it comes from `get_state_dict()`, or from an optimizer built with `named_parameters()`.
-    Otherwise it is matched by position, as in PyTorch.
+    Without `step`, all ranks verify their data before any tensor changes, and each caches up to 2
+    GiB. With `step`, data is verified as it is loaded. DCP wraps errors such as NoCheckpoint and
+    Damaged in `CheckpointException`.
+
+    Optimizer state is matched by parameter name if it comes from `get_state_dict()`, or from an
+    optimizer built with `named_parameters()`. Otherwise it is matched by position, as in PyTorch.
 
     Args:
         url: Folder or URL. Optional with `checkpoint_id="folder/step-100"`.
-        step: Step to load. Default: the newest intact checkpoint, with a CheckpointWarning if others were skipped.
+        step: Step to load. Default: the newest intact checkpoint, with a CheckpointWarning if
+            others were skipped.
         cast: Convert tensors whose dtype differs, instead of raising ValueError.
         lineage: "main" or the name of a branch.
         allow_lossy: Allow a quantised checkpoint, with a CheckpointWarning that states its error.
     """
 
     def __init__(
-        self, url: Url | None = None, step: int | None = None, *, cast: bool = False, lineage: str = MAIN_LINEAGE, allow_lossy: bool = False
+        self,
+        url: Url | None = None,
+        step: int | None = None,
+        *,
+        cast: bool = False,
+        lineage: str = MAIN_LINEAGE,
+        allow_lossy: bool = False,
     ) -> None:
         self._url = None if url is None else named(url)
         self._step = checked_step(step)
@@ -245,22 +299,36 @@ class StorageReader(TorchStorageReader):
         self.loaded_step: int | None = None
 
     def reset(self, checkpoint_id: Url | None = None) -> None:
-        self._place = None if checkpoint_id is None else place_of(self._url, checkpoint_id, self._step)
+        self._place = (
+            None if checkpoint_id is None else place_of(self._url, checkpoint_id, self._step)
+        )
 
-    def read_metadata(self, *args: Any, **others: Any) -> Metadata:  # torch would try again by rank where it finds "kwargs"
-        """Return the metadata of the requested step, or of the newest checkpoint with an intact index.
+    # torch would try again by rank where it finds "kwargs".
+    def read_metadata(self, *args: Any, **others: Any) -> Metadata:
+        """Return the metadata of the requested step, or of the newest checkpoint with an intact
+        index.
 
         Raises NoCheckpoint, Damaged, Refused or ForeignFolder.
         """
         place = self._target()
         self._origin = folder, lineage = scratch.load_source(place.folder, self._lineage)
         with naming(place.folder):
-            self._chooser = Chooser(Repository.open(tier_at(folder), lineage), place.step, self._before, lossy=self._lossy)
+            self._chooser = Chooser(
+                Repository.open(tier_at(folder), lineage),
+                place.step,
+                self._before,
+                lossy=self._lossy,
+            )
         return metadata_of(self._chooser.first.entries)
 
     def older(self) -> StorageReader | None:
-        """After a failed load, return a reader for the earlier checkpoints, or None. Use it when the keys depend on the checkpoint."""
-        reader = StorageReader(self._target().folder, cast=self._cast, lineage=self._lineage, allow_lossy=self._lossy)
+        """After a failed load, return a reader for the earlier checkpoints, or None.
+
+        Use it when the keys depend on the checkpoint.
+        """
+        reader = StorageReader(
+            self._target().folder, cast=self._cast, lineage=self._lineage, allow_lossy=self._lossy
+        )
         reader._before = self._chooser
         try:
             reader.read_metadata()
@@ -268,7 +336,9 @@ class StorageReader(TorchStorageReader):
             return None
         return reader
 
-    def set_up_storage_reader(self, metadata: Metadata, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
+    def set_up_storage_reader(
+        self, metadata: Metadata, is_coordinator: bool, *args: Any, **kwargs: Any
+    ) -> None:
         if self._chooser is None:
             self.read_metadata()
 
@@ -280,13 +350,21 @@ class StorageReader(TorchStorageReader):
             choice = agreed([plan.storage_data for plan in plans])
         if choice.passed_over and choice.key is not None:
             reasons = "; ".join(map(str, choice.passed_over))
-            warn_all([f"loaded step {choice.key[0]} from {self._target().folder}; passed over: {reasons}"])
+            warn_all(
+                [
+                    f"loaded step {choice.key[0]} from {self._target().folder}; passed over: "
+                    f"{reasons}"
+                ]
+            )
         return [dataclasses.replace(plan, storage_data=choice) for plan in plans]
 
     def read_data(self, plan: LoadPlan, planner: LoadPlanner) -> Future[None]:
         choice = plan.storage_data
         if not isinstance(choice, Choice) or choice.key is None:
-            raise TypeError("the plan has lost its storage_data: a planner must pass on what prepare_local_plan has put there")
+            raise TypeError(
+                "the plan has lost its storage_data: a planner must pass on what "
+                "prepare_local_plan has put there"
+            )
         state = self._chosen().get(choice.key)
         plan, notes = match_by_name(state, plan, planner)
         warn_all([*told(state.commit, self._target().folder), *notes])

@@ -55,18 +55,28 @@ def planned_holdings(plans: Sequence[SavePlan]) -> list[Holdings]:
     missing: dict[str, int] = {}
     for item in (item for plan in plans for item in plan.items):
         if (about := item.tensor_data) is not None:
-            missing[item.index.fqn] = missing.get(item.index.fqn, math.prod(about.size)) - math.prod(about.chunk.sizes)
+            missing[item.index.fqn] = missing.get(
+                item.index.fqn, math.prod(about.size)
+            ) - math.prod(about.chunk.sizes)
     for name, num in missing.items():
         if num > 0:
-            raise ValueError(f"{name}: {num} elements are not in the plan: all ranks of the tensor's mesh must save together")
-    return [holdings_of(_piece_of(item) for item in plan.items if item.tensor_data is not None) for plan in plans]
+            raise ValueError(
+                f"{name}: {num} elements are not in the plan: all ranks of the tensor's mesh must "
+                "save together"
+            )
+    return [
+        holdings_of(_piece_of(item) for item in plan.items if item.tensor_data is not None)
+        for plan in plans
+    ]
 
 
 def _looked_up(planner: SavePlanner, item: WriteItem) -> Any:
     look_up = getattr(planner, "lookup_object", None)
     if look_up is None:
-        raise TypeError(f"{type(planner).__qualname__} has no lookup_object(index), and its pickled bytes are not stored: derive it from "
-                        "torch.distributed.checkpoint.DefaultSavePlanner")  # fmt: skip
+        raise TypeError(
+            f"{type(planner).__qualname__} has no lookup_object(index), and its pickled bytes are "
+            "not stored: derive it from torch.distributed.checkpoint.DefaultSavePlanner"
+        )
     return look_up(item.index)
 
 
@@ -74,23 +84,36 @@ def _value_items(name: str, value: Any) -> list[Item]:
     try:
         return flatten(value, state_pointer(name))
     except TypeError as error:
-        raise TypeError(str(error).replace(f'state["{name}"]', name).replace(f"state.{name}", name)) from None
+        raise TypeError(
+            str(error).replace(f'state["{name}"]', name).replace(f"state.{name}", name)
+        ) from None
 
 
 def _tensor_item(item: WriteItem, value: Any) -> Item:
     name, about = item.index.fqn, item.tensor_data
     if not isinstance(value, torch.Tensor) or about is None or about.chunk is None:
-        raise TypeError(f"{name}: the planner returned {type(value).__qualname__}, expected a tensor with chunk metadata")
+        raise TypeError(
+            f"{name}: the planner returned {type(value).__qualname__}, expected a tensor with "
+            "chunk metadata"
+        )
     value = wrappers.values_of(value)
     if wrappers.is_wrapper(value):
-        remedy = "save it with unbroken.follow, a trainer callback or a Store, which keep its inner tensors"
-        raise TypeError(f"{name}: cannot store a {type(value).__qualname__} as a box of plain values: {remedy}")
+        remedy = (
+            "save it with unbroken.follow, a trainer callback or a Store, which keep its inner "
+            "tensors"
+        )
+        raise TypeError(
+            f"{name}: cannot store a {type(value).__qualname__} as a box of plain values: {remedy}"
+        )
     if reason := tensors.refusal(value):
         raise TypeError(f"{name}: cannot store {reason}")
     piece = _piece_of(item)
     if (tuple(value.shape), value.dtype) != (piece.shape, about.properties.dtype):
         given = f"{tensors.name_of(value.dtype)}{list(value.shape)}"
-        raise ValueError(f"{name}: the planner announced a shard of {piece.dtype}{list(piece.shape)}, but returned {given}")
+        raise ValueError(
+            f"{name}: the planner announced a shard of {piece.dtype}{list(piece.shape)}, but "
+            f"returned {given}"
+        )
     return Item(piece, value.detach())
 
 
@@ -101,8 +124,12 @@ def _piece_of(item: WriteItem) -> Piece:
     if len(pointer) + 24 * len(about.size) > MAX_POINTER_CHARS:
         raise TypeError(f"{name[:200]}: a name of more than {MAX_POINTER_CHARS} characters")
     dtype = str(about.properties.dtype).removeprefix("torch.")
-    shape, offsets, size = (tuple(map(int, numbers)) for numbers in (about.chunk.sizes, about.chunk.offsets, about.size))
-    return Piece(pointer=pointer, dtype=dtype, shape=shape, kind="tensor", global_shape=size, offsets=offsets)
+    shape, offsets, size = (
+        tuple(map(int, numbers)) for numbers in (about.chunk.sizes, about.chunk.offsets, about.size)
+    )
+    return Piece(
+        pointer=pointer, dtype=dtype, shape=shape, kind="tensor", global_shape=size, offsets=offsets
+    )
 
 
 def _read(item: Item, box: Box) -> memoryview:

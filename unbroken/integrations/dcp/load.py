@@ -19,19 +19,26 @@ from unbroken.state.tree import rebuild
 
 
 def fill(source: DcpSource, plan: LoadPlan, planner: LoadPlanner, *, cast: bool) -> None:
-    """Read the plan's items into the planner's targets. Holds only the requested rows of one piece at a time.
+    """Read the plan's items into the planner's targets.
 
-    Raises ValueError, before any change, for a tensor that cannot be filled or has another dtype (unless `cast`), and TypeError for a
-    planner that needs pickles. After Damaged, some tensors may already be filled.
+    Holds only the requested rows of one piece at a time.
+
+    Raises ValueError, before any change, for a tensor that cannot be filled or has another dtype
+    (unless `cast`), and TypeError for a planner that needs pickles. After Damaged, some tensors may
+    already be filled.
     """
     values = [item for item in plan.items if item.type == LoadItemType.BYTE_IO]
     if values:
         _require_default(planner)
     targets = [
-        (item, wrappers.values_of(planner.resolve_tensor(item)).detach()) for item in plan.items if item.type != LoadItemType.BYTE_IO
+        (item, wrappers.values_of(planner.resolve_tensor(item)).detach())
+        for item in plan.items
+        if item.type != LoadItemType.BYTE_IO
     ]
     entries = [_require_fit(source, item, target, cast) for item, target in targets]
-    for i, box, data in source.read_regions([(item.storage_index.fqn, region_of(item)) for item, _ in targets]):
+    for i, box, data in source.read_regions(
+        [(item.storage_index.fqn, region_of(item)) for item, _ in targets]
+    ):
         _copy(data, box, entries[i], *targets[i])
     for item, target in targets:
         planner.commit_tensor(item, target)
@@ -49,15 +56,21 @@ def _copy(data: Buffer, box: Box, entry: TensorEntry, item: ReadItem, target: to
     tensors.fill(target[place] if place else target, entry.dtype, box.shape, memoryview(data))
 
 
-def _require_fit(source: DcpSource, item: ReadItem, target: torch.Tensor, cast: bool) -> TensorEntry:
+def _require_fit(
+    source: DcpSource, item: ReadItem, target: torch.Tensor, cast: bool
+) -> TensorEntry:
     name, entry = item.dest_index.fqn, source.entries[item.storage_index.fqn]
     if not isinstance(entry, TensorEntry):
         raise Damaged(state_pointer(entry.name), "is a plain value, but a tensor is expected")
     if tuple(target.shape) != tuple(item.lengths):
-        raise ValueError(f"{name}: the planner gives a tensor of {list(target.shape)} for {list(item.lengths)} elements")
+        raise ValueError(
+            f"{name}: the planner gives a tensor of {list(target.shape)} for {list(item.lengths)} "
+            "elements"
+        )
     if target.dtype is not tensors.DTYPES[entry.dtype] and not cast:
         raise ValueError(
-            f"{name}: stored as {entry.dtype}, wanted as {tensors.name_of(target.dtype)}: give StorageReader(..., cast=True) to convert"
+            f"{name}: stored as {entry.dtype}, wanted as {tensors.name_of(target.dtype)}: give "
+            "StorageReader(..., cast=True) to convert"
         )
     if reason := tensors.unwritable(target):
         raise ValueError(f"{name} is {reason}")
@@ -68,8 +81,9 @@ def _require_default(planner: LoadPlanner) -> None:
     own = type(planner).load_bytes
     if not isinstance(planner, DefaultLoadPlanner) or own is not DefaultLoadPlanner.load_bytes:
         raise TypeError(
-            f"{type(planner).__qualname__} has a load_bytes of its own, which expects a pickle, and there is none: use "
-            "torch.distributed.checkpoint.DefaultLoadPlanner, or a class that inherits its load_bytes"
+            f"{type(planner).__qualname__} has a load_bytes of its own, which expects a pickle, "
+            "and there is none: use torch.distributed.checkpoint.DefaultLoadPlanner, or a class "
+            "that inherits its load_bytes"
         )
 
 

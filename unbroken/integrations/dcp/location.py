@@ -1,4 +1,6 @@
-"""Parse a checkpoint location: a directory or URL that holds all steps, or DCP's usual `directory/step-100`."""
+"""Parse a checkpoint location: a directory or URL that holds all steps, or DCP's usual
+`directory/step-100`.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,9 @@ MAX_STEP = 10**12 - 1
 
 
 class Place(NamedTuple):
-    """A folder, or the URL of a place in an object store, that holds all steps, and one of them; None if none was named."""
+    """A folder, or the URL of a place in an object store, that holds all steps, and one of them;
+    None if none was named.
+    """
 
     folder: str
     step: int | None
@@ -31,11 +35,16 @@ def checked_step(step: int | None) -> int | None:
 
 
 def place_of(url: Url | None, checkpoint_id: Url | None, step: int | None) -> Place:
-    """What a writer or reader made with `url` and `step` means by `checkpoint_id`. ValueError if they contradict each other."""
+    """What a writer or reader made with `url` and `step` means by `checkpoint_id`.
+
+    ValueError if they contradict each other.
+    """
     folder = None if url is None else named(url)
     if checkpoint_id is None:
         if folder is None:
-            raise ValueError("no folder: give one as the first argument, or by checkpoint_id='folder/step-100'")
+            raise ValueError(
+                "no folder: give one as the first argument, or by checkpoint_id='folder/step-100'"
+            )
         return Place(folder, step)
     meant = named(checkpoint_id)
     above, last = os.path.split(meant.rstrip("/") or meant)
@@ -44,13 +53,15 @@ def place_of(url: Url | None, checkpoint_id: Url | None, step: int | None) -> Pl
         meant = named(above or ".")
         if step is not None and step != int(match[1]):
             raise ValueError(
-                f"checkpoint_id {os.fspath(checkpoint_id)!r} means step {int(match[1])}, but step={step} was given: leave one out"
+                f"checkpoint_id {os.fspath(checkpoint_id)!r} means step {int(match[1])}, but "
+                f"step={step} was given: leave one out"
             )
         step = int(match[1])
     if folder is not None and not _is_same(folder, meant):
         raise ValueError(
-            f"checkpoint_id {os.fspath(checkpoint_id)!r} means the folder {meant!r}, but {folder!r} was given: one folder holds all steps; "
-            f"give {os.path.join(folder, 'step-100')!r}, or leave one of them out"
+            f"checkpoint_id {os.fspath(checkpoint_id)!r} means the folder {meant!r}, but "
+            f"{folder!r} was given: one folder holds all steps; give "
+            f"{os.path.join(folder, 'step-100')!r}, or leave one of them out"
         )
     return Place(meant if folder is None else folder, step)
 

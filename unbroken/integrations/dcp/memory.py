@@ -1,10 +1,13 @@
 """Memory snapshots for `torch.distributed.checkpoint` (DCP).
 
-    dcp_memory.load(state, "checkpoints")               # in place of dcp.load; returns None in a new folder
-    dcp_memory.save(state, "checkpoints", step=100)     # in place of dcp.save; returns before the checkpoint is durable
+    dcp_memory.load(state, "checkpoints")               # in place of dcp.load; returns None in a
+                                                        # new folder
+    dcp_memory.save(state, "checkpoints", step=100)     # in place of dcp.save; returns before the
+                                                        # checkpoint is durable
 
-A save copies each rank's share into the memory of its node agent, which outlives the workers and writes an ordinary DCP checkpoint in the
-background. Call every function on all ranks of the default process group.
+A save copies each rank's share into the memory of its node agent, which outlives the workers and
+writes an ordinary DCP checkpoint in the background. Call every function on all ranks of the default
+process group.
 
 This is not a storage plug-in, so that a returned `dcp.save` always means durable. A collective
 inside a plug-in would also hang if one rank failed before it.
@@ -18,7 +21,13 @@ from typing import Any, TypeVar
 
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.metadata import Metadata
-from torch.distributed.checkpoint.planner import LoadItemType, LoadPlan, LoadPlanner, SavePlan, SavePlanner
+from torch.distributed.checkpoint.planner import (
+    LoadItemType,
+    LoadPlan,
+    LoadPlanner,
+    SavePlan,
+    SavePlanner,
+)
 from torch.distributed.checkpoint.state_dict_loader import load as torch_load
 from torch.distributed.checkpoint.state_dict_saver import save as torch_save
 from torch.distributed.checkpoint.storage import WriteResult
@@ -55,17 +64,22 @@ def save(
     lineage: str = MAIN_LINEAGE,
     planner: SavePlanner | None = None,
 ) -> None:
-    """Take a memory snapshot. On return it survives the death of any worker, and the state may change.
+    """Take a memory snapshot.
 
-    If the background write fails, the next call issues a SaveWarning. A process that exits normally waits for its last checkpoint.
+    On return it survives the death of any worker, and the state may change.
+
+    If the background write fails, the next call issues a SaveWarning. A process that exits normally
+    waits for its last checkpoint.
 
     Args:
         state_dict: As for `dcp.save`.
         folder: A folder for all steps, visible to all nodes.
-        step: Step of this checkpoint. Steps must increase, and saving the last one again replaces it.
+        step: Step of this checkpoint. Steps must increase, and saving the last one again replaces
+            it.
         keep: Number of recent checkpoints to keep, in addition to milestones.
         milestone: Never remove this checkpoint.
-        full_every: Store lossless deltas, with a full checkpoint at least this often, such as "100 steps" or "6h".
+        full_every: Store lossless deltas, with a full checkpoint at least this often, such as "100
+            steps" or "6h".
         lineage: "main", or a branch made with `unbroken branch`.
         planner: As for `dcp.save`.
 
@@ -75,7 +89,9 @@ def save(
         Fenced: Another job writes to the folder.
         SaveFailed: A rank could not stage its share. Older checkpoints are intact.
     """
-    writer = _SlotWriter(folder, step=step, keep=keep, milestone=milestone, full_every=full_every, lineage=lineage)
+    writer = _SlotWriter(
+        folder, step=step, keep=keep, milestone=milestone, full_every=full_every, lineage=lineage
+    )
     torch_save(state_dict, storage_writer=writer, planner=planner)
     writer.stage()
 
@@ -89,14 +105,18 @@ def load(
     lineage: str = MAIN_LINEAGE,
     planner: LoadPlanner | None = None,
 ) -> int | None:
-    """Load from the memory of this or another node, or else from the folder, on any mesh. All data is verified before a tensor changes.
+    """Load from the memory of this or another node, or else from the folder, on any mesh.
 
-    This takes the folder for writing. To read while another job trains, use `unbroken.integrations.dcp.StorageReader`.
+    All data is verified before a tensor changes.
+
+    This takes the folder for writing. To read while another job trains, use
+    `unbroken.integrations.dcp.StorageReader`.
 
     Args:
         state_dict: As for `dcp.load`.
         folder: The folder of all steps.
-        step: Step to load. Default: the newest intact one, with a CheckpointWarning if others were skipped.
+        step: Step to load. Default: the newest intact one, with a CheckpointWarning if others were
+            skipped.
         cast: Convert tensors whose dtype differs, instead of raising.
         lineage: "main" or the name of a branch.
         planner: As for `dcp.load`.
@@ -117,12 +137,18 @@ def load(
 
 
 def load_with(
-    read: Callable[[StorageReader], T], folder: Url, step: int | None = None, *, cast: bool = False, lineage: str = MAIN_LINEAGE
+    read: Callable[[StorageReader], T],
+    folder: Url,
+    step: int | None = None,
+    *,
+    cast: bool = False,
+    lineage: str = MAIN_LINEAGE,
 ) -> T | None:
     """Like `load`, for a state dict whose keys depend on the checkpoint.
 
     Args:
-        read: Passes the given reader to `dcp.load`. It is called again with the next source if one is corrupt.
+        read: Passes the given reader to `dcp.load`. It is called again with the next source if one
+            is corrupt.
         folder: As for `load`.
         step: As for `load`.
         cast: As for `load`.
@@ -136,7 +162,11 @@ def load_with(
         try:
             return read(_SourceReader(source, found, cast=cast))
         except CheckpointException as error:
-            damage = {rank: cause for rank, (cause, _) in error.failures.items() if isinstance(cause, Damaged)}
+            damage = {
+                rank: cause
+                for rank, (cause, _) in error.failures.items()
+                if isinstance(cause, Damaged)
+            }
             if not damage:
                 raise
             raise session.as_seen_by(min(damage), damage[min(damage)]) from None
@@ -178,7 +208,10 @@ def _done(result: T) -> Future[T]:
 
 
 class _SlotWriter(StorageWriter):
-    """Collects this rank's share during `dcp.save`. It is staged afterwards, because DCP gives a writer the metadata last."""
+    """Collects this rank's share during `dcp.save`.
+
+    It is staged afterwards, because DCP gives a writer the metadata last.
+    """
 
     def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
         return plans
@@ -194,7 +227,13 @@ class _SlotWriter(StorageWriter):
     def stage(self) -> None:
         """Copy the collected share into a slot."""
         session = session_of(self._target().folder, self._lineage)
-        session.stage(self._items, self._step_now, milestone=self._milestone, keep=self._keep, full_every=self._full_every)
+        session.stage(
+            self._items,
+            self._step_now,
+            milestone=self._milestone,
+            keep=self._keep,
+            full_every=self._full_every,
+        )
 
 
 class _SourceReader(StorageReader):
@@ -207,15 +246,26 @@ class _SourceReader(StorageReader):
     def read_metadata(self, *args: Any, **others: Any) -> Metadata:
         return metadata_of(self._source.entries)
 
-    def set_up_storage_reader(self, metadata: Metadata, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
+    def set_up_storage_reader(
+        self, metadata: Metadata, is_coordinator: bool, *args: Any, **kwargs: Any
+    ) -> None:
         pass
 
     def prepare_local_plan(self, plan: LoadPlan) -> LoadPlan:
-        """Verify this rank's data. If that fails, DCP stops all ranks before any has changed a tensor."""
+        """Verify this rank's data.
+
+        If that fails, DCP stops all ranks before any has changed a tensor.
+        """
         for item in plan.items:
             if item.type == LoadItemType.BYTE_IO:
                 self._source.value(item.storage_index.fqn)
-        self._source.preload([(item.storage_index.fqn, region_of(item)) for item in plan.items if item.type != LoadItemType.BYTE_IO])
+        self._source.preload(
+            [
+                (item.storage_index.fqn, region_of(item))
+                for item in plan.items
+                if item.type != LoadItemType.BYTE_IO
+            ]
+        )
         return plan
 
     def prepare_global_plan(self, plans: list[LoadPlan]) -> list[LoadPlan]:

@@ -1,7 +1,8 @@
 """Let the ranks of a DCP save read each other's shards, to hash the leaves that span ranks.
 
-A storage writer cannot use collectives: it does not know the save's process group, and under `async_save` it runs beside training. So each
-rank posts the name of its manifest in torch's key-value store, and its neighbours read the bytes from storage.
+A storage writer cannot use collectives: it does not know the save's process group, and under
+`async_save` it runs beside training. So each rank posts the name of its manifest in torch's
+key-value store, and its neighbours read the bytes from storage.
 """
 
 from __future__ import annotations
@@ -28,8 +29,9 @@ _POLL_S = 0.005
 class Peers:
     """One rank's access to the other ranks' shares of a save.
 
-    A rank waits for the others about as long as its own write took. Leaves that it cannot read by then are hashed by the committer, so
-    neither a failed peer nor a failed store can block or fail a save.
+    A rank waits for the others about as long as its own write took. Leaves that it cannot read by
+    then are hashed by the committer, so neither a failed peer nor a failed store can block or fail
+    a save.
     """
 
     def __init__(self, tier: Tier, ticket: Ticket, rank: int) -> None:
@@ -39,7 +41,11 @@ class Peers:
         self._step = ticket.step
         self._reader = ShardReader(tier, self._load)
         self._deadline = self._began = time.monotonic()
-        is_distributed = dist.is_available() and dist.is_initialized() and dist.get_world_size() >= ticket.generation.world_size > 1
+        is_distributed = (
+            dist.is_available()
+            and dist.is_initialized()
+            and dist.get_world_size() >= ticket.generation.world_size > 1
+        )
         self._store = dist.distributed_c10d._get_default_store() if is_distributed else None
 
     def announce(self, manifest: ManifestRef) -> None:
@@ -48,10 +54,15 @@ class Peers:
         self._deadline = now + max(_MIN_WAIT_S, now - self._began)
         if self._store is not None:
             with suppress(RuntimeError):
-                self._store.set(f"{self._prefix}{self._rank}", msgspec.json.encode((self._step, manifest)).decode())
+                self._store.set(
+                    f"{self._prefix}{self._rank}",
+                    msgspec.json.encode((self._step, manifest)).decode(),
+                )
 
     def fetch(self, rank: int, regions: Sequence[Region]) -> bytes | None:
-        """Return the concatenated bytes of regions that another rank wrote, or None if they are not readable in time."""
+        """Return the concatenated bytes of regions that another rank wrote, or None if they are not
+        readable in time.
+        """
         try:
             return b"".join(self._reader.read_regions(rank, regions))
         except (Damaged, TimeoutError, RuntimeError):

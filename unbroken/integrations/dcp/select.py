@@ -1,7 +1,8 @@
 """Agree across ranks on the checkpoint to load.
 
-A rank sees only the damage in its own data. Each proposes the newest checkpoint that is intact for it, and all take the oldest proposal
-before any tensor changes. A requested step needs no agreement and is read only once.
+A rank sees only the damage in its own data. Each proposes the newest checkpoint that is intact for
+it, and all take the oldest proposal before any tensor changes. A requested step needs no agreement
+and is read only once.
 
 The data is verified while planning, because DCP's protocol has no later point at which the ranks
 can agree on a fallback.
@@ -28,7 +29,9 @@ Key = tuple[int, int]
 
 
 class Choice(NamedTuple):
-    """(step, generation) of the checkpoint that a rank can take, None if there is none, and those it skipped for it."""
+    """(step, generation) of the checkpoint that a rank can take, None if there is none, and those
+    it skipped for it.
+    """
 
     key: Key | None
     passed_over: tuple[PassedOver, ...] = ()
@@ -37,8 +40,17 @@ class Choice(NamedTuple):
 class Chooser:
     """One rank's view of the checkpoints in a folder."""
 
-    def __init__(self, repository: Repository, step: int | None, before: Chooser | None = None, *, lossy: bool = False) -> None:
-        """Open the checkpoint of `step`, or the newest with a readable index. Raises NoCheckpoint, Damaged or Refused.
+    def __init__(
+        self,
+        repository: Repository,
+        step: int | None,
+        before: Chooser | None = None,
+        *,
+        lossy: bool = False,
+    ) -> None:
+        """Open the checkpoint of `step`, or the newest with a readable index.
+
+        Raises NoCheckpoint, Damaged or Refused.
 
         With `before`, a chooser that failed, only checkpoints older than its first are considered.
         """
@@ -57,11 +69,19 @@ class Chooser:
             self._passed += [bad for bad in before._passed if bad.step >= before.first.commit.step]
 
     def choose(self, plan: LoadPlan) -> Choice:
-        """Propose a checkpoint. Unless a step was requested, this verifies and caches the data that the plan needs."""
+        """Propose a checkpoint.
+
+        Unless a step was requested, this verifies and caches the data that the plan needs.
+        """
         if self._step is not None:
             return Choice(_key(self.first.commit))
         below = self.first.commit.step + 1
-        found, passed = read_newest(self._repository, lambda commit: self._verify(commit, plan), lossy=self._lossy, below=below)
+        found, passed = read_newest(
+            self._repository,
+            lambda commit: self._verify(commit, plan),
+            lossy=self._lossy,
+            below=below,
+        )
         self._passed += passed
         return Choice(None if found is None else _key(found.commit), tuple(self._passed))
 
@@ -70,7 +90,9 @@ class Chooser:
         for commit in self._repository.visible(lossy=self._lossy):
             if _key(commit) == key:
                 return self._open(commit)
-        raise NoCheckpoint(f"the checkpoint of step {key[0]} of generation {key[1]} no longer exists")
+        raise NoCheckpoint(
+            f"the checkpoint of step {key[0]} of generation {key[1]} no longer exists"
+        )
 
     def _open(self, commit: CommitEntry) -> DcpState:
         if commit not in self._opened:
@@ -82,7 +104,10 @@ class Chooser:
         for item in plan.items:
             name = item.storage_index.fqn
             if not _is_alike(self.first, state, name):
-                raise Unsuitable(commit.manifests[-1].path, f"step {commit.step} has no {name!r} of the dtype and shape wanted")
+                raise Unsuitable(
+                    commit.manifests[-1].path,
+                    f"step {commit.step} has no {name!r} of the dtype and shape wanted",
+                )
             if item.type == LoadItemType.BYTE_IO:
                 state.value(name)
             else:
@@ -91,8 +116,15 @@ class Chooser:
 
 
 def agreed(choices: Sequence[Choice]) -> Choice:
-    """Return the checkpoint that all ranks can load. Raises NoCheckpoint, with all reasons, if a rank can load none."""
-    passed = {(bad.step, bad.generation, bad.reason): bad for choice in choices for bad in choice.passed_over}
+    """Return the checkpoint that all ranks can load.
+
+    Raises NoCheckpoint, with all reasons, if a rank can load none.
+    """
+    passed = {
+        (bad.step, bad.generation, bad.reason): bad
+        for choice in choices
+        for bad in choice.passed_over
+    }
     told = tuple(passed[name] for name in sorted(passed, key=lambda name: (-name[0], str(name))))
     if any(choice.key is None for choice in choices):
         raise NoCheckpoint("no usable checkpoint:\n  " + "\n  ".join(map(str, told[:_MAX_REASONS])))
@@ -102,7 +134,9 @@ def agreed(choices: Sequence[Choice]) -> Choice:
 def region_of(item: ReadItem) -> Box:
     """Return the box that a planner's item requests, in the full tensor's coordinates."""
     base = item.storage_index.offset or (0,) * len(item.lengths)
-    return Box(tuple(a + b for a, b in zip(base, item.storage_offsets, strict=True)), tuple(item.lengths))
+    return Box(
+        tuple(a + b for a, b in zip(base, item.storage_offsets, strict=True)), tuple(item.lengths)
+    )
 
 
 def _is_alike(first: DcpState, other: DcpState, name: str) -> bool:

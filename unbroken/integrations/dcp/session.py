@@ -1,6 +1,9 @@
-"""A DCP job's connection to its node agents. It attaches, plans and opens generations through `Nodes`, as `Session.recover` does.
+"""A DCP job's connection to its node agents.
 
-A load only plans and reads. The generation is opened by the next save, so that loading an old step changes nothing in the folder.
+It attaches, plans and opens generations through `Nodes`, as `Session.recover` does.
+
+A load only plans and reads. The generation is opened by the next save, so that loading an old step
+changes nothing in the folder.
 """
 
 from __future__ import annotations
@@ -22,11 +25,28 @@ from unbroken.checkpoint.dcp_folder import out_of_order, shared
 from unbroken.checkpoint.dcp_state import DcpState
 from unbroken.checkpoint.scratch import redirected
 from unbroken.checkpoint.writer import require_kind
-from unbroken.core.errors import CheckpointWarning, Damaged, Fenced, NoCheckpoint, SaveFailed, Unreadable
+from unbroken.core.errors import (
+    CheckpointWarning,
+    Damaged,
+    Fenced,
+    NoCheckpoint,
+    SaveFailed,
+    Unreadable,
+)
 from unbroken.core.events import STAGED
 from unbroken.core.limits import COLLECTIVE_TIMEOUT_S, DRAIN_TIMEOUT_S, MAX_DESCRIPTION_CHARS
 from unbroken.core.log import logger
-from unbroken.core.messages import Bad, Begin, Journal, Opened, Plan, Release, Rules, Status, StatusReply
+from unbroken.core.messages import (
+    Bad,
+    Begin,
+    Journal,
+    Opened,
+    Plan,
+    Release,
+    Rules,
+    Status,
+    StatusReply,
+)
 from unbroken.core.ports import SystemClock
 from unbroken.core.records import CommitEntry, Keep
 from unbroken.core.settings import find_file, gather, read_file
@@ -56,7 +76,10 @@ _sessions: dict[tuple[int, str, str], DcpSession] = {}
 def session_of(folder: Url, lineage: str) -> DcpSession:
     """Return this process's session for a folder, connecting on first use. Call on all ranks."""
     if is_object(folder):
-        raise ValueError("memory snapshots need a folder, not a URL. Use a folder that all nodes see, or save with dcp.StorageWriter")
+        raise ValueError(
+            "memory snapshots need a folder, not a URL. Use a folder that all nodes see, or save "
+            "with dcp.StorageWriter"
+        )
     folder, lineage = redirected(folder, check_lineage(lineage))
     key = os.getpid(), os.path.realpath(folder), lineage
     if key not in _sessions:
@@ -65,7 +88,10 @@ def session_of(folder: Url, lineage: str) -> DcpSession:
 
 
 class DcpSession:
-    """One rank's part in saving to a folder through the agents. All ranks call the public methods together."""
+    """One rank's part in saving to a folder through the agents.
+
+    All ranks call the public methods together.
+    """
 
     def __init__(self, directory: str, lineage: str) -> None:
         self._tier = DiskTier(directory)
@@ -78,7 +104,8 @@ class DcpSession:
         self._generation = -1
         self._snapshots: Snapshots | None = None  # set while a generation is open
         self._step: int | None = None  # the step that was last loaded or saved
-        self._unconfirmed: tuple[int, bool] | None = None  # (step, milestone) of the last snapshot sent on this link
+        # (step, milestone) of the last snapshot sent on this link.
+        self._unconfirmed: tuple[int, bool] | None = None
         self._exchange = Exchange(torch.device("cpu"), DRAIN_TIMEOUT_S + COLLECTIVE_TIMEOUT_S)
         self._exchange.connect(f"dcp/{launch_round()}")
         on_rank_0(self._exchange, self._check_folder)
@@ -95,12 +122,19 @@ class DcpSession:
         plan = self._plan()
         return None if plan.source == "fresh" else plan.step
 
-    def restore(self, read: Callable[[DcpSnapshot | DcpState, int], T], step: int | None) -> T | None:
-        """Call `read` with the best source and its step, and with the next best as long as it raises Damaged on all ranks."""
+    def restore(
+        self, read: Callable[[DcpSnapshot | DcpState, int], T], step: int | None
+    ) -> T | None:
+        """Call `read` with the best source and its step, and with the next best as long as it
+        raises Damaged on all ranks.
+        """
         plan = self._plan(step)
         while plan.source != "fresh":
             if step not in (None, plan.step):
-                raise NoCheckpoint(f"{self._directory} has no intact checkpoint of step {step}. The nearest earlier one is {plan.step}")
+                raise NoCheckpoint(
+                    f"{self._directory} has no intact checkpoint of step {step}. The nearest "
+                    f"earlier one is {plan.step}"
+                )
             with contextlib.ExitStack() as stack:
                 try:
                     result = read(self._open_source(plan, stack), plan.step)
@@ -115,16 +149,44 @@ class DcpSession:
         return None
 
     def as_seen_by(self, rank: int, error: Damaged) -> Damaged:
-        """Classify a rank's read error. Only the writer's node can condemn a checkpoint, because another's view may be stale."""
+        """Classify a rank's read error.
+
+        Only the writer's node can condemn a checkpoint, because another's view may be stale.
+        """
         return error if rank in self._nodes.groups[0] else Unreadable(error.path, error.reason)
 
-    def stage(self, items: list[Item], step: int, *, milestone: bool, keep: int, full_every: FullEvery) -> None:
-        """Copy this rank's items into a slot, and return when all ranks have. An agent that has died is replaced."""
-        rules = replace(self._rules, keep=Keep(newest=keep), full_steps=full_every.steps, full_s=full_every.seconds)
-        if len(given := sorted(set(self._exchange.share(f"{step=}, {milestone=}, {keep=}, {full_every}", str)))) > 1:
-            raise ValueError(f"one rank saves with ({given[0]}) and another with ({given[1]}). Pass the same on all ranks")
+    def stage(
+        self, items: list[Item], step: int, *, milestone: bool, keep: int, full_every: FullEvery
+    ) -> None:
+        """Copy this rank's items into a slot, and return when all ranks have.
+
+        An agent that has died is replaced.
+        """
+        rules = replace(
+            self._rules,
+            keep=Keep(newest=keep),
+            full_steps=full_every.steps,
+            full_s=full_every.seconds,
+        )
+        if (
+            len(
+                given := sorted(
+                    set(self._exchange.share(f"{step=}, {milestone=}, {keep=}, {full_every}", str))
+                )
+            )
+            > 1
+        ):
+            raise ValueError(
+                f"one rank saves with ({given[0]}) and another with ({given[1]}). Pass the same "
+                "on all ranks"
+            )
         for is_retry in (False, True):
-            if not self._is_open() or rules != self._rules or self._step is None or step <= self._step:
+            if (
+                not self._is_open()
+                or rules != self._rules
+                or self._step is None
+                or step <= self._step
+            ):
                 self._rules = rules
                 milestone |= self._open_generation(step)
             try:
@@ -144,11 +206,15 @@ class DcpSession:
 
         def wait() -> None:
             if self._unconfirmed is not None:
-                self._link.wait_for_step(self._unconfirmed[0], DRAIN_TIMEOUT_S, milestone=self._unconfirmed[1])
+                self._link.wait_for_step(
+                    self._unconfirmed[0], DRAIN_TIMEOUT_S, milestone=self._unconfirmed[1]
+                )
             elif self._step is not None:
                 self._settle()
                 if self._commit_of(self._step) is None:
-                    raise SaveFailed(f"step {self._step} was not written to {self._directory}. Save it again")
+                    raise SaveFailed(
+                        f"step {self._step} was not written to {self._directory}. Save it again"
+                    )
 
         on_rank_0(self._exchange, wait)
         self._unconfirmed = None
@@ -158,16 +224,25 @@ class DcpSession:
             require_kind(Repository.open(self._tier, self._lineage), "dcp")
 
     def _is_open(self) -> bool:
-        """Return True if all ranks can stage in the current generation. Raises Fenced if another job has taken over."""
+        """Return True if all ranks can stage in the current generation.
+
+        Raises Fenced if another job has taken over.
+        """
         self._link.poll()
-        found = self._exchange.share((self._snapshots is not None and self._link.lost is None, self._link.fenced), tuple[bool, str])
+        found = self._exchange.share(
+            (self._snapshots is not None and self._link.lost is None, self._link.fenced),
+            tuple[bool, str],
+        )
         if fenced := max(text for _, text in found):
             raise Fenced(fenced)
         return all(is_open for is_open, _ in found)
 
     def _plan(self, at_most: int | None = None) -> Plan:
-        """Reconnect, take the folder from this process's `StorageWriter`, and ask for the newest step."""
-        if any(self._exchange.share(self._unconfirmed is not None, bool)):  # a new link would not hear the outcome
+        """Reconnect, take the folder from this process's `StorageWriter`, and ask for the newest
+        step.
+        """
+        # A new link would not hear the outcome.
+        if any(self._exchange.share(self._unconfirmed is not None, bool)):
             together(self._exchange, self._settle)
         self._close_generation()
         self._link.close()
@@ -190,19 +265,33 @@ class DcpSession:
         def open_source() -> DcpSnapshot | DcpState | Damaged:
             try:
                 if plan.source == "disk":
-                    if (commit := self._commit_of(plan.step)) is None or commit.generation != plan.stored_generation:
+                    if (
+                        commit := self._commit_of(plan.step)
+                    ) is None or commit.generation != plan.stored_generation:
                         raise Unreadable("log", f"the commit of step {plan.step} is not visible")
                     return DcpState.open(self._tier, commit)
-                local = open_snapshot(self._link, replace(plan, slots=memory.slots)) if memory.slots else None
+                local = (
+                    open_snapshot(self._link, replace(plan, slots=memory.slots))
+                    if memory.slots
+                    else None
+                )
                 if local is not None:
                     stack.callback(local.close)
-                return DcpSnapshot(stack.enter_context(open_reader(plan, local, memory, None)), plan.step)
+                return DcpSnapshot(
+                    stack.enter_context(open_reader(plan, local, memory, None)), plan.step
+                )
             except Damaged as error:
                 return self.as_seen_by(self._exchange.rank, error)
 
         found = together(self._exchange, open_source)
-        fault = (isinstance(found, Unreadable), found.path, found.reason) if isinstance(found, Damaged) else None
-        for is_unreadable, path, reason in filter(None, self._exchange.share(fault, tuple[bool, str, str] | None)):
+        fault = (
+            (isinstance(found, Unreadable), found.path, found.reason)
+            if isinstance(found, Damaged)
+            else None
+        )
+        for is_unreadable, path, reason in filter(
+            None, self._exchange.share(fault, tuple[bool, str, str] | None)
+        ):
             raise (Unreadable if is_unreadable else Damaged)(path, reason)
         assert not isinstance(found, Damaged)
         return found
@@ -210,7 +299,11 @@ class DcpSession:
     def _skip(self, plan: Plan, error: Damaged) -> Plan:
         """Report a corrupt source and return the next plan."""
         if self._exchange.rank == 0:
-            warnings.warn(f"{self._directory}: skipped step {plan.step} ({plan.source}): {error}", CheckpointWarning, stacklevel=5)
+            warnings.warn(
+                f"{self._directory}: skipped step {plan.step} ({plan.source}): {error}",
+                CheckpointWarning,
+                stacklevel=5,
+            )
         bad = Bad(
             step=plan.step,
             stored_generation=plan.stored_generation,
@@ -221,16 +314,24 @@ class DcpSession:
         return self._nodes.request_plan(self._link, bad)
 
     def _open_generation(self, step: int) -> bool:
-        """Open a generation in which `step` can be saved. Returns True if that replaces a milestone."""
+        """Open a generation in which `step` can be saved.
+
+        Returns True if that replaces a milestone.
+        """
         own = self._plain.current
-        base = self._exchange.share(self._step if own is None or step == self._step else own.step, int | None)[0]
+        base = self._exchange.share(
+            self._step if own is None or step == self._step else own.step, int | None
+        )[0]
         if base is not None and step < base:
             raise out_of_order(step, base)
         replaces_milestone = False
-        if step == base:  # the agent reports outcomes by step, so it must finish and forget the first save
+        # The agent reports outcomes by step, so it must finish and forget the first save.
+        if step == base:
             on_rank_0(self._exchange, self._release)
             first = self._commit_of(step) if self._exchange.rank == 0 else None
-            replaces_milestone = self._exchange.share(first is not None and first.milestone, bool)[0]
+            replaces_milestone = self._exchange.share(first is not None and first.milestone, bool)[
+                0
+            ]
         plan = self._plan()
         if plan.source != "fresh" and plan.step >= step and plan.step != base:
             if base is None:
@@ -239,16 +340,28 @@ class DcpSession:
         opened = Opened(generation=plan.generation, step=plan.step, loaded_root=plan.state_root)
         self._nodes.open_generation(self._link, plan, opened)
         self._generation, self._step, exchange = plan.generation, base, self._exchange
-        self._snapshots = Snapshots(self._link, self._clock, exchange.rank, exchange.world_size, plan.generation, directory=self._directory)
+        self._snapshots = Snapshots(
+            self._link,
+            self._clock,
+            exchange.rank,
+            exchange.world_size,
+            plan.generation,
+            directory=self._directory,
+        )
         return bool(replaces_milestone)
 
     def _take(self, items: list[Item], step: int, milestone: bool) -> None:
         assert self._snapshots is not None
         if self._exchange.rank == 0:
             with contextlib.suppress(AgentLost):  # `take` reports it
-                self._link.send(Journal(generation=self._generation, records=(STAGED.record(step, {}),)))
+                self._link.send(
+                    Journal(generation=self._generation, records=(STAGED.record(step, {}),))
+                )
         if self._snapshots.take(items, step, milestone=milestone, wait_s=DRAIN_TIMEOUT_S) is None:
-            raise SaveFailed(f"step {step} could not be staged in memory; see the warning. Older checkpoints are intact")
+            raise SaveFailed(
+                f"step {step} could not be staged in memory; see the warning. Older checkpoints "
+                "are intact"
+            )
 
     def _close_generation(self) -> None:
         if self._snapshots is not None:
@@ -256,7 +369,9 @@ class DcpSession:
             self._snapshots = None
 
     def _release(self) -> None:
-        """Have the agent finish writing and give up the folder, so that a `StorageWriter` can continue. Rank 0 calls it alone."""
+        """Have the agent finish writing and give up the folder, so that a `StorageWriter` can
+        continue. Rank 0 calls it alone.
+        """
         self._settle()
         self._close_generation()
         with contextlib.suppress(AgentLost):  # its lease has ended with it
@@ -266,20 +381,40 @@ class DcpSession:
         self._step = self._plain.release_agent = None
 
     def _settle(self) -> None:
-        """Wait until the agent has written all snapshots, including those of an earlier process. A failure is a warning."""
+        """Wait until the agent has written all snapshots, including those of an earlier process.
+
+        A failure is a warning.
+        """
         self._link.settle(self._unconfirmed, DRAIN_TIMEOUT_S, aloud=False)
         self._unconfirmed, deadline_s = None, self._clock.monotonic() + DRAIN_TIMEOUT_S
         with contextlib.suppress(AgentLost):
-            while self._exchange.rank == 0 and self._link.lost is None and self._link.ask(Status(), StatusReply)[0].phase != "idle":
+            while (
+                self._exchange.rank == 0
+                and self._link.lost is None
+                and self._link.ask(Status(), StatusReply)[0].phase != "idle"
+            ):
                 if self._clock.monotonic() > deadline_s:
-                    raise SaveFailed(f"{self._directory}: the last snapshot was not durable after {DRAIN_TIMEOUT_S:.0f} s")
+                    raise SaveFailed(
+                        f"{self._directory}: the last snapshot was not durable after "
+                        f"{DRAIN_TIMEOUT_S:.0f} s"
+                    )
                 self._clock.sleep(0.01)
 
     def _commit_of(self, step: int) -> CommitEntry | None:
-        return next((commit for commit in Repository.open(self._tier, self._lineage).visible() if commit.step == step), None)
+        return next(
+            (
+                commit
+                for commit in Repository.open(self._tier, self._lineage).visible()
+                if commit.step == step
+            ),
+            None,
+        )
 
     def _at_exit(self, pid: int) -> None:
-        """Wait for the last checkpoint. After an error, exit at once: the agent finishes it during the restart."""
+        """Wait for the last checkpoint.
+
+        After an error, exit at once: the agent finishes it during the restart.
+        """
         if os.getpid() == pid:
             if getattr(sys, "last_value", None) is None:
                 self._settle()

@@ -13,13 +13,19 @@ from unbroken.core.records import Piece
 from unbroken.snapshot.reader import SnapshotReader
 
 CACHED_BYTES = 2 << 30
-"""Limit on the regions kept between `preload` and their use. The rest are read again, which is free for a rank's own slot."""
+"""Limit on the regions kept between `preload` and their use.
+
+The rest are read again, which is free for a rank's own slot.
+"""
 
 _WHERE = "memory snapshot"
 
 
 class DcpSnapshot:
-    """A snapshot in the memory of any nodes, as a `DcpSource`. All data is verified, and errors are Damaged."""
+    """A snapshot in the memory of any nodes, as a `DcpSource`.
+
+    All data is verified, and errors are Damaged.
+    """
 
     def __init__(self, reader: SnapshotReader, step: int) -> None:
         self._reader = reader
@@ -32,8 +38,13 @@ class DcpSnapshot:
             raise Damaged(_WHERE, "the share of rank 0 is missing")
         self.entries = decode_index(self._read(INDEX), _WHERE, step)
         for name, entry in self.entries.items():
-            if (piece := reader.pieces.get(state_pointer(name))) is None or not describes(entry, piece):
-                raise Damaged(_WHERE, f"{name!r} is missing, or has another dtype or shape than the index says")
+            if (piece := reader.pieces.get(state_pointer(name))) is None or not describes(
+                entry, piece
+            ):
+                raise Damaged(
+                    _WHERE,
+                    f"{name!r} is missing, or has another dtype or shape than the index says",
+                )
 
     def value(self, name: str) -> dict[str, tuple[Piece, Buffer]]:
         """Return the pieces of a value by pointer. They stay cached."""
@@ -55,7 +66,11 @@ class DcpSnapshot:
         for position, (name, box) in enumerate(regions):
             if box.volume:
                 cached = self._regions.pop((name, box), None)
-                yield position, box, self._read(state_pointer(name), box) if cached is None else cached
+                yield (
+                    position,
+                    box,
+                    self._read(state_pointer(name), box) if cached is None else cached,
+                )
 
     def _read(self, pointer: str, box: Box | None = None) -> Buffer:
         ((_, data),) = self._reader.read({pointer: box})

@@ -1,4 +1,7 @@
-"""DeepSpeed: `checkpoints` stores an engine's own checkpoints. Its names are available here, and it is imported on first use."""
+"""DeepSpeed: `checkpoints` stores an engine's own checkpoints.
+
+Its names are available here, and it is imported on first use.
+"""
 
 import importlib.util
 from typing import TYPE_CHECKING, Any
@@ -10,6 +13,7 @@ __all__ = ["load_checkpoint", "save_checkpoint"]
 
 
 def __getattr__(name: str) -> Any:
-    if name.startswith("__") or importlib.util.find_spec(f"{__name__}.{name}"):  # Python asks before it imports a submodule
+    # Python asks before it imports a submodule.
+    if name.startswith("__") or importlib.util.find_spec(f"{__name__}.{name}"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(importlib.import_module(f"{__name__}.checkpoints"), name)

@@ -1,10 +1,13 @@
 """Atomic, verified checkpoints without pickle for DeepSpeed (ZeRO stages 0 to 3).
 
-    save_checkpoint(engine, "checkpoints", client_state={"epoch": 3})     # replaces engine.save_checkpoint(...)
-    path, client_state = load_checkpoint(engine, "checkpoints")           # replaces engine.load_checkpoint(...)
+    save_checkpoint(engine, "checkpoints", client_state={"epoch": 3})
+        # replaces engine.save_checkpoint(...)
+    path, client_state = load_checkpoint(engine, "checkpoints")
+        # replaces engine.load_checkpoint(...)
 
-DeepSpeed still builds and loads its state dicts. A checkpoint engine passes them to the DCP integration. For automatic snapshots, the data
-position and a certificate, pass the engine to `unbroken.follow` instead.
+DeepSpeed still builds and loads its state dicts. A checkpoint engine passes them to the DCP
+integration. For automatic snapshots, the data position and a certificate, pass the engine to
+`unbroken.follow` instead.
 """
 
 from __future__ import annotations
@@ -39,7 +42,8 @@ UNTESTED = (0, 21)
 
 require("deepspeed", UNTESTED, extra="deepspeed")
 
-from deepspeed.runtime.checkpoint_engine.checkpoint_engine import CheckpointEngine  # noqa: E402  (not before its version is known to fit)
+# Not before its version is known to fit.
+from deepspeed.runtime.checkpoint_engine.checkpoint_engine import CheckpointEngine  # noqa: E402
 from deepspeed.runtime.fp16.loss_scaler import DynamicLossScaler, LossScaler  # noqa: E402
 from deepspeed.runtime.zero.config import ZeroStageEnum  # noqa: E402
 from deepspeed.utils import groups  # noqa: E402
@@ -47,12 +51,20 @@ from deepspeed.utils.tensor_fragment import fragment_address  # noqa: E402
 
 __all__ = ["load_checkpoint", "save_checkpoint"]
 
-_OWN = {f"deepspeed.{kind.__name__}": kind for kind in (DynamicLossScaler, LossScaler, ZeroStageEnum, fragment_address)}
-"""Objects that DeepSpeed puts into its state dicts, stored as their plain values under these names."""
+_OWN = {
+    f"deepspeed.{kind.__name__}": kind
+    for kind in (DynamicLossScaler, LossScaler, ZeroStageEnum, fragment_address)
+}
+"""Objects that DeepSpeed puts into its state dicts, stored as their plain values under
+these names.
+"""
 _FILE = re.compile(r"\w+\.pt")
 _RANK = re.compile(r"(?<=_pp_rank_)\d+")
 _TAG = re.compile(r"tag of \d+ ranks")
-"""Every rank requests this key. It contains the world size, so a fallback never selects a checkpoint with other files."""
+"""Every rank requests this key.
+
+It contains the world size, so a fallback never selects a checkpoint with other files.
+"""
 
 
 def save_checkpoint(
@@ -66,42 +78,62 @@ def save_checkpoint(
     milestone: bool = False,
     memory: bool = False,
 ) -> None:
-    """Replace `engine.save_checkpoint`. Call on all ranks; without `memory`, the checkpoint is durable on return.
+    """Replace `engine.save_checkpoint`.
+
+    Call on all ranks; without `memory`, the checkpoint is durable on return.
 
     Args:
-        engine: The engine. Its `global_steps` is the step, and a second save of a step replaces the first.
+        engine: The engine. Its `global_steps` is the step, and a second save of a step replaces the
+            first.
         save_dir: Folder or URL for all steps.
         tag: Label that `load_checkpoint` returns in its path.
         client_state: Extra state. Each rank gets its own back.
         exclude_frozen_parameters: As in DeepSpeed.
         keep: Number of recent checkpoints to keep, in addition to milestones.
         milestone: Never remove this checkpoint.
-        memory: Return after a memory snapshot, and write in the background. See `unbroken.integrations.dcp_memory.save`.
+        memory: Return after a memory snapshot, and write in the background. See
+            `unbroken.integrations.dcp_memory.save`.
 
     Raises:
         Refused: The engine offloads optimizer state to NVMe or has AutoEP layers.
         CheckpointException: See `unbroken.integrations.dcp.StorageWriter`.
     """
     if engine.zero_nvme_offload_optimizer():
-        raise Refused("optimizer state offloaded to NVMe is not in DeepSpeed's state dicts: use engine.save_checkpoint()")
+        raise Refused(
+            "optimizer state offloaded to NVMe is not in DeepSpeed's state dicts: use "
+            "engine.save_checkpoint()"
+        )
     if any(type(layer).__name__ == "AutoEPMoELayer" for layer in engine.module.modules()):
         raise Refused("AutoEP layers are not supported: use engine.save_checkpoint()")
     tag = f"global_step{engine.global_steps}" if tag is None else str(tag)
-    files = _Files({f"tag of {engine.world_size} ranks": tag, _client(engine.global_rank): _plain(dict(client_state or {}))})
+    files = _Files(
+        {
+            f"tag of {engine.world_size} ranks": tag,
+            _client(engine.global_rank): _plain(dict(client_state or {})),
+        }
+    )
     with _seam(engine, files) as folder:
         engine.save_checkpoint(folder, tag, {}, False, exclude_frozen_parameters)
     step = engine.global_steps
     planner = DefaultSavePlanner(flatten_state_dict=False, flatten_sharded_tensors=False)
     if memory:
-        dcp_memory.save(files.states, save_dir, step=step, keep=keep, milestone=milestone, planner=planner)
+        dcp_memory.save(
+            files.states, save_dir, step=step, keep=keep, milestone=milestone, planner=planner
+        )
     else:
-        save(files.states, storage_writer=StorageWriter(save_dir, step=step, keep=keep, milestone=milestone), planner=planner)
+        save(
+            files.states,
+            storage_writer=StorageWriter(save_dir, step=step, keep=keep, milestone=milestone),
+            planner=planner,
+        )
 
 
 def load_checkpoint(
     engine: Any, load_dir: Url, step: int | None = None, *, memory: bool = False, **options: Any
 ) -> tuple[str | None, dict[str, Any] | None]:
-    """Replace `engine.load_checkpoint`. Call on all ranks; the engine changes only after every rank has verified its data.
+    """Replace `engine.load_checkpoint`.
+
+    Call on all ranks; the engine changes only after every rank has verified its data.
 
     Args:
         engine: The engine to load into.
@@ -123,7 +155,11 @@ def load_checkpoint(
     if memory:
         loaded = dcp_memory.load_with(partial(_read, engine), load_dir, step)
     else:
-        loaded = None if step is None and latest(load_dir) is None else _read(engine, StorageReader(load_dir, step))
+        loaded = (
+            None
+            if step is None and latest(load_dir) is None
+            else _read(engine, StorageReader(load_dir, step))
+        )
     if loaded is None:
         return None, None
     share, states = loaded
@@ -137,20 +173,34 @@ def load_checkpoint(
             (place / name).touch()
         _, found = engine.load_checkpoint(folder, place.name, **options)
     cpu_adam.replay_bias_correction(engine.optimizer, initial_betas)
-    return os.path.join(os.fspath(load_dir), states[share.tag]), {**found, **_live(states[share.client])}
+    return os.path.join(os.fspath(load_dir), states[share.tag]), {
+        **found,
+        **_live(states[share.client]),
+    }
 
 
 def _check_parameter_order(engine: Any, states: Mapping[str, Any]) -> None:
-    """Refuse reordered parameters. ZeRO stores master weights and moments in flat tensors, which it loads by position."""
+    """Refuse reordered parameters.
+
+    ZeRO stores master weights and moments in flat tensors, which it loads by position.
+    """
     stored = states[os.path.basename(engine._get_ckpt_name("", ""))].get("param_shapes")
-    if not stored or not engine.zero_optimization() or not hasattr(engine.optimizer, "param_groups"):
+    if (
+        not stored
+        or not engine.zero_optimization()
+        or not hasattr(engine.optimizer, "param_groups")
+    ):
         return
-    before, now = ([name for group in groups_ for name in group] for groups_ in (stored, engine._get_zero_param_shapes()))
+    before, now = (
+        [name for group in groups_ for name in group]
+        for groups_ in (stored, engine._get_zero_param_shapes())
+    )
     if before != now and sorted(before) == sorted(now):
         moved = tuple(name for name, saved in zip(now, before, strict=True) if name != saved)
         raise LayoutMismatch(
-            f"parameter {moved[0]!r} has another position in the optimizer than when it was saved, so ZeRO would load another "
-            "parameter's state into it. Restore the order of the parameters.",
+            f"parameter {moved[0]!r} has another position in the optimizer than when it was "
+            "saved, so ZeRO would load another parameter's state into it. Restore the order of "
+            "the parameters.",
             mismatched=moved,
         )
 
@@ -160,9 +210,15 @@ def _read(engine: Any, reader: StorageReader) -> tuple[_Share, dict[str, Any]]:
     share = _Share(engine, reader.read_metadata().state_dict_metadata.keys())
     states: dict[str, Any] = dict.fromkeys(share.names)
     try:
-        load(states, storage_reader=reader, planner=DefaultLoadPlanner(flatten_state_dict=False, flatten_sharded_tensors=False))
+        load(
+            states,
+            storage_reader=reader,
+            planner=DefaultLoadPlanner(flatten_state_dict=False, flatten_sharded_tensors=False),
+        )
     except CheckpointException as error:
-        is_none_usable = any(isinstance(reason, NoCheckpoint) for reason, _ in error.failures.values())
+        is_none_usable = any(
+            isinstance(reason, NoCheckpoint) for reason, _ in error.failures.values()
+        )
         older = reader.older() if is_none_usable else None
         if older is None:
             raise
@@ -196,7 +252,9 @@ class _Files(CheckpointEngine):  # type: ignore[misc]
 
 @contextmanager
 def _seam(engine: Any, files: _Files) -> Iterator[str]:
-    """Redirect the engine's checkpoint I/O to `files`, and yield a temporary folder for its other output."""
+    """Redirect the engine's checkpoint I/O to `files`, and yield a temporary folder for its other
+    output.
+    """
     before = engine.checkpoint_engine
     engine.checkpoint_engine = files
     try:
@@ -211,7 +269,11 @@ class _Share:
 
     def __init__(self, engine: Any, names: Collection[str]) -> None:
         self._model = os.path.basename(engine._get_ckpt_name("", ""))
-        self._optimizer = os.path.basename(engine._get_zero_ckpt_name("", "")) if engine.zero_optimization() else ""
+        self._optimizer = (
+            os.path.basename(engine._get_zero_ckpt_name("", ""))
+            if engine.zero_optimization()
+            else ""
+        )
         self._num_ranks = self._num_before = engine.seq_dp_world_size
         holding = [0]
         if self._optimizer:
@@ -220,25 +282,43 @@ class _Share:
             holding = [self._rank]
         if self._num_before not in (0, self._num_ranks):
             if engine.has_moe_layers:
-                raise Refused(f"experts saved on {self._num_before} ranks need the same number of ranks to load, not {self._num_ranks}")
-            self._recut = Recut(engine.optimizer, engine.module, self._rank, self._num_before, self._num_ranks)
+                raise Refused(
+                    f"experts saved on {self._num_before} ranks need the same number of ranks to "
+                    f"load, not {self._num_ranks}"
+                )
+            self._recut = Recut(
+                engine.optimizer, engine.module, self._rank, self._num_before, self._num_ranks
+            )
             holding = self._recut.holders
-        self._holders = {holder: (_of(holder, self._model), _of(holder, self._optimizer)) for holder in holding}
-        self.looked_for = {_of(rank, name) for rank in range(self._num_ranks) for name in (self._model, self._optimizer) if name}
+        self._holders = {
+            holder: (_of(holder, self._model), _of(holder, self._optimizer)) for holder in holding
+        }
+        self.looked_for = {
+            _of(rank, name)
+            for rank in range(self._num_ranks)
+            for name in (self._model, self._optimizer)
+            if name
+        }
         self.looked_for |= set(filter(_FILE.fullmatch, names))
         self.tag = next(filter(_TAG.fullmatch, names), "tag")
-        self.client = _client(engine.global_rank) if _client(engine.global_rank) in names else _client(0)
+        self.client = (
+            _client(engine.global_rank) if _client(engine.global_rank) in names else _client(0)
+        )
         files = {name for pair in self._holders.values() for name in pair if name}
         self.names = sorted({self.tag, self.client, *files, *_experts(engine)})
         if missing := set(self.names) - set(names):
             raise Refused(
-                f"no {min(missing)} in this checkpoint: it was saved with another stage of ZeRO, precision or kind of parallelism"
+                f"no {min(missing)} in this checkpoint: it was saved with another stage of ZeRO, "
+                "precision or kind of parallelism"
             )
 
     def take(self, states: dict[str, Any]) -> None:
         """Put the files that DeepSpeed will ask for into `states`."""
         if self._num_before != self._num_ranks:
-            files = {holder: (states[model], states[optimizer]) for holder, (model, optimizer) in self._holders.items()}
+            files = {
+                holder: (states[model], states[optimizer])
+                for holder, (model, optimizer) in self._holders.items()
+            }
             states[self._model], states[self._optimizer] = self._recut(files)
 
 
@@ -255,15 +335,26 @@ def _experts(engine: Any) -> Collection[str]:
     if not engine.has_moe_layers:
         return ()
     asked = _Asked({})
-    rank = {"checkpoint_mp_rank": engine.checkpoint_mp_rank} if hasattr(engine, "checkpoint_mp_rank") else {"mpu": engine.mpu}
+    rank = (
+        {"checkpoint_mp_rank": engine.checkpoint_mp_rank}
+        if hasattr(engine, "checkpoint_mp_rank")
+        else {"mpu": engine.mpu}
+    )
     engine.load_moe_state_dict("", "", {}, False, engine.module, checkpoint_engine=asked, **rank)
     if not engine.zero_optimization():
-        asked.load(engine._get_optimizer_ckpt_name("", "", groups._get_expert_parallel_rank(groups._get_max_expert_size_name())))
+        asked.load(
+            engine._get_optimizer_ckpt_name(
+                "", "", groups._get_expert_parallel_rank(groups._get_max_expert_size_name())
+            )
+        )
     return asked.states
 
 
 def _client(rank: int) -> str:
-    """Return the key of a rank's client state. Below stage 3, DeepSpeed's own files keep only one rank's."""
+    """Return the key of a rank's client state.
+
+    Below stage 3, DeepSpeed's own files keep only one rank's.
+    """
     return f"client_state of rank {rank}"
 
 

@@ -1,8 +1,8 @@
 """Reshard ZeRO optimizer state for another world size.
 
-ZeRO splits each stretch of elements (a parameter group at stages 1 and 2, a parameter at stage 3) evenly across ranks, with zero padding. A
-rank's partitions of a group are concatenated into one flat tensor. At stage 3, `sub_group_size` and the world size decide how many flat
-tensors there are.
+ZeRO splits each stretch of elements (a parameter group at stages 1 and 2, a parameter at stage 3)
+evenly across ranks, with zero padding. A rank's partitions of a group are concatenated into one
+flat tensor. At stage 3, `sub_group_size` and the world size decide how many flat tensors there are.
 """
 
 from __future__ import annotations
@@ -46,14 +46,19 @@ def cut(parts: Mapping[int, torch.Tensor], group: Group, rank: int) -> torch.Ten
             begin = holder * stretch.before
             low, high = max(start, begin), min(end, begin + stretch.before)
             if low < high:
-                made[at_after + low - start : at_after + high - start] = part[at_before + low - begin : at_before + high - begin]
+                made[at_after + low - start : at_after + high - start] = part[
+                    at_before + low - begin : at_before + high - begin
+                ]
         at_before += stretch.before
         at_after += stretch.after
     return made
 
 
 class Recut:
-    """Reshards from `before` to `after` ranks for one live optimizer. Raises Refused if element order depends on the world size."""
+    """Reshards from `before` to `after` ranks for one live optimizer.
+
+    Raises Refused if element order depends on the world size.
+    """
 
     def __init__(self, optimizer: Any, module: Any, rank: int, before: int, after: int) -> None:
         self._rank = rank
@@ -63,7 +68,10 @@ class Recut:
         self._lengths: list[list[int]]  # of the flat tensors of each group
         if hasattr(optimizer, "fp16_groups"):  # stage 3
             evenly = {
-                param: Stretch(param.ds_numel, -(-param.ds_numel // before), -(-param.ds_numel // after)) for param in module.parameters()
+                param: Stretch(
+                    param.ds_numel, -(-param.ds_numel // before), -(-param.ds_numel // after)
+                )
+                for param in module.parameters()
             }
             self._groups = [[] for _ in optimizer.optimizer.param_groups]
             self._lengths = [[] for _ in self._groups]
@@ -76,26 +84,47 @@ class Recut:
             self._masters = "fp32_flat_groups"
             self._moments = "optimizer_state_dict"
         else:
-            if getattr(optimizer, "round_robin_gradients", False) or getattr(optimizer, "parameter_alignment", False):
-                raise Refused(f"round_robin_gradients and parameter_alignment prevent resharding: load on {before} ranks, as saved")
-            groups = optimizer.bf16_groups if hasattr(optimizer, "bf16_groups") else optimizer.bit16_groups
+            if getattr(optimizer, "round_robin_gradients", False) or getattr(
+                optimizer, "parameter_alignment", False
+            ):
+                raise Refused(
+                    "round_robin_gradients and parameter_alignment prevent resharding: load on "
+                    f"{before} ranks, as saved"
+                )
+            groups = (
+                optimizer.bf16_groups
+                if hasattr(optimizer, "bf16_groups")
+                else optimizer.bit16_groups
+            )
             sizes = [sum(param.numel() for param in group) for group in groups]
             grain = optimizer.nccl_start_alignment_factor
-            self._groups = [[Stretch(size, *(-(-size // (grain * num)) * grain for num in (before, after)))] for size in sizes]
+            self._groups = [
+                [Stretch(size, *(-(-size // (grain * num)) * grain for num in (before, after)))]
+                for size in sizes
+            ]
             self._lengths = [[stretch.after] for (stretch,) in self._groups]
             self._masters = "single_partition_of_fp32_groups"
             self._moments = "base_optimizer_state"
-        found = set().union(*(holders(group, rank) for group in (*self._groups, *self._frozen.values())))
+        found = set().union(
+            *(holders(group, rank) for group in (*self._groups, *self._frozen.values()))
+        )
         self.holders = sorted(found or {min(rank, before - 1)})
 
-    def __call__(self, files: Mapping[int, tuple[Any, Any]]) -> tuple[dict[str, Any], dict[str, Any]]:
+    def __call__(
+        self, files: Mapping[int, tuple[Any, Any]]
+    ) -> tuple[dict[str, Any], dict[str, Any]]:
         """This rank's model and optimizer file, from those of its holders."""
         model, optimizer = next(iter(files.values()))
         model = {**model, "dp_world_size": self._after}
         if self._frozen and model["frozen_param_fragments"]:
             model["frozen_param_fragments"] = {
                 name: cut(
-                    {holder: one["frozen_param_fragments"][name] for holder, (one, _) in files.items()}, self._frozen[name], self._rank
+                    {
+                        holder: one["frozen_param_fragments"][name]
+                        for holder, (one, _) in files.items()
+                    },
+                    self._frozen[name],
+                    self._rank,
                 )
                 for name in model["frozen_param_fragments"]
             }
@@ -106,32 +135,62 @@ class Recut:
         first = next(iter(states.values()))
         moments = first[self._moments]
         if not isinstance(moments, dict) or len(moments["param_groups"]) != len(self._groups):
-            raise Refused("an elastic_checkpoint, or one with other parameter groups, cannot be resharded: use the original world size")
+            raise Refused(
+                "an elastic_checkpoint, or one with other parameter groups, cannot be resharded: "
+                "use the original world size"
+            )
         state: dict[int, dict[str, Any]] = {}
         masters: list[torch.Tensor] = []
         options = []
         for number, saved in enumerate(moments["param_groups"]):
             before = saved["params"]
             after = range(len(masters), len(masters) + len(self._lengths[number]))
-            masters += self._cut(number, {holder: [one[self._masters][flat] for flat in before] for holder, one in states.items()})
+            masters += self._cut(
+                number,
+                {
+                    holder: [one[self._masters][flat] for flat in before]
+                    for holder, one in states.items()
+                },
+            )
             options.append({**saved, "params": list(after)})
             if not before:
                 continue
             for name, value in moments["state"].get(before[0], {}).items():
                 values: Sequence[Any] = [value] * len(after)
                 if isinstance(value, torch.Tensor) and value.dim():
-                    if sum(len(moments["state"][flat][name]) for flat in before) != sum(stretch.before for stretch in self._groups[number]):
-                        raise Refused(f"{name} of parameter group {number} has the wrong length: the checkpoint belongs to another model")
+                    if sum(len(moments["state"][flat][name]) for flat in before) != sum(
+                        stretch.before for stretch in self._groups[number]
+                    ):
+                        raise Refused(
+                            f"{name} of parameter group {number} has the wrong length: the "
+                            "checkpoint belongs to another model"
+                        )
                     found = {holder: one[self._moments]["state"] for holder, one in states.items()}
-                    values = self._cut(number, {holder: [one[flat][name] for flat in before] for holder, one in found.items()})
+                    values = self._cut(
+                        number,
+                        {
+                            holder: [one[flat][name] for flat in before]
+                            for holder, one in found.items()
+                        },
+                    )
                 for flat, part in zip(after, values, strict=True):
                     state.setdefault(flat, {})[name] = part
-        return {**first, self._masters: masters, self._moments: {**moments, "state": state, "param_groups": options}}
+        return {
+            **first,
+            self._masters: masters,
+            self._moments: {**moments, "state": state, "param_groups": options},
+        }
 
-    def _cut(self, number: int, parts: Mapping[int, Sequence[torch.Tensor]]) -> Sequence[torch.Tensor]:
-        """The flat tensors of a parameter group that this rank holds now, from those of its holders."""
+    def _cut(
+        self, number: int, parts: Mapping[int, Sequence[torch.Tensor]]
+    ) -> Sequence[torch.Tensor]:
+        """The flat tensors of a parameter group that this rank holds now, from those of its
+        holders.
+        """
         group, lengths = self._groups[number], self._lengths[number]
         if not lengths:
             return []
-        whole = cut({holder: torch.cat(tuple(flats)) for holder, flats in parts.items()}, group, self._rank)
+        whole = cut(
+            {holder: torch.cat(tuple(flats)) for holder, flats in parts.items()}, group, self._rank
+        )
         return torch.split(whole, lengths)

@@ -1,1 +1,4 @@
-"""Skip the reads and transfers of weights that a restore would overwrite. These patches only save time."""
+"""Skip the reads and transfers of weights that a restore would overwrite.
+
+These patches only save time.
+"""

@@ -1,8 +1,10 @@
-"""At the restart of an attached Trainer job, do not send weights between the ranks that the restore is about to overwrite.
+"""At the restart of an attached Trainer job, do not send weights between the ranks that the restore
+is about to overwrite.
 
-DDP and DeepSpeed broadcast rank 0's parameters when they wrap a model. ZeRO 3 does so twice, and gathers them once more. Without that,
-each rank keeps the values that its script has given it until the restore. So the ranks first agree that the restore is certain, and
-that only library code runs before it. Buffers are still sent, because a snapshot need not hold them.
+DDP and DeepSpeed broadcast rank 0's parameters when they wrap a model. ZeRO 3 does so twice, and
+gathers them once more. Without that, each rank keeps the values that its script has given it until
+the restore. So the ranks first agree that the restore is certain, and that only library code runs
+before it. Buffers are still sent, because a snapshot need not hold them.
 
 The initialisation is not skipped, because the script can read a weight in ways that no hook sees,
 such as `torch.tensor(weight)`.
@@ -42,25 +44,48 @@ _TRAINER_METHODS = (
 )
 """These run between the wrapping of the model and `on_train_begin`, in one version or another."""
 
-_MODULE_METHODS = ("train", "zero_grad", "to", "_apply", "state_dict", "_save_to_state_dict", "load_state_dict", "_load_from_state_dict")
+_MODULE_METHODS = (
+    "train",
+    "zero_grad",
+    "to",
+    "_apply",
+    "state_dict",
+    "_save_to_state_dict",
+    "load_state_dict",
+    "_load_from_state_dict",
+)
 """These run before the restore, or could keep a parameter out of it."""
 
 _ZERO = "deepspeed.runtime.zero"
 _DEEPSPEED_COLLECTIVES = (
     ("deepspeed.runtime.engine", "DeepSpeedEngine", "_broadcast_model", "broadcast"),
     (f"{_ZERO}.partition_parameters", "Init", "_zero_init_param", "broadcast"),
-    (f"{_ZERO}.stage3", "DeepSpeedZeroOptimizer_Stage3", "create_reduce_and_remove_grad_hooks", "all_gather_into_tensor"),
+    (
+        f"{_ZERO}.stage3",
+        "DeepSpeedZeroOptimizer_Stage3",
+        "create_reduce_and_remove_grad_hooks",
+        "all_gather_into_tensor",
+    ),
 )
-"""Module, class and method, and the function of `deepspeed.comm` with which that method sends parameters and nothing else."""
+"""Module, class and method, and the function of `deepspeed.comm` with which that method sends
+parameters and nothing else.
+"""
 
 
 @contextlib.contextmanager
-def skipping_weight_sync(trainer: Any, directory: str, require_restore: Callable[[], None]) -> Iterator[None]:
-    """Put this around `Trainer.train`, on all ranks. After a call of `require_restore`, the run must not start afresh."""
+def skipping_weight_sync(
+    trainer: Any, directory: str, require_restore: Callable[[], None]
+) -> Iterator[None]:
+    """Put this around `Trainer.train`, on all ranks.
+
+    After a call of `require_restore`, the run must not start afresh.
+    """
     if not dist.is_initialized() or dist.get_world_size() == 1:
         yield
         return
-    if untested_for_shortcuts("torch", "transformers") or (trainer.is_deepspeed_enabled and untested_for_shortcuts("deepspeed")):
+    if untested_for_shortcuts("torch", "transformers") or (
+        trainer.is_deepspeed_enabled and untested_for_shortcuts("deepspeed")
+    ):
         yield
         return
     prepare = trainer.accelerator.prepare
@@ -74,7 +99,9 @@ def skipping_weight_sync(trainer: Any, directory: str, require_restore: Callable
         if not skips:
             return prepare(*objects, **options)
         require_restore()
-        without_sync = _without_deepspeed_sync if trainer.is_deepspeed_enabled else _without_ddp_sync
+        without_sync = (
+            _without_deepspeed_sync if trainer.is_deepspeed_enabled else _without_ddp_sync
+        )
         with without_sync():
             return prepare(*objects, **options)
 
@@ -95,7 +122,8 @@ def _may_skip(trainer: Any, directory: str) -> bool:
         if dist.get_rank() == 0 and not will_restore(directory):
             return False
         reason = reason_to_sync(trainer)
-    except Exception as error:  # noqa: BLE001  the job runs without this shortcut, and the other ranks wait for the answer (I23)
+    except Exception as error:  # noqa: BLE001
+        # The job runs without this shortcut, and the other ranks wait for the answer (I23).
         reason = repr(error)
     if reason:
         logger.debug(f"The initial weights are broadcast because of {reason}.")
@@ -103,16 +131,23 @@ def _may_skip(trainer: Any, directory: str) -> bool:
 
 
 def will_restore(directory: str) -> bool:
-    """Return True at a restart by the launcher, if the run has a checkpoint. A memory snapshot alone may still be lost."""
+    """Return True at a restart by the launcher, if the run has a checkpoint.
+
+    A memory snapshot alone may still be lost.
+    """
     # A new launch compares the initial weights with the run's.
     if not any(folder == directory for _, folder in opened_so_far() or ()):
         return False
     config = configure(None, None, Options())
-    return config.resume != "never" and bool(Repository.open(tier_at(directory), config.lineage).visible())
+    return config.resume != "never" and bool(
+        Repository.open(tier_at(directory), config.lineage).visible()
+    )
 
 
 def reason_to_sync(trainer: Any) -> str:
-    """Name what might read the wrapped model's weights before the restore, or keep some from being restored. Otherwise return ""."""
+    """Name what might read the wrapped model's weights before the restore, or keep some from being
+    restored. Otherwise return "".
+    """
     if trainer.is_fsdp_enabled:
         return "FSDP"
     for name in _TRAINER_METHODS:
@@ -125,7 +160,11 @@ def reason_to_sync(trainer: Any) -> str:
         for name in _MODULE_METHODS:
             if not is_from(getattr(module, name), _LIBRARIES):
                 return f"{type(module).__name__}.{name}"
-        if module._state_dict_hooks or module._state_dict_pre_hooks or module._load_state_dict_pre_hooks:
+        if (
+            module._state_dict_hooks
+            or module._state_dict_pre_hooks
+            or module._load_state_dict_pre_hooks
+        ):
             return f"a state dict hook of {type(module).__name__}"
     for parameter in trainer.model.parameters():
         if type(parameter) is not torch.nn.Parameter:
@@ -143,7 +182,10 @@ def _ignores_weights(callback: Any) -> bool:
 
 
 def is_from(method: Any, packages: tuple[str, ...]) -> bool:
-    """Return True if these packages define the method and all that it wraps. `__module__` would not show a wrapper."""
+    """Return True if these packages define the method and all that it wraps.
+
+    `__module__` would not show a wrapper.
+    """
     while method is not None:
         if not getattr(method, "__globals__", {}).get("__name__", "").startswith(packages):
             return False
@@ -171,18 +213,23 @@ def _without_deepspeed_sync() -> Iterator[None]:
     """A method that this version lacks is left alone."""
     with contextlib.ExitStack() as patches:
         for module, class_name, name, collective in _DEEPSPEED_COLLECTIVES:
-            # DeepSpeed imports some modules late. What a rank skips must not depend on what its fork server has imported.
+            # DeepSpeed imports some modules late. What a rank skips must not depend on what its
+            # fork server has imported.
             with contextlib.suppress(ImportError, AttributeError):
                 kind = getattr(importlib.import_module(module), class_name)
                 method = getattr(kind, name)
                 patches.enter_context(Patch(kind, **{name: without_collective(method, collective)}))
         # ZeRO 3 formats the values of all parameters, for a message that it does not log.
-        patches.enter_context(Patch(torch.nn.Parameter, __repr__=lambda one: f"Parameter of shape {list(one.shape)}"))
+        patches.enter_context(
+            Patch(torch.nn.Parameter, __repr__=lambda one: f"Parameter of shape {list(one.shape)}")
+        )
         yield
 
 
 def without_collective(method: Callable[..., Any], name: str) -> Callable[..., Any]:
-    """Return a version of the method during which this function of `deepspeed.comm` does nothing."""
+    """Return a version of the method during which this function of `deepspeed.comm`
+    does nothing.
+    """
     comm = sys.modules["deepspeed.comm"]
     collective = getattr(comm, name)
 

@@ -1,9 +1,11 @@
-"""Keep `from_pretrained` under ZeRO 3 from sending uninitialised memory between the ranks of an attached job.
+"""Keep `from_pretrained` under ZeRO 3 from sending uninitialised memory between the ranks of an
+attached job.
 
-Each weight travels three times. DeepSpeed broadcasts it when its layer is built, although transformers has turned the initialisation off.
-transformers then gathers it, overwrites it on rank 0 and broadcasts it again. Only the last transfer carries values, so the model is the
-same without the other two, whether or not a restore follows. No decision here depends on the rank or on a tensor's values.
-A restart also puts off the last one: see `zero3_unread`.
+Each weight travels three times. DeepSpeed broadcasts it when its layer is built, although
+transformers has turned the initialisation off. transformers then gathers it, overwrites it on rank
+0 and broadcasts it again. Only the last transfer carries values, so the model is the same without
+the other two, whether or not a restore follows. No decision here depends on the rank or on a
+tensor's values. A restart also puts off the last one: see `zero3_unread`.
 """
 
 from __future__ import annotations
@@ -25,7 +27,10 @@ from unbroken.training.recovery.attempts import attempt
 
 @contextlib.contextmanager
 def skipping_empty_transfers(modeling_utils: ModuleType) -> Iterator[None]:
-    """Put this around `from_pretrained`, on all ranks. It does nothing for versions that lack one of the functions."""
+    """Put this around `from_pretrained`, on all ranks.
+
+    It does nothing for versions that lack one of the functions.
+    """
     with contextlib.ExitStack() as patches:
         try:
             empty = _EmptyWeights(patches)
@@ -37,16 +42,23 @@ def skipping_empty_transfers(modeling_utils: ModuleType) -> Iterator[None]:
 
 
 class _EmptyWeights:
-    """Tracks the weights that nothing has written yet. The patches last until `patches` is closed."""
+    """Tracks the weights that nothing has written yet.
+
+    The patches last until `patches` is closed.
+    """
 
     def __init__(self, patches: contextlib.ExitStack) -> None:
         self._patches = patches
-        self._zero_init = importlib.import_module("deepspeed.runtime.zero.partition_parameters").Init
+        self._zero_init = importlib.import_module(
+            "deepspeed.runtime.zero.partition_parameters"
+        ).Init
         self._empty: dict[int, Any] = {}
         """By id. It holds each weight, so that no other gets that id."""
 
     def find_in_new_layers(self) -> None:
-        """Note the weights that known constructors have left as `torch.empty` made them, and partition them without a broadcast."""
+        """Note the weights that known constructors have left as `torch.empty` made them, and
+        partition them without a broadcast.
+        """
         conv1d = importlib.import_module("transformers.pytorch_utils").Conv1D
         reset, after_constructor = nn.Embedding.reset_parameters, self._zero_init._post_init_method
         convert, partition = self._zero_init._zero_init_param, self._zero_init._partition
@@ -56,10 +68,15 @@ class _EmptyWeights:
         known = [kind for kind in (nn.Linear, nn.Embedding, conv1d) if _is_unpatched(kind)]
 
         def note(layer: Any) -> None:
-            if type(layer) in known and not hasattr(layer.weight, "ds_id") and layer.weight._version == 0:
+            if (
+                type(layer) in known
+                and not hasattr(layer.weight, "ds_id")
+                and layer.weight._version == 0
+            ):
                 self._empty[id(layer.weight)] = layer.weight
 
-        def reset_parameters(layer: nn.Embedding) -> None:  # not called for an embedding that is given its weight
+        # Not called for an embedding that is given its weight.
+        def reset_parameters(layer: nn.Embedding) -> None:
             reset(layer)
             note(layer)
 
@@ -85,11 +102,15 @@ class _EmptyWeights:
             self._patches.enter_context(Patch(self._zero_init, **{method.__name__: method}))
 
     def _is_restart(self) -> bool:
-        device = importlib.import_module("deepspeed.accelerator").get_accelerator().current_device_name()
+        device = (
+            importlib.import_module("deepspeed.accelerator").get_accelerator().current_device_name()
+        )
         return all_agree(attempt() > 0, torch.device(device))
 
     def skip_gathers(self, modeling_utils: ModuleType) -> None:
-        """While transformers loads the files, only allocate the whole tensor for an empty weight."""
+        """While transformers loads the files, only allocate the whole tensor for an
+        empty weight.
+        """
         load, gather = modeling_utils._load_state_dict_into_zero3_model, self._zero_init._all_gather
         allocate = without_collective(gather, "all_gather_into_tensor")
 
@@ -108,8 +129,13 @@ class _EmptyWeights:
             with Patch(self._zero_init, _all_gather=_all_gather):
                 return load(*args, **given)
 
-        self._patches.enter_context(Patch(modeling_utils, _load_state_dict_into_zero3_model=load_files))
+        self._patches.enter_context(
+            Patch(modeling_utils, _load_state_dict_into_zero3_model=load_files)
+        )
 
 
 def _is_unpatched(kind: type) -> bool:
-    return all(is_from(getattr(kind, name, None), ("torch.", "transformers.")) for name in ("__init__", "reset_parameters"))
+    return all(
+        is_from(getattr(kind, name, None), ("torch.", "transformers."))
+        for name in ("__init__", "reset_parameters")
+    )

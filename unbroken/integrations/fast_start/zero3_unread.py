@@ -1,8 +1,9 @@
-"""At a restart under ZeRO 3, put off reading the pretrained weights, because the restore will overwrite most of them.
+"""At a restart under ZeRO 3, put off reading the pretrained weights, because the restore will
+overwrite most of them.
 
-A partitioned weight shows its values only through a gather or inside an engine, and all ranks take part in either. A weight is
-therefore read when it is first gathered, or when an engine takes it over. Until then its shards are NaN, and rank 0 keeps a tensor that
-maps the file.
+A partitioned weight shows its values only through a gather or inside an engine, and all ranks take
+part in either. A weight is therefore read when it is first gathered, or when an engine takes it
+over. Until then its shards are NaN, and rank 0 keeps a tensor that maps the file.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ _triggers = contextlib.ExitStack()
 
 @contextlib.contextmanager
 def leaving_unread(weights: Container[int]) -> Iterator[None]:
-    """Put this around transformers' loading of a state dict, on all ranks. `weights` has ids of the `weight` of plain layers."""
+    """Put this around transformers' loading of a state dict, on all ranks.
+
+    `weights` has ids of the `weight` of plain layers.
+    """
     zero = importlib.import_module("deepspeed").zero
     gathered, load = zero.GatheredParameters, nn.Module._load_from_state_dict
 
@@ -37,16 +41,28 @@ def leaving_unread(weights: Container[int]) -> Iterator[None]:
         for parameter in parameters:
             if id(parameter) in weights:
                 _leave(parameter)
-        return gathered([parameter for parameter in parameters if id(parameter) not in weights], *args, **given)
+        return gathered(
+            [parameter for parameter in parameters if id(parameter) not in weights], *args, **given
+        )
 
-    def load_others(layer: nn.Module, values: Mapping[str, torch.Tensor], prefix: str, *args: Any) -> None:
+    def load_others(
+        layer: nn.Module, values: Mapping[str, torch.Tensor], prefix: str, *args: Any
+    ) -> None:
         weight, key = layer._parameters.get("weight"), f"{prefix}weight"
-        if weight is not None and id(weight) in _unread and key in values and values[key].shape == zero3.full_shape(weight):
+        if (
+            weight is not None
+            and id(weight) in _unread
+            and key in values
+            and values[key].shape == zero3.full_shape(weight)
+        ):
             _sources[id(weight)] = values[key]
             values = {name: value for name, value in values.items() if name != key}
         load(layer, values, prefix, *args)
 
-    with Patch(zero, GatheredParameters=gather_others), Patch(nn.Module, _load_from_state_dict=load_others):
+    with (
+        Patch(zero, GatheredParameters=gather_others),
+        Patch(nn.Module, _load_from_state_dict=load_others),
+    ):
         yield
 
 

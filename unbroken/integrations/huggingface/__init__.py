@@ -3,8 +3,9 @@
     trainer = Trainer(..., callbacks=[UnbrokenCallback("runs/gpt", lose_at_most="30s")])
     trainer.train()
 
-Callback events cannot position the data, so the callback also wraps a few methods of its own Trainer during `train()`. No event
-comes before the Trainer reads `resume_from_checkpoint`, so `Trainer.train` is wrapped too. That does nothing for other Trainers.
+Callback events cannot position the data, so the callback also wraps a few methods of its own
+Trainer during `train()`. No event comes before the Trainer reads `resume_from_checkpoint`, so
+`Trainer.train` is wrapped too. That does nothing for other Trainers.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ UNTESTED = TrainerLoop.untested
 
 require("transformers", UNTESTED, extra="hf")
 
-from transformers import Trainer, TrainerCallback  # noqa: E402  (not before its version is known to fit)
+# Not before its version is known to fit.
+from transformers import Trainer, TrainerCallback  # noqa: E402
 
 __all__ = ["UnbrokenCallback"]
 
@@ -50,8 +52,9 @@ _EPOCH_ARGUMENTS = (
 class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
     """Resume an interrupted training at the same step, batch and random state.
 
-    `start_from="out/checkpoint-500"` continues one of the Trainer's own checkpoints, including its data position. With
-    `metric_for_best_model`, the best checkpoint is kept. A restart with another batch split or process count is marked as inexact.
+    `start_from="out/checkpoint-500"` continues one of the Trainer's own checkpoints, including its
+    data position. With `metric_for_best_model`, the best checkpoint is kept. A restart with another
+    batch split or process count is marked as inexact.
 
     Args:
         directory: The run directory, or a URL such as "s3://bucket/run".
@@ -62,7 +65,8 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
         **options: The options of `unbroken.Run`, except `total_steps`, `units` and `reduce`.
 
     Raises:
-        Refused: From `train()`, for XLA, hyperparameter searches and loops that a subclass has replaced.
+        Refused: From `train()`, for XLA, hyperparameter searches and loops that a subclass has
+            replaced.
     """
 
     _loop: TrainerLoop | None = None
@@ -74,14 +78,18 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
         split_epochs(Trainer)
 
     def checkpoint_to_load(self, trainer: Any, resume_from_checkpoint: Any) -> Any:
-        """Return the `resume_from_checkpoint` for `train()`: None if the run exists. Call on all ranks.
+        """Return the `resume_from_checkpoint` for `train()`: None if the run exists.
 
-        With `auto_find_batch_size`, the search starts at the size that the run had reached. `train()` calls this method itself, unless
-        the callback is created after that call has begun.
+        Call on all ranks.
+
+        With `auto_find_batch_size`, the search starts at the size that the run had reached.
+        `train()` calls this method itself, unless the callback is created after that call has
+        begun.
         """
         split_epochs(type(trainer))
         run = ExistingRun(self._directory, self._options, trainer.args.device)
-        # A subclass's `train` comes here twice, and has lost its checkpoint the second time if the run takes precedence.
+        # A subclass's `train` comes here twice, and has lost its checkpoint the second time if the
+        # run takes precedence.
         named = resume_from_checkpoint or (None if self._must_resume else run.start_from)
         run.go_back_to(lambda: of_trainer(named, trainer.args.output_dir))
         if trainer.args.auto_find_batch_size and (found := run.batch_size()):
@@ -92,12 +100,15 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
         self._batch.install(run.planned_split)
         if not resume_from_checkpoint:
             return resume_from_checkpoint
-        name = "the Trainer's checkpoint" if resume_from_checkpoint is True else resume_from_checkpoint
+        name = (
+            "the Trainer's checkpoint" if resume_from_checkpoint is True else resume_from_checkpoint
+        )
         self._must_resume = run.takes_precedence(name)
         return None if self._must_resume else resume_from_checkpoint
 
     def on_init_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        _wrap_train(type(_trainer_of(self)))  # a subclass may read the checkpoint before it calls `Trainer.train`
+        # A subclass may read the checkpoint before it calls `Trainer.train`.
+        _wrap_train(type(_trainer_of(self)))
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         if self._loop is not None:  # the last one was left by an error
@@ -108,7 +119,9 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
         _refuse(trainer)
         kind = LegacyLoop if _is_legacy(trainer) else TrainerLoop
         options = must_resume(self._options) if self._must_resume else self._options
-        self._loop = kind(trainer, self._directory, given["train_dataloader"], self._extras, options, batch=batch)
+        self._loop = kind(
+            trainer, self._directory, given["train_dataloader"], self._extras, options, batch=batch
+        )
         if not self._loop.open():
             self._loop = None
 
@@ -121,7 +134,9 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
             with self._loop.own_loop.safeguard.guard():
                 self._loop.stepped()
 
-    def on_log(self, args: Any, state: Any, control: Any, logs: dict[str, Any] | None = None, **given: Any) -> None:
+    def on_log(
+        self, args: Any, state: Any, control: Any, logs: dict[str, Any] | None = None, **given: Any
+    ) -> None:
         if self._loop is not None:
             self._loop.logged(logs or {})
 
@@ -136,11 +151,17 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
 
 
 def _wrap_train(kind: Any) -> None:
-    """Make a Trainer class ask its UnbrokenCallback before it reads one of its own checkpoints. Idempotent."""
+    """Make a Trainer class ask its UnbrokenCallback before it reads one of its own checkpoints.
+
+    Idempotent.
+    """
     theirs = kind.train
     if getattr(theirs, "asks_unbroken", False):
         return
-    is_first_argument = list(inspect.signature(theirs).parameters)[1:2] == ["resume_from_checkpoint"] or kind is Trainer
+    is_first_argument = (
+        list(inspect.signature(theirs).parameters)[1:2] == ["resume_from_checkpoint"]
+        or kind is Trainer
+    )
 
     @functools.wraps(theirs)
     def train(self: Any, *args: Any, **given: Any) -> Any:
@@ -148,7 +169,9 @@ def _wrap_train(kind: Any) -> None:
             if not isinstance(callback, UnbrokenCallback):
                 continue
             if "resume_from_checkpoint" in given:
-                given["resume_from_checkpoint"] = callback.checkpoint_to_load(self, given["resume_from_checkpoint"])
+                given["resume_from_checkpoint"] = callback.checkpoint_to_load(
+                    self, given["resume_from_checkpoint"]
+                )
             elif args and is_first_argument:
                 args = callback.checkpoint_to_load(self, args[0]), *args[1:]
             else:
@@ -164,10 +187,15 @@ def _trainer_of(callback: TrainerCallback) -> Any:
     frame = sys._getframe(1)
     while frame is not None:
         found = frame.f_locals.get("self")
-        if isinstance(found, Trainer) and any(one is callback for one in found.callback_handler.callbacks):
+        if isinstance(found, Trainer) and any(
+            one is callback for one in found.callback_handler.callbacks
+        ):
             return found
         frame = frame.f_back  # type: ignore[assignment]
-    raise RuntimeError("UnbrokenCallback must be called by a Trainer: Trainer(..., callbacks=[UnbrokenCallback(folder)])")
+    raise RuntimeError(
+        "UnbrokenCallback must be called by a Trainer: Trainer(..., "
+        "callbacks=[UnbrokenCallback(folder)])"
+    )
 
 
 def _is_legacy(trainer: Any) -> bool:
@@ -178,13 +206,26 @@ def _is_legacy(trainer: Any) -> bool:
 def _refuse(trainer: Any) -> None:
     """Raise Refused for Trainers and arguments that cannot be resumed exactly."""
     is_legacy = _is_legacy(trainer)
-    lacks = [name for name in NEEDED if not hasattr(trainer, name) and not (is_legacy and name == "_run_epoch")]
+    lacks = [
+        name
+        for name in NEEDED
+        if not hasattr(trainer, name) and not (is_legacy and name == "_run_epoch")
+    ]
     if not lacks and isinstance(trainer, Trainer) and not is_legacy:
         parameters = inspect.signature(Trainer._run_epoch).parameters
-        is_wrapper = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
-        lacks = [f"_run_epoch({name}=)" for name in _EPOCH_ARGUMENTS if name not in parameters and not is_wrapper]
+        is_wrapper = any(
+            parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()
+        )
+        lacks = [
+            f"_run_epoch({name}=)"
+            for name in _EPOCH_ARGUMENTS
+            if name not in parameters and not is_wrapper
+        ]
     require_hooks("this Trainer", lacks, "transformers", UNTESTED)
     if getattr(trainer, "is_fsdp_xla_enabled", False):
         raise Refused("UnbrokenCallback does not support XLA: use DDP, FSDP or DeepSpeed")
     if trainer.state.is_hyper_param_search:
-        raise Refused("a hyperparameter search trains several runs: leave UnbrokenCallback out, or give each trial a folder of its own")
+        raise Refused(
+            "a hyperparameter search trains several runs: leave UnbrokenCallback out, or give "
+            "each trial a folder of its own"
+        )

@@ -1,4 +1,7 @@
-"""Keep a Hugging Face Trainer's steps on another number of ranks. `data/kept_batch.py` explains how."""
+"""Keep a Hugging Face Trainer's steps on another number of ranks.
+
+`data/kept_batch.py` explains how.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,8 @@ _DEALS_FROM = (4, 56)
 
 
 class TrainerBatch:
-    """Adapts the loader and the accumulation of the coming `train()` call, before it derives its schedule from them.
+    """Adapts the loader and the accumulation of the coming `train()` call, before it derives its
+    schedule from them.
 
     Attributes:
         kept: The decision, or None if this Trainer's batch cannot be kept.
@@ -43,7 +47,8 @@ class TrainerBatch:
         # TRL's online trainers compare completions across the ranks.
         if hasattr(trainer.args, "num_generations") or trainer.args.n_gpu > 1:
             return
-        # A subclass may have changed what this reads. Its job then runs as it would without us (I23).
+        # A subclass may have changed what this reads. Its job then runs as it would without us
+        # (I23).
         given = OptionalPart("keeping the global batch").call(self._given)
         if given is None:
             return
@@ -55,7 +60,10 @@ class TrainerBatch:
         self._hook.enter_context(Patch(trainer, get_train_dataloader=self._get_train_dataloader))
 
     def begin(self) -> None:
-        """Call when training begins. Later loaders, such as one for an evaluation on the training data, stay as they are."""
+        """Call when training begins.
+
+        Later loaders, such as one for an evaluation on the training data, stay as they are.
+        """
         self._hook.close()
 
     def close(self) -> None:
@@ -70,7 +78,13 @@ class TrainerBatch:
         """Whether the next batch has no weight."""
         return self.dealt is not None and not self.dealt.weight(self._number)
 
-    def fetch(self, get_batch_samples: Callable[[Any, int], Any], source: Iterator[Any], count: int, step: int) -> Any:
+    def fetch(
+        self,
+        get_batch_samples: Callable[[Any, int], Any],
+        source: Iterator[Any],
+        count: int,
+        step: int,
+    ) -> Any:
         """Fetch this step of an epoch, and count its tokens as the planned ranks would have."""
         if self.dealt is None:
             return get_batch_samples(source, count)
@@ -82,8 +96,13 @@ class TrainerBatch:
             self._num_items = self._add_items(self.dealt, step)
         return [batch for (batch,), _ in fetched], self._num_items[0]
 
-    def train(self, training_step: Callable[..., Any], model: Any, inputs: Any, *args: Any, **given: Any) -> Any:
-        """Compute a batch's loss with the numbers that its planned rank had, and weigh it. Any scaling in a subclass then stays right."""
+    def train(
+        self, training_step: Callable[..., Any], model: Any, inputs: Any, *args: Any, **given: Any
+    ) -> Any:
+        """Compute a batch's loss with the numbers that its planned rank had, and weigh it.
+
+        Any scaling in a subclass then stays right.
+        """
         dealt = self.dealt
         if dealt is None:
             return training_step(model, inputs, *args, **given)
@@ -97,13 +116,18 @@ class TrainerBatch:
         with (
             Patch(trainer, current_gradient_accumulation_steps=dealt.planned_accumulation(step)),
             Patch(trainer.args, gradient_accumulation_steps=plan.accumulation),
-            Patch(type(accelerator), num_processes=accelerator.num_processes * plan.ranks // dealt.kept.ranks),
+            Patch(
+                type(accelerator),
+                num_processes=accelerator.num_processes * plan.ranks // dealt.kept.ranks,
+            ),
             Patch(accelerator, backward=lambda loss, **options: backward(loss * weight, **options)),
         ):
             return training_step(model, inputs, self._num_items[index]) * weight
 
     def _add_items(self, dealt: DealtBatchSampler, step: int) -> list[Any]:
-        """Return each batch's `num_items_in_batch`: the sum over its planned rank, or over all of them."""
+        """Return each batch's `num_items_in_batch`: the sum over its planned rank, or over all of
+        them.
+        """
         args = self._trainer.args
         num_groups = 1 if args.average_tokens_across_devices else dealt.kept.plan.ranks
         groups = [rank % num_groups for rank in dealt.planned_ranks(step)]
@@ -112,7 +136,8 @@ class TrainerBatch:
             totals[group] += num_items
         if args.world_size > 1:
             torch.distributed.all_reduce(totals)
-        if not args.average_tokens_across_devices:  # tensor-parallel ranks have counted the same batches
+        # tensor-parallel ranks have counted the same batches.
+        if not args.average_tokens_across_devices:
             totals = totals / (args.world_size // dealt.kept.ranks)
         num_fillers = len(self._num_items) - len(groups)
         return [totals[group] for group in groups] + [totals.max()] * num_fillers
@@ -123,16 +148,23 @@ class TrainerBatch:
         accumulation = trainer.args.gradient_accumulation_steps
         if not hasattr(trainer, "get_total_train_batch_size"):
             return StepSplit(batch, accumulation, trainer.args.world_size)
-        return StepSplit(batch, accumulation, max(trainer.get_total_train_batch_size(trainer.args) // (batch * accumulation), 1))
+        return StepSplit(
+            batch,
+            accumulation,
+            max(trainer.get_total_train_batch_size(trainer.args) // (batch * accumulation), 1),
+        )
 
     def _get_train_dataloader(self, *args: Any, **named: Any) -> Any:
         self._patches.close()
         self.dealt = None
         given = self._given()
         plan = KeptBatch.choose(self._stored, given).plan
-        with Patch(self._trainer.args, gradient_accumulation_steps=plan.accumulation):  # it decides the order of `group_by_length`
+        # It decides the order of `group_by_length`.
+        with Patch(self._trainer.args, gradient_accumulation_steps=plan.accumulation):
             loader = self._create_loader(*args, **named)
-        can_deal = OptionalPart("keeping each step's samples").call(lambda: self._can_deal(loader, given.ranks))
+        can_deal = OptionalPart("keeping each step's samples").call(
+            lambda: self._can_deal(loader, given.ranks)
+        )
         kept = self.kept = KeptBatch(plan, given.ranks, bool(can_deal))
         if not kept.is_resized:
             return loader
@@ -145,15 +177,21 @@ class TrainerBatch:
 
     def _can_deal(self, loader: Any, ranks: int) -> bool:
         """Return True if Accelerate deals the batches of one sampler to the ranks."""
-        from accelerate.data_loader import BatchSamplerShard, DataLoaderShard  # not before the versions are checked
+        # Not before the versions are checked.
+        from accelerate.data_loader import BatchSamplerShard, DataLoaderShard
 
         trainer = self._trainer
         version = installed("transformers")
         if version is not None and numbers(version) < _DEALS_FROM:
             return False
-        if type(loader) is not DataLoaderShard or isinstance(loader.dataset, IterableDataset) or loader.use_stateful_dataloader:
+        if (
+            type(loader) is not DataLoaderShard
+            or isinstance(loader.dataset, IterableDataset)
+            or loader.use_stateful_dataloader
+        ):
             return False
-        splits_sequences = hasattr(trainer, "get_sp_size") and trainer.get_sp_size() > 1  # another loader will wrap this one
+        # Another loader will wrap this one.
+        splits_sequences = hasattr(trainer, "get_sp_size") and trainer.get_sp_size() > 1
         if splits_sequences or not trainer.accelerator.even_batches:
             return False
         batches = loader.batch_sampler
@@ -164,15 +202,24 @@ class TrainerBatch:
     def _accumulate(self, kept: KeptBatch) -> None:
         trainer = self._trainer
         accelerator = trainer.accelerator
-        self._patches.enter_context(Patch(trainer.args, gradient_accumulation_steps=kept.accumulation))
+        self._patches.enter_context(
+            Patch(trainer.args, gradient_accumulation_steps=kept.accumulation)
+        )
         if not trainer.is_deepspeed_enabled:
             return
         config = accelerator.state.deepspeed_plugin.hf_ds_config
-        sizes = {"gradient_accumulation_steps": kept.accumulation, "train_batch_size": kept.plan.batch * kept.accumulation * kept.ranks}
-        self._patches.callback(config.config.update, {name: config.config.get(name, "auto") for name in sizes})
+        sizes = {
+            "gradient_accumulation_steps": kept.accumulation,
+            "train_batch_size": kept.plan.batch * kept.accumulation * kept.ranks,
+        }
+        self._patches.callback(
+            config.config.update, {name: config.config.get(name, "auto") for name in sizes}
+        )
         config.config.update(sizes)
         # A file that gives `train_batch_size` as a number has the planned one.
-        config.mismatches = [text for text in config.mismatches if "ds train_batch_size=" not in text]
+        config.mismatches = [
+            text for text in config.mismatches if "ds train_batch_size=" not in text
+        ]
 
 
 class _Drawn:
@@ -181,7 +228,8 @@ class _Drawn:
     def __init__(self, batches: Any) -> None:
         self.batch_size = batches.batch_size
         self.drop_last = getattr(batches, "drop_last", False)
-        self._batches = list(islice(batches, len(batches) + 1))  # a sampler may count its epochs after its last batch
+        # A sampler may count its epochs after its last batch.
+        self._batches = list(islice(batches, len(batches) + 1))
 
     def __iter__(self) -> Iterator[list[Any]]:
         return map(list, self._batches)  # a shard pads the last one in place
@@ -194,10 +242,14 @@ def _dealt(shard: Any, kept: KeptBatch) -> DealtBatchSampler:
         shard = BatchSamplerShard(shard)
 
     def planned(batches: Any, rank: int) -> Any:
-        return batches if kept.plan.ranks == 1 else BatchSamplerShard(batches, kept.plan.ranks, rank)
+        return (
+            batches if kept.plan.ranks == 1 else BatchSamplerShard(batches, kept.plan.ranks, rank)
+        )
 
     def draw(ranks: Sequence[int]) -> list[Iterable[Any]]:
         drawn = _Drawn(shard.batch_sampler)
         return [planned(drawn, rank) for rank in ranks]
 
-    return DealtBatchSampler(shard, kept, shard.process_index, len(planned(shard.batch_sampler, 0)), draw)
+    return DealtBatchSampler(
+        shard, kept, shard.process_index, len(planned(shard.batch_sampler, 0)), draw
+    )

@@ -1,8 +1,10 @@
-"""The loop of a Trainer before transformers 5.3, which `compat/transformers.py` has split into epochs.
+"""The loop of a Trainer before transformers 5.3, which `compat/transformers.py` has split into
+epochs.
 
-A Trainer fetches the batches of one update as a group. When an epoch ends inside a group, some of these versions carry its gradients
-into the next epoch, and the updates of 4.46 and of older DeepSpeed set-ups then fall inside the groups. No snapshot holds gradients. So a
-step ends where the weights change, and a snapshot inside a group holds the group's remaining batches.
+A Trainer fetches the batches of one update as a group. When an epoch ends inside a group, some of
+these versions carry its gradients into the next epoch, and the updates of 4.46 and of older
+DeepSpeed set-ups then fall inside the groups. No snapshot holds gradients. So a step ends where the
+weights change, and a snapshot inside a group holds the group's remaining batches.
 """
 
 from __future__ import annotations
@@ -31,7 +33,9 @@ class _Group(list[Any]):
 
 
 class _StandIn:
-    """Takes the loader's place in an epoch that is entered in its middle, so that the Trainer starts no workers."""
+    """Takes the loader's place in an epoch that is entered in its middle, so that the Trainer
+    starts no workers.
+    """
 
     def __init__(self, loader: Any) -> None:
         if hasattr(loader, "set_epoch"):
@@ -81,15 +85,25 @@ class LegacyLoop(TrainerLoop):
             super().saved(milestone=milestone)
 
     def _end_step(self) -> None:
-        is_unreduced = bool(self._rest) and isinstance(self.trainer.model_wrapped, DistributedDataParallel)
-        if is_unreduced:  # 4.46 reduces gradients only at the last batch of a group, so its replicas differ from now on
+        is_unreduced = bool(self._rest) and isinstance(
+            self.trainer.model_wrapped, DistributedDataParallel
+        )
+        # 4.46 reduces gradients only at the last batch of a group, so its replicas differ from now
+        # on.
+        if is_unreduced:
             self.own_loop.expect_differences()
         self._is_accumulating = False
         super().stepped()
 
     def rank_state(self) -> dict[str, Any]:
-        group = {"groups": self._num_groups, "trained": self._num_trained, "rest": copied(self._rest)}
-        state = super().rank_state() | {"group": group | {"items": self._num_items if self._rest else None}}
+        group = {
+            "groups": self._num_groups,
+            "trained": self._num_trained,
+            "rest": copied(self._rest),
+        }
+        state = super().rank_state() | {
+            "group": group | {"items": self._num_items if self._rest else None}
+        }
         if self._needs_placing:  # the loader has not moved since the restart
             state["place"] = self.resume_order.saved_position()
         return state
@@ -105,17 +119,26 @@ class LegacyLoop(TrainerLoop):
     def _batches_done(self) -> int:
         self._needs_placing = False
         saved = self.own_loop.rank_state.get("group")
-        if saved is None or self.loop_phase.has_started or not self._is_mid_epoch or self.own_loop.split_change is not None:
+        if (
+            saved is None
+            or self.loop_phase.has_started
+            or not self._is_mid_epoch
+            or self.own_loop.split_change is not None
+        ):
             done = super()._batches_done()
             self._num_groups = done // self.trainer.args.gradient_accumulation_steps
             self._num_trained = done
             self._rest = []
             change = None if self.loop_phase.has_started else self.own_loop.split_change
-            is_regrouped = change is not None and change.before["accumulation"] != change.now["accumulation"]
+            is_regrouped = (
+                change is not None and change.before["accumulation"] != change.now["accumulation"]
+            )
             if (self._omitted or is_regrouped) and hasattr(self.trainer, "_total_batched_samples"):
                 self.trainer._total_batched_samples = self._omitted
             return done
-        self._rest, self._num_items = filled(None, [saved["rest"], saved["items"]], self.trainer.args.device)
+        self._rest, self._num_items = filled(
+            None, [saved["rest"], saved["items"]], self.trainer.args.device
+        )
         self._is_in_saved_group = bool(self._rest)
         self._num_groups = saved["groups"] - self._is_in_saved_group
         self._num_trained = saved["trained"]
@@ -128,7 +151,10 @@ class LegacyLoop(TrainerLoop):
             super()._place_loader(epoch, is_mid_epoch=is_mid_epoch)
 
     def _resuming_arguments(self, epoch: int, given: dict[str, Any]) -> dict[str, Any]:
-        return {"train_dataloader": _StandIn(self._train_loader) if self._done else None, "first_group": self._num_groups}
+        return {
+            "train_dataloader": _StandIn(self._train_loader) if self._done else None,
+            "first_group": self._num_groups,
+        }
 
     def _ending_arguments(self, epoch: int) -> dict[str, Any]:
         return {"train_dataloader": _StandIn(None), "first_group": sys.maxsize}
@@ -137,13 +163,24 @@ class LegacyLoop(TrainerLoop):
         if not (self._rest or self._is_accumulating or self._needs_placing):
             super()._keep_step(args, named)
 
-    def _rest_of_epoch(self, *, epoch: int, rest_of_epoch: Callable[..., None], train_dataloader: Any, first_group: int, **_: Any) -> None:
+    def _rest_of_epoch(
+        self,
+        *,
+        epoch: int,
+        rest_of_epoch: Callable[..., None],
+        train_dataloader: Any,
+        first_group: int,
+        **_: Any,
+    ) -> None:
         rest_of_epoch(epoch, train_dataloader, first_group, self._num_trained)
         self.resume_order.is_replaying = False
-        if self._is_accumulating and self.trainer.control.should_training_stop:  # no update will use these gradients
+        # No update will use these gradients.
+        if self._is_accumulating and self.trainer.control.should_training_stop:
             self._end_step()
 
-    def _get_batch_samples(self, epoch_iterator: Any, num_batches: int, *args: Any, **given: Any) -> Any:
+    def _get_batch_samples(
+        self, epoch_iterator: Any, num_batches: int, *args: Any, **given: Any
+    ) -> Any:
         if self._is_in_saved_group:
             self._is_in_saved_group = False
             self.own_loop.begin()
@@ -159,8 +196,12 @@ class LegacyLoop(TrainerLoop):
                 self.restart_step()
                 self._needs_placing = False
                 self.resume_order.keep_generators()
-                self.resume_order.position_loader(self._progress.epoch, self._done, is_mid_epoch=True)
-            batches, self._num_items = super()._get_batch_samples(epoch_iterator, num_batches, *args, **given)
+                self.resume_order.position_loader(
+                    self._progress.epoch, self._done, is_mid_epoch=True
+                )
+            batches, self._num_items = super()._get_batch_samples(
+                epoch_iterator, num_batches, *args, **given
+            )
             self._rest = list(batches)
         self._num_groups += 1
         group = _Group(self._rest)
@@ -191,7 +232,8 @@ class LegacyLoop(TrainerLoop):
         return super()._skip_step([batch], self.trainer.args.gradient_accumulation_steps)[0][0]
 
     def _skip_step(self, batches: list[Any], num_batches: int) -> tuple[list[Any], None]:
-        return batches, None  # `_before_batch` skips them, because the step may end inside the group
+        # `_before_batch` skips them, because the step may end inside the group.
+        return batches, None
 
     def _training_step(self, model: Any, inputs: Any, *args: Any, **given: Any) -> Any:
         loss = super()._training_step(model, inputs, *args, **given)

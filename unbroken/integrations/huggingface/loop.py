@@ -34,7 +34,10 @@ _OURS = "unbroken"
 
 
 class TrainerLoop(Adapter):
-    """The adapter for one `train()` call. It runs the epochs itself, because the Trainer does not know where the run resumes."""
+    """The adapter for one `train()` call.
+
+    It runs the epochs itself, because the Trainer does not know where the run resumes.
+    """
 
     package = "transformers"
     untested = (6,)
@@ -69,7 +72,10 @@ class TrainerLoop(Adapter):
         self._batches: Iterator[Any] | None = None
         """The rest of an epoch that is entered in its middle."""
         self._omitted = 0
-        """How many batches the next update lacks. After a change of the batch split, an epoch may resume inside an update."""
+        """How many batches the next update lacks.
+
+        After a change of the batch split, an epoch may resume inside an update.
+        """
         self._updates_per_epoch = 0
         self._has_just_stepped = False
         self._repeated: StepEnd | None = None
@@ -77,7 +83,8 @@ class TrainerLoop(Adapter):
 
     def describe(self) -> TrainingSetup:
         trainer = self.trainer
-        step = trainer.state.global_step  # not 0 if the Trainer has resumed one of its own checkpoints
+        # Not 0 if the Trainer has resumed one of its own checkpoints.
+        step = trainer.state.global_step
         return TrainingSetup(
             model=[trainer.model],
             wrapper=[trainer.model_wrapped],
@@ -88,7 +95,8 @@ class TrainerLoop(Adapter):
             loader=self._train_loader,
             dataset=trainer.train_dataset,
             model_source=str(getattr(trainer.model, "name_or_path", "")),
-            settings=_settings(trainer, self._train_loader) | (self._batch.dealt.settings() if self._batch.dealt else {}),
+            settings=_settings(trainer, self._train_loader)
+            | (self._batch.dealt.settings() if self._batch.dealt else {}),
             kept_batch=self._batch.kept,
             batches_per_step=trainer.args.gradient_accumulation_steps * trainer.args.world_size,
             max_steps=trainer.state.max_steps,
@@ -117,12 +125,15 @@ class TrainerLoop(Adapter):
         self._own.restore(saved)
 
     def require_started(self) -> None:
-        """Raise Refused if a step begins outside `_run_epoch`, before it can train a restored model on the wrong data."""
+        """Raise Refused if a step begins outside `_run_epoch`, before it can train a restored model
+        on the wrong data.
+        """
         if not self.loop_phase.has_started:
             self.abandon()
             raise Refused(
-                f"{type(self.trainer).__name__}._inner_training_loop does not call self._run_epoch, so its data position cannot be "
-                "restored: call _run_epoch for each epoch, or protect the loop with unbroken.follow"
+                f"{type(self.trainer).__name__}._inner_training_loop does not call "
+                "self._run_epoch, so its data position cannot be restored: call _run_epoch for "
+                "each epoch, or protect the loop with unbroken.follow"
             )
 
     def stepped(self) -> None:
@@ -155,7 +166,9 @@ class TrainerLoop(Adapter):
         self._restored_control = dict(vars(self.trainer.control))
         self._take_over_methods()
         self.exit_stack.callback(self._skipping.close)  # it lies on top of what `wrap` has replaced
-        self.exit_stack.enter_context(watch_stop_flag(type(self.trainer.control), "should_training_stop", self._paused))
+        self.exit_stack.enter_context(
+            watch_stop_flag(type(self.trainer.control), "should_training_stop", self._paused)
+        )
 
     def _paused(self, control: Any, by: str) -> None:
         state = self.trainer.state
@@ -164,8 +177,12 @@ class TrainerLoop(Adapter):
 
     def _take_over_methods(self) -> None:
         # `_run_epoch` calls these hooks instead, because only it knows the epoch.
-        self.wrap(self.trainer.callback_handler, on_epoch_begin=lambda args, state, control, **_: control)
-        self.wrap(self.trainer, **{name: getattr(self, f"_{name.strip('_')}") for name in self._wrapped})
+        self.wrap(
+            self.trainer.callback_handler, on_epoch_begin=lambda args, state, control, **_: control
+        )
+        self.wrap(
+            self.trainer, **{name: getattr(self, f"_{name.strip('_')}") for name in self._wrapped}
+        )
         if hasattr(self.trainer, STEP_END):
             self.wrap(self.trainer, **{STEP_END: self._log_evaluate_and_save})
 
@@ -173,7 +190,7 @@ class TrainerLoop(Adapter):
         done = self._progress.updates * change.before["accumulation"]
         return self.resume_order.resplit(saved, change, self._progress.epoch, done)
 
-    # -- the epochs -------------------------------------------------------------------------------------------------------------
+    # -- the epochs --------------------------------------------------------------------------------
 
     def _run_epoch(self, *, epoch: int, **given: Any) -> None:
         """Run all remaining epochs, and then end the Trainer's own loop over them."""
@@ -196,16 +213,21 @@ class TrainerLoop(Adapter):
         state = self.trainer.state
         if self._progress.stopped or state.global_step >= state.max_steps:
             return True
-        # With `max_steps`, the Trainer derives the number of epochs from today's batch size, which earlier steps may not have had.
+        # With `max_steps`, the Trainer derives the number of epochs from today's batch size, which
+        # earlier steps may not have had.
         counts_epochs = self.trainer.args.max_steps <= 0 or not self._own.step_offset
         return counts_epochs and bool(self._progress.epoch >= state.num_train_epochs)
 
     def _call_epoch_hooks(self, epoch: int) -> None:
         trainer = self.trainer
-        trainer.control = self.original["on_epoch_begin"](trainer.args, trainer.state, trainer.control)
+        trainer.control = self.original["on_epoch_begin"](
+            trainer.args, trainer.state, trainer.control
+        )
 
     def _repeat_hooks(self, epochs: range, updates_per_epoch: int) -> None:
-        """Call the hooks of epochs that began before the checkpoint, then undo their effects on everything that it holds."""
+        """Call the hooks of epochs that began before the checkpoint, then undo their effects on
+        everything that it holds.
+        """
         state = self.trainer.state
         restored_epoch = state.epoch
         restored_step = state.global_step
@@ -220,12 +242,17 @@ class TrainerLoop(Adapter):
         self.rewind()
 
     def _continue_run(self, first_epoch: int, updates_per_epoch: int) -> None:
-        """Continue from this run's checkpoint, up to and including the hooks of the current epoch."""
+        """Continue from this run's checkpoint, up to and including the hooks of the
+        current epoch.
+        """
         progress = self._progress
         self._is_mid_epoch = progress.updates > 0
-        # The snapshot of step 0 follows the first epoch's hooks. One between two epochs precedes those of the next.
+        # The snapshot of step 0 follows the first epoch's hooks. One between two epochs precedes
+        # those of the next.
         has_begun = self._is_mid_epoch or not self.own_loop.completed
-        self._repeat_hooks(range(min(first_epoch, progress.epoch), progress.epoch + has_begun), updates_per_epoch)
+        self._repeat_hooks(
+            range(min(first_epoch, progress.epoch), progress.epoch + has_begun), updates_per_epoch
+        )
         if progress.stopped and self.continues_pause():
             progress.stopped = False
         if (change := self.own_loop.split_change) is not None:
@@ -241,10 +268,14 @@ class TrainerLoop(Adapter):
             progress.updates = updates_per_epoch
         else:
             progress.updates, self._omitted = divmod(done, change.now["accumulation"])
-        self._own.step_offset = self.trainer.state.global_step - progress.epoch * updates_per_epoch - progress.updates
+        self._own.step_offset = (
+            self.trainer.state.global_step - progress.epoch * updates_per_epoch - progress.updates
+        )
 
     def _begin_run(self, epoch: int, given: dict[str, Any]) -> None:
-        """Find the position of a new run: the beginning, or that of one of the Trainer's own checkpoints."""
+        """Find the position of a new run: the beginning, or that of one of the Trainer's own
+        checkpoints.
+        """
         progress = self._progress
         if self._adopted:
             self._adopt(self._adopted, given["num_update_steps_per_epoch"])
@@ -252,12 +283,16 @@ class TrainerLoop(Adapter):
             progress.epoch = epoch
             self._call_epoch_hooks(epoch)
             if (checkpoint := given["resume_from_checkpoint"]) is not None:
-                progress.updates = given["steps_trained_in_current_epoch"] // self.trainer.args.gradient_accumulation_steps
+                progress.updates = (
+                    given["steps_trained_in_current_epoch"]
+                    // self.trainer.args.gradient_accumulation_steps
+                )
                 self.original["_load_rng_state"](checkpoint)
         if progress.epoch or progress.updates:
             logger.warning(
-                f"Starting from the Trainer's step {self.trainer.state.global_step} (epoch {progress.epoch}, update {progress.updates}). "
-                "Its checkpoint holds no sum of the losses since its last log and no random state from the start of the epoch, "
+                f"Starting from the Trainer's step {self.trainer.state.global_step} (epoch "
+                f"{progress.epoch}, update {progress.updates}). Its checkpoint holds no sum of "
+                "the losses since its last log and no random state from the start of the epoch, "
                 "so the next logged loss and an unseeded sample order may differ."
             )
         self._is_mid_epoch = progress.updates > 0
@@ -303,14 +338,22 @@ class TrainerLoop(Adapter):
 
     def _batches_done(self) -> int:
         """Return how many batches of the coming epoch have been fetched before."""
-        return int(self._progress.updates * self.trainer.args.gradient_accumulation_steps + self._omitted)
+        return int(
+            self._progress.updates * self.trainer.args.gradient_accumulation_steps + self._omitted
+        )
 
     def _place_loader(self, epoch: int, *, is_mid_epoch: bool) -> None:
         self.resume_order.position_loader(epoch, self._done, is_mid_epoch=is_mid_epoch)
 
     def _resuming_arguments(self, epoch: int, given: dict[str, Any]) -> dict[str, Any]:
-        """Prepare the Trainer's `_run_epoch` for a start after those batches, and return the arguments that change."""
-        changed: dict[str, Any] = {"resume_from_checkpoint": None, "epochs_trained": epoch, "steps_trained_in_current_epoch": self._done}
+        """Prepare the Trainer's `_run_epoch` for a start after those batches, and return the
+        arguments that change.
+        """
+        changed: dict[str, Any] = {
+            "resume_from_checkpoint": None,
+            "epochs_trained": epoch,
+            "steps_trained_in_current_epoch": self._done,
+        }
         if not self._done:
             return changed
         _set_epoch(self._train_loader, epoch)
@@ -319,15 +362,21 @@ class TrainerLoop(Adapter):
     def _ending_arguments(self, epoch: int) -> dict[str, Any]:
         """Like `_resuming_arguments`, for an epoch of which only the hooks at its end are left."""
         done = self._updates_per_epoch * self.trainer.args.gradient_accumulation_steps
-        return {"epochs_trained": epoch, "steps_trained_in_current_epoch": done} | self._stand_in_arguments(done)
+        return {
+            "epochs_trained": epoch,
+            "steps_trained_in_current_epoch": done,
+        } | self._stand_in_arguments(done)
 
     def _stand_in_arguments(self, num_batches: int) -> dict[str, Any]:
-        """The Trainer skips batches in a copy of the loader, with workers of its own. It gets a stand-in to copy instead."""
+        """The Trainer skips batches in a copy of the loader, with workers of its own.
+
+        It gets a stand-in to copy instead.
+        """
         stand_in = DataLoader[int](range(num_batches), generator=torch.Generator())  # type: ignore[arg-type]
         self.trainer.args.ignore_data_skip = False
         return {"resume_from_checkpoint": _OURS, "train_dataloader": stand_in}
 
-    # -- the evaluation and the save after a step -------------------------------------------------------------------------------
+    # -- the evaluation and the save after a step --------------------------------------------------
 
     def _log_evaluate_and_save(self, *args: Any, **named: Any) -> Any:
         """The Trainer calls this after each step, and once more at the end of an epoch."""
@@ -364,12 +413,18 @@ class TrainerLoop(Adapter):
 
     def _ends_epoch(self) -> bool:
         control = self.trainer.control
-        return self._is_exhausted() or bool(control.should_epoch_stop or control.should_training_stop)
+        return self._is_exhausted() or bool(
+            control.should_epoch_stop or control.should_training_stop
+        )
 
-    # -- the steps --------------------------------------------------------------------------------------------------------------
+    # -- the steps ---------------------------------------------------------------------------------
 
-    def _get_batch_samples(self, epoch_iterator: Any, num_batches: int, *args: Any, **given: Any) -> Any:
-        """End the previous step, including its logging and evaluation, and fetch the batches of the next."""
+    def _get_batch_samples(
+        self, epoch_iterator: Any, num_batches: int, *args: Any, **given: Any
+    ) -> Any:
+        """End the previous step, including its logging and evaluation, and fetch the batches of the
+        next.
+        """
         trainer = self.trainer
         self.require_started()
         self.restart_step()
@@ -386,24 +441,39 @@ class TrainerLoop(Adapter):
             if self.own_loop.may_skip:
                 source = map(loaded, source)
             fetch = self.original["get_batch_samples"]
-            batches = self._batch.fetch(lambda *part: fetch(*part, *args, **given), source, count, self._progress.updates)
+            batches = self._batch.fetch(
+                lambda *part: fetch(*part, *args, **given), source, count, self._progress.updates
+            )
         self.after_fetch()
 
         if self._omitted:  # the Trainer calls this hook only at the first batch of a whole update
             self._omitted = 0
-            trainer.control = trainer.callback_handler.on_step_begin(trainer.args, trainer.state, trainer.control)
+            trainer.control = trainer.callback_handler.on_step_begin(
+                trainer.args, trainer.state, trainer.control
+            )
         return batches
 
     def _skip_step(self, batches: list[Any], num_batches: int) -> tuple[list[Any], None]:
-        """Let the Trainer count, log, evaluate and save as in any step, while nothing is computed and nothing moves."""
+        """Let the Trainer count, log, evaluate and save as in any step, while nothing is computed
+        and nothing moves.
+        """
         if not batches:
             return [], None
         self.drop(batches)
         trainer = self.trainer
         zero = torch.zeros((), device=trainer.args.device)
         loss = zero + _recent_loss(trainer) / num_batches
-        self._skipping.enter_context(Patch(trainer, may_add=True, training_step=lambda *_, **__: loss, _track_num_input_tokens=do_nothing))
-        self._skipping.enter_context(Patch(trainer.accelerator, clip_grad_norm_=lambda *_, **__: zero))
+        self._skipping.enter_context(
+            Patch(
+                trainer,
+                may_add=True,
+                training_step=lambda *_, **__: loss,
+                _track_num_input_tokens=do_nothing,
+            )
+        )
+        self._skipping.enter_context(
+            Patch(trainer.accelerator, clip_grad_norm_=lambda *_, **__: zero)
+        )
         self._skipping.enter_context(Patch(trainer.optimizer, step=do_nothing))
         self._skipping.enter_context(Patch(trainer.lr_scheduler, may_add=True, step=do_nothing))
         return [{} for _ in batches], None
@@ -419,14 +489,17 @@ class TrainerLoop(Adapter):
             self.original["_load_rng_state"](checkpoint)
 
     def _evaluate(self, *args: Any, **given: Any) -> Any:
-        """Skip `eval_on_start` after a restart: it would count against early stopping a second time."""
+        """Skip `eval_on_start` after a restart: it would count against early stopping a second
+        time.
+        """
         if self.is_resumed and not self.loop_phase.has_started:
             return {}
         return self.original["_evaluate"](*args, **given)
 
     def _get_eval_dataloader(self, *args: Any, **given: Any) -> Any:
         loader = self.original["get_eval_dataloader"](*args, **given)
-        for name, kept in getattr(self.trainer, "_eval_dataloaders", {}).items():  # those with persistent workers
+        # Those with persistent workers.
+        for name, kept in getattr(self.trainer, "_eval_dataloaders", {}).items():
             self.resume_order.evaluation.track(f"eval {name}", kept)
         return loader
 
@@ -437,10 +510,16 @@ def numbers_in(logs: Mapping[str, Any]) -> dict[str, int | float]:
 
 
 def _recent_loss(trainer: Any) -> float:
-    """Return the mean loss of the steps since the last log, or else the last logged one. The Trainer counts it for a skipped step."""
+    """Return the mean loss of the steps since the last log, or else the last logged one.
+
+    The Trainer counts it for a skipped step.
+    """
     if steps := trainer.state.global_step - trainer._globalstep_last_logged:
         return float(trainer._tr_loss / steps)
-    return next((float(entry["loss"]) for entry in reversed(trainer.state.log_history) if "loss" in entry), 0.0)
+    return next(
+        (float(entry["loss"]) for entry in reversed(trainer.state.log_history) if "loss" in entry),
+        0.0,
+    )
 
 
 def _set_epoch(loader: Any, epoch: int) -> None:

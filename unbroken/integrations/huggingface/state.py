@@ -1,4 +1,6 @@
-"""The state of a Hugging Face Trainer other than its model, optimizer, scheduler and random number generators."""
+"""The state of a Hugging Face Trainer other than its model, optimizer, scheduler and random number
+generators.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +12,18 @@ from typing import Any
 
 from unbroken.integrations.plain_values import copied, filled, plain
 
-COUNTED = ("global_step", "epoch", "num_input_tokens_seen", "total_flos", "best_metric", "best_global_step")
-"""Of a TrainerState: what training moves, the same on every rank. What the script's arguments say is not taken from a checkpoint."""
+COUNTED = (
+    "global_step",
+    "epoch",
+    "num_input_tokens_seen",
+    "total_flos",
+    "best_metric",
+    "best_global_step",
+)
+"""Of a TrainerState: what training moves, the same on every rank.
+
+What the script's arguments say is not taken from a checkpoint.
+"""
 
 _OF_RANK = (
     "_total_loss_scalar",
@@ -21,7 +33,10 @@ _OF_RANK = (
     "_initial_global_step",
     "_total_batched_samples",
 )
-"""Of a Trainer: sums of this rank since the last log, and what a log is counted from. Some versions lack some."""
+"""Of a Trainer: sums of this rank since the last log, and what a log is counted from.
+
+Some versions lack some.
+"""
 
 _OF_TRL = (
     "_metrics",
@@ -30,16 +45,29 @@ _OF_TRL = (
     "_buffered_inputs",
     "_current_train_step_time",
 )
-"""Of TRL's trainers: sums since the last log, counts, and completions that are trained on for several steps (GRPO, RLOO)."""
+"""Of TRL's trainers: sums since the last log, counts, and completions that are trained on for
+several steps (GRPO, RLOO).
+"""
 
 _OF_ENTROPY = ("entropy_coef", "_last_world_entropy")
-"""Training moves them with `use_adaptive_entropy`; without it the first is an argument of the script."""
+"""Training moves them with `use_adaptive_entropy`; without it the first is an argument of the
+script.
+"""
 
-WRAPPED = ("_run_epoch", "get_batch_samples", "training_step", "_load_rng_state", "_evaluate", "get_eval_dataloader")
+WRAPPED = (
+    "_run_epoch",
+    "get_batch_samples",
+    "training_step",
+    "_load_rng_state",
+    "_evaluate",
+    "get_eval_dataloader",
+)
 """The methods of a Trainer that the callback wraps during `train()`."""
 
 SAVED_BY_NAME = frozenset((*_OF_TRL, "_tr_loss", "_total_batched_samples"))
-"""The attributes that `RankPart` saves, and that a Trainer's own code does not assign in every version."""
+"""The attributes that `RankPart` saves, and that a Trainer's own code does not assign in every
+version.
+"""
 
 NEEDED = (*WRAPPED, "_tr_loss", *_OF_RANK[:3])
 
@@ -87,10 +115,13 @@ class Progress:
                 setattr(self._trainer.state, name, value)
         self._trainer.state.log_history = [dict(one) for one in foreign.get("log_history") or []]
         self.epoch, self.updates = divmod(self._trainer.state.global_step, updates_per_epoch)
-        self._trainer._initial_global_step = self._trainer._globalstep_last_logged = self._trainer.state.global_step
+        self._trainer._initial_global_step = self._trainer._globalstep_last_logged = (
+            self._trainer.state.global_step
+        )
         for name, callbacks in self._stateful().items():
             saved = (foreign.get("stateful_callbacks") or {}).get(name, [])
-            if not isinstance(saved, list):  # the Trainer writes a list only for several callbacks of one class
+            # The Trainer writes a list only for several callbacks of one class.
+            if not isinstance(saved, list):
                 saved = [saved]
             for callback, kept in zip(callbacks, saved, strict=False):
                 for attribute, value in kept.get("attributes", {}).items():
@@ -104,11 +135,17 @@ class Progress:
         return found
 
     def _callbacks(self) -> dict[str, list[Any]]:
-        return {name: [{"attributes": c.state().get("attributes", {})} for c in found] for name, found in self._stateful().items()}
+        return {
+            name: [{"attributes": c.state().get("attributes", {})} for c in found]
+            for name, found in self._stateful().items()
+        }
 
 
 class LogText:
-    """Encodes a growing log as JSON. Every step record holds it, and comparing the old entries costs far less than encoding them."""
+    """Encodes a growing log as JSON.
+
+    Every step record holds it, and comparing the old entries costs far less than encoding them.
+    """
 
     def __init__(self) -> None:
         self._entries: list[dict[str, Any]] = []
@@ -135,24 +172,32 @@ class RankPart:
         self._trainer = trainer
         self._log = LogText()
         self.step_offset = 0
-        """The number of steps taken, minus the number that the current global batch size would have needed for the same data."""
+        """The number of steps taken, minus the number that the current global batch size would have
+        needed for the same data.
+        """
 
     def shift_schedule(self) -> None:
-        """Keep the number of epochs, and the learning rate at each point in the data, after the global batch size has changed."""
+        """Keep the number of epochs, and the learning rate at each point in the data, after the
+        global batch size has changed.
+        """
         trainer = self._trainer
         if not self.step_offset or trainer.args.max_steps > 0:
             return
         trainer.state.max_steps += self.step_offset
         scheduler = trainer.lr_scheduler
         if trainer._created_lr_scheduler and hasattr(scheduler, "lr_lambdas"):
-            scheduler.lr_lambdas = [partial(_shifted, factor, self.step_offset) for factor in scheduler.lr_lambdas]
+            scheduler.lr_lambdas = [
+                partial(_shifted, factor, self.step_offset) for factor in scheduler.lr_lambdas
+            ]
 
     def state(self) -> dict[str, Any]:
         trainer = self._trainer
         names = _OF_TRL + (_OF_ENTROPY if getattr(trainer, "use_adaptive_entropy", False) else ())
         return {
             "tr_loss": trainer._tr_loss.detach().clone(),
-            "sums": {name: plain(getattr(trainer, name)) for name in _OF_RANK if hasattr(trainer, name)},
+            "sums": {
+                name: plain(getattr(trainer, name)) for name in _OF_RANK if hasattr(trainer, name)
+            },
             "trl": {name: copied(vars(trainer)[name]) for name in names if name in vars(trainer)},
             "log": self._log.text(trainer.state.log_history),
             "best_model_checkpoint": trainer.state.best_model_checkpoint,
@@ -173,7 +218,9 @@ class RankPart:
 
 
 def _is_flat(entry: Any) -> bool:
-    return type(entry) is dict and all(value is None or isinstance(value, int | float | str) for value in entry.values())
+    return type(entry) is dict and all(
+        value is None or isinstance(value, int | float | str) for value in entry.values()
+    )
 
 
 def _shifted(factor: Callable[[int], float], offset: int, step: int) -> float:
@@ -184,8 +231,15 @@ def _number(value: Any) -> Any:
     """One of NumPy or torch for JSON. TypeError for what a load could not give back."""
     if getattr(value, "ndim", None) == 0:
         return value.item()
-    raise TypeError(f"the state() of a callback holds a {type(value).__qualname__}, which is not JSON: use a list, a string or a number")
+    raise TypeError(
+        f"the state() of a callback holds a {type(value).__qualname__}, which is not JSON: use a "
+        "list, a string or a number"
+    )
 
 
 def _text(value: Any) -> str:
-    return json.dumps(value, sort_keys=True, default=lambda other: plain(other) if hasattr(other, "item") else str(other))
+    return json.dumps(
+        value,
+        sort_keys=True,
+        default=lambda other: plain(other) if hasattr(other, "item") else str(other),
+    )

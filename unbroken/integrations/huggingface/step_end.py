@@ -1,4 +1,6 @@
-"""The call in which a Hugging Face Trainer logs, evaluates and saves after a step, and what a restart needs to repeat it."""
+"""The call in which a Hugging Face Trainer logs, evaluates and saves after a step, and what a
+restart needs to repeat it.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +13,28 @@ from unbroken.state import sharded
 
 STEP_END = "_maybe_log_save_evaluate"
 
-_PARAMETERS = ("tr_loss", "grad_norm", "model", "trial", "epoch", "ignore_keys_for_eval", "start_time", "learning_rate")
+_PARAMETERS = (
+    "tr_loss",
+    "grad_norm",
+    "model",
+    "trial",
+    "epoch",
+    "ignore_keys_for_eval",
+    "start_time",
+    "learning_rate",
+)
 """Older versions lack the last two."""
 
 _OF_STEP = ("grad_norm", "learning_rate")
 """The arguments that only the step itself can compute."""
 
-_REQUESTS = ("should_log", "should_evaluate", "should_save", "should_epoch_stop", "should_training_stop")
+_REQUESTS = (
+    "should_log",
+    "should_evaluate",
+    "should_save",
+    "should_epoch_stop",
+    "should_training_stop",
+)
 
 
 def is_long(trainer: Any, *, ends_epoch: bool) -> bool:
@@ -57,16 +74,26 @@ class StepEnd(NamedTuple):
         """Make the call again. `given` has the arguments of `Trainer._run_epoch`."""
         vars(trainer.control).update(self.requests)
         state = trainer.state
-        if state.max_steps != self.max_steps and state.global_step >= min(state.max_steps, self.max_steps):
-            trainer.control.should_training_stop = state.global_step >= state.max_steps  # the script has moved the end since
+        if state.max_steps != self.max_steps and state.global_step >= min(
+            state.max_steps, self.max_steps
+        ):
+            # The script has moved the end since.
+            trainer.control.should_training_stop = state.global_step >= state.max_steps
 
         known = {**given, **self.values, "tr_loss": trainer._tr_loss, "trial": None, "epoch": epoch}
         args = [known[name] for name in _PARAMETERS[: self.num_positional]]
         getattr(trainer, STEP_END)(*args, **{name: known[name] for name in self.keywords})
 
-    def fill_in(self, args: tuple[Any, ...], named: Mapping[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Give this step's values to the call at the end of its epoch. A Trainer that has computed no step passes None."""
-        filled = tuple(self.values.get(name, value) for name, value in zip(_PARAMETERS, args, strict=False))
+    def fill_in(
+        self, args: tuple[Any, ...], named: Mapping[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Give this step's values to the call at the end of its epoch.
+
+        A Trainer that has computed no step passes None.
+        """
+        filled = tuple(
+            self.values.get(name, value) for name, value in zip(_PARAMETERS, args, strict=False)
+        )
         return filled, {name: self.values.get(name, value) for name, value in named.items()}
 
 

@@ -1,6 +1,7 @@
 """JAX support. It does not need torch.
 
-`unbroken.Store` accepts pytrees by itself. This package adds `follow`, which makes a training loop resumable and certifiable.
+`unbroken.Store` accepts pytrees by itself. This package adds `follow`, which makes a training loop
+resumable and certifiable.
 """
 
 from __future__ import annotations

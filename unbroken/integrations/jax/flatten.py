@@ -1,7 +1,8 @@
 """Flatten a pytree into the pieces that this process stores.
 
-Pieces have the names and types that a torch state would get. NamedTuples and registered nodes are stored as dicts or lists of their
-children, without their classes and static fields, which a load takes from its template.
+Pieces have the names and types that a torch state would get. NamedTuples and registered nodes are
+stored as dicts or lists of their children, without their classes and static fields, which a load
+takes from its template.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ _SEQUENCES = (tree_util.SequenceKey, tree_util.FlattenedIndexKey)
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """A piece and its value: bytes, or the device shards that make it up, with their positions in the piece."""
+    """A piece and its value: bytes, or the device shards that make it up, with their positions in
+    the piece.
+    """
 
     piece: Piece
     nbytes: int
@@ -44,7 +47,8 @@ def write_item(item: Item, view: memoryview) -> None:
         return
     for place, shard in item.data:
         values = np.asarray(shard)
-        bits = np.dtype(f"u{values.itemsize}") if values.itemsize <= 8 else values.dtype  # NumPy copies its own types fastest
+        # NumPy copies its own types fastest.
+        bits = np.dtype(f"u{values.itemsize}") if values.itemsize <= 8 else values.dtype
         np.frombuffer(view, bits).reshape(item.piece.shape)[place] = values.view(bits)
 
 
@@ -80,16 +84,24 @@ def spell(pointer: str) -> str:
 
 def environment(leaves: Sequence[Any]) -> str:
     """Describe what the bits of a computation on these leaves depend on."""
-    meshes = {sharding.mesh for leaf in leaves if isinstance(sharding := getattr(leaf, "sharding", None), jax.sharding.NamedSharding)}
+    meshes = {
+        sharding.mesh
+        for leaf in leaves
+        if isinstance(sharding := getattr(leaf, "sharding", None), jax.sharding.NamedSharding)
+    }
     shapes = "".join(sorted({f", mesh {dict(mesh.shape)}" for mesh in meshes if mesh.size > 1}))
-    return f"jax {jax.__version__} on {jax.device_count()} x {jax.local_devices()[0].device_kind} ({jax.process_count()} processes){shapes}"
+    return (
+        f"jax {jax.__version__} on {jax.device_count()} x {jax.local_devices()[0].device_kind} "
+        f"({jax.process_count()} processes){shapes}"
+    )
 
 
 def flatten(state: Any, *, is_leader: bool, compares: bool) -> tuple[list[Item], dict[str, bytes]]:
     """Return this process's pieces, and start copying them from the devices.
 
-    The processes divide replicated shards among themselves. The leader stores everything that does not span processes. With
-    `compares`, the checksums of the small ones among those values are returned too, by pointer.
+    The processes divide replicated shards among themselves. The leader stores everything that does
+    not span processes. With `compares`, the checksums of the small ones among those values are
+    returned too, by pointer.
 
     Raises:
         TypeError: A leaf cannot be stored. The message gives its path.
@@ -110,7 +122,12 @@ class _Walk:
         self._loads: dict[int, dict[int, int]] = defaultdict(lambda: defaultdict(int))
 
     def add(self, piece: Piece, data: bytes) -> None:
-        if self._compares and piece.role == "restored" and piece.kind != "container" and len(data) <= SMALL_PIECE_BYTES:
+        if (
+            self._compares
+            and piece.role == "restored"
+            and piece.kind != "container"
+            and len(data) <= SMALL_PIECE_BYTES
+        ):
             self.checksums[piece.pointer] = checksum(data)
         if self._is_leader:
             self.items.append(Item(piece, len(data), data))
@@ -118,8 +135,14 @@ class _Walk:
     def visit(self, node: Any, pointer: str, depth: int) -> None:
         try:
             if depth > MAX_DEPTH or len(pointer) > MAX_POINTER_CHARS // 2:
-                raise TypeError(f"a path of more than {MAX_DEPTH} levels or {MAX_POINTER_CHARS // 2} characters")
-            children = self._leaf(node, pointer) if node is None or tree_util.all_leaves([node]) else self._container(node, pointer)
+                raise TypeError(
+                    f"a path of more than {MAX_DEPTH} levels or {MAX_POINTER_CHARS // 2} characters"
+                )
+            children = (
+                self._leaf(node, pointer)
+                if node is None or tree_util.all_leaves([node])
+                else self._container(node, pointer)
+            )
         except TypeError as error:
             raise TypeError(f"{spell(pointer)}: cannot store {error}") from None
         for name, child in children.items():
@@ -130,8 +153,16 @@ class _Walk:
         children = {token(path[0]): child for path, child in found}
         if len(children) != len(found):
             raise TypeError(f"a {type(node).__qualname__} in which two children have the same key")
-        is_list = type(node) in (list, tuple) or (bool(found) and all(isinstance(path[0], _SEQUENCES) for path, _ in found))
-        self.add(*container(pointer, "py:tuple" if type(node) is tuple else "py:list" if is_list else "py:dict", list(children)))
+        is_list = type(node) in (list, tuple) or (
+            bool(found) and all(isinstance(path[0], _SEQUENCES) for path, _ in found)
+        )
+        self.add(
+            *container(
+                pointer,
+                "py:tuple" if type(node) is tuple else "py:list" if is_list else "py:dict",
+                list(children),
+            )
+        )
         return children
 
     def _leaf(self, leaf: Any, pointer: str) -> dict[str, Any]:
@@ -144,12 +175,17 @@ class _Walk:
         elif (encoded := scalars.encode(leaf)) is not None:
             self.add(Piece(pointer=pointer, dtype=encoded[0], shape=encoded[1]), encoded[2])
         else:
-            raise TypeError(f"a {type(leaf).__qualname__} in a JAX pytree; convert it to arrays, numbers or text, or register its class")
+            raise TypeError(
+                f"a {type(leaf).__qualname__} in a JAX pytree; convert it to arrays, numbers or "
+                "text, or register its class"
+            )
         return {}
 
     def _array(self, array: Any, pointer: str) -> None:
         if array.is_deleted():
-            raise TypeError("an array that was deleted or donated; pass the state that the step returned")
+            raise TypeError(
+                "an array that was deleted or donated; pass the state that the step returned"
+            )
         if is_key(array):
             kind, array = f"{KEY}{jax.random.key_impl(array)}", jax.random.key_data(array)
         else:
@@ -160,21 +196,37 @@ class _Walk:
         if self._compares and array.is_fully_addressable and array.nbytes <= SMALL_PIECE_BYTES:
             return self.add(piece, np.asarray(array).tobytes())
         replica = self._choose_replica(array)
-        shards = {box_of(shard.index, array.shape): shard.data for shard in array.addressable_shards if shard.replica_id == replica}
+        shards = {
+            box_of(shard.index, array.shape): shard.data
+            for shard in array.addressable_shards
+            if shard.replica_id == replica
+        }
         for data in shards.values():
             data.copy_to_host_async()
         for box in coalesce(shards):
-            inside = [(place.slices(box), data) for place, data in shards.items() if place.common(box)]
+            inside = [
+                (place.slices(box), data) for place, data in shards.items() if place.common(box)
+            ]
             own = piece if box == whole(piece.shape) else shard_piece(piece, box)
             self.items.append(Item(own, box.volume * ITEM_BYTES[piece.dtype], inside))
         return None
 
     def _choose_replica(self, array: Any) -> int | None:
-        """Return the replica that stores an array: the one with the fewest bytes so far. All processes choose the same."""
+        """Return the replica that stores an array: the one with the fewest bytes so far.
+
+        All processes choose the same.
+        """
         if array.is_fully_addressable:
             return 0 if self._is_leader else None
-        num_replicas = array.sharding.num_devices * math.prod(array.sharding.shard_shape(array.shape)) // array.size
+        num_replicas = (
+            array.sharding.num_devices
+            * math.prod(array.sharding.shard_shape(array.shape))
+            // array.size
+        )
         load = self._loads[num_replicas]
-        replica = min(range(num_replicas), key=lambda one: (load[one], one % self._devices_per_process))  # ties go to different processes
+        # Ties go to different processes.
+        replica = min(
+            range(num_replicas), key=lambda one: (load[one], one % self._devices_per_process)
+        )
         load[replica] += array.nbytes
         return replica

@@ -1,6 +1,7 @@
 """Let the processes of a JAX job agree, through the key-value store of `jax.distributed`.
 
-Device collectives are not used, because a background thread cannot order them with those of the training step.
+Device collectives are not used, because a background thread cannot order them with those of the
+training step.
 """
 
 from __future__ import annotations
@@ -35,7 +36,9 @@ class _Value(Struct, frozen=True, tag=True):
 
 
 class Processes:
-    """A channel between all processes, for one thread. They must create their channels, and call each, in the same order.
+    """A channel between all processes, for one thread.
+
+    They must create their channels, and call each, in the same order.
 
     Args:
         alone: Involve no other process.
@@ -54,10 +57,20 @@ class Processes:
         self.decide(lambda: results.append(action()), type(None), lambda _: None, type(None))
         return results[0]
 
-    def decide(self, report: Callable[[], T], report_type: Any, choose: Callable[[list[T]], U], choice_type: Any) -> U:
-        """Run `report` on every process and `choose` on process 0, and return the choice everywhere. If one fails, all raise.
+    def decide(
+        self,
+        report: Callable[[], T],
+        report_type: Any,
+        choose: Callable[[list[T]], U],
+        choice_type: Any,
+    ) -> U:
+        """Run `report` on every process and `choose` on process 0, and return the choice
+        everywhere.
 
-        `report` may use this channel too. A process that fails before such an inner round reports its error in that round.
+        If one fails, all raise.
+
+        `report` may use this channel too. A process that fails before such an inner round reports
+        its error in that round.
         """
         if self.count == 1:
             return choose([report()])
@@ -74,17 +87,28 @@ class Processes:
             self._put(f"{self._round}/{self.index}", message)
             message = self._get(f"{self._round}/0")
         else:
-            reports = [message, *(self._get(f"{self._round}/{index}") for index in range(1, self.count))]
-            self._client.key_value_delete(f"{self._prefix}/{self._round - 1}")  # every process has read the previous round
-            values = [msgpack.decode(one.data, type=report_type) for one in reports if isinstance(one, _Value)]
+            reports = [
+                message,
+                *(self._get(f"{self._round}/{index}") for index in range(1, self.count)),
+            ]
+            # Every process has read the previous round.
+            self._client.key_value_delete(f"{self._prefix}/{self._round - 1}")
+            values = [
+                msgpack.decode(one.data, type=report_type)
+                for one in reports
+                if isinstance(one, _Value)
+            ]
             try:
                 failures = (one for one in reports if isinstance(one, _Failure))
                 message = next(failures, None) or _Value(Raw(msgpack.encode(choose(values))))
-            except Exception as error:  # noqa: BLE001  (raised below, after the others have been told)
+            except Exception as error:  # noqa: BLE001
+                # Raised below, after the others have been told.
                 own, message = error, self._describe(error)
             self._put(f"{self._round}/0", message)
         if isinstance(message, _Failure):
-            self._shared = own if own is not None and message.process == self.index else _error(message)
+            self._shared = (
+                own if own is not None and message.process == self.index else _error(message)
+            )
             raise self._shared
         choice: U = msgpack.decode(message.data, type=choice_type)
         return choice
@@ -98,23 +122,35 @@ class Processes:
 
     def _get(self, key: str) -> _Value | _Failure:
         try:
-            raw = self._client.blocking_key_value_get_bytes(f"{self._prefix}/{key}", int(DRAIN_TIMEOUT_S * 1000))
+            raw = self._client.blocking_key_value_get_bytes(
+                f"{self._prefix}/{key}", int(DRAIN_TIMEOUT_S * 1000)
+            )
         except RuntimeError as error:
-            raise SaveFailed(f"process {key.partition('/')[2]} did not answer. All processes must save and load together") from error
+            raise SaveFailed(
+                f"process {key.partition('/')[2]} did not answer. All processes must save and "
+                "load together"
+            ) from error
         message: _Value | _Failure = msgpack.decode(raw, type=_Value | _Failure)
         return message
 
     def _describe(self, error: Exception) -> _Failure:
         if isinstance(error, Damaged):
-            return _Failure(self.index, type(error).__name__, error.reason[:MAX_DESCRIPTION_CHARS], error.path)
+            return _Failure(
+                self.index, type(error).__name__, error.reason[:MAX_DESCRIPTION_CHARS], error.path
+            )
         return _Failure(self.index, type(error).__name__, str(error)[:MAX_DESCRIPTION_CHARS])
 
 
 def _error(failure: _Failure) -> Exception:
-    """Rebuild another process's error. Only process 0 can condemn a checkpoint, because another's view of storage may be stale."""
+    """Rebuild another process's error.
+
+    Only process 0 can condemn a checkpoint, because another's view of storage may be stale.
+    """
     text = f"process {failure.process}: {failure.text}"
     if failure.path:
-        return (Damaged if (failure.process, failure.kind) == (0, "Damaged") else Unreadable)(failure.path, text)
+        return (Damaged if (failure.process, failure.kind) == (0, "Damaged") else Unreadable)(
+            failure.path, text
+        )
     kind = getattr(errors, failure.kind, None)
     if isinstance(kind, type) and issubclass(kind, UnbrokenError):
         return kind(text)

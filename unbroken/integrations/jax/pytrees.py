@@ -1,4 +1,6 @@
-"""What `Store` does differently for a JAX pytree: how it flattens and restores it, and how several processes save it together."""
+"""What `Store` does differently for a JAX pytree: how it flattens and restores it, and how several
+processes save it together.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,9 @@ _MAX_NAMED = 8
 
 def spans_processes(arrays: Sequence[Any]) -> bool:
     """Return True if an array has shards in another process."""
-    return jax.process_count() > 1 and any(one is not None and not one.is_fully_addressable for one in map(sharding_of, arrays))
+    return jax.process_count() > 1 and any(
+        one is not None and not one.is_fully_addressable for one in map(sharding_of, arrays)
+    )
 
 
 class Pytrees:
@@ -62,28 +66,53 @@ class Pytrees:
         self._follower = NodeWriter(tier, lineage)
 
     def flatten(self, state: Any) -> list[Item]:
-        """Return the pieces that this process stores. Warns once if a value that only process 0 stores differs in another."""
+        """Return the pieces that this process stores.
+
+        Warns once if a value that only process 0 stores differs in another.
+        """
 
         def differing(found: list[dict[str, bytes]]) -> list[str]:
-            return sorted({pointer for other in found for pointer, _ in other.items() ^ found[0].items()})[:_MAX_NAMED]
+            return sorted(
+                {pointer for other in found for pointer, _ in other.items() ^ found[0].items()}
+            )[:_MAX_NAMED]
 
         compares = self.processes.count > 1 and not self._has_warned
         items, checksums = flatten(state, is_leader=self.is_leader, compares=compares)
-        if compares and (names := self.processes.decide(lambda: checksums, dict[str, bytes], differing, list[str])):
+        if compares and (
+            names := self.processes.decide(
+                lambda: checksums, dict[str, bytes], differing, list[str]
+            )
+        ):
             self._has_warned = True
-            text = f"{', '.join(map(spell, names))}: differs between the processes, but all will restore the value of process 0"
-            warnings.warn(f"{text}. Put per-process values into an array that is sharded over them", CheckpointWarning, stacklevel=2)
+            text = (
+                f"{', '.join(map(spell, names))}: differs between the processes, but all will "
+                "restore the value of process 0"
+            )
+            warnings.warn(
+                f"{text}. Put per-process values into an array that is sharded over them",
+                CheckpointWarning,
+                stacklevel=2,
+            )
         return items
 
-    def load(self, repository: Repository, commit: CommitEntry, into: Any, *, strict: bool, cast: bool) -> Any:
+    def load(
+        self, repository: Repository, commit: CommitEntry, into: Any, *, strict: bool, cast: bool
+    ) -> Any:
         """Restore a checkpoint on all processes. If it is damaged for one, all raise Damaged."""
 
         def require_same(chosen: list[tuple[int, int]]) -> None:
             if len(set(chosen)) > 1:
-                raise Refused(f"the processes see different checkpoints, of steps {sorted(set(dict(chosen)))}: all need the same folder")
+                raise Refused(
+                    "the processes see different checkpoints, of steps "
+                    f"{sorted(set(dict(chosen)))}: all need the same folder"
+                )
 
-        self.processes.decide(lambda: (commit.step, commit.generation), tuple[int, int], require_same, type(None))
-        return self.processes.together(lambda: restore(reader.open_checked(repository, commit), into, strict=strict, cast=cast))
+        self.processes.decide(
+            lambda: (commit.step, commit.generation), tuple[int, int], require_same, type(None)
+        )
+        return self.processes.together(
+            lambda: restore(reader.open_checked(repository, commit), into, strict=strict, cast=cast)
+        )
 
     def save(
         self,
@@ -97,7 +126,8 @@ class Pytrees:
         logged: Mapping[str, Value],
         stays: Callable[[], bool],
     ) -> None:
-        """Write and commit a checkpoint, as `CheckpointWriter.save` does, on the background threads of all processes.
+        """Write and commit a checkpoint, as `CheckpointWriter.save` does, on the background threads
+        of all processes.
 
         `saving` is None except on process 0.
         """
@@ -109,7 +139,13 @@ class Pytrees:
             self._before_save(saving, step)
             journal = saving.prepare(step, base, loaded_root, processes.count)
             journal.add([METRICS.record(step, metrics.encode(logged))] if logged else [])
-            return saving.committer.plan(journal.generation, step, holdings, milestone=milestone, full_every=saving.full_every)
+            return saving.committer.plan(
+                journal.generation,
+                step,
+                holdings,
+                milestone=milestone,
+                full_every=saving.full_every,
+            )
 
         def commit(receipts: list[Receipt]) -> None:
             assert saving is not None
@@ -118,8 +154,11 @@ class Pytrees:
         try:
             ticket = processes.decide(state.holdings, Holdings, plan, Ticket)
             writer = self._follower if saving is None else saving.node
-            processes.decide(partial(self._write, writer, ticket, state, stays), Receipt, commit, type(None))
-        except BaseException:  # the journal's content is now unknown, so the next save must not continue it
+            processes.decide(
+                partial(self._write, writer, ticket, state, stays), Receipt, commit, type(None)
+            )
+        except BaseException:
+            # The journal's content is now unknown, so the next save must not continue it.
             if saving is not None:
                 saving.give_up()
             raise
@@ -127,18 +166,31 @@ class Pytrees:
     def _before_save(self, saving: CheckpointWriter, step: int) -> None:
         """Called on process 0 before a save is planned."""
 
-    def _write(self, writer: NodeWriter, ticket: Ticket, state: NodeState, stays: Callable[[], bool]) -> Receipt:
-        """Write this process's share. To hash the leaves that span processes, it reads the others' bytes from storage."""
+    def _write(
+        self, writer: NodeWriter, ticket: Ticket, state: NodeState, stays: Callable[[], bool]
+    ) -> Receipt:
+        """Write this process's share.
+
+        To hash the leaves that span processes, it reads the others' bytes from storage.
+        """
         manifests: list[ManifestRef] = []
-        storage = ShardReader(self._tier, lambda node: load_written(self._tier, manifests[node], f"process {node}"))
+        storage = ShardReader(
+            self._tier, lambda node: load_written(self._tier, manifests[node], f"process {node}")
+        )
 
         def announce(manifest: ManifestRef) -> None:
-            manifests.extend(self._background.decide(lambda: manifest, ManifestRef, list, list[ManifestRef]))
+            manifests.extend(
+                self._background.decide(lambda: manifest, ManifestRef, list, list[ManifestRef])
+            )
 
         def fetch(node: int, regions: Sequence[Region]) -> bytes | None:
             try:
                 return b"".join(storage.read_regions(node, regions))
-            except Damaged:  # a shared file system may show the files late; the committer then hashes these leaves
+            except Damaged:
+                # A shared file system may show the files late; the committer then hashes these
+                # leaves.
                 return None
 
-        return writer.write(ticket, self._background.index, state, fetch=fetch, announce=announce, is_intact=stays)
+        return writer.write(
+            ticket, self._background.index, state, fetch=fetch, announce=announce, is_intact=stays
+        )

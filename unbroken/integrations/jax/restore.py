@@ -1,4 +1,7 @@
-"""Restore a pytree from a checkpoint. A process reads only the regions that its devices hold, whichever mesh saved them."""
+"""Restore a pytree from a checkpoint.
+
+A process reads only the regions that its devices hold, whichever mesh saved them.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,8 @@ _MAX_NAMED = 8
 
 
 def restore(stored: StoredState, template: Any, *, strict: bool, cast: bool) -> Any:
-    """Return a new pytree with the structure and shardings of `template`, or nested containers of NumPy arrays if that is None.
+    """Return a new pytree with the structure and shardings of `template`, or nested containers of
+    NumPy arrays if that is None.
 
     Raises:
         LayoutMismatch: With `strict`, the checkpoint does not fit the template.
@@ -46,11 +50,16 @@ def restore(stored: StoredState, template: Any, *, strict: bool, cast: bool) -> 
     matched, used = _match(leaves, pieces, strict=strict, cast=cast)
     arrays = {pointer: leaf for pointer, leaf in matched.items() if isinstance(leaf, _ARRAYS)}
     reader = _Reader(stored, used).read(arrays, on_host=False)
-    return structure.unflatten(reader.build(pointer) if pointer in matched else leaf for pointer, leaf in leaves)
+    return structure.unflatten(
+        reader.build(pointer) if pointer in matched else leaf for pointer, leaf in leaves
+    )
 
 
 def _is_plain(node: Any) -> bool:
-    """Return True for a part of a template without arrays or custom nodes. It is replaced by whatever is stored there."""
+    """Return True for a part of a template without arrays or custom nodes.
+
+    It is replaced by whatever is stored there.
+    """
     if type(node) in (dict, list, tuple):
         return all(map(_is_plain, node.values() if isinstance(node, dict) else node))
     return node is None or (not isinstance(node, _ARRAYS) and tree_util.all_leaves([node]))
@@ -65,7 +74,9 @@ def _pointer(path: Any, pieces: Mapping[str, Piece]) -> str:
 def _match(
     leaves: list[tuple[str, Any]], pieces: Mapping[str, Piece], *, strict: bool, cast: bool
 ) -> tuple[dict[str, Any], dict[str, Piece]]:
-    """Return the template's leaves that the checkpoint can replace, and the pieces that this needs."""
+    """Return the template's leaves that the checkpoint can replace, and the pieces that
+    this needs.
+    """
     matched = {}
     used = dict[str, Piece]()
     missing = []
@@ -81,43 +92,85 @@ def _match(
             mismatched[pointer] = f"{spell(pointer)}: {reason}"
         else:
             matched[pointer] = leaf
-            below = names[bisect.bisect_left(names, f"{pointer}/") : bisect.bisect_left(names, f"{pointer}0")]  # "0" follows "/"
+            # "0" follows "/".
+            below = names[
+                bisect.bisect_left(names, f"{pointer}/") : bisect.bisect_left(names, f"{pointer}0")
+            ]
             used |= {name: pieces[name] for name in (pointer, *below)}
-    values = (pointer for pointer, piece in pieces.items() if piece.kind != "container" and piece.dtype != "py:none")
-    unexpected = [spell(pointer) for pointer in values if pointer not in used and pointer not in mismatched]
-    problems = {"not in the checkpoint": missing, "not in the template": unexpected, "different": list(mismatched.values())}
+    values = (
+        pointer
+        for pointer, piece in pieces.items()
+        if piece.kind != "container" and piece.dtype != "py:none"
+    )
+    unexpected = [
+        spell(pointer) for pointer in values if pointer not in used and pointer not in mismatched
+    ]
+    problems = {
+        "not in the checkpoint": missing,
+        "not in the template": unexpected,
+        "different": list(mismatched.values()),
+    }
     if strict and any(problems.values()):
-        lines = [f"  {what} ({len(found)}): {'; '.join(found[:_MAX_NAMED])}" for what, found in problems.items() if found]
-        raise LayoutMismatch("\n".join(["the checkpoint does not fit the pytree:", *lines]), *map(tuple, problems.values()))
+        lines = [
+            f"  {what} ({len(found)}): {'; '.join(found[:_MAX_NAMED])}"
+            for what, found in problems.items()
+            if found
+        ]
+        raise LayoutMismatch(
+            "\n".join(["the checkpoint does not fit the pytree:", *lines]),
+            *map(tuple, problems.values()),
+        )
     return matched, used
 
 
 def _misfit(piece: Piece, leaf: Any, cast: bool) -> str:
     """Explain why a piece cannot replace an array of the template, or return ""."""
-    stored = piece.kind.removeprefix(NARROW) if piece.kind.startswith(NARROW) else piece.dtype.rpartition(":")[2]
+    stored = (
+        piece.kind.removeprefix(NARROW)
+        if piece.kind.startswith(NARROW)
+        else piece.dtype.rpartition(":")[2]
+    )
     if piece.kind.startswith(KEY) and not is_key(leaf):
         return "stored as a typed PRNG key, but the template has a plain array"
     if is_key(leaf):
         if piece.kind.startswith(KEY) and piece.kind != f"{KEY}{_generator(leaf)}":
-            return f"stored as a {piece.kind.removeprefix(KEY)} key, but the template has {_generator(leaf)}"
+            return (
+                f"stored as a {piece.kind.removeprefix(KEY)} key, but the template has "
+                f"{_generator(leaf)}"
+            )
         leaf, cast = jax.eval_shape(jax.random.key_data, leaf), False
     is_number = piece.dtype in ("py:bool", "py:int", "py:float", "py:complex")
-    if not (piece.dtype in ITEM_BYTES or piece.dtype.startswith(("np:", "np.array:")) or is_number) or piece.shape != leaf.shape:
-        return f"stored as {stored}{list(piece.shape)}, but the template has {leaf.dtype}{list(leaf.shape)}"
+    if (
+        not (piece.dtype in ITEM_BYTES or piece.dtype.startswith(("np:", "np.array:")) or is_number)
+        or piece.shape != leaf.shape
+    ):
+        return (
+            f"stored as {stored}{list(piece.shape)}, but the template has "
+            f"{leaf.dtype}{list(leaf.shape)}"
+        )
     if not (cast or is_number or stored in (leaf.dtype.name, leaf.dtype.str)):
-        return f"stored as {stored}, but the template has {leaf.dtype} (load with cast=True to convert)"
+        return (
+            f"stored as {stored}, but the template has {leaf.dtype} (load with cast=True to "
+            "convert)"
+        )
     return ""
 
 
 def _generator(key: Any) -> Any:
-    """Return the generator of a PRNG key. It is traced, because `key_impl` does not accept a `ShapeDtypeStruct`."""
+    """Return the generator of a PRNG key.
+
+    It is traced, because `key_impl` does not accept a `ShapeDtypeStruct`.
+    """
     found = []
     jax.eval_shape(lambda traced: found.append(jax.random.key_impl(traced)), key)
     return found[0]
 
 
 class _Reader:
-    """Reads pieces, and places each array on its devices as soon as it is complete. The host holds about one array at a time."""
+    """Reads pieces, and places each array on its devices as soon as it is complete.
+
+    The host holds about one array at a time.
+    """
 
     def __init__(self, stored: StoredState, pieces: Mapping[str, Piece]) -> None:
         self._stored = stored
@@ -125,13 +178,25 @@ class _Reader:
         self._values: dict[str, Any] = {}
 
     def read(self, arrays: Mapping[str, Any], *, on_host: bool) -> _Reader:
-        """Read all pieces. `arrays` has the template's arrays by pointer. With `on_host`, other tensors become NumPy arrays."""
-        partial = {pointer: boxes for pointer, leaf in arrays.items() if (boxes := self._local_boxes(pointer, leaf)) is not None}
-        for one, data in self._stored.read(pointer for pointer in self._pieces if pointer not in partial):
+        """Read all pieces.
+
+        `arrays` has the template's arrays by pointer. With `on_host`, other tensors become NumPy
+        arrays.
+        """
+        partial = {
+            pointer: boxes
+            for pointer, leaf in arrays.items()
+            if (boxes := self._local_boxes(pointer, leaf)) is not None
+        }
+        for one, data in self._stored.read(
+            pointer for pointer in self._pieces if pointer not in partial
+        ):
             piece = one.piece
             value = _decode(piece, piece.shape, data)
             if piece.pointer in arrays:
-                value = _place(piece, arrays[piece.pointer], {whole(piece.shape): np.asarray(value)})
+                value = _place(
+                    piece, arrays[piece.pointer], {whole(piece.shape): np.asarray(value)}
+                )
             elif piece.dtype in ITEM_BYTES and (not on_host or piece.kind.startswith(KEY)):
                 value = _typed(piece, jax.device_put(value), None)
             self._values[piece.pointer] = value
@@ -156,7 +221,12 @@ class _Reader:
         piece, sharding = self._pieces[pointer], sharding_of(leaf)
         if sharding is None or piece.dtype not in ITEM_BYTES or not whole(piece.shape).volume:
             return None
-        boxes = coalesce({box_of(index, piece.shape) for index in sharding.addressable_devices_indices_map(piece.shape).values()})
+        boxes = coalesce(
+            {
+                box_of(index, piece.shape)
+                for index in sharding.addressable_devices_indices_map(piece.shape).values()
+            }
+        )
         return None if boxes == [whole(piece.shape)] else boxes
 
     def _read_boxes(self, wanted: Mapping[str, list[Box]]) -> Iterator[tuple[str, dict[Box, Host]]]:
@@ -173,11 +243,17 @@ class _Reader:
 
 
 def _decode(piece: Piece, shape: tuple[int, ...], data: Buffer) -> Any:
-    """Return a tensor as a NumPy view of `data`, a scalar as itself, a dict's keys by token, or the length of a list."""
+    """Return a tensor as a NumPy view of `data`, a scalar as itself, a dict's keys by token, or the
+    length of a list.
+    """
     try:
         if piece.dtype in ITEM_BYTES:
-            dtype = jnp.dtype(piece.kind.removeprefix(NARROW) if piece.kind.startswith(NARROW) else piece.dtype)
-            return np.frombuffer(bytearray(data) if memoryview(data).readonly else data, dtype).reshape(shape)
+            dtype = jnp.dtype(
+                piece.kind.removeprefix(NARROW) if piece.kind.startswith(NARROW) else piece.dtype
+            )
+            return np.frombuffer(
+                bytearray(data) if memoryview(data).readonly else data, dtype
+            ).reshape(shape)
         if scalars.is_scalar(piece.dtype):
             return scalars.decode(piece.dtype, shape, memoryview(data))
         if piece.dtype in ("py:list", "py:tuple"):
@@ -186,13 +262,20 @@ def _decode(piece: Piece, shape: tuple[int, ...], data: Buffer) -> Any:
             return {name: pointers.key(name) for name in msgspec.json.decode(data, type=list[str])}
     except (ValueError, TypeError, msgspec.MsgspecError) as error:
         raise Damaged(piece.pointer or "/", str(error)) from error
-    raise LayoutMismatch(f"{spell(piece.pointer)} is stored as {piece.dtype[:40]!r}, which only a torch state can hold")
+    raise LayoutMismatch(
+        f"{spell(piece.pointer)} is stored as {piece.dtype[:40]!r}, which only a torch state can "
+        "hold"
+    )
 
 
 def sharding_of(leaf: Any) -> Any:
-    """Return the sharding of a template's array, or None if JAX is free to move it, as it is with Optax's initial step count."""
+    """Return the sharding of a template's array, or None if JAX is free to move it, as it is with
+    Optax's initial step count.
+    """
     sharding = getattr(leaf, "sharding", None)
-    if isinstance(sharding, jax.sharding.NamedSharding) and isinstance(sharding.mesh, jax.sharding.AbstractMesh):
+    if isinstance(sharding, jax.sharding.NamedSharding) and isinstance(
+        sharding.mesh, jax.sharding.AbstractMesh
+    ):
         return None if sharding.mesh.empty else sharding.update(mesh=jax.sharding.get_mesh())
     return sharding if getattr(leaf, "committed", True) else None
 
@@ -222,5 +305,7 @@ def _typed(piece: Piece, array: jax.Array, leaf: Any) -> Any:
     if piece.kind.startswith(KEY):
         return jax.random.wrap_key_data(array, impl=piece.kind.removeprefix(KEY))
     if piece.kind == WEAK and piece.dtype == array.dtype.name:
-        return convert_element_type_p.bind(array, new_dtype=array.dtype, weak_type=True, sharding=None)
+        return convert_element_type_p.bind(
+            array, new_dtype=array.dtype, weak_type=True, sharding=None
+        )
     return array

@@ -1,4 +1,7 @@
-"""The `Store` of a followed JAX run. Besides checkpoints, it journals every step, so that the run can be certified."""
+"""The `Store` of a followed JAX run.
+
+Besides checkpoints, it journals every step, so that the run can be certified.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,14 @@ from unbroken.checkpoint.writer import CheckpointWriter, save_failed
 from unbroken.core import unprotected
 from unbroken.core.codec import metrics
 from unbroken.core.codec.losses import loss_bits
-from unbroken.core.errors import EnvironmentChanged, GaveUp, NoCheckpoint, Refused, SaveWarning, UnbrokenError
+from unbroken.core.errors import (
+    EnvironmentChanged,
+    GaveUp,
+    NoCheckpoint,
+    Refused,
+    SaveWarning,
+    UnbrokenError,
+)
 from unbroken.core.events import CLOSED, CONTINUED, DIVERGED, METRICS, ONCE, START, UNPROTECTED
 from unbroken.core.inexact import INEXACT_RESUME
 from unbroken.core.limits import DRAIN_TIMEOUT_S
@@ -39,11 +49,17 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import is_object
 
 _FLUSH_S = 1.0
-"""The journal in a folder is flushed this often, and before each commit. In a bucket, only before each commit."""
+"""The journal in a folder is flushed this often, and before each commit.
+
+In a bucket, only before each commit.
+"""
 
 
 class _JournalledPytrees(Pytrees):
-    """Writes the loop's records before each checkpoint. The loop appends to `waiting`; the background thread does the rest."""
+    """Writes the loop's records before each checkpoint.
+
+    The loop appends to `waiting`; the background thread does the rest.
+    """
 
     def __init__(self, tier: Tier, lineage: str) -> None:
         super().__init__(tier, lineage, alone=False)
@@ -52,7 +68,10 @@ class _JournalledPytrees(Pytrees):
         self._uncommitted: deque[StepRecord | EventRecord] = deque()
 
     def flush(self, saving: CheckpointWriter) -> None:
-        """Make the waiting records durable. If that fails, the next save writes them again, or reports the error."""
+        """Make the waiting records durable.
+
+        If that fails, the next save writes them again, or reports the error.
+        """
         try:
             if self.journal is not None:
                 self._append(self.journal)
@@ -65,8 +84,11 @@ class _JournalledPytrees(Pytrees):
         last = saving.last
         covered = 0 if last is None else last.step
         self._uncommitted = deque(record for record in self._uncommitted if record.step > covered)
-        journal = saving.prepare(step, None, "" if last is None else last.state_root, self.processes.count)
-        if journal is not self.journal:  # a failure has ended the generation, so the new one repeats the steps since the checkpoint
+        journal = saving.prepare(
+            step, None, "" if last is None else last.state_root, self.processes.count
+        )
+        # A failure has ended the generation, so the new one repeats the steps since the checkpoint.
+        if journal is not self.journal:
             self.waiting.extendleft(reversed(self._uncommitted))
             num_steps = sum(isinstance(record, StepRecord) for record in self._uncommitted)
             self.journal = journal
@@ -79,18 +101,26 @@ class _JournalledPytrees(Pytrees):
         for _ in range(len(self.waiting)):
             record = self.waiting.popleft()
             if isinstance(record, StepRecord):
-                record = structs.replace(record, clock=((generation.number, record.step, generation.world_size),))
+                record = structs.replace(
+                    record, clock=((generation.number, record.step, generation.world_size),)
+                )
             self._uncommitted.append(record)
             journal.add([record])
 
 
 class RunStore(Store):
-    """A Store in which all processes always take part, and for which a failed save is a warning until the run ends."""
+    """A Store in which all processes always take part, and for which a failed save is a warning
+    until the run ends.
+    """
 
     _kind = "jax"
-    _facts = MappingProxyType({"loop": "foreign", "units": 1, "data": {"kind": "foreign", "ids": "content"}})
+    _facts = MappingProxyType(
+        {"loop": "foreign", "units": 1, "data": {"kind": "foreign", "ids": "content"}}
+    )
 
-    def __init__(self, url: str | os.PathLike[str], *, if_unprotected: str = "continue", **options: Any) -> None:
+    def __init__(
+        self, url: str | os.PathLike[str], *, if_unprotected: str = "continue", **options: Any
+    ) -> None:
         super().__init__(url, **options)
         self._if_unprotected = if_unprotected
         self.pytrees = _JournalledPytrees(self._tier, self._lineage)
@@ -98,12 +128,23 @@ class RunStore(Store):
         self._once: OnceKeys | None = None
         self._next_flush_s = math.inf if is_object(self._place) else 0.0
 
-    def start(self, template: Any, init: Callable[[], Any] | None, resume: str, began_s: float) -> tuple[Any, int]:
-        """Take the folder, restore its newest state or save the initial one, and open a generation. Returns the state and its step."""
+    def start(
+        self, template: Any, init: Callable[[], Any] | None, resume: str, began_s: float
+    ) -> tuple[Any, int]:
+        """Take the folder, restore its newest state or save the initial one, and open a generation.
+
+        Returns the state and its step.
+        """
         processes = self.pytrees.processes
-        is_resumed = processes.decide(lambda: None, type(None), lambda _: self._take_folder(resume), bool)
+        is_resumed = processes.decide(
+            lambda: None, type(None), lambda _: self._take_folder(resume), bool
+        )
         met_s = self._clock.monotonic()
-        state = processes.together(lambda: template if init is None else init()) if not is_resumed else self.load(into=template)
+        state = (
+            processes.together(lambda: template if init is None else init())
+            if not is_resumed
+            else self.load(into=template)
+        )
         base = self._loaded
         self._loaded = None
         step = 0 if base is None else base.step
@@ -112,9 +153,12 @@ class RunStore(Store):
         facts = {"source": "disk" if is_resumed else "fresh", "attempt": 0, **job_facts()}
         self.record(START.record(step, facts, at=moments))
         if not is_resumed:
-            self.save(0, state)  # a restart must not depend on the script drawing the same initial weights
+            # A restart must not depend on the script drawing the same initial weights.
+            self.save(0, state)
         elif self.pytrees.is_leader:
-            logger.info(f"{self._place}: resumed from step {step} in {moments['align'] - began_s:.1f} s")
+            logger.info(
+                f"{self._place}: resumed from step {step} in {moments['align'] - began_s:.1f} s"
+            )
         return state, step
 
     def record(self, record: StepRecord | EventRecord) -> None:
@@ -125,15 +169,34 @@ class RunStore(Store):
                 self._next_flush_s = now_s + _FLUSH_S
                 self._flush()
 
-    def record_step(self, step: int, loss: float | None, digest: str, samples: int, logged: Mapping[str, metrics.Value]) -> None:
+    def record_step(
+        self,
+        step: int,
+        loss: float | None,
+        digest: str,
+        samples: int,
+        logged: Mapping[str, metrics.Value],
+    ) -> None:
         """Journal a step and its metrics."""
         bits, units = loss_bits(loss), (digest,) if digest else ()
-        self.record(StepRecord(step=step, units=units, num_samples=samples, loss=bits, clock=(), time_s=self._clock.monotonic()))
+        self.record(
+            StepRecord(
+                step=step,
+                units=units,
+                num_samples=samples,
+                loss=bits,
+                clock=(),
+                time_s=self._clock.monotonic(),
+            )
+        )
         if logged:
             self.record(METRICS.record(step, metrics.encode(logged)))
 
     def once(self, key: str, step: int) -> bool:
-        """Return True on process 0 if the key is new. It counts as used from the checkpoint of `step` on."""
+        """Return True on process 0 if the key is new.
+
+        It counts as used from the checkpoint of `step` on.
+        """
         if self._saving is None:
             return False
         if self._once is None:  # only a script that uses keys pays for reading the journals
@@ -168,14 +231,19 @@ class RunStore(Store):
         return self.pytrees
 
     def _raise_failures(self) -> None:
-        """Warn of failed saves. Process 0 also journals that the run is not protected (I21), and raises GaveUp if asked to."""
+        """Warn of failed saves.
+
+        Process 0 also journals that the run is not protected (I21), and raises GaveUp if asked to.
+        """
         while self._failures:
             step, cause = self._failures.pop(0)
             text = str(save_failed(step, cause))
             last = self._saving and self._saving.last
             since = last.step if last else -1
             if self._saving is not None and since < step:  # a later save may have succeeded already
-                problem = Unprotected(since=max(since, 0), step=step, reason=text, remedy=unprotected.STORAGE)
+                problem = Unprotected(
+                    since=max(since, 0), step=step, reason=text, remedy=unprotected.STORAGE
+                )
                 self.pytrees.waiting.append(UNPROTECTED.record(step, structs.asdict(problem)))
                 text = str(problem)
                 if self._if_unprotected == "stop":
@@ -185,22 +253,37 @@ class RunStore(Store):
     def _take_folder(self, resume: str) -> bool:
         """Take the lease. Returns True if there is a checkpoint to resume from."""
         if resume == "never" and Repository.exists(self._tier):
-            raise Refused(f'resume="never", but a run exists in {self._place}: choose another folder, or resume="auto"')
+            raise Refused(
+                f'resume="never", but a run exists in {self._place}: choose another folder, or '
+                'resume="auto"'
+            )
         if resume == "must" and self.latest() is None:
-            raise NoCheckpoint(f'resume="must", but {self._place} has no checkpoint: is this the right folder, and is it mounted?')
+            raise NoCheckpoint(
+                f'resume="must", but {self._place} has no checkpoint: is this the right folder, '
+                "and is it mounted?"
+            )
         self._open(0)
         return self.latest() is not None
 
     def _begin(self, base: CommitEntry | None, state: Any) -> None:
-        """Open a generation that continues from `base`, and record whether the environment has changed since then."""
+        """Open a generation that continues from `base`, and record whether the environment has
+        changed since then.
+        """
         if (saving := self._saving) is None:
             return
         step, root = (0, "") if base is None else (base.step, base.state_root)
         self.pytrees.journal = saving.prepare(step, base, root, self.pytrees.processes.count)
         now = environment(jax.tree_util.tree_leaves(state))
-        before = now if base is None else bytes(reader.open_checked(saving.repository, base).get(MARKER)).decode()
+        before = (
+            now
+            if base is None
+            else bytes(reader.open_checked(saving.repository, base).get(MARKER)).decode()
+        )
         if before != now:
-            reason = f"{INEXACT_RESUME}: step {step} was computed with {before}, and continues with {now}"
+            reason = (
+                f"{INEXACT_RESUME}: step {step} was computed with {before}, and continues with "
+                f"{now}"
+            )
             warnings.warn(reason, EnvironmentChanged, stacklevel=2)
             self.record(DIVERGED.record(step, {"reason": reason}))
 
@@ -210,7 +293,13 @@ def _used_keys(repository: Repository) -> Iterator[str]:
     state = repository.log.state
     last_steps = reach(state)
     for generation in state.generations:
-        for line in read_journal(repository.tier, repository.lineage, generation.number, generation.nonce):
+        for line in read_journal(
+            repository.tier, repository.lineage, generation.number, generation.nonce
+        ):
             record = line.record
-            if isinstance(record, EventRecord) and record.name == ONCE.name and record.step <= last_steps.get(generation.number, -1):
+            if (
+                isinstance(record, EventRecord)
+                and record.name == ONCE.name
+                and record.step <= last_steps.get(generation.number, -1)
+            ):
                 yield str(record.facts["key"])

@@ -3,7 +3,8 @@
     trainer = Trainer(..., callbacks=[UnbrokenCallback("runs/gpt", lose_at_most="30s")])
     trainer.fit(model, loader)
 
-Lightning has no hooks for creating the loader or fetching a batch, so the callback also wraps methods of the loops during `fit()`.
+Lightning has no hooks for creating the loader or fetching a batch, so the callback also wraps
+methods of the loops during `fit()`.
 """
 
 from __future__ import annotations
@@ -43,7 +44,10 @@ UNTESTED = (3,)
 
 
 def _uses_standalone_package() -> bool:
-    """Return True for `pytorch_lightning`. The callback works with a Trainer of either package, but only one needs to be installed."""
+    """Return True for `pytorch_lightning`.
+
+    The callback works with a Trainer of either package, but only one needs to be installed.
+    """
     if "lightning" in sys.modules or find_spec("pytorch_lightning") is None:
         return False
     return "pytorch_lightning" in sys.modules or find_spec("lightning") is None
@@ -61,17 +65,33 @@ else:
     from lightning.pytorch import Callback
 
 from unbroken.integrations.lightning import callbacks as builtin  # noqa: E402
-from unbroken.integrations.lightning.state import OwnModels, Progress, RankPart, create_validation_loaders  # noqa: E402
+from unbroken.integrations.lightning.state import (  # noqa: E402
+    OwnModels,
+    Progress,
+    RankPart,
+    create_validation_loaders,
+)
 
 __all__ = ["UnbrokenCallback"]
 
 _START_HOOKS = ("on_train_start", "on_train_epoch_start")
 
-_STRATEGIES = {"SingleDeviceStrategy", "DDPStrategy", "FSDPStrategy", "ModelParallelStrategy", "DeepSpeedStrategy"}
+_STRATEGIES = {
+    "SingleDeviceStrategy",
+    "DDPStrategy",
+    "FSDPStrategy",
+    "ModelParallelStrategy",
+    "DeepSpeedStrategy",
+}
 
 _USED = {
     "_checkpoint_connector": ("dump_checkpoint", "_get_lightning_module_state_dict"),
-    "fit_loop": ("_combined_loader", "_data_fetcher", "_last_train_dl_reload_epoch", "on_iteration_done"),
+    "fit_loop": (
+        "_combined_loader",
+        "_data_fetcher",
+        "_last_train_dl_reload_epoch",
+        "on_iteration_done",
+    ),
     "fit_loop.epoch_loop": ("_results", "_should_check_val_fx"),
     "fit_loop.epoch_loop.val_loop": ("_combined_loader", "_last_val_dl_reload_epoch"),
 }
@@ -84,8 +104,8 @@ _TRIES = {"LearningRateFinder", "BatchSizeFinder"}
 class UnbrokenCallback(CallbackOptions, Callback):  # type: ignore[misc]
     """Resume an interrupted training at the same step, batch and random state.
 
-    If a ModelCheckpoint monitors a metric, the best checkpoint is kept. A restart with another batch split or process count is marked as
-    inexact.
+    If a ModelCheckpoint monitors a metric, the best checkpoint is kept. A restart with another
+    batch split or process count is marked as inexact.
 
     Args:
         directory: The run directory, or a URL such as "s3://bucket/run".
@@ -96,13 +116,15 @@ class UnbrokenCallback(CallbackOptions, Callback):  # type: ignore[misc]
         **options: The options of `unbroken.Run`, except `total_steps`, `units` and `reduce`.
 
     Raises:
-        Refused: From `fit()`, for XLA, spawned processes, several training loaders and unsupported callbacks.
+        Refused: From `fit()`, for XLA, spawned processes, several training loaders and unsupported
+            callbacks.
     """
 
     _loop: FittedLoop | None = None
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
-        # This runs before ModelCheckpoint chooses a folder, and before configure_optimizers(), which may create the loader.
+        # This runs before ModelCheckpoint chooses a folder, and before configure_optimizers(),
+        # which may create the loader.
         is_search = any(_classes(one) & _TRIES for one in trainer.callbacks)
         if stage != "fit" or trainer.fast_dev_run or is_search:
             return
@@ -111,18 +133,23 @@ class UnbrokenCallback(CallbackOptions, Callback):  # type: ignore[misc]
         self._loop = loop
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
-        if self._loop is None and not trainer.fast_dev_run:  # a Tuner's search ends before this hook, and is not refused
+        # A Tuner's search ends before this hook, and is not refused.
+        if self._loop is None and not trainer.fast_dev_run:
             _refuse(trainer, [])
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         if self._loop is not None and self._loop.has_no_run:
             self._loop = None
 
-    def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+    def on_train_batch_start(
+        self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int
+    ) -> None:
         if self._loop is not None:
             self._loop.begin_batch(batch, None if self._loop.batch.weight else 0)
 
-    def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
+    def on_train_batch_end(
+        self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int
+    ) -> None:
         if self._loop is not None:
             self._loop.computed(outputs, self)
 
@@ -146,18 +173,29 @@ class UnbrokenCallback(CallbackOptions, Callback):  # type: ignore[misc]
 
 
 class FittedLoop(Adapter):
-    """The adapter for one `fit()` call. The run opens when the training loader and the optimizers exist."""
+    """The adapter for one `fit()` call.
+
+    The run opens when the training loader and the optimizers exist.
+    """
 
     package = _PACKAGE
     untested = UNTESTED
 
-    def __init__(self, trainer: Any, directory: str | os.PathLike[str], extras: dict[str, Any], options: dict[str, Any]) -> None:
+    def __init__(
+        self,
+        trainer: Any,
+        directory: str | os.PathLike[str],
+        extras: dict[str, Any],
+        options: dict[str, Any],
+    ) -> None:
         defaults = {"seed": int(environment("PL_GLOBAL_SEED", "0"))} | _best(trainer)
         super().__init__(trainer, directory, **defaults | options)
         self._fit = trainer.fit_loop
         self._validation = self._fit.epoch_loop.val_loop
         self._extras = extras
-        self._without_dirpath = [one for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", "") is None]
+        self._without_dirpath = [
+            one for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", "") is None
+        ]
         self._progress = Progress(trainer)
         self._own = RankPart(trainer)
         self._skipped_step = SkippedStep(trainer, self._skipped)
@@ -177,14 +215,32 @@ class FittedLoop(Adapter):
             (trainer._checkpoint_connector, {"resume_start": self._read_own_checkpoint}),
             (trainer._logger_connector, {"log_metrics": self._log}),
             (self._validation, {"setup_data": self._create_validation_loaders}),
-            (fit, {"run": self._run, "_load_combined_loader_states": self._loader_created, "on_run_end": self._training_ends}),
+            (
+                fit,
+                {
+                    "run": self._run,
+                    "_load_combined_loader_states": self._loader_created,
+                    "on_run_end": self._training_ends,
+                },
+            ),
             (fit, {"on_advance_start": self._call_epoch_hooks, "on_advance_end": self._epoch_ends}),
             (fit.epoch_loop, {"on_run_start": self._epoch_begins, "advance": self._advance}),
-            (fit.epoch_loop, {"_on_before_fetch": self._before_fetch, "_on_after_fetch": self._after_fetch}),
+            (
+                fit.epoch_loop,
+                {"_on_before_fetch": self._before_fetch, "_on_after_fetch": self._after_fetch},
+            ),
         ]
         # Check all first, so that a refused Trainer stays as it was.
         used = [(operator.attrgetter(path)(trainer), names) for path, names in _USED.items()]
-        _refuse(trainer, [name for owner, names in [*hooks, *used] for name in names if not hasattr(owner, name)])
+        _refuse(
+            trainer,
+            [
+                name
+                for owner, names in [*hooks, *used]
+                for name in names
+                if not hasattr(owner, name)
+            ],
+        )
         for owner, replacements in hooks:
             self.wrap(owner, **replacements)
         self.exit_stack.enter_context(watch_stop_flag(type(trainer), "should_stop", self._paused))
@@ -206,7 +262,8 @@ class FittedLoop(Adapter):
             scaler=getattr(trainer.precision_plugin, "scaler", None),
             extras={"trainer": self._progress, "callbacks": self._models} | self._extras,
             loader=loader,
-            settings=_settings(trainer, loader) | (self.batch.dealt.settings() if self.batch.dealt else {}),
+            settings=_settings(trainer, loader)
+            | (self.batch.dealt.settings() if self.batch.dealt else {}),
             kept_batch=self.batch.kept,
             batches_per_step=trainer.accumulate_grad_batches * trainer.world_size,
             max_steps=_max_steps(trainer, loader),
@@ -215,10 +272,13 @@ class FittedLoop(Adapter):
             on_rewind=self._after_hooks,
             resplit=self._resplit,
         )
-        if not trainer.reload_dataloaders_every_n_epochs:  # otherwise the data may depend on the epoch
+        # Otherwise the data may depend on the epoch.
+        if not trainer.reload_dataloaders_every_n_epochs:
             setup.dataset = getattr(loader, "dataset", None)
         if trainer.ckpt_path:
-            setup.origin = Origin(os.path.basename(str(trainer.ckpt_path)), "lightning", trainer.global_step)
+            setup.origin = Origin(
+                os.path.basename(str(trainer.ckpt_path)), "lightning", trainer.global_step
+            )
         return setup
 
     def holds(self) -> Mapping[str, Any]:
@@ -257,7 +317,9 @@ class FittedLoop(Adapter):
             self._keep_step(validates=validates)
 
     def _keep_step(self, **pending: bool) -> None:
-        if self.loop_phase is not LoopPhase.STEP_ENDED or builtin.uses_leftover_gradients(self.trainer):
+        if self.loop_phase is not LoopPhase.STEP_ENDED or builtin.uses_leftover_gradients(
+            self.trainer
+        ):
             return
         if ends_epoch(self.trainer):  # a restart will not start the loader for this epoch
             self.resume_order.loader.end_epoch()
@@ -271,7 +333,7 @@ class FittedLoop(Adapter):
         self.drop(batches)
         self.end_step()
 
-    # -- opening and resuming ---------------------------------------------------------------------------------------------------
+    # -- opening and resuming ----------------------------------------------------------------------
 
     def open(self) -> bool:
         # Lightning's own handler of SIGTERM would end training before the step is committed.
@@ -290,8 +352,9 @@ class FittedLoop(Adapter):
         self._read_counters()
         if trainer.ckpt_path and not self.is_resumed:
             logger.warning(
-                f"Starting from the Trainer's step {trainer.global_step}. {os.path.basename(str(trainer.ckpt_path))} holds no random "
-                "state and no metric sums, so an unseeded sample order and this epoch's metrics may differ."
+                f"Starting from the Trainer's step {trainer.global_step}. "
+                f"{os.path.basename(str(trainer.ckpt_path))} holds no random state and no metric "
+                "sums, so an unseeded sample order and this epoch's metrics may differ."
             )
 
     def _continue_run(self) -> None:
@@ -301,7 +364,8 @@ class FittedLoop(Adapter):
         if self._was_paused:
             self._progress.clear_stop()
         change = self.own_loop.split_change
-        if self.own_loop.completed or change is not None:  # at step 0, Lightning's first `iter()` must draw what it drew before
+        # At step 0, Lightning's first `iter()` must draw what it drew before.
+        if self.own_loop.completed or change is not None:
             self.resume_order.restore_loader()
         if change is not None:
             self._progress.resplit(change, is_kept=self.batch.has_plan)
@@ -319,7 +383,8 @@ class FittedLoop(Adapter):
         saved = self.own_loop.rank_state
         if self._was_paused:
             builtin.restart_timers(self.trainer)
-        # The validation loaders get their earlier age, so that they are reloaded and seeded at the same steps.
+        # The validation loaders get their earlier age, so that they are reloaded and seeded at the
+        # same steps.
         epoch = saved.get("validation_of", -math.inf)
         if epoch >= 0 and self.trainer.enable_validation:
             with self.own_loop.streams.aside():
@@ -331,7 +396,9 @@ class FittedLoop(Adapter):
 
     def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
         limit = self.trainer.limit_train_batches
-        is_whole_pass = not (self.trainer.reload_dataloaders_every_n_epochs or isinstance(limit, int) or limit < 1)
+        is_whole_pass = not (
+            self.trainer.reload_dataloaders_every_n_epochs or isinstance(limit, int) or limit < 1
+        )
         if self._progress.batches and not is_whole_pass and not change.keeps_steps:
             return None
         done = self._progress.as_planned(self._progress.batches, change)
@@ -341,20 +408,31 @@ class FittedLoop(Adapter):
         """Prepare the loader to draw this epoch's order, or to replay the saved one."""
         progress = self._progress
         if self._is_resuming:
-            self.resume_order.position_loader(progress.epoch, progress.batches, is_mid_epoch=progress.is_mid)
+            self.resume_order.position_loader(
+                progress.epoch, progress.batches, is_mid_epoch=progress.is_mid
+            )
         else:
             self.resume_order.position_loader(progress.epoch, progress.adopted, is_mid_epoch=False)
 
     def _draw_order(self, loader: Any) -> None:
-        _set_sampler_epoch(loader, self._progress.epoch)  # Lightning does this only after the workers have started
+        # Lightning does this only after the workers have started.
+        _set_sampler_epoch(loader, self._progress.epoch)
         self._begin_order()
 
     @property
     def _is_order_drawn(self) -> bool:
-        """Whether the order is drawn before the epoch's hooks. Lightning creates the first iterator early, and workers read ahead."""
-        if self._is_resuming and self.own_loop.resumes_early:  # the replay must wait for the repeated validation
+        """Whether the order is drawn before the epoch's hooks.
+
+        Lightning creates the first iterator early, and workers read ahead.
+        """
+        # The replay must wait for the repeated validation.
+        if self._is_resuming and self.own_loop.resumes_early:
             return False
-        is_first = not self._progress.epoch or self._fit.epoch_loop.restarting or getattr(self._fit, "is_resuming", False)
+        is_first = (
+            not self._progress.epoch
+            or self._fit.epoch_loop.restarting
+            or getattr(self._fit, "is_resuming", False)
+        )
         return bool(self.resume_order.loader.starts_early and is_first)
 
     @property
@@ -366,10 +444,12 @@ class FittedLoop(Adapter):
 
     @property
     def _resumes_adoption(self) -> bool:
-        """Whether this start continues the first snapshot of a run that began, after epoch 0, from Lightning's own checkpoint."""
+        """Whether this start continues the first snapshot of a run that began, after epoch 0, from
+        Lightning's own checkpoint.
+        """
         return self._is_resuming and not self.own_loop.completed and self._progress.epoch > 0
 
-    # -- in place of Lightning's own --------------------------------------------------------------------------------------------
+    # -- in place of Lightning's own ---------------------------------------------------------------
 
     def _read_own_checkpoint(self, checkpoint_path: Any = None, *args: Any, **given: Any) -> None:
         run = ExistingRun(self.directory, self.run_options, self.trainer.strategy.root_device)
@@ -401,13 +481,18 @@ class FittedLoop(Adapter):
         self._is_running = True
         if not self.resume_order.has_loader:
             fit.setup_data()  # it calls `_loader_created`, which opens the run
-        elif self.open():  # `estimated_stepping_batches` has created the loader before there were optimizers
+        elif self.open():
+            # `estimated_stepping_batches` has created the loader before there were optimizers.
             starts_elsewhere = self._is_resuming or self.trainer.ckpt_path
             if self._is_order_drawn and starts_elsewhere:
                 fit._data_fetcher.teardown()
                 self._draw_order(fit._combined_loader.flattened[0])
                 iter(fit._data_fetcher)
-        if self._is_resuming and self.trainer.reload_dataloaders_every_n_epochs and self._progress.epoch:
+        if (
+            self._is_resuming
+            and self.trainer.reload_dataloaders_every_n_epochs
+            and self._progress.epoch
+        ):
             self._progress.reload_loader()
             self.resume_order.restore_loader()
 
@@ -416,7 +501,10 @@ class FittedLoop(Adapter):
         self.original["_load_combined_loader_states"]()
         loaders = self._fit._combined_loader.flattened
         if len(loaders) != 1:
-            raise Refused(f"{len(loaders)} training loaders at once are not supported: combine the datasets in one loader")
+            raise Refused(
+                f"{len(loaders)} training loaders at once are not supported: combine the datasets "
+                "in one loader"
+            )
         if not self.resume_order.has_loader:
             run = ExistingRun(self.directory, self.run_options, self.trainer.strategy.root_device)
             self.batch.adapt(loaders[0], run.planned_split)
@@ -431,13 +519,15 @@ class FittedLoop(Adapter):
             initial = streams.read()
             if not self.open():
                 return
-            if self._is_resuming:  # Lightning calls iter() next, which at step 0 must draw what it drew the first time
+            # Lightning calls iter() next, which at step 0 must draw what it drew the first time.
+            if self._is_resuming:
                 streams.write(initial)
         if self._is_order_drawn:
             self._draw_order(loaders[0])
 
     def _call_epoch_hooks(self) -> None:
-        if not self._progress.is_mid:  # the snapshot does not include these hooks, as when a finished run is extended
+        # The snapshot does not include these hooks, as when a finished run is extended.
+        if not self._progress.is_mid:
             self.rewind()
         is_repeated = self.resume_order.has_remembered
         with builtin.repeating_epoch_start(self.trainer) if is_repeated else nullcontext():
@@ -459,12 +549,15 @@ class FittedLoop(Adapter):
             self.enter_loop()
         self.original["on_run_start"](fetcher)
         if self._resumes_adoption and not self.resume_order.loader.starts_early:
-            self._begin_order()  # that epoch had its iterator before the snapshot, so undo what `iter()` has just drawn
+            # That epoch had its iterator before the snapshot, so undo what `iter()` has just drawn.
+            self._begin_order()
         if self.resume_order.loader.unskipped:
             _read_up_to(fetcher, self.resume_order.loader.unskipped)
 
     def _continue_step(self, fetcher: Any) -> None:
-        """Repeat the validation or save of the restored step, and then start the rest of its epoch, if there is one."""
+        """Repeat the validation or save of the restored step, and then start the rest of its epoch,
+        if there is one.
+        """
         repeat_step_end(self.trainer, fetcher, **self.resume_step() or {})
         if self._fit.epoch_loop.done:
             self._is_resuming = False
@@ -490,7 +583,8 @@ class FittedLoop(Adapter):
         self.original["on_advance_end"]()
 
     def _training_ends(self) -> None:
-        if builtin.finalizers(self.trainer):  # they change the weights, and a restart runs them again
+        # They change the weights, and a restart runs them again.
+        if builtin.finalizers(self.trainer):
             self.boundary(last=True)
         if self.is_resumed:
             restore_for_lightning(self.trainer, self.own_loop, self._models)
@@ -504,7 +598,8 @@ class FittedLoop(Adapter):
         self.original["_on_after_fetch"]()
         if self._is_resuming:
             self._is_resuming = False
-            self.resume_order.is_replaying = self._snapshot_has_order  # otherwise this fetch has made the draws that follow the snapshot
+            # Otherwise this fetch has made the draws that follow the snapshot.
+            self.resume_order.is_replaying = self._snapshot_has_order
         self.after_fetch()
         if self.skips_step:
             self._skipped_step.drop_next_batch()
@@ -526,7 +621,11 @@ def _read_up_to(fetcher: Any, num: int) -> None:
 
 
 def _updates(trainer: Any) -> int:
-    """Count the updates. DeepSpeed carries the gradients of an epoch's last batches over to the next, although Lightning counts a step."""
+    """Count the updates.
+
+    DeepSpeed carries the gradients of an epoch's last batches over to the next, although Lightning
+    counts a step.
+    """
     return int(trainer.model.global_steps if is_engine(trainer.model) else trainer.global_step)
 
 
@@ -543,20 +642,31 @@ def _refuse(trainer: Any, lacks: list[str]) -> None:
     launcher = _classes(trainer.strategy.launcher)
     if not strategy & _STRATEGIES or "SingleDeviceXLAStrategy" in strategy:
         kind = type(trainer.strategy).__name__
-        raise Refused(f"UnbrokenCallback does not support {kind}: use one of {', '.join(sorted(_STRATEGIES))}")
+        raise Refused(
+            f"UnbrokenCallback does not support {kind}: use one of {', '.join(sorted(_STRATEGIES))}"
+        )
     if "_MultiProcessingLauncher" in launcher:
-        raise Refused('spawned workers cannot be restarted. Use strategy="ddp" with unbroken run or torchrun')
+        raise Refused(
+            'spawned workers cannot be restarted. Use strategy="ddp" with unbroken run or torchrun'
+        )
     launched = environment("WORLD_SIZE") or str(trainer.world_size)
     if str(trainer.world_size) != launched:
         raise Refused(
-            f"{launched} processes were launched, but the Trainer expects {trainer.world_size}, so each would train on the same data: "
+            f"{launched} processes were launched, but the Trainer expects {trainer.world_size}, "
+            "so each would train on the same data: "
             'pass strategy="ddp" to the Trainer, and set devices= to the number of processes'
         )
     for callback in trainer.callbacks:
         if found := _classes(callback) & _TRIES:
-            raise Refused(f"{found.pop()} would search again at each restart: run Tuner(trainer) once and use its result")
+            raise Refused(
+                f"{found.pop()} would search again at each restart: run Tuner(trainer) once and "
+                "use its result"
+            )
     if "dataloader_iter" in inspect.signature(trainer.lightning_module.training_step).parameters:
-        raise Refused("training_step(dataloader_iter) hides the data position: use training_step(batch, batch_idx)")
+        raise Refused(
+            "training_step(dataloader_iter) hides the data position: use training_step(batch, "
+            "batch_idx)"
+        )
 
 
 def _classes(value: Any) -> set[str]:
@@ -569,14 +679,20 @@ def _best(trainer: Any) -> dict[str, Any]:
 
 
 def _max_steps(trainer: Any, loader: Any) -> int | None:
-    """Return the most updates that `fit` makes. `estimated_stepping_batches` would set up the data a second time."""
+    """Return the most updates that `fit` makes.
+
+    `estimated_stepping_batches` would set up the data a second time.
+    """
     limits = []
-    if trainer.max_steps > 0 and trainer.lightning_module.automatic_optimization:  # otherwise it counts the calls of each optimizer
+    # Otherwise it counts the calls of each optimizer.
+    if trainer.max_steps > 0 and trainer.lightning_module.automatic_optimization:
         limits.append(trainer.max_steps)
     if (trainer.max_epochs or 0) > 0 and not trainer.reload_dataloaders_every_n_epochs:
         with suppress(TypeError, NotImplementedError):  # a stream has no length
             limit = trainer.limit_train_batches
-            batches = min(len(loader), limit) if isinstance(limit, int) else int(len(loader) * limit)
+            batches = (
+                min(len(loader), limit) if isinstance(limit, int) else int(len(loader) * limit)
+            )
             limits.append(math.ceil(batches / trainer.accumulate_grad_batches) * trainer.max_epochs)
     return min(limits, default=None)
 

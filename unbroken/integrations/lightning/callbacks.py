@@ -1,4 +1,6 @@
-"""State that Lightning's BaseFinetuning, StochasticWeightAveraging and ModelPruning leave out of their `state_dict`."""
+"""State that Lightning's BaseFinetuning, StochasticWeightAveraging and ModelPruning leave out of
+their `state_dict`.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ _PRUNING = "ModelPruning"
 
 
 def changes_state_at_start(trainer: Any) -> bool:
-    """Return True if a callback of Lightning's changes the training state in `on_train_epoch_start`."""
+    """Return True if a callback of Lightning's changes the training state in
+    `on_train_epoch_start`.
+    """
     return bool(_of_kind(trainer, _FINETUNING, _SWA))
 
 
@@ -28,20 +32,30 @@ def uses_leftover_gradients(trainer: Any) -> bool:
 
 
 def finalizers(trainer: Any) -> list[Any]:
-    """Return the callbacks whose `on_train_end` turns the training state into the final model. Checkpoints hold the state before that."""
+    """Return the callbacks whose `on_train_end` turns the training state into the final model.
+
+    Checkpoints hold the state before that.
+    """
     return _of_kind(trainer, _SWA, _PRUNING, "WeightAveraging")
 
 
 def finalize_finished(trainer: Any) -> None:
-    """Produce the final model of a run that was restored after its last step. Lightning calls no training hooks then."""
+    """Produce the final model of a run that was restored after its last step.
+
+    Lightning calls no training hooks then.
+    """
     for callback in finalizers(trainer):
-        if not _is(callback, _SWA) or not callback._model_contains_batch_norm:  # else the last epoch had the averaged weights
+        # Else the last epoch had the averaged weights.
+        if not _is(callback, _SWA) or not callback._model_contains_batch_norm:
             callback.on_train_end(trainer, trainer.lightning_module)
 
 
 @contextmanager
 def keeping_momenta(trainer: Any) -> Iterator[None]:
-    """Reset BatchNorm's momentum after training. The last epoch of StochasticWeightAveraging, and so its checkpoints, have None."""
+    """Reset BatchNorm's momentum after training.
+
+    The last epoch of StochasticWeightAveraging, and so its checkpoints, have None.
+    """
     modules = trainer.lightning_module.modules() if _of_kind(trainer, _SWA) else ()
     momenta = {module: module.momentum for module in modules if isinstance(module, _BatchNorm)}
     yield
@@ -52,11 +66,15 @@ def keeping_momenta(trainer: Any) -> Iterator[None]:
 
 @contextmanager
 def repeating_epoch_start(trainer: Any) -> Iterator[None]:
-    """Prepare for `on_train_epoch_start` to run a second time. The caller undoes all changes to the training state afterwards."""
+    """Prepare for `on_train_epoch_start` to run a second time.
+
+    The caller undoes all changes to the training state afterwards.
+    """
     counter = trainer.fit_loop.epoch_progress.current
     epoch = trainer.current_epoch
     for swa in _of_kind(trainer, _SWA):
-        if epoch > swa.swa_end:  # in its extra epoch for BatchNorm statistics, the callback does not install its scheduler
+        # In its extra epoch for BatchNorm statistics, the callback does not install its scheduler.
+        if epoch > swa.swa_end:
             counter.processed = counter.completed = swa.swa_end
             swa.on_train_epoch_start(trainer, trainer.lightning_module)
             counter.processed = counter.completed = epoch
@@ -66,9 +84,15 @@ def repeating_epoch_start(trainer: Any) -> Iterator[None]:
 
 
 def state_of(callback: Any) -> dict[str, Any]:
-    """Return a callback's `state_dict`, without a weight average that is saved once for all ranks."""
+    """Return a callback's `state_dict`, without a weight average that is saved once for
+    all ranks.
+    """
     state = callback.state_dict()
-    return {key: value for key, value in state.items() if key != _AVERAGE} if _is(callback, _SWA) else state
+    return (
+        {key: value for key, value in state.items() if key != _AVERAGE}
+        if _is(callback, _SWA)
+        else state
+    )
 
 
 def load_state(callback: Any, state: Mapping[str, Any]) -> None:
@@ -80,7 +104,9 @@ def load_state(callback: Any, state: Mapping[str, Any]) -> None:
 
 
 def initial_layers(callback: Any) -> dict[str, nn.Module]:
-    """Return the copies to which ModelPruning resets the weights, for the lottery ticket hypothesis."""
+    """Return the copies to which ModelPruning resets the weights, for the lottery ticket
+    hypothesis.
+    """
     layers = callback._original_layers if _is(callback, _PRUNING) else None
     return {f"initial layer {i}": layer["data"] for i, layer in enumerate((layers or {}).values())}
 
@@ -88,14 +114,21 @@ def initial_layers(callback: Any) -> dict[str, nn.Module]:
 def hidden_state(trainer: Any) -> dict[str, Any]:
     """Return side effects of the callbacks that change the result.
 
-    After a reset by ModelPruning, weights share memory with their initial copy. The BatchNorm epoch of StochasticWeightAveraging ends with
-    an optimizer step on the gradients that the previous epoch left.
+    After a reset by ModelPruning, weights share memory with their initial copy. The BatchNorm epoch
+    of StochasticWeightAveraging ends with an optimizer step on the gradients that the previous
+    epoch left.
     """
     found: dict[str, Any] = {}
-    if shared := [weight.data_ptr() == initial.data_ptr() for weight, initial in _reset_pairs(trainer)]:
+    if shared := [
+        weight.data_ptr() == initial.data_ptr() for weight, initial in _reset_pairs(trainer)
+    ]:
         found["shares_initial"] = shared
     if _of_kind(trainer, _SWA) and trainer.fit_loop._skip_backward:
-        found["gradients"] = {name: p.grad for name, p in trainer.lightning_module.named_parameters() if p.grad is not None}
+        found["gradients"] = {
+            name: p.grad
+            for name, p in trainer.lightning_module.named_parameters()
+            if p.grad is not None
+        }
     return found
 
 
@@ -104,7 +137,9 @@ def restore_hidden_state(trainer: Any, saved: Mapping[str, Any]) -> None:
     for name, gradient in saved.get("gradients", {}).items():
         parameter = trainer.lightning_module.get_parameter(name)
         parameter.grad = gradient.to(parameter.device, copy=True)
-    for (weight, initial), is_shared in zip(_reset_pairs(trainer), saved.get("shares_initial", ()), strict=False):
+    for (weight, initial), is_shared in zip(
+        _reset_pairs(trainer), saved.get("shares_initial", ()), strict=False
+    ):
         if is_shared:
             initial.data = weight.data
 
@@ -114,7 +149,10 @@ def _reset_pairs(trainer: Any) -> Iterator[tuple[Any, Any]]:
         for layer in (pruning._original_layers or {}).values():
             for index, name in layer["names"]:
                 module = pruning._parameters_to_prune[index][0]
-                yield getattr(module, f"{name}_orig", getattr(module, name)), getattr(layer["data"], name)
+                yield (
+                    getattr(module, f"{name}_orig", getattr(module, name)),
+                    getattr(layer["data"], name),
+                )
 
 
 def _of_kind(trainer: Any, *kinds: str) -> list[Any]:
@@ -122,13 +160,22 @@ def _of_kind(trainer: Any, *kinds: str) -> list[Any]:
 
 
 def _is(callback: Any, *kinds: str) -> bool:
-    """Compare classes by name, because `lightning.pytorch` and `pytorch_lightning` each have their own."""
-    own = (kind for kind in type(callback).__mro__ if kind.__module__.startswith(("lightning.", "pytorch_lightning.")))
+    """Compare classes by name, because `lightning.pytorch` and `pytorch_lightning` each have their
+    own.
+    """
+    own = (
+        kind
+        for kind in type(callback).__mro__
+        if kind.__module__.startswith(("lightning.", "pytorch_lightning."))
+    )
     return any(kind.__name__ in kinds for kind in own)
 
 
 def restart_timers(trainer: Any) -> None:
-    """Give a launch that continues a pause the whole `max_time` again, if that is used up. It would otherwise stop after one step."""
+    """Give a launch that continues a pause the whole `max_time` again, if that is used up.
+
+    It would otherwise stop after one step.
+    """
     for callback in trainer.callbacks:
         is_timer = any(kind.__name__ == "Timer" for kind in type(callback).__mro__)
         if is_timer and (callback.time_remaining() or 0) < 0:

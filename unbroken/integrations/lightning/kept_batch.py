@@ -1,4 +1,7 @@
-"""Keep a Lightning Trainer's steps on another number of ranks. `data/kept_batch.py` explains how."""
+"""Keep a Lightning Trainer's steps on another number of ranks.
+
+`data/kept_batch.py` explains how.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,8 @@ from unbroken.state.deepspeed.engine import is_engine
 
 
 class LightningBatch:
-    """Adapts the accumulation, the training loader and the intervals that count batches, until `patches` is closed.
+    """Adapts the accumulation, the training loader and the intervals that count batches, until
+    `patches` is closed.
 
     Attributes:
         kept: The decision, or None if this Trainer's batch cannot be kept.
@@ -35,13 +39,19 @@ class LightningBatch:
         self._patches = patches
 
     def adapt(self, loader: Any, find_plan: Callable[[StepSplit], StepSplit | None]) -> None:
-        """Call on all ranks when the first loader has been created, before Lightning derives the number of steps from it."""
+        """Call on all ranks when the first loader has been created, before Lightning derives the
+        number of steps from it.
+        """
         trainer = self._trainer
-        is_scheduled = any(hasattr(callback, "get_accumulate_grad_batches") for callback in trainer.callbacks)
+        is_scheduled = any(
+            hasattr(callback, "get_accumulate_grad_batches") for callback in trainer.callbacks
+        )
         if is_scheduled or not trainer.lightning_module.automatic_optimization:
             return
         ranks = (trainer.distributed_sampler_kwargs or {}).get("num_replicas", 1)
-        given = StepSplit(getattr(loader, "batch_size", None) or 0, trainer.accumulate_grad_batches, ranks)
+        given = StepSplit(
+            getattr(loader, "batch_size", None) or 0, trainer.accumulate_grad_batches, ranks
+        )
         stored = find_plan(given)
         kept = KeptBatch.choose(stored, given)
         kept = self.kept = replace(kept, can_deal=self._can_deal(loader, kept))
@@ -51,8 +61,16 @@ class LightningBatch:
 
         self._patch(trainer, accumulate_grad_batches=kept.accumulation)
         optimization = self._loop.automatic_optimization
-        self._patch(optimization, _training_step=partial(self._training_step, optimization._training_step, kept))
-        self._patch(self._loop, _update_learning_rates=partial(self._update_learning_rates, self._loop._update_learning_rates, kept))
+        self._patch(
+            optimization,
+            _training_step=partial(self._training_step, optimization._training_step, kept),
+        )
+        self._patch(
+            self._loop,
+            _update_learning_rates=partial(
+                self._update_learning_rates, self._loop._update_learning_rates, kept
+            ),
+        )
         if kept.can_deal:
             self._deal(loader, kept)
         else:
@@ -62,7 +80,9 @@ class LightningBatch:
 
     @property
     def weight(self) -> float:
-        """The factor on the current batch's loss, which Lightning has divided by the present accumulation."""
+        """The factor on the current batch's loss, which Lightning has divided by the present
+        accumulation.
+        """
         if self.dealt is None:
             return 1.0
         kept = self.dealt.kept
@@ -78,8 +98,14 @@ class LightningBatch:
         if not isinstance(loader, DataLoader) or type(loader.batch_sampler) is not BatchSampler:
             return False
         sampler: Any = loader.batch_sampler.sampler
-        is_lightnings = type(sampler).__name__ == "DistributedSamplerWrapper" and "lightning" in type(sampler).__module__
-        if not (is_lightnings or type(sampler) is DistributedSampler) or sampler.num_replicas != kept.ranks:
+        is_lightnings = (
+            type(sampler).__name__ == "DistributedSamplerWrapper"
+            and "lightning" in type(sampler).__module__
+        )
+        if (
+            not (is_lightnings or type(sampler) is DistributedSampler)
+            or sampler.num_replicas != kept.ranks
+        ):
             return False
         # DeepSpeed completes an epoch's last step with batches of the next one.
         has_short_step = self._planned_length(loader.batch_sampler, kept) % kept.plan.accumulation
@@ -93,20 +119,29 @@ class LightningBatch:
         trainer = self._trainer
         batches = loader.batch_sampler
         length = self._planned_length(batches, kept)
-        self.dealt = DealtBatchSampler(batches, kept, batches.sampler.rank, length, partial(_draw, batches, kept))
+        self.dealt = DealtBatchSampler(
+            batches, kept, batches.sampler.rank, length, partial(_draw, batches, kept)
+        )
         self._patch(loader, batch_sampler=self.dealt)
         self._patch(trainer, limit_train_batches=1.0)
         trainer.fit_loop._combined_loader.limits = [len(self.dealt)]
         if getattr(trainer, "_val_check_time_interval", None) is None:
             interval = _count(trainer.val_check_interval, length)
             self._patch(trainer, val_check_interval=1.0)
-            self._patch(self._loop, _should_check_val_fx=partial(self._validates, self._loop._should_check_val_fx, self.dealt, interval))
+            self._patch(
+                self._loop,
+                _should_check_val_fx=partial(
+                    self._validates, self._loop._should_check_val_fx, self.dealt, interval
+                ),
+            )
 
     def _scale_intervals(self, loader: Any, kept: KeptBatch) -> None:
         trainer = self._trainer
         for name in ("limit_train_batches", "val_check_interval"):
             if isinstance(value := getattr(trainer, name, None), int):
-                self._patch(trainer, **{name: max(value * kept.accumulation // kept.plan.accumulation, 1)})
+                self._patch(
+                    trainer, **{name: max(value * kept.accumulation // kept.plan.accumulation, 1)}
+                )
         if isinstance(limit := trainer.limit_train_batches, int):
             length = length_of(loader)
             trainer.fit_loop._combined_loader.limits = [limit if length < 0 else min(limit, length)]
@@ -119,24 +154,29 @@ class LightningBatch:
         before = min(step * kept.plan.accumulation, self.dealt.planned_length)
         return before + rest * self.dealt.planned_accumulation(step) // kept.accumulation
 
-    # -- in place of Lightning's own --------------------------------------------------------------------------------------------
+    # -- in place of Lightning's own ---------------------------------------------------------------
 
     def _training_step(self, training_step: Callable[..., Any], kept: KeptBatch, *args: Any) -> Any:
         result = training_step(*args)
         factor = self.weight
-        if self._trainer.strategy.handles_gradient_accumulation:  # DeepSpeed divides by the accumulation a second time
+        # DeepSpeed divides by the accumulation a second time.
+        if self._trainer.strategy.handles_gradient_accumulation:
             factor *= kept.accumulation / kept.plan.accumulation
         if result.closure_loss is not None:
             result.closure_loss = result.closure_loss * factor
         return result
 
-    def _update_learning_rates(self, update: Callable[..., None], kept: KeptBatch, *args: Any, **given: Any) -> None:
+    def _update_learning_rates(
+        self, update: Callable[..., None], kept: KeptBatch, *args: Any, **given: Any
+    ) -> None:
         """A scheduler's `frequency` counts batches."""
         current = self._loop.batch_progress.current
         with Patch(current, ready=self._planned(kept, current.ready)):
             update(*args, **given)
 
-    def _validates(self, validates: Callable[..., bool], dealt: DealtBatchSampler, interval: int, *args: Any) -> bool:
+    def _validates(
+        self, validates: Callable[..., bool], dealt: DealtBatchSampler, interval: int, *args: Any
+    ) -> bool:
         """Ask Lightning about each planned batch that the last one stands for."""
         progress = self._loop.batch_progress
         first = self._planned(dealt.kept, progress.current.ready - 1) + 1
@@ -145,7 +185,9 @@ class LightningBatch:
             with (
                 Patch(self._trainer, val_check_batch=interval),
                 Patch(progress.current, ready=done),
-                Patch(progress.total, ready=self._trainer.current_epoch * dealt.planned_length + done),
+                Patch(
+                    progress.total, ready=self._trainer.current_epoch * dealt.planned_length + done
+                ),
             ):
                 if validates(*args):
                     return True
@@ -160,7 +202,9 @@ def _count(value: float, length: int) -> int:
 def _planned_batches(batches: Any, kept: KeptBatch, rank: int) -> BatchSampler:
     """Return a planned rank's batches, as positions in the epoch's order."""
     sampler = batches.sampler
-    positions = DistributedSampler[int](sampler.dataset, kept.plan.ranks, rank, shuffle=False, drop_last=sampler.drop_last)
+    positions = DistributedSampler[int](
+        sampler.dataset, kept.plan.ranks, rank, shuffle=False, drop_last=sampler.drop_last
+    )
     return BatchSampler(positions, batches.batch_size, batches.drop_last)
 
 
@@ -169,14 +213,19 @@ def _draw(batches: Any, kept: KeptBatch, ranks: Sequence[int]) -> list[Iterable[
     size = len(whole.dataset)
     vars(whole).update(num_replicas=1, rank=0, num_samples=size, total_size=size)
     order = list(whole)
-    return [([order[position] for position in batch] for batch in _planned_batches(batches, kept, rank)) for rank in ranks]
+    return [
+        ([order[position] for position in batch] for batch in _planned_batches(batches, kept, rank))
+        for rank in ranks
+    ]
 
 
 def _accumulate_in_deepspeed(trainer: Any, accumulation: int) -> None:
     """The engine exists by now, unless `configure_optimizers` has asked for the number of steps."""
     engine = trainer.model
     if is_engine(engine):
-        engine.set_train_batch_size(accumulation * engine.train_micro_batch_size_per_gpu() * engine.dp_world_size)
+        engine.set_train_batch_size(
+            accumulation * engine.train_micro_batch_size_per_gpu() * engine.dp_world_size
+        )
         engine.optimizer.gradient_accumulation_steps = accumulation
     elif "gradient_accumulation_steps" in trainer.strategy.config:
         trainer.strategy.config["gradient_accumulation_steps"] = accumulation

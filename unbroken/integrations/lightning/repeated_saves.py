@@ -1,7 +1,8 @@
 """Let a repeated step write over its own checkpoint.
 
-ModelCheckpoint never replaces a file that it does not know. After a restart it does not know those of the lost steps, so it would write
-`last-v1.ckpt` from then on, and leave an old model in `last.ckpt`.
+ModelCheckpoint never replaces a file that it does not know. After a restart it does not know those
+of the lost steps, so it would write `last-v1.ckpt` from then on, and leave an old model in
+`last.ckpt`.
 """
 
 from __future__ import annotations
@@ -21,12 +22,17 @@ def replacing_lost_saves(trainer: Any) -> ExitStack:
     asked: set[str] = set()
     for callback in trainer.checkpoint_callbacks:
         if hasattr(callback, "file_exists"):
-            patches.enter_context(Patch(callback, file_exists=_FileExists(callback.file_exists, asked)))
+            patches.enter_context(
+                Patch(callback, file_exists=_FileExists(callback.file_exists, asked))
+            )
     return patches
 
 
 class _FileExists:
-    """Stands in for `ModelCheckpoint.file_exists`. `asked` has the paths that this process may have written itself."""
+    """Stands in for `ModelCheckpoint.file_exists`.
+
+    `asked` has the paths that this process may have written itself.
+    """
 
     def __init__(self, original: Any, asked: set[str]) -> None:
         self._original = original
@@ -38,7 +44,11 @@ class _FileExists:
         self._asked.add(path)
         if not self._original(filepath, trainer):
             return False
-        is_lost = is_first_use and trainer.is_global_zero and _is_from_lost_step(path, trainer.global_step)
+        is_lost = (
+            is_first_use
+            and trainer.is_global_zero
+            and _is_from_lost_step(path, trainer.global_step)
+        )
         return not trainer.strategy.reduce_boolean_decision(is_lost, all=False)
 
 

@@ -1,4 +1,6 @@
-"""Leave out a step under Lightning, which passes over a batch that is None but still counts it and validates after it."""
+"""Leave out a step under Lightning, which passes over a batch that is None but still counts it and
+validates after it.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,10 @@ from unbroken.integrations.hooks import do_nothing
 
 
 class SkippedStep:
-    """Hides the batches of a step from the module and the callbacks. `on_end` gets them after the last one."""
+    """Hides the batches of a step from the module and the callbacks.
+
+    `on_end` gets them after the last one.
+    """
 
     def __init__(self, trainer: Any, on_end: Callable[[list[Any]], None]) -> None:
         self._trainer = trainer
@@ -30,7 +35,10 @@ class SkippedStep:
                 update_schedulers(interval, update_plateau_schedulers)
 
         for owner, attributes in (
-            (trainer.lightning_module, {"_on_before_batch_transfer": self._take, "on_train_batch_end": self._end_batch}),
+            (
+                trainer.lightning_module,
+                {"_on_before_batch_transfer": self._take, "on_train_batch_end": self._end_batch},
+            ),
             (trainer.strategy, {"batch_to_device": do_nothing}),
             (trainer, {"callbacks": []}),
             (loop, {"update_lr_schedulers": update_epoch_schedulers}),

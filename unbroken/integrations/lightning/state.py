@@ -1,4 +1,6 @@
-"""The state of a Lightning Trainer other than its model, optimizers, schedulers and random number generators."""
+"""The state of a Lightning Trainer other than its model, optimizers, schedulers and random number
+generators.
+"""
 
 from __future__ import annotations
 
@@ -23,20 +25,52 @@ from unbroken.integrations.plain_values import plain
 from unbroken.state.optimizer_state import is_zero
 from unbroken.state.sharded import fsdp1_handles
 
-_SHOWN = ("_callback_metrics", "_logged_metrics", "_progress_bar_metrics", "_first_loop_iter", "_current_fx")
-"""Of a Trainer's logger connector: the newest metrics, which callbacks and schedules look at, and who logged last."""
+_SHOWN = (
+    "_callback_metrics",
+    "_logged_metrics",
+    "_progress_bar_metrics",
+    "_first_loop_iter",
+    "_current_fx",
+)
+"""Of a Trainer's logger connector: the newest metrics, which callbacks and schedules look at, and
+who logged last.
+"""
 
-_LOGGED = ("fx", "name", "prog_bar", "logger", "on_step", "on_epoch", "enable_graph", "add_dataloader_idx", "metric_attribute")
+_LOGGED = (
+    "fx",
+    "name",
+    "prog_bar",
+    "logger",
+    "on_step",
+    "on_epoch",
+    "enable_graph",
+    "add_dataloader_idx",
+    "metric_attribute",
+)
 
-_REDUCTIONS = {"mean": torch.mean, "sum": torch.sum, "max": torch.max, "min": torch.min, "own sum": sum, "own max": max, "own min": min}
-"""What `self.log(reduce_fx=...)` accepts; torch's functions and Python's own are not the same to Lightning."""
+_REDUCTIONS = {
+    "mean": torch.mean,
+    "sum": torch.sum,
+    "max": torch.max,
+    "min": torch.min,
+    "own sum": sum,
+    "own max": max,
+    "own min": min,
+}
+"""What `self.log(reduce_fx=...)` accepts; torch's functions and Python's own are not the same to
+Lightning.
+"""
 
 _NOTHING_TO_LOAD = ("Callback.", "WeightAveraging.")
-"""Whose `on_load_checkpoint` is not called: it does nothing, or puts back a model that `OwnModels` keeps."""
+"""Whose `on_load_checkpoint` is not called: it does nothing, or puts back a model that `OwnModels`
+keeps.
+"""
 
 
 class Progress:
-    """The state that is equal on all ranks: Lightning's counters, and whether a callback has stopped training."""
+    """The state that is equal on all ranks: Lightning's counters, and whether a callback has
+    stopped training.
+    """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
@@ -56,16 +90,27 @@ class Progress:
 
     @property
     def adopted(self) -> int:
-        """Batches to skip when Lightning resumes its own checkpoint mid-epoch. A stateful loader skips them itself."""
+        """Batches to skip when Lightning resumes its own checkpoint mid-epoch.
+
+        A stateful loader skips them itself.
+        """
         loop = self._fit.epoch_loop
         done = self._fit.epoch_loop.batch_progress
-        is_mid = loop.restarting and not done.is_last_batch and not self._fit._combined_loader._state_dicts()
+        is_mid = (
+            loop.restarting
+            and not done.is_last_batch
+            and not self._fit._combined_loader._state_dicts()
+        )
         return int(done.current.ready) if is_mid else 0
 
     @property
     def is_mid(self) -> bool:
         """Whether the restored state was saved during an epoch."""
-        return bool(self._saved) and self._saved["epoch"]["current"]["started"] > self._saved["epoch"]["current"]["processed"]
+        return (
+            bool(self._saved)
+            and self._saved["epoch"]["current"]["started"]
+            > self._saved["epoch"]["current"]["processed"]
+        )
 
     @property
     def is_cut(self) -> bool:
@@ -95,7 +140,10 @@ class Progress:
         self.load_state_dict({**self._saved, "stopped": False})
 
     def resplit(self, change: SplitChange, *, is_kept: bool) -> None:
-        """Convert the restored position to another batch split. `is_kept` means that the run keeps its global batch."""
+        """Convert the restored position to another batch split.
+
+        `is_kept` means that the run keeps its global batch.
+        """
         saved = deepcopy(dict(self._saved))
         if change.is_dealt or change.before["accumulation"] != change.now["accumulation"]:
             saved["accumulation"] = self.accumulation
@@ -111,7 +159,9 @@ class Progress:
         if change.keeps_steps:
             total = self.epoch * self._fit._combined_loader.limits[0] + done
         else:
-            total = counters["total"]["ready"] * saved["accumulation"] // self._saved["accumulation"]
+            total = (
+                counters["total"]["ready"] * saved["accumulation"] // self._saved["accumulation"]
+            )
         if change.keeps_steps or is_kept:
             counters["total"] = dict.fromkeys(counters["total"], total)
         self.load_state_dict(saved)
@@ -120,10 +170,18 @@ class Progress:
         """Convert a restored number of batches to that of a planned rank, if they were dealt."""
         if "planned_ranks" not in change.before:
             return done
-        return int(min(done // self._saved["accumulation"] * change.before["accumulation"], change.before["batches"]))
+        return int(
+            min(
+                done // self._saved["accumulation"] * change.before["accumulation"],
+                change.before["batches"],
+            )
+        )
 
     def reload_loader(self) -> None:
-        """Create the loader again as in the epoch of its last reload. `train_dataloader()` may depend on the epoch."""
+        """Create the loader again as in the epoch of its last reload.
+
+        `train_dataloader()` may depend on the epoch.
+        """
         current = self._fit.epoch_progress.current
         epoch = self.epoch
         self._fit._last_train_dl_reload_epoch = loader_epoch = max(self._saved["loader_of"], 0)
@@ -134,17 +192,26 @@ class Progress:
             current.processed = current.completed = epoch
 
     def step_back(self) -> None:
-        """Mark the interrupted epoch as not started, so that Lightning starts it and calls its hooks. `enter` follows."""
+        """Mark the interrupted epoch as not started, so that Lightning starts it and calls its
+        hooks. `enter` follows.
+        """
         for counted in (self._fit.epoch_progress.total, self._fit.epoch_progress.current):
             counted.ready = counted.started = counted.processed
-        self._trainer.accumulate_grad_batches = self.accumulation  # a GradientAccumulationScheduler insists on it, and sets its own
+        # A GradientAccumulationScheduler insists on it, and sets its own.
+        self._trainer.accumulate_grad_batches = self.accumulation
 
     def allow_epoch(self) -> None:
-        """Make Lightning start that epoch even if the restored step is the last. `enter` follows."""
+        """Make Lightning start that epoch even if the restored step is the last.
+
+        `enter` follows.
+        """
         self._trainer.should_stop = False
         loop = self._fit.epoch_loop
         if loop.max_steps > 0:
-            for counted in (loop.automatic_optimization.optim_progress.optimizer.step, loop.manual_optimization.optim_step_progress):
+            for counted in (
+                loop.automatic_optimization.optim_progress.optimizer.step,
+                loop.manual_optimization.optim_step_progress,
+            ):
                 counted.total.completed = min(counted.total.completed, loop.max_steps - 1)
 
     def enter(self) -> None:
@@ -153,15 +220,24 @@ class Progress:
         loop = self._fit.epoch_loop
         self._fit.epoch_progress.load_state_dict(saved["epoch"])
         loop.load_state_dict(dict(saved["loops"]))
-        for one in (self._fit, loop, loop.val_loop, loop.automatic_optimization, loop.manual_optimization):
-            one.on_iteration_done()  # not one of Lightning's own restarts, which repeat and leave out things
+        for one in (
+            self._fit,
+            loop,
+            loop.val_loop,
+            loop.automatic_optimization,
+            loop.manual_optimization,
+        ):
+            # Not one of Lightning's own restarts, which repeat and leave out things.
+            one.on_iteration_done()
         self._trainer.should_stop = saved["stopped"]
         self._trainer.accumulate_grad_batches = saved["accumulation"]
         self._fit._last_train_dl_reload_epoch = saved["loader_of"]
 
 
 class RankPart:
-    """This rank's own part: callbacks, what the user's hooks save, metrics that are still being summed."""
+    """This rank's own part: callbacks, what the user's hooks save, metrics that are still being
+    summed.
+    """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
@@ -181,7 +257,11 @@ class RankPart:
     def state(self) -> dict[str, Any]:
         trainer = self._trainer
         return {
-            "callbacks": {one.state_key: state for one in trainer.callbacks if (state := builtin.state_of(one))},
+            "callbacks": {
+                one.state_key: state
+                for one in trainer.callbacks
+                if (state := builtin.state_of(one))
+            },
             "datamodule": {} if trainer.datamodule is None else trainer.datamodule.state_dict(),
             **(self._saved_by_hooks() if self._is_training else {"hooks": {}}),
             "cut": self._cut,
@@ -191,7 +271,11 @@ class RankPart:
 
     def _of_pass(self) -> dict[str, Any]:
         connector = self._trainer._logger_connector
-        logged = {key: one for key, one in self._trainer.fit_loop.epoch_loop._results.items() if not one.has_reset}
+        logged = {
+            key: one
+            for key, one in self._trainer.fit_loop.epoch_loop._results.items()
+            if not one.has_reset
+        }
         return {
             "metrics": {name: _sums(metric) for name, metric in self._metrics()},
             "logged": {key: {"how": _how(one), "sums": _sums(one)} for key, one in logged.items()},
@@ -199,12 +283,17 @@ class RankPart:
         }
 
     def restore(self, saved: Mapping[str, Any], without_dirpath: list[Any]) -> None:
-        """Restore callbacks and the state saved by hooks. ModelCheckpoints in `without_dirpath` keep their previous directory."""
+        """Restore callbacks and the state saved by hooks.
+
+        ModelCheckpoints in `without_dirpath` keep their previous directory.
+        """
         if saved["hooks"] or "hook_edits" in saved:
             checkpoint = self._checkpoint()
             checkpoint["callbacks"] |= deepcopy(saved["callbacks"])
             if saved["datamodule"]:
-                checkpoint[type(self._trainer.datamodule).__qualname__] = deepcopy(saved["datamodule"])
+                checkpoint[type(self._trainer.datamodule).__qualname__] = deepcopy(
+                    saved["datamodule"]
+                )
             for key, edits in deepcopy(saved.get("hook_edits", {})).items():
                 checkpoint.setdefault(key, {}).update(edits)
             checkpoint |= deepcopy(saved["hooks"])
@@ -213,7 +302,9 @@ class RankPart:
                 callback.on_load_checkpoint(self._trainer, self._module, checkpoint)
         for callback in self._trainer.callbacks:
             if state := saved["callbacks"].get(callback.state_key):
-                if any(one is callback for one in without_dirpath) or _has_renamed_folder(callback, state):
+                if any(one is callback for one in without_dirpath) or _has_renamed_folder(
+                    callback, state
+                ):
                     callback.dirpath = state["dirpath"]
                 builtin.load_state(callback, state)
         builtin.restore_hidden_state(self._trainer, saved)
@@ -222,7 +313,10 @@ class RankPart:
         self._show(saved["shown"])
 
     def enter(self, saved: Mapping[str, Any], change: SplitChange | None) -> None:
-        """Restore the metrics of the interrupted epoch. With another number of processes, the per-rank sums start again."""
+        """Restore the metrics of the interrupted epoch.
+
+        With another number of processes, the per-rank sums start again.
+        """
         saved = saved["cut"] or saved
         if change is not None and change.before["world_size"] != change.now["world_size"]:
             saved = {**saved, "metrics": {}, "logged": {}}
@@ -234,7 +328,11 @@ class RankPart:
         for key, one in saved["logged"].items():
             how = dict(one["how"])
             attribute = how["metric_attribute"]
-            value = torch.zeros((), device=self._module.device) if attribute is None else self._module.get_submodule(attribute)
+            value = (
+                torch.zeros((), device=self._module.device)
+                if attribute is None
+                else self._module.get_submodule(attribute)
+            )
             how["reduce_fx"] = _REDUCTIONS[how["reduce_fx"]]
             results.log(value=value, batch_size=1, sync_dist_fn=trainer.strategy.reduce, **how)
             _put(results[key], one["sums"])
@@ -245,11 +343,16 @@ class RankPart:
             setattr(self._trainer._logger_connector, name, value)
 
     def _checkpoint(self) -> dict[str, Any]:
-        """Return Lightning's checkpoint before any hook. It holds only this rank's part of a sharded state, so nothing is gathered."""
+        """Return Lightning's checkpoint before any hook.
+
+        It holds only this rank's part of a sharded state, so nothing is gathered.
+        """
         trainer = self._trainer
         connector = self._trainer._checkpoint_connector
         with ExitStack() as stack:
-            stack.enter_context(Patch(connector, _get_lightning_module_state_dict=self._local_weights))
+            stack.enter_context(
+                Patch(connector, _get_lightning_module_state_dict=self._local_weights)
+            )
             stack.enter_context(Patch(trainer.strategy, optimizer_state=_local_optimizer_state))
             for owner in (self._module, *trainer.callbacks):
                 stack.enter_context(Patch(owner, on_save_checkpoint=do_nothing))
@@ -260,9 +363,13 @@ class RankPart:
         return dict(self._module.named_parameters()) if is_flat else self._module.state_dict()
 
     def _saved_by_hooks(self) -> dict[str, Any]:
-        """Return the keys that `on_save_checkpoint` of callbacks and module sets: in the checkpoint, and in the dicts directly below it."""
+        """Return the keys that `on_save_checkpoint` of callbacks and module sets: in the
+        checkpoint, and in the dicts directly below it.
+        """
         callbacks = self._with_hooks()
-        if not callbacks and type(self._module).on_save_checkpoint.__qualname__.startswith("CheckpointHooks."):
+        if not callbacks and type(self._module).on_save_checkpoint.__qualname__.startswith(
+            "CheckpointHooks."
+        ):
             return {"hooks": {}}  # Lightning's own, which does nothing
         checkpoint = self._checkpoint()
         given = dict(checkpoint)
@@ -271,27 +378,43 @@ class RankPart:
             callback.on_save_checkpoint(self._trainer, self._module, checkpoint)
         self._module.on_save_checkpoint(checkpoint)
         hooks = _set_since(given, checkpoint)
-        edits = {key: _set_since(before, given[key]) for key, before in inner.items() if key in checkpoint and key not in hooks}
-        # The weights are saved as they are trained. A converted copy of them would double the snapshot.
-        edits["state_dict"] = {name: value for name, value in edits.get("state_dict", {}).items() if name not in inner["state_dict"]}
+        edits = {
+            key: _set_since(before, given[key])
+            for key, before in inner.items()
+            if key in checkpoint and key not in hooks
+        }
+        # The weights are saved as they are trained. A converted copy of them would double the
+        # snapshot.
+        edits["state_dict"] = {
+            name: value
+            for name, value in edits.get("state_dict", {}).items()
+            if name not in inner["state_dict"]
+        }
         edits = {key: found for key, found in edits.items() if found}
         return {"hooks": hooks} | ({"hook_edits": edits} if edits else {})
 
     def _with_hooks(self) -> list[Any]:
         """Return the callbacks that implement `on_load_checkpoint`."""
         return [
-            one for one in self._trainer.callbacks if not getattr(one.on_load_checkpoint, "__qualname__", "").startswith(_NOTHING_TO_LOAD)
+            one
+            for one in self._trainer.callbacks
+            if not getattr(one.on_load_checkpoint, "__qualname__", "").startswith(_NOTHING_TO_LOAD)
         ]
 
     def _metrics(self) -> Iterator[tuple[str, Any]]:
         """Yield the module's torchmetrics objects, whose sums are not in any state_dict."""
-        return ((name, one) for name, one in self._module.named_modules() if hasattr(one, "_defaults") and hasattr(one, "_update_count"))
+        return (
+            (name, one)
+            for name, one in self._module.named_modules()
+            if hasattr(one, "_defaults") and hasattr(one, "_update_count")
+        )
 
 
 class OwnModels:
     """The state of models that callbacks keep beside the trained one, such as weight averages.
 
-    Some are created in `on_train_start`, after the state is loaded, so `begin` fills them. Models created later are reported and not saved.
+    Some are created in `on_train_start`, after the state is loaded, so `begin` fills them. Models
+    created later are reported and not saved.
     """
 
     def __init__(self, trainer: Any) -> None:
@@ -302,7 +425,9 @@ class OwnModels:
         self._told: set[str] = set()
 
     def begin(self, *, is_mid: bool) -> None:
-        """Fill the models that hooks have created, before the first pass. Raises LayoutMismatch if they differ from the checkpoint's.
+        """Fill the models that hooks have created, before the first pass.
+
+        Raises LayoutMismatch if they differ from the checkpoint's.
 
         With `is_mid`, the hooks' changes are undone.
         """
@@ -311,11 +436,14 @@ class OwnModels:
         self._is_training = True
         if self._saved is None:
             return
-        missing, unexpected = (tuple(sorted(one)) for one in (self._models.keys() - self._saved, self._saved.keys() - self._models))
+        missing, unexpected = (
+            tuple(sorted(one))
+            for one in (self._models.keys() - self._saved, self._saved.keys() - self._models)
+        )
         if missing or unexpected:
             raise LayoutMismatch(
-                f"models that callbacks keep: the run has {sorted(self._saved)}, this script {sorted(self._models)}: give the Trainer the "
-                "callbacks that the run began with",
+                f"models that callbacks keep: the run has {sorted(self._saved)}, this script "
+                f"{sorted(self._models)}: give the Trainer the callbacks that the run began with",
                 missing,
                 unexpected,
             )
@@ -335,9 +463,17 @@ class OwnModels:
         found = self._find()
         if self._is_training and (late := found.keys() - self._models - self._told):
             self._told |= late
-            text = f"created after training began, so they are not restored after a restart: {', '.join(sorted(late))}"
-            warnings.warn(f"models of callbacks were {text}. Create them in setup() or on_train_start()", SaveWarning, stacklevel=2)
-        self._models |= {name: one for name, one in found.items() if name in self._models}  # one may be replaced in mid-run
+            text = (
+                "created after training began, so they are not restored after a restart: "
+                f"{', '.join(sorted(late))}"
+            )
+            warnings.warn(
+                f"models of callbacks were {text}. Create them in setup() or on_train_start()",
+                SaveWarning,
+                stacklevel=2,
+            )
+        # One may be replaced in mid-run.
+        self._models |= {name: one for name, one in found.items() if name in self._models}
         return {name: one.state_dict() for name, one in self._models.items()}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
@@ -351,15 +487,23 @@ class OwnModels:
         trained = set(self._trainer.model.modules())
         for callback in self._trainer.callbacks:
             held = vars(callback) | builtin.initial_layers(callback)
-            if models := {name: v for name, v in held.items() if isinstance(v, nn.Module) and v not in trained}:
+            if models := {
+                name: v for name, v in held.items() if isinstance(v, nn.Module) and v not in trained
+            }:
                 key = callback.state_key
-                found |= {f"{key} {alike[key]} {name}" if alike[key] else f"{key} {name}": model for name, model in models.items()}
+                found |= {
+                    f"{key} {alike[key]} {name}" if alike[key] else f"{key} {name}": model
+                    for name, model in models.items()
+                }
                 alike[key] += 1
         return found
 
 
 def create_validation_loaders(trainer: Any, epoch: int) -> None:
-    """Create the validation loaders again as in `epoch`. `val_dataloader()` may depend on the epoch."""
+    """Create the validation loaders again as in `epoch`.
+
+    `val_dataloader()` may depend on the epoch.
+    """
     current = trainer.fit_loop.epoch_progress.current
     validation = trainer.fit_loop.epoch_loop.val_loop
     before = current.processed, current.completed, trainer.state.stage
@@ -375,7 +519,9 @@ def _local_optimizer_state(optimizer: Any) -> Any:
 
 
 def _set_since(before: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: value for key, value in now.items() if key not in before or value is not before[key]}
+    return {
+        key: value for key, value in now.items() if key not in before or value is not before[key]
+    }
 
 
 def _how(result: Any) -> dict[str, Any]:
@@ -383,7 +529,11 @@ def _how(result: Any) -> dict[str, Any]:
     meta = result.meta
     sync = result.meta.sync
     (reduction,) = (name for name, function in _REDUCTIONS.items() if function is meta.reduce_fx)
-    synced = {"reduce_fx": reduction, "sync_dist": sync.should, "rank_zero_only": sync.rank_zero_only}
+    synced = {
+        "reduce_fx": reduction,
+        "sync_dist": sync.should,
+        "rank_zero_only": sync.rank_zero_only,
+    }
     return {name: getattr(meta, name) for name in _LOGGED} | synced
 
 
@@ -416,7 +566,10 @@ def _plain(value: Any) -> Any:
 
 
 def _has_renamed_folder(callback: Any, state: Mapping[str, Any]) -> bool:
-    """A restart may reach its folder through a link that is named after the time. ModelCheckpoint would then forget its best score."""
+    """A restart may reach its folder through a link that is named after the time.
+
+    ModelCheckpoint would then forget its best score.
+    """
     try:
         return os.path.samefile(callback.dirpath, state["dirpath"])
     except (AttributeError, KeyError, TypeError, OSError):

@@ -13,11 +13,15 @@ from typing import Any
 from unbroken.core.patches import Patch
 
 _WITHOUT_BATCH = {"Callback", "ModelHooks", "ModelCheckpoint", "TQDMProgressBar", "RichProgressBar"}
-"""Lightning's classes whose `on_train_batch_end` reads neither the batch nor the outputs, which no snapshot holds."""
+"""Lightning's classes whose `on_train_batch_end` reads neither the batch nor the outputs, which no
+snapshot holds.
+"""
 
 
 def saves_after_batch(trainer: Any, callback: Any) -> bool:
-    """Return True if a ModelCheckpoint is about to save, and a restart could repeat the hooks that follow `callback`'s."""
+    """Return True if a ModelCheckpoint is about to save, and a restart could repeat the hooks that
+    follow `callback`'s.
+    """
     if not any(_is_due(one, trainer.global_step) for one in trainer.checkpoint_callbacks):
         return False
     later = trainer.callbacks[trainer.callbacks.index(callback) + 1 :]
@@ -31,7 +35,11 @@ def ends_epoch(trainer: Any) -> bool:
 
 
 def repeat_step_end(trainer: Any, fetcher: Any, *, validates: bool | None = None) -> None:
-    """Finish the restored step. `validates` is None if the snapshot is from before that was decided, inside `on_train_batch_end`."""
+    """Finish the restored step.
+
+    `validates` is None if the snapshot is from before that was decided, inside
+    `on_train_batch_end`.
+    """
     loop = trainer.fit_loop.epoch_loop
     with ExitStack() as stack:
         if validates is None:

@@ -1,4 +1,6 @@
-"""Work out, from the stack of a backward pass that nothing protects, which flags would protect its loop."""
+"""Work out, from the stack of a backward pass that nothing protects, which flags would protect its
+loop.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,9 @@ from unbroken.integrations.loops.sites import SOURCES
 
 
 def packages_to_name(frame: FrameType) -> list[str] | None:
-    """Return the packages that `--loops-in` must name for the loop around a frame, or None if `--loops` cannot protect that loop."""
+    """Return the packages that `--loops-in` must name for the loop around a frame, or None if
+    `--loops` cannot protect that loop.
+    """
     if not any(issubclass(type(value), Optimizer) for value in gc.get_objects()):
         return None
 
@@ -29,15 +33,21 @@ def packages_to_name(frame: FrameType) -> list[str] | None:
                 packages.add(module.partition(".")[0])
 
     paths = {path for path, _ in lines} | _files_with_steps(packages)
-    sources = {path: source for path in paths if (source := SOURCES.get(path) or project.parsed(path))}
-    around = (site for path, line in lines if path in sources for site in sources[path].sites_around(line))
+    sources = {
+        path: source for path in paths if (source := SOURCES.get(path) or project.parsed(path))
+    }
+    around = (
+        site for path, line in lines if path in sources for site in sources[path].sites_around(line)
+    )
     if not any(site.trains_with(sources.values()) for site in around):
         return None
     return sorted(packages - project.packages)
 
 
 def _files_with_steps(packages: set[str]) -> set[str]:
-    """Return the loaded files that may hold the other half of the step, which is not on the stack."""
+    """Return the loaded files that may hold the other half of the step, which is not on
+    the stack.
+    """
     found = set()
     for name, module in list(sys.modules.items()):
         path = vars(module).get("__file__") if type(module) is ModuleType else None

@@ -1,4 +1,6 @@
-"""Count what the script takes from an iterator, so that a restart can take as much from a new one."""
+"""Count what the script takes from an iterator, so that a restart can take as much from a
+new one.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,9 @@ from unbroken.integrations.loops.passes import LOADERS, Goal, Pass, Replay, Trac
 from unbroken.state.packing import fingerprint_of
 
 MAX_DRAWS = 8
-"""For an iterator that uses the global generators, their state is saved for its first item and for this many of the latest (10 KB each)."""
+"""For an iterator that uses the global generators, their state is saved for its first item and for
+this many of the latest (10 KB each).
+"""
 
 _MAX_MEMBERS = 200
 _END = object()
@@ -34,7 +38,8 @@ class Cursor:
         origin: What `iter()` was called on, if a restart may do so again.
         is_left: The loop that has read from it has ended.
         goal: During a restart, the result of `state` at the snapshot.
-        reading_s: The time that its items have taken, apart from the first, which may start workers or fill a buffer.
+        reading_s: The time that its items have taken, apart from the first, which may start workers
+            or fill a buffer.
     """
 
     def __init__(self, origin: Any = None) -> None:
@@ -107,14 +112,15 @@ class Cursor:
         item = next(self._iterator)
         if self.count:
             self.reading_s += _clock.monotonic() - began_s
-        if LOADERS.num_fetches == fetches and not self._fetches:  # else the loader's tracker records all this
+        # Else the loader's tracker records all this.
+        if LOADERS.num_fetches == fetches and not self._fetches:
             self._digest = batch_digest(item)
             if fingerprint_of(before) != fingerprint_of(streams.read()):
                 first, *others = [*self._draws.items(), (self.count, before)]
                 self._draws = dict([first, *others[-MAX_DRAWS:]])
         return item
 
-    # -- saving -----------------------------------------------------------------------------------------------------------------
+    # -- saving ------------------------------------------------------------------------------------
 
     def count_fetches(self, tracker: Tracker, number: int) -> None:
         self._fetches[tracker] = self._fetches.get(tracker, 0) + number
@@ -131,11 +137,19 @@ class Cursor:
 
     def state(self) -> dict[str, Any]:
         owned = self.owned()
-        keeps_items = bool(owned) and any(type(member) is itertools.cycle for member in self.members())
+        keeps_items = bool(owned) and any(
+            type(member) is itertools.cycle for member in self.members()
+        )
         loaders = []
         for tracker, fetches in self._fetches.items():
             is_direct = fetches - self.count <= 1 and not keeps_items
-            loaders.append({"fetches": fetches, "saved": tracker.state() if tracker in owned else None, "is_direct": is_direct})
+            loaders.append(
+                {
+                    "fetches": fetches,
+                    "saved": tracker.state() if tracker in owned else None,
+                    "is_direct": is_direct,
+                }
+            )
         return {
             "count": self.count,
             "start": self._start,
@@ -149,24 +163,34 @@ class Cursor:
         """Return the iterators that this one reads from, as far as they can be found."""
         found, seen = [self._iterator], set()
         for member in found:
-            if isinstance(member, Pass | _BaseDataLoaderIter | io.IOBase) or len(found) > _MAX_MEMBERS:
+            if (
+                isinstance(member, Pass | _BaseDataLoaderIter | io.IOBase)
+                or len(found) > _MAX_MEMBERS
+            ):
                 continue
             if type(member) is itertools.cycle:
                 continue
             for child in gc.get_referents(member)[:_MAX_MEMBERS]:
                 is_attributes = type(child) is dict and child is getattr(member, "__dict__", None)
-                if id(child) not in seen and (is_attributes or issubclass(type(child), Iterator | tuple | FrameType)):
+                if id(child) not in seen and (
+                    is_attributes or issubclass(type(child), Iterator | tuple | FrameType)
+                ):
                     seen.add(id(child))
                     found.append(child)
         return found
 
-    # -- resuming ---------------------------------------------------------------------------------------------------------------
+    # -- resuming ----------------------------------------------------------------------------------
 
     def aim(self, goal: Mapping[str, Any]) -> None:
-        """Begin to repeat the saved cursor. Call before `start`, if the iterator is still to be made."""
+        """Begin to repeat the saved cursor.
+
+        Call before `start`, if the iterator is still to be made.
+        """
         self.goal = goal
         self._start = goal["start"]
-        self._fetches = {tracker: number for tracker, number in self._fetches.items() if not tracker.is_dropped}
+        self._fetches = {
+            tracker: number for tracker, number in self._fetches.items() if not tracker.is_dropped
+        }
         if self._iterator is None:
             LOADERS.streams.write(goal["start"])
 
@@ -191,13 +215,18 @@ class Cursor:
         for tracker, saved in zip(self._fetches, goal["loaders"], strict=False):
             if saved["saved"] is None:
                 continue
-            # The pass may have begun without a fetch, or the script has made its fetches before the loop.
-            tracker.replay = replay = tracker.replay or Replay(tracker, saved["saved"], is_direct=True)
+            # The pass may have begun without a fetch, or the script has made its fetches before the
+            # loop.
+            tracker.replay = replay = tracker.replay or Replay(
+                tracker, saved["saved"], is_direct=True
+            )
             replay.finish()
             if (newest := tracker.newest_pass()) is not None:
                 newest.resume(replay)
         self._taken = goal.get("taken", (0, 0))
-        has_same_fetches = list(self._fetches.values()) == [saved["fetches"] for saved in goal["loaders"]]
+        has_same_fetches = list(self._fetches.values()) == [
+            saved["fetches"] for saved in goal["loaders"]
+        ]
         self.goal = None
         self._draws = dict(goal["draws"])
         return has_same_fetches and self.count == goal["count"] and self._digest == goal["digest"]
@@ -212,11 +241,18 @@ def iterate(iterable: Any) -> Any:
 
 
 def is_raw_iterator(value: Any) -> bool:
-    """Return True for an iterator whose position is not in its attributes, so that only a cursor can restore it."""
+    """Return True for an iterator whose position is not in its attributes, so that only a cursor
+    can restore it.
+    """
     kind = type(value)
     if issubclass(kind, Pass | _BaseDataLoaderIter):
         return True
-    return issubclass(kind, Iterator) and not kind.__dictoffset__ and not issubclass(kind, io.IOBase) and not hasattr(kind, "__slots__")
+    return (
+        issubclass(kind, Iterator)
+        and not kind.__dictoffset__
+        and not issubclass(kind, io.IOBase)
+        and not hasattr(kind, "__slots__")
+    )
 
 
 def _raise_if_failed(item: Any) -> None:
@@ -231,4 +267,6 @@ def _is_loader(value: Any) -> bool:
     if issubclass(type(value), Iterator):
         return False
     candidates = [value, *getattr(value, "__dict__", {}).values()]
-    return issubclass(type(value), IterableDataset) or any(isinstance(candidate, DataLoader) for candidate in candidates)
+    return issubclass(type(value), IterableDataset) or any(
+        isinstance(candidate, DataLoader) for candidate in candidates
+    )

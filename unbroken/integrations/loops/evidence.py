@@ -1,4 +1,6 @@
-"""What a restart checks before it trusts a snapshot's variables: the source and the set-up's numbers. Also names what is lost."""
+"""What a restart checks before it trusts a snapshot's variables: the source and the set-up's
+numbers. Also names what is lost.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +25,8 @@ from unbroken.worker.attach.wrapping import process_rank
 MAX_NAMED = 50
 
 LOST = (
-    "{} cannot be saved, so a restart may change the result. Create it before the loop or at the start of each epoch, "
-    "keep its state in Python attributes, or use unbroken.follow"
+    "{} cannot be saved, so a restart may change the result. Create it before the loop or at the "
+    "start of each epoch, keep its state in Python attributes, or use unbroken.follow"
 )
 
 _OF_THE_PROCESS = re.compile(r"time|pid|port|rank|^t\d?$|^tic$")
@@ -39,31 +41,66 @@ class Evidence:
     """Create it when the loop begins."""
 
     def __init__(self, known: LoopGraph) -> None:
-        with_loops = (source for source in SOURCES.values() if any(site.may_train_now() for site in source.sites.values()))
+        with_loops = (
+            source
+            for source in SOURCES.values()
+            if any(site.may_train_now() for site in source.sites.values())
+        )
         sources = {os.path.basename(source.path): source.digest for source in with_loops}
-        numbers = {name: value for name, value in known.variables.items() if type(value) is int and abs(value) < 1 << 63}
-        self._own = _Stored(sources, {name: value for name, value in numbers.items() if not _OF_THE_PROCESS.search(name)})
+        numbers = {
+            name: value
+            for name, value in known.variables.items()
+            if type(value) is int and abs(value) < 1 << 63
+        }
+        self._own = _Stored(
+            sources,
+            {name: value for name, value in numbers.items() if not _OF_THE_PROCESS.search(name)},
+        )
         self._told: set[str] = set()
 
     def state(self, now: Capture) -> dict[str, Any]:
-        """A restart takes the numbers that have not changed in training from its own set-up, so those are stored."""
-        numbers = {name: value for name, value in self._own.numbers.items() if now.data["frames"][0].get(name) == ["same"]}
-        return {"evidence": msgspec.msgpack.encode(msgspec.structs.replace(self._own, numbers=numbers))}
+        """A restart takes the numbers that have not changed in training from its own set-up, so
+        those are stored.
+        """
+        numbers = {
+            name: value
+            for name, value in self._own.numbers.items()
+            if now.data["frames"][0].get(name) == ["same"]
+        }
+        return {
+            "evidence": msgspec.msgpack.encode(msgspec.structs.replace(self._own, numbers=numbers))
+        }
 
-    def compare(self, rank_state: Mapping[str, Any], directory: str, step: int, *, is_resplit: bool) -> str:
+    def compare(
+        self, rank_state: Mapping[str, Any], directory: str, step: int, *, is_resplit: bool
+    ) -> str:
         """Return why the resume may be inexact, or "".
 
         Raises:
-            Refused: The user has started another script, and has not said that it continues the run.
+            Refused: The user has started another script, and has not said that it continues the
+                run.
         """
         before = msgspec.msgpack.decode(rank_state["evidence"], type=_Stored)
-        edited = [name for name, digest in before.sources.items() if self._own.sources.get(name) != digest]
+        edited = [
+            name for name, digest in before.sources.items() if self._own.sources.get(name) != digest
+        ]
         if edited and not attempt() and configure(None, None, Options()).if_changed != "continue":
-            raise Refused(f"{listed(edited)} has changed since step {step} of {directory} was saved. {WAYS_ON.format(step=step)}")
-        changed = [name for name, value in before.numbers.items() if self._own.numbers.get(name, value) != value]
+            raise Refused(
+                f"{listed(edited)} has changed since step {step} of {directory} was saved. "
+                f"{WAYS_ON.format(step=step)}"
+            )
+        changed = [
+            name
+            for name, value in before.numbers.items()
+            if self._own.numbers.get(name, value) != value
+        ]
         if is_resplit:  # they follow from the number of ranks
             changed = []
-        problem = f"{listed([*edited, *changed])} has changed since step {step}" if edited or changed else ""
+        problem = (
+            f"{listed([*edited, *changed])} has changed since step {step}"
+            if edited or changed
+            else ""
+        )
         if problem and process_rank() == 0:
             logger.warning(f"WARNING: inexact resume: {problem}")
         return problem

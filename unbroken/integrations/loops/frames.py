@@ -18,7 +18,11 @@ _HAS_COPY = sys.version_info < (3, 13)
 def read(frame: FrameType, names: Names) -> dict[str, Any]:
     """Return those of the variables that are bound, sorted by name."""
     variables = frame.f_locals
-    found = {name: variables[name] for name in sorted(variables if EVERY in names else names) if name in variables}
+    found = {
+        name: variables[name]
+        for name in sorted(variables if EVERY in names else names)
+        if name in variables
+    }
     _drop_copy(frame, variables)
     return {name: value for name, value in found.items() if not name.startswith("__")}
 
@@ -37,7 +41,10 @@ def is_constructor_of(value: Any, frame: FrameType) -> bool:
 
 
 def _drop_copy(frame: FrameType, variables: Any) -> None:
-    """The copy would keep a step's tensors alive during the next step. A debugger writes it back, so it must stay complete then."""
+    """The copy would keep a step's tensors alive during the next step.
+
+    A debugger writes it back, so it must stay complete then.
+    """
     if _HAS_COPY and _is_function(frame) and sys.gettrace() is None and sys.getprofile() is None:
         for name in (*frame.f_code.co_varnames, *frame.f_code.co_cellvars):
             variables.pop(name, None)

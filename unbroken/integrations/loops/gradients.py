@@ -12,10 +12,11 @@ from unbroken.state import sharded
 
 
 def gradient_state(optimizers: Iterable[Optimizer], stepped: Container[int]) -> dict[str, Any]:
-    """Return the gradients of the optimizers that have not stepped, because they may be accumulating.
+    """Return the gradients of the optimizers that have not stepped, because they may be
+    accumulating.
 
-    Those of the others have been used. The script has cleared them or will, so it only matters that they exist: a parameter that gets
-    no new gradient is updated with zeros, but not with None.
+    Those of the others have been used. The script has cleared them or will, so it only matters that
+    they exist: a parameter that gets no new gradient is updated with zeros, but not with None.
     """
     used, pending = [], {}
     for number, (optimizer, parameter) in enumerate(_parameters(optimizers)):
@@ -40,4 +41,9 @@ def restore_gradients(optimizers: Iterable[Optimizer], saved: Mapping[str, Any])
 
 
 def _parameters(optimizers: Iterable[Optimizer]) -> Iterator[tuple[Optimizer, torch.Tensor]]:
-    return ((optimizer, parameter) for optimizer in optimizers for group in optimizer.param_groups for parameter in group["params"])
+    return (
+        (optimizer, parameter)
+        for optimizer in optimizers
+        for group in optimizer.param_groups
+        for parameter in group["params"]
+    )

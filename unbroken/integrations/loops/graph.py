@@ -1,4 +1,6 @@
-"""The objects that exist when the training loop begins, from its live variables and from the globals of the project's modules."""
+"""The objects that exist when the training loop begins, from its live variables and from the
+globals of the project's modules.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,16 @@ from unbroken.state.discovery.sizes import LargeVariables
 _SAVED_BY_OTHERS = (nn.Module, Optimizer, torch.amp.GradScaler, lr_scheduler.LRScheduler)
 
 _LIBRARY_ATTRIBUTES = {
-    "Accelerator": ("step", "gradient_state", "scaler", "_models", "_optimizers", "_schedulers", "_dataloaders", "_custom_objects"),
+    "Accelerator": (
+        "step",
+        "gradient_state",
+        "scaler",
+        "_models",
+        "_optimizers",
+        "_schedulers",
+        "_dataloaders",
+        "_custom_objects",
+    ),
     "GradientState": ("sync_gradients",),
     "DataLoaderAdapter": ("iteration", "base_dataloader"),
     "AcceleratedScheduler": ("scheduler",),
@@ -42,13 +53,18 @@ _LIBRARY_ATTRIBUTES = {
     "DistributedSampler": ("epoch",),
     "tqdm": ("n", "last_print_n", "iterable"),
 }
-"""What a library's objects contribute to the training, by the name of a base class. Their other attributes belong to the process."""
+"""What a library's objects contribute to the training, by the name of a base class.
+
+Their other attributes belong to the process.
+"""
 
 _LOADER_ATTRIBUTES = ("dataset", "collate_fn")
 
 
 class LoopGraph(ObjectGraph):
-    """Walks a loop's objects. An iterator among them is replaced by a cursor, in its holder or in `variables`.
+    """Walks a loop's objects.
+
+    An iterator among them is replaced by a cursor, in its holder or in `variables`.
 
     Args:
         variables: The live variables of the loop's frame.
@@ -66,14 +82,19 @@ class LoopGraph(ObjectGraph):
         self._with_cursors: set[str] = set()
         self._namespace = namespace
 
-        self.variables = {name: self.add(name, value, key=name) for name, value in variables.items()}
+        self.variables = {
+            name: self.add(name, value, key=name) for name, value in variables.items()
+        }
         self.walk()
         for name, module in list(sys.modules.items()):
             if issubclass(type(module), ModuleType) and self.is_from_project(module):
                 self.add(origins.module_name(name), module)
         self.walk()
-        for path, module in list(self.of_type(nn.Module)):  # a variable may come to refer to a layer or a parameter
-            for name, member in chain(module.named_modules(), module.named_parameters(), module.named_buffers()):
+        # A variable may come to refer to a layer or a parameter.
+        for path, module in list(self.of_type(nn.Module)):
+            for name, member in chain(
+                module.named_modules(), module.named_parameters(), module.named_buffers()
+            ):
                 self.register(f":{path}.{name}", member)
         self.watch(excluded=self._with_cursors)  # a cursor moves without a write to its holder
 
@@ -83,13 +104,18 @@ class LoopGraph(ObjectGraph):
 
     def add(self, path: str, value: Any, parent: str = "", key: Any = None) -> Any:
         holder = self._holder_of(parent, key)
-        if issubclass(type(holder), Dataset) and kind_of(value) is not Kind.GENERATOR and not issubclass(type(value), Dataset):
+        if (
+            issubclass(type(holder), Dataset)
+            and kind_of(value) is not Kind.GENERATOR
+            and not issubclass(type(value), Dataset)
+        ):
             return value  # data or a cache
         if is_raw_iterator(value):
             value = self._as_cursor(path, value, holder, key)
         if type(value) is Cursor:
             self._with_cursors.add(parent)
-        if type(value) is str and os.sep in value:  # a restart may have chosen another output folder
+        # A restart may have chosen another output folder.
+        if type(value) is str and os.sep in value:
             self.register(path, value)
         return super().add(path, value, parent, key)
 
@@ -109,21 +135,30 @@ class LoopGraph(ObjectGraph):
         if issubclass(cls, dict | CellType):
             return entries.read(value)
         if issubclass(cls, type | ModuleType | FunctionType):
-            return entries.read(value) if self.is_from_project(value) and vars(value) is not self._namespace else None
+            return (
+                entries.read(value)
+                if self.is_from_project(value) and vars(value) is not self._namespace
+                else None
+            )
         names = self._attribute_names(cls)
         attributes = entries.read(value)
         if attributes is None or names == ():
             return None
         if names is not None:
             return {name: attributes[name] for name in names if name in attributes}
-        is_connected = any(issubclass(type(child), threading.Thread | socket.socket) for child in attributes.values())
+        is_connected = any(
+            issubclass(type(child), threading.Thread | socket.socket)
+            for child in attributes.values()
+        )
         return None if is_connected and not self.is_from_project(cls) else attributes
 
     def is_from_project(self, code: Any) -> bool:
         """The project is what has been compiled with hooks."""
         if type(code) is FunctionType:
             return code.__code__.co_filename in SOURCES
-        module = code if issubclass(type(code), ModuleType) else sys.modules.get(str(code.__module__))
+        module = (
+            code if issubclass(type(code), ModuleType) else sys.modules.get(str(code.__module__))
+        )
         return module is not None and vars(module).get("__file__") in SOURCES
 
     def _attribute_names(self, cls: Any) -> tuple[str, ...] | None:
@@ -132,7 +167,9 @@ class LoopGraph(ObjectGraph):
             return _LOADER_ATTRIBUTES
         if origins.is_open_class(cls) or self.is_from_project(cls):
             return None
-        return tuple(name for base in cls.__mro__ for name in _LIBRARY_ATTRIBUTES.get(base.__name__, ()))
+        return tuple(
+            name for base in cls.__mro__ for name in _LIBRARY_ATTRIBUTES.get(base.__name__, ())
+        )
 
     def _holder_of(self, parent: str, key: Any) -> Any:
         return None if key is None else self.objects.get(parent)

@@ -1,4 +1,7 @@
-"""What rewritten code calls. A hook does nothing in a loop that does not train, in another thread, and in a loader's worker."""
+"""What rewritten code calls.
+
+A hook does nothing in a loop that does not train, in another thread, and in a loader's worker.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,10 @@ def over(line: int, iterable: Any) -> Any:
 
 
 def again(line: int) -> bool:
-    """Called before the condition of a `while` statement. Returns False to skip the loop of a run that is finished."""
+    """Called before the condition of a `while` statement.
+
+    Returns False to skip the loop of a run that is finished.
+    """
     if _run is None or not _run.is_innermost(sys._getframe(1), line) or not _is_wanted():
         return True
     return _run.next_iteration()
@@ -64,7 +70,10 @@ def iterator(function: Callable[[Any], Any], iterable: Any) -> Any:
 
 
 def patch_data_loader(module: ModuleType) -> None:
-    """Track a loader that begins one endless pass in its constructor, as YOLO's does. At the loop, its workers would be running."""
+    """Track a loader that begins one endless pass in its constructor, as YOLO's does.
+
+    At the loop, its workers would be running.
+    """
     attachment = attachment_in_force()
     if attachment is None or not attachment.loops:
         return
@@ -72,7 +81,11 @@ def patch_data_loader(module: ModuleType) -> None:
 
     @functools.wraps(plain_iter)
     def early_iter(loader: Any) -> Any:
-        if not is_constructor_of(loader, sys._getframe(1)) or not _is_wanted() or not has_training_site():
+        if (
+            not is_constructor_of(loader, sys._getframe(1))
+            or not _is_wanted()
+            or not has_training_site()
+        ):
             return plain_iter(loader)
         from unbroken.integrations.loops.passes import LOADERS
 
@@ -99,7 +112,12 @@ class _Entered:
         _run, _owner = open_run(self._site, self._frame), os.getpid()
         self._is_root = _run is not None
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
         global _run
         run = _run
         del self._frame
@@ -119,4 +137,9 @@ def _is_wanted() -> bool:
         return os.getpid() == _owner
     data = sys.modules.get("torch.utils.data")
     attachment = attachment_in_force()  # None inside a trainer
-    return data is not None and data.get_worker_info() is None and attachment is not None and attachment.loops
+    return (
+        data is not None
+        and data.get_worker_info() is None
+        and attachment is not None
+        and attachment.loops
+    )

@@ -1,4 +1,7 @@
-"""Compile the script and the project's own modules with hooks, however Python comes to run them. No bytecode with hooks is cached."""
+"""Compile the script and the project's own modules with hooks, however Python comes to run them.
+
+No bytecode with hooks is cached.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,9 @@ _searching = OptionalPart("the search for an installed training loop")
 
 @functools.cache
 def install() -> None:
-    """Hook imports, and `runpy`, which runs `python -m` and through which `multiprocessing` starts the script again."""
+    """Hook imports, and `runpy`, which runs `python -m` and through which `multiprocessing` starts
+    the script again.
+    """
     get_code = SourceFileLoader.get_code
     from_file = vars(runpy)["_get_code_from_file"]
     module_details = vars(runpy)["_get_module_details"]
@@ -37,7 +42,9 @@ def install() -> None:
         return script_code(found.co_filename) or found
 
     def module_details_with_hooks(name: str, *args: Any, **kwargs: Any) -> Any:
-        if not is_added(name) and _searching.call(lambda: project.has_training_loop(name.partition(".")[0])):
+        if not is_added(name) and _searching.call(
+            lambda: project.has_training_loop(name.partition(".")[0])
+        ):
             add_package(name)
         details = module_details(name, *args, **kwargs)
         path = details[2].co_filename
@@ -46,21 +53,31 @@ def install() -> None:
         return details
 
     Patch(SourceFileLoader, get_code=get_code_with_hooks)
-    Patch(runpy, _get_code_from_file=from_file_with_hooks, _get_module_details=module_details_with_hooks)
+    Patch(
+        runpy,
+        _get_code_from_file=from_file_with_hooks,
+        _get_module_details=module_details_with_hooks,
+    )
     if (attachment := attachment_in_force()) is not None:
         for package in attachment.loops_in:
             add_package(package)
 
 
 def patch_interpreter(module: ModuleType) -> None:
-    """Call with `sys` while the interpreter starts. It compiles its main script in C, so an audit hook runs the script in its place."""
+    """Call with `sys` while the interpreter starts.
+
+    It compiles its main script in C, so an audit hook runs the script in its place.
+    """
     install()
     if os.path.isfile(module.argv[0]) and not hasattr(module.modules["__main__"], "__file__"):
         sys.addaudithook(_run_instead)
 
 
 def script_code(path: str) -> CodeType | None:
-    """Like `hooked_code`, for the file that a process runs. If a package trains for it, that package joins the project."""
+    """Like `hooked_code`, for the file that a process runs.
+
+    If a package trains for it, that package joins the project.
+    """
     _add_training_packages(path)
     return hooked_code(path)
 
@@ -88,15 +105,25 @@ def _run_instead(event: str, args: tuple[Any, ...]) -> None:
     if event != "cpython.run_file" or (code := script_code(args[0])) is None:
         return
     variables = vars(sys.modules["__main__"])
-    variables.update(__file__=args[0], __cached__=None, __loader__=SourceFileLoader("__main__", args[0]))
+    variables.update(
+        __file__=args[0], __cached__=None, __loader__=SourceFileLoader("__main__", args[0])
+    )
     try:
         exec(code, variables)
-    except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001  reported as the interpreter would, without this frame
+    except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001
+        # Reported as the interpreter would, without this frame.
         frames = error.__traceback__.tb_next if error.__traceback__ else None
-        sys.last_type, sys.last_value, sys.last_traceback = type(error), error.with_traceback(frames), frames
+        sys.last_type, sys.last_value, sys.last_traceback = (
+            type(error),
+            error.with_traceback(frames),
+            frames,
+        )
         sys.excepthook(type(error), error, frames)
-        raise SystemExit(130 if isinstance(error, KeyboardInterrupt) else getattr(error, "exit_code", 1)) from None
+        raise SystemExit(
+            130 if isinstance(error, KeyboardInterrupt) else getattr(error, "exit_code", 1)
+        ) from None
     raise SystemExit(0)
 
 
-_run_instead.__cantrace__ = True  # type: ignore[attr-defined]  # or debuggers would not see the script
+# Or debuggers would not see the script.
+_run_instead.__cantrace__ = True  # type: ignore[attr-defined]

@@ -21,10 +21,13 @@ class Level:
         ordinal: How many training loops the enclosing loop's iteration had entered before this one.
         updates_before: The number of updates when it was entered.
         cursor: Of a `for` statement.
-        first: The first number of a `range`. A script that resumes by itself may choose another one.
-        top, top_streams: The variables and the generators when the present iteration began, if it may enter another level.
+        first: The first number of a `range`. A script that resumes by itself may choose another
+            one.
+        top, top_streams: The variables and the generators when the present iteration began, if it
+            may enter another level.
         top_loaders: By path, `Tracker.own_state` at that moment.
-        remade: By id, the unsaved objects that were there when it was entered. A restart runs the code that has made them.
+        remade: By id, the unsaved objects that were there when it was entered. A restart runs the
+            code that has made them.
     """
 
     site: Site
@@ -54,7 +57,9 @@ class Level:
 
 
 class Stack:
-    """The project's frames from the outermost level to the innermost, each with the names that are live in it."""
+    """The project's frames from the outermost level to the innermost, each with the names that are
+    live in it.
+    """
 
     def __init__(self, levels: list[Level], innermost: Names) -> None:
         frame = levels[-1].frame
@@ -74,9 +79,23 @@ class Stack:
     def count_iterators(self) -> None:
         """Replace the iterators that the code at the start of an epoch has made with cursors."""
         found = self.read()
-        cursors = {id(value): Cursor().start(value) for variables in found for value in variables.values() if is_raw_iterator(value)}
+        cursors = {
+            id(value): Cursor().start(value)
+            for variables in found
+            for value in variables.values()
+            if is_raw_iterator(value)
+        }
         if cursors:
-            self.write([{name: cursors[id(value)] for name, value in variables.items() if id(value) in cursors} for variables in found])
+            self.write(
+                [
+                    {
+                        name: cursors[id(value)]
+                        for name, value in variables.items()
+                        if id(value) in cursors
+                    }
+                    for variables in found
+                ]
+            )
 
 
 def _live_in(frame: FrameType) -> Names | None:
@@ -84,4 +103,6 @@ def _live_in(frame: FrameType) -> Names | None:
     code = frame.f_code
     source = SOURCES.get(code.co_filename)
     scope = None if source is None else source.scope_of(code)
-    return None if source is None or scope is None else source.liveness(scope).at_line(frame.f_lineno)
+    return (
+        None if source is None or scope is None else source.liveness(scope).at_line(frame.f_lineno)
+    )

@@ -1,4 +1,7 @@
-"""Find the variables that may be read later, before they are assigned again. No other needs to be saved, such as a step's logits."""
+"""Find the variables that may be read later, before they are assigned again.
+
+No other needs to be saved, such as a step's logits.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,11 @@ class Liveness:
     def at_line(self, line: int) -> Names:
         """Return what is live around the innermost statement on a line."""
         spanning = [one for one in self._around if one.lineno <= line <= (one.end_lineno or 0)]
-        return self.around(max(spanning, key=lambda one: (one.lineno, one.col_offset))) if spanning else Names({EVERY})
+        return (
+            self.around(max(spanning, key=lambda one: (one.lineno, one.col_offset)))
+            if spanning
+            else Names({EVERY})
+        )
 
     def _block(self, statements: Sequence[ast.stmt], live: Names, exits: _Exits) -> Names:
         for statement in reversed(statements):
@@ -71,12 +78,18 @@ class Liveness:
             case ast.Return() | ast.Raise():
                 return _reads(node)
             case ast.If():
-                return _reads(node.test) | self._block(node.body, live, exits) | self._block(node.orelse, live, exits)
+                return (
+                    _reads(node.test)
+                    | self._block(node.body, live, exits)
+                    | self._block(node.orelse, live, exits)
+                )
             case ast.For() | ast.While():
                 return self._loop(node, live, exits)
             case ast.With():
                 targets = [item.optional_vars for item in node.items if item.optional_vars]
-                return (self._block(node.body, live, exits) - _assigned(targets)).union(*map(_reads, node.items))
+                return (self._block(node.body, live, exits) - _assigned(targets)).union(
+                    *map(_reads, node.items)
+                )
             case ast.Assign():
                 return (live - _assigned(node.targets)) | _reads(node)
             case ast.AnnAssign() if node.value is not None:
@@ -84,7 +97,9 @@ class Liveness:
             case ast.FunctionDef() | ast.ClassDef():
                 return (live - {node.name}) | _reads(node)
             case ast.Match():
-                return _reads(node).union(live, *(self._block(case.body, live, exits) for case in node.cases))
+                return _reads(node).union(
+                    live, *(self._block(case.body, live, exits) for case in node.cases)
+                )
         if hasattr(node, "finalbody"):  # `try`, also with `except*`
             return self._try(node, live, exits)  # type: ignore[arg-type]
         return live | _reads(node)
@@ -95,8 +110,11 @@ class Liveness:
             is_endless = isinstance(node.test, ast.Constant) and bool(node.test.value)
             head = _NONE if is_endless else head | _reads(node.test)
         targets = [node.target] if isinstance(node, ast.For) else []
-        for _ in range(2):  # the first pass finds the head, and the second the statements that lead back to it
-            body = self._block(node.body, head, exits._replace(after_break=live, after_continue=head))
+        # The first pass finds the head, and the second the statements that lead back to it.
+        for _ in range(2):
+            body = self._block(
+                node.body, head, exits._replace(after_break=live, after_continue=head)
+            )
             head = head.union(body - _assigned(targets), *map(_reads, targets))
         self._at_head[node] = head
         return head | _reads(node.iter) if isinstance(node, ast.For) else head
@@ -104,12 +122,19 @@ class Liveness:
     def _try(self, node: ast.Try, live: Names, exits: _Exits) -> Names:
         live = self._block(node.finalbody, live, exits)
         exits = exits._replace(after_error=exits.after_error.union(*map(_reads, node.finalbody)))
-        handled = exits.after_error.union(*(self._block(handler.body, live, exits) - {handler.name} for handler in node.handlers))
-        return self._block(node.body, self._block(node.orelse, live, exits), exits._replace(after_error=handled))
+        handled = exits.after_error.union(
+            *(self._block(handler.body, live, exits) - {handler.name} for handler in node.handlers)
+        )
+        return self._block(
+            node.body, self._block(node.orelse, live, exits), exits._replace(after_error=handled)
+        )
 
 
 def _closures(node: ast.AST) -> Iterator[ast.AST]:
-    """Yield the functions that may be called at any later time. One that a loop defines is taken to be called in that iteration."""
+    """Yield the functions that may be called at any later time.
+
+    One that a loop defines is taken to be called in that iteration.
+    """
     for child in ast.iter_child_nodes(node):
         if isinstance(child, (*_FUNCTIONS, ast.GeneratorExp)):
             yield child
@@ -121,7 +146,11 @@ def _closures(node: ast.AST) -> Iterator[ast.AST]:
 
 def _closures_before_inner_loops(loop: Loop) -> Iterator[ast.AST]:
     """A function that is defined at the start of an epoch is called in its steps."""
-    has_inner = any(isinstance(node, ast.For | ast.While) for statement in loop.body for node in ast.walk(statement))
+    has_inner = any(
+        isinstance(node, ast.For | ast.While)
+        for statement in loop.body
+        for node in ast.walk(statement)
+    )
     statements = loop.body if has_inner else []
     for statement in statements:
         if isinstance(statement, ast.For | ast.While):
@@ -133,12 +162,18 @@ def _closures_before_inner_loops(loop: Loop) -> Iterator[ast.AST]:
 def _reads(node: ast.AST) -> Names:
     """Return the variables of the enclosing scope that a node may read."""
     if isinstance(node, ast.Name):
-        return _NONE if isinstance(node.ctx, ast.Store) else Names({EVERY if node.id in _READ_ALL else node.id})
+        return (
+            _NONE
+            if isinstance(node.ctx, ast.Store)
+            else Names({EVERY if node.id in _READ_ALL else node.id})
+        )
     names = Names().union(*map(_reads, ast.iter_child_nodes(node)))
     if isinstance(node, ast.AugAssign):
         return names | _assigned([node.target])
     if isinstance(node, _COMPREHENSIONS):
-        return (names - _assigned(one.target for one in node.generators)) | _reads(node.generators[0].iter)
+        return (names - _assigned(one.target for one in node.generators)) | _reads(
+            node.generators[0].iter
+        )
     if isinstance(node, _FUNCTIONS):
         return (names - _local_names(node)) | _reads(node.args)
     return names
@@ -161,4 +196,6 @@ def _local_names(function: ast.AST) -> Names:
 
 def _assigned(targets: Iterable[ast.AST]) -> Names:
     nodes = (node for target in targets for node in ast.walk(target))
-    return Names(node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store))
+    return Names(
+        node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)
+    )

@@ -1,4 +1,6 @@
-"""Choose the models, optimizers and schedulers among the known objects, and the tensors that `training.held` watches."""
+"""Choose the models, optimizers and schedulers among the known objects, and the tensors that
+`training.held` watches.
+"""
 
 from __future__ import annotations
 
@@ -30,71 +32,130 @@ class FoundParts:
     """What the loop trains. All dicts are by a key for `Parts`.
 
     Attributes:
-        engines: The DeepSpeed engines among the models. Each brings its own optimizer and scheduler.
+        engines: The DeepSpeed engines among the models. Each brings its own optimizer and
+            scheduler.
         wrappers: The DDP wrappers.
         torch_optimizers: The optimizers, and those inside the engines.
     """
 
     def __init__(self, known: LoopGraph) -> None:
         self._known = known
-        modules = _distinct((path, _without_fabric(module)) for path, module in known.of_type(nn.Module))
+        modules = _distinct(
+            (path, _without_fabric(module)) for path, module in known.of_type(nn.Module)
+        )
         sharded.reshard(modules)
-        engines = {path: module for path, module in modules.items() if is_engine(module) and module.optimizer is not None}
+        engines = {
+            path: module
+            for path, module in modules.items()
+            if is_engine(module) and module.optimizer is not None
+        }
         self.engines = list(engines.values())
         optimizers = self._optimizers()
         self.optimizers = _keyed(optimizers)
-        self.parameters = [parameter for one in optimizers.values() for group in one.param_groups for parameter in group["params"]]
+        self.parameters = [
+            parameter
+            for one in optimizers.values()
+            for group in one.param_groups
+            for parameter in group["params"]
+        ]
         self.models = _keyed(engines | _covering(modules, set(map(id, self.parameters))))
         self.wrappers = list(_distinct(ddp_wrappers(modules).items()).values())
         self.schedulers = _keyed(self._schedulers(optimizers))
-        scalers = [scaler for _, scaler in known.of_type(torch.amp.GradScaler) if scaler.is_enabled()]
+        scalers = [
+            scaler for _, scaler in known.of_type(torch.amp.GradScaler) if scaler.is_enabled()
+        ]
         self.scaler = next(iter(scalers), None)
         self.other_scalers = {str(number): one for number, one in enumerate(scalers[1:])}
 
-        self._trained = {id(parameter) for model in self.models.values() for parameter in model.parameters()}
-        self._held_modules = {path: module for path, module in modules.items() if not self._is_trained(module)}
-        self._members = {id(member) for optimizer in optimizers.values() for member in members(optimizer).values()}
+        self._trained = {
+            id(parameter) for model in self.models.values() for parameter in model.parameters()
+        }
+        self._held_modules = {
+            path: module for path, module in modules.items() if not self._is_trained(module)
+        }
+        self._members = {
+            id(member)
+            for optimizer in optimizers.values()
+            for member in members(optimizer).values()
+        }
         self._free = [path for path in known.places if id(known.objects[path]) not in self._trained]
-        unopened = ((path, value) for path, value in known.of_type(object) if path not in known.holders)
+        unopened = (
+            (path, value) for path, value in known.of_type(object) if path not in known.holders
+        )
         self._of_libraries = {
-            path: one for path, one in unopened if kind_of(one) is Kind.OBJECT and origins.is_algorithm_class(cast(Any, type(one)))
+            path: one
+            for path, one in unopened
+            if kind_of(one) is Kind.OBJECT and origins.is_algorithm_class(cast(Any, type(one)))
         }
 
         self._layers = [_layers_with_state(module) for module in self.models.values()]
-        self.torch_optimizers = [*optimizers.values(), *(_innermost(engine.optimizer) for engine in self.engines)]
+        self.torch_optimizers = [
+            *optimizers.values(),
+            *(_innermost(engine.optimizer) for engine in self.engines),
+        ]
         num_tensors = 2 * sum(map(len, self._layers)) + 3 * len(self.parameters)
         self.num_turns = max(1, math.ceil(num_tensors / MAX_SAMPLED))
 
     def is_update(self, optimizer: Optimizer) -> bool:
-        """Return False for an optimizer of something else, such as a probe or an adversarial input."""
+        """Return False for an optimizer of something else, such as a probe or an
+        adversarial input.
+        """
         if id(optimizer) in self._members:
             return True
-        return not self.engines and any(id(parameter) in self._trained for group in optimizer.param_groups for parameter in group["params"])
+        return not self.engines and any(
+            id(parameter) in self._trained
+            for group in optimizer.param_groups
+            for parameter in group["params"]
+        )
 
     def held(self, referenced: Set[str] | None) -> SimpleNamespace:
-        """Return the other modules, and the tensors that are still in use. `referenced` is that of the newest capture."""
-        free = {path: self._known.objects[path] for path in self._free if self._is_in_use(path, referenced)}
+        """Return the other modules, and the tensors that are still in use.
+
+        `referenced` is that of the newest capture.
+        """
+        free = {
+            path: self._known.objects[path]
+            for path in self._free
+            if self._is_in_use(path, referenced)
+        }
         return SimpleNamespace(**self._held_modules, **free, **self._of_libraries)
 
     def state_tensors(self, turn: int) -> list[Any]:
-        """Return the tensors of the models and the optimizers. Of many, each of `num_turns` gets an even share."""
+        """Return the tensors of the models and the optimizers.
+
+        Of many, each of `num_turns` gets an even share.
+        """
         share, found = slice(turn, None, self.num_turns), list[Any]()
         for layers in self._layers:
             for layer in layers[share]:
                 found += layer._parameters.values()
-                found += [buffer for name, buffer in layer._buffers.items() if name not in layer._non_persistent_buffers_set]
+                found += [
+                    buffer
+                    for name, buffer in layer._buffers.items()
+                    if name not in layer._non_persistent_buffers_set
+                ]
         for optimizer in self.torch_optimizers:
-            for parameter in [parameter for group in optimizer.param_groups for parameter in group["params"]][share]:
+            for parameter in [
+                parameter for group in optimizer.param_groups for parameter in group["params"]
+            ][share]:
                 state = optimizer.state.get(parameter, {})
                 found += [state[name] for name in sorted(state, key=str)]
         return found
 
     def discarded(self, referenced: Set[str] | None) -> list[Any]:
         """Return the tensors that are no longer in use."""
-        return [self._known.objects[path] for path in self._free if not self._is_in_use(path, referenced)]
+        return [
+            self._known.objects[path]
+            for path in self._free
+            if not self._is_in_use(path, referenced)
+        ]
 
     def _is_in_use(self, path: str, referenced: Set[str] | None) -> bool:
-        return referenced is None or path in referenced or _holds(*self._known.places[path], self._known.objects[path])
+        return (
+            referenced is None
+            or path in referenced
+            or _holds(*self._known.places[path], self._known.objects[path])
+        )
 
     def _is_trained(self, module: nn.Module) -> bool:
         parameters = set(map(id, module.parameters()))
@@ -102,22 +163,51 @@ class FoundParts:
         return is_wrapper and parameters <= self._trained
 
     def _optimizers(self) -> dict[str, Optimizer]:
-        of_engines = {id(layer) for engine in self.engines for layer in (*layers_of(engine.optimizer, "optimizer"), engine.basic_optimizer)}
+        of_engines = {
+            id(layer)
+            for engine in self.engines
+            for layer in (*layers_of(engine.optimizer, "optimizer"), engine.basic_optimizer)
+        }
         of_engines |= {id(engine.client_optimizer) for engine in self.engines}
-        found = _distinct((path, unwrapped(optimizer)) for path, optimizer in self._known.of_type(Optimizer))
-        inner = {id(member) for optimizer in found.values() for name, member in members(optimizer).items() if name}
-        return {path: one for path, one in found.items() if id(one) not in of_engines | inner and isinstance(one, Optimizer)}
+        found = _distinct(
+            (path, unwrapped(optimizer)) for path, optimizer in self._known.of_type(Optimizer)
+        )
+        inner = {
+            id(member)
+            for optimizer in found.values()
+            for name, member in members(optimizer).items()
+            if name
+        }
+        return {
+            path: one
+            for path, one in found.items()
+            if id(one) not in of_engines | inner and isinstance(one, Optimizer)
+        }
 
     def _schedulers(self, optimizers: dict[str, Optimizer]) -> dict[str, Any]:
-        ours = {id(member) for optimizer in optimizers.values() for member in members(optimizer).values()}
+        ours = {
+            id(member)
+            for optimizer in optimizers.values()
+            for member in members(optimizer).values()
+        }
         of_engines = {id(engine.lr_scheduler) for engine in self.engines}
         found = {}
         for path, value in self._known.of_type(object):
             is_torchs = issubclass(type(value), torch.optim.lr_scheduler.LRScheduler)
-            if not (is_torchs or (type(value).__module__.startswith(("timm.", "deepspeed.")) and "sched" in type(value).__module__)):
+            if not (
+                is_torchs
+                or (
+                    type(value).__module__.startswith(("timm.", "deepspeed."))
+                    and "sched" in type(value).__module__
+                )
+            ):
                 continue  # any other is an ordinary object
             optimizer = unwrapped(vars(value).get("optimizer"))
-            if id(value) not in of_engines and has_state(value) and (id(optimizer) in ours or self.engines):
+            if (
+                id(value) not in of_engines
+                and has_state(value)
+                and (id(optimizer) in ours or self.engines)
+            ):
                 found[path] = value
         return found
 
@@ -128,15 +218,27 @@ def _layers_with_state(module: nn.Module) -> list[nn.Module]:
 
 def _innermost(optimizer: Any) -> Optimizer:
     """Return the torch optimizer inside DeepSpeed's."""
-    return [layer for layer in layers_of(optimizer, "optimizer") if isinstance(layer, Optimizer)][-1]
+    return [layer for layer in layers_of(optimizer, "optimizer") if isinstance(layer, Optimizer)][
+        -1
+    ]
 
 
 def _covering(modules: dict[str, nn.Module], optimized: set[int]) -> dict[str, nn.Module]:
-    """Choose few and small modules that hold the optimized parameters. Of two with the same parameters, the outer one is the wrapper."""
+    """Choose few and small modules that hold the optimized parameters.
+
+    Of two with the same parameters, the outer one is the wrapper.
+    """
     parameters = {path: set(map(id, module.parameters())) for path, module in modules.items()}
     chosen = {}
     while optimized and modules:
-        path = max(modules, key=lambda one: (len(parameters[one] & optimized), -len(parameters[one]), len(list(modules[one].modules()))))
+        path = max(
+            modules,
+            key=lambda one: (
+                len(parameters[one] & optimized),
+                -len(parameters[one]),
+                len(list(modules[one].modules())),
+            ),
+        )
         if not parameters[path] & optimized:
             break
         chosen[path] = modules[path]

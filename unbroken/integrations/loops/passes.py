@@ -1,7 +1,9 @@
-"""Track the passes over DataLoaders, whichever code iterates over them: the loop itself, `enumerate`, a generator or a prefetcher.
+"""Track the passes over DataLoaders, whichever code iterates over them: the loop itself,
+`enumerate`, a generator or a prefetcher.
 
-A restart cannot put such wrappers in position, so it runs them again up to the saved count. The loader below them does not load those
-batches. It goes straight to the last one that was fetched, and hands out a copy of that as a *placeholder* for each earlier one.
+A restart cannot put such wrappers in position, so it runs them again up to the saved count. The
+loader below them does not load those batches. It goes straight to the last one that was fetched,
+and hands out a copy of that as a *placeholder* for each earlier one.
 """
 
 from __future__ import annotations
@@ -66,14 +68,17 @@ class Consumer(Protocol):
 
 
 class Loaders:
-    """The process's trackers. The `__iter__` of torch's and torchdata's loader is replaced while there may be any.
+    """The process's trackers.
+
+    The `__iter__` of torch's and torchdata's loader is replaced while there may be any.
 
     Attributes:
         consumers: The cursors that are starting or fetching right now, from the outermost.
         is_replaying: A restart has not reached its saved position yet.
         digest, samples: Of the batches that cursors have fetched since `take`.
         is_resplit: That position is from another number of ranks.
-        may_skip: A batch that cannot be loaded becomes a `FailedBatch`. The outermost cursor raises its error, unless `is_dropping`.
+        may_skip: A batch that cannot be loaded becomes a `FailedBatch`. The outermost cursor raises
+            its error, unless `is_dropping`.
         step: The step in progress.
         version: See `Position`.
         path_of: Returns the path of an object that is saved with the loop's variables.
@@ -103,7 +108,9 @@ class Loaders:
         kinds: set[Any] = {DataLoader, getattr(torchdata, "StatefulDataLoader", DataLoader)}
         for kind in kinds - self._patches.keys():
             _own_iters[kind] = kind.__iter__
-            self._patches[kind] = Patch(kind, __iter__=tracked_iter, _get_iterator=_TrackedGetIterator(kind._get_iterator))
+            self._patches[kind] = Patch(
+                kind, __iter__=tracked_iter, _get_iterator=_TrackedGetIterator(kind._get_iterator)
+            )
         self._owner = os.getpid()
 
     def remove(self) -> None:
@@ -131,7 +138,10 @@ class Loaders:
                 self.trackers.pop(key).placed.remove()
 
     def track(self, loader: Any, path: str = "") -> Tracker | None:
-        """Return the loader's tracker, or None if it cannot have one. One without a `path` was made during training."""
+        """Return the loader's tracker, or None if it cannot have one.
+
+        One without a `path` was made during training.
+        """
         if id(loader) not in self.trackers:
             # Tracking would replace workers that are running, which changes their random numbers.
             has_running_workers = loader.persistent_workers and loader._iterator is not None
@@ -157,27 +167,39 @@ class Loaders:
 
     def iterate(self, loader: Any, *, is_constructing: bool) -> Any:
         """Return `iter(loader)`, as a `Pass` if the training may read from it."""
-        is_ours = os.getpid() == self._owner and threading.current_thread() is threading.main_thread() and not self.is_fetching
+        is_ours = (
+            os.getpid() == self._owner
+            and threading.current_thread() is threading.main_thread()
+            and not self.is_fetching
+        )
         if not is_ours:
             return _plain_iter(loader)
         may_train = self.consumers or (is_constructing and self.version > 1)
         tracker = self.track(loader) if may_train else self.trackers.get(id(loader))
         if tracker is None or self._is_prepared(loader):
             return _plain_iter(loader)
-        if not self.consumers and not self.is_replaying and tracker.open_pass() is not None:  # an evaluation in the middle of an epoch
+        # An evaluation in the middle of an epoch.
+        if not self.consumers and not self.is_replaying and tracker.open_pass() is not None:
             return _plain_iter(loader)
         return Pass(tracker)
 
     def _is_prepared(self, loader: Any) -> bool:
-        """Return True if the script has fixed the coming pass through torchdata's `state_dict` or `load_state_dict`.
+        """Return True if the script has fixed the coming pass through torchdata's `state_dict` or
+        `load_state_dict`.
 
-        A restart does so again, and reads that pass like any other iterator. If the snapshot is from a later pass, it is undone here.
+        A restart does so again, and reads that pass like any other iterator. If the snapshot is
+        from a later pass, it is undone here.
         """
-        if not getattr(loader, "_initial_iter_for_state_dict", False) and getattr(loader, "next_iter_state", None) is None:
+        if (
+            not getattr(loader, "_initial_iter_for_state_dict", False)
+            and getattr(loader, "next_iter_state", None) is None
+        ):
             return False
         if not any(consumer.goal and consumer.goal["loaders"] for consumer in self.consumers):
             return True
-        vars(loader).update(_iterator=None, _initial_iter_for_state_dict=False, next_iter_state=None)
+        vars(loader).update(
+            _iterator=None, _initial_iter_for_state_dict=False, next_iter_state=None
+        )
         return False
 
 
@@ -185,9 +207,11 @@ LOADERS = Loaders()
 
 
 class _TrackedGetIterator:
-    """Tracks a pass that a subclass begins with `self._get_iterator()`, as Ultralytics' loader does.
+    """Tracks a pass that a subclass begins with `self._get_iterator()`, as Ultralytics' loader
+    does.
 
-    It is a data descriptor, so that it comes before the method that a tracker puts on the loader itself.
+    It is a data descriptor, so that it comes before the method that a tracker puts on the loader
+    itself.
     """
 
     def __init__(self, original: Any) -> None:
@@ -256,16 +280,28 @@ class Tracker:
     @property
     def has_own_iter(self) -> bool:
         """Whether a subclass overrides `__iter__`."""
-        return next(base for base in type(self.loader).__mro__ if "__iter__" in vars(base)) not in _own_iters
+        return (
+            next(base for base in type(self.loader).__mro__ if "__iter__" in vars(base))
+            not in _own_iters
+        )
 
     def own_state(self) -> dict[str, Any]:
-        """Return what such an `__iter__` may draw its order from: the loader's numbers and generators, and its samplers."""
+        """Return what such an `__iter__` may draw its order from: the loader's numbers and
+        generators, and its samplers.
+        """
         attributes = vars(self.loader)
         names = sorted(attributes.keys() - library_attributes(self.loader.__class__))
         return {
-            "numbers": {name: attributes[name] for name in names if type(attributes[name]) in (int, float)},
-            "generators": {name: kind.take(attributes[name]) for name in names if (kind := KINDS.get(type(attributes[name])))},
-            "place": self.placed.state() if self._pass is None else None,  # a pass saves the samplers itself
+            "numbers": {
+                name: attributes[name] for name in names if type(attributes[name]) in (int, float)
+            },
+            "generators": {
+                name: kind.take(attributes[name])
+                for name in names
+                if (kind := KINDS.get(type(attributes[name])))
+            },
+            # A pass saves the samplers itself.
+            "place": self.placed.state() if self._pass is None else None,
         }
 
     def load_own_state(self, saved: Mapping[str, Any]) -> None:
@@ -278,7 +314,10 @@ class Tracker:
             self.placed.restore(saved["place"], is_resplit=self.loaders.is_resplit)
 
     def open_pass(self) -> Pass | None:
-        """Return the newest pass if it is still in use. A variable may keep one whose loop has ended early."""
+        """Return the newest pass if it is still in use.
+
+        A variable may keep one whose loop has ended early.
+        """
         newest, owners = self.newest_pass(), [owner() for owner in self.owners]
         is_left = bool(owners) and all(owner is None or owner.is_left for owner in owners)
         return None if newest is None or newest.has_ended or is_left else newest
@@ -308,24 +347,41 @@ class Tracker:
         if not loaders.consumers:
             return
         digest = batch_digest(batch)
-        self._latest = {"digest": digest, "chain": text_digest(self._latest["chain"], digest), "streams": loaders.streams.read()}
+        self._latest = {
+            "digest": digest,
+            "chain": text_digest(self._latest["chain"], digest),
+            "streams": loaders.streams.read(),
+        }
         loaders.digest = text_digest(loaders.digest, digest)
         loaders.samples += num_samples(batch)
 
     def state(self) -> dict[str, Any]:
         if self._restored is not None:
             return dict(self._restored)
-        if self.open_pass() is None:  # persistent workers have prefetched for a pass that was left early
+        # Persistent workers have prefetched for a pass that was left early.
+        if self.open_pass() is None:
             self.placed.end_epoch()
-        counts = {"number": self._number, "fetched": self.fetched, "length": self.length, "is_kept": self.keeps_pass}
-        return {"place": self.placed.state(), "path": self.path, "batches": self.placed.length, **counts, **self._latest}
+        counts = {
+            "number": self._number,
+            "fetched": self.fetched,
+            "length": self.length,
+            "is_kept": self.keeps_pass,
+        }
+        return {
+            "place": self.placed.state(),
+            "path": self.path,
+            "batches": self.placed.length,
+            **counts,
+            **self._latest,
+        }
 
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Restore a loader between two passes."""
         self.placed.restore(saved["place"], is_resplit=self.loaders.is_resplit)
         self._number = saved["number"]
         self.length = saved["length"]
-        self._restored = saved if self._number else None  # a loader that iterates by itself moves without a pass
+        # A loader that iterates by itself moves without a pass.
+        self._restored = saved if self._number else None
 
     def enter(self, saved: Mapping[str, Any], skip: int, streams: Streams) -> Iterator[Any]:
         """Return the saved pass without its first `skip` batches."""
@@ -342,7 +398,8 @@ class Tracker:
 
 
 class _LateStreams(Streams):
-    """A positioned loader restores the generators that it was entered with at its first new fetch, which a script may make at any time.
+    """A positioned loader restores the generators that it was entered with at its first new fetch,
+    which a script may make at any time.
 
     So it gets a state that is brought up to date before each fetch.
     """
@@ -360,7 +417,8 @@ class Replay:
     """The saved pass of a loader, on its way to the saved position.
 
     Args:
-        is_direct: Its consumer holds at most the last batch. Otherwise the whole pass is loaded again.
+        is_direct: Its consumer holds at most the last batch. Otherwise the whole pass is loaded
+            again.
     """
 
     def __init__(self, tracker: Tracker, saved: Mapping[str, Any], *, is_direct: bool) -> None:
@@ -373,7 +431,10 @@ class Replay:
         self._loaded = 0
         self._is_done = False
         self._held: Any = self._load() if saved["fetched"] else None
-        self.placeholder = self._held if isinstance(self._held, FailedBatch) else copy.deepcopy(self._held)  # a consumer may write to it
+        # A consumer may write to it.
+        self.placeholder = (
+            self._held if isinstance(self._held, FailedBatch) else copy.deepcopy(self._held)
+        )
 
     def batch(self, number: int) -> Any:
         """Return a batch that had been fetched before the snapshot."""
@@ -385,10 +446,14 @@ class Replay:
         return batch
 
     def finish(self) -> None:
-        """Leave the generators as they were after the last fetch, because a consumer may have drawn from them next."""
+        """Leave the generators as they were after the last fetch, because a consumer may have drawn
+        from them next.
+        """
         if not self._is_done:
             self._is_done, streams = True, self._tracker.loaders.streams
-            self._tracker.placed.catch_up(streams, self.saved["streams"] or streams.read(), self.saved["place"])
+            self._tracker.placed.catch_up(
+                streams, self.saved["streams"] or streams.read(), self.saved["place"]
+            )
         self._held = self.placeholder = None
 
     def _load(self) -> Any:
@@ -415,7 +480,8 @@ class Pass:
         self._replay: Replay | None = None
         self._placeholder: Any = _END
         self._batches: Iterator[Any] | None = None
-        # During a restart, only its first fetch shows whether this is the saved pass, an earlier one, or an evaluation.
+        # During a restart, only its first fetch shows whether this is the saved pass, an earlier
+        # one, or an evaluation.
         self._is_replayed = self._loaders.is_replaying
         if tracker.kept_pass is not None:
             tracker.adopt(self)
@@ -491,9 +557,13 @@ class Pass:
         self.resume(replay)
 
     def _replayed(self) -> Any:
-        """Return the batch for a cursor that repeats its fetches, or `_END` if this fetch is a real one."""
+        """Return the batch for a cursor that repeats its fetches, or `_END` if this fetch is a real
+        one.
+        """
         tracker = self._tracker
-        goal = next(filter(None, (consumer.goal_for(tracker) for consumer in self._loaders.consumers)), None)
+        goal = next(
+            filter(None, (consumer.goal_for(tracker) for consumer in self._loaders.consumers)), None
+        )
         if goal is None:
             return _END
         if goal.saved is None:
@@ -510,11 +580,19 @@ class Pass:
         return replay.batch(self._fetched) if self._fetched < total else _END
 
     def _is_saved_pass(self, remaining: int, total: int) -> bool:
-        """Return True if the fetches that remain are all from the saved pass, of which `total` had been made."""
-        if not self._fetched:  # fewer than all remain of an endless pass, which several epochs share
+        """Return True if the fetches that remain are all from the saved pass, of which `total` had
+        been made.
+        """
+        # Fewer than all remain of an endless pass, which several epochs share.
+        if not self._fetched:
             return 0 < remaining <= total
-        # The script's set-up has begun this pass. An earlier pass that has run out has the same numbers.
-        return remaining > 0 and self._fetched + remaining == total and self._fetched < self._length(None)
+        # The script's set-up has begun this pass. An earlier pass that has run out has the same
+        # numbers.
+        return (
+            remaining > 0
+            and self._fetched + remaining == total
+            and self._fetched < self._length(None)
+        )
 
     def _earlier_batch(self, replay: Replay | None) -> Any:
         self._is_replayed = True

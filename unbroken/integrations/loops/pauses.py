@@ -1,6 +1,8 @@
-"""Tell from the source whether a loop's exit is a pause, which the next launch continues, or the end of the training (I25).
+"""Tell from the source whether a loop's exit is a pause, which the next launch continues, or the
+end of the training (I25).
 
-A pause depends on a clock, a file or a signal, directly or through variables that hold nothing else. Counters and metrics end the training.
+A pause depends on a clock, a file or a signal, directly or through variables that hold nothing
+else. Counters and metrics end the training.
 """
 
 from __future__ import annotations
@@ -12,21 +14,33 @@ from collections.abc import Iterator
 from unbroken.integrations.loops.liveness import Scope
 from unbroken.integrations.loops.sites import SOURCES, Site, Source, last_name, own_nodes
 
-_OUTSIDE = frozenset("exists is_file is_set isfile monotonic monotonic_ns now perf_counter time time_ns utcnow".split())  # noqa: SIM905
+_OUTSIDE = frozenset(
+    "exists is_file is_set isfile monotonic monotonic_ns now perf_counter time time_ns utcnow".split()  # noqa: E501, SIM905
+)
 _CONVERSIONS = frozenset({"any", "bool", "float", "int", "item", "tensor", "to", "total_seconds"})
 _MAX_DEPTH = 5
 
 
 @functools.lru_cache(maxsize=256)
 def is_pause(site: Site, condition: ast.expr) -> bool:
-    """Judge one of `site.exits`. Call it only once the loop runs, when all of the project has been imported."""
+    """Judge one of `site.exits`.
+
+    Call it only once the loop runs, when all of the project has been imported.
+    """
     return _is_outside(condition, site.source, site.scope, 0)
 
 
 def stop_variables(site: Site) -> set[str]:
-    """Return the flags and timers that make this loop pause. A restart keeps its own, or it would pause again at once."""
+    """Return the flags and timers that make this loop pause.
+
+    A restart keeps its own, or it would pause again at once.
+    """
     nodes = (node for one in site.exits for node in ast.walk(one.condition))
-    return {last_name(node) for node in nodes if isinstance(node, ast.Name | ast.Attribute) and is_pause(site, node)}
+    return {
+        last_name(node)
+        for node in nodes
+        if isinstance(node, ast.Name | ast.Attribute) and is_pause(site, node)
+    }
 
 
 def _is_outside(node: ast.AST, source: Source, scope: Scope, depth: int) -> bool:
@@ -43,7 +57,8 @@ def _is_outside(node: ast.AST, source: Source, scope: Scope, depth: int) -> bool
         if name not in _CONVERSIONS:
             return _all_outside(_returns(name), depth)
         operands = [*node.args, *ast.iter_child_nodes(node.func)]
-    if isinstance(node, ast.BoolOp) and isinstance(node.op, ast.Or):  # a training that has reached its end must not stay paused
+    # A training that has reached its end must not stay paused.
+    if isinstance(node, ast.BoolOp) and isinstance(node.op, ast.Or):
         return all(_is_outside(operand, source, scope, depth) for operand in node.values)
     if isinstance(node, ast.IfExp):  # such as `load(path) if exists(path) else 0`
         operands = [node.test] if isinstance(node.body, ast.Constant) else [node.body, node.orelse]
@@ -51,22 +66,38 @@ def _is_outside(node: ast.AST, source: Source, scope: Scope, depth: int) -> bool
 
 
 def _all_outside(statements: Iterator[tuple[ast.AST, Source, Scope]], depth: int) -> bool:
-    """Judge all statements that give a variable or a function its value. Those that only initialise it do not count."""
+    """Judge all statements that give a variable or a function its value.
+
+    Those that only initialise it do not count.
+    """
     verdicts = []
     for statement, source, scope in statements:
-        if not isinstance(statement, ast.Assign | ast.AnnAssign | ast.Return) or isinstance(statement.value, ast.Tuple | ast.Dict):
+        if not isinstance(statement, ast.Assign | ast.AnnAssign | ast.Return) or isinstance(
+            statement.value, ast.Tuple | ast.Dict
+        ):
             return False
         value = statement.value
         if isinstance(value, ast.Constant) and value.value is True:
-            tests = (node.test for node in own_nodes(scope) if isinstance(node, ast.If) and statement in node.body)
-            verdicts.append(_is_signal_handler(scope, source) or any(_is_outside(test, source, scope, depth + 1) for test in tests))
+            tests = (
+                node.test
+                for node in own_nodes(scope)
+                if isinstance(node, ast.If) and statement in node.body
+            )
+            verdicts.append(
+                _is_signal_handler(scope, source)
+                or any(_is_outside(test, source, scope, depth + 1) for test in tests)
+            )
         elif value is not None and not isinstance(value, ast.Constant):
             verdicts.append(_is_outside(value, source, scope, depth + 1))
     return bool(verdicts) and all(verdicts)
 
 
-def _assignments(variable: ast.Name | ast.Attribute, source: Source, scope: Scope) -> Iterator[tuple[ast.AST, Source, Scope]]:
-    """Yield what binds a variable in its function or else in its file, or an attribute anywhere in the project."""
+def _assignments(
+    variable: ast.Name | ast.Attribute, source: Source, scope: Scope
+) -> Iterator[tuple[ast.AST, Source, Scope]]:
+    """Yield what binds a variable in its function or else in its file, or an attribute anywhere in
+    the project.
+    """
     name = last_name(variable)
     if isinstance(variable, ast.Attribute):
         scopes = [(one, inner) for one in SOURCES.values() for inner in one.ordinary]
@@ -74,8 +105,14 @@ def _assignments(variable: ast.Name | ast.Attribute, source: Source, scope: Scop
     else:
         is_local = name in _bindings(scope) and not _declares(scope, name)
         owner = scope if is_local else source.ordinary[0]
-        scopes = [(source, inner) for inner in source.ordinary if inner is owner or _declares(inner, name)]
-    return ((statement, one, inner) for one, inner in scopes for statement in _bindings(inner).get(name, ()))
+        scopes = [
+            (source, inner) for inner in source.ordinary if inner is owner or _declares(inner, name)
+        ]
+    return (
+        (statement, one, inner)
+        for one, inner in scopes
+        for statement in _bindings(inner).get(name, ())
+    )
 
 
 @functools.cache
@@ -89,7 +126,9 @@ def _bindings(scope: Scope) -> dict[str, list[ast.AST]]:
             if isinstance(node, ast.arg):
                 found.setdefault(node.arg, []).append(parent)
             elif isinstance(node, ast.Name | ast.Attribute) and isinstance(node.ctx, ast.Store):
-                found.setdefault(node.id if isinstance(node, ast.Name) else f".{node.attr}", []).append(unpacked.get(node, parent))
+                found.setdefault(
+                    node.id if isinstance(node, ast.Name) else f".{node.attr}", []
+                ).append(unpacked.get(node, parent))
     return found
 
 
@@ -97,19 +136,43 @@ def _unpacked(statement: ast.AST) -> dict[ast.AST, ast.AST]:
     """Split `a, b = x, y` into one assignment for each target."""
     match statement:
         case ast.Assign(targets=[ast.Tuple(elts=targets)], value=ast.Tuple(elts=values)):
-            return {target: ast.Assign([target], value) for target, value in zip(targets, values, strict=False)}
+            return {
+                target: ast.Assign([target], value)
+                for target, value in zip(targets, values, strict=False)
+            }
     return {}
 
 
 def _returns(function: str) -> Iterator[tuple[ast.AST, Source, Scope]]:
-    scopes = ((source, scope) for source in SOURCES.values() for scope in source.ordinary if getattr(scope, "name", None) == function)
-    return ((node, source, scope) for source, scope in scopes for node in own_nodes(scope) if isinstance(node, ast.Return))
+    scopes = (
+        (source, scope)
+        for source in SOURCES.values()
+        for scope in source.ordinary
+        if getattr(scope, "name", None) == function
+    )
+    return (
+        (node, source, scope)
+        for source, scope in scopes
+        for node in own_nodes(scope)
+        if isinstance(node, ast.Return)
+    )
 
 
 def _declares(scope: Scope, name: str) -> bool:
-    return any(isinstance(node, ast.Global | ast.Nonlocal) and name in node.names for node in own_nodes(scope))
+    return any(
+        isinstance(node, ast.Global | ast.Nonlocal) and name in node.names
+        for node in own_nodes(scope)
+    )
 
 
 def _is_signal_handler(scope: Scope, source: Source) -> bool:
-    calls = (node for node in ast.walk(source.ordinary[0]) if isinstance(node, ast.Call) and last_name(node.func) == "signal")
-    return any(last_name(argument) == getattr(scope, "name", None) for call in calls for argument in call.args[1:])
+    calls = (
+        node
+        for node in ast.walk(source.ordinary[0])
+        if isinstance(node, ast.Call) and last_name(node.func) == "signal"
+    )
+    return any(
+        last_name(argument) == getattr(scope, "name", None)
+        for call in calls
+        for argument in call.args[1:]
+    )

@@ -1,8 +1,9 @@
-"""A rank's position in its loops: what a snapshot stores about it, and the way back there after a restart.
+"""A rank's position in its loops: what a snapshot stores about it, and the way back there after a
+restart.
 
-A restart enters each level again. An outer level skips to its saved iteration, gets the variables that it had then, and runs the code
-before the next level, which may create things that no snapshot holds. The innermost level skips its finished iterations, and gets the
-variables of the snapshot.
+A restart enters each level again. An outer level skips to its saved iteration, gets the variables
+that it had then, and runs the code before the next level, which may create things that no snapshot
+holds. The innermost level skips its finished iterations, and gets the variables of the snapshot.
 """
 
 from __future__ import annotations
@@ -45,12 +46,15 @@ class SavedLevel(msgspec.Struct):
 
 
 class Position(msgspec.Struct):
-    """The stored form, as MessagePack. Without levels it is before the loop, or after it if `is_finished`.
+    """The stored form, as MessagePack.
+
+    Without levels it is before the loop, or after it if `is_finished`.
 
     Attributes:
         cursors, loaders: Packed. Those loaders are by path, and between two passes.
         lost: What has changed and is not saved.
-        version: Version 1 has no position for a loader with `state_dict`, or for a pass that a constructor has begun.
+        version: Version 1 has no position for a loader with `state_dict`, or for a pass that a
+            constructor has begun.
     """
 
     levels: list[SavedLevel]
@@ -62,27 +66,37 @@ class Position(msgspec.Struct):
     version: int = 1
 
 
-def position_of(known: LoopGraph, levels: list[Level], now: Capture, *, is_finished: bool) -> tuple[Position, list[torch.Tensor]]:
-    """Describe the position between two iterations of the innermost level, and return it with its tensors."""
+def position_of(
+    known: LoopGraph, levels: list[Level], now: Capture, *, is_finished: bool
+) -> tuple[Position, list[torch.Tensor]]:
+    """Describe the position between two iterations of the innermost level, and return it with its
+    tensors.
+    """
     cursors: dict[Cursor, int] = {}
     tensors: list[torch.Tensor] = []
 
     def saved(capture: Capture) -> SavedCapture:
         tensors.extend(capture.tensors)
         numbers = [cursors.setdefault(cursor, len(cursors)) for cursor in capture.cursors]
-        return SavedCapture(capture.data, numbers, (len(tensors) - len(capture.tensors), len(tensors)))
+        return SavedCapture(
+            capture.data, numbers, (len(tensors) - len(capture.tensors), len(tensors))
+        )
 
     saved_levels, lost = [], list(known.lost)
     remade: set[int] = set()
     for level in levels:
-        remade |= level.remade.keys() | set(map(id, level.cursor.members() if level.cursor is not None else ()))
+        remade |= level.remade.keys() | set(
+            map(id, level.cursor.members() if level.cursor is not None else ())
+        )
         number = None if level.cursor is None else cursors.setdefault(level.cursor, len(cursors))
         top = None
         if level is not levels[-1] and level.top is not None:
             top = saved(level.top)
             lost += lost_of(level.top, remade)
         at_top = _packed(level.top_streams), _packed(level.top_loaders)
-        saved_levels.append(SavedLevel(level.site.key, level.ordinal, number, level.first, top, *at_top))
+        saved_levels.append(
+            SavedLevel(level.site.key, level.ordinal, number, level.first, top, *at_top)
+        )
     saved_now = saved(now)
     lost += lost_of(now, remade)
 
@@ -96,7 +110,15 @@ def position_of(known: LoopGraph, levels: list[Level], now: Capture, *, is_finis
         if tracker.open_pass() is not None and not tracker.keeps_pass and not is_finished:
             lost.append(f"the position in {tracker.name}")
     states = [cursor.state() for cursor in cursors]
-    return Position(saved_levels, is_finished, saved_now, _packed(states), _packed(loaders), sorted(set(lost)), LOADERS.version), tensors
+    return Position(
+        saved_levels,
+        is_finished,
+        saved_now,
+        _packed(states),
+        _packed(loaders),
+        sorted(set(lost)),
+        LOADERS.version,
+    ), tensors
 
 
 def decode_position(stored: bytes) -> Position:
@@ -113,7 +135,9 @@ class Resume:
         missing: What could not be restored.
     """
 
-    def __init__(self, known: LoopGraph, stored: bytes, tensors: list[torch.Tensor], device: torch.device) -> None:
+    def __init__(
+        self, known: LoopGraph, stored: bytes, tensors: list[torch.Tensor], device: torch.device
+    ) -> None:
         self.position = decode_position(stored)
         self._stop_variables: set[str] = set()
         self._known = known
@@ -127,7 +151,10 @@ class Resume:
 
     def leads_through(self, depth: int, level: Level) -> bool:
         levels = self.position.levels
-        return depth < len(levels) and (levels[depth].key, levels[depth].ordinal) == (level.site.key, level.ordinal)
+        return depth < len(levels) and (levels[depth].key, levels[depth].ordinal) == (
+            level.site.key,
+            level.ordinal,
+        )
 
     def ends_at(self, depth: int) -> bool:
         return depth == len(self.position.levels) - 1
@@ -142,10 +169,14 @@ class Resume:
             self._aimed[saved.cursor] = level.cursor
 
     def follow_loader(self, level: Level, numbers: range) -> None:
-        """After a change of ranks, keep `for _ in range(len(loader))` in step with the iterator that its body reads from."""
+        """After a change of ranks, keep `for _ in range(len(loader))` in step with the iterator
+        that its body reads from.
+        """
         goal: Any = None if level.cursor is None else level.cursor.goal
         for other in self._goals if goal else ():
-            if other.get("count_before") == goal["count"] and other["loaders"][0]["saved"]["length"] == len(numbers):
+            if other.get("count_before") == goal["count"] and other["loaders"][0]["saved"][
+                "length"
+            ] == len(numbers):
                 goal["count"] = other["count"]
                 return
 
@@ -179,13 +210,20 @@ class Resume:
 
     def _restore_loaders(self, saved: Mapping[str, Any]) -> None:
         for tracker in LOADERS.trackers.values():
-            has_begun_next = tracker.replay is not None and saved.get(tracker.path, {}).get("is_next")  # see `resplit`
+            # See `resplit`.
+            has_begun_next = tracker.replay is not None and saved.get(tracker.path, {}).get(
+                "is_next"
+            )
             if tracker.path in saved and not has_begun_next:
                 tracker.restore(saved[tracker.path])
             tracker.replay = None
 
     def _restore(self, saved: SavedCapture, stack: Stack) -> None:
-        capture = {"data": saved.data, "cursors": saved.cursors, "tensors": self._tensors[slice(*saved.tensors)]}
+        capture = {
+            "data": saved.data,
+            "cursors": saved.cursors,
+            "tensors": self._tensors[slice(*saved.tensors)],
+        }
         restorer = Restorer(self._known, capture, self._goals, self._aimed, self._device)
         restorer.kept = self._stop_variables
         stack.write(restorer.restore(stack.read()))

@@ -1,7 +1,9 @@
-"""Decide which modules are the *project*, whose loops get hooks: the user's own files, and the installed package that trains for them.
+"""Decide which modules are the *project*, whose loops get hooks: the user's own files, and the
+installed package that trains for them.
 
-Analysing a package slows its import, so an installed one is added only for a script that has no backward pass of its own, such as a
-console script. The decision is made from the source, before the script's first import.
+Analysing a package slows its import, so an installed one is added only for a script that has no
+backward pass of its own, such as a console script. The decision is made from the source, before the
+script's first import.
 """
 
 from __future__ import annotations
@@ -46,12 +48,16 @@ def may_include(module: str, path: str) -> bool:
 
 
 def is_installed(module: str, path: str) -> bool:
-    """Return True for a module that pip has installed. With `--target`, only the record beside it shows that."""
+    """Return True for a module that pip has installed.
+
+    With `--target`, only the record beside it shows that.
+    """
     return any(part in path for part in _INSTALLED) or _has_record(_search_folder(module, path))
 
 
 def training_packages(script: str) -> set[str]:
-    """Return the installed packages with a training loop that a script imports, directly or through its own modules.
+    """Return the installed packages with a training loop that a script imports, directly or through
+    its own modules.
 
     The result is empty if one of those modules has a backward pass itself.
     """
@@ -71,12 +77,17 @@ def training_packages(script: str) -> set[str]:
 
 
 def has_training_loop(package: str) -> bool:
-    """Return True if an installed package trains. Only the few files that are likely to tell are parsed."""
+    """Return True if an installed package trains.
+
+    Only the few files that are likely to tell are parsed.
+    """
     spec = None if package in LIBRARIES else PathFinder.find_spec(package)
     if spec is None:
         return False
     # The user's own folders may hold a whole dataset.
-    folders = [folder for folder in spec.submodule_search_locations or () if is_installed(package, folder)]
+    folders = [
+        folder for folder in spec.submodule_search_locations or () if is_installed(package, folder)
+    ]
     paths = list(_files_in(folders)) or [str(spec.origin)]
     likely = {path for path in paths if _BACKWARD in read(path)}
     if not likely:
@@ -104,7 +115,9 @@ def parsed(path: str) -> Source | None:
 
 
 def _imports(text: bytes, path: str, folders: list[str]) -> Iterator[tuple[str, str]]:
-    """Yield the name and the file of each module that a file imports, apart from well-known libraries. Nothing is executed."""
+    """Yield the name and the file of each module that a file imports, apart from well-known
+    libraries. Nothing is executed.
+    """
     try:
         tree = ast.parse(text, path)
     except (SyntaxError, ValueError, RecursionError):
@@ -114,7 +127,11 @@ def _imports(text: bytes, path: str, folders: list[str]) -> Iterator[tuple[str, 
             for alias in node.names:
                 yield from _locate(alias.name, folders)
         elif isinstance(node, ast.ImportFrom):
-            where = [os.path.normpath(os.path.join(path, *[os.pardir] * node.level))] if node.level else folders
+            where = (
+                [os.path.normpath(os.path.join(path, *[os.pardir] * node.level))]
+                if node.level
+                else folders
+            )
             for alias in node.names:
                 yield from _locate(f"{node.module or ''}.{alias.name}".lstrip("."), where)
 

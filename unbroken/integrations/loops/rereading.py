@@ -1,4 +1,6 @@
-"""Name the iterators that a restart has to read again, with what that costs, long before a failure."""
+"""Name the iterators that a restart has to read again, with what that costs, long before
+a failure.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +16,9 @@ MIN_ITEMS = 8
 SLOW_ITEM_S = 0.02
 
 READ_AGAIN = (
-    "A restart reads {name} again up to its position, which takes {bound} {seconds:.2f} s for each 1,000 items so far. To avoid that, "
-    "use a DataLoader of a map-style dataset, or call next() on an object of your own class that keeps its position in attributes."
+    "A restart reads {name} again up to its position, which takes {bound} {seconds:.2f} s for "
+    "each 1,000 items so far. To avoid that, use a DataLoader of a map-style dataset, or call "
+    "next() on an object of your own class that keeps its position in attributes."
 )
 
 
@@ -41,7 +44,9 @@ def _report(name: str, cursor: Cursor) -> None:
 
     # Workers hide their time behind the steps, but a restart waits for all of it.
     has_workers = any(tracker.loader.num_workers for tracker in streams)
-    text = READ_AGAIN.format(name=name, bound="at least" if has_workers else "about", seconds=1000 * item_s)
+    text = READ_AGAIN.format(
+        name=name, bound="at least" if has_workers else "about", seconds=1000 * item_s
+    )
     if item_s >= SLOW_ITEM_S:
         logger.warning(f"WARNING: {text}")
     elif streams or any(map(_computes_items, cursor.members())):

@@ -1,7 +1,7 @@
 """Convert a saved position to another number of ranks, as if the run had always had that number.
 
-Each rank keeps its variables, and a new rank gets those of rank 0. A cursor over a DataLoader moves to the first unused sample. Any other
-iterator keeps its count, because it counts steps or epochs.
+Each rank keeps its variables, and a new rank gets those of rank 0. A cursor over a DataLoader moves
+to the first unused sample. Any other iterator keeps its count, because it counts steps or epochs.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ from unbroken.state import packing
 from unbroken.worker.attach.wrapping import process_rank
 
 NOT_CONVERTIBLE = (
-    "this loop resumes only on its {ranks} ranks, because its position is not a number of batches in one loader's epoch. "
-    "Use that many, or a new run folder with UNBROKEN_START_FROM={directory}"
+    "this loop resumes only on its {ranks} ranks, because its position is not a number of batches "
+    "in one loader's epoch. Use that many, or a new run folder with "
+    "UNBROKEN_START_FROM={directory}"
 )
 
 
@@ -32,18 +33,26 @@ def convert_position(rank_state: dict[str, Any], change: SplitChange, directory:
     position = decode_position(rank_state["position"])
     goals = packing.decode(position.cursors)
     resting = packing.decode(position.loaders)
-    in_use = [tracker for tracker in LOADERS.trackers.values() if tracker.path and tracker.path not in resting]
+    in_use = [
+        tracker
+        for tracker in LOADERS.trackers.values()
+        if tracker.path and tracker.path not in resting
+    ]
 
     converted = []
     for goal in goals:
         if not any(loader["saved"] for loader in goal["loaders"]):
             continue
         if not _is_convertible(goal):
-            raise Refused(NOT_CONVERTIBLE.format(ranks=change.before["world_size"], directory=directory))
+            raise Refused(
+                NOT_CONVERTIBLE.format(ranks=change.before["world_size"], directory=directory)
+            )
         saved = goal["loaders"][0]["saved"]
-        tracker = next((one for one in in_use if one.path == saved.get("path", one.path)), None)  # version 1 has no paths
+        # Version 1 has no paths.
+        tracker = next((one for one in in_use if one.path == saved.get("path", one.path)), None)
         converted.append(_convert_cursor(goal, tracker, change))
-        if tracker is not None and not saved["fetched"]:  # a wrapper may begin that pass only after the resume
+        # A wrapper may begin that pass only after the resume.
+        if tracker is not None and not saved["fetched"]:
             resting[tracker.path] = saved | {"number": saved["number"] - 1, "is_next": True}
     for saved in resting.values():
         saved["is_kept"] = False
@@ -59,17 +68,28 @@ def convert_position(rank_state: dict[str, Any], change: SplitChange, directory:
 
 
 def _is_convertible(goal: dict[str, Any]) -> bool:
-    """Return True for a cursor that has taken whole passes of one loader, and the start of another, batch by batch."""
+    """Return True for a cursor that has taken whole passes of one loader, and the start of another,
+    batch by batch.
+    """
     if len(goal["loaders"]) > 1:
         return False
     (loader,) = goal["loaders"]
     saved = loader["saved"]
     earlier = loader["fetches"] - saved["fetched"]
-    has_whole_passes = not earlier or (earlier > 0 and saved["length"] and not earlier % saved["length"])
-    return bool(has_whole_passes and loader["is_direct"] and goal["count"] <= loader["fetches"] and not saved.get("is_kept"))
+    has_whole_passes = not earlier or (
+        earlier > 0 and saved["length"] and not earlier % saved["length"]
+    )
+    return bool(
+        has_whole_passes
+        and loader["is_direct"]
+        and goal["count"] <= loader["fetches"]
+        and not saved.get("is_kept")
+    )
 
 
-def _convert_cursor(goal: dict[str, Any], tracker: Tracker | None, change: SplitChange) -> int | None:
+def _convert_cursor(
+    goal: dict[str, Any], tracker: Tracker | None, change: SplitChange
+) -> int | None:
     """`tracker` is None for a loader that each epoch creates, which does not exist yet."""
     (loader,) = goal["loaders"]
     saved = loader["saved"]
@@ -84,7 +104,9 @@ def _convert_cursor(goal: dict[str, Any], tracker: Tracker | None, change: Split
     else:
         saved["place"]["epoch_order"] = {}
     lengths = {"batches": saved.get("batches") or -1}, {"batches": length or -1}
-    done = SplitChange({**change.before, **lengths[0]}, {**change.now, **lengths[1]}, exact).batches(done)
+    done = SplitChange(
+        {**change.before, **lengths[0]}, {**change.now, **lengths[1]}, exact
+    ).batches(done)
     if done in (0, length):
         ahead = 0
 

@@ -22,7 +22,8 @@ class Restorer(Decoder):
     Args:
         saved: Its "data" and "tensors", and for each of its "cursors" the number of a goal.
         goals: The saved states of all cursors of the snapshot.
-        aimed: The cursors that repeat them so far, by that number. It is shared between the captures.
+        aimed: The cursors that repeat them so far, by that number. It is shared between the
+            captures.
 
     Attributes:
         kept: The names of variables and attributes that keep this process's value.
@@ -30,7 +31,12 @@ class Restorer(Decoder):
     """
 
     def __init__(
-        self, known: LoopGraph, saved: Mapping[str, Any], goals: Sequence[Mapping[str, Any]], aimed: dict[int, Cursor], device: torch.device
+        self,
+        known: LoopGraph,
+        saved: Mapping[str, Any],
+        goals: Sequence[Mapping[str, Any]],
+        aimed: dict[int, Cursor],
+        device: torch.device,
     ) -> None:
         super().__init__(known, saved["tensors"], device)
         self._first_variables = known.variables
@@ -42,14 +48,20 @@ class Restorer(Decoder):
         self.missing: list[str] = []
 
     def restore(self, frames: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        """Restore the known objects, and return what to assign in each frame, given its present variables."""
+        """Restore the known objects, and return what to assign in each frame, given its present
+        variables.
+        """
         data, known = self._saved["data"], self.graph
-        assigned = [self._variables(nodes, live) for nodes, live in zip(data["frames"], frames, strict=False)]
+        assigned = [
+            self._variables(nodes, live)
+            for nodes, live in zip(data["frames"], frames, strict=False)
+        ]
         for path, holder in known.holders.items():
             self._holder(path, holder, data["changes"].get(path))
         self.missing += [path for path in data["changes"] if path not in known.holders]
 
-        # Only now, because the cursors above have run the script's generators, which change these objects.
+        # Only now, because the cursors above have run the script's generators, which change these
+        # objects.
         for write in self._writes:
             write()
         for path, state in data["states"].items():
@@ -60,9 +72,11 @@ class Restorer(Decoder):
     def _variables(self, nodes: Mapping[str, Any], live: Mapping[str, Any]) -> dict[str, Any]:
         changed = [[name, node] for name, node in nodes.items() if node != ["same"]]
         before = self._first_variables
-        return {name: before[name] for name, node in nodes.items() if node == ["same"] and name in before} | self._entries(
-            "", changed, live
-        )
+        return {
+            name: before[name]
+            for name, node in nodes.items()
+            if node == ["same"] and name in before
+        } | self._entries("", changed, live)
 
     def _entries(self, path: str, pairs: Sequence[Any], live: Mapping[Any, Any]) -> dict[Any, Any]:
         """Return the entries that can be restored."""
@@ -73,7 +87,8 @@ class Restorer(Decoder):
                 found[key] = self.value(node, live.get(key, ABSENT))
                 if key in self.kept and key in live:
                     found[key] = live[key]
-                elif key in self.kept and node is True:  # the flag's default is an attribute of the class
+                elif key in self.kept and node is True:
+                    # The flag's default is an attribute of the class.
                     found[key] = False
             except Missing as missing:
                 is_whole = False
@@ -86,7 +101,8 @@ class Restorer(Decoder):
 
     def _holder(self, path: str, holder: Holder, change: list[Any] | None) -> None:
         value, before = holder
-        if change is not None:  # later snapshots take these for unchanged, even those that have no path
+        # Later snapshots take these for unchanged, even those that have no path.
+        if change is not None:
             self._taken.update(map(id, before if isinstance(before, list) else before.values()))
         if isinstance(before, list):
             try:
@@ -107,7 +123,11 @@ class Restorer(Decoder):
             self._writes.append(functools.partial(self.assign, value, wanted))
 
     def _changed_items(self, change: list[Any], live: Any, before: list[Any]) -> list[Any]:
-        return [before[place] for place in change[1]] if change[0] == "order" else self.items(change[1], live)
+        return (
+            [before[place] for place in change[1]]
+            if change[0] == "order"
+            else self.items(change[1], live)
+        )
 
     def value(self, node: Any, live: Any) -> Any:
         match node:
@@ -115,11 +135,18 @@ class Restorer(Decoder):
                 return self._cursor(self._saved["cursors"][number], count, path, origin, live)
         return super().value(node, live)
 
-    def _cursor(self, number: int, count: int, path: str | None, origin: str | None, live: Any) -> Cursor:
+    def _cursor(
+        self, number: int, count: int, path: str | None, origin: str | None, live: Any
+    ) -> Cursor:
         if number not in self._aimed:
             goal, objects = self._goals[number], self.graph.objects
             cursor: Any = objects.get(path) if path is not None else live
-            is_remade = type(cursor) is Cursor and self.graph.path_of(cursor) == path and cursor.goal is None and cursor.count <= count
+            is_remade = (
+                type(cursor) is Cursor
+                and self.graph.path_of(cursor) == path
+                and cursor.goal is None
+                and cursor.count <= count
+            )
             if is_remade:
                 cursor.aim(goal)
             elif origin in objects:

@@ -1,4 +1,6 @@
-"""Add hooks to a file's syntax tree. Every statement keeps its line and its columns, and the file on disk is not touched.
+"""Add hooks to a file's syntax tree.
+
+Every statement keeps its line and its columns, and the file on disk is not touched.
 
 for batch in loader:    ->    with hooks.loop(path, line):
                                   for batch in hooks.over(line, loader):
@@ -19,21 +21,34 @@ from typing import Any
 
 from unbroken.integrations.loops.sites import SOURCES, Source, own_nodes
 
-# Imported at each call, so that the script gets no new variable, and its functions also work in a process that receives them by value.
+# Imported at each call, so that the script gets no new variable, and its functions also work in a
+# process that receives them by value.
 _HOOKS = "__import__('unbroken.integrations.loops.hooks', fromlist=('loop',))"
 
 
 def compile_with_hooks(text: bytes, path: str) -> CodeType | None:
-    """Compile a file of the project. Returns None if it needs no hook, or if the ordinary compiler should report its errors."""
+    """Compile a file of the project.
+
+    Returns None if it needs no hook, or if the ordinary compiler should report its errors.
+    """
     try:
         source = SOURCES[path] = Source(path, ast.parse(text, path))
-        assignments = (node for scope in source.ordinary for node in own_nodes(scope) if isinstance(node, ast.Assign))
-        iterators = {(node.lineno, node.col_offset) for node in assignments if _is_iter_call(node.value)}
+        assignments = (
+            node
+            for scope in source.ordinary
+            for node in own_nodes(scope)
+            if isinstance(node, ast.Assign)
+        )
+        iterators = {
+            (node.lineno, node.col_offset) for node in assignments if _is_iter_call(node.value)
+        }
         if not source.sites and not iterators:
             return None
-        tree = _Rewriter(source, iterators).visit(ast.parse(text, path))  # the analysis keeps the first tree
+        # The analysis keeps the first tree.
+        tree = _Rewriter(source, iterators).visit(ast.parse(text, path))
         return compile(tree, path, "exec", dont_inherit=True)
-    except (SyntaxError, ValueError, RecursionError):  # also for blocks that are now nested too deeply
+    except (SyntaxError, ValueError, RecursionError):
+        # Also for blocks that are now nested too deeply.
         return None
 
 
@@ -41,7 +56,11 @@ class _Rewriter(ast.NodeTransformer):
     def __init__(self, source: Source, iterators: set[tuple[int, int]]) -> None:
         self._source = source
         self._iterators = iterators
-        self._exits = {_span(one.condition): (line, number) for line, site in source.sites.items() for number, one in enumerate(site.exits)}
+        self._exits = {
+            _span(one.condition): (line, number)
+            for line, site in source.sites.items()
+            for number, one in enumerate(site.exits)
+        }
 
     def visit(self, node: ast.AST) -> Any:
         if isinstance(node, ast.expr) and _span(node) in self._exits:
@@ -59,7 +78,9 @@ class _Rewriter(ast.NodeTransformer):
         self.generic_visit(node)
         if node.lineno not in self._source.sites:
             return node
-        node.test = ast.copy_location(ast.BoolOp(ast.And(), [_call("again", node.test, node.lineno), node.test]), node.test)
+        node.test = ast.copy_location(
+            ast.BoolOp(ast.And(), [_call("again", node.test, node.lineno), node.test]), node.test
+        )
         return self._enclosed(node, node.test)
 
     def visit_Assign(self, node: ast.Assign) -> ast.stmt:
@@ -78,7 +99,9 @@ def _span(node: ast.expr) -> tuple[int | None, ...]:
 
 def _call(hook: str, place: ast.expr, *arguments: ast.expr | str | int) -> ast.expr:
     function = ast.parse(f"{_HOOKS}.{hook}", mode="eval").body
-    constants = [ast.Constant(argument) for argument in arguments if not isinstance(argument, ast.expr)]
+    constants = [
+        ast.Constant(argument) for argument in arguments if not isinstance(argument, ast.expr)
+    ]
     call = ast.Call(function, list(constants), [])
     for node in ast.walk(call):
         ast.copy_location(node, place)

@@ -1,4 +1,7 @@
-"""The adapter for a script's own loops. A step ends when a loop that has made an update begins its next iteration."""
+"""The adapter for a script's own loops.
+
+A step ends when a loop that has made an update begins its next iteration.
+"""
 
 from __future__ import annotations
 
@@ -48,8 +51,8 @@ from unbroken.worker.attach.trainings import training
 from unbroken.worker.attach.wrapping import process_rank
 
 NOT_REACHED = (
-    "the restarted script did not reach the loop in which step {step} was saved ({key}). Restore the script and its arguments, or use "
-    "a new run folder with UNBROKEN_START_FROM={directory}"
+    "the restarted script did not reach the loop in which step {step} was saved ({key}). Restore "
+    "the script and its arguments, or use a new run folder with UNBROKEN_START_FROM={directory}"
 )
 
 DIGEST_PARTS = "batch\nstate of the random generators\nstate of the model or optimizer\nvalue of {}"
@@ -61,12 +64,15 @@ def open_run(site: Site, frame: FrameType) -> LoopRun | None:
         return None
     root = Level(site, frame, 0, 0)
     # These are the script's arbitrary objects, and the job would run without us (I23).
-    found = OptionalPart(f"the protection of the loop at {site.place}").call(lambda: _find_objects(root))
+    found = OptionalPart(f"the protection of the loop at {site.place}").call(
+        lambda: _find_objects(root)
+    )
     if found is None:
         train_without_run()
         return None
     known, parts = found
-    if not parts.models:  # each iteration builds its own, as in a cross-validation. The loops inside it get the runs
+    # Each iteration builds its own, as in a cross-validation. The loops inside it get the runs.
+    if not parts.models:
         return None
     with contextlib.ExitStack() as exits:
         directory = exits.enter_context(training(f"the loop at {site.place}", process_rank()))
@@ -81,8 +87,13 @@ def open_run(site: Site, frame: FrameType) -> LoopRun | None:
 
 def _find_objects(root: Level) -> tuple[LoopGraph, FoundParts]:
     variables = frames.read(root.frame, root.live_around)
-    known = LoopGraph(variables, root.frame.f_globals if isinstance(root.site.scope, ast.Module) else None)
-    frames.write(root.frame, {name: value for name, value in known.variables.items() if value is not variables[name]})
+    known = LoopGraph(
+        variables, root.frame.f_globals if isinstance(root.site.scope, ast.Module) else None
+    )
+    frames.write(
+        root.frame,
+        {name: value for name, value in known.variables.items() if value is not variables[name]},
+    )
     return known, FoundParts(known)
 
 
@@ -100,7 +111,10 @@ class LoopRun(Adapter):
         """The running loops inside the innermost level that are no levels."""
         self._resuming: Resume | None = None
         self._live: Names | None = None
-        """The variables of the innermost frame that a snapshot needs. None where none can be taken."""
+        """The variables of the innermost frame that a snapshot needs.
+
+        None where none can be taken.
+        """
         self._has_begun = self._is_finished = False
         self._num_updates = self._saved_updates = 0
         self._stepped: set[int] = set()
@@ -117,13 +131,16 @@ class LoopRun(Adapter):
         self._interval = 1
         """The iterations of the innermost level that the last update took."""
         self._has_dropped_no_data = False
-        """Whether the previous step was left out by omitting only numbers. If this one is bad too, the body makes its own batches."""
+        """Whether the previous step was left out by omitting only numbers.
+
+        If this one is bad too, the body makes its own batches.
+        """
         self._suppression: contextlib.ExitStack | None = None
 
         self._paused_by = ""
         self._updates_at_pause = -1
 
-    # -- what the adapter asks for ----------------------------------------------------------------------------------------------
+    # -- what the adapter asks for -----------------------------------------------------------------
 
     def describe(self) -> TrainingSetup:
         found, world_size = self._found, dist.get_world_size() if dist.is_initialized() else 1
@@ -165,23 +182,39 @@ class LoopRun(Adapter):
         position, tensors = position_of(self._known, levels, now, is_finished=self._is_finished)
         self._evidence.report_lost(position.lost)
         gradients = gradient_state(self._found.optimizers.values(), self._stepped)
-        state: dict[str, Any] = {"position": msgspec.msgpack.encode(position), "tensors": tensors, "gradients": gradients}
-        state |= {"update_interval": self._interval, "has_dropped_no_data": self._has_dropped_no_data}
-        state[PartedDigest.NAMES] = DIGEST_PARTS.format(" or ".join(self._carried) or "a tensor variable")
+        state: dict[str, Any] = {
+            "position": msgspec.msgpack.encode(position),
+            "tensors": tensors,
+            "gradients": gradients,
+        }
+        state |= {
+            "update_interval": self._interval,
+            "has_dropped_no_data": self._has_dropped_no_data,
+        }
+        state[PartedDigest.NAMES] = DIGEST_PARTS.format(
+            " or ".join(self._carried) or "a tensor variable"
+        )
         return state | self._evidence.state(now)
 
     def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
         LOADERS.is_resplit = True
-        return convert_position(saved, change, os.fspath(self.directory)) if "position" in saved else None
+        return (
+            convert_position(saved, change, os.fspath(self.directory))
+            if "position" in saved
+            else None
+        )
 
     def _mismatch(self) -> str:
         of_loaders = (tracker.placed.mismatch() for tracker in LOADERS.trackers.values())
         return self._problem or next(filter(None, of_loaders), "")
 
-    # -- the hooks --------------------------------------------------------------------------------------------------------------
+    # -- the hooks ---------------------------------------------------------------------------------
 
     def start(self) -> bool:
-        """Open the run, and enter the outermost loop. Returns False if the job trains without a run."""
+        """Open the run, and enter the outermost loop.
+
+        Returns False if the job trains without a run.
+        """
         LOADERS.install()
         LOADERS.path_of = self._known.path_of
         for path, loader in self._known.loaders.items():
@@ -212,15 +245,20 @@ class LoopRun(Adapter):
             return
         level = Level(site, frame, outer.num_entered, self._updates())
         outer.num_entered += 1
-        if self._resuming is not None and not self._resuming.leads_through(len(self._levels), level):
-            self._num_unfollowed += 1  # it had ended before the snapshot. It trains again, and that is undone
+        if self._resuming is not None and not self._resuming.leads_through(
+            len(self._levels), level
+        ):
+            # It had ended before the snapshot. It trains again, and that is undone.
+            self._num_unfollowed += 1
             return
         self._levels.append(level)
         self._iterations = 0
         with self.own_loop.safeguard.guard():
             stack = Stack(self._levels, level.live_around)
             stack.count_iterators()
-            level.remade = {id(value): value for value in capture(self._known, stack.read()).unsaved.values()}
+            level.remade = {
+                id(value): value for value in capture(self._known, stack.read()).unsaved.values()
+            }
         self._enter(level)
 
     def is_innermost(self, frame: FrameType, line: int) -> bool:
@@ -239,13 +277,19 @@ class LoopRun(Adapter):
         return _Iterations(self, level.cursor.start(() if self._is_finished else iterable))
 
     def next_iteration(self) -> bool:
-        """Called before each iteration of the innermost level, and once more if it runs out. Returns False to skip the loop."""
+        """Called before each iteration of the innermost level, and once more if it runs out.
+
+        Returns False to skip the loop.
+        """
         level = self._levels[-1]
         if self._is_finished:
             return False
         if self._resuming is not None:
             self._continue_resume(self._resuming, level)
-        elif self._updates() > max(self._saved_updates, level.updates_before) and not self._is_pausing:
+        elif (
+            self._updates() > max(self._saved_updates, level.updates_before)
+            and not self._is_pausing
+        ):
             self._finish_step(level.live_at_head)
         if self._resuming is None:
             self._begin_step()
@@ -267,14 +311,21 @@ class LoopRun(Adapter):
             return
         self._paused_by = f"`{ast.unparse(tested.condition)}` in the loop at {level.site.place}"
         self._updates_at_pause = self._updates()
-        if tested.is_at_end and self._resuming is None and self._updates() > max(self._saved_updates, level.updates_before):
+        if (
+            tested.is_at_end
+            and self._resuming is None
+            and self._updates() > max(self._saved_updates, level.updates_before)
+        ):
             self._finish_step(level.live_at_head)
             self.save()
             self.boundary()
 
     @property
     def _is_pausing(self) -> bool:
-        """Whether the script is on its way out. Another update shows that it has only cut an epoch short."""
+        """Whether the script is on its way out.
+
+        Another update shows that it has only cut an epoch short.
+        """
         return self._updates() == self._updates_at_pause
 
     def leave_level(self, *, has_failed: bool) -> None:
@@ -309,14 +360,18 @@ class LoopRun(Adapter):
         """Leave without saving, because the error may have come in the middle of a step."""
         if isinstance(error, Exception):
             if self.loop_phase is LoopPhase.IN_STEP and self._updates() > self._saved_updates:
-                self.boundary()  # an error after the update is from the logging or the evaluation, so no batch is skipped for it
+                # An error after the update is from the logging or the evaluation, so no batch is
+                # skipped for it.
+                self.boundary()
             self.leave(error)
             self.own_loop.interrupt()
-        if not isinstance(error, Exception) or not dist.is_initialized():  # the script may catch it, and train again
+        # The script may catch it, and train again.
+        if not isinstance(error, Exception) or not dist.is_initialized():
             self.abandon()
-        self.exits.__exit__(RuntimeError, RuntimeError(), None)  # so that the training does not count as finished
+        # So that the training does not count as finished.
+        self.exits.__exit__(RuntimeError, RuntimeError(), None)
 
-    # -- saving -----------------------------------------------------------------------------------------------------------------
+    # -- saving ------------------------------------------------------------------------------------
 
     def _enter(self, level: Level) -> None:
         if isinstance(level.site.node, ast.For):
@@ -330,7 +385,8 @@ class LoopRun(Adapter):
         if self._found.is_update(optimizer):
             if not self._stepped:
                 rate = optimizer.param_groups[0].get("lr")
-                self._learning_rate = rate if isinstance(rate, float) else None  # a tensor would need a wait for the device
+                # A tensor would need a wait for the device.
+                self._learning_rate = rate if isinstance(rate, float) else None
             self._num_updates += 1
             self._stepped.add(id(optimizer))
 
@@ -339,7 +395,11 @@ class LoopRun(Adapter):
 
     def _remember_top(self, level: Level) -> None:
         level.top = capture(self._known, Stack(self._levels, level.live_at_head).read())
-        level.top_loaders = {one.path: one.own_state() for one in LOADERS.trackers.values() if one.path and one.has_own_iter}
+        level.top_loaders = {
+            one.path: one.own_state()
+            for one in LOADERS.trackers.values()
+            if one.path and one.has_own_iter
+        }
         level.top_streams = self.own_loop.streams.read()
 
     def _begin_step(self) -> None:
@@ -353,7 +413,10 @@ class LoopRun(Adapter):
             self.own_loop.computing()
 
     def _skip(self, level: Level) -> bool:
-        """Drop the batches of a step that is left out, and return True. Otherwise let the body run without an update."""
+        """Drop the batches of a step that is left out, and return True.
+
+        Otherwise let the body run without an update.
+        """
         if can_drop(level) and not self._has_dropped_no_data and not self._iterations:
             cursors = capture(self._known, Stack(self._levels, level.live_at_head).read()).cursors
             if batches := take_batches(level, self._interval, cursors):
@@ -367,7 +430,11 @@ class LoopRun(Adapter):
         if self._suppression is None:
             found = self._found
             self._suppression = contextlib.ExitStack()
-            self._suppression.enter_context(suppressed_updates(found.torch_optimizers, found.models.values(), self._optimizer_stepped))
+            self._suppression.enter_context(
+                suppressed_updates(
+                    found.torch_optimizers, found.models.values(), self._optimizer_stepped
+                )
+            )
         return False
 
     def _allow_updates(self) -> None:
@@ -376,7 +443,10 @@ class LoopRun(Adapter):
             self._suppression = None
 
     def _finish_step(self, live: Names) -> None:
-        """Journal the step with a digest of its batches and of all state after it. A snapshot may follow."""
+        """Journal the step with a digest of its batches and of all state after it.
+
+        A snapshot may follow.
+        """
         self._live, self._saved_updates = live, self._updates()
         self._allow_updates()
         self._interval = self._iterations or self._interval
@@ -389,7 +459,9 @@ class LoopRun(Adapter):
             self.log({"learning_rate": self._learning_rate})
 
     def _inspect(self, batches: str) -> PartedDigest:
-        """Look at the variables after a step, and return its digest in the order of `DIGEST_PARTS`."""
+        """Look at the variables after a step, and return its digest in the order
+        of `DIGEST_PARTS`.
+        """
         assert self._live is not None
         variables = Stack(self._levels, self._live).read()
         if process_rank() == 0:
@@ -399,13 +471,18 @@ class LoopRun(Adapter):
 
         turn = self.own_loop.completed % self._found.num_turns
         trained = self._samplers[turn].digest(self._found.state_tensors(turn))
-        streams = self.own_loop.streams.read() | {"python": None}  # libraries draw from that one in their threads
+        # Libraries draw from that one in their threads.
+        streams = self.own_loop.streams.read() | {"python": None}
         generators = text_digest(packing.fingerprint_of(streams) or b"")
-        return PartedDigest.of([text_digest(batches), generators, trained, Sampler().digest(chain(*carried.values()))])
+        return PartedDigest.of(
+            [text_digest(batches), generators, trained, Sampler().digest(chain(*carried.values()))]
+        )
 
     def _cursors_in(self, variables: list[dict[str, Any]]) -> dict[str, Cursor]:
         """Return the cursors that the innermost level may read from, by a name for the user."""
-        cursors = self._known_cursors | {name: value for one in variables for name, value in one.items() if type(value) is Cursor}
+        cursors = self._known_cursors | {
+            name: value for one in variables for name, value in one.items() if type(value) is Cursor
+        }
         level = self._levels[-1]
         if level.cursor is not None and isinstance(level.site.node, ast.For):
             cursors[f"the iterable at {level.site.place}"] = level.cursor
@@ -413,7 +490,9 @@ class LoopRun(Adapter):
 
     def _finish(self) -> None:
         self._allow_updates()
-        if self._is_pausing:  # the next launch continues at the last boundary, which this rescues if the state is still that
+        # The next launch continues at the last boundary, which this rescues if the state is still
+        # that.
+        if self._is_pausing:
             self.abandon()
             return
         if self._resuming is not None:
@@ -424,21 +503,26 @@ class LoopRun(Adapter):
         self.boundary(last=True)
         self.close()
 
-    # -- resuming ---------------------------------------------------------------------------------------------------------------
+    # -- resuming ----------------------------------------------------------------------------------
 
     def _begin_resume(self) -> None:
         saved = self.own_loop.rank_state
         if "position" not in saved:
             raise Refused(f"{self.directory} was not created with --loops. Use a new run folder")
-        self._problem = self._evidence.compare(saved, os.fspath(self.directory), self.own_loop.completed, is_resplit=LOADERS.is_resplit)
+        self._problem = self._evidence.compare(
+            saved, os.fspath(self.directory), self.own_loop.completed, is_resplit=LOADERS.is_resplit
+        )
         self._interval = saved.get("update_interval", 1)
         self._has_dropped_no_data = saved.get("has_dropped_no_data", False)
-        self._resuming = Resume(self._known, saved["position"], saved["tensors"], self.own_loop.streams.device)
+        self._resuming = Resume(
+            self._known, saved["position"], saved["tensors"], self.own_loop.streams.device
+        )
         self._is_finished = self._resuming.position.is_finished
         REPEATING.set()
         if self.own_loop.completed:
             for optimizer in self._found.optimizers.values():
-                vars(optimizer)["_opt_called"] = True  # or a scheduler that is stepped first after a restart would warn about the order
+                # Or a scheduler that is stepped first after a restart would warn about the order.
+                vars(optimizer)["_opt_called"] = True
         if self._resuming.position.levels and not self._resuming.leads_through(0, self._levels[0]):
             raise self._not_reached(self._resuming)
 
@@ -453,7 +537,10 @@ class LoopRun(Adapter):
             resume.restore_top(depth, Stack(self._levels, level.live_at_head))
 
     def _begin_training(self, live: Names) -> None:
-        """Undo what the repeated code has changed, and restore the variables. A new run takes its first snapshot."""
+        """Undo what the repeated code has changed, and restore the variables.
+
+        A new run takes its first snapshot.
+        """
         self._live = live
         REPEATING.clear()
         self.start_epoch()
@@ -473,14 +560,19 @@ class LoopRun(Adapter):
         self._referenced = capture(self._known, stack.read()).referenced
         unrestored = sorted({*resume.position.lost, *resume.missing})
         self._evidence.report_lost(unrestored, is_silent=True)
-        problems = [f"{listed(unrestored)} could not be restored" if unrestored else "", LOADERS.mismatch]
+        problems = [
+            f"{listed(unrestored)} could not be restored" if unrestored else "",
+            LOADERS.mismatch,
+        ]
         if problem := next(filter(None, problems), ""):
             logger.warning(f"WARNING: inexact resume on rank {process_rank()}: {problem}")
         self._problem = self._problem or problem
 
     def _not_reached(self, resume: Resume) -> Refused:
         key = resume.position.levels[-1].key
-        return Refused(NOT_REACHED.format(step=self.own_loop.completed, key=key, directory=self.directory))
+        return Refused(
+            NOT_REACHED.format(step=self.own_loop.completed, key=key, directory=self.directory)
+        )
 
 
 class _Iterations:
@@ -501,4 +593,8 @@ class _Iterations:
 def _loss_of(level: Level) -> torch.Tensor | None:
     """Return the script's variable `loss`, which is that of the step's last micro-batch."""
     loss = frames.read(level.frame, Names({"loss"})).get("loss")
-    return loss.detach().float().reshape(()) if type(loss) is torch.Tensor and loss.numel() == 1 else None
+    return (
+        loss.detach().float().reshape(())
+        if type(loss) is torch.Tensor and loss.numel() == 1
+        else None
+    )

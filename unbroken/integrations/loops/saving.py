@@ -1,4 +1,7 @@
-"""Describe a loop's live variables, and what has changed in the objects that existed before it. `restoring` reads the result."""
+"""Describe a loop's live variables, and what has changed in the objects that existed before it.
+
+`restoring` reads the result.
+"""
 
 from __future__ import annotations
 
@@ -41,19 +44,40 @@ class Capture:
 
 
 def capture(known: LoopGraph, frames: list[dict[str, Any]]) -> Capture:
-    """Describe the variables of each frame, from the outermost. Tensors are referenced, not copied."""
+    """Describe the variables of each frame, from the outermost.
+
+    Tensors are referenced, not copied.
+    """
     encoder = _LoopEncoder(known)
     data = {
-        "frames": [encoder.variables(variables, {} if depth else known.variables) for depth, variables in enumerate(frames)],
-        "changes": {path: change for path in known.written() if (change := encoder.changes(path, known.holders[path]))},
+        "frames": [
+            encoder.variables(variables, {} if depth else known.variables)
+            for depth, variables in enumerate(frames)
+        ],
+        "changes": {
+            path: change
+            for path in known.written()
+            if (change := encoder.changes(path, known.holders[path]))
+        },
         "states": {path: encoder.state(path, value) for path, value in known.with_state.items()},
     }
     known.large.report(zip(encoder.tensor_paths, encoder.tensors, strict=True))
-    return Capture(data, encoder.tensors, encoder.cursors, encoder.unsaved, encoder.referenced, encoder.tensor_paths, encoder.cursor_paths)
+    return Capture(
+        data,
+        encoder.tensors,
+        encoder.cursors,
+        encoder.unsaved,
+        encoder.referenced,
+        encoder.tensor_paths,
+        encoder.cursor_paths,
+    )
 
 
 def lost_of(found: Capture, remade: Container[int]) -> list[str]:
-    """Return the paths of the unsaved objects that a restart does not make again. `remade` has the ids of those that it does."""
+    """Return the paths of the unsaved objects that a restart does not make again.
+
+    `remade` has the ids of those that it does.
+    """
     return [path for path, value in found.unsaved.items() if id(value) not in remade]
 
 
@@ -83,9 +107,16 @@ class _LoopEncoder(Encoder):
         now = self.graph.entries_of(value) or {}
         kept = [key for key in before if key in now]
         is_in_order = not isinstance(value, dict) or list(now)[: len(kept)] == kept
-        changed = {key: child for key, child in now.items() if not (is_in_order and _is_unchanged(child, before.get(key, ABSENT)))}
-        if issubclass(type(value), Dataset) and any(type(now[key]) not in SCALARS and before.get(key) is None for key in changed):
-            return None  # it has opened a file or filled a cache, which its other attributes may describe
+        changed = {
+            key: child
+            for key, child in now.items()
+            if not (is_in_order and _is_unchanged(child, before.get(key, ABSENT)))
+        }
+        if issubclass(type(value), Dataset) and any(
+            type(now[key]) not in SCALARS and before.get(key) is None for key in changed
+        ):
+            # It has opened a file or filled a cache, which its other attributes may describe.
+            return None
         dropped = [self.value(path, key) for key in before if key not in now or not is_in_order]
         pairs = self.pairs(path, changed, is_dict=isinstance(value, dict))
         return ["entries", pairs, dropped] if pairs or dropped else None
@@ -110,10 +141,16 @@ class _LoopEncoder(Encoder):
 
     def _new_items(self, path: str, value: Any, before: list[Any]) -> list[Any] | None:
         if len(value) == len(before):
-            is_equal = value == set(before) if isinstance(value, set) else are_identical(value, before)
+            is_equal = (
+                value == set(before) if isinstance(value, set) else are_identical(value, before)
+            )
             if is_equal and Cursor not in map(type, before[:MAX_CURSORS]):
                 return None
-            places = {} if is_equal or SCALARS.issuperset(map(type, before)) else {id(item): place for place, item in enumerate(before)}
+            places = (
+                {}
+                if is_equal or SCALARS.issuperset(map(type, before))
+                else {id(item): place for place, item in enumerate(before)}
+            )
             if places and all(id(item) in places for item in value):  # shuffled data
                 return ["order", [places[id(item)] for item in value]]
         return ["items", self.items(path, value)]

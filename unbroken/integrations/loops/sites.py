@@ -1,7 +1,9 @@
-"""Find the loops that train: those that reach a backward pass and an optimizer step, directly or through the project's functions.
+"""Find the loops that train: those that reach a backward pass and an optimizer step, directly or
+through the project's functions.
 
-The decision is made from names in the source. All ranks therefore make the same one before the first iteration, when the run must be
-opened, and a restart can skip iterations without computing any.
+The decision is made from names in the source. All ranks therefore make the same one before the
+first iteration, when the run must be opened, and a restart can skip iterations without computing
+any.
 """
 
 from __future__ import annotations
@@ -57,7 +59,10 @@ class Exit(NamedTuple):
 
 @dataclass(eq=False)
 class Site:
-    """A `for` or `while` statement. `key` names it in a checkpoint, and survives edits of other lines."""
+    """A `for` or `while` statement.
+
+    `key` names it in a checkpoint, and survives edits of other lines.
+    """
 
     source: Source
     scope: Scope
@@ -75,20 +80,28 @@ class Site:
         return self.trains_with(SOURCES.values())
 
     def trains_with(self, sources: Iterable[Source]) -> bool:
-        """Return True if the loop reaches a backward pass and a step through the functions of these files."""
+        """Return True if the loop reaches a backward pass and a step through the functions of these
+        files.
+        """
         return _trains(_reached(self.summary, sources))
 
     @functools.cached_property
     def has_inner(self) -> bool:
         """Whether another training loop may run inside this one."""
-        inner = (site for summary in _reached(self.summary, SOURCES.values()) for site in summary.sites)
+        inner = (
+            site for summary in _reached(self.summary, SOURCES.values()) for site in summary.sites
+        )
         return any(site is not self and site.is_training for site in inner)
 
     @functools.cached_property
     def exits(self) -> list[Exit]:
         """Each operand of `if a or b: break` and of `while a and b` is an exit of its own."""
         loop = self.node
-        found = [Exit(test, False, False) for test in _operands(loop.test, ast.And)] if isinstance(loop, ast.While) else []
+        found = (
+            [Exit(test, False, False) for test in _operands(loop.test, ast.And)]
+            if isinstance(loop, ast.While)
+            else []
+        )
         for statement in _exit_statements(loop):
             is_at_end = statement is loop.body[-1] and not statement.orelse
             found += [Exit(test, True, is_at_end) for test in _operands(statement.test, ast.Or)]
@@ -113,15 +126,23 @@ class Source:
         self.functions: dict[str, list[Summary]] = defaultdict(list)
         self.sites: dict[int, Site] = {}
         self.ordinary: list[Scope] = []
-        self._imported = {(name.asname or name.name).partition(".")[0] for name in ast.walk(tree) if isinstance(name, ast.alias)}
+        self._imported = {
+            (name.asname or name.name).partition(".")[0]
+            for name in ast.walk(tree)
+            if isinstance(name, ast.alias)
+        }
         self._summaries: dict[ast.AST, Summary] = {}
         self._liveness: dict[Scope, Liveness] = {}
         self._scopes: dict[int, Function] = {}
         scopes = list(_scopes(tree, None))
         for scope, owner in scopes:
             if not isinstance(scope, ast.Module):
-                self.functions[f".{scope.name}" if owner else scope.name].append(self._summary(scope))
-                self._scopes[min([scope.lineno, *(one.lineno for one in scope.decorator_list)])] = scope
+                self.functions[f".{scope.name}" if owner else scope.name].append(
+                    self._summary(scope)
+                )
+                self._scopes[min([scope.lineno, *(one.lineno for one in scope.decorator_list)])] = (
+                    scope
+                )
         keys: Counter[str] = Counter()
         for scope, owner in scopes:
             if _is_ordinary(scope):
@@ -136,10 +157,17 @@ class Source:
     @property
     def has_backward(self) -> bool:
         """Whether the file calls `backward` anywhere."""
-        return any(isinstance(node, ast.Call) and last_name(node.func) == "backward" for node in ast.walk(self._tree))
+        return any(
+            isinstance(node, ast.Call) and last_name(node.func) == "backward"
+            for node in ast.walk(self._tree)
+        )
 
     def sites_around(self, line: int) -> list[Site]:
-        return [site for site in self.sites.values() if site.node.lineno <= line <= (site.node.end_lineno or 0)]
+        return [
+            site
+            for site in self.sites.values()
+            if site.node.lineno <= line <= (site.node.end_lineno or 0)
+        ]
 
     def liveness(self, scope: Scope) -> Liveness:
         if scope not in self._liveness:
@@ -151,19 +179,26 @@ class Source:
 
     def _add_sites(self, scope: Scope, owner: ast.ClassDef | None, keys: Counter[str]) -> None:
         name = getattr(scope, "name", "")
-        # A hook would break the graph of torch.compile, so loops that may be part of a model stay as they are unless they surely train.
-        is_in_model = owner is not None and any(getattr(member, "name", "") == "forward" for member in owner.body)
+        # A hook would break the graph of torch.compile, so loops that may be part of a model stay
+        # as they are unless they surely train.
+        is_in_model = owner is not None and any(
+            getattr(member, "name", "") == "forward" for member in owner.body
+        )
         is_driver = not name or (bool(_DRIVER.search(name)) and "step" not in name)
         for node in own_nodes(scope):
             if not isinstance(node, ast.For | ast.While):
                 continue
             summary = self._summary(node)
             reached = list(_reached(summary, [self]))
-            may_train = is_driver or any(_TRAINS.search(called) for one in reached for called in one.names)
+            may_train = is_driver or any(
+                _TRAINS.search(called) for one in reached for called in one.names
+            )
             if not (_trains(reached) or (may_train and not is_in_model)):
                 continue
             prefix = f"{os.path.basename(self.path)} {name}"
-            site = self.sites[node.lineno] = Site(self, scope, node, f"{prefix} {keys[prefix]}", summary)
+            site = self.sites[node.lineno] = Site(
+                self, scope, node, f"{prefix} {keys[prefix]}", summary
+            )
             keys[prefix] += 1
             for outer, around in self._summaries.items():
                 if outer is not node and _contains(outer, node):
@@ -196,14 +231,20 @@ SOURCES: dict[str, Source] = {}
 
 def has_training_site() -> bool:
     """Return True if a file that has been compiled so far has a training loop."""
-    return any(site.may_train_now() for source in SOURCES.values() for site in source.sites.values())
+    return any(
+        site.may_train_now() for source in SOURCES.values() for site in source.sites.values()
+    )
 
 
 def own_nodes(scope: ast.AST) -> Iterator[ast.AST]:
-    """Yield the nodes of a scope in the order of the source, without those of the functions and classes in it."""
+    """Yield the nodes of a scope in the order of the source, without those of the functions and
+    classes in it.
+    """
     for child in ast.iter_child_nodes(scope):
         yield child
-        if not isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef | ast.Lambda):
+        if not isinstance(
+            child, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef | ast.Lambda
+        ):
             yield from own_nodes(child)
 
 
@@ -230,19 +271,28 @@ def _is_exit(statement: ast.stmt) -> bool:
     if not isinstance(statement, ast.If):
         return False
     last = statement.body[-1]
-    return isinstance(last, ast.Break | ast.Return) or (isinstance(last, ast.Expr) and last_name(last.value) == "exit")
+    return isinstance(last, ast.Break | ast.Return) or (
+        isinstance(last, ast.Expr) and last_name(last.value) == "exit"
+    )
 
 
 def _marks(call: ast.Call) -> frozenset[str]:
     name = last_name(call.func)
     if name == "backward":
         return frozenset({name})
-    if name == "step" and isinstance(call.func, ast.Attribute) and not _NOT_AN_OPTIMIZER.search(last_name(call.func.value)):
+    if (
+        name == "step"
+        and isinstance(call.func, ast.Attribute)
+        and not _NOT_AN_OPTIMIZER.search(last_name(call.func.value))
+    ):
         return frozenset({name})
-    # DeepSpeed's pipeline engine, and helpers from a library, such as timm's `loss_scaler(loss, optimizer)`.
+    # DeepSpeed's pipeline engine, and helpers from a library, such as timm's
+    # `loss_scaler(loss, optimizer)`.
     arguments = [*call.args, *(keyword.value for keyword in call.keywords)]
     is_helper = name.endswith("scaler") or name.startswith("train")
-    if name == "train_batch" or (is_helper and any(_OPTIMIZER.search(last_name(argument)) for argument in arguments)):
+    if name == "train_batch" or (
+        is_helper and any(_OPTIMIZER.search(last_name(argument)) for argument in arguments)
+    ):
         return _BOTH
     return frozenset()
 
@@ -259,10 +309,17 @@ def _reached(start: Summary, sources: Iterable[Source]) -> Iterator[Summary]:
         yield summary
         names = summary.names - seen
         seen |= names
-        todo += [found for name in names for source in sources for found in source.functions.get(name, ())]
+        todo += [
+            found
+            for name in names
+            for source in sources
+            for found in source.functions.get(name, ())
+        ]
 
 
-def _scopes(node: ast.AST, owner: ast.ClassDef | None) -> Iterator[tuple[Scope, ast.ClassDef | None]]:
+def _scopes(
+    node: ast.AST, owner: ast.ClassDef | None
+) -> Iterator[tuple[Scope, ast.ClassDef | None]]:
     """Yield the module and each function, with the class that it is a method of."""
     if isinstance(node, ast.Module | ast.FunctionDef):
         yield node, owner
@@ -272,11 +329,17 @@ def _scopes(node: ast.AST, owner: ast.ClassDef | None) -> Iterator[tuple[Scope, 
 
 
 def _is_ordinary(scope: Scope) -> bool:
-    """Return False for a generator, which leaves its loops in the middle, and for what a compiler reads."""
+    """Return False for a generator, which leaves its loops in the middle, and for what a compiler
+    reads.
+    """
     if isinstance(scope, ast.Module):
         return True
-    is_compiled = scope.name == "forward" or any(_COMPILER.search(ast.unparse(decorator)) for decorator in scope.decorator_list)
-    return not is_compiled and not any(isinstance(node, ast.Yield | ast.YieldFrom) for node in own_nodes(scope))
+    is_compiled = scope.name == "forward" or any(
+        _COMPILER.search(ast.unparse(decorator)) for decorator in scope.decorator_list
+    )
+    return not is_compiled and not any(
+        isinstance(node, ast.Yield | ast.YieldFrom) for node in own_nodes(scope)
+    )
 
 
 def _contains(outer: ast.AST, inner: ast.stmt) -> bool:
@@ -284,4 +347,13 @@ def _contains(outer: ast.AST, inner: ast.stmt) -> bool:
 
 
 def _token(node: ast.AST) -> str:
-    return repr([type(node).__name__, *(value for _, value in ast.iter_fields(node) if isinstance(value, str | bytes | int | float))])
+    return repr(
+        [
+            type(node).__name__,
+            *(
+                value
+                for _, value in ast.iter_fields(node)
+                if isinstance(value, str | bytes | int | float)
+            ),
+        ]
+    )

@@ -1,7 +1,8 @@
 """Leave out a bad step, although the script decides what an iteration does.
 
-If the batches come from the `for` statement or from `next()`, they are taken and dropped, and the body does not run. Otherwise only the
-body can move the data on, so it runs, and its update is suppressed. The choice follows from the source, so all ranks make the same one.
+If the batches come from the `for` statement or from `next()`, they are taken and dropped, and the
+body does not run. Otherwise only the body can move the data on, so it runs, and its update is
+suppressed. The choice follows from the source, so all ranks make the same one.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ def can_drop(level: Level) -> bool:
 
 
 def take_batches(level: Level, num_iterations: int, cursors: Sequence[Cursor]) -> list[Any]:
-    """Take as much as the previous step did, from the level and from the cursors in its variables. Returns nothing at the level's end."""
+    """Take as much as the previous step did, from the level and from the cursors in its variables.
+
+    Returns nothing at the level's end.
+    """
     others = [cursor for cursor in dict.fromkeys(cursors) if cursor is not level.cursor]
     shares = {cursor: cursor.taken_in(LOADERS.step - 1) for cursor in others}
     if LOADERS.step == 1 and "next" in level.site.summary.names:
@@ -50,10 +54,19 @@ def take_batches(level: Level, num_iterations: int, cursors: Sequence[Cursor]) -
 
 @contextlib.contextmanager
 def suppressed_updates(
-    optimizers: Iterable[Optimizer], models: Iterable[nn.Module], on_step: Callable[[Optimizer], None]
+    optimizers: Iterable[Optimizer],
+    models: Iterable[nn.Module],
+    on_step: Callable[[Optimizer], None],
 ) -> Iterator[None]:
-    """Make `step()` only call `on_step`, and afterwards repair the buffers that the batch has made non-finite."""
-    buffers = [(buffer, buffer.clone()) for model in models for buffer in model.buffers() if buffer.is_floating_point()]
+    """Make `step()` only call `on_step`, and afterwards repair the buffers that the batch has made
+    non-finite.
+    """
+    buffers = [
+        (buffer, buffer.clone())
+        for model in models
+        for buffer in model.buffers()
+        if buffer.is_floating_point()
+    ]
     with contextlib.ExitStack() as patches:
         for optimizer in optimizers:
             patches.enter_context(Patch(optimizer, step=_idle_step(optimizer, on_step)))
@@ -74,7 +87,10 @@ def _idle_step(optimizer: Optimizer, on_step: Callable[[Optimizer], None]) -> Ca
 
 
 def _prefetches(level: Level) -> bool:
-    """Return True if the body keeps the result of `next()` for the following iteration. The bad batch is then in a variable."""
+    """Return True if the body keeps the result of `next()` for the following iteration.
+
+    The bad batch is then in a variable.
+    """
     for node in ast.walk(level.site.node):
         if isinstance(node, ast.Assign) and "next" in map(last_name, ast.walk(node.value)):
             assigned = {last_name(part) for target in node.targets for part in ast.walk(target)}

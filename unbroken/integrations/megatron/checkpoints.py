@@ -43,32 +43,50 @@ _COMMON = "common state"
 
 
 def save(
-    sharded_state_dict: dict[str, Any], url: Url, *, step: int, keep: int = KEEP_NEWEST, milestone: bool = False, memory: bool = False
+    sharded_state_dict: dict[str, Any],
+    url: Url,
+    *,
+    step: int,
+    keep: int = KEEP_NEWEST,
+    milestone: bool = False,
+    memory: bool = False,
 ) -> None:
-    """Replace `dist_checkpointing.save`. Call on all ranks; without `memory`, the checkpoint is durable on return.
+    """Replace `dist_checkpointing.save`.
+
+    Call on all ranks; without `memory`, the checkpoint is durable on return.
 
     Args:
-        sharded_state_dict: The state. Megatron-Core raises its own errors for missing or overlapping shards.
+        sharded_state_dict: The state. Megatron-Core raises its own errors for missing or
+            overlapping shards.
         url: Folder or URL for all steps.
         step: Step of this checkpoint.
         keep: Number of recent checkpoints to keep, in addition to milestones.
         milestone: Never remove this checkpoint.
-        memory: Return after a memory snapshot, and write in the background. See `unbroken.integrations.dcp_memory.save`.
+        memory: Return after a memory snapshot, and write in the background. See
+            `unbroken.integrations.dcp_memory.save`.
 
     Raises:
         CheckpointException: See `unbroken.integrations.dcp.StorageWriter`.
     """
     sharded, common = save_preprocess(sharded_state_dict)
-    shards, _, _ = by_torch._replace_state_dict_keys_with_sharded_keys(sharded, keep_only_main_replica=True)
+    shards, _, _ = by_torch._replace_state_dict_keys_with_sharded_keys(
+        sharded, keep_only_main_replica=True
+    )
     state = {_COMMON: common, **_for_torch(shards, is_loading=False)}
     planner = DefaultSavePlanner(flatten_state_dict=False, flatten_sharded_tensors=False)
     if memory:
         dcp_memory.save(state, url, step=step, keep=keep, milestone=milestone, planner=planner)
     else:
-        torch_save(state, storage_writer=StorageWriter(url, step=step, keep=keep, milestone=milestone), planner=planner)
+        torch_save(
+            state,
+            storage_writer=StorageWriter(url, step=step, keep=keep, milestone=milestone),
+            planner=planner,
+        )
 
 
-def load(sharded_state_dict: dict[str, Any], url: Url, step: int | None = None, *, memory: bool = False) -> dict[str, Any]:
+def load(
+    sharded_state_dict: dict[str, Any], url: Url, step: int | None = None, *, memory: bool = False
+) -> dict[str, Any]:
     """Replace `dist_checkpointing.load`. Call on all ranks, in any parallel layout.
 
     Args:
@@ -85,9 +103,12 @@ def load(sharded_state_dict: dict[str, Any], url: Url, step: int | None = None, 
         NoCheckpoint: With `memory`, there is nothing to load. Check with `dcp_memory.latest` first.
     """
     strategy = _Load(url, checked_step(step), memory=memory)
-    with tempfile.TemporaryDirectory(prefix="unbroken-") as folder:  # Megatron-Core reads from a folder which strategy made it
+    # Megatron-Core reads from a folder which strategy made it.
+    with tempfile.TemporaryDirectory(prefix="unbroken-") as folder:
         save_config(CheckpointingConfig("unbroken"), folder)
-        found: dict[str, Any] = dist_checkpointing.load(sharded_state_dict, folder, sharded_strategy=strategy, common_strategy=strategy)
+        found: dict[str, Any] = dist_checkpointing.load(
+            sharded_state_dict, folder, sharded_strategy=strategy, common_strategy=strategy
+        )
     return found
 
 
@@ -110,26 +131,39 @@ class _Load(LoadShardedStrategy, LoadCommonStrategy):  # type: ignore[misc]
     def load_common(self, checkpoint_dir: object) -> dict[str, Any]:
         return {}
 
-    def load_sharded_objects(self, sharded_objects_state_dict: object, checkpoint_dir: object) -> dict[str, Any]:
+    def load_sharded_objects(
+        self, sharded_objects_state_dict: object, checkpoint_dir: object
+    ) -> dict[str, Any]:
         raise NotImplementedError("`load` loads them")
 
     def load_tensors_metadata(self, checkpoint_dir: object) -> dict[str, Any]:
         raise NotImplementedError("only needed for other values of `strict`")
 
     def load(self, sharded_state_dict: dict[str, Any], checkpoint_dir: object) -> dict[str, Any]:
-        shards, paths, names = by_torch._replace_state_dict_keys_with_sharded_keys(sharded_state_dict)
+        shards, paths, names = by_torch._replace_state_dict_keys_with_sharded_keys(
+            sharded_state_dict
+        )
         state = {_COMMON: None, **_for_torch(shards, is_loading=True)}
-        tensors = [one for one in nested_values(sharded_state_dict) if isinstance(one, ShardedTensor)]
+        tensors = [
+            one for one in nested_values(sharded_state_dict) if isinstance(one, ShardedTensor)
+        ]
         planner = by_torch.MCoreLoadPlanner(
             flatten_state_dict=False,
             flatten_sharded_tensors=False,
-            shapes_validation_sharded_tensors=[one for one in tensors if not one.allow_shape_mismatch],
-            allow_shape_mismatch_sharded_tensors={one.key: one for one in tensors if one.allow_shape_mismatch},
+            shapes_validation_sharded_tensors=[
+                one for one in tensors if not one.allow_shape_mismatch
+            ],
+            allow_shape_mismatch_sharded_tensors={
+                one.key: one for one in tensors if one.allow_shape_mismatch
+            },
         )
         if not self._memory:
             torch_load(state, storage_reader=StorageReader(self._url, self._step), planner=planner)
         elif dcp_memory.load(state, self._url, self._step, planner=planner) is None:
-            raise NoCheckpoint(f"nothing was ever saved in {self._url}. Check with dcp_memory.latest() before loading")
+            raise NoCheckpoint(
+                f"nothing was ever saved in {self._url}. Check with dcp_memory.latest() before "
+                "loading"
+            )
         common: Any = state.pop(_COMMON)
         parts = {key: by_torch._unwrap_pyt_sharded_tensor(value) for key, value in state.items()}
         found = by_torch._replace_sharded_keys_with_state_dict_keys(parts, paths, names)
@@ -140,6 +174,10 @@ class _Load(LoadShardedStrategy, LoadCommonStrategy):  # type: ignore[misc]
 
 def _for_torch(shards: Mapping[str, list[Any]], *, is_loading: bool) -> dict[str, Any]:
     """Convert shards for DCP. Objects stay as they are, where Megatron-Core would pickle them."""
-    objects = {key: [one.data for one in parts] for key, parts in shards.items() if isinstance(parts[0], ShardedObject)}
+    objects = {
+        key: [one.data for one in parts]
+        for key, parts in shards.items()
+        if isinstance(parts[0], ShardedObject)
+    }
     tensors = {key: parts for key, parts in shards.items() if key not in objects}
     return {**by_torch.mcore_to_pyt_state_dict(tensors, is_loading), **objects}

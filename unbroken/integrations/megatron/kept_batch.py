@@ -1,7 +1,8 @@
 """Keep Megatron-LM's global batch on another number of ranks.
 
-Megatron chooses its accumulation itself, and starts only if the batch divides. The launcher therefore gets the sizes that fit. Uneven
-shares would be wrong here: a filler's router losses and token counts do not pass through the loss that we could weigh.
+Megatron chooses its accumulation itself, and starts only if the batch divides. The launcher
+therefore gets the sizes that fit. Uneven shares would be wrong here: a filler's router losses and
+token counts do not pass through the loss that we could weigh.
 """
 
 from __future__ import annotations
@@ -16,10 +17,19 @@ import torch.distributed as dist
 from unbroken.data.kept_batch import KeptBatch, StepSplit, divisors
 
 
-def keep_default_batch(config: Any, find_plan: Callable[[StepSplit], StepSplit | None]) -> StepSplit | None:
-    """Without `--global-batch-size`, the batch follows the number of ranks. Give it the run's size, and return the plan if there is one."""
-    args = sys.modules["megatron.training.global_vars"]._GLOBAL_ARGS  # None in versions whose `pretrain` parses them
-    if getattr(args, "_is_global_batch_size_explicitly_specified", True) or args.step_batch_size_schedule:
+def keep_default_batch(
+    config: Any, find_plan: Callable[[StepSplit], StepSplit | None]
+) -> StepSplit | None:
+    """Without `--global-batch-size`, the batch follows the number of ranks.
+
+    Give it the run's size, and return the plan if there is one.
+    """
+    # None in versions whose `pretrain` parses them.
+    args = sys.modules["megatron.training.global_vars"]._GLOBAL_ARGS
+    if (
+        getattr(args, "_is_global_batch_size_explicitly_specified", True)
+        or args.step_batch_size_schedule
+    ):
         return None
     default = args.global_batch_size
     given = StepSplit(args.micro_batch_size, 1, default // args.micro_batch_size)
@@ -43,8 +53,12 @@ def kept_batch(megatron: Any, plan: StepSplit | None) -> KeptBatch | None:
 
     counts = [plan.num_batches, *(size // args.micro_batch_size for size in _ramp_sizes(args))]
     if plan.num_batches % ranks == 0 and getattr(args, "eval_global_batch_size", None):
-        counts.append(args.eval_global_batch_size // (args.eval_micro_batch_size or args.micro_batch_size))
-    of_experts = mpu.get_expert_tensor_parallel_world_size() * mpu.get_expert_model_parallel_world_size()
+        counts.append(
+            args.eval_global_batch_size // (args.eval_micro_batch_size or args.micro_batch_size)
+        )
+    of_experts = (
+        mpu.get_expert_tensor_parallel_world_size() * mpu.get_expert_model_parallel_world_size()
+    )
     of_experts *= mpu.get_pipeline_model_parallel_world_size()
     sizes = (count * world_size // ranks for count in divisors(math.gcd(*counts)))
     fitting = {world_size, *(size for size in sizes if size % of_experts == 0)}
@@ -53,6 +67,11 @@ def kept_batch(megatron: Any, plan: StepSplit | None) -> KeptBatch | None:
 
 def _ramp_sizes(args: Any) -> list[int]:
     """Return numbers whose common divisors divide each batch size of a ramp-up."""
-    calculator = sys.modules["megatron.core.num_microbatches_calculator"]._GLOBAL_NUM_MICROBATCHES_CALCULATOR
+    calculator = sys.modules[
+        "megatron.core.num_microbatches_calculator"
+    ]._GLOBAL_NUM_MICROBATCHES_CALCULATOR
     start_and_increment = (getattr(args, "rampup_batch_size", None) or ())[:2]
-    return [*map(int, start_and_increment), *(size for _, size in getattr(calculator, "schedule", ()))]
+    return [
+        *map(int, start_and_increment),
+        *(size for _, size in getattr(calculator, "schedule", ())),
+    ]

@@ -1,7 +1,9 @@
-"""Follow Megatron-LM's own training loop, for `unbroken run --attach`. Megatron still writes its `iter_N` folders.
+"""Follow Megatron-LM's own training loop, for `unbroken run --attach`.
 
-The loop consists of functions of `megatron.training.training`, which is therefore the "trainer". Their names are stable and their
-parameters are not, so arguments are found by name.
+Megatron still writes its `iter_N` folders.
+
+The loop consists of functions of `megatron.training.training`, which is therefore the "trainer".
+Their names are stable and their parameters are not, so arguments are found by name.
 """
 
 from __future__ import annotations
@@ -34,18 +36,30 @@ from unbroken.training.session.safeguard import guarded
 from unbroken.worker.attach.trainings import has_run
 
 UNPROTECTED = (
-    "WARNING: unbroken cannot take snapshots of Megatron-LM with {feature}. The job gets restarts, health checks and failure reports. "
-    "Give it --save and --load, so that a restart resumes from Megatron's own checkpoints."
+    "WARNING: unbroken cannot take snapshots of Megatron-LM with {feature}. The job gets "
+    "restarts, health checks and failure reports. Give it --save and --load, so that a restart "
+    "resumes from Megatron's own checkpoints."
 )
 
 _LIBRARIES = frozenset(("apex", "megatron", "transformer_engine"))
-"""The engine and `ModuleState` describe their state. Their other attributes are caches and whole gradient buffers."""
+"""The engine and `ModuleState` describe their state.
 
-_LOGGED = {"learning_rate": "learning-rate", "grad_norm": "grad-norm", "loss_scale": "loss-scale", "params_norm": "params-norm"}
+Their other attributes are caches and whole gradient buffers.
+"""
+
+_LOGGED = {
+    "learning_rate": "learning-rate",
+    "grad_norm": "grad-norm",
+    "loss_scale": "loss-scale",
+    "params_norm": "params-norm",
+}
 
 
 class MegatronLoop(Adapter):
-    """Connects one call of `pretrain` to a run. Megatron builds its loaders after the restore, from the numbers of samples."""
+    """Connects one call of `pretrain` to a run.
+
+    Megatron builds its loaders after the restore, from the numbers of samples.
+    """
 
     package = "megatron-core"
     untested = (0, 22)
@@ -56,7 +70,10 @@ class MegatronLoop(Adapter):
     _has_tried = False
     _has_loaded = False
     _last_step: dict[str, Any] | None = None
-    """The counters before the last step and its result. With these, a restart passes through that iteration without computing."""
+    """The counters before the last step and its result.
+
+    With these, a restart passes through that iteration without computing.
+    """
     _repeated: dict[str, Any] | None = None
     _is_passing_through = False
     _functions: Mapping[str, Any] = {}
@@ -79,11 +96,15 @@ class MegatronLoop(Adapter):
         if hasattr(self.trainer, "normalize_callbacks"):
             self.wrap(self.trainer, normalize_callbacks=self._normalize_callbacks)
 
-    def pretrain(self, pretrain: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    def pretrain(
+        self, pretrain: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Any:
         """Call Megatron's `pretrain` with the script's arguments."""
         given = _bound(pretrain, args, kwargs).arguments
         self._functions = {name: value for name, value in given.items() if callable(value)}
-        self._plan = keep_default_batch(given.get("cfg_container"), ExistingRun(self.directory, self.run_options).planned_split)
+        self._plan = keep_default_batch(
+            given.get("cfg_container"), ExistingRun(self.directory, self.run_options).planned_split
+        )
         return pretrain(*args, **kwargs)
 
     def holds(self) -> Mapping[str, Any]:
@@ -93,19 +114,32 @@ class MegatronLoop(Adapter):
         hooks = (hook for event in sorted(manager.events) for hook in manager.list_callbacks(event))
         owners = (getattr(hook, "__self__", hook) for hook in hooks)
         distinct = {id(owner): owner for owner in owners}
-        return {**self._functions, **named_by_class(distinct.values()), "user_state": manager.user_state}
+        return {
+            **self._functions,
+            **named_by_class(distinct.values()),
+            "user_state": manager.user_state,
+        }
 
     def describe(self) -> TrainingSetup:
         megatron = self.trainer
         args = megatron.get_args()
         accumulation = megatron.get_num_microbatches()
         world_size = dist.get_world_size()
-        order = {"loader": "megatron", "sampler": args.dataloader_type or "single", "seq_length": args.seq_length}
+        order = {
+            "loader": "megatron",
+            "sampler": args.dataloader_type or "single",
+            "seq_length": args.seq_length,
+        }
         return TrainingSetup(
             model=self._chunks,
             optimizer=None,
             extras={EXTRAS_KEY: self._engine},
-            settings=order | {"batch": args.micro_batch_size, "accumulation": accumulation, "world_size": world_size},
+            settings=order
+            | {
+                "batch": args.micro_batch_size,
+                "accumulation": accumulation,
+                "world_size": world_size,
+            },
             batches_per_step=accumulation * world_size,
             data_name=job.data_name(args),
             max_steps=job.train_iters(megatron),
@@ -115,23 +149,31 @@ class MegatronLoop(Adapter):
             resplit=self._resplit,
             kept_batch=kept_batch(megatron, self._plan),
             engines={"": self._engine},
-            discovery=lambda: job.global_roots(megatron, self._assigned)._replace(libraries=_LIBRARIES),
+            discovery=lambda: job.global_roots(megatron, self._assigned)._replace(
+                libraries=_LIBRARIES
+            ),
         )
 
     def rank_state(self) -> dict[str, Any]:
-        return {"generators": job.read_generators(self.trainer), "modules": self._module_state.read()}
+        return {
+            "generators": job.read_generators(self.trainer),
+            "modules": self._module_state.read(),
+        }
 
     def load_rank_state(self, saved: Mapping[str, Any]) -> None:
         change = self.own_loop.split_change
-        if change is None or change.before["world_size"] == change.now["world_size"]:  # else this may be another rank's state
+        # Else this may be another rank's state.
+        if change is None or change.before["world_size"] == change.now["world_size"]:
             job.write_generators(self.trainer, saved["generators"])
             self._module_state.write(saved["modules"])
 
     def _resplit(self, saved: dict[str, Any], change: Any) -> int | None:
-        """The default sampler deals one sequence of samples, so any split continues at the first unused one."""
+        """The default sampler deals one sequence of samples, so any split continues at the first
+        unused one.
+        """
         return 0 if change.now["sampler"] == "single" else None
 
-    # -- opening ----------------------------------------------------------------------------------------------------------------
+    # -- opening -----------------------------------------------------------------------------------
 
     def _normalize_callbacks(self, *args: Any, **kwargs: Any) -> Any:
         manager = self.original["normalize_callbacks"](*args, **kwargs)
@@ -141,8 +183,12 @@ class MegatronLoop(Adapter):
         return manager
 
     def _load(self, chunks: Any, optimizer: Any, scheduler: Any, *args: Any, **kwargs: Any) -> Any:
-        """Restore the run instead, if there is one. That saves reading an older checkpoint at each restart."""
-        if not self.trainer.get_args().use_checkpoint_opt_param_scheduler:  # the schedule is known only after Megatron's load
+        """Restore the run instead, if there is one.
+
+        That saves reading an older checkpoint at each restart.
+        """
+        # The schedule is known only after Megatron's load.
+        if not self.trainer.get_args().use_checkpoint_opt_param_scheduler:
             self._try_to_open(chunks, optimizer, scheduler)
         if self.is_resumed:
             return self._first_counters()["iteration"], self._first_counters()[FLOPS]
@@ -162,7 +208,10 @@ class MegatronLoop(Adapter):
         return chunks, optimizer, scheduler
 
     def _first_counters(self) -> Mapping[str, Any]:
-        """Return where a resumed loop begins. To repeat an evaluation or a save, that is one iteration earlier."""
+        """Return where a resumed loop begins.
+
+        To repeat an evaluation or a save, that is one iteration earlier.
+        """
         if self.own_loop.resumes_early:
             return dict(self.own_loop.rank_state["pending"]["counters"])
         return self._engine.progress
@@ -174,29 +223,42 @@ class MegatronLoop(Adapter):
         self._chunks = list(chunks)
         feature = ""
         try:
-            self._engine, self._module_state = job.describe_state(self.trainer, self._chunks, optimizer, scheduler)
+            self._engine, self._module_state = job.describe_state(
+                self.trainer, self._chunks, optimizer, scheduler
+            )
         except Refused as error:
             feature = str(error)
-        except Exception as error:  # noqa: BLE001  another version, whose job would run without us (I23)
+        except Exception as error:  # noqa: BLE001
+            # Another version, whose job would run without us (I23).
             feature = f"these objects ({describe(error)})"
 
         # A feature may show on one pipeline stage only, and all ranks must open the run or none.
         world_size = dist.get_world_size()
         first = world_size - self._largest(world_size - dist.get_rank() if feature else 0)
         if first < world_size:
-            self._go_on_unprotected(feature or f"a feature of rank {first}", says_so=first == dist.get_rank())
+            self._go_on_unprotected(
+                feature or f"a feature of rank {first}", says_so=first == dist.get_rank()
+            )
             return
         self._engine.create_moments()
         self._read_counters()
-        ExistingRun(self.directory, self.run_options).go_back_to(lambda: of_megatron(self.trainer.get_args()))
+        ExistingRun(self.directory, self.run_options).go_back_to(
+            lambda: of_megatron(self.trainer.get_args())
+        )
         self.open()
 
     def _go_on_unprotected(self, feature: str, *, says_so: bool) -> None:
         self.abandon()
         if has_run(str(self.directory)):
-            raise Refused(f"{self.directory} holds a run, which Megatron-LM cannot resume with {feature}. Remove that, or use a new folder")
+            raise Refused(
+                f"{self.directory} holds a run, which Megatron-LM cannot resume with {feature}. "
+                "Remove that, or use a new folder"
+            )
         if configure(None, None, Options()).if_unprotected == "stop":
-            raise Refused(f"unbroken cannot take snapshots of Megatron-LM with {feature}. Remove that, or unset UNBROKEN_IF_UNPROTECTED")
+            raise Refused(
+                f"unbroken cannot take snapshots of Megatron-LM with {feature}. Remove that, or "
+                "unset UNBROKEN_IF_UNPROTECTED"
+            )
         if says_so:
             logger.warning(UNPROTECTED.format(feature=feature))
 
@@ -213,7 +275,7 @@ class MegatronLoop(Adapter):
         dist.all_reduce(values, dist.ReduceOp.MAX)
         return int(values.item())
 
-    # -- the loop ---------------------------------------------------------------------------------------------------------------
+    # -- the loop ----------------------------------------------------------------------------------
 
     def _train(self, *args: Any, **kwargs: Any) -> Any:
         train = self.original["train"]
@@ -231,13 +293,16 @@ class MegatronLoop(Adapter):
         return result
 
     def _start(self) -> None:
-        """Finish a resume, once the loaders have drawn their seeds and the callbacks have created their state."""
+        """Finish a resume, once the loaders have drawn their seeds and the callbacks have created
+        their state.
+        """
         self._repeated = self.resume_step()
         self._is_passing_through = self._repeated is not None
         self.start_epoch()
 
     def _trigger(self, event_name: str) -> None:
-        if self._is_passing_through and event_name in ("on_train_step_start", "on_train_step_end"):  # the restored state includes them
+        # The restored state includes them.
+        if self._is_passing_through and event_name in ("on_train_step_start", "on_train_step_end"):
             return
         self.original["trigger"](event_name)
         if event_name == "on_train_start" and not self.loop_phase.has_started:
@@ -282,14 +347,24 @@ class MegatronLoop(Adapter):
     def _keep_step(self, iteration: int) -> None:
         step = self._last_step
         self._last_step = None
-        if step is None or not job.evaluates_or_saves(self.trainer, iteration) or job.counts_warm_up(self.trainer):
+        if (
+            step is None
+            or not job.evaluates_or_saves(self.trainer, iteration)
+            or job.counts_warm_up(self.trainer)
+        ):
             return
         flops = self._engine.progress[FLOPS]
         self._engine.progress = job.read_progress(self.trainer, iteration, flops)
-        self.before_evaluation(counters=step["counters"] | {"iteration": iteration - 1, FLOPS: flops}, result=step["result"])
+        self.before_evaluation(
+            counters=step["counters"] | {"iteration": iteration - 1, FLOPS: flops},
+            result=step["result"],
+        )
 
     def _record_batches(self, count: int, losses: Mapping[str, Any]) -> None:
-        """Megatron has averaged the loss over the micro-batches and the replicas. Only the last pipeline stage knows it."""
+        """Megatron has averaged the loss over the micro-batches and the replicas.
+
+        Only the last pipeline stage knows it.
+        """
         loss = losses.get("lm loss", next(iter(losses.values()), None))
         for batch in self._batches.take(count):
             self.begin_batch(batch, self.trainer.get_args().micro_batch_size)
@@ -308,12 +383,17 @@ class MegatronLoop(Adapter):
 
         # Keywords stay keywords, because another library's wrapper may look for them.
         with Patch(given["optimizer"], step=lambda: (False, None, None)):
-            return train_step(*map(without_passes, args), **{name: without_passes(value) for name, value in kwargs.items()})
+            return train_step(
+                *map(without_passes, args),
+                **{name: without_passes(value) for name, value in kwargs.items()},
+            )
 
     def _training_log(self, *args: Any, **kwargs: Any) -> Any:
         training_log = self.original["training_log"]
         given = _bound(training_log, args, kwargs).arguments
-        metrics = {label: given[name] for name, label in _LOGGED.items() if given.get(name) is not None}
+        metrics = {
+            label: given[name] for name, label in _LOGGED.items() if given.get(name) is not None
+        }
         self.log({**given["loss_dict"], **metrics})
         self._keep_step(given["iteration"])
         return training_log(*args, **kwargs)
@@ -343,5 +423,7 @@ class MegatronLoop(Adapter):
         return bool(self._engine.progress["iteration"] >= job.train_iters(self.trainer))
 
 
-def _bound(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> inspect.BoundArguments:
+def _bound(
+    function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> inspect.BoundArguments:
     return inspect.signature(function).bind(*args, **kwargs)

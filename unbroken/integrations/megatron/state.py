@@ -1,4 +1,7 @@
-"""Where Megatron-LM keeps its state, in the versions that are supported. `megatron` is the module `megatron.training.training`."""
+"""Where Megatron-LM keeps its state, in the versions that are supported.
+
+`megatron` is the module `megatron.training.training`.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +25,13 @@ _DATA_OPTIONS = ("data_path", "train_data_path", "data_args_path", "per_split_da
 _MAX_NAME_CHARS = 200
 
 
-def describe_state(megatron: Any, chunks: Sequence[Any], optimizer: Any, scheduler: Any) -> tuple[MegatronEngine, ModuleState]:
-    """Return views of this rank's state. Raises Refused with the name of a feature that is not supported."""
+def describe_state(
+    megatron: Any, chunks: Sequence[Any], optimizer: Any, scheduler: Any
+) -> tuple[MegatronEngine, ModuleState]:
+    """Return views of this rank's state.
+
+    Raises Refused with the name of a feature that is not supported.
+    """
     args = megatron.get_args()
     if args.dataloader_type == "external":
         raise Refused("--dataloader-type external")
@@ -31,8 +39,13 @@ def describe_state(megatron: Any, chunks: Sequence[Any], optimizer: Any, schedul
         raise Refused("--perform-rl-step")
 
     mpu = megatron.mpu
-    metadata = {"singleton_local_shards": False, "dp_cp_group": mpu.get_data_parallel_group(with_context_parallel=True)}
-    described = [model.sharded_state_dict(metadata=metadata) for model in megatron.unwrap_model(list(chunks))]
+    metadata = {
+        "singleton_local_shards": False,
+        "dp_cp_group": mpu.get_data_parallel_group(with_context_parallel=True),
+    }
+    described = [
+        model.sharded_state_dict(metadata=metadata) for model in megatron.unwrap_model(list(chunks))
+    ]
     parallel = Parallel(
         tensor=mpu.get_tensor_model_parallel_world_size(),
         expert_tensor=mpu.get_expert_tensor_parallel_world_size(),
@@ -44,16 +57,27 @@ def describe_state(megatron: Any, chunks: Sequence[Any], optimizer: Any, schedul
 
 
 class ModuleState:
-    """What modules return from `get_extra_state`, such as the FP8 scales of Transformer Engine. Each rank keeps its own."""
+    """What modules return from `get_extra_state`, such as the FP8 scales of Transformer Engine.
+
+    Each rank keeps its own.
+    """
 
     def __init__(self, chunks: Sequence[nn.Module]) -> None:
         modules = nn.ModuleList(chunks).named_modules()
-        self._modules = {name: module for name, module in modules if type(module).get_extra_state is not nn.Module.get_extra_state}
+        self._modules = {
+            name: module
+            for name, module in modules
+            if type(module).get_extra_state is not nn.Module.get_extra_state
+        }
 
     def read(self) -> dict[str, Any]:
         """Return the states that are not empty."""
         states = {name: module.get_extra_state() for name, module in self._modules.items()}
-        return {name: state for name, state in states.items() if state is not None and not (torch.is_tensor(state) and not state.numel())}
+        return {
+            name: state
+            for name, state in states.items()
+            if state is not None and not (torch.is_tensor(state) and not state.numel())
+        }
 
     def write(self, saved: Mapping[str, Any]) -> None:
         """Restore what `read` returned."""
@@ -64,7 +88,10 @@ class ModuleState:
 def read_generators(megatron: Any) -> dict[str, torch.Tensor]:
     """Return the random states for dropout in tensor-parallel and expert layers."""
     states = megatron.tensor_parallel.get_cuda_rng_tracker().get_states()
-    return {name: state if torch.is_tensor(state) else state.get_state() for name, state in states.items()}
+    return {
+        name: state if torch.is_tensor(state) else state.get_state()
+        for name, state in states.items()
+    }
 
 
 def write_generators(megatron: Any, saved: Mapping[str, torch.Tensor]) -> None:
@@ -79,11 +106,18 @@ def write_generators(megatron: Any, saved: Mapping[str, torch.Tensor]) -> None:
     tracker.set_states(states)
 
 
-def read_progress(megatron: Any, iteration: int | None = None, flops: float | None = None) -> dict[str, Any]:
-    """Return the counters. Inside the loop, older versions have the iteration and the FLOPs only in local variables."""
+def read_progress(
+    megatron: Any, iteration: int | None = None, flops: float | None = None
+) -> dict[str, Any]:
+    """Return the counters.
+
+    Inside the loop, older versions have the iteration and the FLOPs only in local variables.
+    """
     counters = _counters(megatron)
     progress: dict[str, Any] = {name: int(getattr(counters, name, 0)) for name in SAMPLE_COUNTERS}
-    progress["iteration"] = int(getattr(counters, "iteration", 0) if iteration is None else iteration)
+    progress["iteration"] = int(
+        getattr(counters, "iteration", 0) if iteration is None else iteration
+    )
     progress[FLOPS] = float(getattr(counters, FLOPS, 0) if flops is None else flops)
     return progress
 
@@ -96,30 +130,49 @@ def write_progress(megatron: Any, progress: Mapping[str, Any]) -> None:
     if hasattr(counters, "resume_iteration"):
         counters.resume_iteration = progress["iteration"]
         counters.resume_num_floating_point_operations = progress[FLOPS]
-    megatron.update_num_microbatches(consumed_samples=progress["consumed_train_samples"], verbose=False)
+    megatron.update_num_microbatches(
+        consumed_samples=progress["consumed_train_samples"], verbose=False
+    )
 
 
 def global_roots(megatron: Any, assigned: Set[str]) -> Roots:
-    """Return `args`, where a script may keep state, without the attributes that Megatron has `assigned` or `write_progress` restores."""
+    """Return `args`, where a script may keep state, without the attributes that Megatron has
+    `assigned` or `write_progress` restores.
+    """
     args = megatron.get_args()
     theirs = assigned | read_progress(megatron).keys()
-    return Roots({"args": args}, shared={"args": theirs}, ignored_ids={id(_counters(megatron))} - {id(args)})
+    return Roots(
+        {"args": args}, shared={"args": theirs}, ignored_ids={id(_counters(megatron))} - {id(args)}
+    )
 
 
 def _counters(megatron: Any) -> Any:
-    return megatron.get_train_state() if hasattr(megatron, "get_train_state") else megatron.get_args()
+    return (
+        megatron.get_train_state() if hasattr(megatron, "get_train_state") else megatron.get_args()
+    )
 
 
 def train_iters(megatron: Any) -> int:
-    """Return the number of iterations, which Megatron computes if the job gives a number of samples."""
-    settings = megatron.get_run_config().train if hasattr(megatron, "get_run_config") else megatron.get_args()
+    """Return the number of iterations, which Megatron computes if the job gives a number of
+    samples.
+    """
+    settings = (
+        megatron.get_run_config().train
+        if hasattr(megatron, "get_run_config")
+        else megatron.get_args()
+    )
     return int(settings.train_iters or 0)
 
 
 def evaluates_or_saves(megatron: Any, iteration: int) -> bool:
-    """Return True if an evaluation or one of Megatron's own checkpoints is due after this iteration."""
+    """Return True if an evaluation or one of Megatron's own checkpoints is due after this
+    iteration.
+    """
     args = megatron.get_args()
-    intervals = [args.eval_interval if args.eval_iters else None, args.save_interval if args.save else None]
+    intervals = [
+        args.eval_interval if args.eval_iters else None,
+        args.save_interval if args.save else None,
+    ]
     return any(iteration % interval == 0 for interval in intervals if interval)
 
 
@@ -133,7 +186,9 @@ def counts_warm_up(megatron: Any) -> bool:
 def data_name(args: Any) -> str:
     """Return a short name for the training data. A blend can list thousands of files."""
     values = filter(None, (getattr(args, option, None) for option in _DATA_OPTIONS))
-    name = " ".join(" ".join(map(str, value)) if isinstance(value, list) else str(value) for value in values)
+    name = " ".join(
+        " ".join(map(str, value)) if isinstance(value, list) else str(value) for value in values
+    )
     if len(name) > _MAX_NAME_CHARS:
         return f"{name[:_MAX_NAME_CHARS]}... ({text_digest(name)[:8]})"
     return name
@@ -145,13 +200,20 @@ def origin(args: Any, *, is_loaded: bool) -> Origin | None:
         if newest := _newest_in(folder):
             newest = str(getattr(args, "ckpt_step", None) or newest)
             if newest.isdecimal():
-                return Origin(str(Path(folder, f"iter_{int(newest):07d}")), "megatron", int(newest), is_loaded)
+                return Origin(
+                    str(Path(folder, f"iter_{int(newest):07d}")), "megatron", int(newest), is_loaded
+                )
             return Origin(str(Path(folder, newest)), "megatron", 0, is_loaded)
     return None
 
 
-def save_if_missing(megatron: Any, progress: Mapping[str, Any], of_train: Mapping[str, Any]) -> None:
-    """Write Megatron's last checkpoint if a failure has interrupted that. Megatron takes a job without steps left for saved."""
+def save_if_missing(
+    megatron: Any, progress: Mapping[str, Any], of_train: Mapping[str, Any]
+) -> None:
+    """Write Megatron's last checkpoint if a failure has interrupted that.
+
+    Megatron takes a job without steps left for saved.
+    """
     folder = megatron.get_args().save
     if not folder or _newest_in(folder) == str(progress["iteration"]):
         return
@@ -174,7 +236,9 @@ def _newest_in(folder: str | None) -> str:
 
 
 class RecordedBatches:
-    """Keeps what the training iterators yield in a step, for the journal's digests. Many ranks have no iterator, or never read it.
+    """Keeps what the training iterators yield in a step, for the journal's digests.
+
+    Many ranks have no iterator, or never read it.
 
     Args:
         iterators: A `RerunDataIterator`, one for each virtual pipeline stage, or None.
@@ -201,12 +265,17 @@ class RecordedBatches:
 
     def take(self, count: int) -> list[list[Any]]:
         """Return what was fetched for each of a step's micro-batches."""
-        batches = [[batch for fetched in self._fetched for batch in fetched[number::count]] for number in range(count)]
+        batches = [
+            [batch for fetched in self._fetched for batch in fetched[number::count]]
+            for number in range(count)
+        ]
         self.forget()
         return batches
 
     def skip(self, count: int) -> list[Any]:
-        """Fetch the batches of a step that is left out, and return those of the first iterator that could be read."""
+        """Fetch the batches of a step that is left out, and return those of the first iterator that
+        could be read.
+        """
         for outer, _ in self._sources:
             for _ in range(count):
                 with contextlib.suppress(Exception):  # this error may be why the step is left out
@@ -223,8 +292,12 @@ class _Recording(Iterator[Any]):
 
     def __next__(self) -> Any:
         batch = next(self._source)
-        if isinstance(batch, dict):  # the script moves its entries to the device. The mask is large, and follows from the tokens.
-            self._fetched.append({name: value for name, value in batch.items() if name != "attention_mask"})
+        # The script moves its entries to the device. The mask is large, and follows from the
+        # tokens.
+        if isinstance(batch, dict):
+            self._fetched.append(
+                {name: value for name, value in batch.items() if name != "attention_mask"}
+            )
         else:
             self._fetched.append(batch)
         return batch

@@ -1,6 +1,7 @@
 """torchtitan: `loop` attaches to its training loop, and `checkpoints` stores its own checkpoints.
 
-The names of `checkpoints` are available here. It is imported on first use, because an attached job does not need it.
+The names of `checkpoints` are available here. It is imported on first use, because an attached job
+does not need it.
 """
 
 import importlib.util
@@ -13,6 +14,7 @@ __all__ = ["Checkpointer"]
 
 
 def __getattr__(name: str) -> Any:
-    if name.startswith("__") or importlib.util.find_spec(f"{__name__}.{name}"):  # Python asks before it imports a submodule
+    # Python asks before it imports a submodule.
+    if name.startswith("__") or importlib.util.find_spec(f"{__name__}.{name}"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(importlib.import_module(f"{__name__}.checkpoints"), name)

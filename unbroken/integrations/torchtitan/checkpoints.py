@@ -1,4 +1,6 @@
-"""A torchtitan checkpoint manager with atomic, verified checkpoints. It takes torchtitan's own options.
+"""A torchtitan checkpoint manager with atomic, verified checkpoints.
+
+It takes torchtitan's own options.
 
 config.checkpoint = Checkpointer.Config(enable=True, interval=100)
 """
@@ -28,7 +30,9 @@ UNTESTED = (0, 4)
 require("torchtitan", UNTESTED, extra="torchtitan")
 
 from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType, async_save, save  # noqa: E402
-from torchtitan.components.checkpointer import MODEL, AsyncMode  # noqa: E402  (not before its version is known to fit)
+
+# Not before its version is known to fit.
+from torchtitan.components.checkpointer import MODEL, AsyncMode  # noqa: E402
 from torchtitan.components.checkpointer import CheckpointManager as TorchtitanManager  # noqa: E402
 from torchtitan.tools import filesystem  # noqa: E402
 
@@ -36,13 +40,16 @@ __all__ = ["Checkpointer"]
 
 
 class Checkpointer(TorchtitanManager):  # type: ignore[misc]
-    """torchtitan's checkpoint manager with all steps in one folder. Keeps `keep_latest_k` checkpoints, or all if that is 0.
+    """torchtitan's checkpoint manager with all steps in one folder.
 
-    Without `load_step`, loads the newest intact checkpoint and warns about skipped ones. `initial_load_path` and the final Hugging Face
-    export use torchtitan's formats. Raises as `unbroken.integrations.dcp` does.
+    Keeps `keep_latest_k` checkpoints, or all if that is 0.
 
-    A job that has saved with torchtitan's own manager continues from its newest `step-N` folder. Those folders stay, and the new
-    checkpoints go into the subfolder `unbroken`.
+    Without `load_step`, loads the newest intact checkpoint and warns about skipped ones.
+    `initial_load_path` and the final Hugging Face export use torchtitan's formats. Raises as
+    `unbroken.integrations.dcp` does.
+
+    A job that has saved with torchtitan's own manager continues from its newest `step-N` folder.
+    Those folders stay, and the new checkpoints go into the subfolder `unbroken`.
 
     Attributes:
         run_folder: Where the checkpoints go.
@@ -50,18 +57,36 @@ class Checkpointer(TorchtitanManager):  # type: ignore[misc]
 
     @dataclass(kw_only=True, slots=True)
     class Config(TorchtitanManager.Config):  # type: ignore[misc]
-        """torchtitan's options. A subclass is needed because a Config builds the class that declares it."""
+        """torchtitan's options.
+
+        A subclass is needed because a Config builds the class that declares it.
+        """
 
         memory: bool = False
-        """Take memory snapshots, which the node agent writes in the background and a restart loads. Replaces `async_mode`."""
+        """Take memory snapshots, which the node agent writes in the background and a restart loads.
+
+        Replaces `async_mode`.
+        """
 
     def __init__(self, config: Any, **parts: Any) -> None:
         self._memory = config.memory
-        super().__init__(replace(config, async_mode="disabled") if config.memory else config, **parts)
+        super().__init__(
+            replace(config, async_mode="disabled") if config.memory else config, **parts
+        )
         self.run_folder: str = _run_folder(self.folder) if self.enable else ""
 
-    def dcp_save(self, state_dict: dict[str, Any], checkpoint_id: str, async_mode: AsyncMode, *args: Any, **options: Any) -> Any:
-        """Save a checkpoint from all ranks. In asynchronous mode, return a future that completes when it is durable."""
+    def dcp_save(
+        self,
+        state_dict: dict[str, Any],
+        checkpoint_id: str,
+        async_mode: AsyncMode,
+        *args: Any,
+        **options: Any,
+    ) -> Any:
+        """Save a checkpoint from all ranks.
+
+        In asynchronous mode, return a future that completes when it is durable.
+        """
         if options.get("to_hf"):
             return super().dcp_save(state_dict, checkpoint_id, async_mode, *args, **options)
         keep = self.keep_latest_k or KEEP_NEWEST
@@ -70,15 +95,26 @@ class Checkpointer(TorchtitanManager):  # type: ignore[misc]
         if self._memory and step is not None:
             dcp_memory.save(state_dict, self.run_folder, step=step, keep=keep, milestone=milestone)
             return None
-        checkpoint_id = self.run_folder if step is None else self._create_checkpoint_id(step, self.run_folder)
+        checkpoint_id = (
+            self.run_folder if step is None else self._create_checkpoint_id(step, self.run_folder)
+        )
         writer = StorageWriter(keep=keep, milestone=milestone)
         if async_mode == AsyncMode.DISABLED:
             save(state_dict, checkpoint_id=checkpoint_id, storage_writer=writer)
             return None
         pinned: dict[str, Any] = {}
         if async_mode == AsyncMode.ASYNC_WITH_PINNED_MEM:
-            pinned = {"async_checkpointer_type": AsyncCheckpointerType.PROCESS, "async_stager": self.stager}
-        return async_save(state_dict, checkpoint_id=checkpoint_id, storage_writer=writer, process_group=self.pg, **pinned)
+            pinned = {
+                "async_checkpointer_type": AsyncCheckpointerType.PROCESS,
+                "async_stager": self.stager,
+            }
+        return async_save(
+            state_dict,
+            checkpoint_id=checkpoint_id,
+            storage_writer=writer,
+            process_group=self.pg,
+            **pinned,
+        )
 
     def _save_last_step(self, curr_step: int) -> None:
         super()._save_last_step(curr_step)
@@ -94,17 +130,23 @@ class Checkpointer(TorchtitanManager):  # type: ignore[misc]
         wanted = None if step == -1 else step
         if not self._memory:
             load(states, storage_reader=StorageReader(self.run_folder, wanted))
-        elif dcp_memory.load(states, self.run_folder, wanted) is None:  # the only snapshot was corrupt
+        elif dcp_memory.load(states, self.run_folder, wanted) is None:
+            # The only snapshot was corrupt.
             return bool(super()._load(step))
         self.states[MODEL].load_state_dict(states)
         return True
 
     def _prefers_torchtitans(self, step: int, newest: int) -> bool:
-        """Return True if the requested step, or else a step after `newest`, is in one of torchtitan's own `step-N` folders."""
+        """Return True if the requested step, or else a step after `newest`, is in one of
+        torchtitan's own `step-N` folders.
+        """
         if self.run_folder == self.folder:
             return False
         wanted = self._find_load_step() if step == -1 else step
-        is_saved = filesystem.isfile(filesystem.join(self._create_checkpoint_id(wanted), ".metadata"))  # not a Hugging Face export
+        # Not a Hugging Face export.
+        is_saved = filesystem.isfile(
+            filesystem.join(self._create_checkpoint_id(wanted), ".metadata")
+        )
         return bool(is_saved) and (step != -1 or wanted > newest)
 
     def _purge_stale_checkpoints(self) -> None:

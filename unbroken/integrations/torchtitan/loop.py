@@ -1,4 +1,7 @@
-"""Follow torchtitan's own training loop, for `unbroken run --attach`. Its checkpoint manager still writes the `step-N` folders."""
+"""Follow torchtitan's own training loop, for `unbroken run --attach`.
+
+Its checkpoint manager still writes the `step-N` folders.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,10 @@ class _Step:
 
 
 class TitanLoop(Adapter):
-    """Connects one `Trainer.train()` call to a run. torchtitan's loaders save their own position."""
+    """Connects one `Trainer.train()` call to a run.
+
+    torchtitan's loaders save their own position.
+    """
 
     package = "torchtitan"
     untested = (0, 4)
@@ -66,24 +72,31 @@ class TitanLoop(Adapter):
         return {"trainer": self.trainer, "loss": self.trainer.loss_fn}
 
     def rank_state(self) -> dict[str, Any]:
-        if not self.is_open:  # the loader's state would change the random state that is being restored
+        # The loader's state would change the random state that is being restored.
+        if not self.is_open:
             return {}
         loader = self.trainer.dataloader
-        return {"tokens": self.trainer.ntokens_seen, "loader": _stateful_class(loader).state_dict(loader)}
+        return {
+            "tokens": self.trainer.ntokens_seen,
+            "loader": _stateful_class(loader).state_dict(loader),
+        }
 
     def load_rank_state(self, saved: Mapping[str, Any]) -> None:
         loader = self.trainer.dataloader
         self.trainer.ntokens_seen = saved["tokens"]
         _stateful_class(loader).load_state_dict(loader, saved["loader"])
-        # Asking for the state creates the iterator, which draws a seed. The first process drew it before its first snapshot.
+        # Asking for the state creates the iterator, which draws a seed. The first process drew it
+        # before its first snapshot.
         self.rank_state()
 
-    # -- in place of torchtitan's own -------------------------------------------------------------------------------------------
+    # -- in place of torchtitan's own --------------------------------------------------------------
 
     def _load(self, step: int = -1) -> bool:
         """Restore the run. Only a new run starts from what torchtitan would load."""
         self._requested_step = step
-        ExistingRun(self.directory, self.run_options).go_back_to(lambda: of_torchtitan(self.trainer.checkpointer, step))
+        ExistingRun(self.directory, self.run_options).go_back_to(
+            lambda: of_torchtitan(self.trainer.checkpointer, step)
+        )
         self.open()
         is_loaded = self.is_resumed or bool(self.original["load"](step=step))
         if self.resume_step() is not None:
@@ -106,7 +119,8 @@ class TitanLoop(Adapter):
             else:
                 result = self.original["train_step"](data_iterator, *args, **kwargs)
         except Exception as error:
-            if type(error).__name__ == "DataloaderExhaustedError":  # torchtitan ends the training without an error
+            # torchtitan ends the training without an error.
+            if type(error).__name__ == "DataloaderExhaustedError":
                 self.abandon()
             raise
         self.end_step()
@@ -116,7 +130,8 @@ class TitanLoop(Adapter):
     @guarded
     def _keep_step(self) -> None:
         trainer = self.trainer
-        if _validates(trainer) and trainer.parallel_dims.pp_enabled:  # a pipeline is set up by its first pass, which must train
+        # A pipeline is set up by its first pass, which must train.
+        if _validates(trainer) and trainer.parallel_dims.pp_enabled:
             return
         if _saves(trainer) or _validates(trainer):
             self.before_evaluation()
@@ -125,7 +140,9 @@ class TitanLoop(Adapter):
         dims = self.trainer.parallel_dims
         samples = sum(map(len, labels)) if dims.pp_enabled else len(labels)
         self.begin_batch([input_dict, labels], samples)
-        loss = self.original["forward_backward_step"](input_dict=input_dict, labels=labels, **kwargs)
+        loss = self.original["forward_backward_step"](
+            input_dict=input_dict, labels=labels, **kwargs
+        )
         if dims.pp_enabled and not self.trainer.pp_has_last_stage:
             self.end_batch()
         else:
@@ -136,14 +153,18 @@ class TitanLoop(Adapter):
     def _log(self, metrics: Mapping[str, Any], step: int) -> None:
         self.original["log"](metrics, step)
         dims = self.trainer.parallel_dims
-        if dims.pp_enabled and not self.trainer.pp_has_last_stage:  # such a rank logs a placeholder for the loss
+        # Such a rank logs a placeholder for the loss.
+        if dims.pp_enabled and not self.trainer.pp_has_last_stage:
             metrics = {name: value for name, value in metrics.items() if "loss" not in name}
         self.log(metrics)
 
 
 def _saves(trainer: Any) -> bool:
-    should_save = getattr(trainer.checkpointer, "_should_save", None)  # another kind of manager may lack it
-    return should_save is not None and bool(should_save(trainer.step, trainer.step == trainer.config.training.steps))
+    # Another kind of manager may lack it.
+    should_save = getattr(trainer.checkpointer, "_should_save", None)
+    return should_save is not None and bool(
+        should_save(trainer.step, trainer.step == trainer.config.training.steps)
+    )
 
 
 def _validates(trainer: Any) -> bool:
@@ -172,7 +193,10 @@ def _origin(manager: Any, step: int) -> Origin | None:
 
 
 def _fetches_per_step(trainer: Any) -> int:
-    return int(trainer.gradient_accumulation_steps * getattr(trainer, "num_pipeline_parallel_microbatches", 1))
+    return int(
+        trainer.gradient_accumulation_steps
+        * getattr(trainer, "num_pipeline_parallel_microbatches", 1)
+    )
 
 
 def _stages(trainer: Any) -> list[Any]:
@@ -183,12 +207,21 @@ def _stages(trainer: Any) -> list[Any]:
 
 
 def _stateful_class(loader: Any) -> Any:
-    """Return torchdata's class if the loader is built on it. torchtitan's own methods would pickle its state."""
-    return next((kind for kind in type(loader).__mro__ if kind.__name__ == "StatefulDataLoader"), type(loader))
+    """Return torchdata's class if the loader is built on it.
+
+    torchtitan's own methods would pickle its state.
+    """
+    return next(
+        (kind for kind in type(loader).__mro__ if kind.__name__ == "StatefulDataLoader"),
+        type(loader),
+    )
 
 
 def _settings(trainer: Any) -> dict[str, Any]:
-    """Return the settings that determine the samples of each step. torchtitan's loaders cannot be split anew."""
+    """Return the settings that determine the samples of each step.
+
+    torchtitan's loaders cannot be split anew.
+    """
     dims = trainer.parallel_dims
     training = trainer.config.training
     return {

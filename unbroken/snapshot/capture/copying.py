@@ -1,6 +1,7 @@
 """Decide which pieces a rank stages, and copy them into a slot.
 
-Ranks of a node that hold the same tensors each copy a share. Every rank fingerprints all its tensors, so diverged replicas are detected.
+Ranks of a node that hold the same tensors each copy a share. Every rank fingerprints all its
+tensors, so diverged replicas are detected.
 
 A slot is hashed with XXH3 during the copy, while its bytes are in the cache. A committed snapshot
 whose checksums match has the committed root, so its restore needs no BLAKE3.
@@ -39,7 +40,9 @@ _WRITTEN_BY_OPTIMIZER = ("parameter", "optimizer_state")
 
 
 class Replicas(NamedTuple):
-    """The ranks of this node, including this one, that hold the same `whole` tensors and the same `shards`."""
+    """The ranks of this node, including this one, that hold the same `whole` tensors and the same
+    `shards`.
+    """
 
     whole: tuple[int, ...]
     shards: tuple[int, ...]
@@ -52,18 +55,27 @@ class Replicas(NamedTuple):
 
 
 def layout_of(items: Sequence[Item]) -> tuple[str, str]:
-    """Return digests of the names of a rank's logical pieces, and of the positions of its shards."""
+    """Return digests of the names of a rank's logical pieces, and of the positions of
+    its shards.
+    """
     pieces = [item.piece for item in items if item.piece.scope == "logical" and not item.is_partial]
     boxes = (f"{piece.pointer}{piece.offsets}{piece.shape}" for piece in pieces if piece.offsets)
     return text_digest(*sorted(piece.pointer for piece in pieces)), text_digest(*sorted(boxes))
 
 
 def left_to_others(items: Sequence[Item], rank: int, replicas: Replicas) -> set[Piece]:
-    """Return the pieces that other ranks stage. All replicas compute the same assignment without communication.
+    """Return the pieces that other ranks stage.
 
-    The largest piece goes first, to the rank with the fewest bytes. Frozen tensors are assigned separately, so they keep their rank.
+    All replicas compute the same assignment without communication.
+
+    The largest piece goes first, to the rank with the fewest bytes. Frozen tensors are assigned
+    separately, so they keep their rank.
     """
-    shared = [item for item in items if item.nbytes >= LARGE_BYTES and item.piece.scope == "logical" and not item.is_partial]
+    shared = [
+        item
+        for item in items
+        if item.nbytes >= LARGE_BYTES and item.piece.scope == "logical" and not item.is_partial
+    ]
     loads: dict[tuple[bool, bool], dict[int, int]] = defaultdict(lambda: defaultdict(int))
     others = set()
     for item in sorted(shared, key=lambda item: (-item.nbytes, item.piece.pointer)):
@@ -91,26 +103,50 @@ def plan_slot(
     stage: int = 0,
     elsewhere: Collection[Piece] = (),
 ) -> SlotIndex:
-    """Lay out a slot. The pieces in `elsewhere` are listed but take no space. Reads no tensor data."""
+    """Lay out a slot.
+
+    The pieces in `elsewhere` are listed but take no space. Reads no tensor data.
+    """
     *starts, _ = places([0 if item.piece in elsewhere else item.nbytes for item in items])
     pieces = tuple(
-        Placed(piece=item.piece, offset=start, size_bytes=item.nbytes, is_stored=item.piece not in elsewhere)
+        Placed(
+            piece=item.piece,
+            offset=start,
+            size_bytes=item.nbytes,
+            is_stored=item.piece not in elsewhere,
+        )
         for item, start in zip(items, starts, strict=True)
     )
-    return SlotIndex(generation=generation, step=step, rank=rank, world_size=world_size, milestone=milestone, pieces=pieces, stage=stage)
+    return SlotIndex(
+        generation=generation,
+        step=step,
+        rank=rank,
+        world_size=world_size,
+        milestone=milestone,
+        pieces=pieces,
+        stage=stage,
+    )
 
 
 class SlotLayout:
-    """Where a rank's pieces go. It lasts until a piece appears, goes, or changes its shape, dtype, size or role.
+    """Where a rank's pieces go.
+
+    It lasts until a piece appears, goes, or changes its shape, dtype, size or role.
 
     Attributes:
         frozen: The positions among the items of the frozen tensors that this rank stages.
     """
 
-    def __init__(self, items: Sequence[Item], rank: int, world_size: int, replicas: Replicas) -> None:
+    def __init__(
+        self, items: Sequence[Item], rank: int, world_size: int, replicas: Replicas
+    ) -> None:
         self._structure = _structure_of(items), replicas
         self._others = left_to_others(items, rank, replicas)
-        self.frozen = [number for number, item in enumerate(items) if is_frozen(item) and item.piece not in self._others]
+        self.frozen = [
+            number
+            for number, item in enumerate(items)
+            if is_frozen(item) and item.piece not in self._others
+        ]
         stage = world_size + rank if any(item.is_partial for item in items) else replicas.whole[0]
         self._plan = partial(plan_slot, rank=rank, world_size=world_size, stage=stage)
         self._placed: tuple[set[Piece], SlotIndex, int] | None = None
@@ -120,7 +156,10 @@ class SlotLayout:
         return (_structure_of(items), replicas) == self._structure
 
     def place(self, items: Sequence[Item], staged: Set[Piece]) -> tuple[SlotIndex, int]:
-        """Return the index and the size of a slot. The pieces in `staged` are in the slot of frozen tensors."""
+        """Return the index and the size of a slot.
+
+        The pieces in `staged` are in the slot of frozen tensors.
+        """
         if self._placed is None or self._placed[0] != staged:
             index = self._plan(items, elsewhere=self._others | staged)
             self._placed = set(staged), index, slot_bytes(index)
@@ -128,16 +167,23 @@ class SlotLayout:
 
 
 def _structure_of(items: Sequence[Item]) -> tuple[list[Piece], list[int], list[bool]]:
-    return [item.piece for item in items], [item.nbytes for item in items], [item.is_partial for item in items]
+    return (
+        [item.piece for item in items],
+        [item.nbytes for item in items],
+        [item.is_partial for item in items],
+    )
 
 
 class Capture:
-    """Copies and hashes items. Host memory is read in the constructor. Work on accelerators is completed by `finish`.
+    """Copies and hashes items.
+
+    Host memory is read in the constructor. Work on accelerators is completed by `finish`.
 
     Args:
         items: What to read.
         targets: Where to copy each piece. Those without a target are only fingerprinted.
-        overlap: Leave the parameters and optimizer state on accelerators to `finish`, which may run in another thread.
+        overlap: Leave the parameters and optimizer state on accelerators to `finish`, which may run
+            in another thread.
         copied: Called by `finish` once the tensors may be modified again.
     """
 
@@ -176,16 +222,30 @@ class Capture:
             if is_large:
                 device.fingerprint(piece, item.data)
             if piece in targets:
-                device.copy(piece, item.data, targets[piece], later=overlap and is_large and piece.kind in _WRITTEN_BY_OPTIMIZER)
+                device.copy(
+                    piece,
+                    item.data,
+                    targets[piece],
+                    later=overlap and is_large and piece.kind in _WRITTEN_BY_OPTIMIZER,
+                )
         for device in self._devices.values():
             device.submit()
-        self._checksums |= _in_threads(lambda item: _copy_and_hash(view(item), targets.get(item.piece)), in_blocks)
+        self._checksums |= _in_threads(
+            lambda item: _copy_and_hash(view(item), targets.get(item.piece)), in_blocks
+        )
 
     def wait(self) -> dict[Piece, bytes]:
-        """Wait for the accelerators, and return the fingerprints. Raises ChangedDuringCopy if an overlapped copy is inconsistent."""
+        """Wait for the accelerators, and return the fingerprints.
+
+        Raises ChangedDuringCopy if an overlapped copy is inconsistent.
+        """
         if self._on_device is None:
             try:
-                self._on_device = {piece: found for device in self._devices.values() for piece, found in device.finish().items()}
+                self._on_device = {
+                    piece: found
+                    for device in self._devices.values()
+                    for piece, found in device.finish().items()
+                }
             finally:
                 self._copied()
         if self._devices:  # their small tensors have no fingerprint of their own
@@ -198,20 +258,33 @@ class Capture:
         self.wait()
         checksums, on_device = self._checksums, self._on_device or {}
         if self._devices:
-            checksums |= {piece: checksum(data) for piece, data in self._targets.items() if piece not in checksums}
+            checksums |= {
+                piece: checksum(data)
+                for piece, data in self._targets.items()
+                if piece not in checksums
+            }
         hashes = {piece: Hashes(found, found) for piece, found in checksums.items()}
-        return hashes | {piece: Hashes(checksums.get(piece, b""), found) for piece, found in on_device.items()}
+        return hashes | {
+            piece: Hashes(checksums.get(piece, b""), found) for piece, found in on_device.items()
+        }
 
 
 def fingerprints(items: Sequence[Item]) -> dict[Piece, bytes]:
-    """Return the fingerprints of live items. Large tensors are read where they are, without a copy."""
+    """Return the fingerprints of live items.
+
+    Large tensors are read where they are, without a copy.
+    """
     return Capture(items, {}).wait()
 
 
 def begin_slot(slot: Slot, index: SlotIndex, depends_on: int = 0) -> dict[Piece, memoryview]:
     """Mark the slot WRITING and return the memory of each piece that it stores."""
     data = slot.begin(index, depends_on)
-    return {placed.piece: data[placed.offset : placed.offset + placed.size_bytes] for placed in index.pieces if placed.is_stored}
+    return {
+        placed.piece: data[placed.offset : placed.offset + placed.size_bytes]
+        for placed in index.pieces
+        if placed.is_stored
+    }
 
 
 def finish_slot(slot: Slot, index: SlotIndex, hashes: Mapping[Piece, Hashes]) -> None:
@@ -220,7 +293,9 @@ def finish_slot(slot: Slot, index: SlotIndex, hashes: Mapping[Piece, Hashes]) ->
     slot.finish([hashes[placed.piece] for placed in index.pieces])
 
 
-def seal_slot(slot: Slot, index: SlotIndex, checksums: Mapping[Piece, bytes], found: Mapping[Piece, bytes]) -> None:
+def seal_slot(
+    slot: Slot, index: SlotIndex, checksums: Mapping[Piece, bytes], found: Mapping[Piece, bytes]
+) -> None:
     """Like `finish_slot`, given the checksums and the fingerprints."""
     failpoint("capture.copied")
     # The garbage collector stops tracking a plain tuple of bytes, but not a named one.
@@ -229,11 +304,20 @@ def seal_slot(slot: Slot, index: SlotIndex, checksums: Mapping[Piece, bytes], fo
 
 
 def write_slot(
-    slot: Slot, index: SlotIndex, items: Sequence[Item], known: Mapping[Piece, Hashes] | None = None, depends_on: int = 0
+    slot: Slot,
+    index: SlotIndex,
+    items: Sequence[Item],
+    known: Mapping[Piece, Hashes] | None = None,
+    depends_on: int = 0,
 ) -> dict[Piece, Hashes]:
-    """Fill a slot and mark it READY, from any thread. Returns all hashes. The pieces in `known` are in other slots, and are not read."""
+    """Fill a slot and mark it READY, from any thread.
+
+    Returns all hashes. The pieces in `known` are in other slots, and are not read.
+    """
     hashes = dict(known or {})
-    hashes |= Capture([item for item in items if item.piece not in hashes], begin_slot(slot, index, depends_on)).finish()
+    hashes |= Capture(
+        [item for item in items if item.piece not in hashes], begin_slot(slot, index, depends_on)
+    ).finish()
     finish_slot(slot, index, hashes)
     return hashes
 
@@ -260,8 +344,11 @@ def _copy_and_hash(source: memoryview, target: memoryview | None) -> bytes:
 
 def _in_threads(read: Callable[[Item], bytes], items: Sequence[Item]) -> dict[Piece, bytes]:
     """Apply `read` to all items, with as many threads as torch would use."""
-    threads = min(torch.get_num_threads(), _MAX_THREADS, sum(item.nbytes for item in items) // _THREAD_BYTES)
-    if threads < 2 or not threading.main_thread().is_alive():  # a pool takes no work in an exit handler
+    threads = min(
+        torch.get_num_threads(), _MAX_THREADS, sum(item.nbytes for item in items) // _THREAD_BYTES
+    )
+    # A pool takes no work in an exit handler.
+    if threads < 2 or not threading.main_thread().is_alive():
         return {item.piece: read(item) for item in items}
     with ThreadPoolExecutor(threads, "unbroken-capture") as pool:
         return {item.piece: value for item, value in zip(items, pool.map(read, items), strict=True)}

@@ -1,7 +1,8 @@
 """Fingerprint tensors on an accelerator, and copy them to pinned host memory.
 
-A fingerprint needs no transfer of the tensor. Each row of 64 KiB is multiplied by fixed random keys and summed modulo 2**64, which gives
-the same result in any order. A changed row keeps its sum with a probability of at most 2**-32, and never if only one word has changed.
+A fingerprint needs no transfer of the tensor. Each row of 64 KiB is multiplied by fixed random keys
+and summed modulo 2**64, which gives the same result in any order. A changed row keeps its sum with
+a probability of at most 2**-32, and never if only one word has changed.
 """
 
 from __future__ import annotations
@@ -29,10 +30,15 @@ from unbroken.snapshot.slots import checksum
 
 BLOCK_BYTES = 8 << 20
 WORK_BLOCKS = 5
-"""Temporary device memory, in blocks: the 64-bit products of one block on each of two streams, and one copy."""
+"""Temporary device memory, in blocks: the 64-bit products of one block on each of two streams, and
+one copy.
+"""
 
 PIN_BYTES = 128 << 20
-"""Memory is pinned in chunks that end at multiples of this address. The driver holds a lock meanwhile, which stalls other CUDA calls."""
+"""Memory is pinned in chunks that end at multiples of this address.
+
+The driver holds a lock meanwhile, which stalls other CUDA calls.
+"""
 
 DeviceOutOfMemory = torch.OutOfMemoryError
 
@@ -52,7 +58,10 @@ class PinningFailed(RuntimeError):
 
 
 def pin(memory: memoryview, device: torch.device) -> Callable[[], object] | None:
-    """Page-lock host memory. Returns the call that undoes it, to be made before unmapping, or None if the device has no way to pin it.
+    """Page-lock host memory.
+
+    Returns the call that undoes it, to be made before unmapping, or None if the device has no way
+    to pin it.
 
     Raises:
         PinningFailed: With the driver's error code.
@@ -64,7 +73,8 @@ def pin(memory: memoryview, device: torch.device) -> Callable[[], object] | None
     with contextlib.ExitStack() as pinned:
         for start, end in _chunks(address, len(memory)):
             if code := int(runtime.cudaHostRegister(address + start, end - start, _PORTABLE)):
-                with contextlib.suppress(RuntimeError):  # this thread's next kernel launch reports and clears the error
+                # This thread's next kernel launch reports and clears the error.
+                with contextlib.suppress(RuntimeError):
                     torch.ones(1, device=device)
                 raise PinningFailed(f"cudaHostRegister returned error {code}")
             pinned.callback(runtime.cudaHostUnregister, address + start)
@@ -72,7 +82,10 @@ def pin(memory: memoryview, device: torch.device) -> Callable[[], object] | None
 
 
 def copy_to_host(source: torch.Tensor, target: memoryview, *, non_blocking: bool = False) -> None:
-    """Copy bytes from a device to memory that `pin` may have pinned. CUDA refuses a copy that spans two pinned chunks."""
+    """Copy bytes from a device to memory that `pin` may have pinned.
+
+    CUDA refuses a copy that spans two pinned chunks.
+    """
     host = torch.frombuffer(target, dtype=torch.uint8)
     if len(source) != len(host):
         raise ValueError("a tensor was resized before it was copied")
@@ -85,18 +98,24 @@ def _chunks(address: int, size_bytes: int) -> Iterable[tuple[int, int]]:
 
 
 def work_bytes(sizes: Sequence[int]) -> int:
-    """Return the most device memory that snapshots of tensors of these sizes take at once: blocks, keys and two sets of row sums."""
+    """Return the most device memory that snapshots of tensors of these sizes take at once: blocks,
+    keys and two sets of row sums.
+    """
     sums_bytes = sum(size // (ROW_WORDS // 2) + 2 * _ALLOCATION_BYTES for size in sizes)
     return WORK_BLOCKS * min(max(sizes), BLOCK_BYTES) + 8 * ROW_WORDS + 2 * sums_bytes
 
 
 def enter_side_thread(device: torch.device) -> None:
     """Prepare a new thread for work on `device` while the script uses it too."""
-    torch.accelerator.set_device_index(device.index)  # or leaving a stream would create a context on device 0
+    # Or leaving a stream would create a context on device 0.
+    torch.accelerator.set_device_index(device.index)
     if device.type == "cuda" and torch.version.hip is None:
-        # While a script captures a CUDA graph, calls such as cudaHostRegister in any other thread fail the capture, unless it opts out.
+        # While a script captures a CUDA graph, calls such as cudaHostRegister in any other thread
+        # fail the capture, unless it opts out.
         with contextlib.suppress(OSError):
-            ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED)))
+            ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(
+                ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED))
+            )
 
 
 def follow_training(device: torch.device | None) -> None:
@@ -116,7 +135,10 @@ def beside_training(device: torch.device | None) -> Iterator[None]:
 
 
 class DeviceCopy:
-    """One snapshot's work on one device. Call `fingerprint` and `copy`, then `submit`, then `finish` from any thread."""
+    """One snapshot's work on one device.
+
+    Call `fingerprint` and `copy`, then `submit`, then `finish` from any thread.
+    """
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
@@ -129,14 +151,21 @@ class DeviceCopy:
         self._sums[piece] = [sums for block in _blocks(tensor) for sums in _row_sums(block)]
 
     def copy(self, piece: Piece, tensor: torch.Tensor, target: memoryview, *, later: bool) -> None:
-        """Have `submit` queue the copy on the current stream, or leave it to `finish`. A later copy needs a fingerprint."""
+        """Have `submit` queue the copy on the current stream, or leave it to `finish`.
+
+        A later copy needs a fingerprint.
+        """
         if later:
-            self._later.append((piece, tensor.detach(), target))  # the reference keeps the allocator from reusing the memory
+            # The reference keeps the allocator from reusing the memory.
+            self._later.append((piece, tensor.detach(), target))
         else:
             self._now.append((piece, tensor, target))
 
     def submit(self) -> None:
-        """Queue the copies, after all kernels. With one hardware queue, a kernel that waits for a copy would hold up those of training."""
+        """Queue the copies, after all kernels.
+
+        With one hardware queue, a kernel that waits for a copy would hold up those of training.
+        """
         for _, tensor, target in self._now:
             start = 0
             for block in [flat_bytes(tensor)] if _is_dense(tensor) else _blocks(tensor):
@@ -145,36 +174,54 @@ class DeviceCopy:
         follow_training(self._device)
 
     def finish(self) -> dict[Piece, bytes]:
-        """Make the remaining copies on the side stream, wait for all work, and return the fingerprints.
+        """Make the remaining copies on the side stream, wait for all work, and return the
+        fingerprints.
 
         Raises:
-            ChangedDuringCopy: What was copied does not have the fingerprint that was taken at the boundary.
+            ChangedDuringCopy: What was copied does not have the fingerprint that was taken at the
+                boundary.
         """
         stream = _side_stream(self._device)
         with _stream_lock, on_stream(stream):
             try:
-                sums = {piece: _copy_with_sums(tensor, target) for piece, tensor, target in self._later}
+                sums = {
+                    piece: _copy_with_sums(tensor, target) for piece, tensor, target in self._later
+                }
             finally:
                 stream.synchronize()
             expected, copied = _read_sums(self._sums), _read_sums(sums)
-        changed = [piece for piece, found in copied.items() if not np.array_equal(found, expected[piece])]
-        changed += [piece for piece, _, target in self._now if piece in expected and not _has_sums(target, expected[piece])]
+        changed = [
+            piece for piece, found in copied.items() if not np.array_equal(found, expected[piece])
+        ]
+        changed += [
+            piece
+            for piece, _, target in self._now
+            if piece in expected and not _has_sums(target, expected[piece])
+        ]
         self._now.clear()
         self._later.clear()
         if changed:
-            raise ChangedDuringCopy(f"{changed[0].pointer} was modified outside optimizer.step() while it was being copied")
+            raise ChangedDuringCopy(
+                f"{changed[0].pointer} was modified outside optimizer.step() while it was being "
+                "copied"
+            )
         return {piece: checksum(values.data) for piece, values in expected.items()}
 
 
 class BackgroundCopy:
-    """Finishes a capture in a thread. Every `optimizer.step()` of the process waits until `copied` is set.
+    """Finishes a capture in a thread.
+
+    Every `optimizer.step()` of the process waits until `copied` is set.
 
     Attributes:
-        delay_s: The time that the copy has taken from training: its work on the device, and the optimizer's wait.
+        delay_s: The time that the copy has taken from training: its work on the device, and the
+            optimizer's wait.
         cpu_s: The CPU time of its thread, most of it for hashing.
     """
 
-    def __init__(self, step: int, device: torch.device, finish: Callable[[], None], copied: threading.Event) -> None:
+    def __init__(
+        self, step: int, device: torch.device, finish: Callable[[], None], copied: threading.Event
+    ) -> None:
         self.step = step
         self.copied = copied
         self.delay_s = self.cpu_s = 0.0
@@ -184,7 +231,8 @@ class BackgroundCopy:
         def run() -> None:
             try:
                 enter_side_thread(device)
-                # The side stream first waits for the fingerprints on the training stream. It then computes as many itself.
+                # The side stream first waits for the fingerprints on the training stream. It then
+                # computes as many itself.
                 with _stream_lock:
                     _side_stream(device).synchronize()
                 self.delay_s += 2 * (time.monotonic() - began_s)
@@ -202,7 +250,10 @@ class BackgroundCopy:
 
 @functools.cache
 def _pending_copies() -> list[BackgroundCopy]:
-    """Return the copies that the next optimizer step waits for. The hook stays, so that a compiled step is not compiled again."""
+    """Return the copies that the next optimizer step waits for.
+
+    The hook stays, so that a compiled step is not compiled again.
+    """
     pending: list[BackgroundCopy] = []
 
     def wait(*_: object) -> None:
@@ -238,7 +289,10 @@ def _is_dense(tensor: torch.Tensor) -> bool:
 
 
 def _blocks(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
-    """Yield a tensor's logical bytes in blocks of whole rows. Those that must be rearranged or aligned first are smaller."""
+    """Yield a tensor's logical bytes in blocks of whole rows.
+
+    Those that must be rearranged or aligned first are smaller.
+    """
     if _is_dense(tensor):
         flat = flat_bytes(tensor)
         is_aligned = not (flat.storage_offset() % 4 or len(flat) % 4)
@@ -246,13 +300,18 @@ def _blocks(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
         return
     num_elements = BLOCK_BYTES // 2 // tensor.itemsize
     for start in range(0, tensor.numel(), num_elements):
-        block = torch.empty(min(num_elements, tensor.numel() - start), dtype=tensor.dtype, device=tensor.device)
+        block = torch.empty(
+            min(num_elements, tensor.numel() - start), dtype=tensor.dtype, device=tensor.device
+        )
         _read_elements(tensor.detach(), start, block)
         yield block.view(torch.uint8)
 
 
 def host_range(tensor: torch.Tensor, start: int, end: int) -> torch.Tensor:
-    """Return a range of a tensor's logical bytes in host memory. It takes at most one block on a device."""
+    """Return a range of a tensor's logical bytes in host memory.
+
+    It takes at most one block on a device.
+    """
     if tensor.is_cpu or _is_dense(tensor):
         return flat_bytes(tensor)[start:end].cpu()
     first = start // tensor.itemsize
@@ -265,7 +324,9 @@ def host_range(tensor: torch.Tensor, start: int, end: int) -> torch.Tensor:
 
 
 def _read_elements(tensor: torch.Tensor, start: int, out: torch.Tensor) -> None:
-    """Fill a vector with a tensor's elements from the logical position `start`, without a temporary."""
+    """Fill a vector with a tensor's elements from the logical position `start`, without a
+    temporary.
+    """
     rows = tensor if tensor.dim() else tensor[None]
     width = rows[0].numel()
     while len(out):
@@ -314,7 +375,8 @@ def _read_sums(sums: Mapping[Piece, list[torch.Tensor]]) -> dict[Piece, NDArray[
 def _has_sums(copy: memoryview, sums: NDArray[np.int64]) -> bool:
     """Check one row of each block of a copy, counted from its end.
 
-    A copy runs some time after its fingerprint. This finds weights that the script has swapped in between, and swapped back since.
+    A copy runs some time after its fingerprint. This finds weights that the script has swapped in
+    between, and swapped back since.
     """
     words = np.frombuffer(copy if len(copy) >= 4 * ROW_WORDS else bytes(copy) + bytes(3), np.uint8)
     width = min(len(words) // 4, ROW_WORDS)

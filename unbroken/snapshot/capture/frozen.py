@@ -1,7 +1,8 @@
 """Stage frozen tensors once, in a slot that later snapshots refer to.
 
-`requires_grad=False` does not make a tensor constant, and writes through `.data` leave no trace. So the tensors are fingerprinted at every
-snapshot, and one that has changed goes into the snapshot itself.
+`requires_grad=False` does not make a tensor constant, and writes through `.data` leave no trace. So
+the tensors are fingerprinted at every snapshot, and one that has changed goes into the snapshot
+itself.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ MAX_STALE = 1 / 32
 
 
 class FrozenSlot:
-    """One rank's write-once slot. `request(size_bytes, num)` gets a new one from the agent or, with `num` 0, the existing one."""
+    """One rank's write-once slot.
+
+    `request(size_bytes, num)` gets a new one from the agent or, with `num` 0, the existing one.
+    """
 
     def __init__(self, rank: int, request: Callable[[int, int], list[Slot]]) -> None:
         self._rank = rank
@@ -39,27 +43,51 @@ class FrozenSlot:
         self._slot = self._slot or next(iter(self._request(0, 0)), None)
 
     def stage(self, items: Sequence[Item]) -> dict[Piece, Hashes]:
-        """Given this rank's share of the frozen tensors, return those whose current value is in the slot."""
+        """Given this rank's share of the frozen tensors, return those whose current value is in the
+        slot.
+        """
         self.open()
         stored = self._stored()
         if stored is None:
             return self._write(items)
-        live = fingerprints([item for item in items if item.piece in stored or self._is_expected(item.piece)])
+        live = fingerprints(
+            [item for item in items if item.piece in stored or self._is_expected(item.piece)]
+        )
         if (same := self.unchanged(live)) is not None:
             return same
         # A tensor that has changed once is likely to change again, so it stays out of the new slot.
-        changed = {piece for piece in live if piece in stored and live[piece] != stored[piece][1].fingerprint}
+        changed = {
+            piece
+            for piece in live
+            if piece in stored and live[piece] != stored[piece][1].fingerprint
+        }
         self._changed |= {piece for piece in changed if piece.kind == CONSTANT}
-        return self._write([item for item in items if item.piece not in changed and item.piece not in self._changed])
+        return self._write(
+            [
+                item
+                for item in items
+                if item.piece not in changed and item.piece not in self._changed
+            ]
+        )
 
     def unchanged(self, live: Mapping[Piece, bytes]) -> dict[Piece, Hashes] | None:
-        """Return the pieces that the slot holds with these fingerprints, or None if `stage` would have to write a new slot."""
+        """Return the pieces that the slot holds with these fingerprints, or None if `stage` would
+        have to write a new slot.
+        """
         stored = self._stored()
         if stored is None or self._slot is None:
             return None
-        same = {piece: hashes for piece, (_, hashes) in stored.items() if live.get(piece) == hashes.fingerprint}
-        stale_bytes = sum(size_bytes for piece, (size_bytes, _) in stored.items() if piece not in same)
-        stale_bytes += sum(_size_of(piece) for piece in live if piece not in stored and self._is_expected(piece))
+        same = {
+            piece: hashes
+            for piece, (_, hashes) in stored.items()
+            if live.get(piece) == hashes.fingerprint
+        }
+        stale_bytes = sum(
+            size_bytes for piece, (size_bytes, _) in stored.items() if piece not in same
+        )
+        stale_bytes += sum(
+            _size_of(piece) for piece in live if piece not in stored and self._is_expected(piece)
+        )
         return same if stale_bytes <= MAX_STALE * self._slot.size_bytes else None
 
     def close(self) -> None:
@@ -80,7 +108,10 @@ class FrozenSlot:
             index = self._slot.index()
         except Damaged:  # its writer was killed, or a reader found it corrupt
             return None
-        return {placed.piece: (placed.size_bytes, hashes) for placed, hashes in zip(index.pieces, self._slot.hashes(index), strict=True)}
+        return {
+            placed.piece: (placed.size_bytes, hashes)
+            for placed, hashes in zip(index.pieces, self._slot.hashes(index), strict=True)
+        }
 
     def _write(self, items: Sequence[Item]) -> dict[Piece, Hashes]:
         self.close()

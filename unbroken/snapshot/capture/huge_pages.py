@@ -1,7 +1,10 @@
-"""Move a memory file into huge pages. The kernel works on each page of a `pwrite` separately, so a copy then takes 40 % less time.
+"""Move a memory file into huge pages.
 
-Most systems give shared memory no huge pages unless a process asks for them in this way, which needs Linux 6.1. The content stays the
-same, and other threads and processes may use the file meanwhile.
+The kernel works on each page of a `pwrite` separately, so a copy then takes 40 % less time.
+
+Most systems give shared memory no huge pages unless a process asks for them in this way, which
+needs Linux 6.1. The content stays the same, and other threads and processes may use the file
+meanwhile.
 """
 
 from __future__ import annotations
@@ -25,7 +28,14 @@ _MAP_FIXED = 0x10
 
 # The calls of the `mmap` module cannot choose an address, and its `madvise` holds the GIL.
 _libc = ctypes.CDLL(None, use_errno=True)
-_libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
+_libc.mmap.argtypes = [
+    ctypes.c_void_p,
+    ctypes.c_size_t,
+    ctypes.c_int,
+    ctypes.c_int,
+    ctypes.c_int,
+    ctypes.c_long,
+]
 _libc.mmap.restype = ctypes.c_ssize_t
 _libc.madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
 _libc.munmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
@@ -34,23 +44,39 @@ _libc.munmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
 def collapse(fd: int, size_bytes: int) -> None:
     """Move as much of an allocated file as the kernel allows."""
     # The kernel wants an aligned mapping, which is placed inside a larger reservation.
-    reserved = _libc.mmap(None, size_bytes + PAGE_BYTES, 0, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, -1, 0)
+    reserved = _libc.mmap(
+        None, size_bytes + PAGE_BYTES, 0, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, -1, 0
+    )
     if reserved == -1:
         return
     try:
         start = reserved + -reserved % PAGE_BYTES
-        if _libc.mmap(start, size_bytes, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED | _MAP_FIXED, fd, 0) != start:
+        if (
+            _libc.mmap(
+                start,
+                size_bytes,
+                mmap.PROT_READ | mmap.PROT_WRITE,
+                mmap.MAP_SHARED | _MAP_FIXED,
+                fd,
+                0,
+            )
+            != start
+        ):
             return
         for page in range(size_bytes // PAGE_BYTES):
             has_failed = _libc.madvise(start + page * PAGE_BYTES, PAGE_BYTES, _MADV_COLLAPSE) != 0
-            if has_failed and ctypes.get_errno() != errno.EAGAIN:  # it is not supported, or there are no more huge pages
+            # It is not supported, or there are no more huge pages.
+            if has_failed and ctypes.get_errno() != errno.EAGAIN:
                 return
     finally:
         _libc.munmap(reserved, size_bytes + PAGE_BYTES)
 
 
 def collapse_in_background(fd: int, size_bytes: int) -> None:
-    """Call `collapse` in a thread of low priority. It has its own descriptor, so `fd` may be closed meanwhile."""
+    """Call `collapse` in a thread of low priority.
+
+    It has its own descriptor, so `fd` may be closed meanwhile.
+    """
 
     def run() -> None:
         with own:

@@ -1,6 +1,8 @@
-"""Allocate a snapshot slot's pages and pin them for an accelerator, ahead of the snapshot that needs them.
+"""Allocate a snapshot slot's pages and pin them for an accelerator, ahead of the snapshot that
+needs them.
 
-Pinning takes 0.1 to 0.5 s per GB, for each slot and after every start. A thread does it while training continues.
+Pinning takes 0.1 to 0.5 s per GB, for each slot and after every start. A thread does it while
+training continues.
 """
 
 from __future__ import annotations
@@ -26,7 +28,10 @@ _pinned: WeakValueDictionary[tuple[int, int, int], SlotPages] = WeakValueDiction
 
 
 class SlotPages:
-    """The pages of one slot. `prepare` may be called from several threads; the first does the work and the others wait for it.
+    """The pages of one slot.
+
+    `prepare` may be called from several threads; the first does the work and the others wait for
+    it.
 
     Attributes:
         is_queued: A thread has yet to pin the pages, so a snapshot would wait for that.
@@ -42,16 +47,23 @@ class SlotPages:
         self._has_tried_to_enlarge = False
 
     def prepare(self) -> bool:
-        """Make the slot ready to be written, and return True if it is pinned. Raises UnbrokenError or OSError if space runs out."""
+        """Make the slot ready to be written, and return True if it is pinned.
+
+        Raises UnbrokenError or OSError if space runs out.
+        """
         self.pin()
         if self._unpin is None and not self._is_mapped:
             self._slot.allocate()
-            self._slot.populate()  # holds the GIL, so it is not done in the background. Pinning maps the pages too.
+            # Holds the GIL, so it is not done in the background. Pinning maps the pages too.
+            self._slot.populate()
             self._is_mapped = True
         return self._unpin is not None
 
     def enlarge(self) -> None:
-        """Move a prepared slot for host tensors into huge pages, once and in the background. They last as long as the slot."""
+        """Move a prepared slot for host tensors into huge pages, once and in the background.
+
+        They last as long as the slot.
+        """
         slot = self._slot
         if self._has_tried_to_enlarge or self._device is not None or slot.is_on_disk:
             return
@@ -75,7 +87,10 @@ class SlotPages:
 
     @contextlib.contextmanager
     def kept(self) -> Iterator[Slot | None]:
-        """Keep the slot open and pinned during the block. Yields None if it is not pinned any more."""
+        """Keep the slot open and pinned during the block.
+
+        Yields None if it is not pinned any more.
+        """
         with self._lock:
             yield None if self._unpin is None else self._slot
 
@@ -91,7 +106,10 @@ class SlotPages:
 
 @contextlib.contextmanager
 def fastest_mapping(slot: Slot) -> Iterator[Slot]:
-    """Yield this process's pinned mapping of the same memory, or else `slot`. Pins nothing, because that may wait for the device."""
+    """Yield this process's pinned mapping of the same memory, or else `slot`.
+
+    Pins nothing, because that may wait for the device.
+    """
     pages = _pinned.get(_identity(slot))
     with contextlib.nullcontext() if pages is None else pages.kept() as pinned:
         if pinned is None:
@@ -104,7 +122,8 @@ def pin_in_background(pages: Sequence[SlotPages], device: torch.device) -> None:
 
     def run() -> None:
         for one in pages:
-            with contextlib.suppress(UnbrokenError, OSError, RuntimeError):  # the snapshot that needs the slot reports it
+            # The snapshot that needs the slot reports it.
+            with contextlib.suppress(UnbrokenError, OSError, RuntimeError):
                 enter_side_thread(device)
                 one.pin()
             one.is_queued = False
@@ -113,17 +132,22 @@ def pin_in_background(pages: Sequence[SlotPages], device: torch.device) -> None:
         one.is_queued = True
     try:
         threading.Thread(target=run, name="unbroken-pin", daemon=True).start()
-    except RuntimeError:  # no thread starts while Python exits, so the last snapshot pins its own slot
+    except RuntimeError:
+        # No thread starts while Python exits, so the last snapshot pins its own slot.
         for one in pages:
             one.is_queued = False
 
 
 def allocate_in_background(slots: Sequence[Slot]) -> None:
-    """Allocate the slots' pages in a thread. It has its own descriptors, so the slots may be closed meanwhile."""
+    """Allocate the slots' pages in a thread.
+
+    It has its own descriptors, so the slots may be closed meanwhile.
+    """
 
     def allocate() -> None:
         for slot in own:
-            with contextlib.closing(slot), contextlib.suppress(UnbrokenError, OSError):  # the snapshot that needs the slot reports it
+            # The snapshot that needs the slot reports it.
+            with contextlib.closing(slot), contextlib.suppress(UnbrokenError, OSError):
                 slot.allocate()
 
     if own := [Slot(os.dup(slot.fd), slot.size_bytes) for slot in slots if slot.unallocated_bytes]:
@@ -138,6 +162,7 @@ def _identity(slot: Slot) -> tuple[int, int, int]:
 @functools.cache
 def _warn_once(reason: str) -> None:
     logger.warning(
-        f"WARNING: snapshot memory could not be pinned: {reason}. Training will wait while each snapshot is copied, at a lower speed. "
-        "Check the limit on locked memory (ulimit -l), and whether this kernel and driver can pin shared memory."
+        f"WARNING: snapshot memory could not be pinned: {reason}. Training will wait while each "
+        "snapshot is copied, at a lower speed. Check the limit on locked memory (ulimit -l), and "
+        "whether this kernel and driver can pin shared memory."
     )

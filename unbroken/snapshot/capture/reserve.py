@@ -1,7 +1,9 @@
-"""Read tensors from an accelerator whose other streams are blocked, with a stream and memory that were set aside in advance.
+"""Read tensors from an accelerator whose other streams are blocked, with a stream and memory that
+were set aside in advance.
 
-Beside a hung collective, an allocation may wait for it: a full device first frees its cache, which synchronises. A new stream comes from
-a small pool, and may be one that waits for the collective. A kernel's first launch loads it, which may synchronise too.
+Beside a hung collective, an allocation may wait for it: a full device first frees its cache, which
+synchronises. A new stream comes from a small pool, and may be one that waits for the collective. A
+kernel's first launch loads it, which may synchronise too.
 
 A rescue hashes on the device, because every rank hashes all its state, and on the host that would
 outlast the time to answer.
@@ -19,7 +21,14 @@ import torch
 
 from unbroken.compat.pytorch import on_stream
 from unbroken.core.records import Piece
-from unbroken.snapshot.capture.device_copy import ROW_WORDS, DeviceCopy, copy_to_host, enter_side_thread, flat_bytes, row_keys
+from unbroken.snapshot.capture.device_copy import (
+    ROW_WORDS,
+    DeviceCopy,
+    copy_to_host,
+    enter_side_thread,
+    flat_bytes,
+    row_keys,
+)
 from unbroken.snapshot.slots import checksum
 from unbroken.state.tensors import host_bytes
 
@@ -44,7 +53,9 @@ class Reserve:
         self._stream.wait_stream(torch.accelerator.current_stream(device))
         with on_stream(self._stream), torch.inference_mode(False):
             self._block = torch.empty(BLOCK_BYTES, dtype=torch.uint8, device=device)
-            self._products = torch.empty(BLOCK_BYTES // _ROW_BYTES, ROW_WORDS, dtype=torch.int64, device=device)
+            self._products = torch.empty(
+                BLOCK_BYTES // _ROW_BYTES, ROW_WORDS, dtype=torch.int64, device=device
+            )
             self._sums = torch.empty(len(self._products), dtype=torch.int64, device=device)
             self.device = self._block.device
             for size_bytes in (1, BLOCK_BYTES - 1):  # loads the kernels
@@ -52,7 +63,9 @@ class Reserve:
 
     @property
     def has_device_failed(self) -> bool:
-        """True after an error that lasts as long as the process, such as a device-side assertion or an ECC error."""
+        """True after an error that lasts as long as the process, such as a device-side assertion or
+        an ECC error.
+        """
         try:
             self._stream.query()
         except RuntimeError:
@@ -61,7 +74,10 @@ class Reserve:
 
     @contextlib.contextmanager
     def use(self) -> Iterator[None]:
-        """Make this thread's captures and samples use the reserve. They do not wait for any other stream."""
+        """Make this thread's captures and samples use the reserve.
+
+        They do not wait for any other stream.
+        """
         enter_side_thread(self.device)
         with self._lock, on_stream(self._stream):
             token = _in_use.set(self)
@@ -71,13 +87,18 @@ class Reserve:
                 _in_use.reset(token)
 
     def read(self, tensor: torch.Tensor, target: memoryview | None) -> bytes:
-        """Copy a tensor to `target`, if there is one. Returns the fingerprint that `DeviceCopy` gives it."""
+        """Copy a tensor to `target`, if there is one.
+
+        Returns the fingerprint that `DeviceCopy` gives it.
+        """
         is_plain = tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg())
-        source = flat_bytes(tensor if is_plain else _on_host(tensor))  # putting it in order on the device would take memory
+        # Putting it in order on the device would take memory.
+        source = flat_bytes(tensor if is_plain else _on_host(tensor))
         sums = []
         for start in range(0, len(source), BLOCK_BYTES):
             part = source[start : start + BLOCK_BYTES]
-            block = self._block[: len(part)].copy_(part)  # the sums must describe exactly the bytes that reach the host
+            # The sums must describe exactly the bytes that reach the host.
+            block = self._block[: len(part)].copy_(part)
             if target is not None:
                 copy_to_host(block, target[start : start + len(part)])
             sums.append(self._row_sums(len(part)))
@@ -88,14 +109,21 @@ class Reserve:
         out = self._block.view(vectors[0].dtype)
         num = len(out) // max(1, *map(len, vectors))
         batches = (vectors[start : start + num] for start in range(0, len(vectors), num))
-        return b"".join(host_bytes(torch.cat(list(batch), out=out[: sum(map(len, batch))])) for batch in batches)
+        return b"".join(
+            host_bytes(torch.cat(list(batch), out=out[: sum(map(len, batch))])) for batch in batches
+        )
 
     def _row_sums(self, size_bytes: int) -> bytes:
-        """Return the sums of the block's first bytes. Zeros, which change no sum, fill up the last row."""
+        """Return the sums of the block's first bytes.
+
+        Zeros, which change no sum, fill up the last row.
+        """
         rows = -(-size_bytes // _ROW_BYTES)
         block = self._block[: rows * _ROW_BYTES]
         block[size_bytes:].zero_()
-        products = torch.mul(block.view(torch.int32).view(rows, ROW_WORDS), self._keys, out=self._products[:rows])
+        products = torch.mul(
+            block.view(torch.int32).view(rows, ROW_WORDS), self._keys, out=self._products[:rows]
+        )
         return bytes(host_bytes(torch.sum(products, 1, out=self._sums[:rows])))
 
 
@@ -120,7 +148,10 @@ class ReservedCopy:
         pass
 
     def finish(self) -> dict[Piece, bytes]:
-        found = {piece: self._reserve.read(tensor, self._targets.get(piece)) for piece, tensor in self._tensors.items()}
+        found = {
+            piece: self._reserve.read(tensor, self._targets.get(piece))
+            for piece, tensor in self._tensors.items()
+        }
         return {piece: found[piece] for piece in self._fingerprinted}
 
 
@@ -138,7 +169,11 @@ def is_reserve_in_use() -> bool:
 def copier(device: torch.device) -> DeviceCopy | ReservedCopy:
     """Begin one capture's work on a device, within the reserve if this thread uses it."""
     reserve = _in_use.get()
-    return ReservedCopy(reserve) if reserve is not None and reserve.device == device else DeviceCopy(device)
+    return (
+        ReservedCopy(reserve)
+        if reserve is not None and reserve.device == device
+        else DeviceCopy(device)
+    )
 
 
 def joined_bytes(vectors: Sequence[torch.Tensor]) -> bytes | memoryview:
@@ -151,5 +186,7 @@ def joined_bytes(vectors: Sequence[torch.Tensor]) -> bytes | memoryview:
 
 def _on_host(tensor: torch.Tensor) -> torch.Tensor:
     """Copy the memory that a tensor spans, and view it in the same way."""
-    span = 1 + sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    span = 1 + sum(
+        (size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True)
+    )
     return tensor.detach().as_strided((span,), (1,)).cpu().as_strided(tensor.shape, tensor.stride())

@@ -1,7 +1,8 @@
 """Read a few elements of many tensors.
 
-A view of each tensor costs microseconds at every step, and views that are kept would hold on to memory that the script moves elsewhere.
-While the tensors stay where they are, one kernel therefore gathers all elements by their addresses.
+A view of each tensor costs microseconds at every step, and views that are kept would hold on to
+memory that the script moves elsewhere. While the tensors stay where they are, one kernel therefore
+gathers all elements by their addresses.
 """
 
 from __future__ import annotations
@@ -80,30 +81,55 @@ class _Group:
 
     def _read_views(self) -> bytes:
         with torch.no_grad():
-            return bytes(joined_bytes(list(map(torch.Tensor.as_strided, self._tensors, self._sizes, self._strides))))
+            return bytes(
+                joined_bytes(
+                    list(map(torch.Tensor.as_strided, self._tensors, self._sizes, self._strides))
+                )
+            )
 
     def _checked_gather(self, addresses: list[int], samples: bytes) -> _Gather | None:
         """Return a gather that has given the same samples as the views, or None."""
         first = self._tensors[0]
-        if first.device.type not in _FLAT_ADDRESS_SPACES or first.itemsize not in _INTEGER_OF_SIZE or not samples:
+        if (
+            first.device.type not in _FLAT_ADDRESS_SPACES
+            or first.itemsize not in _INTEGER_OF_SIZE
+            or not samples
+        ):
             return None
         windows = list(zip(addresses, self._sizes, self._strides, strict=True))
-        if any(size and not address for address, (size,), _ in windows):  # a subclass without memory of its own
+        # A subclass without memory of its own.
+        if any(size and not address for address, (size,), _ in windows):
             return None
-        elements = np.concatenate([address + first.itemsize * stride * np.arange(size) for address, (size,), (stride,) in windows])
+        elements = np.concatenate(
+            [
+                address + first.itemsize * stride * np.arange(size)
+                for address, (size,), (stride,) in windows
+            ]
+        )
         if (elements % first.itemsize).any():
             return None
-        with contextlib.suppress(AttributeError, RuntimeError, TypeError):  # it needs a private function of torch
-            gather = _Gather(addresses, torch.from_numpy(elements), _INTEGER_OF_SIZE[first.itemsize], first.device)
+        # It needs a private function of torch.
+        with contextlib.suppress(AttributeError, RuntimeError, TypeError):
+            gather = _Gather(
+                addresses,
+                torch.from_numpy(elements),
+                _INTEGER_OF_SIZE[first.itemsize],
+                first.device,
+            )
             if gather.read() == samples:
                 return gather
         return None
 
 
 class _Gather:
-    """Reads the `elements` at absolute addresses. It owns none of them, so it is valid only while the tensors are at `addresses`."""
+    """Reads the `elements` at absolute addresses.
 
-    def __init__(self, addresses: list[int], elements: torch.Tensor, dtype: torch.dtype, device: torch.device) -> None:
+    It owns none of them, so it is valid only while the tensors are at `addresses`.
+    """
+
+    def __init__(
+        self, addresses: list[int], elements: torch.Tensor, dtype: torch.dtype, device: torch.device
+    ) -> None:
         self.addresses = addresses
         start, end = int(elements.min()), int(elements.max()) + dtype.itemsize
         self._indices = ((elements - start) // dtype.itemsize).to(device)
@@ -111,10 +137,13 @@ class _Gather:
         self._dtype = dtype
 
     def read(self) -> bytes:
-        # The span has gaps, so a tool that inspects all tensors would crash on it. It is neither kept nor shown to the script's modes.
+        # The span has gaps, so a tool that inspects all tensors would crash on it. It is neither
+        # kept nor shown to the script's modes.
         with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch():
             span = self._indices.new_empty(0, dtype=self._dtype)
-            samples = span.set_(torch._C._construct_storage_from_data_pointer(*self._extent)).take(self._indices)
+            samples = span.set_(torch._C._construct_storage_from_data_pointer(*self._extent)).take(
+                self._indices
+            )
         return bytes(host_bytes(samples))
 
 
@@ -122,6 +151,8 @@ def window_of(tensor: torch.Tensor) -> tuple[tuple[int], tuple[int]]:
     """Return the size and stride of a sample that is spread over a tensor's memory."""
     if not tensor.numel():
         return (0,), (1,)
-    span = 1 + sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    span = 1 + sum(
+        (size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True)
+    )
     stride = span // NUM_SAMPLES | 1  # odd, so that the samples are not all in one column
     return (min(NUM_SAMPLES, (span - 1) // stride + 1),), (stride,)

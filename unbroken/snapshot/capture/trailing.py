@@ -1,7 +1,7 @@
 """Copy tensors in a thread while the script runs its next forward and backward pass.
 
-The script may write or free a tensor meanwhile. Reading one must not crash the process then, and the caller must find out afterwards
-whether the copy is still that of the boundary.
+The script may write or free a tensor meanwhile. Reading one must not crash the process then, and
+the caller must find out afterwards whether the copy is still that of the boundary.
 
 Host tensors are therefore copied with `pwrite`, which returns an error for freed memory.
 """
@@ -34,10 +34,15 @@ _DIRECT_BYTES = 64 << 10
 """The allocator never unmaps a tensor of this size when it is freed, so it is read directly."""
 
 HEAD_START_S = 0.002
-"""The thread waits this long before it competes for the GIL, so that the training thread can leave the boundary and queue its next work."""
+"""The thread waits this long before it competes for the GIL, so that the training thread can leave
+the boundary and queue its next work.
+"""
 
 Work = Generator[bool, None, None]
-"""Pauses between short stretches of work. It yields True once it no longer needs the live tensors."""
+"""Pauses between short stretches of work.
+
+It yields True once it no longer needs the live tensors.
+"""
 
 
 class Place(NamedTuple):
@@ -60,26 +65,38 @@ class Destination:
     def memory(self, piece: Piece) -> memoryview | None:
         """Return None for a piece that the slot does not store."""
         placed = self._placed.get(piece)
-        return None if placed is None else self._data[placed.offset : placed.offset + placed.size_bytes]
+        return (
+            None
+            if placed is None
+            else self._data[placed.offset : placed.offset + placed.size_bytes]
+        )
 
     def place(self, piece: Piece) -> Place | None:
         """Like `memory`, with the position in the file."""
         memory = self.memory(piece)
-        return None if memory is None else Place(self._fd, self._offset + self._placed[piece].offset, memory)
+        return (
+            None
+            if memory is None
+            else Place(self._fd, self._offset + self._placed[piece].offset, memory)
+        )
 
 
 class Reading:
-    """One pass over live items. Those that the destination stores are copied there, and all are fingerprinted.
+    """One pass over live items.
 
-    It keeps no Python container per host piece. Thousands of them in every step would cause a full garbage collection every few steps,
-    which stops the training thread for tenths of a second.
+    Those that the destination stores are copied there, and all are fingerprinted.
+
+    It keeps no Python container per host piece. Thousands of them in every step would cause a full
+    garbage collection every few steps, which stops the training thread for tenths of a second.
 
     Attributes:
         fingerprints: Complete after `read`.
         python_s: The CPU time of the work that is done per piece, most of which holds the GIL.
     """
 
-    def __init__(self, items: Sequence[Item], destination: Destination | None, device: torch.device | None) -> None:
+    def __init__(
+        self, items: Sequence[Item], destination: Destination | None, device: torch.device | None
+    ) -> None:
         self.fingerprints: dict[Piece, bytes] = {}
         self.python_s = 0.0
         self._items = items
@@ -88,7 +105,10 @@ class Reading:
         self._on_host: dict[Piece, bytes] = {}
 
     def read(self) -> Work:
-        """Read the items. Raises OSError, RuntimeError or ValueError if the script has freed or resized one."""
+        """Read the items.
+
+        Raises OSError, RuntimeError or ValueError if the script has freed or resized one.
+        """
         began_s = time.thread_time()
         small = []
         large = []
@@ -97,13 +117,16 @@ class Reading:
             if isinstance(item.data, bytes):
                 small.append(item)
             elif not item.data.is_cpu:
-                on_device.append(Item(item.piece, item.data.detach()))  # the alias keeps the memory if the script assigns to `.data`
+                # The alias keeps the memory if the script assigns to `.data`.
+                on_device.append(Item(item.piece, item.data.detach()))
             elif item.data.nbytes > _DIRECT_BYTES:
                 large.append(item)
             else:
                 small.append(item)
 
-        targets = {item.piece: place.memory for item in on_device if (place := self._place(item.piece))}
+        targets = {
+            item.piece: place.memory for item in on_device if (place := self._place(item.piece))
+        }
         with beside_training(self._device):
             self._capture = Capture(on_device, targets)
         self._read_small(small)
@@ -116,12 +139,17 @@ class Reading:
 
     def checksums(self) -> dict[Piece, bytes]:
         """Return the checksums of what was copied. After `read`, this needs no live tensor."""
-        return self._on_host | {piece: hashes.checksum for piece, hashes in self._capture.finish().items()}
+        return self._on_host | {
+            piece: hashes.checksum for piece, hashes in self._capture.finish().items()
+        }
 
     def _read_small(self, items: Sequence[Item]) -> None:
         for item in items:
             value = item.data if isinstance(item.data, bytes) else copied_bytes(item.data)
-            if self._destination is not None and (target := self._destination.memory(item.piece)) is not None:
+            if (
+                self._destination is not None
+                and (target := self._destination.memory(item.piece)) is not None
+            ):
                 target[:] = value
             self._on_host[item.piece] = xxh3_128_digest(value)
 
@@ -129,7 +157,9 @@ class Reading:
         only_hashed_bytes = sum(item.nbytes for item in items if self._place(item.piece) is None)
         with contextlib.closing(_Scratch(only_hashed_bytes)) as scratch:
             for item in items:
-                self._on_host[item.piece] = yield from _copy(view(item), self._place(item.piece), scratch)
+                self._on_host[item.piece] = yield from _copy(
+                    view(item), self._place(item.piece), scratch
+                )
 
     def _place(self, piece: Piece) -> Place | None:
         return None if self._destination is None else self._destination.place(piece)
@@ -149,8 +179,13 @@ class _Scratch:
         self._slot.close()
 
 
-def _copy(source: memoryview, place: Place | None, scratch: _Scratch) -> Generator[bool, None, bytes]:
-    """Return the checksum of what was copied. The kernel reads the source, so freed memory gives an error and no segmentation fault."""
+def _copy(
+    source: memoryview, place: Place | None, scratch: _Scratch
+) -> Generator[bool, None, bytes]:
+    """Return the checksum of what was copied.
+
+    The kernel reads the source, so freed memory gives an error and no segmentation fault.
+    """
     if place is not None and len(place.memory) != len(source):
         raise ValueError("a tensor was resized before it was copied")
     hasher, (fd, offset, memory) = xxh3_128(), place or scratch.place
@@ -165,7 +200,10 @@ def _copy(source: memoryview, place: Place | None, scratch: _Scratch) -> Generat
 
 
 class Trailing:
-    """Runs work in a thread. A thread that cannot wait for it does the rest itself, because the background thread may get no CPU.
+    """Runs work in a thread.
+
+    A thread that cannot wait for it does the rest itself, because the background thread may get no
+    CPU.
 
     Args:
         work: What to do.
@@ -184,8 +222,11 @@ class Trailing:
         self._work = work
         self._needs_tensors = True
         self._working = threading.Lock()
-        self._turnstile = threading.Lock()  # a lock is not fair, so the background thread could otherwise retake it for ever
-        threading.Thread(target=self._run, args=(device, is_polite), name="unbroken-snapshot", daemon=True).start()
+        # A lock is not fair, so the background thread could otherwise retake it for ever.
+        self._turnstile = threading.Lock()
+        threading.Thread(
+            target=self._run, args=(device, is_polite), name="unbroken-snapshot", daemon=True
+        ).start()
 
     def catch_up(self, *, to_the_end: bool = False) -> None:
         """Return once the live tensors may be written, or once all work is done."""
@@ -202,7 +243,10 @@ class Trailing:
         self.delay_s += time.monotonic() - began_s
 
     def cancel(self, timeout_s: float) -> bool:
-        """End the work where it is. Returns False if it is blocked, and may therefore still write."""
+        """End the work where it is.
+
+        Returns False if it is blocked, and may therefore still write.
+        """
         with contextlib.ExitStack() as stack:
             for lock in (self._turnstile, self._working):
                 if not lock.acquire(timeout=timeout_s):

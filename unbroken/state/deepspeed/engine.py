@@ -1,4 +1,6 @@
-"""One DeepSpeed engine: its partitions, its counters and loss scale, and what a restore must refresh."""
+"""One DeepSpeed engine: its partitions, its counters and loss scale, and what a restore must
+refresh.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +20,17 @@ from unbroken.state.deepspeed.partitions import LAYOUTS, Partition, Partitioning
 from unbroken.state.engine import Engine
 
 EXTRAS_KEY = "deepspeed"
-"""The name of an engine under /extras. With several models, a space and the key of its model follow."""
+"""The name of an engine under /extras.
+
+With several models, a space and the key of its model follow.
+"""
 
 _COUNTERS = ("global_steps", "global_samples", "skipped_steps")
 _LOSS_SCALE = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
-_REMEDY = "Save with unbroken.integrations.deepspeed.save_checkpoint or the engine's own method, and run the job with `unbroken run`"
+_REMEDY = (
+    "Save with unbroken.integrations.deepspeed.save_checkpoint or the engine's own method, and "
+    "run the job with `unbroken run`"
+)
 
 
 def is_engine(model: object) -> bool:
@@ -36,8 +44,10 @@ class DeepSpeedView(Engine):
     Attributes:
         module: The user's model.
         optimizer: The torch optimizer inside DeepSpeed's, or None if the engine does not train.
-        partitions: The master tensors. There are none if the optimizer updates the parameters directly.
-        templates: For each trained parameter, by its id, a meta tensor with the shape of this rank's segment.
+        partitions: The master tensors. There are none if the optimizer updates the parameters
+            directly.
+        templates: For each trained parameter, by its id, a meta tensor with the shape of this
+            rank's segment.
     """
 
     def __init__(self, engine: Any) -> None:
@@ -51,13 +61,22 @@ class DeepSpeedView(Engine):
         self.partitions: list[Partition] = []
         if layout := LAYOUTS.get(type(self._wrapper).__name__):
             try:
-                self.optimizer, self.partitions = self._wrapper.optimizer, list(layout(self._wrapper))
+                self.optimizer, self.partitions = (
+                    self._wrapper.optimizer,
+                    list(layout(self._wrapper)),
+                )
             except AttributeError as error:
-                raise Refused(f"this version of DeepSpeed has another layout ({error}): pip install 'unbroken[deepspeed]'") from error
+                raise Refused(
+                    f"this version of DeepSpeed has another layout ({error}): pip install "
+                    "'unbroken[deepspeed]'"
+                ) from error
         elif _trains(engine):
             self.optimizer = self._wrapper
         segments = (segment for partition in self.partitions for segment in partition.segments)
-        self.templates = {id(segment.parameter): torch.empty(segment.box.shape, device="meta") for segment in segments}
+        self.templates = {
+            id(segment.parameter): torch.empty(segment.box.shape, device="meta")
+            for segment in segments
+        }
         self._initial_betas = cpu_adam.betas_of(self._wrapper)
 
     @property
@@ -77,21 +96,31 @@ class DeepSpeedView(Engine):
 
     @property
     def backup_optimizer(self) -> Optimizer | None:
-        """The second optimizer of a partial offload, which updates the partitions that stay on the accelerator."""
+        """The second optimizer of a partial offload, which updates the partitions that stay on the
+        accelerator.
+        """
         return getattr(self._wrapper, "backup_optimizer", None)
 
     @property
     def has_whole_weights(self) -> bool:
         return self.stage < 3
 
-    def optimizer_state(self, key: str, parameters: Mapping[str, torch.Tensor]) -> PartitionedOptimizerState | None:
+    def optimizer_state(
+        self, key: str, parameters: Mapping[str, torch.Tensor]
+    ) -> PartitionedOptimizerState | None:
         if self.optimizer is None or not self.partitions:
             return None
-        partitioning = Partitioning(self.optimizer, self.backup_optimizer, self.stage, self.partitions, self.templates)
+        partitioning = Partitioning(
+            self.optimizer, self.backup_optimizer, self.stage, self.partitions, self.templates
+        )
         return PartitionedOptimizerState(key, partitioning, parameters)
 
     def masters(self, optimizer: Optimizer, group: int) -> list[torch.Tensor]:
-        return [partition.master for partition in self.partitions if optimizer is self.optimizer and partition.group == group]
+        return [
+            partition.master
+            for partition in self.partitions
+            if optimizer is self.optimizer and partition.group == group
+        ]
 
     def unflattened_shape(self, parameter: torch.Tensor) -> tuple[int, ...] | None:
         if self.templates and (id(parameter) in self.templates or zero3.is_partitioned(parameter)):
@@ -111,17 +140,23 @@ class DeepSpeedView(Engine):
         """Return the counters and the loss scale."""
         scaler = self._loss_scaler()
         state = {name: getattr(self._engine, name) for name in _COUNTERS}
-        state["loss_scale"] = {name: getattr(scaler, name) for name in _LOSS_SCALE if hasattr(scaler, name)}
+        state["loss_scale"] = {
+            name: getattr(scaler, name) for name in _LOSS_SCALE if hasattr(scaler, name)
+        }
         if (grad_scaler := self._grad_scaler()) is not None:
             state["grad_scaler"] = grad_scaler.state_dict()
         return state
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        """Restore what `state_dict` returned. The parameters and the optimizer must have been restored before."""
+        """Restore what `state_dict` returned.
+
+        The parameters and the optimizer must have been restored before.
+        """
         engine = self._engine
         for name in _COUNTERS:
             setattr(engine, name, saved[name])
-        # It decides which micro-batch ends an update, and the accumulation may have changed since the save.
+        # It decides which micro-batch ends an update, and the accumulation may have changed since
+        # the save.
         engine.micro_steps = engine.global_steps * engine.gradient_accumulation_steps()
         for name, value in saved["loss_scale"].items():
             setattr(self._loss_scaler(), name, value)
@@ -134,7 +169,9 @@ class DeepSpeedView(Engine):
             self._set_last_lr(self.optimizer)
 
     def drop_gathered(self) -> None:
-        """Release the full parameters that ZeRO 3 has kept, so that the next forward gathers the new values. Not a collective."""
+        """Release the full parameters that ZeRO 3 has kept, so that the next forward gathers the
+        new values. Not a collective.
+        """
         offload = getattr(self._wrapper, "parameter_offload", self._wrapper)
         if hasattr(offload, "partition_all_parameters"):
             offload.partition_all_parameters()
@@ -142,14 +179,21 @@ class DeepSpeedView(Engine):
                 vars(parameter)["ds_secondary_tensor"] = None
 
     def _loss_scaler(self) -> Any:
-        return getattr(self._wrapper, "loss_scaler", None) or getattr(self._wrapper, "loss_scale_config", self._wrapper)
+        return getattr(self._wrapper, "loss_scaler", None) or getattr(
+            self._wrapper, "loss_scale_config", self._wrapper
+        )
 
     def _grad_scaler(self) -> Any:
         """Return the GradScaler of DeepSpeed's `torch_autocast` mode, or None."""
-        return getattr(self._wrapper, "torch_autocast_gradscaler", None) or vars(self._engine).get("torch_autocast_z0_gradscaler")
+        return getattr(self._wrapper, "torch_autocast_gradscaler", None) or vars(self._engine).get(
+            "torch_autocast_z0_gradscaler"
+        )
 
     def _link_moments(self, optimizer: Optimizer) -> None:
-        """Point `safe_get_full_optimizer_state` at the restored moments. Without any, the first update does it."""
+        """Point `safe_get_full_optimizer_state` at the restored moments.
+
+        Without any, the first update does it.
+        """
         if hasattr(self._wrapper, "_hp_optimizer_states_linked"):
             self._wrapper._hp_optimizer_states_linked = False
             if any(optimizer.state.values()):
@@ -157,7 +201,10 @@ class DeepSpeedView(Engine):
 
     def _set_last_lr(self, optimizer: Optimizer) -> None:
         """DeepSpeed's schedulers do not save what `get_last_lr` returns."""
-        if type(self.scheduler).__module__.startswith("deepspeed.") and self.steps > self.skipped_steps:
+        if (
+            type(self.scheduler).__module__.startswith("deepspeed.")
+            and self.steps > self.skipped_steps
+        ):
             self.scheduler._last_lr = [group["lr"] for group in optimizer.param_groups]
 
 
@@ -169,12 +216,18 @@ def _unsupported(engine: Any) -> str:
     """Name the feature that prevents describing this engine, or return ""."""
     wrapper = engine.optimizer
     offloads = (engine.zero_offload_optimizer(), engine.zero_offload_param())
-    is_known = type(wrapper).__name__ in LAYOUTS or isinstance(wrapper, Optimizer) or not _trains(engine)
+    is_known = (
+        type(wrapper).__name__ in LAYOUTS or isinstance(wrapper, Optimizer) or not _trains(engine)
+    )
     found = {
-        "NVMe offload": any(offload is not None and offload.device == "nvme" for offload in offloads),
+        "NVMe offload": any(
+            offload is not None and offload.device == "nvme" for offload in offloads
+        ),
         "pipeline parallelism": engine.pipeline_parallelism,
         "tensor parallelism": engine.mp_world_size > 1 or _option(engine, "autotp_size") > 1,
-        "expert parallelism": any(vars(module).get("ep_size") not in (None, 1) for module in engine.module.modules()),
+        "expert parallelism": any(
+            vars(module).get("ep_size") not in (None, 1) for module in engine.module.modules()
+        ),
         "MiCS": _option(engine, "mics_shard_size") > 0,
         "quantized frozen weights": _option(engine, "zero_quantized_nontrainable_weights"),
         type(wrapper).__name__: not is_known,

@@ -2,9 +2,12 @@
 
     kinds      the table of types                       origins    whose code a class or function is
     entries    reads and writes what an object holds    clocks     recognizes timers
-    graph      the walker: names the objects that exist when training begins, and finds those that have changed since
-    encoder    describes the changes as plain data      decoder    applies them to the objects of a restarted script
+    graph      the walker: names the objects that exist when training begins, and finds those that
+               have changed since
+    encoder    describes the changes as plain data      decoder    applies them to the objects of a
+                                                                   restarted script
 
-A restarted script builds its objects again, so a snapshot refers to them by path and holds only what has changed. Callers supply the
-roots: `training.own_loops.held` a trainer and its model, `integrations.loops` the variables of a loop, and `data.loader_graph` a loader.
+A restarted script builds its objects again, so a snapshot refers to them by path and holds only
+what has changed. Callers supply the roots: `training.own_loops.held` a trainer and its model,
+`integrations.loops` the variables of a loop, and `data.loader_graph` a loader.
 """

@@ -1,7 +1,8 @@
 """Recognize the readings of a clock, such as the start time of a step. They belong to the process.
 
-A restored start time would count the downtime against a time limit, and `time.monotonic` has another origin on another node. Names
-say little (`t0`, `last`), so a reading is recognized by its value.
+A restored start time would count the downtime against a time limit, and `time.monotonic` has
+another origin on another node. Names say little (`t0`, `last`), so a reading is recognized by its
+value.
 """
 
 from __future__ import annotations
@@ -26,10 +27,15 @@ class Timers:
     def __init__(self) -> None:
         self._began = {name: read() for name, read in CLOCKS.items()}
         self._others: set[str] = set()
-        """The paths that have held another number. A growing sum may pass through the range of a clock."""
+        """The paths that have held another number.
+
+        A growing sum may pass through the range of a clock.
+        """
 
     def clock_of(self, path: str, value: Any) -> str | None:
-        """Return the name of the clock that the variable or attribute at `path` was read from, or None."""
+        """Return the name of the clock that the variable or attribute at `path` was read from, or
+        None.
+        """
         if type(value) not in (float, int, datetime) or not value or path in self._others:
             return None
         if type(value) is datetime and value.tzinfo is not None:
@@ -42,7 +48,10 @@ class Timers:
 
 
 def _has_resolution_of(clock: str, value: Any) -> bool:
-    """A machine's uptime can be as small as a loss. But it is whole nanoseconds, and unlike a sum of float32 values it uses all bits."""
+    """A machine's uptime can be as small as a loss.
+
+    But it is whole nanoseconds, and unlike a sum of float32 values it uses all bits.
+    """
     if clock == "time":
         return not value.is_integer()
     if clock != "monotonic":

@@ -1,4 +1,7 @@
-"""Create the values that `encoder` has described. No code that a snapshot names is imported or called."""
+"""Create the values that `encoder` has described.
+
+No code that a snapshot names is imported or called.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,16 @@ from unbroken.state import packing, sharded
 from unbroken.state.discovery import entries
 from unbroken.state.discovery.clocks import CLOCKS
 from unbroken.state.discovery.graph import ABSENT, ObjectGraph
-from unbroken.state.discovery.kinds import DICTS, FACTORIES, SEQUENCES, Kind, can_rebuild, kind_of, name_of, native_bases
+from unbroken.state.discovery.kinds import (
+    DICTS,
+    FACTORIES,
+    SEQUENCES,
+    Kind,
+    can_rebuild,
+    kind_of,
+    name_of,
+    native_bases,
+)
 from unbroken.state.generators import BY_NAME, KINDS
 
 
@@ -31,17 +43,25 @@ class Missing(Exception):
 class Decoder:
     """Decodes the nodes of one `Encoder`, in their order.
 
-    Each method takes `live`, the value that the restarted script has in that place, or `ABSENT`. It supplies what no snapshot holds,
-    such as a function or a local class. If repeated code has created it, it is filled in place, because others may refer to it.
+    Each method takes `live`, the value that the restarted script has in that place, or `ABSENT`. It
+    supplies what no snapshot holds, such as a function or a local class. If repeated code has
+    created it, it is filled in place, because others may refer to it.
     """
 
-    def __init__(self, graph: ObjectGraph, tensors: Sequence[torch.Tensor] | Mapping[int, torch.Tensor], device: torch.device) -> None:
+    def __init__(
+        self,
+        graph: ObjectGraph,
+        tensors: Sequence[torch.Tensor] | Mapping[int, torch.Tensor],
+        device: torch.device,
+    ) -> None:
         self.graph = graph
         self.tensors = tensors
         self.device = device
         self._built: dict[int, Any] = {}
         self._taken: set[int] = set()
-        """The ids of live objects that must not be filled with saved values, or not a second time."""
+        """The ids of live objects that must not be filled with saved values, or not a
+        second time.
+        """
 
     def value(self, node: Any, live: Any) -> Any:
         if type(node) is not list:
@@ -71,9 +91,17 @@ class Decoder:
         match content:
             case ["tensor", index, is_cpu, strides, is_parameter, requires_grad]:
                 saved = self.tensors[index]
-                tensor = torch.empty_strided(saved.shape, strides, dtype=saved.dtype, device="cpu" if is_cpu else self.device).copy_(saved)
-                return nn.Parameter(tensor, requires_grad) if is_parameter else tensor.requires_grad_(requires_grad)
-            case ["shard", index] if isinstance(live, torch.Tensor) and sharded.is_distributed(live):
+                tensor = torch.empty_strided(
+                    saved.shape, strides, dtype=saved.dtype, device="cpu" if is_cpu else self.device
+                ).copy_(saved)
+                return (
+                    nn.Parameter(tensor, requires_grad)
+                    if is_parameter
+                    else tensor.requires_grad_(requires_grad)
+                )
+            case ["shard", index] if isinstance(live, torch.Tensor) and sharded.is_distributed(
+                live
+            ):
                 sharded.local(tensor := live.detach().clone()).copy_(self.tensors[index])
                 return tensor
             case ["view", path] if path in self.graph.objects:
@@ -99,12 +127,16 @@ class Decoder:
                 return self._dict(number, DICTS[name], pairs, factory, live)
             case ["object", name, attributes, pairs]:
                 return self._object(number, _class_named(name, live), attributes, pairs, live)
-            case ["state", name, state] if name_of(type(live)) == name and self._claim(live, type(live)):
+            case ["state", name, state] if name_of(type(live)) == name and self._claim(
+                live, type(live)
+            ):
                 live.load_state_dict(self.value(state, ABSENT))
                 return live
         raise Missing
 
-    def _sequence(self, number: int, kind: Any, items: list[Any], limit: int | None, live: Any) -> Any:
+    def _sequence(
+        self, number: int, kind: Any, items: list[Any], limit: int | None, live: Any
+    ) -> Any:
         if kind not in entries.SEQUENCES:
             return kind(self.items(items, live))
         value = deque(maxlen=limit) if kind is deque else kind()
@@ -121,7 +153,10 @@ class Decoder:
         if how == "stacked":
             return [one.clone() for one in self.value(content, ABSENT)]
         olds = list(live) if isinstance(live, list | tuple | deque) else []
-        return [self.value(item, olds[place] if place < len(olds) else ABSENT) for place, item in enumerate(content)]
+        return [
+            self.value(item, olds[place] if place < len(olds) else ABSENT)
+            for place, item in enumerate(content)
+        ]
 
     def _dict(self, number: int, kind: Any, pairs: list[Any], factory: Any, live: Any) -> Any:
         self._built[number] = value = live if self._claim(live, kind) else kind()
@@ -130,10 +165,14 @@ class Decoder:
         self.assign(value, self.pairs(pairs, dict(live) if isinstance(live, dict) else {}))
         return value
 
-    def _object(self, number: int, kind: Any, attributes: list[Any], pairs: list[Any], live: Any) -> Any:
+    def _object(
+        self, number: int, kind: Any, attributes: list[Any], pairs: list[Any], live: Any
+    ) -> Any:
         if not can_rebuild(kind):
             raise Missing
-        self._built[number] = value = live if self._claim(live, kind) else native_bases(kind)[0].__new__(kind)
+        self._built[number] = value = (
+            live if self._claim(live, kind) else native_bases(kind)[0].__new__(kind)
+        )
         of_live = entries.attributes_of(live) if type(live) is kind else None
         for key, child in self.pairs(attributes, of_live or {}).items():
             if isinstance(value, dict):
@@ -153,7 +192,9 @@ class Decoder:
 
     def _claim(self, live: Any, kind: Any) -> bool:
         """Return True if `live` may be filled in place."""
-        is_free = type(live) is kind and self.graph.path_of(live) is None and id(live) not in self._taken
+        is_free = (
+            type(live) is kind and self.graph.path_of(live) is None and id(live) not in self._taken
+        )
         self._taken.add(id(live))
         return is_free
 

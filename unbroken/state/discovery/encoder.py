@@ -1,6 +1,8 @@
-"""Describe values, and what has changed in the objects of a graph, as plain data and a list of tensors.
+"""Describe values, and what has changed in the objects of a graph, as plain data and a list of
+tensors.
 
-A scalar stands for itself. Any other value is a *node*: a list whose first item is its kind. `decoder` reads them.
+A scalar stands for itself. Any other value is a *node*: a list whose first item is its kind.
+`decoder` reads them.
 """
 
 from __future__ import annotations
@@ -20,7 +22,16 @@ from torch import nn
 from unbroken.state import constants, packing, sharded, tensors
 from unbroken.state.discovery import entries, origins
 from unbroken.state.discovery.graph import MAX_TENSORS, ObjectGraph, label_of
-from unbroken.state.discovery.kinds import DICTS, FACTORIES, SEQUENCES, Kind, can_rebuild, kind_of, name_of, tensor_of
+from unbroken.state.discovery.kinds import (
+    DICTS,
+    FACTORIES,
+    SEQUENCES,
+    Kind,
+    can_rebuild,
+    kind_of,
+    name_of,
+    tensor_of,
+)
 from unbroken.state.flatten import has_state
 from unbroken.state.generators import KINDS
 from unbroken.state.packing import SCALARS
@@ -82,7 +93,9 @@ class Encoder:
         return ["new", number, *node]
 
     def mutable(self, path: str, value: Any, depth: int) -> list[Any] | None:
-        """Return the content of an object that was created during training, or None if a restart cannot create it."""
+        """Return the content of an object that was created during training, or None if a restart
+        cannot create it.
+        """
         cls: Any = type(value)
         match kind_of(value):
             case Kind.TENSOR:
@@ -96,17 +109,29 @@ class Encoder:
             case Kind.GENERATOR:
                 return ["generator", KINDS[cls].name, state_of(value)]
             case Kind.SEQUENCE | Kind.TUPLE if cls in SEQUENCES.values():
-                return ["sequence", cls.__name__, self.items(path, value, depth), getattr(value, "maxlen", None)]
+                return [
+                    "sequence",
+                    cls.__name__,
+                    self.items(path, value, depth),
+                    getattr(value, "maxlen", None),
+                ]
             case Kind.TUPLE if hasattr(cls, "_fields"):
                 return ["named tuple", name_of(cls), self.items(path, value, depth)]
             case Kind.DICT if cls in DICTS.values():
                 factory = self.value(path, getattr(value, "default_factory", None), depth)
                 return ["dict", cls.__name__, self.pairs(path, value, depth, is_dict=True), factory]
             case kind if can_rebuild(cls):
-                attributes = self.pairs(path, entries.attributes_of(value) or {}, depth, is_dict=False)
-                pairs = self.pairs(path, dict(dict.items(value)), depth, is_dict=True) if kind is Kind.DICT else []
+                attributes = self.pairs(
+                    path, entries.attributes_of(value) or {}, depth, is_dict=False
+                )
+                pairs = (
+                    self.pairs(path, dict(dict.items(value)), depth, is_dict=True)
+                    if kind is Kind.DICT
+                    else []
+                )
                 return ["object", name_of(cls), attributes, pairs]
-            case Kind.OBJECT | Kind.MODULE if has_state(value):  # such as a GradScaler for each epoch
+            case Kind.OBJECT | Kind.MODULE if has_state(value):
+                # Such as a GradScaler for each epoch.
                 return ["state", name_of(cls), self.value(path, value.state_dict(), depth)]
         return None
 
@@ -116,9 +141,14 @@ class Encoder:
             return ["plain", items]
         if len(items) >= MIN_STACKED and self._are_scalar_tensors(items):
             return ["stacked", self.value(path, torch.stack(items).detach(), depth)]
-        return ["each", [self.value(f"{path}[{number}]", item, depth) for number, item in enumerate(items)]]
+        return [
+            "each",
+            [self.value(f"{path}[{number}]", item, depth) for number, item in enumerate(items)],
+        ]
 
-    def pairs(self, path: str, found: Mapping[Any, Any], depth: int = 0, *, is_dict: bool) -> list[Any]:
+    def pairs(
+        self, path: str, found: Mapping[Any, Any], depth: int = 0, *, is_dict: bool
+    ) -> list[Any]:
         pairs = []
         for position, (key, child) in enumerate(list(found.items())):
             key_node = key if type(key) is str else self.value(path, key, depth)
@@ -136,7 +166,8 @@ class Encoder:
         return ["keep", name_of(type(value)), is_harmless]
 
     def add_tensor(self, path: str, tensor: torch.Tensor) -> int:
-        self.tensors.append(tensor.clone() if tensor.is_inference() else tensor)  # those have no version counter
+        # Those have no version counter.
+        self.tensors.append(tensor.clone() if tensor.is_inference() else tensor)
         self.tensor_paths.append(path)
         return len(self.tensors) - 1
 
@@ -150,7 +181,14 @@ class Encoder:
         if sharded.is_distributed(value):
             return ["shard", number]
         strides = list(torch.empty_like(local, device="meta").stride())
-        return ["tensor", number, value.is_cpu, strides, type(value) is nn.Parameter, value.is_leaf and value.requires_grad]
+        return [
+            "tensor",
+            number,
+            value.is_cpu,
+            strides,
+            type(value) is nn.Parameter,
+            value.is_leaf and value.requires_grad,
+        ]
 
     def _array(self, path: str, value: Any) -> list[Any] | None:
         tensor = tensor_of(value)
@@ -162,7 +200,9 @@ class Encoder:
     def _are_scalar_tensors(self, items: list[Any]) -> bool:
         if set(map(type, items)) != {torch.Tensor} or items[0].ndim:
             return False
-        return len({(one.shape, one.dtype, one.device) for one in items}) == 1 and not any(map(self.graph.path_of, items))
+        return len({(one.shape, one.dtype, one.device) for one in items}) == 1 and not any(
+            map(self.graph.path_of, items)
+        )
 
     def _is_harmless(self, value: Any) -> bool:
         cls: Any = type(value)
@@ -179,7 +219,10 @@ class Encoder:
 
 
 def state_of(value: Any) -> bytes | None:
-    """Return the state of one of `ObjectGraph.with_state`. Raises OSError for a text file whose lines the script iterates over."""
+    """Return the state of one of `ObjectGraph.with_state`.
+
+    Raises OSError for a text file whose lines the script iterates over.
+    """
     match kind_of(value):
         case Kind.GENERATOR:
             return packing.encode(KINDS[type(value)].take(value))
@@ -199,11 +242,17 @@ def are_plain(items: list[Any]) -> bool:
 
 def is_dense(tensor: torch.Tensor) -> bool:
     """Return True if the values can be read. FSDP frees the memory of live tensors."""
-    return tensors.refusal(tensor) is None and not tensor.is_nested and (not tensor.numel() or tensor.untyped_storage().nbytes() > 0)
+    return (
+        tensors.refusal(tensor) is None
+        and not tensor.is_nested
+        and (not tensor.numel() or tensor.untyped_storage().nbytes() > 0)
+    )
 
 
 def _is_exhausted(iterator: Any) -> bool:
-    """Return True for an iterator of a sequence or array with no items left, such as the actions that Gymnasium's environments keep."""
+    """Return True for an iterator of a sequence or array with no items left, such as the actions
+    that Gymnasium's environments keep.
+    """
     return type(iterator).__module__ == "builtins" and operator.length_hint(iterator, 1) == 0
 
 

@@ -1,4 +1,7 @@
-"""Read and write the entries of containers, objects, classes, closures and modules in one way. No property runs."""
+"""Read and write the entries of containers, objects, classes, closures and modules in one way.
+
+No property runs.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +20,22 @@ SEQUENCES = (list, deque, set)
 
 
 class Contents:
-    """Remembers which objects some holders contain, in a form that is compared without running Python code for each."""
+    """Remembers which objects some holders contain, in a form that is compared without running
+    Python code for each.
+    """
 
     def __init__(self, holders: Sequence[Any]) -> None:
         self._views = [view for holder in holders for view in _live_views(holder)]
         self._lengths = list(map(len, self._views))
         self._filled = list(compress(self._views, self._lengths))
-        self._instances = [holder for holder in holders if type(holder).__dictoffset__ and not issubclass(type(holder), type)]
-        self._slotted = [holder for holder in holders if type(holder) is CellType or _slots_of(holder)]
+        self._instances = [
+            holder
+            for holder in holders
+            if type(holder).__dictoffset__ and not issubclass(type(holder), type)
+        ]
+        self._slotted = [
+            holder for holder in holders if type(holder) is CellType or _slots_of(holder)
+        ]
         self._before: list[Any] | None = list(self._read())
 
     def are_unchanged(self) -> bool:
@@ -39,13 +50,17 @@ class Contents:
             held.clear()
 
     def _read(self) -> Iterator[Any]:
-        dicts = map(object.__getattribute__, self._instances, repeat("__dict__"))  # a script may assign another one
+        # A script may assign another one.
+        dicts = map(object.__getattribute__, self._instances, repeat("__dict__"))
         slots = [(*(read(holder) or {}).values(), holder) for holder in self._slotted]
         return chain(dicts, *self._filled, *slots)
 
 
 def read(value: Any) -> dict[Any, Any] | None:
-    """Return a copy of the entries of a dict, or of the attributes of anything else. None if it can have neither."""
+    """Return a copy of the entries of a dict, or of the attributes of anything else.
+
+    None if it can have neither.
+    """
     kind: Any = type(value)
     if issubclass(kind, dict):
         return dict(value.items()) if kind.__module__ == "collections" else dict(dict.items(value))
@@ -54,7 +69,11 @@ def read(value: Any) -> dict[Any, Any] | None:
             return {"cell_contents": value.cell_contents}
         return {}
     if issubclass(kind, type | ModuleType | FunctionType):
-        return {name: child for name, child in vars(value).items() if not name.startswith(("__", "_abc"))}
+        return {
+            name: child
+            for name, child in vars(value).items()
+            if not name.startswith(("__", "_abc"))
+        }
     return attributes_of(value)
 
 
@@ -124,4 +143,9 @@ def _slots_of(holder: Any) -> Mapping[Any, MemberDescriptorType]:
 @functools.lru_cache(maxsize=4096)
 def _slot_names(kind: type) -> Mapping[Any, MemberDescriptorType]:
     bases = (base for base in kind.__mro__ if "__slots__" in vars(base))
-    return {name: member for base in bases for name, member in vars(base).items() if isinstance(member, MemberDescriptorType)}
+    return {
+        name: member
+        for base in bases
+        for name, member in vars(base).items()
+        if isinstance(member, MemberDescriptorType)
+    }

@@ -1,8 +1,11 @@
-"""The walker. It names the objects that exist when training begins, and later finds those whose contents have changed.
+"""The walker.
 
-Walking again at every step would cost several microseconds for each attribute. Each mutable object therefore keeps a shallow copy of
-its contents, and one pass in C compares them all by identity. Only `__dict__`, slots and containers are read, so no property runs and no
-collective starts.
+It names the objects that exist when training begins, and later finds those whose contents have
+changed.
+
+Walking again at every step would cost several microseconds for each attribute. Each mutable object
+therefore keeps a shallow copy of its contents, and one pass in C compares them all by identity.
+Only `__dict__`, slots and containers are read, so no property runs and no collective starts.
 """
 
 from __future__ import annotations
@@ -45,7 +48,9 @@ class Holder(NamedTuple):
 
 
 class ObjectGraph:
-    """The objects below some roots, by path. A subclass adds the roots, and narrows the walk through `entries_of`, `links` and `visit`.
+    """The objects below some roots, by path.
+
+    A subclass adds the roots, and narrows the walk through `entries_of`, `links` and `visit`.
 
     Attributes:
         with_state: The generators, input files and buffers, whose state is not in entries.
@@ -74,10 +79,13 @@ class ObjectGraph:
         self._positions: dict[str, int] = {}
         self.register("torch.default_generator", torch.default_generator)
 
-    # -- walking ----------------------------------------------------------------------------------------------------------------
+    # -- walking -----------------------------------------------------------------------------------
 
     def add(self, path: str, value: Any, parent: str = "", key: Any = None) -> Any:
-        """Register a value that `parent` holds under `key`, and have it visited. Returns what the parent holds from now on."""
+        """Register a value that `parent` holds under `key`, and have it visited.
+
+        Returns what the parent holds from now on.
+        """
         if type(value) in SCALARS:
             return value
         is_new = id(value) not in self._paths
@@ -106,7 +114,10 @@ class ObjectGraph:
         return path
 
     def schedule(self, path: str, parent: str, key: Any) -> None:
-        """Have a new object visited. The order decides the path of an object with two parents, so stored runs depend on it."""
+        """Have a new object visited.
+
+        The order decides the path of an object with two parents, so stored runs depend on it.
+        """
         self._queue.append(path)
 
     def walk(self) -> None:
@@ -130,7 +141,9 @@ class ObjectGraph:
             self._visit_entries(path, value)
 
     def entries_of(self, value: Any) -> dict[Any, Any] | None:
-        """Return a copy of those entries of an object that may be state, or None if it is not looked into."""
+        """Return a copy of those entries of an object that may be state, or None if it is not
+        looked into.
+        """
         return entries.read(value)
 
     def is_from_project(self, code: Any) -> bool:
@@ -149,9 +162,13 @@ class ObjectGraph:
                 yield "__wrapped__", vars(value)["__wrapped__"]
             if self.is_from_project(value):
                 yield from zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
-                yield from (("defaults", value.__defaults__), ("keyword defaults", value.__kwdefaults__))
+                yield from (
+                    ("defaults", value.__defaults__),
+                    ("keyword defaults", value.__kwdefaults__),
+                )
         elif cls in (BuiltinMethodType, MethodWrapperType):
-            if kind_of(value.__self__) in (Kind.ITERATOR, Kind.GENERATOR):  # such as `count().__next__`
+            # Such as `count().__next__`.
+            if kind_of(value.__self__) in (Kind.ITERATOR, Kind.GENERATOR):
                 yield "__self__", value.__self__
         elif not issubclass(cls, type) and self.is_from_project(cls):
             yield "__class__", cls
@@ -161,7 +178,8 @@ class ObjectGraph:
         return path + label_of(key, position) if kind_of(holder) is Kind.DICT else f"{path}.{key}"
 
     def _visit_items(self, path: str, value: Any) -> None:
-        has_order = not isinstance(value, set | frozenset)  # that of a set differs between processes
+        # That of a set differs between processes.
+        has_order = not isinstance(value, set | frozenset)
         if has_order and self._is_explored(path, value):
             for number, item in enumerate(list(value)):
                 self.add(f"{path}[{number}]", item, path, number)
@@ -187,38 +205,53 @@ class ObjectGraph:
             self.unexplored.append(f"the items of {path}")
         return False
 
-    # -- looking up -------------------------------------------------------------------------------------------------------------
+    # -- looking up --------------------------------------------------------------------------------
 
     def path_of(self, value: Any) -> str | None:
         return self._paths.get(id(value))
 
     def path_of_view(self, tensor: torch.Tensor) -> str | None:
-        """Return the path of a tensor with the same memory, such as the parameter behind an entry of `state_dict()`."""
+        """Return the path of a tensor with the same memory, such as the parameter behind an entry
+        of `state_dict()`.
+        """
         view = _view_of(tensor)
         path = self._views.get(view)
         return path if path in self.objects and _view_of(self.objects[path]) == view else None
 
     def of_type(self, cls: Any) -> Iterator[tuple[str, Any]]:
         """Yield the objects that the walk has met, nearest first."""
-        return ((path, value) for path, value in self.objects.items() if issubclass(type(value), cls) and not path.startswith(":"))
+        return (
+            (path, value)
+            for path, value in self.objects.items()
+            if issubclass(type(value), cls) and not path.startswith(":")
+        )
 
-    # -- changes ----------------------------------------------------------------------------------------------------------------
+    # -- changes -----------------------------------------------------------------------------------
 
     def watch(self, excluded: Iterable[str] = ()) -> None:
         """Begin to look for writes to the holders. Call once, after the walk."""
         self._positions = {path: position for position, path in enumerate(self.holders)}
         self._written = set(excluded)
         paths = list(self.holders)
-        self._blocks = [self._block(paths[start : start + _BLOCK_HOLDERS]) for start in range(0, len(paths), _BLOCK_HOLDERS)]
+        self._blocks = [
+            self._block(paths[start : start + _BLOCK_HOLDERS])
+            for start in range(0, len(paths), _BLOCK_HOLDERS)
+        ]
 
     def written(self) -> list[str]:
-        """Return the paths of the holders that may differ from what they were, in the order of the walk."""
+        """Return the paths of the holders that may differ from what they were, in the order of the
+        walk.
+        """
         assert self._blocks is not None
         for number, (paths, contents) in enumerate(self._blocks):
             if not contents.are_unchanged():
-                self._written.update(path for path in paths if path in self.holders and self.has_changed(path))
+                self._written.update(
+                    path for path in paths if path in self.holders and self.has_changed(path)
+                )
                 self._blocks[number] = self._block(paths)
-        return sorted(filter(self.holders.__contains__, self._written), key=self._positions.__getitem__)
+        return sorted(
+            filter(self.holders.__contains__, self._written), key=self._positions.__getitem__
+        )
 
     def has_changed(self, path: str) -> bool:
         """Return True if a holder has other contents than when training began."""
@@ -232,13 +265,15 @@ class ObjectGraph:
         paths = [path for path in paths if path in self.holders and path not in self._written]
         return paths, entries.Contents([self.holders[path].value for path in paths])
 
-    # -- letting go -------------------------------------------------------------------------------------------------------------
+    # -- letting go --------------------------------------------------------------------------------
 
     def release(self, path: str, keys: Iterable[Any] | None = None) -> None:
-        """Count these entries of a holder, or all of them, as changed from now on, and let go of their first values.
+        """Count these entries of a holder, or all of them, as changed from now on, and let go of
+        their first values.
 
-        A script that replaces a tensor expects its memory to be freed. Data without a parent is forgotten at once, and saved by value
-        if it appears elsewhere. Other objects keep their names until `forget_orphans`.
+        A script that replaces a tensor expects its memory to be freed. Data without a parent is
+        forgotten at once, and saved by value if it appears elsewhere. Other objects keep their
+        names until `forget_orphans`.
         """
         self._written.add(path)
         before = self.holders[path].before
@@ -287,7 +322,11 @@ def label_of(key: Any, position: int) -> str:
 
 
 def _view_of(tensor: torch.Tensor) -> Any:
-    return tensors.view_key(tensor) if tensors.refusal(tensor) is None and not tensor.is_nested else None
+    return (
+        tensors.view_key(tensor)
+        if tensors.refusal(tensor) is None and not tensor.is_nested
+        else None
+    )
 
 
 def _is_input_file(file: Any) -> bool:
@@ -295,9 +334,16 @@ def _is_input_file(file: Any) -> bool:
 
 
 def _is_unsavable(kind: Kind, value: Any) -> bool:
-    """Return True for what the script can both write and read, and what lies outside its objects."""
+    """Return True for what the script can both write and read, and what lies outside
+    its objects.
+    """
     if kind is Kind.FILE:
-        return not value.closed and value.readable() and value.writable() and value not in (sys.stdout, sys.stderr)
+        return (
+            not value.closed
+            and value.readable()
+            and value.writable()
+            and value not in (sys.stdout, sys.stderr)
+        )
     if kind is Kind.ARRAY and isinstance(value, np.memmap):
         return value.mode != "r" and bool(value.flags.writeable)
     return kind in (Kind.EXTERNAL, Kind.ITERATOR)

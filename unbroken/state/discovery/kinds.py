@@ -1,4 +1,7 @@
-"""The table of types. The walker, the encoder and the decoder all classify a value here, so they cannot disagree."""
+"""The table of types.
+
+The walker, the encoder and the decoder all classify a value here, so they cannot disagree.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +30,14 @@ from unbroken.state import generators
 from unbroken.state.discovery import origins
 from unbroken.state.packing import SCALARS
 
-SEQUENCES: dict[str, Any] = {cls.__name__: cls for cls in (list, tuple, deque, set, frozenset, torch.Size)}
+SEQUENCES: dict[str, Any] = {
+    cls.__name__: cls for cls in (list, tuple, deque, set, frozenset, torch.Size)
+}
 DICTS: dict[str, Any] = {cls.__name__: cls for cls in (dict, OrderedDict, defaultdict, Counter)}
 FACTORIES: dict[str, Any] = {cls.__name__: cls for cls in (list, int, float, dict, set)}
-"""By their stored names: the containers that a restart can create, and the factories of a `defaultdict`."""
+"""By their stored names: the containers that a restart can create, and the factories of a
+`defaultdict`.
+"""
 
 
 class Kind(enum.Enum):
@@ -66,16 +73,30 @@ def _is_external(cls: type) -> bool:
 
 def _is_native_iterator(cls: Any) -> bool:
     has_attributes = cls.__dictoffset__ or hasattr(cls, "__slots__")
-    return issubclass(cls, _BaseDataLoaderIter) or (issubclass(cls, Iterator) and not has_attributes)
+    return issubclass(cls, _BaseDataLoaderIter) or (
+        issubclass(cls, Iterator) and not has_attributes
+    )
 
 
 _TABLE: dict[Kind, Callable[[Any], bool]] = {
     Kind.SCALAR: SCALARS.__contains__,
-    Kind.IMMUTABLE: _subclass_of(range, complex, torch.device, torch.dtype, PurePath, datetime, timedelta, enum.Enum, np.generic),
+    Kind.IMMUTABLE: _subclass_of(
+        range,
+        complex,
+        torch.device,
+        torch.dtype,
+        PurePath,
+        datetime,
+        timedelta,
+        enum.Enum,
+        np.generic,
+    ),
     Kind.TENSOR: _subclass_of(torch.Tensor),
     Kind.ARRAY: _subclass_of(np.ndarray),
     Kind.GENERATOR: generators.KINDS.__contains__,
-    Kind.BUFFER: _subclass_of(bytearray, array.array, ctypes.Array, ctypes.Structure, ctypes._SimpleCData),
+    Kind.BUFFER: _subclass_of(
+        bytearray, array.array, ctypes.Array, ctypes.Structure, ctypes._SimpleCData
+    ),
     Kind.FILE: _subclass_of(io.IOBase),
     Kind.EXTERNAL: _is_external,
     Kind.ITERATOR: _is_native_iterator,
@@ -85,7 +106,15 @@ _TABLE: dict[Kind, Callable[[Any], bool]] = {
     Kind.MODULE: _subclass_of(nn.Module),
     Kind.OPTIMIZER: _subclass_of(Optimizer),
     Kind.DATA: _subclass_of(Dataset, DataLoader),
-    Kind.CODE: _subclass_of(type, ModuleType, FunctionType, MethodType, BuiltinMethodType, MethodWrapperType, functools.partial),
+    Kind.CODE: _subclass_of(
+        type,
+        ModuleType,
+        FunctionType,
+        MethodType,
+        BuiltinMethodType,
+        MethodWrapperType,
+        functools.partial,
+    ),
 }
 """The first row that matches counts."""
 
@@ -108,19 +137,32 @@ def name_of(cls: Any) -> str:
 
 def native_bases(cls: Any) -> list[Any]:
     """Return the bases that allocate an instance in C, nearest first."""
-    return [base for base in cls.__mro__ if isinstance(vars(base).get("__new__"), BuiltinMethodType)]
+    return [
+        base for base in cls.__mro__ if isinstance(vars(base).get("__new__"), BuiltinMethodType)
+    ]
 
 
 @functools.lru_cache(maxsize=4096)
 def can_rebuild(cls: Any) -> bool:
-    """Return True for a class whose instance a restart may create from its attributes, without calling it."""
+    """Return True for a class whose instance a restart may create from its attributes, without
+    calling it.
+    """
     if _kind_of_class(cls) not in (Kind.OBJECT, Kind.DICT, Kind.MODULE):
         return False
     if issubclass(cls, BaseException) or origins.belongs_to_process(cls):
         return False
-    is_plain = set(native_bases(cls)) <= {object, dict, OrderedDict} or cls.__name__ == "SimpleNamespace"
-    is_data = issubclass(cls, nn.Module | LRScheduler | Mapping) or any("Config" in base.__name__ for base in cls.__mro__)
-    return is_plain and (is_data or origins.is_open_class(cls) or origins.is_algorithm_class(cls) or origins.is_from_project(cls))
+    is_plain = (
+        set(native_bases(cls)) <= {object, dict, OrderedDict} or cls.__name__ == "SimpleNamespace"
+    )
+    is_data = issubclass(cls, nn.Module | LRScheduler | Mapping) or any(
+        "Config" in base.__name__ for base in cls.__mro__
+    )
+    return is_plain and (
+        is_data
+        or origins.is_open_class(cls)
+        or origins.is_algorithm_class(cls)
+        or origins.is_from_project(cls)
+    )
 
 
 def tensor_of(value: Any) -> torch.Tensor | None:
@@ -128,5 +170,7 @@ def tensor_of(value: Any) -> torch.Tensor | None:
     if type(value) is not np.ndarray or value.dtype.kind not in "biuf":
         return None
     is_supported = value.dtype.isnative and value.flags.writeable and value.itemsize <= 8
-    has_plain_strides = all(stride >= 0 and stride % value.itemsize == 0 for stride in value.strides)
+    has_plain_strides = all(
+        stride >= 0 and stride % value.itemsize == 0 for stride in value.strides
+    )
     return torch.from_numpy(value) if is_supported and has_plain_strides else None

@@ -1,4 +1,6 @@
-"""Tell the script's own classes, functions and attributes from those of libraries, which adapters save or which belong to a process."""
+"""Tell the script's own classes, functions and attributes from those of libraries, which adapters
+save or which belong to a process.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +27,17 @@ _PACKAGES = """
 LIBRARIES = frozenset(_PACKAGES.split()) | sys.stdlib_module_names
 """The objects of all other packages are looked into like the script's own."""
 
-_ALGORITHMS = ("peft.", "torch.ao.", "torch.distributions.", "torch.nn.utils.", "torch.optim.", "torch.quasirandom.")
-"""The parts of those libraries whose objects may hold training state that no adapter saves, such as AdaLoRA's importance scores."""
+_ALGORITHMS = (
+    "peft.",
+    "torch.ao.",
+    "torch.distributions.",
+    "torch.nn.utils.",
+    "torch.optim.",
+    "torch.quasirandom.",
+)
+"""The parts of those libraries whose objects may hold training state that no adapter saves, such as
+AdaLoRA's importance scores.
+"""
 
 _OF_THE_PROCESS = """
     _thread aim clearml comet_ml concurrent contextlib csv _csv logging matplotlib mlflow neptune
@@ -35,7 +46,17 @@ _OF_THE_PROCESS = """
 """.split()  # noqa: SIM905
 """Modules whose objects do not affect the training. A restart keeps those that it has."""
 
-_FRAMEWORKS = ("accelerate", "deepspeed", "lightning", "megatron", "peft", "torch", "torchtitan", "transformers", "unbroken")
+_FRAMEWORKS = (
+    "accelerate",
+    "deepspeed",
+    "lightning",
+    "megatron",
+    "peft",
+    "torch",
+    "torchtitan",
+    "transformers",
+    "unbroken",
+)
 """Never part of the project, even as a checkout."""
 
 _NAMESPACES = (argparse.Namespace, SimpleNamespace, UserDict)
@@ -47,13 +68,19 @@ def module_name(name: str) -> str:
 
 
 def is_from_project(code: Any) -> bool:
-    """Return True for a module, class or function of the script, or of a file that is not installed."""
+    """Return True for a module, class or function of the script, or of a file that is not
+    installed.
+    """
     if type(code) is FunctionType:
         variables = code.__globals__
     else:
-        module = code if issubclass(type(code), ModuleType) else sys.modules.get(str(code.__module__))
+        module = (
+            code if issubclass(type(code), ModuleType) else sys.modules.get(str(code.__module__))
+        )
         variables = {} if module is None else object.__getattribute__(module, "__dict__")
-    return _is_project_module(module_name(str(variables.get("__name__"))), variables.get("__file__"))
+    return _is_project_module(
+        module_name(str(variables.get("__name__"))), variables.get("__file__")
+    )
 
 
 @functools.lru_cache(maxsize=4096)
@@ -62,7 +89,11 @@ def _is_project_module(name: str, path: str | None) -> bool:
         return True
     if path is None or name.partition(".")[0] in _FRAMEWORKS:
         return False
-    if path.startswith(sysconfig.get_path("stdlib")) or "site-packages" in path or "dist-packages" in path:
+    if (
+        path.startswith(sysconfig.get_path("stdlib"))
+        or "site-packages" in path
+        or "dist-packages" in path
+    ):
         return False
     # `pip install --target` leaves its records beside the packages.
     depth = name.count(".") + 1 + path.endswith("__init__.py")
@@ -83,20 +114,33 @@ def is_algorithm_class(kind: Any) -> bool:
 @functools.lru_cache(maxsize=4096)
 def belongs_to_process(kind: Any) -> bool:
     """Return True for the class of a lock, a logger, a progress bar or the like."""
-    modules = [f"{base.__module__}." for base in kind.__mro__ if base.__module__ != "contextlib" or base is kind]
+    modules = [
+        f"{base.__module__}."
+        for base in kind.__mro__
+        if base.__module__ != "contextlib" or base is kind
+    ]
     return any(module.startswith(f"{name}.") for module in modules for name in _OF_THE_PROCESS)
 
 
 @functools.lru_cache(maxsize=4096)
 def is_library_class(kind: Any, libraries: frozenset[str] = LIBRARIES) -> bool:
-    """Return True if the class and all of its bases come from Python, PyTorch, a training framework or a tracker."""
+    """Return True if the class and all of its bases come from Python, PyTorch, a training framework
+    or a tracker.
+    """
     return all(_package_of(base) in libraries for base in kind.__mro__)
 
 
 @functools.lru_cache(maxsize=4096)
 def library_attributes(kind: type, libraries: frozenset[str] = LIBRARIES) -> frozenset[str]:
-    """Return the attributes that the library classes among `kind` and its bases assign. Their code tells, for any version."""
-    bases = (base for base in kind.__mro__ if _package_of(base) in libraries and not _is_defined_by_algorithm(base))
+    """Return the attributes that the library classes among `kind` and its bases assign.
+
+    Their code tells, for any version.
+    """
+    bases = (
+        base
+        for base in kind.__mro__
+        if _package_of(base) in libraries and not _is_defined_by_algorithm(base)
+    )
     return frozenset().union(*(_assigned_by(base) for base in bases if base not in _NAMESPACES))
 
 
@@ -108,10 +152,23 @@ def names_in(code: CodeType) -> tuple[str, ...]:
 
 
 def assigned_in(package: str) -> set[str]:
-    """Return the attributes that the functions of a package's loaded modules assign, on any object."""
-    modules = [module for name, module in list(sys.modules.items()) if f"{name}.".startswith(f"{package}.")]
-    functions = {inspect.unwrap(value) for module in modules for value in vars(module).values() if inspect.isfunction(value)}
-    own = (one for one in functions if inspect.isfunction(one) and str(one.__module__).startswith(package))
+    """Return the attributes that the functions of a package's loaded modules assign, on
+    any object.
+    """
+    modules = [
+        module for name, module in list(sys.modules.items()) if f"{name}.".startswith(f"{package}.")
+    ]
+    functions = {
+        inspect.unwrap(value)
+        for module in modules
+        for value in vars(module).values()
+        if inspect.isfunction(value)
+    }
+    own = (
+        one
+        for one in functions
+        if inspect.isfunction(one) and str(one.__module__).startswith(package)
+    )
     return {name for function in own for name in _stored_names(function.__code__)}
 
 

@@ -20,11 +20,18 @@ class LargeVariables:
         self._reported: set[str] = set()
 
     def report(self, saved: Iterable[tuple[str, torch.Tensor]]) -> None:
-        """Take the tensors of a snapshot with their paths. The items of a container count together."""
+        """Take the tensors of a snapshot with their paths.
+
+        The items of a container count together.
+        """
         sizes: Counter[str] = Counter()
         for path, tensor in saved:
             sizes[path.partition("[")[0]] += tensor.nbytes
-        new = [name for name, size in sizes.items() if size >= LARGE_BYTES and name not in self._reported]
+        new = [
+            name
+            for name, size in sizes.items()
+            if size >= LARGE_BYTES and name not in self._reported
+        ]
         self._reported.update(new)
         if new and not (dist.is_initialized() and dist.get_rank()):
             listed = ", ".join(f"{name} ({sizes[name] / 1e6:.0f} MB)" for name in new)

@@ -15,7 +15,9 @@ from unbroken.core.errors import Refused
 from unbroken.state import tensors
 
 COPY = "@"
-"""Follows the key of a tensor that several pipeline stages or tensor-parallel ranks train, in all but its main copy."""
+"""Follows the key of a tensor that several pipeline stages or tensor-parallel ranks train, in all
+but its main copy.
+"""
 
 
 class Grid(msgspec.Struct, frozen=True):
@@ -31,7 +33,9 @@ class Grid(msgspec.Struct, frozen=True):
 
     def name(self, key: str, position: Iterable[int]) -> str:
         """Return a block's name. It leaves out the axes that are not divided."""
-        numbers = [str(number) for number, count in zip(position, self.counts, strict=True) if count > 1]
+        numbers = [
+            str(number) for number, count in zip(position, self.counts, strict=True) if count > 1
+        ]
         return f"{key}[{','.join(numbers)}]" if numbers else key
 
 
@@ -59,7 +63,10 @@ class Block(NamedTuple):
 
 
 def shards_in(described: Any) -> Iterator[Any]:
-    """Yield the ShardedTensors and ShardedObjects of a sharded state dict. Factories, as for SwiGLU, are built."""
+    """Yield the ShardedTensors and ShardedObjects of a sharded state dict.
+
+    Factories, as for SwiGLU, are built.
+    """
     if hasattr(described, "build_fn"):
         yield from shards_in(described.build())
     elif hasattr(described, "global_offset"):
@@ -75,12 +82,19 @@ def is_tensor_shard(shard: Any) -> bool:
     return hasattr(shard, "local_shape")
 
 
-def find_blocks(shards: Iterable[Any], parameters: Mapping[str, torch.Tensor], buffers: Iterable[torch.Tensor]) -> list[Block]:
-    """Return the blocks of these ShardedTensors, sorted by name. Raises Refused unless they are views that cover all parameters."""
+def find_blocks(
+    shards: Iterable[Any], parameters: Mapping[str, torch.Tensor], buffers: Iterable[torch.Tensor]
+) -> list[Block]:
+    """Return the blocks of these ShardedTensors, sorted by name.
+
+    Raises Refused unless they are views that cover all parameters.
+    """
     for name, parameter in parameters.items():
         if not tensors.is_plain(parameter):
             raise Refused(f"parameters of type {type(parameter).__name__}, such as {name}")
-    owners = sorted((one for one in (*parameters.values(), *buffers) if one.numel()), key=torch.Tensor.data_ptr)
+    owners = sorted(
+        (one for one in (*parameters.values(), *buffers) if one.numel()), key=torch.Tensor.data_ptr
+    )
     addresses = [owner.data_ptr() for owner in owners]
 
     found: dict[str, Block] = {}
@@ -103,7 +117,9 @@ def _block_of(shard: Any, owner: torch.Tensor) -> Block:
     start = (data.data_ptr() - owner.data_ptr()) // owner.element_size()
     span = range(start, start + data.numel())
     is_inside = span.start >= 0 and span.stop <= owner.numel()
-    if not (is_inside and data.dtype == owner.dtype and data.is_contiguous() and owner.is_contiguous()):
+    if not (
+        is_inside and data.dtype == owner.dtype and data.is_contiguous() and owner.is_contiguous()
+    ):
         raise Refused(f"a tensor that sharded_state_dict() copies, {shard.key}")
 
     grid = Grid(tuple(shard.global_shape), (1,) * shard.prepend_axis_num + tuple(shard.local_shape))
@@ -111,10 +127,16 @@ def _block_of(shard: Any, owner: torch.Tensor) -> Block:
     if any(offset % part or whole % part for offset, whole, part in axes):
         raise Refused(f"shards of unequal size, as of {shard.key}")
     key = shard.key + _copy_of(shard.replica_id)
-    return Block(grid.name(key, (offset // part for offset, _, part in axes)), key, grid, owner, span)
+    return Block(
+        grid.name(key, (offset // part for offset, _, part in axes)), key, grid, owner, span
+    )
 
 
 def _copy_of(replica_id: Any) -> str:
-    """Give each copy within one model its own key. Each is updated separately, so kernels that round differently can make them drift."""
-    in_model = tuple(replica_id)[:-1] if isinstance(replica_id, tuple | list) else ()  # the last entry is the data-parallel rank
+    """Give each copy within one model its own key.
+
+    Each is updated separately, so kernels that round differently can make them drift.
+    """
+    # The last entry is the data-parallel rank.
+    in_model = tuple(replica_id)[:-1] if isinstance(replica_id, tuple | list) else ()
     return COPY + ".".join(map(str, in_model)) if any(in_model) else ""

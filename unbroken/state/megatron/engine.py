@@ -15,7 +15,13 @@ from unbroken.state.engine import Engine
 from unbroken.state.flatten import Item, flatten, view
 from unbroken.state.megatron import masters, records
 from unbroken.state.megatron.blocks import Block, find_blocks, is_tensor_shard, shards_in
-from unbroken.state.megatron.views import STATE, WEIGHTS, BlockOptimizerState, BlockWeights, pointer_of
+from unbroken.state.megatron.views import (
+    STATE,
+    WEIGHTS,
+    BlockOptimizerState,
+    BlockWeights,
+    pointer_of,
+)
 from unbroken.state.rebuild import Pieces
 
 EXTRAS_KEY = "megatron"
@@ -32,7 +38,9 @@ _PARTIAL_TOPS = (f"{WEIGHTS}/", f"{STATE}/", f"{records.GRIDS}/", f"{records.OBJ
 
 
 class MegatronEngine(Engine):
-    """A view of Megatron's live objects. Raises Refused, with the name of a feature, if it cannot describe them. Uses no collective.
+    """A view of Megatron's live objects.
+
+    Raises Refused, with the name of a feature, if it cannot describe them. Uses no collective.
 
     Args:
         chunks: This rank's models, one for each virtual pipeline stage.
@@ -43,9 +51,12 @@ class MegatronEngine(Engine):
         parallel: The parallel sizes.
 
     Attributes:
-        progress: The iteration and the numbers of samples at the last boundary. The adapter keeps them up to date.
-        updates: Adam's step count. The adapter counts it too, because a rank that updates no element would not.
-        has_stale_weights: At a boundary, the ranks have yet to gather the weights that each has updated.
+        progress: The iteration and the numbers of samples at the last boundary. The adapter keeps
+            them up to date.
+        updates: Adam's step count. The adapter counts it too, because a rank that updates no
+            element would not.
+        has_stale_weights: At a boundary, the ranks have yet to gather the weights that each has
+            updated.
     """
 
     divides_model = True
@@ -53,31 +64,52 @@ class MegatronEngine(Engine):
     """Megatron only returns it, so the loop sets this."""
 
     def __init__(
-        self, chunks: Sequence[Any], described: Any, optimizer: Any, scheduler: Any, *, args: Any, parallel: records.Parallel
+        self,
+        chunks: Sequence[Any],
+        described: Any,
+        optimizer: Any,
+        scheduler: Any,
+        *,
+        args: Any,
+        parallel: records.Parallel,
     ) -> None:
         _require_supported(args)
         self._scheduler = scheduler
         self._wrappers = masters.wrappers_of(optimizer)
-        self._optimizers = [wrapper.optimizer for wrapper in self._wrappers if wrapper.optimizer is not None]
+        self._optimizers = [
+            wrapper.optimizer for wrapper in self._wrappers if wrapper.optimizer is not None
+        ]
         if not self._optimizers:
             raise Refused("a rank that trains no parameter")
-        self._masters = {id(parameter): master for wrapper in self._wrappers for parameter, master in masters.masters_of(wrapper)}
+        self._masters = {
+            id(parameter): master
+            for wrapper in self._wrappers
+            for parameter, master in masters.masters_of(wrapper)
+        }
 
         shards = list(shards_in(described))
-        self._objects = {shard.key: tuple(shard.global_shape) for shard in shards if not is_tensor_shard(shard)}
+        self._objects = {
+            shard.key: tuple(shard.global_shape) for shard in shards if not is_tensor_shard(shard)
+        }
         holder = nn.ModuleList(chunks)
-        self._blocks = find_blocks(filter(is_tensor_shard, shards), dict(holder.named_parameters()), holder.buffers())
+        self._blocks = find_blocks(
+            filter(is_tensor_shard, shards), dict(holder.named_parameters()), holder.buffers()
+        )
         self._trained = [block for block in self._blocks if block.owner.requires_grad]
 
         self._held: dict[str, range] = {}
         if any(type(wrapper).__name__ == masters.DISTRIBUTED for wrapper in self._wrappers):
             self._held = {block.name: self._held_part(block) for block in self._trained}
-        self._templates = {name: torch.empty(len(part), device="meta") for name, part in self._held.items()}
+        self._templates = {
+            name: torch.empty(len(part), device="meta") for name, part in self._held.items()
+        }
         self._records = self._record(args, parallel)
         own = (pointer_of(top, block.name) for block in self._blocks for top in (WEIGHTS, STATE))
         self._pointers = {*own, *(item.piece.pointer for item in self._records)}
 
-        self.has_stale_weights = bool(self._held) and any(chunk.ddp_config.overlap_param_gather for chunk in chunks)
+        self.has_stale_weights = bool(self._held) and any(
+            chunk.ddp_config.overlap_param_gather for chunk in chunks
+        )
         self.progress: dict[str, Any] = {}
         self.updates = 0
 
@@ -95,7 +127,12 @@ class MegatronEngine(Engine):
 
     def state_dict(self) -> dict[str, Any]:
         scalers = [_as_numbers(scaler.state_dict()) for scaler in self._scalers()[:1]]
-        return {"progress": dict(self.progress), "updates": self.updates, "scheduled": self._scheduler.num_steps, "scalers": scalers}
+        return {
+            "progress": dict(self.progress),
+            "updates": self.updates,
+            "scheduled": self._scheduler.num_steps,
+            "scalers": scalers,
+        }
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         self.progress = dict(saved["progress"])
@@ -108,16 +145,23 @@ class MegatronEngine(Engine):
             for state in saved["scalers"]:
                 scaler.load_state_dict(scaler_state(state))
 
-    def optimizer_state(self, key: str, parameters: Mapping[str, torch.Tensor]) -> BlockOptimizerState:
+    def optimizer_state(
+        self, key: str, parameters: Mapping[str, torch.Tensor]
+    ) -> BlockOptimizerState:
         return BlockOptimizerState(self._optimizers, self._trained, self._masters, self._templates)
 
     def ranges(self) -> Iterator[tuple[torch.Tensor, Box, int]]:
         for block in self._trained:
             if block.name in self._held:
-                yield self._templates[block.name], block.box(self._held[block.name]), len(block.span)
+                yield (
+                    self._templates[block.name],
+                    block.box(self._held[block.name]),
+                    len(block.span),
+                )
 
     def model_state(self, device: torch.device) -> BlockWeights:
-        # Gathering stale weights at each boundary would undo the overlap, so each rank stores the range that it has updated.
+        # Gathering stale weights at each boundary would undo the overlap, so each rank stores the
+        # range that it has updated.
         fresh = self._held if self.has_stale_weights else {}
         settings = {f"(scheduler) {name}": str(value) for name, value in self._schedule().items()}
         return BlockWeights(self._blocks, fresh, self._records, settings, device)
@@ -142,25 +186,40 @@ class MegatronEngine(Engine):
         return block.within(range(0) if master is None else master.held)
 
     def _scalers(self) -> list[Any]:
-        """Return the dynamic loss scalers of fp16. Those of dense and of expert parameters move together."""
+        """Return the dynamic loss scalers of fp16.
+
+        Those of dense and of expert parameters move together.
+        """
         found = (getattr(wrapper, "grad_scaler", None) for wrapper in self._wrappers)
         return [scaler for scaler in found if scaler is not None and scaler.state_dict()]
 
     def _schedule(self) -> dict[str, Any]:
-        return {name: value for name, value in records.plain_values(self._scheduler.state_dict()).items() if name != "num_steps"}
+        return {
+            name: value
+            for name, value in records.plain_values(self._scheduler.state_dict()).items()
+            if name != "num_steps"
+        }
 
     def _record(self, args: Any, parallel: records.Parallel) -> list[Item]:
         items = [records.record(records.PARALLEL, parallel)]
-        items += records.records_below(records.GRIDS, {block.key: block.grid for block in self._blocks})
+        items += records.records_below(
+            records.GRIDS, {block.key: block.grid for block in self._blocks}
+        )
         items += records.records_below(records.OBJECTS, self._objects)
         if args.rank == 0:
-            launch = records.Launch(records.plain_values(vars(args)), self._schedule(), list(map(_described, self._wrappers)))
+            launch = records.Launch(
+                records.plain_values(vars(args)),
+                self._schedule(),
+                list(map(_described, self._wrappers)),
+            )
             items.append(records.record(records.LAUNCH, launch, "rank"))
         return items
 
 
 def _require_supported(args: Any) -> None:
-    """Raise Refused, with the name of a feature, for arguments that keep state where no block describes it."""
+    """Raise Refused, with the name of a feature, for arguments that keep state where no block
+    describes it.
+    """
     for option, feature in _UNSUPPORTED_OPTIONS.items():
         if getattr(args, option, False):
             raise Refused(feature)
@@ -174,10 +233,17 @@ def scaler_state(saved: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _as_numbers(state: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: value.item() if torch.is_tensor(value) else value for name, value in state.items()}
+    return {
+        name: value.item() if torch.is_tensor(value) else value for name, value in state.items()
+    }
 
 
 def _described(wrapper: Any) -> records.Wrapper:
     groups = [] if wrapper.optimizer is None else wrapper.optimizer.param_groups
-    options = [records.plain_values({name: value for name, value in group.items() if name != "params"}) for group in groups]
-    return records.Wrapper(type(wrapper).__name__, options, masters.counts_per_parameter(wrapper.optimizer))
+    options = [
+        records.plain_values({name: value for name, value in group.items() if name != "params"})
+        for group in groups
+    ]
+    return records.Wrapper(
+        type(wrapper).__name__, options, masters.counts_per_parameter(wrapper.optimizer)
+    )

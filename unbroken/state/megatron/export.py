@@ -1,6 +1,8 @@
-"""Write the stored state of a Megatron-LM job as one of its `torch_dist` checkpoints, or join its blocks for other formats.
+"""Write the stored state of a Megatron-LM job as one of its `torch_dist` checkpoints, or join its
+blocks for other formats.
 
-The optimizer's state gets the shapes of the weights, which Megatron calls "fully reshardable". Any parallel layout can load that.
+The optimizer's state gets the shapes of the weights, which Megatron calls "fully reshardable". Any
+parallel layout can load that.
 """
 
 from __future__ import annotations
@@ -16,7 +18,11 @@ import msgspec
 import torch
 from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
 from torch.distributed.checkpoint.filesystem import FileSystemWriter
-from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, MetadataIndex, TensorProperties
+from torch.distributed.checkpoint.metadata import (
+    ChunkStorageMetadata,
+    MetadataIndex,
+    TensorProperties,
+)
 from torch.distributed.checkpoint.planner import SavePlan, TensorWriteData, WriteItem, WriteItemType
 
 from unbroken.core.errors import Damaged
@@ -31,7 +37,10 @@ from unbroken.state.megatron.views import STATE, WEIGHTS, pointer_of
 from unbroken.state.rebuild import Pieces, rebuild
 
 NO_RANK_STATE = "random states and FP8 scales are left out, so dropout continues with other masks"
-OWN_KEYS = "the tensors have the keys and shapes of Megatron's checkpoints, with all layers in one. For Megatron, use the format 'megatron'"
+OWN_KEYS = (
+    "the tensors have the keys and shapes of Megatron's checkpoints, with all layers in one. For "
+    "Megatron, use the format 'megatron'"
+)
 
 
 class Chunk(NamedTuple):
@@ -61,12 +70,17 @@ def whole_state(pieces: Pieces) -> dict[str, Any]:
         block = _read(pieces, chunk)
         if chunk.key not in part:
             part[chunk.key] = block.new_empty(chunk.grid.shape)
-        part[chunk.key][tuple(slice(at, at + size) for at, size in zip(chunk.offsets, block.shape, strict=True))] = block
+        part[chunk.key][
+            tuple(slice(at, at + size) for at, size in zip(chunk.offsets, block.shape, strict=True))
+        ] = block
     return {**parts, "extras": rebuild(pieces, "/extras")}
 
 
 def write_checkpoint(pieces: Pieces, folder: str) -> list[str]:
-    """Fill a new folder for Megatron's `--load`, and return the names in it. Reads one block at a time."""
+    """Fill a new folder for Megatron's `--load`, and return the names in it.
+
+    Reads one block at a time.
+    """
     launch = _decode(pieces, records.LAUNCH, records.Launch)
     saved = rebuild(pieces, f"/extras/{EXTRAS_KEY}")
     iteration = saved["progress"]["iteration"]
@@ -74,12 +88,20 @@ def write_checkpoint(pieces: Pieces, folder: str) -> list[str]:
     inner = os.path.join(folder, name)
     os.mkdir(inner)
 
-    # Each of Megatron's optimizers has another name for the master weights. That for float32 has none.
-    master_name = {masters.DISTRIBUTED: "param", masters.MIXED: "fp32_param"}.get(launch.wrappers[0].kind, "")
+    # Each of Megatron's optimizers has another name for the master weights. That for float32 has
+    # none.
+    master_name = {masters.DISTRIBUTED: "param", masters.MIXED: "fp32_param"}.get(
+        launch.wrappers[0].kind, ""
+    )
     planner = _Planner(pieces, list(_chunks(pieces, master_name)), list(_object_names(pieces)))
     _save(planner, FileSystemWriter(inner))
     _write(os.path.join(inner, "common.pt"), _serialised(_common_state(launch, saved)).getvalue())
-    formats = {"sharded_backend": "torch_dist", "sharded_backend_version": 1, "common_backend": "torch", "common_backend_version": 1}
+    formats = {
+        "sharded_backend": "torch_dist",
+        "sharded_backend_version": 1,
+        "common_backend": "torch",
+        "common_backend_version": 1,
+    }
     _write(os.path.join(inner, "metadata.json"), msgspec.json.encode(formats))
     _write(os.path.join(folder, records.TRACKER_FILE), str(iteration).encode())
     sync_directory(inner)
@@ -97,16 +119,28 @@ def _chunks(pieces: Pieces, master_name: str) -> Iterator[Chunk]:
             state = pointer_of(STATE, name)
             sources = {key: weights}
             if state in pieces:
-                sources |= {f"optimizer.state.{moment}.{key}": f"{state}/{moment}" for moment in masters.MOMENTS}
+                sources |= {
+                    f"optimizer.state.{moment}.{key}": f"{state}/{moment}"
+                    for moment in masters.MOMENTS
+                }
                 has_master = f"{state}/{MASTER}" in pieces
                 if master_name == "param" or (master_name and has_master):
-                    sources[f"optimizer.state.{master_name}.{key}"] = f"{state}/{MASTER}" if has_master else weights
-            offsets = tuple(number * size for number, size in zip(position, grid.block, strict=True))
-            yield from (Chunk(exported, grid, offsets, pointer) for exported, pointer in sources.items())
+                    sources[f"optimizer.state.{master_name}.{key}"] = (
+                        f"{state}/{MASTER}" if has_master else weights
+                    )
+            offsets = tuple(
+                number * size for number, size in zip(position, grid.block, strict=True)
+            )
+            yield from (
+                Chunk(exported, grid, offsets, pointer) for exported, pointer in sources.items()
+            )
 
 
 def _object_names(pieces: Pieces) -> Iterator[str]:
-    """Yield the name of each ShardedObject. Megatron refuses a checkpoint that lacks one, and skips one that is None."""
+    """Yield the name of each ShardedObject.
+
+    Megatron refuses a checkpoint that lacks one, and skips one that is None.
+    """
     for key, shape in _below(pieces, records.OBJECTS, tuple[int, ...]).items():
         for offsets in itertools.product(*map(range, shape)):
             yield f"{key}/shard_{'.'.join(map(str, offsets))}_{'.'.join(map(str, shape))}"
@@ -117,9 +151,16 @@ def _common_state(launch: records.Launch, saved: Mapping[str, Any]) -> dict[str,
     optimizers = [_optimizer_state(wrapper, saved) for wrapper in launch.wrappers]
     layout: dict[str, Any] = {"singleton_local_shards": False, "chained_optim_avoid_prefix": True}
     if launch.wrappers[0].kind == masters.DISTRIBUTED:
-        layout |= {"distrib_optim_sharding_type": "fully_reshardable", "distrib_optim_fully_reshardable_mem_efficient": False}
+        layout |= {
+            "distrib_optim_sharding_type": "fully_reshardable",
+            "distrib_optim_fully_reshardable_mem_efficient": False,
+        }
     return {
-        "args": Namespace(**launch.args | progress | {"no_save_rng": True, "no_save_optim": False, "ckpt_format": "torch_dist"}),
+        "args": Namespace(
+            **launch.args
+            | progress
+            | {"no_save_rng": True, "no_save_optim": False, "ckpt_format": "torch_dist"}
+        ),
         "checkpoint_version": 3.0,
         "iteration": progress["iteration"],
         records.FLOPS: progress[records.FLOPS],
@@ -164,21 +205,36 @@ class _Planner(DefaultSavePlanner):
             if chunk.key not in dtypes:
                 dtypes[chunk.key] = _read(self._pieces, chunk).dtype
             place = ChunkStorageMetadata(torch.Size(chunk.offsets), torch.Size(chunk.grid.block))
-            described = TensorWriteData(place, TensorProperties(dtypes[chunk.key]), torch.Size(chunk.grid.shape))
-            items.append(WriteItem(MetadataIndex(chunk.key, chunk.offsets), WriteItemType.SHARD, tensor_data=described))
+            described = TensorWriteData(
+                place, TensorProperties(dtypes[chunk.key]), torch.Size(chunk.grid.shape)
+            )
+            items.append(
+                WriteItem(
+                    MetadataIndex(chunk.key, chunk.offsets),
+                    WriteItemType.SHARD,
+                    tensor_data=described,
+                )
+            )
         return SavePlan(items)
 
     def resolve_data(self, write_item: WriteItem) -> torch.Tensor | io.BytesIO:
         if write_item.type is WriteItemType.BYTE_IO:
             return _serialised([None])
-        return _read(self._pieces, self._chunks[write_item.index.fqn, tuple(write_item.index.offset or ())])
+        return _read(
+            self._pieces, self._chunks[write_item.index.fqn, tuple(write_item.index.offset or ())]
+        )
 
 
 def _save(planner: _Planner, writer: FileSystemWriter) -> None:
-    """Do what `dcp.save` does for one rank. That function would hide a `Damaged` inside its own kind of error."""
+    """Do what `dcp.save` does for one rank.
+
+    That function would hide a `Damaged` inside its own kind of error.
+    """
     planner.set_up_planner({}, is_coordinator=True)
     writer.set_up_storage_writer(True)
-    plans, metadata = planner.create_global_plan([writer.prepare_local_plan(planner.create_local_plan())])
+    plans, metadata = planner.create_global_plan(
+        [writer.prepare_local_plan(planner.create_local_plan())]
+    )
     (plan,) = writer.prepare_global_plan(plans)
     writer.finish(metadata, [writer.write_data(plan, planner).wait()])
 
@@ -192,7 +248,10 @@ def _read(pieces: Pieces, chunk: Chunk) -> torch.Tensor:
 
 def _below(pieces: Pieces, top: str, kind: Any) -> dict[str, Any]:
     found = (pointer for pointer in pieces if pointer.startswith(f"{top}/"))
-    return {pointers.key(pointer.removeprefix(f"{top}/")): _decode(pieces, pointer, kind) for pointer in sorted(found)}
+    return {
+        pointers.key(pointer.removeprefix(f"{top}/")): _decode(pieces, pointer, kind)
+        for pointer in sorted(found)
+    }
 
 
 def _decode(pieces: Pieces, pointer: str, kind: Any) -> Any:

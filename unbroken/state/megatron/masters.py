@@ -27,9 +27,14 @@ class Master(NamedTuple):
 
 
 def wrappers_of(optimizer: Any) -> list[Any]:
-    """Return Megatron's optimizers, one for dense and one for expert parameters. Raises Refused for those that are not known."""
+    """Return Megatron's optimizers, one for dense and one for expert parameters.
+
+    Raises Refused for those that are not known.
+    """
     if type(optimizer).__name__ == "ChainedOptimizer":
-        return [wrapper for member in optimizer.chained_optimizers for wrapper in wrappers_of(member)]
+        return [
+            wrapper for member in optimizer.chained_optimizers for wrapper in wrappers_of(member)
+        ]
     if type(optimizer).__name__ not in (DISTRIBUTED, MIXED, FULL):
         raise Refused(type(optimizer).__name__)
     return [optimizer]
@@ -49,30 +54,47 @@ def masters_of(wrapper: Any) -> Iterator[tuple[torch.Tensor, Master]]:
         return
     by_master = {}
     if kind == MIXED:
-        by_master = dict(zip(map(id, chain(*wrapper.fp32_from_float16_groups)), chain(*wrapper.float16_groups), strict=True))
+        by_master = dict(
+            zip(
+                map(id, chain(*wrapper.fp32_from_float16_groups)),
+                chain(*wrapper.float16_groups),
+                strict=True,
+            )
+        )
     for master in chain.from_iterable(group["params"] for group in inner.param_groups):
         yield by_master.get(id(master), master), Master(inner, master, range(master.numel()))
 
 
 def create_moments(master: Master) -> None:
-    """Create the zeros that Adam's first step would create, so that every step has the same pieces."""
+    """Create the zeros that Adam's first step would create, so that every step has the
+    same pieces.
+    """
     state = master.optimizer.state[master.tensor]
     if not state and counts_per_parameter(master.optimizer):
-        is_on_device = master.optimizer.defaults.get("fused") or master.optimizer.defaults.get("capturable")
-        state["step"] = torch.zeros((), dtype=torch.float32, device=master.tensor.device if is_on_device else "cpu")
+        is_on_device = master.optimizer.defaults.get("fused") or master.optimizer.defaults.get(
+            "capturable"
+        )
+        state["step"] = torch.zeros(
+            (), dtype=torch.float32, device=master.tensor.device if is_on_device else "cpu"
+        )
     for name in MOMENTS:
         if name not in state:
             state[name] = torch.zeros_like(master.tensor, requires_grad=False)
 
 
 def counts_per_parameter(optimizer: Optimizer | None) -> bool:
-    """Return True for torch's Adam. That of Apex and of Transformer Engine counts its steps in each parameter group."""
+    """Return True for torch's Adam.
+
+    That of Apex and of Transformer Engine counts its steps in each parameter group.
+    """
     return isinstance(optimizer, torch.optim.Adam | torch.optim.AdamW)
 
 
 def read_updates(optimizer: Optimizer) -> int:
     """Return Adam's step count."""
-    return max((int(holder["step"]) for holder in _step_holders(optimizer) if "step" in holder), default=0)
+    return max(
+        (int(holder["step"]) for holder in _step_holders(optimizer) if "step" in holder), default=0
+    )
 
 
 def write_updates(optimizer: Optimizer, updates: int) -> None:

@@ -37,11 +37,16 @@ class Parallel(msgspec.Struct, frozen=True):
     pipeline: int
 
     def __str__(self) -> str:
-        return f"tensor, expert-tensor and pipeline parallel sizes {self.tensor}, {self.expert_tensor} and {self.pipeline}"
+        return (
+            f"tensor, expert-tensor and pipeline parallel sizes {self.tensor}, "
+            f"{self.expert_tensor} and {self.pipeline}"
+        )
 
 
 class Wrapper(msgspec.Struct, frozen=True):
-    """One of Megatron's optimizers: its class, the options of its groups, and whether Adam counts steps for each parameter."""
+    """One of Megatron's optimizers: its class, the options of its groups, and whether Adam counts
+    steps for each parameter.
+    """
 
     kind: str
     groups: list[dict[str, Any]]
@@ -49,7 +54,9 @@ class Wrapper(msgspec.Struct, frozen=True):
 
 
 class Launch(msgspec.Struct, frozen=True):
-    """What a Megatron checkpoint holds besides the state: the plain values of the arguments, the schedule and the optimizers."""
+    """What a Megatron checkpoint holds besides the state: the plain values of the arguments, the
+    schedule and the optimizers.
+    """
 
     args: dict[str, Any]
     schedule: dict[str, Any]
@@ -58,12 +65,22 @@ class Launch(msgspec.Struct, frozen=True):
 
 def record(pointer: str, value: Any, scope: Scope = "logical") -> Item:
     """Return a recorded piece."""
-    (item,) = flatten(msgspec.json.encode(value), pointer, role="recorded", scope=scope, kind="megatron", captured="start")
+    (item,) = flatten(
+        msgspec.json.encode(value),
+        pointer,
+        role="recorded",
+        scope=scope,
+        kind="megatron",
+        captured="start",
+    )
     return item
 
 
 def records_below(top: str, values: Mapping[str, Any]) -> list[Item]:
-    """Return a piece for each value. No container lists them, because each pipeline stage may know other keys."""
+    """Return a piece for each value.
+
+    No container lists them, because each pipeline stage may know other keys.
+    """
     return [record(f"{top}/{pointers.token(key)}", value) for key, value in sorted(values.items())]
 
 

@@ -32,11 +32,14 @@ def pointer_of(top: str, name: str) -> str:
 
 
 class BlockWeights(ModelState):
-    """The weights and persistent buffers. The base class sees no module, because the names of modules differ between ranks.
+    """The weights and persistent buffers.
+
+    The base class sees no module, because the names of modules differ between ranks.
 
     Args:
         blocks: This rank's blocks.
-        fresh: By block name, the only elements that are up to date at a boundary. Other blocks are whole.
+        fresh: By block name, the only elements that are up to date at a boundary. Other blocks are
+            whole.
         records: The recorded pieces.
         settings: What a restart compares.
         device: The device that computes.
@@ -80,39 +83,59 @@ class BlockWeights(ModelState):
         if isinstance(block.owner, torch.nn.Parameter):
             kind = "parameter" if block.owner.requires_grad else "frozen"
         part = self._fresh.get(block.name, block.span)
-        piece = Piece(pointer=pointer_of(WEIGHTS, block.name), dtype=tensors.name_of(block.owner.dtype), shape=(len(part),), kind=kind)
+        piece = Piece(
+            pointer=pointer_of(WEIGHTS, block.name),
+            dtype=tensors.name_of(block.owner.dtype),
+            shape=(len(part),),
+            kind=kind,
+        )
         if block.name in self._fresh:
-            piece = msgspec.structs.replace(piece, offsets=block.box(part).offsets, global_shape=(len(block.span),))
+            piece = msgspec.structs.replace(
+                piece, offsets=block.box(part).offsets, global_shape=(len(block.span),)
+            )
         return Item(piece, block.view(part))
 
     def _require_same_split(self, pieces: Pieces) -> None:
         (own,) = (item.data for item in self._records if item.piece.pointer == PARALLEL)
         assert isinstance(own, bytes)
         if PARALLEL not in pieces:
-            raise LayoutMismatch("this run was not created by Megatron-LM. Use a new run folder", missing=(PARALLEL,))
-        stored, now = (msgspec.json.decode(bytes(data), type=Parallel) for data in (pieces[PARALLEL][1], own))
+            raise LayoutMismatch(
+                "this run was not created by Megatron-LM. Use a new run folder", missing=(PARALLEL,)
+            )
+        stored, now = (
+            msgspec.json.decode(bytes(data), type=Parallel) for data in (pieces[PARALLEL][1], own)
+        )
         if stored != now:
             raise LayoutMismatch(
-                f"the run was saved with {stored}, but now has {now}. Restore those sizes, or export the run with "
-                "`unbroken export --format megatron` and give the result to --load, with a new run folder",
+                f"the run was saved with {stored}, but now has {now}. Restore those sizes, or "
+                "export the run with `unbroken export --format megatron` and give the result to "
+                "--load, with a new run folder",
                 mismatched=(PARALLEL,),
             )
 
 
 class BlockOptimizerState(OptimizerState):
-    """The masters and moments. A rank lists each of its trained blocks, with an empty range if it updates none of its elements.
+    """The masters and moments.
 
-    There are no parameter groups, because Megatron's scheduler derives their options from the number of samples.
+    A rank lists each of its trained blocks, with an empty range if it updates none of its elements.
+
+    There are no parameter groups, because Megatron's scheduler derives their options from the
+    number of samples.
 
     Args:
         optimizers: The torch optimizers.
         blocks: The trained blocks.
         masters: The masters, by the id of their parameter.
-        templates: Under the distributed optimizer, a meta tensor with the shape of each block's range, by its name.
+        templates: Under the distributed optimizer, a meta tensor with the shape of each block's
+            range, by its name.
     """
 
     def __init__(
-        self, optimizers: Sequence[Optimizer], blocks: Sequence[Block], masters: Mapping[int, Master], templates: Mapping[str, torch.Tensor]
+        self,
+        optimizers: Sequence[Optimizer],
+        blocks: Sequence[Block],
+        masters: Mapping[int, Master],
+        templates: Mapping[str, torch.Tensor],
     ) -> None:
         super().__init__("", optimizers[0], {})
         self._optimizers = optimizers

@@ -1,1 +1,3 @@
-"""Operations on commits: writing, retention, garbage collection, compaction, quantisation and verification."""
+"""Operations on commits: writing, retention, garbage collection, compaction, quantisation and
+verification.
+"""

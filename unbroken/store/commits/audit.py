@@ -1,4 +1,6 @@
-"""Verify a run: recompute every digest and root from the stored bytes, and report each damaged object."""
+"""Verify a run: recompute every digest and root from the stored bytes, and report each damaged
+object.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +29,9 @@ from unbroken.store.sealed import read_sealed
 class VerifyReport(Struct, frozen=True, kw_only=True):
     """The result of `verify`. `bad` lists (path, problem).
 
-    `condemned` lists (step, generation, reason) of commits already known to be corrupt, which are not checked. `num_chunks` counts the
-    distinct chunks that verified. `num_quantised` counts the checkpoints that only approximate the saved state.
+    `condemned` lists (step, generation, reason) of commits already known to be corrupt, which are
+    not checked. `num_chunks` counts the distinct chunks that verified. `num_quantised` counts the
+    checkpoints that only approximate the saved state.
     """
 
     ok: bool
@@ -88,7 +91,11 @@ def _verify(tier: Tier, lineage: str, read: _Read) -> VerifyReport:
 
 
 class _Audit:
-    """The findings so far. Those about a commit count only if it is still in the log, because it may be pruned during the audit."""
+    """The findings so far.
+
+    Those about a commit count only if it is still in the log, because it may be pruned during the
+    audit.
+    """
 
     def __init__(self, tier: Tier, lineage: str, read: _Read) -> None:
         self.by_commit: dict[Key, tuple[CommitEntry, dict[str, str]]] = {}
@@ -116,23 +123,33 @@ class _Audit:
         self._heads = heads.by_generation(log.state)
         self._lasting |= damage
         if path := unlogged(log):
-            self._lasting[paths.log_folder(self._lineage)] = f"entries are missing: it does not know the generation that wrote {path}"
+            self._lasting[paths.log_folder(self._lineage)] = (
+                f"entries are missing: it does not know the generation that wrote {path}"
+            )
         self._may_lack_prunes = bool(damage)
         self._known_bad = condemned_objects(log.state)
         self._condemned = {key_of(c) for c in log.state.condemned}
         return log
 
     def journals(self, state: LogState) -> None:
-        """Check each journal's hash chain, every commit's position in it, and the end that the next generation recorded."""
+        """Check each journal's hash chain, every commit's position in it, and the end that the next
+        generation recorded.
+        """
         for generation in state.generations:
-            commits = [c for c in state.commits if c.generation == generation.number and key_of(c) not in self._condemned]
+            commits = [
+                c
+                for c in state.commits
+                if c.generation == generation.number and key_of(c) not in self._condemned
+            ]
             try:
                 self._journal(generation, commits)
             except Damaged as e:
                 self._lasting[e.path] = e.reason
 
     def commit(self, commit: CommitEntry, label: str) -> None:
-        """Check one commit's manifests, packs, pieces and roots, and report the progress under `label`."""
+        """Check one commit's manifests, packs, pieces and roots, and report the progress under
+        `label`.
+        """
         if key_of(commit) in self._condemned or self._was_pruned(commit):
             return
         found: dict[str, str] = {}
@@ -142,14 +159,21 @@ class _Audit:
                 manifests.append(load_manifest(self._tier, ref, commit))
             except Damaged as e:
                 found[e.path] = e.reason
-        unread = (chunk for manifest in manifests for chunk in manifest.chunks if chunk.pack not in self._read.packs)
+        unread = (
+            chunk
+            for manifest in manifests
+            for chunk in manifest.chunks
+            if chunk.pack not in self._read.packs
+        )
         progress.begin(label, sum(chunk.stored_bytes for chunk in unread), "bytes")
         for manifest in manifests:
             found |= self._manifest(manifest)
         if not found:
             try:
                 if check_cut(manifests) != commit.state_root:
-                    found[commit.manifests[0].path] = "with the other manifests it does not give the state root of their commit"
+                    found[commit.manifests[0].path] = (
+                        "with the other manifests it does not give the state root of their commit"
+                    )
                 self._sharded_tensors(commit, manifests)
             except Damaged as e:
                 found[e.path] = e.reason
@@ -159,7 +183,11 @@ class _Audit:
     def result(self, now: LogState) -> list[tuple[str, str]]:
         """Everything bad that is not condemned, sorted by path."""
         condemned = {key_of(c) for c in now.condemned}
-        bad = {path: reason for path, reason in self._lasting.items() if path not in condemned_objects(now)}
+        bad = {
+            path: reason
+            for path, reason in self._lasting.items()
+            if path not in condemned_objects(now)
+        }
         for key, (commit, found) in self.by_commit.items():
             if key not in condemned and commit in now.commits:
                 bad |= found
@@ -171,10 +199,15 @@ class _Audit:
             digests = ShardReader(self._tier, manifests.__getitem__).sharded_digests(index)
             for one in index.pieces:
                 if digests.get(one.piece.pointer, one.digest) != one.digest:
-                    raise Damaged(commit.manifests[-1].path, f"tensor {one.piece.pointer} does not match its digest")
+                    raise Damaged(
+                        commit.manifests[-1].path,
+                        f"tensor {one.piece.pointer} does not match its digest",
+                    )
 
     def _was_pruned(self, commit: CommitEntry) -> bool:
-        """Return whether an unreadable log entry may have pruned this commit, none of whose manifests remain."""
+        """Return whether an unreadable log entry may have pruned this commit, none of whose
+        manifests remain.
+        """
         if not self._may_lack_prunes:
             return False
         for ref in commit.manifests:
@@ -198,7 +231,11 @@ class _Audit:
             has_end = has_end or chain == end
             for commit in wanted.pop(count, ()):
                 if commit.journal_head != chain:
-                    raise Damaged(path, f"after {count} lines the chain is not the one that the commit of step {commit.step} names")
+                    raise Damaged(
+                        path,
+                        f"after {count} lines the chain is not the one that the commit of step "
+                        f"{commit.step} names",
+                    )
             line = next(lines, None)
             if line is None:
                 break
@@ -207,7 +244,9 @@ class _Audit:
             raise Damaged(path, f"ends after {count} lines where a commit counts {max(wanted)}")
         if not has_end:
             raise Damaged(
-                path, f"{f'ends after {count} lines' if count else 'missing'}, without the last one that the next generation found"
+                path,
+                f"{f'ends after {count} lines' if count else 'missing'}, without the last one "
+                "that the next generation found",
             )
 
     def _manifest(self, manifest: Manifest) -> dict[str, str]:
@@ -215,7 +254,9 @@ class _Audit:
         for chunk in manifest.chunks:
             table = self._pack(chunk.pack)
             if table is not None and packed(chunk) not in table:
-                found[chunk.pack] = f"holds no chunk {chunk.id[:16]} at {chunk.offset}, where a manifest expects it"
+                found[chunk.pack] = (
+                    f"holds no chunk {chunk.id[:16]} at {chunk.offset}, where a manifest expects it"
+                )
             elif table is None and chunk.pack not in self._known_bad:
                 found[chunk.pack] = self._read.reasons[chunk.pack]
             self._read.chunks.add((chunk.pack, chunk.offset))
@@ -233,23 +274,49 @@ class _Audit:
         A piece is read only if it shares a chunk, is in a condemned pack or is derived.
         """
         to_read, new = [], set()
-        masters = {(stored.rank, stored.piece.pointer): stored for stored in manifest.pieces if stored.derived_from is UNSET}
+        masters = {
+            (stored.rank, stored.piece.pointer): stored
+            for stored in manifest.pieces
+            if stored.derived_from is UNSET
+        }
         for stored in manifest.pieces:
             source = stored.derived_from
             master = None if source is UNSET else masters[stored.rank, source.master]
             extents = stored.extents if master is None else master.extents
             chunks = [manifest.chunks[e.chunk] for e in extents]
             rule = "" if source is UNSET else source.rule
-            place = (stored.digest, rule, *((c.pack, c.offset, e.offset, e.length) for c, e in zip(chunks, extents, strict=True)))
+            place = (
+                stored.digest,
+                rule,
+                *(
+                    (c.pack, c.offset, e.offset, e.length)
+                    for c, e in zip(chunks, extents, strict=True)
+                ),
+            )
             if place in self._read.pieces or place in new:
                 continue
             new.add(place)
             tables = [table for c in chunks if (table := self._pack(c.pack)) is not None]
             is_encoded = any(c.codec != IDENTITY for c in chunks)
-            if is_encoded or len(tables) < len(chunks) or not is_cut_at_leaves(stored, manifest.chunks):
+            if (
+                is_encoded
+                or len(tables) < len(chunks)
+                or not is_cut_at_leaves(stored, manifest.chunks)
+            ):
                 to_read.append(stored)
-            elif join_leaves([leaf for c, table in zip(chunks, tables, strict=True) for leaf in table[packed(c)]]) != stored.digest:
-                raise Damaged(chunks[0].pack, f"piece {stored.piece.pointer} does not match its digest")
+            elif (
+                join_leaves(
+                    [
+                        leaf
+                        for c, table in zip(chunks, tables, strict=True)
+                        for leaf in table[packed(c)]
+                    ]
+                )
+                != stored.digest
+            ):
+                raise Damaged(
+                    chunks[0].pack, f"piece {stored.piece.pointer} does not match its digest"
+                )
         for _ in read_pieces(self._tier, manifest, to_read):
             pass
         self._read.pieces |= new

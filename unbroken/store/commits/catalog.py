@@ -31,20 +31,29 @@ class Known(NamedTuple):
 
 @dataclass
 class Seen:
-    """The last known size of each pack (-1 if missing), and the objects that other lineages condemn (None if not yet read)."""
+    """The last known size of each pack (-1 if missing), and the objects that other lineages condemn
+    (None if not yet read).
+    """
 
     sizes: dict[str, int] = field(default_factory=dict)
     condemned: Collection[str] | None = None
 
 
 class Index:
-    """Chunks of visible commits by id, validated lazily so that a write that reuses nothing makes no requests.
+    """Chunks of visible commits by id, validated lazily so that a write that reuses nothing makes
+    no requests.
 
-    A chunk is unusable if a pack in its chain is truncated or condemned in another lineage. Costs one size request per newly used pack and
-    one read of the other lineages.
+    A chunk is unusable if a pack in its chain is truncated or condemned in another lineage. Costs
+    one size request per newly used pack and one read of the other lineages.
     """
 
-    def __init__(self, tier: Tier, found: dict[str, Known], elsewhere: Callable[[], Collection[str]], seen: Seen) -> None:
+    def __init__(
+        self,
+        tier: Tier,
+        found: dict[str, Known],
+        elsewhere: Callable[[], Collection[str]],
+        seen: Seen,
+    ) -> None:
         self.commits = {known.key for known in found.values()}
         self._tier = tier
         self._found = found
@@ -54,7 +63,9 @@ class Index:
     def get(self, chunk_id: str) -> Known | None:
         """The chunk with these bytes, None if it has to be written."""
         known = self._found.get(chunk_id)
-        return known if known is not None and all(map(self._is_sound, known.chunk.chain())) else None
+        return (
+            known if known is not None and all(map(self._is_sound, known.chunk.chain())) else None
+        )
 
     def _is_sound(self, one: Located) -> bool:
         seen = self._seen
@@ -78,10 +89,15 @@ class Catalog:
 
     def put(self, key: Key, manifests: Mapping[str, Manifest]) -> None:
         """Remember a commit's manifests by path, so that they need not be read back."""
-        self._tables.setdefault(key, {}).update({path: locate(manifest.chunks) for path, manifest in manifests.items()})
+        self._tables.setdefault(key, {}).update(
+            {path: locate(manifest.chunks) for path, manifest in manifests.items()}
+        )
 
     def wrote(self, path: str, manifest: Manifest) -> None:
-        """Cache a manifest that was written here and is not committed yet. Only the last few are kept."""
+        """Cache a manifest that was written here and is not committed yet.
+
+        Only the last few are kept.
+        """
         self._written[path] = locate(manifest.chunks)
         for chunk in manifest.chunks:  # durable and whole, else there would be no manifest
             self._seen.sizes[chunk.pack] = max(self._seen.sizes.get(chunk.pack, -1), _end(chunk))
@@ -98,7 +114,10 @@ class Catalog:
         return tuple(chunk for ref in commit.manifests for chunk in self._table(commit, ref))
 
     def packs(self, commit: CommitEntry) -> set[str]:
-        """Return the packs that a commit needs, from its index if it has one. Raises Damaged if a manifest that is read is damaged."""
+        """Return the packs that a commit needs, from its index if it has one.
+
+        Raises Damaged if a manifest that is read is damaged.
+        """
         if commit.indexed is UNSET:
             return {chunk.ref.pack for chunk in self.chunks(commit)}
         name = key_of(commit), commit.manifests[-1].path
@@ -117,11 +136,13 @@ class Catalog:
         is_looked_at_later: bool = False,
         lossy: bool = False,
     ) -> Index:
-        """Index the uncondemned chunks that `node` wrote in visible commits. Among duplicates the shortest chain wins.
+        """Index the uncondemned chunks that `node` wrote in visible commits.
 
-        Nodes do not read each other's manifests, which would take n * n requests. `elsewhere` returns the objects condemned by other
-        lineages. `is_looked_at_later` keeps cached pack sizes, because the committer checks them in `borrowed`. `lossy` includes quantised
-        commits.
+        Among duplicates the shortest chain wins.
+
+        Nodes do not read each other's manifests, which would take n * n requests. `elsewhere`
+        returns the objects condemned by other lineages. `is_looked_at_later` keeps cached pack
+        sizes, because the committer checks them in `borrowed`. `lossy` includes quantised commits.
         """
         if not is_looked_at_later:
             self._seen = Seen()
@@ -129,12 +150,19 @@ class Catalog:
         result: dict[str, Known] = {}
         for commit in visible(state, lossy=lossy):
             try:
-                chunks = [chunk for ref in manifests_of(commit, node) for chunk in self._table(commit, ref)]
-            except Damaged:  # its chunks are written again, and a reader of this commit gets the error
+                chunks = [
+                    chunk
+                    for ref in manifests_of(commit, node)
+                    for chunk in self._table(commit, ref)
+                ]
+            except Damaged:
+                # Its chunks are written again, and a reader of this commit gets the error.
                 continue
             for chunk in chunks:
                 there = result.get(chunk.ref.id)
-                if (there is None or chunk.depth <= there.chunk.depth) and condemned.isdisjoint(chunk.packs):
+                if (there is None or chunk.depth <= there.chunk.depth) and condemned.isdisjoint(
+                    chunk.packs
+                ):
                     result[chunk.ref.id] = Known(chunk, key_of(commit))
         packs = {pack for known in result.values() for pack in known.chunk.packs}
         self._seen.sizes = {pack: size for pack, size in self._seen.sizes.items() if pack in packs}
@@ -144,13 +172,23 @@ class Catalog:
         tables = self._tables.setdefault(key_of(commit), {})
         if ref.path not in tables:
             written = self._written.get(ref.path)
-            tables[ref.path] = locate(load_manifest(self._tier, ref, commit).chunks) if written is None else written
+            tables[ref.path] = (
+                locate(load_manifest(self._tier, ref, commit).chunks)
+                if written is None
+                else written
+            )
         return tables[ref.path]
 
     def borrowed(
-        self, share: Share, ends: Mapping[str, int], state: LogState, elsewhere: Collection[str], there: Mapping[str, int]
+        self,
+        share: Share,
+        ends: Mapping[str, int],
+        state: LogState,
+        elsewhere: Collection[str],
+        there: Mapping[str, int],
     ) -> set[Key]:
-        """Check the files of another process's manifest, and return the commits that must stay visible until it is committed.
+        """Check the files of another process's manifest, and return the commits that must stay
+        visible until it is committed.
 
         Args:
             share: The checkpoint that is being committed.
@@ -160,16 +198,27 @@ class Catalog:
             there: Sizes from a listing. Listings may lag, so other files are requested one by one.
 
         Raises:
-            Transient: A file is missing, truncated or condemned, or belongs neither to this generation nor to a visible commit.
+            Transient: A file is missing, truncated or condemned, or belongs neither to this
+                generation nor to a visible commit.
         """
         for path, end in ends.items():
             size = there[path] if path in there else _size(self._tier, path)
             if size < end:
-                raise Transient(f"step {share.step} needs {path}, which is {'gone' if size < 0 else 'cut short'}: write it again")
+                raise Transient(
+                    f"step {share.step} needs {path}, which is "
+                    f"{'gone' if size < 0 else 'cut short'}: write it again"
+                )
         if condemned := ends.keys() & (condemned_objects(state) | set(elsewhere)):
-            raise Transient(f"step {share.step} reuses {min(condemned)}, which was found damaged: write it again")
+            raise Transient(
+                f"step {share.step} reuses {min(condemned)}, which was found damaged: write it "
+                "again"
+            )
         own = {paths.origin(g.nonce) for g in state.generations if g.number >= share.generation}
-        foreign = {path for path in ends if (origin := paths.pack_origin(path)) is not None and origin not in own}
+        foreign = {
+            path
+            for path in ends
+            if (origin := paths.pack_origin(path)) is not None and origin not in own
+        }
         keys: set[Key] = set()
         for commit in reversed(visible(state)):
             try:
@@ -180,13 +229,22 @@ class Catalog:
                 keys.add(key_of(commit))
                 foreign -= shared
         if foreign:
-            raise Transient(f"step {share.step} reuses {min(foreign)}, which no visible checkpoint holds: write it again")
+            raise Transient(
+                f"step {share.step} reuses {min(foreign)}, which no visible checkpoint holds: "
+                "write it again"
+            )
         return keys
 
 
 def manifests_of(commit: CommitEntry, node: int) -> list[ManifestRef]:
-    """Return the manifests of a commit in which a node looks for chunks to reuse: its own, or the only one."""
-    return [ref for ref in commit.manifests if len(commit.manifests) == 1 or paths.manifest_node(ref.path) == node]
+    """Return the manifests of a commit in which a node looks for chunks to reuse: its own, or the
+    only one.
+    """
+    return [
+        ref
+        for ref in commit.manifests
+        if len(commit.manifests) == 1 or paths.manifest_node(ref.path) == node
+    ]
 
 
 def _size(tier: Tier, path: str) -> int:

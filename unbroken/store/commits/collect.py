@@ -1,9 +1,12 @@
-"""Garbage collection, in the reverse of write order (I2): a prune entry, then manifests, then packs.
+"""Garbage collection, in the reverse of write order (I2): a prune entry, then manifests, then
+packs.
 
-Decisions use only file names and the logs of all lineages. An object is deleted only if no commit references it, no pending write holds it,
-and it belongs to a commit withdrawn here or to an older generation. The latter are found by a listing, which a writer rarely repeats.
+Decisions use only file names and the logs of all lineages. An object is deleted only if no commit
+references it, no pending write holds it, and it belongs to a commit withdrawn here or to an older
+generation. The latter are found by a listing, which a writer rarely repeats.
 
-A later write reuses only chunks of commits that are still visible. So the chosen objects can be deleted at any time, without a lock.
+A later write reuses only chunks of commits that are still visible. So the chosen objects can be
+deleted at any time, without a lock.
 """
 
 from __future__ import annotations
@@ -33,7 +36,10 @@ class _Nothing(Exception):
 
 
 class Forecast(NamedTuple):
-    """What a collection would do: a verdict per commit and the objects to delete. `leftovers` come from interrupted writes or deletions."""
+    """What a collection would do: a verdict per commit and the objects to delete.
+
+    `leftovers` come from interrupted writes or deletions.
+    """
 
     verdicts: tuple[Verdict, ...]
     objects: dict[str, int]
@@ -41,7 +47,10 @@ class Forecast(NamedTuple):
 
 
 class Removal(NamedTuple):
-    """Objects that nothing can reference any more. `deleted` is told which are gone; the others are chosen again later."""
+    """Objects that nothing can reference any more.
+
+    `deleted` is told which are gone; the others are chosen again later.
+    """
 
     tier: Tier
     manifests: list[str]
@@ -50,7 +59,10 @@ class Removal(NamedTuple):
     deleted: Callable[[list[str]], None]
 
     def run(self, is_cancelled: Callable[[], bool] = lambda: False) -> list[str]:
-        """Delete the objects and, with `sweeps`, the temporary files of exited processes. Returns their paths."""
+        """Delete the objects and, with `sweeps`, the temporary files of exited processes.
+
+        Returns their paths.
+        """
         gone = list(delete_all(self.tier, self.manifests, is_cancelled))
         failpoint("store.collect.after_manifests")
         gone += delete_all(self.tier, self.packs, is_cancelled)
@@ -58,36 +70,62 @@ class Removal(NamedTuple):
         return gone + self.tier.sweep() if self.sweeps and not is_cancelled() else gone
 
 
-def withdrawn(state: LogState, keep: Keep, values: Values, spared: Mapping[Key, str]) -> tuple[CommitEntry, ...]:
-    """Commits to withdraw: visible ones that no rule keeps, superseded ones, condemned ones out of grace."""
-    return tuple(verdict.commit for verdict in judge(state, keep, values, spared) if not verdict.stays)
+def withdrawn(
+    state: LogState, keep: Keep, values: Values, spared: Mapping[Key, str]
+) -> tuple[CommitEntry, ...]:
+    """Commits to withdraw: visible ones that no rule keeps, superseded ones, condemned ones out of
+    grace.
+    """
+    return tuple(
+        verdict.commit for verdict in judge(state, keep, values, spared) if not verdict.stays
+    )
 
 
 def spare(borrowed: Iterable[Key], in_grace: Iterable[Key]) -> dict[Key, str]:
     """Return the commits that must stay regardless of the rules, with reasons."""
-    return {key: "damaged; kept until a newer one is intact" for key in in_grace} | {key: "a save under way needs it" for key in borrowed}
+    return {key: "damaged; kept until a newer one is intact" for key in in_grace} | {
+        key: "a save under way needs it" for key in borrowed
+    }
 
 
 def foresee(tier: Tier, log: Log, keep: Keep, *, is_written: bool) -> Forecast:
     """Forecast a collection by the next generation, or by the current writer if `is_written`.
 
-    Raises as `Collector` does. Costs two LISTs, a read of the remaining manifests and one size request per object to delete.
+    Raises as `Collector` does. Costs two LISTs, a read of the remaining manifests and one size
+    request per object to delete.
     """
     log.refresh()
     opened = newest_number(log.state) + (0 if is_written else 1)
-    collector = Collector(tier, log, Catalog(tier), OtherLineages(tier, log.lineage), Holds(), opened=opened)
-    return collector.foresee(keep, values_for(tier, log, keep), {key_of(c) for c in log.state.condemned})
+    collector = Collector(
+        tier, log, Catalog(tier), OtherLineages(tier, log.lineage), Holds(), opened=opened
+    )
+    return collector.foresee(
+        keep, values_for(tier, log, keep), {key_of(c) for c in log.state.condemned}
+    )
 
 
 def values_for(tier: Tier, log: Log, keep: Keep) -> Values:
     """The values that a rule asks for, read from the journals."""
-    return {} if keep.best is None else LoggedValues(tier, log.lineage, keep.best.metric).of(log.state, log.state.commits)
+    return (
+        {}
+        if keep.best is None
+        else LoggedValues(tier, log.lineage, keep.best.metric).of(log.state, log.state.commits)
+    )
 
 
 class Collector:
     """One collection by the process that opened generation `opened`."""
 
-    def __init__(self, tier: Tier, log: Log, catalog: Catalog, others: OtherLineages, holds: Holds, *, opened: int) -> None:
+    def __init__(
+        self,
+        tier: Tier,
+        log: Log,
+        catalog: Catalog,
+        others: OtherLineages,
+        holds: Holds,
+        *,
+        opened: int,
+    ) -> None:
         self._tier = tier
         self._log = log
         self._catalog = catalog
@@ -96,8 +134,13 @@ class Collector:
         self.opened = opened
         self._named: set[str] = set()
 
-    def withdraw(self, keep: Keep, values: Values, in_grace: set[Key], *, writer: Writer, clock: Clock) -> None:
-        """Withdraw the commits that no rule keeps. Raise Fenced, without changes, if a newer generation exists."""
+    def withdraw(
+        self, keep: Keep, values: Values, in_grace: set[Key], *, writer: Writer, clock: Clock
+    ) -> None:
+        """Withdraw the commits that no rule keeps.
+
+        Raise Fenced, without changes, if a newer generation exists.
+        """
 
         def make(state: LogState) -> PruneEntry:
             check_collector(state, self.opened)
@@ -105,7 +148,9 @@ class Collector:
             self._named = self._objects(going)
             if not going:
                 raise _Nothing
-            return PruneEntry(commits=tuple(sorted(map(key_of, going))), objects=tuple(sorted(self._named)))
+            return PruneEntry(
+                commits=tuple(sorted(map(key_of, going))), objects=tuple(sorted(self._named))
+            )
 
         self._log.refresh()
         with suppress(_Nothing):
@@ -114,9 +159,15 @@ class Collector:
         failpoint("store.collect.after_prune")
 
     def list_older(self) -> None:
-        """Find the objects of older generations, among which are the leftovers of interrupted writes and deletions. Costs two LISTs."""
-        older = {paths.origin(g.nonce) for g in self._log.state.generations if g.number < self.opened}
-        listed = (path for folder in (paths.MANIFESTS, paths.PACKS) for path in self._tier.list(folder))
+        """Find the objects of older generations, among which are the leftovers of interrupted
+        writes and deletions. Costs two LISTs.
+        """
+        older = {
+            paths.origin(g.nonce) for g in self._log.state.generations if g.number < self.opened
+        }
+        listed = (
+            path for folder in (paths.MANIFESTS, paths.PACKS) for path in self._tier.list(folder)
+        )
         self._holds.older |= {path for path in listed if paths.origin_of(path) in older}
 
     def choose(self) -> tuple[list[str], list[str]]:
@@ -132,7 +183,9 @@ class Collector:
         state = self._log.state
         verdicts = judge(state, keep, values, spare(self._holds.borrowed(), in_grace))
         going = [verdict.commit for verdict in verdicts if not verdict.stays]
-        left = replace(state, commits=tuple(verdict.commit for verdict in verdicts if verdict.stays))
+        left = replace(
+            state, commits=tuple(verdict.commit for verdict in verdicts if verdict.stays)
+        )
         named = self._objects(going)
         self.list_older()
         manifests, packs = self._rubbish(left, named)
@@ -143,22 +196,30 @@ class Collector:
         return Forecast(verdicts, sizes, frozenset(sizes.keys() - named))
 
     def _rubbish(self, state: LogState, doomed: set[str]) -> tuple[list[str], list[str]]:
-        """Return the unreferenced manifests and packs. No pack is returned if a damaged manifest hides which are needed.
+        """Return the unreferenced manifests and packs.
 
-        Other lineages are read after the withdrawal, so a concurrent branch either sees it or is seen here. With a damaged log nothing
-        counts as a leftover, since it may belong to a lost entry that can be restored.
+        No pack is returned if a damaged manifest hides which are needed.
+
+        Other lineages are read after the withdrawal, so a concurrent branch either sees it or is
+        seen here. With a damaged log nothing counts as a leftover, since it may belong to a lost
+        entry that can be restored.
         """
         candidates = doomed if self._log.damage else doomed | self._holds.older
         candidates = candidates - self._others.needed() - self._holds.own()
         named = {ref.path for commit in state.commits for ref in commit.manifests}
         manifests = sorted(filter(paths.manifest_name, candidates - named))
         try:
-            return manifests, sorted(filter(paths.pack_origin, candidates - self._needed_packs(state)))
+            return manifests, sorted(
+                filter(paths.pack_origin, candidates - self._needed_packs(state))
+            )
         except Damaged:  # keep the packs; a read or `verify` reports the corrupt commit
             return manifests, []
 
     def _needed_packs(self, state: LogState) -> set[str]:
-        """Return the packs of every commit left in the log. A condemned commit whose manifest is corrupt needs none."""
+        """Return the packs of every commit left in the log.
+
+        A condemned commit whose manifest is corrupt needs none.
+        """
         condemned = {key_of(c) for c in state.condemned}
         needed: set[str] = set()
         for commit in state.commits:
@@ -174,6 +235,7 @@ class Collector:
         objects: set[str] = set()
         for commit in commits:
             objects |= {ref.path for ref in commit.manifests}
-            with suppress(Damaged):  # safe: packs that cannot be named here are found by their origin, once it is older
+            # Safe: packs that cannot be named here are found by their origin, once it is older.
+            with suppress(Damaged):
                 objects |= self._catalog.packs(commit)
         return objects

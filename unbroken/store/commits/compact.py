@@ -1,8 +1,10 @@
 """Plan and perform compaction.
 
-The live chunks of a pack that is less than half in use are copied to new packs. A delta whose bases are otherwise unused is stored in full
-if that frees space. Each affected checkpoint is then committed again with the same step, generation and state root, which replaces its log
-entry. Every checkpoint is therefore always complete in either the old or the new files. Garbage collection removes the old ones.
+The live chunks of a pack that is less than half in use are copied to new packs. A delta whose bases
+are otherwise unused is stored in full if that frees space. Each affected checkpoint is then
+committed again with the same step, generation and state root, which replaces its log entry. Every
+checkpoint is therefore always complete in either the old or the new files. Garbage collection
+removes the old ones.
 """
 
 from __future__ import annotations
@@ -18,7 +20,16 @@ from unbroken.core.codec.items import ITEM_BYTES
 from unbroken.core.codec.planes import IDENTITY, encode
 from unbroken.core.errors import Damaged, Fenced
 from unbroken.core.ports import Clock, Nonces, Tier, failpoint
-from unbroken.core.records import ChunkRef, CommitEntry, Extent, Generation, LogState, Manifest, StoredPiece, Writer
+from unbroken.core.records import (
+    ChunkRef,
+    CommitEntry,
+    Extent,
+    Generation,
+    LogState,
+    Manifest,
+    StoredPiece,
+    Writer,
+)
 from unbroken.store import paths
 from unbroken.store.commits.catalog import condemned_objects
 from unbroken.store.commits.lineages import OtherLineages
@@ -47,7 +58,10 @@ class Held:
 
 @dataclass
 class Plan:
-    """The chunks to copy or store in full. `written_bytes`, partly estimated, are needed before any file is deleted."""
+    """The chunks to copy or store in full.
+
+    `written_bytes`, partly estimated, are needed before any file is deleted.
+    """
 
     held: tuple[Held, ...]
     copied: dict[Place, ChunkRef] = field(default_factory=dict)
@@ -63,7 +77,11 @@ class Plan:
     @property
     def concerned(self) -> list[Held]:
         """The checkpoints that are committed again."""
-        return [one for one in self.held if any(self._moves(chunk) for manifest in one.manifests for chunk in manifest.chunks)]
+        return [
+            one
+            for one in self.held
+            if any(self._moves(chunk) for manifest in one.manifests for chunk in manifest.chunks)
+        ]
 
     def _moves(self, chunk: ChunkRef) -> bool:
         return chunk.pack in self.packs or _place(chunk) in self.whole
@@ -94,7 +112,9 @@ def survey(tier: Tier, log: Log) -> Plan:
         else:  # it may not be committed again: what it needs stays where it is
             pinned |= packs
     surveyor = _Surveyor(tier, tuple(held), pinned)
-    return max(surveyor.plan(shorten=False), surveyor.plan(shorten=True), key=lambda plan: plan.freed_bytes)
+    return max(
+        surveyor.plan(shorten=False), surveyor.plan(shorten=True), key=lambda plan: plan.freed_bytes
+    )
 
 
 class _Surveyor:
@@ -110,7 +130,9 @@ class _Surveyor:
                 for extent in stored.extents:
                     for one in located[extent.chunk].chain():
                         self._chunks.setdefault(_place(one.ref), one)
-                    self._tops.setdefault(_place(located[extent.chunk].ref), (manifest, extent.chunk, _width(stored)))
+                    self._tops.setdefault(
+                        _place(located[extent.chunk].ref), (manifest, extent.chunk, _width(stored))
+                    )
         self._sizes = {pack: tier.size(pack) for pack in {pack for pack, _ in self._chunks}}
         self._pinned = pinned
 
@@ -118,8 +140,12 @@ class _Surveyor:
         """Return the rewrites that save space, possibly none."""
         plan = Plan(self._held)
         plan.whole = self._shortened() if shorten else {}
-        needed = {_place(one.ref) for top in self._tops for one in self._upto(top, plan.whole)} - plan.whole.keys()
-        by_pack: dict[str, list[Place]] = {pack: [] for pack in self._sizes if pack not in self._pinned}
+        needed = {
+            _place(one.ref) for top in self._tops for one in self._upto(top, plan.whole)
+        } - plan.whole.keys()
+        by_pack: dict[str, list[Place]] = {
+            pack: [] for pack in self._sizes if pack not in self._pinned
+        }
         for place in sorted(needed):
             if place[0] in by_pack:
                 by_pack[place[0]].append(place)
@@ -129,7 +155,9 @@ class _Surveyor:
                 plan.packs[pack] = self._sizes[pack]
                 plan.copied |= {place: self._chunks[place].ref for place in places}
                 plan.written_bytes += kept
-        plan.written_bytes += sum(_aligned(self._bottom(place).stored_bytes) for place in plan.whole)
+        plan.written_bytes += sum(
+            _aligned(self._bottom(place).stored_bytes) for place in plan.whole
+        )
         return plan if plan.freed_bytes > 0 else Plan(self._held)
 
     def _upto(self, top: Place, whole: Iterable[Place]) -> Iterator[Located]:
@@ -140,9 +168,11 @@ class _Surveyor:
                 return
 
     def _shortened(self) -> dict[Place, tuple[Manifest, int, int]]:
-        """Select the deltas to store in full, in groups that share otherwise unused bases, where that saves space.
+        """Select the deltas to store in full, in groups that share otherwise unused bases, where
+        that saves space.
 
-        The full size is estimated from the chain's first chunk, which holds the same range at an earlier step.
+        The full size is estimated from the chain's first chunk, which holds the same range at an
+        earlier step.
         """
         dead = {top: self._dead_below(top) for top in self._tops}
         above: dict[Place, set[Place]] = {}
@@ -151,7 +181,11 @@ class _Surveyor:
                 above.setdefault(link, set()).add(top)
         chosen: dict[Place, tuple[Manifest, int, int]] = {}
         for tops in _joined(above.values()):
-            freed = sum(self._stored(one) for one in tops.union(*(dead[top] for top in tops)) if one[0] not in self._pinned)
+            freed = sum(
+                self._stored(one)
+                for one in tops.union(*(dead[top] for top in tops))
+                if one[0] not in self._pinned
+            )
             if sum(_aligned(self._bottom(top).stored_bytes) for top in tops) < freed:
                 chosen |= {top: self._tops[top] for top in tops}
         return chosen
@@ -172,9 +206,22 @@ class _Surveyor:
 
 
 class Compactor:
-    """Executes a plan as the owner of `generation` and marks replaced objects in `holds`. A crash leaves only unreferenced files."""
+    """Executes a plan as the owner of `generation` and marks replaced objects in `holds`.
 
-    def __init__(self, tier: Tier, log: Log, holds: Holds, generation: Generation, *, writer: Writer, clock: Clock, nonces: Nonces) -> None:
+    A crash leaves only unreferenced files.
+    """
+
+    def __init__(
+        self,
+        tier: Tier,
+        log: Log,
+        holds: Holds,
+        generation: Generation,
+        *,
+        writer: Writer,
+        clock: Clock,
+        nonces: Nonces,
+    ) -> None:
         self._tier = tier
         self._log = log
         self._generation = generation
@@ -184,10 +231,17 @@ class Compactor:
         self._writing = ShareWriter(tier, nonces, holds, threading.RLock())
 
     def run(self, plan: Plan) -> int:
-        """Copy, then commit again, the oldest first; bytes written. Damaged, with nothing changed, where what it copies is damaged."""
+        """Copy, then commit again, the oldest first; bytes written.
+
+        Damaged, with nothing changed, where what it copies is damaged.
+        """
         origin = Origin(self._generation.number, paths.nonce_hex(self._generation.nonce))
-        chunks = progress.track("Copying chunks", self._chunks(plan), len(plan.copied) + len(plan.whole))
-        new = self._writing.store(chunks, origin, ENCODED_FORMAT if _has_codecs(plan) else PLAIN_FORMAT)
+        chunks = progress.track(
+            "Copying chunks", self._chunks(plan), len(plan.copied) + len(plan.whole)
+        )
+        new = self._writing.store(
+            chunks, origin, ENCODED_FORMAT if _has_codecs(plan) else PLAIN_FORMAT
+        )
         failpoint("compact.copied")
         places = [*plan.copied, *plan.whole]
         moved = {places[number]: ref for number, ref in new.items()}
@@ -198,11 +252,19 @@ class Compactor:
     def _chunks(self, plan: Plan) -> Iterator[Chunk]:
         for number, ref in enumerate(plan.copied.values()):
             stored = read_stored(self._tier, ref)
-            yield Chunk(number, ref.id, b"", codec=ref.codec, stored=stored, raw_bytes=ref.raw_bytes)
+            yield Chunk(
+                number, ref.id, b"", codec=ref.codec, stored=stored, raw_bytes=ref.raw_bytes
+            )
         for number, (manifest, chunk, width) in enumerate(plan.whole.values(), len(plan.copied)):
             data = Chunks(self._tier, manifest).get(chunk).data
             encoded = encode(data, width, None)
-            yield Chunk(number, manifest.chunks[chunk].id, data, codec=encoded.codec, stored=encoded.data if encoded.codec else None)
+            yield Chunk(
+                number,
+                manifest.chunks[chunk].id,
+                data,
+                codec=encoded.codec,
+                stored=encoded.data if encoded.codec else None,
+            )
 
     def _commit(self, one: Held, moved: dict[Place, ChunkRef], plan: Plan, origin: Origin) -> None:
         manifests = [_rewritten(manifest, moved, plan) for manifest in one.manifests]
@@ -219,7 +281,8 @@ class Compactor:
 
         failpoint("compact.before_commit")
         self._log.propose(make, writer=self._writer, clock=self._clock)
-        self._holds.doomed |= {ref.path for ref in one.commit.manifests} | plan.packs.keys()  # which another lineage may have written
+        # Which another lineage may have written.
+        self._holds.doomed |= {ref.path for ref in one.commit.manifests} | plan.packs.keys()
         failpoint("compact.committed")
 
 
@@ -236,7 +299,11 @@ def _rewritten(manifest: Manifest, moved: dict[Place, ChunkRef], plan: Plan) -> 
     table, first = tabulate(now(located[number]) for number in wanted)
     numbers = {number: first + i for i, number in enumerate(wanted)}
     pieces = tuple(
-        replace(stored, extents=tuple(Extent(numbers[e.chunk], e.offset, e.length) for e in stored.extents)) for stored in manifest.pieces
+        replace(
+            stored,
+            extents=tuple(Extent(numbers[e.chunk], e.offset, e.length) for e in stored.extents),
+        )
+        for stored in manifest.pieces
     )
     return replace(manifest, chunks=table, pieces=pieces)
 

@@ -1,7 +1,8 @@
 """Lineages share one folder's packs and manifests, so deletion must consult every log (I2).
 
-A branch records its base before checking that the base exists. A collector withdraws a commit before reading the other logs. Whichever acts
-second sees the first, so a branch's base is never deleted.
+A branch records its base before checking that the base exists. A collector withdraws a commit
+before reading the other logs. Whichever acts second sees the first, so a branch's base is never
+deleted.
 """
 
 from __future__ import annotations
@@ -23,12 +24,17 @@ _MAX_TRIES = 16
 
 
 def is_begun(state: LogState) -> bool:
-    """False if a branch was interrupted before its base checkpoint became visible: such a lineage does not exist for a reader."""
+    """False if a branch was interrupted before its base checkpoint became visible: such a lineage
+    does not exist for a reader.
+    """
     return bool(state.commits or state.pruned)
 
 
 def lineage_names(tier: Tier) -> list[str]:
-    """Every lineage that has a folder of its own, `main` first. What does not look like one, or is being removed, is skipped."""
+    """Every lineage that has a folder of its own, `main` first.
+
+    What does not look like one, or is being removed, is skipped.
+    """
     folders = tier.folders(paths.RUNS)
     gone = {paths.removed_lineage(folder) for folder in folders}
     found = [name for name in folders if paths.is_lineage(name) and name not in gone]
@@ -48,41 +54,70 @@ def require_unmarked(tier: Tier, lineage: str) -> None:
     """Refused if a lineage is being removed."""
     if lineage != paths.MAIN and is_marked(tier, lineage):
         raise Refused(
-            f"lineage {lineage!r} is being removed: finish that with `unbroken branch --remove {lineage}`, or choose another name"
+            f"lineage {lineage!r} is being removed: finish that with `unbroken branch --remove "
+            f"{lineage}`, or choose another name"
         )
 
 
 def unlogged(log: Log) -> str | None:
     """Return a file which shows that the main log has lost all its commits, or None.
 
-    A run that was killed before its first commit also leaves packs and manifests, but only of generations that its log lists.
+    A run that was killed before its first commit also leaves packs and manifests, but only of
+    generations that its log lists.
     """
     if log.lineage != paths.MAIN or is_begun(log.state) or log.state.condemned:
         return None
-    written = {path: name.generation for path in log.tier.list(paths.MANIFESTS) if (name := paths.manifest_name(path)) is not None}
-    pack = None if log.state.generations else next(filter(paths.pack_origin, log.tier.list(paths.PACKS)), None)
+    written = {
+        path: name.generation
+        for path in log.tier.list(paths.MANIFESTS)
+        if (name := paths.manifest_name(path)) is not None
+    }
+    pack = (
+        None
+        if log.state.generations
+        else next(filter(paths.pack_origin, log.tier.list(paths.PACKS)), None)
+    )
     journal = _journal_past_a_commit(log)
     if not (written or pack or journal):
         return None
-    state = Log.open(log.tier, log.lineage).state  # read again: a live writer logs before it writes the files found above
+    # Read again: a live writer logs before it writes the files found above.
+    state = Log.open(log.tier, log.lineage).state
     if is_begun(state):
         return None
     known = {generation.number for generation in state.generations}
-    return max((path for path, generation in written.items() if generation not in known), default=journal if known else pack)
+    return max(
+        (path for path, generation in written.items() if generation not in known),
+        default=journal if known else pack,
+    )
 
 
 def _journal_past_a_commit(log: Log) -> str | None:
-    """Find a Store or DCP journal with two saves. Those writers open a new generation after a failed save, so the first was committed."""
-    with suppress(Damaged, FileNotFoundError):  # an unreadable file is no evidence; `verify` reports it
-        if log.state.generations and "writer" in read_sealed(log.tier, paths.RUN, "run", RunFacts)[0].options:
+    """Find a Store or DCP journal with two saves.
+
+    Those writers open a new generation after a failed save, so the first was committed.
+    """
+    # An unreadable file is no evidence; `verify` reports it.
+    with suppress(Damaged, FileNotFoundError):
+        if (
+            log.state.generations
+            and "writer" in read_sealed(log.tier, paths.RUN, "run", RunFacts)[0].options
+        ):
             newest = log.state.generations[-1]
-            if sum(isinstance(line.record, RootRecord) for line in read_journal(log.tier, log.lineage, newest.number, newest.nonce)) > 1:
+            if (
+                sum(
+                    isinstance(line.record, RootRecord)
+                    for line in read_journal(log.tier, log.lineage, newest.number, newest.nonce)
+                )
+                > 1
+            ):
                 return paths.journal(log.lineage, newest.number)
     return None
 
 
 def stood_on(log: Log) -> str | None:
-    """Describe a branch's base in `main` if `main` has no checkpoint, as when only the branch was restored from a copy."""
+    """Describe a branch's base in `main` if `main` has no checkpoint, as when only the branch was
+    restored from a copy.
+    """
     if log.lineage != paths.MAIN or is_begun(log.state) or log.state.condemned:
         return None
     for name in lineage_names(log.tier):
@@ -93,27 +128,46 @@ def stood_on(log: Log) -> str | None:
 
 
 def require_log(log: Log) -> None:
-    """Raise NoCheckpoint if the log lists no checkpoint only because it has lost entries. Costs nothing if it lists one."""
+    """Raise NoCheckpoint if the log lists no checkpoint only because it has lost entries.
+
+    Costs nothing if it lists one.
+    """
     if path := stood_on(log) or unlogged(log):
         raise NoCheckpoint(
-            f"this run has made checkpoints such as {path}, but its log has lost their entries: restore "
-            f"{paths.log_folder(log.lineage)} from a copy. A fresh start needs another folder."
+            f"this run has made checkpoints such as {path}, but its log has lost their entries: "
+            f"restore {paths.log_folder(log.lineage)} from a copy. A fresh start needs another "
+            "folder."
         )
 
 
 def require_lineage(log: Log) -> None:
-    """Raise NoCheckpoint, listing the existing lineages, for an unknown branch. Raises Refused if it is being removed."""
+    """Raise NoCheckpoint, listing the existing lineages, for an unknown branch.
+
+    Raises Refused if it is being removed.
+    """
     require_unmarked(log.tier, log.lineage)
     if log.lineage == paths.MAIN or is_begun(log.state) or log.damage:
         return
     if branch_of(log.state) is not None:
-        raise NoCheckpoint(f"the creation of lineage {log.lineage!r} was interrupted: repeat `unbroken branch`")
-    there = [name for name in lineage_names(log.tier) if name == paths.MAIN or is_begun(Log.open(log.tier, name).state)]
-    raise NoCheckpoint(f"no lineage {log.lineage!r} here; there are {', '.join(there) or 'none'}: `unbroken branch` makes one")
+        raise NoCheckpoint(
+            f"the creation of lineage {log.lineage!r} was interrupted: repeat `unbroken branch`"
+        )
+    there = [
+        name
+        for name in lineage_names(log.tier)
+        if name == paths.MAIN or is_begun(Log.open(log.tier, name).state)
+    ]
+    raise NoCheckpoint(
+        f"no lineage {log.lineage!r} here; there are {', '.join(there) or 'none'}: `unbroken "
+        "branch` makes one"
+    )
 
 
 class OtherLineages:
-    """The objects that other lineages need. Their logs stay open, so a refresh costs one listing and two reads each."""
+    """The objects that other lineages need.
+
+    Their logs stay open, so a refresh costs one listing and two reads each.
+    """
 
     def __init__(self, tier: Tier, lineage: str) -> None:
         self._tier = tier
@@ -122,32 +176,46 @@ class OtherLineages:
         self._catalogs: dict[str, Catalog] = {}
 
     def needed(self) -> set[str]:
-        """Manifests and packs that commits of other lineages name, and those that a branch in the making depends on.
+        """Manifests and packs that commits of other lineages name, and those that a branch in the
+        making depends on.
 
         Damaged or Transient when that cannot be known: nothing may be deleted then.
         """
         names = lineage_names(self._tier)
         if not names and not is_marked(self._tier, self._lineage):
-            raise Transient(f"the listing of {paths.RUNS} lacks even this lineage, so it may hide branches: nothing is deleted")
+            raise Transient(
+                f"the listing of {paths.RUNS} lacks even this lineage, so it may hide branches: "
+                "nothing is deleted"
+            )
         return {path for log in self._look(names) for path in self._needed_by(log)}
 
     def bases(self) -> dict[Key, str]:
-        """The checkpoints of this lineage that others begin at, each with the name of one. Damaged if that cannot be known."""
+        """The checkpoints of this lineage that others begin at, each with the name of one.
+
+        Damaged if that cannot be known.
+        """
         found = {}
         for log in self._look():
             branch = branch_of(log.state)
             if branch is None and log.damage:
                 raise Damaged(
-                    f"lineage {log.lineage}", f"it may branch from one of these checkpoints, and its log cannot be read: {log.damage[0]}"
+                    f"lineage {log.lineage}",
+                    "it may branch from one of these checkpoints, and its log cannot be read: "
+                    f"{log.damage[0]}",
                 )
             if branch is not None and branch.parent == self._lineage:
                 found[branch.step, branch.generation] = log.lineage
         return found
 
     def condemned(self) -> set[str]:
-        """Return the objects that another lineage has condemned, whose chunks must not be reused. Unreadable logs are ignored."""
+        """Return the objects that another lineage has condemned, whose chunks must not be reused.
+
+        Unreadable logs are ignored.
+        """
         found: set[str] = set()
-        with suppress(UnbrokenError):  # safe: a bad chunk is found when it is read, and a save must not fail for another lineage's sake
+        # Safe: a bad chunk is found when it is read, and a save must not fail for another lineage's
+        # sake.
+        with suppress(UnbrokenError):
             for log in self._look():
                 found |= condemned_objects(log.state)
         return found
@@ -163,7 +231,8 @@ class OtherLineages:
             if name == self._lineage:
                 continue
             log = self._logs.get(name)
-            if log is None or log.damage or not log.is_there():  # the log may have been repaired, or the lineage recreated
+            # The log may have been repaired, or the lineage recreated.
+            if log is None or log.damage or not log.is_there():
                 log = self._logs[name] = Log.open(self._tier, name)
             else:
                 log.refresh()
@@ -171,13 +240,20 @@ class OtherLineages:
 
     def _needed_by(self, log: Log) -> set[str]:
         if log.damage:
-            raise Damaged(f"lineage {log.lineage}", f"it may need what would be deleted, and its log cannot be read: {log.damage[0]}")
+            raise Damaged(
+                f"lineage {log.lineage}",
+                f"it may need what would be deleted, and its log cannot be read: {log.damage[0]}",
+            )
         catalog = self._catalogs.setdefault(log.lineage, Catalog(self._tier))
         for _ in range(_MAX_TRIES):
             commits = log.state.commits
             catalog.forget_others({key_of(c) for c in commits})
             try:
-                return {path for commit in self._pinned(log.state) for path in self._objects(catalog, log.state, commit)}
+                return {
+                    path
+                    for commit in self._pinned(log.state)
+                    for path in self._objects(catalog, log.state, commit)
+                }
             except Damaged:
                 log.refresh()
                 if log.state.commits == commits:
@@ -195,14 +271,25 @@ class OtherLineages:
         try:
             return named | catalog.packs(commit)
         except Damaged:
-            # without its manifest a branch in the making cannot be finished, and a condemned commit is never read
+            # without its manifest a branch in the making cannot be finished, and a condemned commit
+            # is never read
             if not is_begun(state) or key_of(commit) in {key_of(c) for c in state.condemned}:
                 return named
             raise
 
 
-def base_commit(step: int, generation: int, state_root: str, manifests: tuple[ManifestRef, ...]) -> CommitEntry:
-    """Reconstruct the commit that a branch entry refers to, from the fields that the entry records."""
+def base_commit(
+    step: int, generation: int, state_root: str, manifests: tuple[ManifestRef, ...]
+) -> CommitEntry:
+    """Reconstruct the commit that a branch entry refers to, from the fields that the
+    entry records.
+    """
     return CommitEntry(
-        step=step, generation=generation, manifests=manifests, state_root=state_root, size_bytes=0, journal_head="", journal_lines=0
+        step=step,
+        generation=generation,
+        manifests=manifests,
+        state_root=state_root,
+        size_bytes=0,
+        journal_head="",
+        journal_lines=0,
     )

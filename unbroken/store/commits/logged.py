@@ -1,4 +1,6 @@
-"""Read the inputs of retention from the journals: metric values at checkpoints, and the latest rules."""
+"""Read the inputs of retention from the journals: metric values at checkpoints, and the latest
+rules.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,17 @@ from unbroken.core.errors import Damaged, Refused
 from unbroken.core.events import METRICS, RETENTION
 from unbroken.core.limits import KEEP_NEWEST
 from unbroken.core.ports import Tier
-from unbroken.core.records import BeginRecord, CommitEntry, EventRecord, Generation, Keep, LogState, Record, RunFacts, StepRecord
+from unbroken.core.records import (
+    BeginRecord,
+    CommitEntry,
+    EventRecord,
+    Generation,
+    Keep,
+    LogState,
+    Record,
+    RunFacts,
+    StepRecord,
+)
 from unbroken.store.commits.retention import told
 from unbroken.store.logs.journal import JournalTail, read_journal
 from unbroken.store.logs.log import Key, key_of
@@ -24,7 +36,8 @@ _FIRST_LINES = 4
 
 
 class LoggedValues:
-    """Reads a metric's values at checkpoints from the journals, incrementally, at about 8 us per step.
+    """Reads a metric's values at checkpoints from the journals, incrementally, at about 8 us per
+    step.
 
     `loss` is the step's loss unless the loop logged another value under that name.
     """
@@ -36,7 +49,10 @@ class LoggedValues:
         self._readings: dict[Generation, _Reading] = {}
 
     def of(self, state: LogState, commits: Sequence[CommitEntry]) -> dict[Key, float | None]:
-        """Return values by commit: absent if not logged, None if the journal is unreadable. Raises Transient."""
+        """Return values by commit: absent if not logged, None if the journal is unreadable.
+
+        Raises Transient.
+        """
         found: dict[Key, float | None] = {}
         for generation in state.generations:
             mine = [commit for commit in commits if commit.generation == generation.number]
@@ -67,7 +83,8 @@ class _Reading:
         self._metric = metric
 
     def go_on(self) -> None:
-        with suppress(Damaged):  # later values stay unknown, which keeps their checkpoints; `verify` reports it
+        # Later values stay unknown, which keeps their checkpoints; `verify` reports it.
+        with suppress(Damaged):
             for line in self._tail.read():
                 self.num_lines += 1
                 self._take(line.record)
@@ -75,11 +92,14 @@ class _Reading:
     def forget_others(self, steps: set[int]) -> None:
         """Drop the values of past steps that have no checkpoint."""
         newest = max(steps)
-        self.values = {step: value for step, value in self.values.items() if step in steps or step > newest}
+        self.values = {
+            step: value for step, value in self.values.items() if step in steps or step > newest
+        }
 
     def _take(self, record: Record) -> None:
         if isinstance(record, StepRecord) and self._metric == "loss":
-            with suppress(ValueError, struct.error):  # safe: a line without a loss; `certify` names it
+            # Safe: a line without a loss; `certify` names it.
+            with suppress(ValueError, struct.error):
                 self.values[record.step] = struct.unpack(">d", bytes.fromhex(record.loss))[0]
         elif isinstance(record, EventRecord) and record.name == METRICS.name:
             value = metrics.decode(record.facts).get(self._metric)
@@ -108,7 +128,10 @@ def born_with(facts: RunFacts) -> Keep:
 
 
 def rules_in_force(tier: Tier, lineage: str, state: LogState, facts: RunFacts) -> Keep:
-    """The rules of the newest start. Refused if its journal cannot be read, or a newer version has written them."""
+    """The rules of the newest start.
+
+    Refused if its journal cannot be read, or a newer version has written them.
+    """
     for generation in reversed(state.generations):
         try:
             lines = read_journal(tier, lineage, generation.number, generation.nonce)
@@ -117,8 +140,12 @@ def rules_in_force(tier: Tier, lineage: str, state: LogState, facts: RunFacts) -
                 continue  # nothing was started: it was opened to remove something
             for record in records:
                 if isinstance(record, EventRecord) and record.name == RETENTION.name:
-                    return msgspec.convert({name: fact for name, fact in record.facts.items() if name != "told"}, Keep)
+                    return msgspec.convert(
+                        {name: fact for name, fact in record.facts.items() if name != "told"}, Keep
+                    )
         except (Damaged, msgspec.ValidationError) as error:
-            raise Refused(f"the run's own rules cannot be read ({error}): pass retention rules such as --keep") from error
+            raise Refused(
+                f"the run's own rules cannot be read ({error}): pass retention rules such as --keep"
+            ) from error
         return born_with(facts)
     return born_with(facts)

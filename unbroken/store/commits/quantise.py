@@ -1,9 +1,11 @@
 """Replace old checkpoints with quantised ones, each in one log entry.
 
-Digests and roots cover the decoded values, so verification, copying and garbage collection need no special case. The commit records the
-error. Weights are deltas from the previous quantised checkpoint, starting from exact weights, so the error is always that of one rounding.
+Digests and roots cover the decoded values, so verification, copying and garbage collection need no
+special case. The commit records the error. Weights are deltas from the previous quantised
+checkpoint, starting from exact weights, so the error is always that of one rounding.
 
-The exact checkpoint remains until its replacement is durable, read back and committed. Garbage collection then removes its files.
+The exact checkpoint remains until its replacement is durable, read back and committed. Garbage
+collection then removes its files.
 """
 
 from __future__ import annotations
@@ -22,7 +24,18 @@ from unbroken.core.codec.quantised import DTYPES, SECOND_MOMENTS, Scheme, domain
 from unbroken.core.errors import Fenced
 from unbroken.core.limits import CHUNK_BYTES, KEEP_NEWEST
 from unbroken.core.ports import Buffer, Clock, Nonces, Tier, failpoint
-from unbroken.core.records import CommitEntry, Deviation, Generation, LogState, Loss, Manifest, ManifestRef, Piece, StoredPiece, Writer
+from unbroken.core.records import (
+    CommitEntry,
+    Deviation,
+    Generation,
+    LogState,
+    Loss,
+    Manifest,
+    ManifestRef,
+    Piece,
+    StoredPiece,
+    Writer,
+)
 from unbroken.store import paths
 from unbroken.store.commits.catalog import Catalog, Index
 from unbroken.store.commits.writing import ShareWriter
@@ -42,7 +55,10 @@ from unbroken.store.packs.shards import is_dcp_index, tensor_of, tensor_pointer
 from unbroken.store.sealed import QUANTISED_FORMAT
 
 LINKS = 24
-"""Length of a delta chain. Loading its last weights reads all links; its first weights are exact and four times as large."""
+"""Length of a delta chain.
+
+Loading its last weights reads all links; its first weights are exact and four times as large.
+"""
 
 FIRST_MOMENTS = frozenset({"exp_avg", "exp_avg_diff", "grad_avg", "momentum_buffer"})
 """Names of the gradient averages in torch's optimizers."""
@@ -56,7 +72,9 @@ _Class = tuple[Group, bool]
 
 @dataclass(frozen=True)
 class Rules:
-    """Which checkpoints are quantised, and how: never the newest `keep_exact`, milestones only where `milestones` says so."""
+    """Which checkpoints are quantised, and how: never the newest `keep_exact`, milestones only
+    where `milestones` says so.
+    """
 
     weights: Scheme = "int7"
     moments: Scheme = "int4"
@@ -66,9 +84,14 @@ class Rules:
     def __post_init__(self) -> None:
         for name in ("weights", "moments"):
             if getattr(self, name) not in get_args(Scheme):
-                raise ValueError(f"{name}={getattr(self, name)!r}: give one of {', '.join(get_args(Scheme))}")
+                raise ValueError(
+                    f"{name}={getattr(self, name)!r}: give one of {', '.join(get_args(Scheme))}"
+                )
         if type(self.keep_exact) is not int or self.keep_exact < 1:
-            raise ValueError(f"keep_exact={self.keep_exact!r}: give a whole number of at least 1; the newest checkpoint is always exact")
+            raise ValueError(
+                f"keep_exact={self.keep_exact!r}: give a whole number of at least 1; the newest "
+                "checkpoint is always exact"
+            )
 
 
 class Fate(NamedTuple):
@@ -80,7 +103,10 @@ class Fate(NamedTuple):
 
 
 def choose(state: LogState, rules: Rules, bases: Mapping[Key, str]) -> tuple[Fate, ...]:
-    """What is to be quantised of what is visible, ascending by step. `bases`: checkpoints that a branch depends on, and its name."""
+    """What is to be quantised of what is visible, ascending by step.
+
+    `bases`: checkpoints that a branch depends on, and its name.
+    """
     exact = [key_of(commit) for commit in visible(state)]
     newest = set(exact[-rules.keep_exact :])
     found = []
@@ -98,11 +124,18 @@ def choose(state: LogState, rules: Rules, bases: Mapping[Key, str]) -> tuple[Fat
 
 
 def group_of(piece: Piece, parent: str) -> Group | None:
-    """Classify a piece as weights or moments, or None to keep it exact. `parent` is its container's dtype.
+    """Classify a piece as weights or moments, or None to keep it exact.
+
+    `parent` is its container's dtype.
 
     A run's pieces record their kind. For a Store it is inferred from names and containers.
     """
-    if piece.dtype not in DTYPES or piece.scope != "logical" or piece.role != "restored" or piece.offsets is not UNSET:
+    if (
+        piece.dtype not in DTYPES
+        or piece.scope != "logical"
+        or piece.role != "restored"
+        or piece.offsets is not UNSET
+    ):
         return None
     if piece.kind == "parameter":
         return "weights"
@@ -114,8 +147,14 @@ def group_of(piece: Piece, parent: str) -> Group | None:
 
 
 def _classify(manifests: Sequence[Manifest]) -> dict[str, _Class]:
-    """Return the tensors to quantise by pointer, each with its group and whether it is a second moment."""
-    pieces = {piece.pointer: piece for m in manifests for piece in (tensor_of(s.piece) for s in m.pieces if s.rank is None)}
+    """Return the tensors to quantise by pointer, each with its group and whether it is a second
+    moment.
+    """
+    pieces = {
+        piece.pointer: piece
+        for m in manifests
+        for piece in (tensor_of(s.piece) for s in m.pieces if s.rank is None)
+    }
     is_dcp = any(map(is_dcp_index, pieces.values()))
     found = {}
     for pointer, stored in pieces.items():
@@ -127,17 +166,26 @@ def _classify(manifests: Sequence[Manifest]) -> dict[str, _Class]:
 
 
 def _from_flat_name(piece: Piece) -> Piece:
-    """Infer the kind of a DCP tensor from its dotted name, such as "model.0.weight" or "optim.state.0.weight.exp_avg"."""
+    """Infer the kind of a DCP tensor from its dotted name, such as "model.0.weight" or
+    "optim.state.0.weight.exp_avg".
+    """
     words = piece.pointer.rpartition("/")[2].split(".")
     if moment := next((word for word in words if word in FIRST_MOMENTS | SECOND_MOMENTS), None):
         return replace(piece, pointer=f"/{moment}", kind="optimizer_state")
     is_weight = words[0] in ("model", "module") or words[-1] in ("weight", "bias")
-    return replace(piece, kind="parameter") if is_weight and not any(word.startswith("optim") for word in words) else piece
+    return (
+        replace(piece, kind="parameter")
+        if is_weight and not any(word.startswith("optim") for word in words)
+        else piece
+    )
 
 
 def in_words(loss: Loss) -> str:
     """What a quantised checkpoint has lost as text."""
-    return "; ".join(f"{name} {_deviation(found)}" for name, found in (("weights", loss.weights), ("moments", loss.moments)))
+    return "; ".join(
+        f"{name} {_deviation(found)}"
+        for name, found in (("weights", loss.weights), ("moments", loss.moments))
+    )
 
 
 def told(commit: CommitEntry, place: str) -> list[str]:
@@ -151,22 +199,28 @@ def why_not(commit: CommitEntry) -> str:
     """Explain why a quantised checkpoint is not loaded by default, and how to allow it."""
     what = in_words(commit.loss) if isinstance(commit.loss, Loss) else "its error is not recorded"
     return (
-        f"step {commit.step} is quantised, not what was saved ({what}). Pass allow_lossy=True, or --allow-lossy, to use it, or"
-        " recompute it from an older exact checkpoint with `unbroken materialize`"
+        f"step {commit.step} is quantised, not what was saved ({what}). Pass allow_lossy=True, or "
+        "--allow-lossy, to use it, or recompute it from an older exact checkpoint with `unbroken "
+        "materialize`"
     )
 
 
 def _deviation(found: Deviation) -> str:
     if not found.num:
         return "exact"
-    return f"{found.scheme}: error {found.rms:.2%} (root mean square), at most {found.largest:.2%} of a tensor's largest element"
+    return (
+        f"{found.scheme}: error {found.rms:.2%} (root mean square), at most {found.largest:.2%} "
+        "of a tensor's largest element"
+    )
 
 
 class Quantiser:
-    """Quantises checkpoints, oldest first, as the owner of `generation`, and marks replaced objects in `holds`.
+    """Quantises checkpoints, oldest first, as the owner of `generation`, and marks replaced objects
+    in `holds`.
 
-    Unchanged data is shared with the previous quantised checkpoint, and is exact if it was there. Nothing is shared with exact checkpoints,
-    because a few shared bytes would keep their packs alive.
+    Unchanged data is shared with the previous quantised checkpoint, and is exact if it was there.
+    Nothing is shared with exact checkpoints, because a few shared bytes would keep their packs
+    alive.
     """
 
     def __init__(
@@ -191,9 +245,19 @@ class Quantiser:
         self._writing = ShareWriter(tier, nonces, holds, threading.RLock())
 
     def run(self, commit: CommitEntry) -> CommitEntry:
-        """Put a quantised checkpoint in the place of this one. Damaged, with nothing changed, where it is damaged."""
+        """Put a quantised checkpoint in the place of this one.
+
+        Damaged, with nothing changed, where it is damaged.
+        """
         manifests = load_manifests(self._tier, commit)
-        before = next((c for c in reversed(visible(self._log.state, lossy=True)) if c.step < commit.step and c.kind == "quantised"), None)
+        before = next(
+            (
+                c
+                for c in reversed(visible(self._log.state, lossy=True))
+                if c.step < commit.step and c.kind == "quantised"
+            ),
+            None,
+        )
         bases = [] if before is None else load_manifests(self._tier, before)
         key = (-1, -1) if before is None else key_of(before)
         state = replace(self._log.state, commits=() if before is None else (before,))
@@ -201,7 +265,13 @@ class Quantiser:
         written: list[tuple[Manifest, ManifestRef]] = []
         for exact in manifests:
             done = [manifest for manifest, _ in written]
-            digests = None if exact.index is UNSET else ShardReader(self._tier, [*done, exact].__getitem__).sharded_digests(exact.index)
+            digests = (
+                None
+                if exact.index is UNSET
+                else ShardReader(self._tier, [*done, exact].__getitem__).sharded_digests(
+                    exact.index
+                )
+            )
             known = Catalog(self._tier).index(state, node=exact.node, lossy=True)
             written.append(self._write(reindexed(exact, done, digests), encoder, known))
         root = check_cut([manifest for manifest, _ in written])
@@ -217,15 +287,23 @@ class Quantiser:
             state_root=root,
             loss=Loss(exact_root=commit.state_root, weights=weights, moments=moments),
         )
-        self._commit(commit, entry, {chunk.pack for manifest in manifests for chunk in manifest.chunks})
+        self._commit(
+            commit, entry, {chunk.pack for manifest in manifests for chunk in manifest.chunks}
+        )
         return entry
 
-    def _write(self, manifest: Manifest, encoder: _Quantising, index: Index) -> tuple[Manifest, ManifestRef]:
-        share = Share(manifest.step, manifest.generation, manifest.nonce, manifest.node, manifest.world_size)
+    def _write(
+        self, manifest: Manifest, encoder: _Quantising, index: Index
+    ) -> tuple[Manifest, ManifestRef]:
+        share = Share(
+            manifest.step, manifest.generation, manifest.nonce, manifest.node, manifest.world_size
+        )
         hold = Hold(manifest.step, manifest.generation)
         self._holds.begin(hold)
         parts = encoder.parts(manifest, index)
-        per_rank = {rank: [part for owner, part in parts if owner == rank] for rank in manifest.ranks}
+        per_rank = {
+            rank: [part for owner, part in parts if owner == rank] for rank in manifest.ranks
+        }
         logical = [part for owner, part in parts if owner is None]
         origin = Origin(self._generation.number, paths.nonce_hex(self._generation.nonce))
         return self._writing.write(
@@ -249,17 +327,27 @@ class Quantiser:
 
         self._log.propose(make, writer=self._writer, clock=self._clock)
         self._holds.committed(entry)
-        self._holds.doomed |= {ref.path for ref in commit.manifests} | packs  # of which a collection leaves what others need
+        # Of which a collection leaves what others need.
+        self._holds.doomed |= {ref.path for ref in commit.manifests} | packs
         failpoint("quantise.committed")
 
 
 class _Quantising(Encoder):
-    """Yields a checkpoint's parts with their quantised values, and keeps their encoded chunks until the writer asks for them."""
+    """Yields a checkpoint's parts with their quantised values, and keeps their encoded chunks until
+    the writer asks for them.
+    """
 
     format = QUANTISED_FORMAT
     is_parallel = False  # reading the next piece discards the chunks of this one
 
-    def __init__(self, rules: Rules, tier: Tier, key: Key, bases: Sequence[Manifest], classes: Mapping[str, _Class]) -> None:
+    def __init__(
+        self,
+        rules: Rules,
+        tier: Tier,
+        key: Key,
+        bases: Sequence[Manifest],
+        classes: Mapping[str, _Class],
+    ) -> None:
         super().__init__(Encoding(max_depth=LINKS), tier, key, bases)
         schemes: dict[Group, Scheme] = {"weights": rules.weights, "moments": rules.moments}
         self.meters = {group: Meter(scheme) for group, scheme in schemes.items()}
@@ -269,17 +357,26 @@ class _Quantising(Encoder):
         self._made: dict[tuple[str, int], tuple[Quantised, Located | None]] = {}
 
     def parts(self, manifest: Manifest, index: Index) -> list[tuple[int | None, AnyPart]]:
-        """Each piece of a checkpoint with its rank. Large ones are read, and quantised, when they are asked for."""
+        """Each piece of a checkpoint with its rank.
+
+        Large ones are read, and quantised, when they are asked for.
+        """
         small = [stored for stored in manifest.pieces if not is_large(stored.size_bytes)]
         parts: list[tuple[int | None, AnyPart]] = [
-            (stored.rank, Part(stored.piece, memoryview(data))) for stored, data in read_pieces(self._tier, manifest, small)
+            (stored.rank, Part(stored.piece, memoryview(data)))
+            for stored, data in read_pieces(self._tier, manifest, small)
         ]
         for stored in manifest.pieces:
             if is_large(stored.size_bytes):
-                found = self._classes.get(tensor_pointer(stored.piece)) if stored.rank is None else None
+                found = (
+                    self._classes.get(tensor_pointer(stored.piece)) if stored.rank is None else None
+                )
                 group = None if found is None else found[0]
-                is_known = is_cut_at_leaves(stored, manifest.chunks) and all(index.get(manifest.chunks[e.chunk].id) for e in stored.extents)
-                if is_known or stored.derived_from is not UNSET:  # what is derived from another piece takes nothing as it is
+                is_known = is_cut_at_leaves(stored, manifest.chunks) and all(
+                    index.get(manifest.chunks[e.chunk].id) for e in stored.extents
+                )
+                # What is derived from another piece takes nothing as it is.
+                if is_known or stored.derived_from is not UNSET:
                     group = None
                 read = lambda stored=stored, group=group: self._read(manifest, stored, group)  # noqa: E731
                 parts.append((stored.rank, LatePart(stored.piece, stored.size_bytes, read)))
@@ -288,11 +385,17 @@ class _Quantising(Encoder):
     def __call__(self, chunk: Chunk) -> tuple[Chunk, Located | None]:
         """Return the encoded chunk and its delta base."""
         place = chunk.place
-        made = self._made.get((place.piece.pointer, place.nth)) if place is not None and place.rank is None else None
+        made = (
+            self._made.get((place.piece.pointer, place.nth))
+            if place is not None and place.rank is None
+            else None
+        )
         if made is None:
             return super().__call__(chunk)
         stored, base = made
-        return chunk._replace(codec=stored.codec, stored=stored.data), base if stored.codec in NEEDS_BASE else None
+        return chunk._replace(
+            codec=stored.codec, stored=stored.data
+        ), base if stored.codec in NEEDS_BASE else None
 
     def _read(self, manifest: Manifest, stored: StoredPiece, group: Group | None) -> memoryview:
         ((_, data),) = read_pieces(self._tier, manifest, [stored])
@@ -314,7 +417,9 @@ class _Quantising(Encoder):
             restored += made.restored
         return memoryview(bytes(restored))
 
-    def _encode(self, group: Group, part: memoryview, piece: Piece, base: Buffer | None) -> Quantised:
+    def _encode(
+        self, group: Group, part: memoryview, piece: Piece, base: Buffer | None
+    ) -> Quantised:
         scheme = self._schemes[group]
         if group == "weights":
             return encode(part, piece.dtype, scheme, "difference", base)
@@ -322,6 +427,8 @@ class _Quantising(Encoder):
             return encode(part, piece.dtype, scheme, "plain")
         if base is None:  # the first of a chain, whose error the next ones begin with
             return encode(part, piece.dtype, "int8" if scheme == "int4" else scheme, "root")
-        slow = encode(part, piece.dtype, "int3" if scheme == "int4" else scheme, "root_difference", base)
+        slow = encode(
+            part, piece.dtype, "int3" if scheme == "int4" else scheme, "root_difference", base
+        )
         fast = encode(part, piece.dtype, scheme, "root")  # better where it has moved far since
         return min(slow, fast, key=lambda made: made.bound)

@@ -1,7 +1,8 @@
 """Delete a lineage, and find orphaned files.
 
-The order hides partial states from other lineages (I2): prune all checkpoints, write the removal mark, then delete the objects, the log,
-the journals and the mark. Repeating an interrupted removal completes it.
+The order hides partial states from other lineages (I2): prune all checkpoints, write the removal
+mark, then delete the objects, the log, the journals and the mark. Repeating an interrupted removal
+completes it.
 
 Without the mark, a half-deleted log would look corrupt. Orphans are deleted only on request,
 because a missing log may be restored.
@@ -29,9 +30,14 @@ _HEADER_BYTES = 4096
 def require_no_children(tier: Tier, lineage: str) -> None:
     """Refused if a branch depends on this lineage: the history before its base is here."""
     for name in lineage_names(tier):
-        branch = branch_of(Log.open(tier, name).state) if name not in (paths.MAIN, lineage) else None
+        branch = (
+            branch_of(Log.open(tier, name).state) if name not in (paths.MAIN, lineage) else None
+        )
         if branch is not None and branch.parent == lineage:
-            raise Refused(f"lineage {name!r} was branched off from {lineage!r}, which holds the history before that: remove {name!r} first")
+            raise Refused(
+                f"lineage {name!r} was branched off from {lineage!r}, which holds the history "
+                f"before that: remove {name!r} first"
+            )
 
 
 def mark(tier: Tier, lineage: str, writer: Writer) -> None:
@@ -44,8 +50,8 @@ def mark(tier: Tier, lineage: str, writer: Writer) -> None:
 def only_of(tier: Tier, lineage: str) -> list[str]:
     """Return the manifests, then the packs, that only this lineage needs.
 
-    Raises Damaged or Transient if another lineage's needs cannot be read. Those are read after the listing, so that a reference added in
-    between is seen.
+    Raises Damaged or Transient if another lineage's needs cannot be read. Those are read after the
+    listing, so that a reference added in between is seen.
     """
     log = Log.open(tier, lineage)
     named: set[str] = set()
@@ -56,14 +62,22 @@ def only_of(tier: Tier, lineage: str) -> list[str]:
 
     log.audit(see)
     catalog, branch = Catalog(tier), branch_of(log.state)
-    base = () if branch is None else (base_commit(branch.step, branch.generation, branch.state_root, branch.manifests),)
+    base = (
+        ()
+        if branch is None
+        else (base_commit(branch.step, branch.generation, branch.state_root, branch.manifests),)
+    )
     for commit in (*base, *log.state.commits):
         named |= {ref.path for ref in commit.manifests}
         with suppress(Damaged):  # safe: what it borrowed is its lender's to collect
             named |= catalog.packs(commit)
     origins = {paths.origin(g.nonce) for g in log.state.generations}
     found = [path for folder in (paths.MANIFESTS, paths.PACKS) for path in tier.list(folder)]
-    going = [path for path in found if paths.origin_of(path) in origins or (path in named and paths.origin_of(path) is not None)]
+    going = [
+        path
+        for path in found
+        if paths.origin_of(path) in origins or (path in named and paths.origin_of(path) is not None)
+    ]
     needed = OtherLineages(tier, lineage).needed()
     return [path for path in going if path not in needed]
 
@@ -73,8 +87,12 @@ def records_of(tier: Tier, lineage: str) -> list[str]:
     return [*tier.list(paths.log_folder(lineage)), *tier.list(paths.journal_folder(lineage))]
 
 
-def erase(tier: Tier, lineage: str, delete: Callable[[Iterable[str]], None], settle: Callable[[], None]) -> None:
-    """Delete a marked lineage's objects, records and finally its mark. The caller holds its lease. Raises as `only_of` does.
+def erase(
+    tier: Tier, lineage: str, delete: Callable[[Iterable[str]], None], settle: Callable[[], None]
+) -> None:
+    """Delete a marked lineage's objects, records and finally its mark.
+
+    The caller holds its lease. Raises as `only_of` does.
 
     `settle` syncs the deletions, so that a power loss cannot bring back records without the mark.
     """
@@ -91,18 +109,28 @@ def erase(tier: Tier, lineage: str, delete: Callable[[Iterable[str]], None], set
 
 
 def orphans(tier: Tier) -> list[str]:
-    """Return the manifests, then packs, that no existing lineage wrote or needs. Raises Refused if a log is damaged.
+    """Return the manifests, then packs, that no existing lineage wrote or needs.
 
-    Logs are read after the listing: a writer logs its generation before writing objects, so a concurrent new lineage is seen. Journals
-    cover lost log entries. The caller must hold the lease of `main`, because a restore from a copy writes objects before their generation.
+    Raises Refused if a log is damaged.
+
+    Logs are read after the listing: a writer logs its generation before writing objects, so a
+    concurrent new lineage is seen. Journals cover lost log entries. The caller must hold the lease
+    of `main`, because a restore from a copy writes objects before their generation.
     """
-    found = [path for folder in (paths.MANIFESTS, paths.PACKS) for path in tier.list(folder) if paths.origin_of(path) is not None]
+    found = [
+        path
+        for folder in (paths.MANIFESTS, paths.PACKS)
+        for path in tier.list(folder)
+        if paths.origin_of(path) is not None
+    ]
     failpoint("orphans.listed")
     everyone = OtherLineages(tier, "")
     try:
         known = everyone.needed()
     except Damaged as error:
-        raise Refused(f"cannot tell which files are orphaned, and nothing has been removed: {error}") from error
+        raise Refused(
+            f"cannot tell which files are orphaned, and nothing has been removed: {error}"
+        ) from error
     origins = everyone.origins() | {paths.origin(nonce) for nonce in _journal_nonces(tier)}
     return [path for path in found if path not in known and paths.origin_of(path) not in origins]
 
@@ -112,7 +140,10 @@ def _journal_nonces(tier: Tier) -> set[str]:
     found = set()
     for lineage in lineage_names(tier):
         for path in tier.list(paths.journal_folder(lineage)):
-            with suppress(msgspec.MsgspecError, FileNotFoundError):  # a torn first line: no checkpoint counts such a journal
-                header = msgspec.json.decode(tier.read(path, 0, _HEADER_BYTES).partition(b"\n")[0], type=dict[str, object])
+            # A torn first line: no checkpoint counts such a journal.
+            with suppress(msgspec.MsgspecError, FileNotFoundError):
+                header = msgspec.json.decode(
+                    tier.read(path, 0, _HEADER_BYTES).partition(b"\n")[0], type=dict[str, object]
+                )
                 found.add(str(header.get("nonce", "")))
     return found

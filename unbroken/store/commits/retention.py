@@ -1,12 +1,16 @@
 """Retention: pure functions that decide which checkpoints to keep, and why.
 
-A checkpoint is kept if any rule keeps it. Hours are counted over existing checkpoints and not by the current time, so a run paused for a
-week loses nothing and the same log always gives the same result.
+A checkpoint is kept if any rule keeps it. Hours are counted over existing checkpoints and not by
+the current time, so a run paused for a week loses nothing and the same log always gives the same
+result.
 
     keep=3                      the newest 3
-    keep_every="1000 steps"     the first one at or after each multiple of 1000 steps; once kept, it stays
-    keep_hours=24               the newest one of each of the newest 24 hours (UTC) in which there is one
-    keep_best="val_loss"        the best by a logged metric; "accuracy max 3": the 3 with the largest
+    keep_every="1000 steps"     the first one at or after each multiple of 1000 steps; once kept, it
+                                stays
+    keep_hours=24               the newest one of each of the newest 24 hours (UTC) in which there
+                                is one
+    keep_best="val_loss"        the best by a logged metric; "accuracy max 3": the 3 with the
+                                largest
 """
 
 from __future__ import annotations
@@ -26,7 +30,10 @@ from unbroken.core.settings import whole
 from unbroken.store.logs.log import Key, is_exact, key_of, reach, visible
 
 Values = Mapping[Key, float | None]
-"""A metric's value at each checkpoint. A missing key means that it was not logged. None means unknown, and keeps the checkpoint."""
+"""A metric's value at each checkpoint.
+
+A missing key means that it was not logged. None means unknown, and keeps the checkpoint.
+"""
 
 Why = dict[Key, list[str]]
 
@@ -41,10 +48,15 @@ class Verdict(NamedTuple):
     reasons: tuple[str, ...]
 
 
-def judge(state: LogState, keep: Keep, values: Values, spared: Mapping[Key, str]) -> tuple[Verdict, ...]:
-    """Decide which commits to keep, in step order. `values` are those of the `keep.best` metric, and `spared` commits always stay.
+def judge(
+    state: LogState, keep: Keep, values: Values, spared: Mapping[Key, str]
+) -> tuple[Verdict, ...]:
+    """Decide which commits to keep, in step order.
 
-    Commits from before a fresh start belong to another history, and stay until the user removes them.
+    `values` are those of the `keep.best` metric, and `spared` commits always stay.
+
+    Commits from before a fresh start belong to another history, and stay until the user removes
+    them.
     """
     seen = visible(state, lossy=True)
     why: Why = {key_of(commit): [] for commit in state.commits}
@@ -63,14 +75,22 @@ def judge(state: LogState, keep: Keep, values: Values, spared: Mapping[Key, str]
         elif why[key]:
             found.append(Verdict(commit, True, tuple(why[key])))
         else:
-            lost = "no rule keeps it" if key in there else "damaged" if key in gone else "the run resumed from an earlier step"
+            lost = (
+                "no rule keeps it"
+                if key in there
+                else "damaged"
+                if key in gone
+                else "the run resumed from an earlier step"
+            )
             found.append(Verdict(commit, False, (lost,)))
     return tuple(found)
 
 
 def _newest(seen: Sequence[CommitEntry], keep: Keep, why: Why) -> None:
     for commit in seen[-keep.newest :]:
-        why[key_of(commit)].append("the newest" if keep.newest == 1 else f"among the newest {keep.newest}")
+        why[key_of(commit)].append(
+            "the newest" if keep.newest == 1 else f"among the newest {keep.newest}"
+        )
 
 
 def _exact(seen: Sequence[CommitEntry], keep: Keep, why: Why) -> None:
@@ -98,7 +118,10 @@ def _every(seen: Sequence[CommitEntry], keep: Keep, why: Why) -> None:
 
 
 def _hourly(seen: Sequence[CommitEntry], keep: Keep, why: Why) -> None:
-    """Keep one commit per hour, going back in step order, which does not depend on clocks. Commits without a time are skipped."""
+    """Keep one commit per hour, going back in step order, which does not depend on clocks.
+
+    Commits without a time are skipped.
+    """
     hours: set[str] = set()
     for commit in reversed(seen):
         hour = _hour(commit.time)
@@ -136,7 +159,8 @@ def _reach_back(seen: Sequence[CommitEntry], keep: Keep, why: Why) -> None:
     if keep.reach_back:
         exact = [commit for commit in seen if is_exact(commit)]
         old = [commit for commit in exact if commit.step <= seen[-1].step - keep.reach_back]
-        # The next one stays too. Otherwise none would get old enough to take over, and a rollback would go to the start of the run.
+        # The next one stays too. Otherwise none would get old enough to take over, and a rollback
+        # would go to the start of the run.
         for commit in exact[max(0, len(old) - 1) : len(old) + 1]:
             why[key_of(commit)].append(f"rolling back {keep.reach_back} steps may need it")
 
@@ -155,10 +179,15 @@ def hours(value: Any) -> int:
 
 
 def best(value: Any) -> Best:
-    """Parse `keep_best`: a metric's name, then optionally "min" (the default) or "max", then a count."""
+    """Parse `keep_best`: a metric's name, then optionally "min" (the default) or "max", then a
+    count.
+    """
     match = _BEST.fullmatch(value.strip()) if isinstance(value, str) else None
     if match is None or match[1] in ("min", "max") or (match[3] is not None and int(match[3]) < 1):
-        raise ValueError('give the name of a logged metric, then "min" or "max", then how many, such as "val_loss" or "accuracy max 3"')
+        raise ValueError(
+            'give the name of a logged metric, then "min" or "max", then how many, such as '
+            '"val_loss" or "accuracy max 3"'
+        )
     metric, direction = match[1], match[2] or "min"
     if direction.istitle() and metric[0].isupper():  # "Error Max" is a name in title case
         metric, direction = match.string[: match.end(2)], "min"
@@ -166,7 +195,12 @@ def best(value: Any) -> Best:
     return Best(metric=metric, largest=direction.lower() == "max", num=int(match[3] or 1))
 
 
-CHECKS: Mapping[str, Callable[[Any], Any]] = {"keep": newest, "keep_every": to_steps, "keep_hours": hours, "keep_best": best}
+CHECKS: Mapping[str, Callable[[Any], Any]] = {
+    "keep": newest,
+    "keep_every": to_steps,
+    "keep_hours": hours,
+    "keep_best": best,
+}
 """Validators by option. Each returns the parsed value or raises ValueError with only the remedy."""
 
 
@@ -194,6 +228,9 @@ def told(keep: Keep) -> str:
     parts += [f"one every {keep.every_steps} steps"] if keep.every_steps else []
     parts += [f"one per hour for {keep.hours} hours"] if keep.hours else []
     if keep.best is not None:
-        parts.append(f"the best {keep.best.num} by {keep.best.metric} ({'largest' if keep.best.largest else 'smallest'})")
+        parts.append(
+            f"the best {keep.best.num} by {keep.best.metric} "
+            f"({'largest' if keep.best.largest else 'smallest'})"
+        )
     parts += [f"one that is {keep.reach_back} steps older"] if keep.reach_back else []
     return ", ".join(parts)

@@ -1,4 +1,7 @@
-"""Write one node's share of a checkpoint: new chunks into packs, then the manifest. Only a commit makes it visible."""
+"""Write one node's share of a checkpoint: new chunks into packs, then the manifest.
+
+Only a commit makes it visible.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,15 @@ from unbroken.core.codec.lossy import LOSSY
 from unbroken.core.codec.planes import IDENTITY
 from unbroken.core.errors import Permanent, Transient, Unsound
 from unbroken.core.ports import Nonces, Tier, failpoint
-from unbroken.core.records import CheckpointIndex, ChunkRef, Extent, Generation, Manifest, ManifestRef, StoredPiece
+from unbroken.core.records import (
+    CheckpointIndex,
+    ChunkRef,
+    Extent,
+    Generation,
+    Manifest,
+    ManifestRef,
+    StoredPiece,
+)
 from unbroken.store import paths, sealed
 from unbroken.store.commits.catalog import Index
 from unbroken.store.logs.fence import Share
@@ -47,7 +58,10 @@ MAX_FAILURES = 3
 
 
 class ShareWriter:
-    """The writing side of a repository. Each call ends the hold that the repository passes to it."""
+    """The writing side of a repository.
+
+    Each call ends the hold that the repository passes to it.
+    """
 
     def __init__(self, tier: Tier, nonces: Nonces, holds: Holds, lock: threading.RLock) -> None:
         self._tier = tier
@@ -70,7 +84,10 @@ class ShareWriter:
         fine: bool = False,
         summary: CheckpointIndex | UnsetType = UNSET,
     ) -> tuple[Manifest, ManifestRef]:
-        """Write a share, reusing chunks in `index` and deriving exact copies. Raise Unsound, keeping nothing, if `look` finds faults."""
+        """Write a share, reusing chunks in `index` and deriving exact copies.
+
+        Raise Unsound, keeping nothing, if `look` finds faults.
+        """
         of_node = Origin(origin.generation, paths.spread(origin.nonce, whose.node))
 
         def make() -> Manifest:
@@ -79,25 +96,50 @@ class ShareWriter:
             if layout.faults:
                 raise Unsound(list(layout.faults))
             table, first = tabulate(chunks)
-            manifest = _manifest(whose, tuple(sorted(per_rank)), table, [_moved(stored, first) for stored in layout.pieces], partial)
+            manifest = _manifest(
+                whose,
+                tuple(sorted(per_rank)),
+                table,
+                [_moved(stored, first) for stored in layout.pieces],
+                partial,
+            )
             return msgspec.structs.replace(manifest, index=summary)
 
         return self._keep(make, hold, origin)
 
     def derive(
-        self, base: Manifest, changed: Sequence[Part], generation: Generation, hold: Hold, origin: Origin
+        self,
+        base: Manifest,
+        changed: Sequence[Part],
+        generation: Generation,
+        hold: Hold,
+        origin: Origin,
     ) -> tuple[Manifest, ManifestRef]:
-        """Rewrite the manifest `base` for another generation, replacing the `changed` logical pieces."""
+        """Rewrite the manifest `base` for another generation, replacing the `changed` logical
+        pieces.
+        """
 
         def make() -> Manifest:
             layout = Layout(changed, {})
             new = tuple(chunk.ref for chunk in self._store_chunks(layout, None, hold, origin))
-            require_masters(base.pieces, [part.piece.pointer for part in changed], f"checkpoint of step {base.step}")
-            replaced = {stored.piece.pointer: _moved(stored, len(base.chunks)) for stored in layout.pieces}
-            pieces = [replaced.get(s.piece.pointer, s) if s.rank is None else s for s in base.pieces]
-            whose = Share(base.step, generation.number, generation.nonce, base.node, base.world_size)
+            require_masters(
+                base.pieces,
+                [part.piece.pointer for part in changed],
+                f"checkpoint of step {base.step}",
+            )
+            replaced = {
+                stored.piece.pointer: _moved(stored, len(base.chunks)) for stored in layout.pieces
+            }
+            pieces = [
+                replaced.get(s.piece.pointer, s) if s.rank is None else s for s in base.pieces
+            ]
+            whose = Share(
+                base.step, generation.number, generation.nonce, base.node, base.world_size
+            )
             return msgspec.structs.replace(
-                _manifest(whose, base.ranks, (*base.chunks, *new), pieces), partial=base.partial, index=base.index
+                _manifest(whose, base.ranks, (*base.chunks, *new), pieces),
+                partial=base.partial,
+                index=base.index,
             )
 
         return self._keep(make, hold, origin)
@@ -106,13 +148,18 @@ class ShareWriter:
         """Durably write chunks of existing checkpoints to new packs. An error leaves no files."""
         hold = Hold(0, origin.generation)
         try:
-            return write_packs(self._tier, chunks, origin, lambda: self._new_pack(hold, origin), number)
-        except BaseException:  # raised again: whatever it was, what no commit will ever name must not stay
+            return write_packs(
+                self._tier, chunks, origin, lambda: self._new_pack(hold, origin), number
+            )
+        except BaseException:
+            # Raised again: whatever it was, what no commit will ever name must not stay.
             self._delete(hold.own)
             raise
 
     def rename(self, manifest: Manifest, origin: Origin) -> ManifestRef:
-        """Durably write an existing checkpoint's manifest under a new name, without committing it."""
+        """Durably write an existing checkpoint's manifest under a new name, without
+        committing it.
+        """
         return self._store_manifest(manifest, Hold(manifest.step, manifest.generation), origin)
 
     def _new_pack(self, hold: Hold, origin: Origin) -> str:
@@ -121,7 +168,9 @@ class ShareWriter:
             hold.own.add(path)
         return path
 
-    def _keep(self, make: Callable[[], Manifest], hold: Hold, origin: Origin) -> tuple[Manifest, ManifestRef]:
+    def _keep(
+        self, make: Callable[[], Manifest], hold: Hold, origin: Origin
+    ) -> tuple[Manifest, ManifestRef]:
         written = None
         try:
             manifest = make()
@@ -130,7 +179,9 @@ class ShareWriter:
             return manifest, ref
         except FileExistsError as e:
             hold.own.clear()
-            raise Permanent(f"{e}: this name was used before, so the source of nonces repeats itself") from e
+            raise Permanent(
+                f"{e}: this name was used before, so the source of nonces repeats itself"
+            ) from e
         finally:
             with self._lock:
                 self._holds.end(hold, written)
@@ -138,10 +189,25 @@ class ShareWriter:
                 self._delete(hold.own)
 
     def _store_chunks(
-        self, layout: Layout, index: Index | None, hold: Hold, origin: Origin, encoder: Encoder | None = None
+        self,
+        layout: Layout,
+        index: Index | None,
+        hold: Hold,
+        origin: Origin,
+        encoder: Encoder | None = None,
     ) -> tuple[Located, ...]:
-        """Write the chunks that `index` lacks, and return the locations of all. A pack that fails is written again under a new name."""
-        chunks = _ChunkWriter(self._tier, layout, index, encoder, origin=origin, new_pack=lambda: self._new_pack(hold, origin))
+        """Write the chunks that `index` lacks, and return the locations of all.
+
+        A pack that fails is written again under a new name.
+        """
+        chunks = _ChunkWriter(
+            self._tier,
+            layout,
+            index,
+            encoder,
+            origin=origin,
+            new_pack=lambda: self._new_pack(hold, origin),
+        )
         chunks.pace = hold.pace
         failures = 0
         while True:
@@ -153,7 +219,8 @@ class ShareWriter:
                 failures = 0 if len(chunks.packs) > num_before else failures + 1
                 if failures == MAX_FAILURES or not chunks.is_repeatable:
                     raise
-        self._delete(hold.own - chunks.packs)  # a failed pack may exist, if only the answer was lost
+        # A failed pack may exist, if only the answer was lost.
+        self._delete(hold.own - chunks.packs)
         failpoint("store.write.after_packs")
         with self._lock:
             hold.borrowed = chunks.borrowed
@@ -171,7 +238,8 @@ class ShareWriter:
 
     def _delete(self, unused: set[str]) -> None:
         for path in unused:
-            with suppress(Exception):  # safe: no commit names what stays, and a later collection removes it
+            # Safe: no commit names what stays, and a later collection removes it.
+            with suppress(Exception):
                 self._tier.delete(path)
 
     def _name(self, origin: Origin) -> str:
@@ -179,7 +247,9 @@ class ShareWriter:
 
 
 class _ChunkWriter:
-    """The chunks of one share, over all attempts to write them. An attempt hashes the state again, so no pack is kept in memory.
+    """The chunks of one share, over all attempts to write them.
+
+    An attempt hashes the state again, so no pack is kept in memory.
 
     Attributes:
         found: The durable chunks by number.
@@ -190,7 +260,14 @@ class _ChunkWriter:
     """
 
     def __init__(
-        self, tier: Tier, layout: Layout, index: Index | None, encoder: Encoder | None, *, origin: Origin, new_pack: Callable[[], str]
+        self,
+        tier: Tier,
+        layout: Layout,
+        index: Index | None,
+        encoder: Encoder | None,
+        *,
+        origin: Origin,
+        new_pack: Callable[[], str],
     ) -> None:
         self.found: dict[int, Located] = {}
         self.packs: set[str] = set()
@@ -204,7 +281,13 @@ class _ChunkWriter:
         self._new_pack = new_pack
         self.pace: Callable[[], None] | None = None
         self._bases: dict[int, Located | None] = {}
-        self._format = SQUEEZED_FORMAT if layout.is_fine else PLAIN_FORMAT if encoder is None else encoder.format
+        self._format = (
+            SQUEEZED_FORMAT
+            if layout.is_fine
+            else PLAIN_FORMAT
+            if encoder is None
+            else encoder.format
+        )
 
     def write_missing(self) -> None:
         """Write the chunks that are not durable yet."""
@@ -212,7 +295,13 @@ class _ChunkWriter:
         threads = cpu_threads() if is_large and self.is_repeatable else 1
         with (
             closing(self._layout.chunks(threads)) as every,
-            closing(side_by_side(filter(self._is_missing, every), self._encode, 1 if self._encoder is None else threads)) as chunks,
+            closing(
+                side_by_side(
+                    filter(self._is_missing, every),
+                    self._encode,
+                    1 if self._encoder is None else threads,
+                )
+            ) as chunks,
         ):
             if is_large:
                 write_in_parallel(chunks, self._new_pack, self._write_pack, self._layout.size_bytes)
@@ -244,7 +333,9 @@ class _ChunkWriter:
         return chunk
 
     def _write_pack(self, path: str, chunks: Iterator[Chunk]) -> None:
-        for number, ref in write_pack(self._tier, path, map(self._paced, chunks), self._origin, self._format).items():
+        for number, ref in write_pack(
+            self._tier, path, map(self._paced, chunks), self._origin, self._format
+        ).items():
             self.found[number] = Located(ref, self._bases.get(number))
         self.packs.add(path)
 
@@ -256,11 +347,19 @@ def _format_of(manifest: Manifest) -> int:
         return DERIVED_FORMAT
     if any(chunk.codec in LOSSY for chunk in manifest.chunks):
         return QUANTISED_FORMAT
-    return PLAIN_FORMAT if all(chunk.codec == IDENTITY for chunk in manifest.chunks) else ENCODED_FORMAT
+    return (
+        PLAIN_FORMAT
+        if all(chunk.codec == IDENTITY for chunk in manifest.chunks)
+        else ENCODED_FORMAT
+    )
 
 
 def _manifest(
-    whose: Share, ranks: tuple[int, ...], chunks: tuple[ChunkRef, ...], pieces: Sequence[StoredPiece], partial: bool = False
+    whose: Share,
+    ranks: tuple[int, ...],
+    chunks: tuple[ChunkRef, ...],
+    pieces: Sequence[StoredPiece],
+    partial: bool = False,
 ) -> Manifest:
     state_root, rank_roots = roots(pieces, ranks)
     return Manifest(
@@ -282,4 +381,6 @@ def _moved(stored: StoredPiece, by: int) -> StoredPiece:
     """Return the piece with its chunk indices shifted by `by`."""
     if not by:
         return stored
-    return msgspec.structs.replace(stored, extents=tuple(Extent(e.chunk + by, e.offset, e.length) for e in stored.extents))
+    return msgspec.structs.replace(
+        stored, extents=tuple(Extent(e.chunk + by, e.offset, e.length) for e in stored.extents)
+    )

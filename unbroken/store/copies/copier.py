@@ -1,7 +1,7 @@
 """Copy due checkpoints from a folder to its second location, and apply retention there.
 
-There is no queue. The next checkpoint follows from the two logs, so a restarted process makes the same choice. Retention spares a
-checkpoint while it is being copied.
+There is no queue. The next checkpoint follows from the two logs, so a restarted process makes the
+same choice. Retention spares a checkpoint while it is being copied.
 
 Each branch has its own copy, because one lineage's retention could delete what another is about to
 reference.
@@ -21,7 +21,10 @@ from unbroken.store.tiers.choose import is_object, tier_at
 from unbroken.store.tiers.single_writer import settled
 
 RETRY_S = 5.0
-"""Retry time per call, beyond the client's own. After it the copy is reported as failed and retried later."""
+"""Retry time per call, beyond the client's own.
+
+After it the copy is reported as failed and retried later.
+"""
 
 
 class Abandoned(Exception):
@@ -29,9 +32,14 @@ class Abandoned(Exception):
 
 
 class Ends:
-    """The source and destination of one lineage's copy, with their logs. `note` describes the destination's limitations."""
+    """The source and destination of one lineage's copy, with their logs.
 
-    def __init__(self, directory: str, repository: Repository, url: str, *, writer: Writer, clock: Clock) -> None:
+    `note` describes the destination's limitations.
+    """
+
+    def __init__(
+        self, directory: str, repository: Repository, url: str, *, writer: Writer, clock: Clock
+    ) -> None:
         self.repository = repository
         self.url = url
         self._source = Log.open(tier_at(directory), repository.lineage)
@@ -58,7 +66,9 @@ class Ends:
         return next_to_copy(self._source.state, self._there.state, cadence, at_once=at_once)
 
     def carry(self, commit: CommitEntry, is_abandoned: Callable[[], bool]) -> int | None:
-        """Copy and commit a checkpoint. Return the bytes sent, or None if it no longer needs copying.
+        """Copy and commit a checkpoint.
+
+        Return the bytes sent, or None if it no longer needs copying.
 
         Raises:
             Abandoned: `is_abandoned`, which is asked before each block, returned True.
@@ -80,7 +90,9 @@ class Ends:
         return carrier.sent_bytes
 
     def thin(self, keep: int) -> str:
-        """Keep only milestones and the newest `keep` at the destination. Return why that failed, or "".
+        """Keep only milestones and the newest `keep` at the destination.
+
+        Return why that failed, or "".
 
         A failure is harmless: the copy is committed, and a later call removes what is left.
 
@@ -88,7 +100,9 @@ class Ends:
             Fenced: Another job has resumed from the destination.
         """
         try:
-            self._thinner.run(keep, newest_number(self._source.state), writer=self._writer, clock=self._clock)
+            self._thinner.run(
+                keep, newest_number(self._source.state), writer=self._writer, clock=self._clock
+            )
         except Fenced:
             raise
         except (OSError, UnbrokenError) as error:
@@ -96,4 +110,10 @@ class Ends:
         return ""
 
     def _carrier(self, pause: Callable[[], None]) -> Carrier:
-        return Carrier(source=self._source, there=self._there, writer=self._writer, clock=self._clock, pause=pause)
+        return Carrier(
+            source=self._source,
+            there=self._there,
+            writer=self._writer,
+            clock=self._clock,
+            pause=pause,
+        )

@@ -1,7 +1,8 @@
 """Copy checkpoints between a run and its second location, in either direction.
 
-The copy is itself a run, with the same file names and bytes. Its own log has the same generations and a subset of the commits. The usual
-invariants hold there: a commit follows its durable data (I1), and only the newest generation may write (I6).
+The copy is itself a run, with the same file names and bytes. Its own log has the same generations
+and a subset of the commits. The usual invariants hold there: a commit follows its durable data
+(I1), and only the newest generation may write (I6).
 
 The log is not mirrored, because a mirrored prune would delete the backup.
 """
@@ -44,21 +45,32 @@ from unbroken.store.sealed import read_bounded, read_sealed
 from unbroken.store.tiers.choose import name_of
 
 _TAIL_BYTES = 2 << 20
-"""Tail that two copies of a journal must share. It holds at least one full line, whose chain value covers all earlier ones."""
+"""Tail that two copies of a journal must share.
+
+It holds at least one full line, whose chain value covers all earlier ones.
+"""
 
 _BLOCK_BYTES = 8 << 20
 
 _OBJECTS_AT_ONCE, _BLOCKS_AT_ONCE = 3, 4
-"""Concurrent objects, and reads per pack, during a restore. Memory: their product times packs.BLOCK_BYTES (48 MiB) and three chunks."""
+"""Concurrent objects, and reads per pack, during a restore.
+
+Memory: their product times packs.BLOCK_BYTES (48 MiB) and three chunks.
+"""
 
 
 class Passed(Exception):
-    """The copy is unnecessary: the destination already has the checkpoint, or its history was abandoned."""
+    """The copy is unnecessary: the destination already has the checkpoint, or its history was
+    abandoned.
+    """
 
 
 @dataclass(frozen=True)
 class Cadence:
-    """The interval between backups, in steps or in seconds between commits. Without one, every checkpoint is copied if time allows."""
+    """The interval between backups, in steps or in seconds between commits.
+
+    Without one, every checkpoint is copied if time allows.
+    """
 
     steps: int | None = None
     seconds: float | None = None
@@ -76,62 +88,95 @@ class Cadence:
         return self.seconds is None or not 0 <= age_s < self.seconds
 
 
-def next_to_copy(source: LogState, there: LogState, cadence: Cadence, *, at_once: bool = False) -> CommitEntry | None:
-    """Return the newest checkpoint if it is due, else the newest milestone missing at the destination, else None.
+def next_to_copy(
+    source: LogState, there: LogState, cadence: Cadence, *, at_once: bool = False
+) -> CommitEntry | None:
+    """Return the newest checkpoint if it is due, else the newest milestone missing at the
+    destination, else None.
 
-    Older ordinary checkpoints are skipped. With `at_once`, the newest is due regardless of the interval.
+    Older ordinary checkpoints are skipped. With `at_once`, the newest is due regardless of the
+    interval.
     """
     commits = visible(source)
     done = {key_of(commit): commit.milestone for commit in there.commits}
-    missing = [commit for commit in commits if done.get(key_of(commit)) is None or (commit.milestone and not done[key_of(commit)])]
+    missing = [
+        commit
+        for commit in commits
+        if done.get(key_of(commit)) is None or (commit.milestone and not done[key_of(commit)])
+    ]
     if not missing:
         return None
-    last = next((commit for commit in reversed(visible(there)) if commit.step <= commits[-1].step), None)
-    if missing[-1] == commits[-1] and (at_once or commits[-1].milestone or cadence.is_due(commits[-1], last)):
+    last = next(
+        (commit for commit in reversed(visible(there)) if commit.step <= commits[-1].step), None
+    )
+    if missing[-1] == commits[-1] and (
+        at_once or commits[-1].milestone or cadence.is_due(commits[-1], last)
+    ):
         return commits[-1]
     return next((commit for commit in reversed(missing) if commit.milestone), None)
 
 
 def facts_at(tier: Tier) -> RunFacts | None:
-    """The facts of the run that lies there, None if nothing does. ForeignFolder; Damaged if run.json is, NewerFormat."""
+    """The facts of the run that lies there, None if nothing does.
+
+    ForeignFolder; Damaged if run.json is, NewerFormat.
+    """
     try:
         return read_sealed(tier, paths.RUN, "run", RunFacts)[0]
     except FileNotFoundError:
         pass
-    found = [path for path in tier.list("") if not path.startswith(".") and path.rpartition("/")[2] != paths.WRITER]
+    found = [
+        path
+        for path in tier.list("")
+        if not path.startswith(".") and path.rpartition("/")[2] != paths.WRITER
+    ]
     if found and not any(map(paths.is_ours, found)):
-        raise ForeignFolder(f"{name_of(tier)} holds {len(found)} objects such as {found[0]!r} but no run: choose another location")
+        raise ForeignFolder(
+            f"{name_of(tier)} holds {len(found)} objects such as {found[0]!r} but no run: choose "
+            "another location"
+        )
     return None
 
 
 def require_same_run(facts: RunFacts | None, run_id: str, where: str) -> None:
     """Raise Refused if the location holds a run other than `run_id`."""
     if facts is not None and facts.run_id != run_id:
-        raise Refused(f"{where} holds the run {facts.run_id}, and this is the run {run_id}: give each run its own location")
+        raise Refused(
+            f"{where} holds the run {facts.run_id}, and this is the run {run_id}: give each run "
+            "its own location"
+        )
 
 
 def check_histories(a: LogState, b: LogState, where: str) -> None:
-    """Raise Fenced if the logs disagree on a generation, which means that two jobs resumed independently."""
+    """Raise Fenced if the logs disagree on a generation, which means that two jobs resumed
+    independently.
+    """
     known = {g.number: g.nonce for g in a.generations}
     clash = [g.number for g in b.generations if known.get(g.number, g.nonce) != g.nonce]
     if clash:
-        raise Fenced(f"{where} has another history of this run from generation {min(clash)} on: two jobs resumed from the same checkpoint")
+        raise Fenced(
+            f"{where} has another history of this run from generation {min(clash)} on: two jobs "
+            "resumed from the same checkpoint"
+        )
 
 
 def check_ahead(source: LogState, there: LogState, where: str) -> None:
     """Raise Fenced if the destination has a generation that `source` lacks."""
     check_histories(source, there, where)
     if newest_number(there) > newest_number(source):
-        raise Fenced(f"{where}: generation {newest_number(there)} was opened there by another job that resumed this run")
+        raise Fenced(
+            f"{where}: generation {newest_number(there)} was opened there by another job that "
+            "resumed this run"
+        )
 
 
 @dataclass
 class Carrier:
     """Copies checkpoints from the log `source` to the log `there`, verifying them as they are read.
 
-    With `is_back` (a restore), the destination may be ahead, and its damaged objects are replaced. Otherwise existing objects are trusted
-    and a destination that is ahead is not written. `notes` lists damaged journals that were copied anyway, since resuming does not read
-    them.
+    With `is_back` (a restore), the destination may be ahead, and its damaged objects are replaced.
+    Otherwise existing objects are trusted and a destination that is ahead is not written. `notes`
+    lists damaged journals that were copied anyway, since resuming does not read them.
     """
 
     source: Log
@@ -155,7 +200,10 @@ class Carrier:
         require_same_run(facts_at(self.there.tier), mine.run_id, name_of(self.there.tier))
 
     def follow(self) -> None:
-        """Replicate each generation after its preceding journals, which fences older writers there. A branch's ancestors come first."""
+        """Replicate each generation after its preceding journals, which fences older writers there.
+
+        A branch's ancestors come first.
+        """
         self._follow_parent()
         missing = self._missing_generations()
         if not missing:
@@ -163,7 +211,8 @@ class Carrier:
         entries, newest = self._entries(), newest_number(self.there.state)
         for generation in self.source.state.generations:
             if generation in missing:
-                # An entry that the source's log has lost lives on in its table of generations, which is all that is known then.
+                # An entry that the source's log has lost lives on in its table of generations,
+                # which is all that is known then.
                 entry = entries.get(generation.number) or GenerationEntry(
                     generation=generation, source="disk" if generation.number else "fresh"
                 )
@@ -173,15 +222,24 @@ class Carrier:
                 self.carry_journal(generation)
 
     def _follow_parent(self) -> None:
-        """Copy the parent's generations and journals, which the certificate needs, then the branch entry.
+        """Copy the parent's generations and journals, which the certificate needs, then the branch
+        entry.
 
-        The branch has its own base checkpoint. A parent already at the destination has its own writer and is left alone.
+        The branch has its own base checkpoint. A parent already at the destination has its own
+        writer and is left alone.
         """
         branch = branch_of(self.source.state)
         if branch is None or branch_of(self.there.state) is not None:
             return
         source, there = (Log.open(end.tier, branch.parent) for end in (self.source, self.there))
-        parent = Carrier(source=source, there=there, writer=self.writer, clock=self.clock, is_back=self.is_back, pause=self.pause)
+        parent = Carrier(
+            source=source,
+            there=there,
+            writer=self.writer,
+            clock=self.clock,
+            is_back=self.is_back,
+            pause=self.pause,
+        )
         if not (self.is_back and parent.there.state.commits):
             parent.follow()
             for generation in parent.source.state.generations:
@@ -201,8 +259,8 @@ class Carrier:
     def carry(self, commit: CommitEntry) -> None:
         """Copy packs, manifests, generations and journal, then commit.
 
-        Raises Passed if the copy is no longer needed, and Damaged for a bad object in the source or an irreplaceable one at the
-        destination.
+        Raises Passed if the copy is no longer needed, and Damaged for a bad object in the source or
+        an irreplaceable one at the destination.
         """
         if not self.is_back:
             self.follow()
@@ -237,12 +295,16 @@ class Carrier:
         packs = sorted({chunk.pack for manifest in manifests for chunk in manifest.chunks})
         progress.begin(f"Copying the packs of step {commit.step}", len(packs))
         written = []
-        for kind in (packs, [ref.path for ref in commit.manifests]):  # a manifest is there only after its packs
+        # A manifest is there only after its packs.
+        for kind in (packs, [ref.path for ref in commit.manifests]):
             written += [path for found in side_by_side(kind, carried, num) for path in found]
         return written
 
     def carry_pack(self, path: str, manifests: Iterable[Manifest]) -> bool:
-        """Copy a pack if it is missing and return whether it was written. Raise Damaged if it does not match the manifests."""
+        """Copy a pack if it is missing and return whether it was written.
+
+        Raise Damaged if it does not match the manifests.
+        """
         tier, size = self.there.tier, size_of(self.there.tier, path)
         if size is not None and not self.is_back:
             if size != self.source.tier.size(path):
@@ -259,7 +321,10 @@ class Carrier:
         return True
 
     def carry_file(self, path: str, raw: bytes) -> bool:
-        """Copy a small file if it is missing, or differs during a restore. Return whether it was written."""
+        """Copy a small file if it is missing, or differs during a restore.
+
+        Return whether it was written.
+        """
         tier = self.there.tier
         size = size_of(tier, path)
         if size is not None:
@@ -272,15 +337,23 @@ class Carrier:
         return True
 
     def carry_journal(self, generation: Generation) -> None:
-        """Append the complete lines that the destination's journal lacks. Raise Damaged if the journals diverge."""
+        """Append the complete lines that the destination's journal lacks.
+
+        Raise Damaged if the journals diverge.
+        """
         path = paths.journal(self.source.lineage, generation.number)
         size, done = size_of(self.source.tier, path), size_of(self.there.tier, path) or 0
         if size is None:
             return
         common = min(size, done)
         start = max(0, common - _TAIL_BYTES)
-        if common and self.source.tier.read(path, start, common - start) != self.there.tier.read(path, start, common - start):
-            raise Damaged(path, f"is not the same in {name_of(self.source.tier)} and {name_of(self.there.tier)}")
+        if common and self.source.tier.read(path, start, common - start) != self.there.tier.read(
+            path, start, common - start
+        ):
+            raise Damaged(
+                path,
+                f"is not the same in {name_of(self.source.tier)} and {name_of(self.there.tier)}",
+            )
         if self.is_back and done < size:
             self._check_journal(generation)
         while done < size:
@@ -294,13 +367,19 @@ class Carrier:
 
     def _check_journal(self, generation: Generation) -> None:
         try:
-            for _ in read_journal(self.source.tier, self.source.lineage, generation.number, generation.nonce):
+            for _ in read_journal(
+                self.source.tier, self.source.lineage, generation.number, generation.nonce
+            ):
                 pass
-        except Damaged as error:  # only warn: the state does not depend on it, and `verify` reports it at both sites
-            self.notes.append(f"{error.path} is damaged in {name_of(self.source.tier)}: {error.reason}")
+        except Damaged as error:
+            # Only warn: the state does not depend on it, and `verify` reports it at both sites.
+            self.notes.append(
+                f"{error.path} is damaged in {name_of(self.source.tier)}: {error.reason}"
+            )
 
     def _create(self, path: str, parts: Iterable[Buffer]) -> None:
-        with suppress(FileExistsError):  # names are unique, so an existing object has the same contents
+        # Names are unique, so an existing object has the same contents.
+        with suppress(FileExistsError):
             size = self.there.tier.create(path, parts)
             with self._counting:
                 self.sent_bytes += size
@@ -312,7 +391,9 @@ class Carrier:
 
     def _check_histories(self, state: LogState) -> None:
         check = check_histories if self.is_back else check_ahead
-        check(self.source.state, state, name_of(self.source.tier if self.is_back else self.there.tier))
+        check(
+            self.source.state, state, name_of(self.source.tier if self.is_back else self.there.tier)
+        )
 
     def _entries(self) -> dict[int, GenerationEntry]:
         found: dict[int, GenerationEntry] = {}
@@ -340,7 +421,9 @@ class Carrier:
             raise Passed
         return commit
 
-    def _propose(self, make: Callable[[LogState], GenerationEntry | CommitEntry | BranchEntry]) -> None:
+    def _propose(
+        self, make: Callable[[LogState], GenerationEntry | CommitEntry | BranchEntry]
+    ) -> None:
         with suppress(Passed):
             self.there.propose(make, writer=self.writer, clock=self.clock)
 
@@ -355,20 +438,31 @@ class Thinner:
         self._holds = Holds()
 
     def abandon(self, objects: Iterable[str]) -> None:
-        """Delete these objects of a failed copy in the next `run`, unless a checkpoint needs them by then."""
+        """Delete these objects of a failed copy in the next `run`, unless a checkpoint needs them
+        by then.
+        """
         self._holds.doomed.update(objects)
 
     def run(self, keep_newest: int, opened: int, *, writer: Writer, clock: Clock) -> list[str]:
-        """Withdraw and delete; return the paths. `opened`: the newest generation that we know. Fenced if a newer one is there."""
+        """Withdraw and delete; return the paths.
+
+        `opened`: the newest generation that we know. Fenced if a newer one is there.
+        """
         check_collector(self._there.state, opened)
-        collector = Collector(self._there.tier, self._there, self._catalog, self._others, self._holds, opened=opened)
+        collector = Collector(
+            self._there.tier, self._there, self._catalog, self._others, self._holds, opened=opened
+        )
         collector.withdraw(Keep(newest=keep_newest), {}, set(), writer=writer, clock=clock)
         collector.list_older()
-        return Removal(self._there.tier, *collector.choose(), sweeps=True, deleted=self._holds.deleted).run()
+        return Removal(
+            self._there.tier, *collector.choose(), sweeps=True, deleted=self._holds.deleted
+        ).run()
 
 
 def candidates(local: LogState, copy: LogState) -> list[CommitEntry]:
-    """Checkpoints of the copy that a start may resume from, newest first: visible in the folder once it has the copy's history, too."""
+    """Checkpoints of the copy that a start may resume from, newest first: visible in the folder
+    once it has the copy's history, too.
+    """
     merged = LogState(
         generations=tuple({g.number: g for g in (*copy.generations, *local.generations)}.values()),
         commits=(*local.commits, *copy.commits),
@@ -379,13 +473,20 @@ def candidates(local: LogState, copy: LogState) -> list[CommitEntry]:
 
 
 def is_plausible(tier: Tier, commit: CommitEntry) -> bool:
-    """Return True if the manifests verify and the packs exist with sufficient sizes. Reads no data."""
+    """Return True if the manifests verify and the packs exist with sufficient sizes.
+
+    Reads no data.
+    """
     try:
         manifests = [load_manifest(tier, ref, commit) for ref in commit.manifests]
         check_cut(manifests)
         for manifest in manifests:
             for pack in {chunk.pack for chunk in manifest.chunks}:
-                end = max(chunk.offset + chunk.stored_bytes for chunk in manifest.chunks if chunk.pack == pack)
+                end = max(
+                    chunk.offset + chunk.stored_bytes
+                    for chunk in manifest.chunks
+                    if chunk.pack == pack
+                )
                 if tier.size(pack) < end:
                     return False
     except (Damaged, FileNotFoundError, Permanent):
@@ -408,7 +509,11 @@ def _require_chunks(parts: PackParts, path: str, manifests: Iterable[Manifest]) 
     for manifest in manifests:
         for chunk in manifest.chunks:
             if chunk.pack == path and packed(chunk) not in parts.lines:
-                raise Damaged(path, f"holds no chunk {chunk.id[:16]} at {chunk.offset}, where a manifest expects it")
+                raise Damaged(
+                    path,
+                    f"holds no chunk {chunk.id[:16]} at {chunk.offset}, where a manifest expects "
+                    "it",
+                )
 
 
 def _read_through(parts: Iterable[Buffer]) -> None:
@@ -430,7 +535,11 @@ class _Paced:
 
 
 def _bad_there(tier: Tier, path: str) -> Damaged:
-    return Damaged(path, f"is another object in {name_of(tier)}: `unbroken repair` replaces it from the run's folder")
+    return Damaged(
+        path,
+        f"is another object in {name_of(tier)}: `unbroken repair` replaces it from the run's "
+        "folder",
+    )
 
 
 def size_of(tier: Tier, path: str) -> int | None:

@@ -1,6 +1,7 @@
 """Promote a copy to the primary site, and prepare the old primary for failing back.
 
-A promotion is an ordinary generation entry, so it fences older writers like any restart (I6). Its `source` distinguishes it from one.
+A promotion is an ordinary generation entry, so it fences older writers like any restart (I6). Its
+`source` distinguishes it from one.
 """
 
 from __future__ import annotations
@@ -9,7 +10,16 @@ from msgspec.structs import replace
 
 from unbroken.core.errors import Fenced, NoCheckpoint, Refused
 from unbroken.core.ports import Clock, Nonces
-from unbroken.core.records import CommitEntry, Entry, Generation, GenerationEntry, LogEntry, LogState, PruneEntry, Writer
+from unbroken.core.records import (
+    CommitEntry,
+    Entry,
+    Generation,
+    GenerationEntry,
+    LogEntry,
+    LogState,
+    PruneEntry,
+    Writer,
+)
 from unbroken.store import paths
 from unbroken.store.commits.lineages import is_begun, lineage_names, require_unmarked
 from unbroken.store.copies.copying import check_ahead, is_plausible, size_of
@@ -21,15 +31,26 @@ _PROMOTION = "failover"
 
 
 def promote(log: Log, *, writer: Writer, clock: Clock, nonces: Nonces) -> CommitEntry:
-    """Fence all earlier writers and return the newest checkpoint. Raises NoCheckpoint, without fencing, if there is none."""
+    """Fence all earlier writers and return the newest checkpoint.
+
+    Raises NoCheckpoint, without fencing, if there is none.
+    """
 
     def make(state: LogState) -> GenerationEntry:
         if not visible(state):
             raise NoCheckpoint("The copy has no complete checkpoint yet, so it cannot be promoted.")
         base, last = visible(state)[-1], state.generations[-1]
-        generation = replace(last, number=last.number + 1, parent=last.number, base_step=base.step, nonce=nonces.nonce())
+        generation = replace(
+            last,
+            number=last.number + 1,
+            parent=last.number,
+            base_step=base.step,
+            nonce=nonces.nonce(),
+        )
         head = durable_head(log.tier, log.lineage, last.number, last.nonce)
-        return GenerationEntry(generation=generation, base_root=base.state_root, source=_PROMOTION, parent_head=head)
+        return GenerationEntry(
+            generation=generation, base_root=base.state_root, source=_PROMOTION, parent_head=head
+        )
 
     log.propose(make, writer=writer, clock=clock)
     return visible(log.state)[-1]
@@ -39,13 +60,17 @@ def check_not_promoted(copy: Log, origin: Log) -> None:
     """Raise Fenced if `copy` has a promotion that `origin` lacks."""
     if promotion := _promotion(copy, origin):
         raise Fenced(
-            f"{name_of(copy.tier)} was promoted at step {promotion.base_step} and no longer accepts checkpoints from "
-            f"{name_of(origin.tier)}. To fail back, replicate in the other direction."
+            f"{name_of(copy.tier)} was promoted at step {promotion.base_step} and no longer "
+            f"accepts checkpoints from {name_of(origin.tier)}. To fail back, replicate in the "
+            "other direction."
         )
 
 
 def has_diverged(source: Log, destination: Log) -> bool:
-    """Return whether replication would discard training done at the destination. Raises Fenced if that is the newer site."""
+    """Return whether replication would discard training done at the destination.
+
+    Raises Fenced if that is the newer site.
+    """
     is_failback = _promotion(source, destination) is not None
     if not is_failback:
         check_not_promoted(destination, source)
@@ -53,30 +78,51 @@ def has_diverged(source: Log, destination: Log) -> bool:
         return True
     check_ahead(source.state, destination.state, name_of(destination.tier))
     limits = reach(source.state)
-    hidden = {commit.generation for commit in visible(destination.state) if commit.step > limits.get(commit.generation, -1)}
-    # A rollback at the source also hides checkpoints, but then the source has journalled their steps.
+    hidden = {
+        commit.generation
+        for commit in visible(destination.state)
+        if commit.step > limits.get(commit.generation, -1)
+    }
+    # A rollback at the source also hides checkpoints, but then the source has journalled their
+    # steps.
     journals = [paths.journal(source.lineage, number) for number in hidden]
-    return any(is_failback or (size_of(destination.tier, path) or 0) > (size_of(source.tier, path) or 0) for path in journals)
+    return any(
+        is_failback or (size_of(destination.tier, path) or 0) > (size_of(source.tier, path) or 0)
+        for path in journals
+    )
 
 
 def keep_as_branch(source: Log, old: Log, name: str, *, writer: Writer, clock: Clock) -> None:
-    """Move the diverged history of `old` to the lineage `name`, so that `old` can follow `source`. Reopen `old` afterwards.
+    """Move the diverged history of `old` to the lineage `name`, so that `old` can follow `source`.
 
-    No checkpoint data is copied, and nothing is deleted until the branch is complete. Repeating an interrupted call completes it.
+    Reopen `old` afterwards.
+
+    No checkpoint data is copied, and nothing is deleted until the branch is complete. Repeating an
+    interrupted call completes it.
 
     Raises:
-        Refused: The name is taken, the log is damaged or being written, or another branch depends on the diverged generations.
+        Refused: The name is taken, the log is damaged or being written, or another branch depends
+            on the diverged generations.
     """
     tier = old.tier
     head = old.head
     diverged = _unknown(old, source)
     opened = _generation_entries(old)
     if old.damage or len(opened) < len(old.state.generations):
-        raise Refused(f"The log of {name_of(tier)} is damaged. Replicate to an empty location instead.")
+        raise Refused(
+            f"The log of {name_of(tier)} is damaged. Replicate to an empty location instead."
+        )
     for child in lineage_names(tier):
         base = branch_of(Log.open(tier, child).state)
-        if base is not None and base.parent == old.lineage and base.generation in {generation.number for generation in diverged}:
-            raise Refused(f"Branch {child!r} starts in the diverged history. Remove it, or replicate to an empty location.")
+        if (
+            base is not None
+            and base.parent == old.lineage
+            and base.generation in {generation.number for generation in diverged}
+        ):
+            raise Refused(
+                f"Branch {child!r} starts in the diverged history. Remove it, or replicate to an "
+                "empty location."
+            )
     _clone(old, Log.open(tier, name), [entry for _, entry in opened.values()], writer, clock)
     old.refresh()
     if old.head != head:
@@ -89,12 +135,19 @@ def keep_as_branch(source: Log, old: Log, name: str, *, writer: Writer, clock: C
 
 
 def withdraw_deleted(log: Log, *, writer: Writer, clock: Clock) -> None:
-    """Withdraw commits whose files are gone. They reappear when `keep_as_branch` removes the entries that pruned them."""
-    if gone := tuple(key_of(commit) for commit in log.state.commits if not is_plausible(log.tier, commit)):
+    """Withdraw commits whose files are gone.
+
+    They reappear when `keep_as_branch` removes the entries that pruned them.
+    """
+    if gone := tuple(
+        key_of(commit) for commit in log.state.commits if not is_plausible(log.tier, commit)
+    ):
         log.propose(lambda state: PruneEntry(commits=gone), writer=writer, clock=clock)
 
 
-def _clone(old: Log, branch: Log, generations: list[GenerationEntry], writer: Writer, clock: Clock) -> None:
+def _clone(
+    old: Log, branch: Log, generations: list[GenerationEntry], writer: Writer, clock: Clock
+) -> None:
     """Give `branch` the journals, generations and checkpoints of `old` that it lacks."""
 
     def append(entry: Entry) -> None:
@@ -102,12 +155,21 @@ def _clone(old: Log, branch: Log, generations: list[GenerationEntry], writer: Wr
 
     require_unmarked(old.tier, branch.lineage)
     is_unrelated = _unknown(old, branch) if is_begun(branch.state) else _unknown(branch, old)
-    if is_unrelated or branch.damage or branch.lineage == old.lineage or (branch.head >= 0 and branch.state.branch != old.state.branch):
-        raise Refused(f"Branch {branch.lineage!r} already exists in {name_of(old.tier)}. Choose another name.")
+    if (
+        is_unrelated
+        or branch.damage
+        or branch.lineage == old.lineage
+        or (branch.head >= 0 and branch.state.branch != old.state.branch)
+    ):
+        raise Refused(
+            f"Branch {branch.lineage!r} already exists in {name_of(old.tier)}. Choose another name."
+        )
     if branch.head < 0 and (base := branch_of(old.state)):
         append(base)
     for entry in generations:
-        clone_journal(old.tier, old.lineage, branch.lineage, entry.generation.number, entry.generation.nonce)
+        clone_journal(
+            old.tier, old.lineage, branch.lineage, entry.generation.number, entry.generation.nonce
+        )
         if entry.generation not in branch.state.generations:
             append(entry)
     limits = reach(branch.state)
@@ -127,7 +189,14 @@ def _promotion(log: Log, other: Log) -> Generation | None:
     """Return the first promotion in `log` that `other` lacks."""
     unknown = _unknown(log, other) if other.state.generations else []
     opened = _generation_entries(log) if unknown else {}
-    return next((generation for generation in unknown if generation in opened and opened[generation][1].source == _PROMOTION), None)
+    return next(
+        (
+            generation
+            for generation in unknown
+            if generation in opened and opened[generation][1].source == _PROMOTION
+        ),
+        None,
+    )
 
 
 def _generation_entries(log: Log) -> dict[Generation, tuple[int, GenerationEntry]]:

@@ -1,7 +1,7 @@
 """At start-up, restore a newer checkpoint from the run's copy or repair a damaged one.
 
-All data is verified as it is read. The log entry follows the data and run.json comes last, so an interrupted restore is never mistaken for
-a run and is repeated.
+All data is verified as it is read. The log entry follows the data and run.json comes last, so an
+interrupted restore is never mistaken for a run and is repeated.
 """
 
 from __future__ import annotations
@@ -11,11 +11,27 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from unbroken.core.errors import CheckFailed, Damaged, Fenced, NoCheckpoint, Permanent, Refused, UnbrokenError, describe
+from unbroken.core.errors import (
+    CheckFailed,
+    Damaged,
+    Fenced,
+    NoCheckpoint,
+    Permanent,
+    Refused,
+    UnbrokenError,
+    describe,
+)
 from unbroken.core.ports import Clock, Tier
 from unbroken.core.records import CommitEntry, RunFacts, Writer
 from unbroken.store import paths
-from unbroken.store.copies.copying import Carrier, candidates, check_histories, facts_at, is_plausible, require_same_run
+from unbroken.store.copies.copying import (
+    Carrier,
+    candidates,
+    check_histories,
+    facts_at,
+    is_plausible,
+    require_same_run,
+)
 from unbroken.store.copies.failover import check_not_promoted
 from unbroken.store.copies.repair import Repair
 from unbroken.store.logs.log import Log, visible
@@ -27,12 +43,18 @@ RETRY_S = 5.0
 """Retry time beyond the client's own, kept short so that a dead server does not delay start-up."""
 
 PROBE_S = 5.0
-"""Timeout for the copy's first response when the folder has a checkpoint. Without one, the normal timeouts apply."""
+"""Timeout for the copy's first response when the folder has a checkpoint.
+
+Without one, the normal timeouts apply.
+"""
 
 
 @dataclass
 class Found:
-    """The result of a restore. `lacking` is added to the error if the folder has no checkpoint either."""
+    """The result of a restore.
+
+    `lacking` is added to the error if the folder has no checkpoint either.
+    """
 
     notes: list[str] = field(default_factory=list)
     lacking: str = ""
@@ -58,11 +80,15 @@ class _Local:
     newest: CommitEntry | None
 
 
-def bring_back(folder: Folder, url: str, say: Callable[[str], None], *, reports_wait: bool = True) -> Found:
-    """Restore the copy's newest intact checkpoint if the folder is behind. Takes the lease only then; `say` reports progress.
+def bring_back(
+    folder: Folder, url: str, say: Callable[[str], None], *, reports_wait: bool = True
+) -> Found:
+    """Restore the copy's newest intact checkpoint if the folder is behind.
 
-    Raises Refused if the copy belongs to another run. An unusable copy raises NoCheckpoint only if the folder has no checkpoint either,
-    because starting fresh could lose the run.
+    Takes the lease only then; `say` reports progress.
+
+    Raises Refused if the copy belongs to another run. An unusable copy raises NoCheckpoint only if
+    the folder has no checkpoint either, because starting fresh could lose the run.
     """
     local = _look(folder)
     if reports_wait:
@@ -72,43 +98,73 @@ def bring_back(folder: Folder, url: str, say: Callable[[str], None], *, reports_
             _require_answer(url)
         return _bring(folder, url, local, say)
     except (OSError, UnbrokenError) as error:
-        if local.newest is not None and (isinstance(error, Fenced) or not isinstance(error, Refused)):
-            return Found([f"the copy in {url} could not be checked, step {local.newest.step} is here: {describe(error)}"])
+        if local.newest is not None and (
+            isinstance(error, Fenced) or not isinstance(error, Refused)
+        ):
+            return Found(
+                [
+                    f"the copy in {url} could not be checked, step {local.newest.step} is here: "
+                    f"{describe(error)}"
+                ]
+            )
         if isinstance(error, Refused):
             raise
         raise NoCheckpoint(
-            f"{folder.directory}: no usable checkpoint here, and the copy in {url} cannot be used: {describe(error)}\nFix that and"
-            " start again; a fresh start needs another folder and another copy_to"
+            f"{folder.directory}: no usable checkpoint here, and the copy in {url} cannot be "
+            f"used: {describe(error)}\n"
+            "Fix that and start again; a fresh start needs another folder and another copy_to"
         ) from error
 
 
 def mend(folder: Folder, url: str, commit: CommitEntry, say: Callable[[str], None]) -> Found:
-    """Repair one corrupt checkpoint from the backup. The result has no notes if that is impossible."""
+    """Repair one corrupt checkpoint from the backup.
+
+    The result has no notes if that is impossible.
+    """
     say(f"step {commit.step} is damaged and is being repaired from the copy in {url}")
-    work = Repair(tier_at(folder.directory), tier_at(url, RETRY_S), folder.lineage, folder.writer, folder.clock)
+    work = Repair(
+        tier_at(folder.directory),
+        tier_at(url, RETRY_S),
+        folder.lineage,
+        folder.writer,
+        folder.clock,
+    )
     try:
         is_whole = work.mend(commit)
-    except (OSError, UnbrokenError) as error:  # the checkpoint is then skipped, condemned and reported
-        return Found(lacking=f"step {commit.step} could not be repaired from {url}: {describe(error)}")
+    except (OSError, UnbrokenError) as error:
+        # The checkpoint is then skipped, condemned and reported.
+        return Found(
+            lacking=f"step {commit.step} could not be repaired from {url}: {describe(error)}"
+        )
     if not is_whole:
-        why = next((f"{fault.path}: {fault.why}" for fault in work.faults.values() if fault.why), "")
+        why = next(
+            (f"{fault.path}: {fault.why}" for fault in work.faults.values() if fault.why), ""
+        )
         return Found(lacking=f"step {commit.step} could not be repaired from {url}: {why}")
     if not work.faults:
         return Found(lacking=f"step {commit.step}: nothing to repair was found")
     named = ", ".join(sorted(work.faults)[:4]) + (" and more" if len(work.faults) > 4 else "")
-    return Found([f"step {commit.step} was damaged and has been repaired from {url}: {named}"], written_bytes=work.written_bytes)
+    return Found(
+        [f"step {commit.step} was damaged and has been repaired from {url}: {named}"],
+        written_bytes=work.written_bytes,
+    )
 
 
 def _look(folder: Folder) -> _Local:
     """Inspect the folder. Raises ForeignFolder or NewerFormat, as any start does."""
     tier: Tier = tier_at(folder.directory)
     facts: RunFacts | None = None
-    with suppress(Damaged):  # run.json is bad or missing, and its checkpoints are there: it can be brought back, too
+    # run.json is bad or missing, and its checkpoints are there: it can be brought back, too.
+    with suppress(Damaged):
         if not Repository.exists(tier):
             return _Local(None, Log(tier, folder.lineage), None)
         facts = read_sealed(tier, paths.RUN, "run", RunFacts)[0]
     log = Log.open(tier, folder.lineage)
-    newest = next((c for c in reversed(visible(log.state)) if is_plausible(tier, c)), None) if facts is not None else None
+    newest = (
+        next((c for c in reversed(visible(log.state)) if is_plausible(tier, c)), None)
+        if facts is not None
+        else None
+    )
     return _Local(facts, log, newest)
 
 
@@ -130,12 +186,23 @@ def _bring(folder: Folder, url: str, local: _Local, say: Callable[[str], None]) 
     check_histories(copy.state, local.log.state, url)
     if local.newest is not None:  # a restart at the old site must not take a promoted copy back
         check_not_promoted(copy, local.log)
-    if local.facts is None and local.log.state.generations and not _share_a_generation(local.log, copy):
-        raise Refused(f"{folder.directory} holds remains of another run than the one in {url}: choose an empty folder")
-    carrier = Carrier(source=copy, there=local.log, writer=folder.writer, clock=folder.clock, is_back=True)
+    if (
+        local.facts is None
+        and local.log.state.generations
+        and not _share_a_generation(local.log, copy)
+    ):
+        raise Refused(
+            f"{folder.directory} holds remains of another run than the one in {url}: choose an "
+            "empty folder"
+        )
+    carrier = Carrier(
+        source=copy, there=local.log, writer=folder.writer, clock=folder.clock, is_back=True
+    )
     newest = local.newest.step if local.newest is not None else -1
     found = Found(lacking=f"its copy in {url} has no usable checkpoint either")
-    for commit in [commit for commit in candidates(local.log.state, copy.state) if commit.step > newest]:
+    for commit in [
+        commit for commit in candidates(local.log.state, copy.state) if commit.step > newest
+    ]:
         folder.take_lease()
         say(f"restoring a checkpoint from the copy: step {commit.step} of {url}")
         try:
@@ -144,16 +211,23 @@ def _bring(folder: Folder, url: str, local: _Local, say: Callable[[str], None]) 
             found.notes.append(f"step {commit.step} in {url} was passed over: {error}")
             continue
         carrier.put_facts()
-        found.notes.append(f"step {commit.step} from {url}: restored into the folder, {carrier.sent_bytes} bytes")
+        found.notes.append(
+            f"step {commit.step} from {url}: restored into the folder, {carrier.sent_bytes} bytes"
+        )
         found.notes += carrier.notes
         found.written_bytes = carrier.sent_bytes
         return found
     state = copy.state
-    if local.newest is None and (local.facts is None or state.commits or state.condemned or state.pruned or copy.damage):
+    if local.newest is None and (
+        local.facts is None or state.commits or state.condemned or state.pruned or copy.damage
+    ):
         tried = "".join(f"\n  {text}" for text in (*found.notes, *copy.damage[:8]))
         raise NoCheckpoint(f"it holds a run without a usable checkpoint{tried}")
     return found
 
 
 def _share_a_generation(a: Log, b: Log) -> bool:
-    return bool({(g.number, g.nonce) for g in a.state.generations} & {(g.number, g.nonce) for g in b.state.generations})
+    return bool(
+        {(g.number, g.nonce) for g in a.state.generations}
+        & {(g.number, g.nonce) for g in b.state.generations}
+    )

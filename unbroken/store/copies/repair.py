@@ -1,6 +1,7 @@
 """Replace damaged or missing packs and manifests with those of the same name in a copy of the run.
 
-Names are never reused and replacements are verified first, so the original bytes are restored. Log entries and journals are never modified.
+Names are never reused and replacements are verified first, so the original bytes are restored. Log
+entries and journals are never modified.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ from unbroken.store.tiers.choose import name_of
 
 
 class Fault(Struct, frozen=True, kw_only=True):
-    """A corrupt or missing object and its problem. `why` explains a failed repair, and is "" otherwise."""
+    """A corrupt or missing object and its problem.
+
+    `why` explains a failed repair, and is "" otherwise.
+    """
 
     path: str
     reason: str
@@ -28,7 +32,10 @@ class Fault(Struct, frozen=True, kw_only=True):
 
 
 class RepairReport(Struct, frozen=True, kw_only=True):
-    """`ok` means that all live checkpoints are intact, or would be after a dry run. `bad` lists the remaining (path, problem) pairs."""
+    """`ok` means that all live checkpoints are intact, or would be after a dry run.
+
+    `bad` lists the remaining (path, problem) pairs.
+    """
 
     ok: bool
     dry_run: bool
@@ -38,16 +45,31 @@ class RepairReport(Struct, frozen=True, kw_only=True):
 
 
 class Repair:
-    """Repairs `tier` from `other`, a copy of the same run. The caller must exclude other writers."""
+    """Repairs `tier` from `other`, a copy of the same run.
 
-    def __init__(self, tier: Tier, other: Tier, lineage: str, writer: Writer, clock: Clock, *, dry_run: bool = False) -> None:
+    The caller must exclude other writers.
+    """
+
+    def __init__(
+        self,
+        tier: Tier,
+        other: Tier,
+        lineage: str,
+        writer: Writer,
+        clock: Clock,
+        *,
+        dry_run: bool = False,
+    ) -> None:
         self.faults: dict[str, Fault] = {}
         self._tier = tier
         self._other = other
         self._dry_run = dry_run
         self._is_whole: set[str] = set()
-        source, there = Log(other, lineage), Log(tier, lineage)  # objects only: neither log is read or written
-        self._carrier = Carrier(source=source, there=there, writer=writer, clock=clock, is_back=True)
+        # Objects only: neither log is read or written.
+        source, there = Log(other, lineage), Log(tier, lineage)
+        self._carrier = Carrier(
+            source=source, there=there, writer=writer, clock=clock, is_back=True
+        )
 
     @property
     def written_bytes(self) -> int:
@@ -96,11 +118,20 @@ class Repair:
         return True
 
     def _note(self, path: str, reason: str, error: Exception | None = None) -> None:
-        why = "" if error is None else f"in {name_of(self._other)}: {error.reason if isinstance(error, Damaged) else error}"
+        why = (
+            ""
+            if error is None
+            else (
+                f"in {name_of(self._other)}: "
+                f"{error.reason if isinstance(error, Damaged) else error}"
+            )
+        )
         self.faults[path] = Fault(path=path, reason=reason, why=why)
 
 
-def repair(tier: Tier, other: Tier, lineage: str, *, writer: Writer, clock: Clock, dry_run: bool = False) -> RepairReport:
+def repair(
+    tier: Tier, other: Tier, lineage: str, *, writer: Writer, clock: Clock, dry_run: bool = False
+) -> RepairReport:
     """Repair all uncondemned checkpoints, then verify. Raises Refused if `other` holds another run.
 
     Cost: what `verify` costs, twice, and the bad objects once or twice from `other`.
@@ -119,4 +150,6 @@ def repair(tier: Tier, other: Tier, lineage: str, *, writer: Writer, clock: Cloc
     faults = sorted(work.faults.values(), key=lambda fault: fault.path)
     curable = {fault.path for fault in faults if not fault.why} if dry_run else set()
     bad = [(path, reason) for path, reason in verify(tier, lineage).bad if path not in curable]
-    return RepairReport(ok=not bad, dry_run=dry_run, faults=faults, bad=bad, written_bytes=work.written_bytes)
+    return RepairReport(
+        ok=not bad, dry_run=dry_run, faults=faults, bad=bad, written_bytes=work.written_bytes
+    )

@@ -32,7 +32,8 @@ class Lag(Struct, frozen=True, kw_only=True):
         lag_steps: The steps between them.
         lag_s: The seconds between their commits, both by the source's clock.
         sent_bytes: The total copied by this process.
-        failure: Why the last attempt failed, or "". The other fields are then the last known values.
+        failure: Why the last attempt failed, or "". The other fields are then the last known
+            values.
     """
 
     source_step: int | None
@@ -46,12 +47,20 @@ class Lag(Struct, frozen=True, kw_only=True):
 class Replica:
     """Copies the newest checkpoint and all milestones of one lineage.
 
-    `keep` limits the other checkpoints at the destination. `spool` is a local directory that holds each checkpoint during its upload,
-    because this process cannot stop the source's retention from deleting it.
+    `keep` limits the other checkpoints at the destination. `spool` is a local directory that holds
+    each checkpoint during its upload, because this process cannot stop the source's retention from
+    deleting it.
     """
 
     def __init__(
-        self, source: Log, destination: Log, *, writer: Writer, clock: Clock, keep: int | None = None, spool: str | None = None
+        self,
+        source: Log,
+        destination: Log,
+        *,
+        writer: Writer,
+        clock: Clock,
+        keep: int | None = None,
+        spool: str | None = None,
     ) -> None:
         self._source = source
         self._destination = destination
@@ -69,13 +78,17 @@ class Replica:
             Fenced: The destination was promoted, or a job resumed from it.
             Refused: The destination has training that the source lacks.
             Damaged: A file at the source is corrupt.
-            StoreError: A site is unreachable, or the source deleted the checkpoint during the copy. The call can be repeated.
+            StoreError: A site is unreachable, or the source deleted the checkpoint during the copy.
+                The call can be repeated.
         """
         source, destination = self._source, self._destination
         source.refresh()
         destination.refresh()
         if has_diverged(source, destination):
-            raise Refused(f"{name_of(destination.tier)} has training that the source lacks. Pass --keep-as NAME to keep it as a branch.")
+            raise Refused(
+                f"{name_of(destination.tier)} has training that the source lacks. Pass --keep-as "
+                "NAME to keep it as a branch."
+            )
         head = destination.head
         if head < 0:
             self._carrier(source, destination).put_facts()
@@ -85,12 +98,17 @@ class Replica:
             while commit := next_to_copy(source.state, destination.state, Cadence()):
                 self._copy(source, commit)
         if self._keep is not None and destination.head != head:
-            self._thinner.run(self._keep, newest_number(source.state), writer=self._writer, clock=self._clock)
+            self._thinner.run(
+                self._keep, newest_number(source.state), writer=self._writer, clock=self._clock
+            )
         source.refresh()
         return self.lag()
 
     def follow(self, interval_s: float) -> Iterator[Lag]:
-        """Call `sync` until it is refused, and yield the lag after each attempt. Outages and corrupt checkpoints are retried."""
+        """Call `sync` until it is refused, and yield the lag after each attempt.
+
+        Outages and corrupt checkpoints are retried.
+        """
         while True:
             head = self._destination.head
             try:
@@ -103,12 +121,16 @@ class Replica:
 
     def lag(self) -> Lag:
         """Return the last known lag, without a request to either site."""
-        newest, copied = (next(reversed(visible(log.state)), None) for log in (self._source, self._destination))
+        newest, copied = (
+            next(reversed(visible(log.state)), None) for log in (self._source, self._destination)
+        )
         steps = seconds = None
         if newest and copied:
             steps = max(0, newest.step - copied.step)
             with suppress(ValueError):  # old formats have no commit times
-                seconds = max(0.0, (parse_time(newest.time) - parse_time(copied.time)).total_seconds())
+                seconds = max(
+                    0.0, (parse_time(newest.time) - parse_time(copied.time)).total_seconds()
+                )
         return Lag(
             source_step=newest.step if newest else None,
             copy_step=copied.step if copied else None,
@@ -118,13 +140,24 @@ class Replica:
         )
 
     def _copy_rollback_base(self) -> None:
-        """If a rollback at the source will hide every copied checkpoint, first copy one from before the rollback."""
+        """If a rollback at the source will hide every copied checkpoint, first copy one from before
+        the rollback.
+        """
         state, limits = self._destination.state, reach(self._source.state)
-        if not visible(state) or any(commit.step <= limits.get(commit.generation, -1) for commit in visible(state)):
+        if not visible(state) or any(
+            commit.step <= limits.get(commit.generation, -1) for commit in visible(state)
+        ):
             return
-        older = [commit for commit in visible(self._source.state) if commit.generation <= newest_number(state)]
+        older = [
+            commit
+            for commit in visible(self._source.state)
+            if commit.generation <= newest_number(state)
+        ]
         if not older:
-            logger.warning("The source rolled back past every copied checkpoint. The copy is unusable until the next one arrives.")
+            logger.warning(
+                "The source rolled back past every copied checkpoint. The copy is unusable until "
+                "the next one arrives."
+            )
             return
         before = copy.copy(self._source)
         before.state = replace(before.state, generations=state.generations)
@@ -134,7 +167,11 @@ class Replica:
         carrier = self._carrier(source, self._destination)
         objects = {ref.path for ref in commit.manifests}
         try:
-            objects |= {chunk.pack for manifest in load_manifests(source.tier, commit) for chunk in manifest.chunks}
+            objects |= {
+                chunk.pack
+                for manifest in load_manifests(source.tier, commit)
+                for chunk in manifest.chunks
+            }
             if self._spool is None:
                 carrier.carry(commit)
             else:
@@ -146,7 +183,8 @@ class Replica:
             if isinstance(error, Transient) or commit in self._source.state.commits:
                 raise
             raise Transient(
-                f"The source deleted step {commit.step} while it was being copied. Pass --spool DIR, or keep more checkpoints there."
+                f"The source deleted step {commit.step} while it was being copied. Pass --spool "
+                "DIR, or keep more checkpoints there."
             ) from error
         finally:
             self._sent_bytes += carrier.sent_bytes

@@ -10,12 +10,19 @@ from unbroken.core.records import EventRecord, Generation
 from unbroken.store.logs.journal import read_outline
 
 
-def last_events(tier: Tier, lineage: str, generations: Sequence[Generation]) -> dict[str, EventRecord]:
-    """Return the events since the last start of a script, by name. Maintenance and a replaced agent also open generations."""
+def last_events(
+    tier: Tier, lineage: str, generations: Sequence[Generation]
+) -> dict[str, EventRecord]:
+    """Return the events since the last start of a script, by name.
+
+    Maintenance and a replaced agent also open generations.
+    """
     events: dict[str, EventRecord] = {}
     for generation in reversed(generations):
         records = read_outline(tier, lineage, generation.number, 1)
-        events = {record.name: record for record in records if isinstance(record, EventRecord)} | events
+        events = {
+            record.name: record for record in records if isinstance(record, EventRecord)
+        } | events
         if START.name in events:
             break
     return events
@@ -28,7 +35,10 @@ def planned_steps(events: Mapping[str, EventRecord]) -> int | None:
 
 
 def is_finished(events: Mapping[str, EventRecord], total_steps: int | None = None) -> bool:
-    """Return True if the script closed the run with no steps left. `total_steps` overrides the recorded length."""
+    """Return True if the script closed the run with no steps left.
+
+    `total_steps` overrides the recorded length.
+    """
     if CLOSED.name not in events:
         return False
     length = total_steps or planned_steps(events)
@@ -37,5 +47,9 @@ def is_finished(events: Mapping[str, EventRecord], total_steps: int | None = Non
     if STOPPED.name in events:
         return False
     # A trainer's length is a limit: a callback may stop it early.
-    may_end_early = total_steps is None and START.name in events and bool(events[START.name].facts.get("may_end_early"))
+    may_end_early = (
+        total_steps is None
+        and START.name in events
+        and bool(events[START.name].facts.get("may_end_early"))
+    )
     return length is None or may_end_early

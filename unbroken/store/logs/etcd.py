@@ -33,11 +33,19 @@ class EtcdRegister:
         parts = urlsplit(url)
         members = [urlsplit(f"//{member}") for member in parts.netloc.split("+")]
         if "@" in parts.netloc or not all(member.hostname for member in members):
-            raise ValueError("write etcd://HOST:PORT/PATH, with + between several members and without a user or password")
+            raise ValueError(
+                "write etcd://HOST:PORT/PATH, with + between several members and without a user "
+                "or password"
+            )
         files = {"ca_cert": "CACERT", "cert_cert": "CERT", "cert_key": "KEY"}
-        options: dict[str, Any] = {name: environment(f"ETCDCTL_{variable}") or None for name, variable in files.items()}
+        options: dict[str, Any] = {
+            name: environment(f"ETCDCTL_{variable}") or None for name, variable in files.items()
+        }
         options |= {"protocol": SCHEMES[parts.scheme], "timeout": timeout_s, "api_path": "/v3/"}
-        self._clients = [Etcd3Client(str(member.hostname), member.port or DEFAULT_PORT, **options) for member in members]
+        self._clients = [
+            Etcd3Client(str(member.hostname), member.port or DEFAULT_PORT, **options)
+            for member in members
+        ]
         self._key = f"{parts.path.rstrip('/')}/{key}"
 
     def read(self) -> Versioned:

@@ -1,6 +1,7 @@
 """Fencing: pure checks on the log's state, repeated after every lost race for a log entry (I6).
 
-`opened` is the generation that the caller opened, or None. `basis` is the newest generation that it had seen.
+`opened` is the generation that the caller opened, or None. `basis` is the newest generation that it
+had seen.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ class Share(NamedTuple):
 def check_writer(state: LogState, share: Share, opened: int | None) -> None:
     """Raise Fenced unless this snapshot may be committed.
 
-    The newest generation may commit. The process that opened it may also commit its ancestors' snapshots up to the step that their
-    successor resumed from.
+    The newest generation may commit. The process that opened it may also commit its ancestors'
+    snapshots up to the step that their successor resumed from.
     """
     name = f"step {share.step} of generation {share.generation} is not committed"
     if (share.generation, share.nonce) not in {(g.number, g.nonce) for g in state.generations}:
@@ -50,15 +51,23 @@ def check_borrowed(state: LogState, step: int, borrowed: set[Key]) -> None:
     """Raise Transient if a commit whose chunks a snapshot reuses is no longer visible."""
     lost = borrowed - {key_of(c) for c in visible(state)}
     if lost:
-        raise Transient(f"step {step} reuses chunks of step {min(lost)[0]}, which was withdrawn meanwhile: write it again")
+        raise Transient(
+            f"step {step} reuses chunks of step {min(lost)[0]}, which was withdrawn meanwhile: "
+            "write it again"
+        )
 
 
 def check_base(state: LogState, base: Base, basis: int, seen: tuple[CommitEntry, ...]) -> None:
     """Raise Transient if this base, chosen when `seen` was visible, must be chosen again."""
-    newest, now = newest_number(state), visible(state, lossy=True)  # whether a quantised one may be the base is asked before
+    # Whether a quantised one may be the base is asked before.
+    newest, now = newest_number(state), visible(state, lossy=True)
     if base.source == "branch":
         branch = branch_of(state)
-        if branch is not None and not now and (base.step, base.root) == (branch.step, branch.state_root):
+        if (
+            branch is not None
+            and not now
+            and (base.step, base.root) == (branch.step, branch.state_root)
+        ):
             return
         text = "another process has started this lineage"
     elif base.source == "disk":
@@ -84,8 +93,14 @@ def check_basis(state: LogState, basis: int, what: str) -> None:
 
 
 def check_collector(state: LogState, opened: int | None) -> None:
-    """Raise Fenced unless this process opened the newest generation. Only that process may delete."""
+    """Raise Fenced unless this process opened the newest generation.
+
+    Only that process may delete.
+    """
     newest = newest_number(state)
     if opened is None or newest != opened:
         mine = "has opened no generation" if opened is None else f"opened generation {opened}"
-        raise Fenced(f"only the writer of the newest generation may delete: generation {newest} exists, this process {mine}")
+        raise Fenced(
+            f"only the writer of the newest generation may delete: generation {newest} exists, "
+            f"this process {mine}"
+        )

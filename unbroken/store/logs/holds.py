@@ -1,4 +1,6 @@
-"""Protect the objects that uncommitted writes create or reuse from garbage collection in the same process."""
+"""Protect the objects that uncommitted writes create or reuse from garbage collection in the same
+process.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,9 @@ from unbroken.store.logs.log import Key
 
 @dataclass
 class Hold:
-    """One write: `own` objects are new, `borrowed` commits hold chunks that it reuses and must still be visible at its commit."""
+    """One write: `own` objects are new, `borrowed` commits hold chunks that it reuses and must
+    still be visible at its commit.
+    """
 
     step: int
     generation: int
@@ -23,9 +27,12 @@ class Hold:
 
 
 class Holds:
-    """Tracks writes in progress and manifests that await their commit. `doomed` objects will never be committed.
+    """Tracks writes in progress and manifests that await their commit.
 
-    `older` has the listed objects of older generations. Like the doomed ones, they are deleted once no commit needs them.
+    `doomed` objects will never be committed.
+
+    `older` has the listed objects of older generations. Like the doomed ones, they are deleted once
+    no commit needs them.
     """
 
     def __init__(self) -> None:
@@ -40,7 +47,9 @@ class Holds:
         self._under_way.append(hold)
 
     def end(self, hold: Hold, manifest: str | None) -> None:
-        """The write ended; with a manifest it waits for its commit, without one it failed and its objects are garbage."""
+        """The write ended; with a manifest it waits for its commit, without one it failed and its
+        objects are garbage.
+        """
         self._under_way.remove(hold)
         if manifest is None:
             self.doomed |= hold.own
@@ -65,13 +74,20 @@ class Holds:
         """The commit's manifests are reachable now; older writes that it skipped never will be."""
         for ref in commit.manifests:
             self._written.pop(ref.path, None)
-        stale = [p for p, hold in self._written.items() if hold.generation <= commit.generation and hold.step <= commit.step]
+        stale = [
+            p
+            for p, hold in self._written.items()
+            if hold.generation <= commit.generation and hold.step <= commit.step
+        ]
         self.give_up(stale)
         self.doomed |= self._abandoned
         self._abandoned = set()
 
     def abandon(self, objects: Iterable[str]) -> None:
-        """Doom another process's objects at the next commit. Until then, a log entry whose reply was lost may still name them."""
+        """Doom another process's objects at the next commit.
+
+        Until then, a log entry whose reply was lost may still name them.
+        """
         self._abandoned.update(objects)
 
     def give_up(self, manifests: Iterable[str]) -> None:

@@ -1,10 +1,12 @@
-"""The journal of one generation: a header line, then one line per record, each chained to the one before.
+"""The journal of one generation: a header line, then one line per record, each chained to the one
+before.
 
     {"magic":"unbroken/journal","format":1,"min_reader":1,"lineage":"main","generation":3,"nonce":"...","checksum":"..."}
     {"chain":"<BLAKE3(previous chain, 32 bytes || raw record)>","record":{...}}
 
-A final line without a newline is a torn write and is ignored. So is everything from a zero byte on: records contain none, and blocks lost
-in a power failure read as zeros. Any other break in the chain is damage. Reading uses bounded memory and about 5 us per line.
+A final line without a newline is a torn write and is ignored. So is everything from a zero byte on:
+records contain none, and blocks lost in a power failure read as zeros. Any other break in the chain
+is damage. Reading uses bounded memory and about 5 us per line.
 """
 
 from __future__ import annotations
@@ -63,7 +65,10 @@ def next_chain(chain: str, record: bytes) -> str:
 
 
 class JournalWriter:
-    """The only writer of a generation's journal. `add` only buffers, and never waits for another thread's `sync`."""
+    """The only writer of a generation's journal.
+
+    `add` only buffers, and never waits for another thread's `sync`.
+    """
 
     def __init__(self, tier: Tier, lineage: str, generation: int, nonce: str) -> None:
         self.head = first_chain(generation, nonce)
@@ -77,25 +82,39 @@ class JournalWriter:
         self._is_sure = False
 
     def add(self, record: Record) -> None:
-        """Append one record. Raises ValueError if it is too long, and Permanent if 64 MiB are buffered because syncs keep failing."""
+        """Append one record.
+
+        Raises ValueError if it is too long, and Permanent if 64 MiB are buffered because syncs keep
+        failing.
+        """
         raw = msgspec.json.encode(record)
         if len(raw) > MAX_JOURNAL_LINE_BYTES - 128:
-            raise ValueError(f"a journal record of {len(raw)} bytes; at most {MAX_JOURNAL_LINE_BYTES - 128}: shorten its facts")
+            raise ValueError(
+                f"a journal record of {len(raw)} bytes; at most {MAX_JOURNAL_LINE_BYTES - 128}: "
+                "shorten its facts"
+            )
         with self._adding:
             if len(self._waiting) > _MAX_WAITING_BYTES:
-                raise Permanent(f"{self._path}: {len(self._waiting)} buffered bytes cannot be written")
+                raise Permanent(
+                    f"{self._path}: {len(self._waiting)} buffered bytes cannot be written"
+                )
             self.head = next_chain(self.head, raw)
             self.num_lines += 1
             self._waiting += b'{"chain":"%s","record":%s}\n' % (self.head.encode(), raw)
 
     def take_over(self, tail: JournalTail) -> None:
-        """Continue after the lines that `tail` has read. Raises Permanent unless the file ends there."""
+        """Continue after the lines that `tail` has read.
+
+        Raises Permanent unless the file ends there.
+        """
         self.head, self.num_lines, self._durable_bytes = tail.end
         self._waiting = bytearray()
         self._compare_size()
 
     def sync(self, *, is_contested: bool = False) -> None:
-        """Everything added before is durable on return; one fsync, none when nothing waits. After an error the next call tries again.
+        """Everything added before is durable on return; one fsync, none when nothing waits.
+
+        After an error the next call tries again.
 
         With `is_contested`, first check that no other writer has taken over.
         """
@@ -119,22 +138,32 @@ class JournalWriter:
             self._is_sure = True
 
     def _compare_size(self) -> None:
-        """Check that the file ends where the last durable line did, and not in a partial line or another writer's lines."""
+        """Check that the file ends where the last durable line did, and not in a partial line or
+        another writer's lines.
+        """
         try:
             there = self._tier.size(self._path)
         except FileNotFoundError:
             there = 0
         if there != self._durable_bytes:
-            raise Permanent(f"{self._path}: {there} bytes where {self._durable_bytes} were written: another writer, or half a line")
+            raise Permanent(
+                f"{self._path}: {there} bytes where {self._durable_bytes} were written: another "
+                "writer, or half a line"
+            )
 
 
 def read_journal(tier: Tier, lineage: str, generation: int, nonce: str) -> Iterator[JournalLine]:
-    """The complete lines in order; none when the file does not exist. Raises Damaged naming file and line, NewerFormat, StoreError."""
+    """The complete lines in order; none when the file does not exist.
+
+    Raises Damaged naming file and line, NewerFormat, StoreError.
+    """
     return JournalTail(tier, lineage, generation, nonce).read()
 
 
 class JournalTail:
-    """Reads a journal that may still be written: each `read` gives the complete lines that came since the one before."""
+    """Reads a journal that may still be written: each `read` gives the complete lines that came
+    since the one before.
+    """
 
     def __init__(self, tier: Tier, lineage: str, generation: int, nonce: str) -> None:
         self._tier = tier
@@ -145,11 +174,16 @@ class JournalTail:
 
     @property
     def end(self) -> tuple[str, int, int]:
-        """The chain value, the number of records and the size in bytes, as of the last line that was read."""
+        """The chain value, the number of records and the size in bytes, as of the last line that
+        was read.
+        """
         return self._chain, self._number - 1, self._offset
 
     def read(self) -> Iterator[JournalLine]:
-        """Yield new lines as `read_journal` does. After an early exit, the next call continues after the last line yielded."""
+        """Yield new lines as `read_journal` does.
+
+        After an early exit, the next call continues after the last line yielded.
+        """
         for raw in _complete_lines(self._tier, self._path, self._offset, self._number):
             if self._number == 0:
                 _check_header(raw, self._path, *self._identity)
@@ -173,11 +207,14 @@ class JournalTail:
 
 
 def read_ends(tier: Tier, lineage: str, generation: int) -> tuple[list[Record], list[Record]]:
-    """Return the records in the first and in the last MiB of a journal, for display only: the chain is not verified."""
+    """Return the records in the first and in the last MiB of a journal, for display only: the chain
+    is not verified.
+    """
     path = paths.journal(lineage, generation)
 
     def records(offset: int) -> Iterator[Record]:
-        for raw in tier.read(path, offset, _BLOCK_BYTES).split(b"\n")[1:-1]:  # without the header and cut lines
+        # Without the header and cut lines.
+        for raw in tier.read(path, offset, _BLOCK_BYTES).split(b"\n")[1:-1]:
             with suppress(*BROKEN_INPUT):
                 yield _decode_record(_decode_line(raw).record)
 
@@ -188,7 +225,9 @@ def read_ends(tier: Tier, lineage: str, generation: int) -> tuple[list[Record], 
 
 
 def read_outline(tier: Tier, lineage: str, generation: int, num_steps: int) -> list[Record]:
-    """Return, of the records of `read_ends`, the beginning, the last `num_steps` steps and the last event of each name, in order."""
+    """Return, of the records of `read_ends`, the beginning, the last `num_steps` steps and the last
+    event of each name, in order.
+    """
     path = paths.journal(lineage, generation)
     try:
         offset = max(0, tier.size(path) - _BLOCK_BYTES)
@@ -212,17 +251,23 @@ def read_outline(tier: Tier, lineage: str, generation: int, num_steps: int) -> l
 
 
 def _lines_of(kind: str, block: bytes, offset: int) -> Iterator[tuple[int, bytes]]:
-    """Yield the position and the text of each whole line of one kind, last first. This is far cheaper than decoding all lines."""
+    """Yield the position and the text of each whole line of one kind, last first.
+
+    This is far cheaper than decoding all lines.
+    """
     marker, end = b'"record":{"type":"%s"' % kind.encode(), max(0, block.rfind(b"\n"))
-    while (found := block.rfind(marker, 0, end)) >= 0 and (end := block.rfind(b"\n", 0, found)) >= 0:
+    while (found := block.rfind(marker, 0, end)) >= 0 and (
+        end := block.rfind(b"\n", 0, found)
+    ) >= 0:
         yield offset + end, block[end + 1 : block.index(b"\n", found)]
 
 
 def durable_head(tier: Tier, lineage: str, generation: int, nonce: str) -> str:
-    """Sync the journal and return its last chain value: `first_chain` if it is empty, "" if it is unreadable.
+    """Sync the journal and return its last chain value: `first_chain` if it is empty, "" if it is
+    unreadable.
 
-    A killed writer's lines may exist only in the page cache, and the log must not refer to lines that a power loss could remove. Reads at
-    most 66 MiB.
+    A killed writer's lines may exist only in the page cache, and the log must not refer to lines
+    that a power loss could remove. Reads at most 66 MiB.
     """
     path = paths.journal(lineage, generation)
     try:
@@ -230,7 +275,8 @@ def durable_head(tier: Tier, lineage: str, generation: int, nonce: str) -> str:
         tier.append(path, b"")
         end = _before_zeros(tier, path, size_bytes)
         start = max(0, end - 2 * (MAX_JOURNAL_LINE_BYTES + 1))
-        lines = tier.read(path, start, end - start).split(b"\n")[:-1]  # what follows the last newline is torn
+        # What follows the last newline is torn.
+        lines = tier.read(path, start, end - start).split(b"\n")[:-1]
         if not start and len(lines) < 2:  # the header alone
             return first_chain(generation, nonce)
         return _decode_line(lines[-1]).chain
@@ -241,7 +287,10 @@ def durable_head(tier: Tier, lineage: str, generation: int, nonce: str) -> str:
 
 
 def clone_journal(tier: Tier, lineage: str, target: str, generation: int, nonce: str) -> None:
-    """Copy a journal, if it exists, to the lineage `target`, or finish an interrupted copy. Only the header differs."""
+    """Copy a journal, if it exists, to the lineage `target`, or finish an interrupted copy.
+
+    Only the header differs.
+    """
     source, path = paths.journal(lineage, generation), paths.journal(target, generation)
     try:
         offset = tier.read(source, 0, _BLOCK_BYTES).index(b"\n") + 1
@@ -258,8 +307,14 @@ def clone_journal(tier: Tier, lineage: str, target: str, generation: int, nonce:
 
 
 def _before_zeros(tier: Tier, path: str, size_bytes: int) -> int:
-    """Return the offset of the first zero byte in the range that the last append may have written, or the size if there is none."""
-    for offset in range(max(0, size_bytes - _MAX_WAITING_BYTES - 2 * MAX_JOURNAL_LINE_BYTES), size_bytes, _BLOCK_BYTES):
+    """Return the offset of the first zero byte in the range that the last append may have written,
+    or the size if there is none.
+    """
+    for offset in range(
+        max(0, size_bytes - _MAX_WAITING_BYTES - 2 * MAX_JOURNAL_LINE_BYTES),
+        size_bytes,
+        _BLOCK_BYTES,
+    ):
         found = tier.read(path, offset, min(_BLOCK_BYTES, size_bytes - offset)).find(b"\0")
         if found >= 0:
             return offset + found
@@ -280,7 +335,9 @@ def _header_line(lineage: str, generation: int, nonce: str) -> bytes:
     return msgspec.json.encode(header) + b"\n"
 
 
-def _header_checksum(number: int, min_reader: int, lineage: str, generation: int, nonce: str) -> str:
+def _header_checksum(
+    number: int, min_reader: int, lineage: str, generation: int, nonce: str
+) -> str:
     return text_digest(_MAGIC, str(number), str(min_reader), lineage, str(generation), nonce)
 
 
@@ -290,11 +347,17 @@ def _check_header(raw: bytes, path: str, lineage: str, generation: int, nonce: s
     except BROKEN_INPUT as e:
         raise Damaged(path, f"the header is not one of a journal ({e})") from e
     check_format(header.format, header.min_reader, path)
-    expected = _header_checksum(header.format, header.min_reader, header.lineage, header.generation, header.nonce)
+    expected = _header_checksum(
+        header.format, header.min_reader, header.lineage, header.generation, header.nonce
+    )
     if header.magic != _MAGIC or header.checksum != expected:
         raise Damaged(path, "the header does not match its checksum")
     if (header.lineage, header.generation, header.nonce) != (lineage, generation, nonce):
-        raise Damaged(path, f"belongs to generation {header.generation} of {header.lineage!r}, nonce {header.nonce[:40]!r}")
+        raise Damaged(
+            path,
+            f"belongs to generation {header.generation} of {header.lineage!r}, nonce "
+            f"{header.nonce[:40]!r}",
+        )
 
 
 def _complete_lines(tier: Tier, path: str, offset: int, number: int) -> Iterator[bytes]:

@@ -1,11 +1,13 @@
 """The writer's lease on one lineage of a run folder, kept in `writer.json`.
 
-On one host the kernel's file lock decides, and it ends with the process. Across hosts the lease expires: the holder rewrites the file
-periodically, and a contender that sees no change for `expiry_s` on its own clock replaces the file. No clocks are compared. Both times
-derive from the holder's `node_timeout_s`.
-A bucket has neither locks nor overwrites, so `BucketLease` keeps the same record in a compare-and-swap register.
+On one host the kernel's file lock decides, and it ends with the process. Across hosts the lease
+expires: the holder rewrites the file periodically, and a contender that sees no change for
+`expiry_s` on its own clock replaces the file. No clocks are compared. Both times derive from the
+holder's `node_timeout_s`. A bucket has neither locks nor overwrites, so `BucketLease` keeps the
+same record in a compare-and-swap register.
 
-The lease only keeps writers from disturbing each other. Safety comes from the commit log, which fences older generations (I6).
+The lease only keeps writers from disturbing each other. Safety comes from the commit log, which
+fences older generations (I6).
 """
 
 from __future__ import annotations
@@ -51,7 +53,8 @@ class LeaseRecord(Writer, frozen=True, kw_only=True):
         renewed: UTC time of the last renewal on the holder's clock, for display only.
         status: The holder's progress, for readers on other hosts.
         round: The start of a multi-node job in which the holder began; see `ROUND_VARIABLE`.
-        node_timeout_s: The holder's setting. None for a writer of a version that always used the default.
+        node_timeout_s: The holder's setting. None for a writer of a version that always used the
+            default.
     """
 
     renewals: int | None = None
@@ -63,7 +66,11 @@ class LeaseRecord(Writer, frozen=True, kw_only=True):
     @property
     def expiry_s(self) -> float:
         """How long after its last renewal the lease expires."""
-        return EXPIRY_S if self.node_timeout_s is None else Timeouts(min(self.node_timeout_s, MAX_NODE_TIMEOUT_S)).lease_s
+        return (
+            EXPIRY_S
+            if self.node_timeout_s is None
+            else Timeouts(min(self.node_timeout_s, MAX_NODE_TIMEOUT_S)).lease_s
+        )
 
 
 def own_writer(clock: Clock) -> Writer:
@@ -76,7 +83,8 @@ OWN_LEASE = "an earlier lease of this process"
 
 
 class WriterLease:
-    """A lease, renewed by a background thread from `acquire` until `release` or the end of the process.
+    """A lease, renewed by a background thread from `acquire` until `release` or the end of the
+    process.
 
     Attributes:
         took_over: The previous holder, if it did not release the lease.
@@ -99,11 +107,13 @@ class WriterLease:
         threading.Thread(target=self._keep_renewing, name="unbroken-lease", daemon=True).start()
 
     @classmethod
-    def acquire(cls, root: str, writer: Writer, lineage: str = paths.MAIN, clock: Clock | None = None) -> WriterLease:
+    def acquire(
+        cls, root: str, writer: Writer, lineage: str = paths.MAIN, clock: Clock | None = None
+    ) -> WriterLease:
         """Become the writer of a lineage, creating its folder if necessary.
 
-        Waits for the lease to expire if the holder is on another host or is stopped by a signal. A process takes over its own lease, as
-        when a notebook cell is run again.
+        Waits for the lease to expire if the holder is on another host or is stopped by a signal. A
+        process takes over its own lease, as when a notebook cell is run again.
 
         Raises:
             Fenced: A live process holds the lease.
@@ -124,7 +134,9 @@ class WriterLease:
                 if not _is_same_file(path, fd):
                     pass  # replaced meanwhile, so this lock protects nothing
                 elif is_locked and (left is None or left.host == writer.host):
-                    _held[path] = cls(path, fd, writer, _who(left) if left is not None else took_over)
+                    _held[path] = cls(
+                        path, fd, writer, _who(left) if left is not None else took_over
+                    )
                     return _held[path]
                 elif left is not None and _is_superseded(left):
                     took_over = f"{_who(left)}, whose node no longer has rank 0"
@@ -132,7 +144,9 @@ class WriterLease:
                         os.unlink(path)
                 elif left is None or not (is_locked or _can_expire(left, writer)):
                     raise Fenced(_refusal(path, left, writer))
-                elif _has_expired(path, left, writer, clock or SystemClock(), lambda: _read_path(path)):
+                elif _has_expired(
+                    path, left, writer, clock or SystemClock(), lambda: _read_path(path)
+                ):
                     took_over = f"{_who(left)}, whose lease expired"
                     with suppress(FileNotFoundError):
                         os.unlink(path)  # the holder may keep its lock on the old file
@@ -151,7 +165,8 @@ class WriterLease:
         if not self.is_held or _is_same_file(self.path, self._fd) or not os.path.lexists(self.path):
             return
         now = _read_path(self.path)
-        if now is None or _who(now) != _who(self._writer):  # a copy of our own file means that the folder was restored
+        # A copy of our own file means that the folder was restored.
+        if now is None or _who(now) != _who(self._writer):
             raise _taken_over(self.path, now)
 
     def release(self) -> None:
@@ -172,12 +187,15 @@ class WriterLease:
 
     def _keep_renewing(self) -> None:
         while not self._released.wait(Timeouts(node_timeout_s()).renew_s):
-            with self._writing, suppress(OSError):  # tried again; if the disk stays broken, the lease rightly expires
+            # Tried again; if the disk stays broken, the lease rightly expires.
+            with self._writing, suppress(OSError):
                 if not self._released.is_set():
                     self._renew()
 
     def _renew(self) -> None:
-        """Overwrite the record in one write, padded and never truncated: an empty file means that the lease is free."""
+        """Overwrite the record in one write, padded and never truncated: an empty file means that
+        the lease is free.
+        """
         record = _encode(self._writer, self._renewals, self.status, self._round)
         raw = (msgspec.json.format(record) + b"\n").ljust(min(self._size_bytes, _MAX_BYTES))
         self._renewals = self._renewals + 1
@@ -200,8 +218,12 @@ class BucketLease:
         self._writing = threading.Lock()
 
     @classmethod
-    def acquire(cls, tier: Tier, writer: Writer, lineage: str = paths.MAIN, clock: Clock | None = None) -> BucketLease:
-        """Become the writer of a lineage. Waits for the lease to expire, unless the holder is known to be dead or superseded.
+    def acquire(
+        cls, tier: Tier, writer: Writer, lineage: str = paths.MAIN, clock: Clock | None = None
+    ) -> BucketLease:
+        """Become the writer of a lineage.
+
+        Waits for the lease to expire, unless the holder is known to be dead or superseded.
 
         Raises:
             Fenced: A live process holds the lease.
@@ -214,14 +236,20 @@ class BucketLease:
         return lease
 
     def check(self) -> None:
-        """Raise Fenced if another writer has taken the lease over. An outage does not count, because the commit log decides."""
+        """Raise Fenced if another writer has taken the lease over.
+
+        An outage does not count, because the commit log decides.
+        """
         with suppress(OSError, StoreError):
             version, now = self._read()
             if version and not self._is_own(now) and not self._released.is_set():
                 raise _taken_over(self.path, now)
 
     def release(self) -> None:
-        """Release the lease. Idempotent. If the bucket cannot be reached, the lease expires instead."""
+        """Release the lease.
+
+        Idempotent. If the bucket cannot be reached, the lease expires instead.
+        """
         if not self._released.is_set():
             self._released.set()
             self._update()
@@ -245,11 +273,16 @@ class BucketLease:
             self._update()
 
     def _update(self) -> None:
-        """Renew or release the lease if it is still ours. It is read first, because a write whose answer was lost may have arrived."""
+        """Renew or release the lease if it is still ours.
+
+        It is read first, because a write whose answer was lost may have arrived.
+        """
         with self._writing, suppress(OSError, StoreError):
             version, now = self._read()
             if self._is_own(now):
-                self._register.swap(version, b"null" if self._released.is_set() else self._record(version))
+                self._register.swap(
+                    version, b"null" if self._released.is_set() else self._record(version)
+                )
 
     def _read(self) -> tuple[int, LeaseRecord | None]:
         version, raw = self._register.read()
@@ -301,7 +334,10 @@ def _lock(path: str, fd: int) -> bool:
 
 
 def _is_superseded(left: LeaseRecord) -> bool:
-    """Return True if the holder is from an earlier start of this job. The launchers have given it up, so there is no need to wait."""
+    """Return True if the holder is from an earlier start of this job.
+
+    The launchers have given it up, so there is no need to wait.
+    """
     own = environment(ROUND_VARIABLE)
     return left.round < own and left.round.partition("/")[0] == own.partition("/")[0]
 
@@ -317,13 +353,26 @@ def _can_expire(left: LeaseRecord, writer: Writer) -> bool:
 
 
 def _is_same_machine(one: Writer, other: Writer) -> bool:
-    """The host name alone does not tell, because a pod that is replaced on another machine keeps its name."""
+    """The host name alone does not tell, because a pod that is replaced on another machine keeps
+    its name.
+    """
     return (one.host, one.boot_id) == (other.host, other.boot_id)
 
 
-def _has_expired(path: str, left: LeaseRecord, writer: Writer, clock: Clock, read: Callable[[], LeaseRecord | None]) -> bool:
-    """Watch the lease until it expires. Returns False if it is released meanwhile, and raises Fenced if it is renewed."""
-    logger.info(f"{path}: waiting up to {left.expiry_s:g} s to see whether {_who(left)} is still alive")
+def _has_expired(
+    path: str,
+    left: LeaseRecord,
+    writer: Writer,
+    clock: Clock,
+    read: Callable[[], LeaseRecord | None],
+) -> bool:
+    """Watch the lease until it expires.
+
+    Returns False if it is released meanwhile, and raises Fenced if it is renewed.
+    """
+    logger.info(
+        f"{path}: waiting up to {left.expiry_s:g} s to see whether {_who(left)} is still alive"
+    )
     deadline_s = clock.monotonic() + left.expiry_s
     while clock.monotonic() < deadline_s:
         clock.sleep(POLL_S)
@@ -336,9 +385,14 @@ def _has_expired(path: str, left: LeaseRecord, writer: Writer, clock: Clock, rea
 
 
 def _opened(path: str) -> int:
-    """Open or create the file. A symbolic link is refused, because its target would be overwritten."""
+    """Open or create the file.
+
+    A symbolic link is refused, because its target would be overwritten.
+    """
     try:
-        return os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
+        return os.open(
+            path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666
+        )
     except OSError as e:
         if e.errno in _NOT_A_FILE:
             raise _not_a_file(path) from e
@@ -346,7 +400,10 @@ def _opened(path: str) -> int:
 
 
 def _not_a_file(path: str) -> Refused:
-    return Refused(f"{path}: not a regular file. A link, folder or device is never written to: remove it and start again")
+    return Refused(
+        f"{path}: not a regular file. A link, folder or device is never written to: remove it and "
+        "start again"
+    )
 
 
 def _is_same_file(path: str, fd: int) -> bool:
@@ -362,7 +419,11 @@ def _read(fd: int) -> LeaseRecord | None:
 
 def _encode(writer: Writer, renewals: int, status: dict[str, Any], job_round: str) -> bytes:
     fields = msgspec.structs.asdict(writer) | {"node_timeout_s": node_timeout_s()}
-    return msgspec.json.encode(LeaseRecord(**fields, renewals=renewals, renewed=SystemClock().utc(), status=status, round=job_round))
+    return msgspec.json.encode(
+        LeaseRecord(
+            **fields, renewals=renewals, renewed=SystemClock().utc(), status=status, round=job_round
+        )
+    )
 
 
 def _decode(raw: bytes) -> LeaseRecord | None:
@@ -389,12 +450,18 @@ def _who(writer: Writer) -> str:
 
 def _taken_over(path: str, now: Writer | None) -> Fenced:
     successor = "another writer" if now is None else _who(now)
-    return Fenced(f"{path}: {successor} has taken over this run, so this process can commit nothing more. Restart it")
+    return Fenced(
+        f"{path}: {successor} has taken over this run, so this process can commit nothing more. "
+        "Restart it"
+    )
 
 
 def _refusal(path: str, holder: Writer | None, writer: Writer) -> str:
     if holder is None:
         return f"{path}: another process is opening this run: stop it, or choose another folder"
     if _is_same_machine(holder, writer) and not is_alive(holder.pid):
-        return f"{path}: {_who(holder)} is not running here, but it or one of its child processes still holds the run: stop it first"
+        return (
+            f"{path}: {_who(holder)} is not running here, but it or one of its child processes "
+            "still holds the run: stop it first"
+        )
     return f"{path}: {_who(holder)} is writing this run: stop it, or choose another folder"

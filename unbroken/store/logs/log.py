@@ -1,7 +1,10 @@
-"""The commit log: numbered entries written with put-if-absent. A run's state is the fold of its entries.
+"""The commit log: numbered entries written with put-if-absent.
 
-Opening costs one LIST and at most LOG_SUMMARY_EVERY reads. Listings may lag, so the entry after the last listed one is also requested. A
-missing or unreadable entry below the head is recorded as damage, skipped and never rewritten.
+A run's state is the fold of its entries.
+
+Opening costs one LIST and at most LOG_SUMMARY_EVERY reads. Listings may lag, so the entry after the
+last listed one is also requested. A missing or unreadable entry below the head is recorded as
+damage, skipped and never rewritten.
 """
 
 from __future__ import annotations
@@ -82,9 +85,12 @@ def replay_of(state: LogState) -> int | None:
 
 
 def reach(state: LogState, newest: int | None = None, limit: int = sys.maxsize) -> dict[int, int]:
-    """Return the last valid step of each generation in the surviving lineage. A child's base step cuts off its ancestors' later steps.
+    """Return the last valid step of each generation in the surviving lineage.
 
-    With `newest` and `limit`, return the ancestry of a branch taken from generation `newest` at step `limit`.
+    A child's base step cuts off its ancestors' later steps.
+
+    With `newest` and `limit`, return the ancestry of a branch taken from generation `newest` at
+    step `limit`.
     """
     by_number = {g.number: g for g in state.generations}
     current = newest_generation(state) if newest is None else by_number.get(newest)
@@ -97,16 +103,22 @@ def reach(state: LogState, newest: int | None = None, limit: int = sys.maxsize) 
 
 
 def is_exact(commit: CommitEntry) -> bool:
-    """Return whether the commit holds exactly the saved state. A quantised one without error does."""
-    return commit.kind != "quantised" or (isinstance(commit.loss, Loss) and commit.loss.exact_root == commit.state_root)
+    """Return whether the commit holds exactly the saved state.
+
+    A quantised one without error does.
+    """
+    return commit.kind != "quantised" or (
+        isinstance(commit.loss, Loss) and commit.loss.exact_root == commit.state_root
+    )
 
 
 def visible(state: LogState, *, lossy: bool = False) -> tuple[CommitEntry, ...]:
-    """Return the usable commits in step order: one per step, in the surviving lineage, and neither condemned nor pruned.
+    """Return the usable commits in step order: one per step, in the surviving lineage, and neither
+    condemned nor pruned.
 
-    Quantised commits are included only with `lossy`, so that no caller mistakes one for the saved state. The order of log entries does not
-    matter: an ancestor's commit up to its child's base counts even if it was written after the child opened. Within a step, the newest
-    generation wins.
+    Quantised commits are included only with `lossy`, so that no caller mistakes one for the saved
+    state. The order of log entries does not matter: an ancestor's commit up to its child's base
+    counts even if it was written after the child opened. Within a step, the newest generation wins.
     """
     gone = {key_of(c) for c in state.condemned} | set(state.pruned)
     limits = reach(state)
@@ -120,7 +132,10 @@ def visible(state: LogState, *, lossy: bool = False) -> tuple[CommitEntry, ...]:
 
 
 def fold(state: LogState, line: LogEntry) -> LogState:
-    """Apply one entry to the state. Each entry carries the lineage table, which makes up for lost generation entries."""
+    """Apply one entry to the state.
+
+    Each entry carries the lineage table, which makes up for lost generation entries.
+    """
     entry = line.entry
     generations = {g.number: g for g in (*line.lineage, *state.generations)}
     commits = state.commits
@@ -130,7 +145,8 @@ def fold(state: LogState, line: LogEntry) -> LogState:
     if isinstance(entry, GenerationEntry):
         generations.setdefault(entry.generation.number, entry.generation)
     elif isinstance(entry, CommitEntry):
-        step, generation = key_of(entry)  # without a tuple for each: this is done for every entry that is read
+        # Without a tuple for each: this is done for every entry that is read.
+        step, generation = key_of(entry)
         commits = (*[c for c in commits if c.step != step or c.generation != generation], entry)
         pruned = tuple(k for k in pruned if k != key_of(entry))
     elif isinstance(entry, CondemnEntry):
@@ -142,7 +158,9 @@ def fold(state: LogState, line: LogEntry) -> LogState:
         commits = tuple(c for c in commits if key_of(c) not in gone)
         pruned = (*pruned, *entry.commits)[-_MAX_PRUNED:]
     table = tuple(generations[number] for number in sorted(generations))
-    return LogState(generations=table, commits=commits, condemned=condemned, pruned=pruned, branch=branch)
+    return LogState(
+        generations=table, commits=commits, condemned=condemned, pruned=pruned, branch=branch
+    )
 
 
 class Heads:
@@ -159,11 +177,16 @@ class Heads:
     def by_generation(self, state: LogState) -> dict[int, str]:
         """The end of each journal that has a successor; "" if it is not recorded."""
         numbers = sorted(g.number for g in state.generations)
-        return {before: self._found.get(number, "") for before, number in itertools.pairwise(numbers)}
+        return {
+            before: self._found.get(number, "") for before, number in itertools.pairwise(numbers)
+        }
 
 
 class Log:
-    """The log of one lineage, as far as it has been read. `head` is the last entry's number, -1 when there is none."""
+    """The log of one lineage, as far as it has been read.
+
+    `head` is the last entry's number, -1 when there is none.
+    """
 
     def __init__(self, tier: Tier, lineage: str = "main") -> None:
         self.tier = tier
@@ -183,19 +206,25 @@ class Log:
         return log
 
     def refresh(self) -> None:
-        """Read the entries that were added since; one read when there are none. Raises Permanent if the store refuses all."""
+        """Read the entries that were added since; one read when there are none.
+
+        Raises Permanent if the store refuses all.
+        """
         while True:
             try:
                 self._take(self._load(self.head + 1))
             except FileNotFoundError:
                 return
             except Damaged as e:
-                with suppress(FileNotFoundError):  # where the store refuses everything, every number would be damaged, without end
+                # Where the store refuses everything, every number would be damaged, without end.
+                with suppress(FileNotFoundError):
                     self.tier.size(self._path(_NEVER))
                 self._pass_over(e)
 
     def is_there(self) -> bool:
-        """Return False if the newest entry read is missing or different now, because the log was reverted to an earlier copy."""
+        """Return False if the newest entry read is missing or different now, because the log was
+        reverted to an earlier copy.
+        """
         if not self._previous:
             return True
         try:
@@ -203,7 +232,9 @@ class Log:
         except (FileNotFoundError, Damaged):
             return False
 
-    def append(self, entry: Entry, *, writer: Writer, clock: Clock, check: Callable[[LogState], None]) -> LogEntry:
+    def append(
+        self, entry: Entry, *, writer: Writer, clock: Clock, check: Callable[[LogState], None]
+    ) -> LogEntry:
         """Append `entry` durably, if `check` does not raise Fenced.
 
         If another writer takes the position first, its entry is read and `check` is called again.
@@ -215,8 +246,12 @@ class Log:
 
         return self.propose(make, writer=writer, clock=clock)
 
-    def propose(self, make: Callable[[LogState], Entry], *, writer: Writer, clock: Clock) -> LogEntry:
-        """Append the entry that `make` builds from the current state, rebuilding it after each lost race. `make` raises to abort."""
+    def propose(
+        self, make: Callable[[LogState], Entry], *, writer: Writer, clock: Clock
+    ) -> LogEntry:
+        """Append the entry that `make` builds from the current state, rebuilding it after each lost
+        race. `make` raises to abort.
+        """
         for _ in range(_MAX_LOST_SLOTS):
             line = self._line(make(self.state), writer, clock)
             raw = seal("log", line, _format_of(line))
@@ -229,10 +264,15 @@ class Log:
             failpoint("store.log.after_create")
             self._take((line, raw))
             return line
-        raise Transient(f"{self._path(self.head + 1)}: lost {_MAX_LOST_SLOTS} slots to other writers")
+        raise Transient(
+            f"{self._path(self.head + 1)}: lost {_MAX_LOST_SLOTS} slots to other writers"
+        )
 
     def audit(self, see: Callable[[LogEntry], None] = lambda line: None) -> list[tuple[str, str]]:
-        """Check every entry against its successor's digest, and return (path, problem) pairs. Valid entries are passed to `see`."""
+        """Check every entry against its successor's digest, and return (path, problem) pairs.
+
+        Valid entries are passed to `see`.
+        """
         bad: dict[str, str] = {}
         before: str | None = None
         for n in self._numbers(bad):
@@ -253,7 +293,10 @@ class Log:
         return sorted(bad.items())
 
     def _numbers(self, bad: dict[str, str]) -> Iterator[int]:
-        """Yield the entry numbers up to the head. A wide gap yields only its first number; gaps and stray files are added to `bad`."""
+        """Yield the entry numbers up to the head.
+
+        A wide gap yields only its first number; gaps and stray files are added to `bad`.
+        """
         spans = self._spans([*(n for n in self._listed() if n <= self.head), self.head])
         bad |= self._strays
         following = 0
@@ -265,7 +308,10 @@ class Log:
             following = span.stop
 
     def journal_heads(self) -> dict[int, str]:
-        """Return the end of each journal but the newest, as the next generation recorded it, or "". Reads the whole log."""
+        """Return the end of each journal but the newest, as the next generation recorded it, or "".
+
+        Reads the whole log.
+        """
         heads = Heads()
         self.audit(heads.see)
         return heads.by_generation(self.state)
@@ -290,11 +336,16 @@ class Log:
             raise Transient(f"{self._path(head + 1)}: taken by another writer but not readable yet")
 
     def _listed(self) -> list[int]:
-        numbers = [paths.number(path) for path in self.tier.list(paths.log_folder(self.lineage)) if path.endswith(".json")]
+        numbers = [
+            paths.number(path)
+            for path in self.tier.list(paths.log_folder(self.lineage))
+            if path.endswith(".json")
+        ]
         return sorted(n for n in numbers if n is not None)
 
     def _spans(self, numbers: Iterable[int]) -> list[range]:
-        """Group entry numbers into ranges, split at gaps wider than LOG_SUMMARY_EVERY, so that the listing bounds the reads.
+        """Group entry numbers into ranges, split at gaps wider than LOG_SUMMARY_EVERY, so that the
+        listing bounds the reads.
 
         A distant range without any valid entry is reported as damage and ignored.
         """
@@ -313,10 +364,14 @@ class Log:
             except FileNotFoundError:
                 continue
             except Damaged as e:
-                strays[e.path] = f"{e.reason}, and far beyond the other entries: not followed, remove it"
+                strays[e.path] = (
+                    f"{e.reason}, and far beyond the other entries: not followed, remove it"
+                )
             else:
                 return True
-        self.damage += [f"{path}: {reason}" for path, reason in strays.items() if path not in self._strays]
+        self.damage += [
+            f"{path}: {reason}" for path, reason in strays.items() if path not in self._strays
+        ]
         self._strays |= strays
         return False
 
@@ -324,7 +379,12 @@ class Log:
         self._start(spans)
         for span in spans:
             if span.start > self.head + 1:
-                self._pass_over(Damaged(self._path(self.head + 1), f"missing, as are all up to entry {span.start - 1}"))
+                self._pass_over(
+                    Damaged(
+                        self._path(self.head + 1),
+                        f"missing, as are all up to entry {span.start - 1}",
+                    )
+                )
                 self.head = span.start - 1
             for n in range(self.head + 1, span.stop):
                 try:
@@ -338,7 +398,9 @@ class Log:
         """Start from the newest entry with a readable summary, without reading earlier entries."""
         for span in reversed(spans):
             head = span.stop - 1
-            for n in range(head - head % LOG_SUMMARY_EVERY, max(span.start - 1, 0), -LOG_SUMMARY_EVERY):
+            for n in range(
+                head - head % LOG_SUMMARY_EVERY, max(span.start - 1, 0), -LOG_SUMMARY_EVERY
+            ):
                 try:
                     line, _ = self._load(n)
                 except (FileNotFoundError, Damaged):
@@ -372,11 +434,21 @@ class Log:
 
 def _format_of(line: LogEntry) -> int:
     """Return the lowest format that supports every commit in the entry and its summary."""
-    commits = (line.summary.commits if line.summary is not None else ()) + ((line.entry,) if isinstance(line.entry, CommitEntry) else ())
+    commits = (line.summary.commits if line.summary is not None else ()) + (
+        (line.entry,) if isinstance(line.entry, CommitEntry) else ()
+    )
     if any(commit.point.early for commit in commits):
         return EARLY_FORMAT
-    formats = {"full": PLAIN_FORMAT, "incremental": ENCODED_FORMAT, "sharded": SHARDED_FORMAT, "quantised": QUANTISED_FORMAT}
-    return max((formats[commit.kind] if commit.indexed is UNSET else INDEXED_FORMAT for commit in commits), default=PLAIN_FORMAT)
+    formats = {
+        "full": PLAIN_FORMAT,
+        "incremental": ENCODED_FORMAT,
+        "sharded": SHARDED_FORMAT,
+        "quantised": QUANTISED_FORMAT,
+    }
+    return max(
+        (formats[commit.kind] if commit.indexed is UNSET else INDEXED_FORMAT for commit in commits),
+        default=PLAIN_FORMAT,
+    )
 
 
 def _check_line(line: LogEntry, n: int, path: str) -> None:
@@ -384,4 +456,6 @@ def _check_line(line: LogEntry, n: int, path: str) -> None:
         raise Damaged(path, f"is entry {line.n}, stored under another number")
     for generation in line.lineage:
         if generation.parent is not None and generation.parent >= generation.number:
-            raise Damaged(path, f"generation {generation.number} cannot descend from {generation.parent}")
+            raise Damaged(
+                path, f"generation {generation.number} cannot descend from {generation.parent}"
+            )

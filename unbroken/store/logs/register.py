@@ -1,4 +1,7 @@
-"""A small value with compare-and-swap, on which leases are built. The storage service provides the atomicity."""
+"""A small value with compare-and-swap, on which leases are built.
+
+The storage service provides the atomicity.
+"""
 
 from __future__ import annotations
 
@@ -27,14 +30,20 @@ class Register(Protocol):
         """Return the current value."""
 
     def swap(self, version: int, value: bytes) -> bool:
-        """Write `value` if the register still has `version`. At most one of several callers gets True."""
+        """Write `value` if the register still has `version`.
+
+        At most one of several callers gets True.
+        """
 
     def clear(self) -> None:
         """Delete the register."""
 
 
 class TierRegister:
-    """A register in a folder or bucket. Each version is one object under `prefix`, written with put-if-absent."""
+    """A register in a folder or bucket.
+
+    Each version is one object under `prefix`, written with put-if-absent.
+    """
 
     def __init__(self, tier: Tier, prefix: str) -> None:
         self._tier = tier
@@ -59,7 +68,8 @@ class TierRegister:
         versions = self._versions()
         for old in versions[:-_KEPT]:
             self._tier.delete(self._path(old))
-        return max(versions, default=0) <= version + 1  # a caller that was frozen can create a version that was deleted long ago
+        # A caller that was frozen can create a version that was deleted long ago.
+        return max(versions, default=0) <= version + 1
 
     def clear(self) -> None:
         for version in self._versions():

@@ -1,4 +1,6 @@
-"""Delta chains. A manifest lists every chunk of a chain, so it alone determines which packs a checkpoint needs.
+"""Delta chains.
+
+A manifest lists every chunk of a chain, so it alone determines which packs a checkpoint needs.
 
 A chunk refers to its base by a lower number in the same table, which rules out cycles.
 
@@ -49,7 +51,10 @@ def locate(chunks: Sequence[ChunkRef]) -> tuple[Located, ...]:
 
 
 def tabulate(chunks: Iterable[Located]) -> tuple[tuple[ChunkRef, ...], int]:
-    """Build a manifest's table: chunks needed only as bases, then `chunks`. Also return the index at which `chunks` start."""
+    """Build a manifest's table: chunks needed only as bases, then `chunks`.
+
+    Also return the index at which `chunks` start.
+    """
     wanted = list(chunks)
     numbers: dict[tuple[str, int], int] = {}
     table: list[ChunkRef] = []

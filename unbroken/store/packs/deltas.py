@@ -1,6 +1,8 @@
-"""Encode each chunk as a delta from the same range of the same piece in the previous visible checkpoint.
+"""Encode each chunk as a delta from the same range of the same piece in the previous visible
+checkpoint.
 
-Beyond `codec.planes`, this costs 0.14 s per GB to verify a base in memory, or a read of its chain, and memory for three more chunks.
+Beyond `codec.planes`, this costs 0.14 s per GB to verify a base in memory, or a read of its chain,
+and memory for three more chunks.
 
 A base in memory is copied and hashed, because workers can overwrite its slot at any time, and
 holding the slot would block snapshots.
@@ -31,12 +33,21 @@ MAX_DEPTH = 8
 """Default limit on a delta chain. Reading its last chunk reads all of them."""
 
 
-def is_full_due(commits: Sequence[CommitEntry], step: int, now: str, every_steps: int | None, every_s: float | None) -> bool:
-    """Has a multiple of `every_steps` passed since the newest checkpoint that stands alone, or `every_s` before `now` (UTC)?
+def is_full_due(
+    commits: Sequence[CommitEntry],
+    step: int,
+    now: str,
+    every_steps: int | None,
+    every_s: float | None,
+) -> bool:
+    """Has a multiple of `every_steps` passed since the newest checkpoint that stands alone, or
+    `every_s` before `now` (UTC)?
 
     True if there is none. Decided from the log, so that restarts do not matter.
     """
-    last = next((commit for commit in reversed(commits) if commit.kind in ("full", "sharded")), None)
+    last = next(
+        (commit for commit in reversed(commits) if commit.kind in ("full", "sharded")), None
+    )
     if last is None:
         return True
     if every_steps is not None and step // every_steps > last.step // every_steps:
@@ -57,17 +68,24 @@ class Encoding:
 
     def __post_init__(self) -> None:
         if not 0 <= self.max_depth <= 32 or not 1 <= self.level <= 19:
-            raise ValueError(f"Encoding(max_depth={self.max_depth}, level={self.level}): 0 to 32, and 1 to 19")
+            raise ValueError(
+                f"Encoding(max_depth={self.max_depth}, level={self.level}): 0 to 32, and 1 to 19"
+            )
 
 
 @dataclass(frozen=True)
 class FullEvery:
-    """The longest interval between full checkpoints. With neither field set, checkpoints are stored unencoded."""
+    """The longest interval between full checkpoints.
+
+    With neither field set, checkpoints are stored unencoded.
+    """
 
     steps: int | None = None
     seconds: float | None = None
 
-    def encoding(self, commits: Sequence[CommitEntry], step: int, now: str, *, milestone: bool) -> Encoding | None:
+    def encoding(
+        self, commits: Sequence[CommitEntry], step: int, now: str, *, milestone: bool
+    ) -> Encoding | None:
         """Choose the encoding of this step, or None for raw. Milestones are always full."""
         if self.steps is None and self.seconds is None:
             return None
@@ -77,9 +95,12 @@ class FullEvery:
 
 @dataclass(frozen=True)
 class Remembered:
-    """The in-memory state of checkpoint `key`, by rank and pointer. It may be overwritten at any time.
+    """The in-memory state of checkpoint `key`, by rank and pointer.
 
-    `is_there` reports whether it should still be intact. `altered` collects the pieces that failed verification nevertheless.
+    It may be overwritten at any time.
+
+    `is_there` reports whether it should still be intact. `altered` collects the pieces that failed
+    verification nevertheless.
     """
 
     key: Key
@@ -99,16 +120,26 @@ class _Old(NamedTuple):
 
 
 class Encoder:
-    """Encodes one write against the checkpoint `key`, whose manifests are `bases`. Unreadable bases are not used.
+    """Encodes one write against the checkpoint `key`, whose manifests are `bases`.
 
-    A `remembered` base is copied and then verified, so concurrent changes cannot enter a chain. On a mismatch it is read from storage.
-    `format` is the pack format required. If `is_parallel`, several threads may encode at once.
+    Unreadable bases are not used.
+
+    A `remembered` base is copied and then verified, so concurrent changes cannot enter a chain. On
+    a mismatch it is read from storage. `format` is the pack format required. If `is_parallel`,
+    several threads may encode at once.
     """
 
     format = ENCODED_FORMAT
     is_parallel = True
 
-    def __init__(self, encoding: Encoding, tier: Tier, key: Key, bases: Sequence[Manifest], remembered: Remembered | None = None) -> None:
+    def __init__(
+        self,
+        encoding: Encoding,
+        tier: Tier,
+        key: Key,
+        bases: Sequence[Manifest],
+        remembered: Remembered | None = None,
+    ) -> None:
         self.key = key
         self._encoding = encoding
         self._room = Room()
@@ -120,7 +151,9 @@ class Encoder:
             chunks, located = Chunks(tier, manifest), locate(manifest.chunks)
             for stored in manifest.pieces:
                 numbers = [extent.chunk for extent in stored.extents]
-                if stored.size_bytes > CHUNK_BYTES // 64 and all(e.length == manifest.chunks[e.chunk].raw_bytes for e in stored.extents):
+                if stored.size_bytes > CHUNK_BYTES // 64 and all(
+                    e.length == manifest.chunks[e.chunk].raw_bytes for e in stored.extents
+                ):
                     name = stored.rank, stored.piece.pointer
                     starts = [0, *accumulate(extent.length for extent in stored.extents)]
                     self._olds[name] = _Old(stored, numbers, starts, chunks, located)
@@ -129,20 +162,27 @@ class Encoder:
         """Return the encoded chunk and its delta base."""
         place = chunk.place
         width = 1 if place is None else min(8, ITEM_BYTES.get(place.piece.dtype, 1))
-        width = width // 2 if place is not None and place.piece.dtype.startswith("complex") else width
+        width = (
+            width // 2 if place is not None and place.piece.dtype.startswith("complex") else width
+        )
         base = None if place is None else self._base(place)
         codec = choose(chunk.data, width, None if base is None else base.look())
         data = base.exact() if base is not None and codec in NEEDS_BASE else None
         if data is None and codec in NEEDS_BASE:
             codec = choose(chunk.data, width)
-        encoded = encode_as(codec, chunk.data, width, data, level=self._encoding.level, room=self._room)
+        encoded = encode_as(
+            codec, chunk.data, width, data, level=self._encoding.level, room=self._room
+        )
         if not encoded.codec:
             return chunk, None
         located = base.located if base is not None and encoded.codec in NEEDS_BASE else None
         return chunk._replace(codec=encoded.codec, stored=encoded.data), located
 
     def base(self, place: Place) -> tuple[Located, memoryview] | tuple[None, None]:
-        """Return the previous checkpoint's chunk at the same position and its bytes, or None. The next call overwrites the bytes."""
+        """Return the previous checkpoint's chunk at the same position and its bytes, or None.
+
+        The next call overwrites the bytes.
+        """
         found = self._base(place)
         data = None if found is None else found.exact()
         return (None, None) if found is None or data is None else (found.located, data)
@@ -151,7 +191,10 @@ class Encoder:
         old = self._olds.get((place.rank, place.piece.pointer))
         if old is None or place.nth >= len(old.numbers):
             return None
-        if (old.stored.piece.dtype, old.stored.piece.shape) != (place.piece.dtype, place.piece.shape):
+        if (old.stored.piece.dtype, old.stored.piece.shape) != (
+            place.piece.dtype,
+            place.piece.shape,
+        ):
             return None
         base = _Base(old, place.nth, self._remembered, self._room)
         return base if base.located.depth < self._encoding.max_depth else None
@@ -202,7 +245,8 @@ class _Base:
         target = self._room.take("base", self.located.ref.raw_bytes)
         try:
             self._chunks.into(self.number, target)
-        except (Damaged, StoreError, FileNotFoundError):  # store it in full; a reader of the base gets the error
+        except (Damaged, StoreError, FileNotFoundError):
+            # Store it in full; a reader of the base gets the error.
             return None
         self._read = target
         return target

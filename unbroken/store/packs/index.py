@@ -1,4 +1,6 @@
-"""The index of a checkpoint that several nodes wrote. It lists the global tensors, their digests and the nodes that store them.
+"""The index of a checkpoint that several nodes wrote.
+
+It lists the global tensors, their digests and the nodes that store them.
 
 It is stored as one more manifest, so copying, repair and garbage collection need no special case.
 """
@@ -28,11 +30,22 @@ def on_node(shape: Sequence[int], node: int) -> Layout:
     return (ShardRef(*whole(shape), node),)
 
 
-def make_index(pieces: Iterable[tuple[StoredPiece, Layout]], ranks: Iterable[tuple[int, ...]], packs: Mapping[str, int]) -> CheckpointIndex:
+def make_index(
+    pieces: Iterable[tuple[StoredPiece, Layout]],
+    ranks: Iterable[tuple[int, ...]],
+    packs: Mapping[str, int],
+) -> CheckpointIndex:
     """Build an index, storing each distinct layout once."""
     layouts: dict[Layout, int] = {}
-    listed = tuple(IndexedPiece(one.piece, one.size_bytes, one.digest, layouts.setdefault(layout, len(layouts))) for one, layout in pieces)
-    return CheckpointIndex(pieces=listed, layouts=tuple(layouts), ranks=tuple(ranks), packs=dict(sorted(packs.items())))
+    listed = tuple(
+        IndexedPiece(
+            one.piece, one.size_bytes, one.digest, layouts.setdefault(layout, len(layouts))
+        )
+        for one, layout in pieces
+    )
+    return CheckpointIndex(
+        pieces=listed, layouts=tuple(layouts), ranks=tuple(ranks), packs=dict(sorted(packs.items()))
+    )
 
 
 def root_of(index: CheckpointIndex) -> str:
@@ -49,11 +62,21 @@ def pack_ends(manifests: Iterable[Manifest]) -> dict[str, int]:
     return ends
 
 
-def reindexed(last: Manifest, others: Sequence[Manifest], digests: Mapping[str, str] | None = None) -> Manifest:
-    """Update the index in `last`, if it has one, after the `others` were rewritten. `digests` are those of changed sharded tensors."""
+def reindexed(
+    last: Manifest, others: Sequence[Manifest], digests: Mapping[str, str] | None = None
+) -> Manifest:
+    """Update the index in `last`, if it has one, after the `others` were rewritten.
+
+    `digests` are those of changed sharded tensors.
+    """
     if last.index is UNSET:
         return last
-    unsharded = {s.piece.pointer: s for m in (*others, last) for s in m.pieces if s.rank is None and s.piece.offsets is UNSET}
+    unsharded = {
+        s.piece.pointer: s
+        for m in (*others, last)
+        for s in m.pieces
+        if s.rank is None and s.piece.offsets is UNSET
+    }
 
     def updated(one: IndexedPiece) -> IndexedPiece:
         if (stored := unsharded.get(one.piece.pointer)) is not None:
@@ -61,7 +84,9 @@ def reindexed(last: Manifest, others: Sequence[Manifest], digests: Mapping[str, 
         return replace(one, digest=(digests or {}).get(one.piece.pointer, one.digest))
 
     pieces, ranks = tuple(map(updated, last.index.pieces)), tuple(m.ranks for m in others)
-    return replace(last, index=replace(last.index, pieces=pieces, ranks=ranks, packs=pack_ends(others)))
+    return replace(
+        last, index=replace(last.index, pieces=pieces, ranks=ranks, packs=pack_ends(others))
+    )
 
 
 def check_index(manifest: Manifest, path: str) -> None:
@@ -69,8 +94,16 @@ def check_index(manifest: Manifest, path: str) -> None:
     if (index := manifest.index) is UNSET:
         return
     ranks = sorted(rank for of_node in index.ranks for rank in of_node)
-    if manifest.partial is UNSET or (len(index.ranks), len(ranks)) != (manifest.node, manifest.world_size) or ranks != [*range(len(ranks))]:
-        raise Damaged(path, f"the index does not assign each of {manifest.world_size} ranks to one of {manifest.node} nodes")
+    if (
+        manifest.partial is UNSET
+        or (len(index.ranks), len(ranks)) != (manifest.node, manifest.world_size)
+        or ranks != [*range(len(ranks))]
+    ):
+        raise Damaged(
+            path,
+            f"the index does not assign each of {manifest.world_size} ranks to one of "
+            f"{manifest.node} nodes",
+        )
     if not all(map(paths.pack_origin, index.packs)):
         raise Damaged(path, "the index lists a file that is not a pack")
     if len({one.piece.pointer for one in index.pieces}) < len(index.pieces):
@@ -79,23 +112,34 @@ def check_index(manifest: Manifest, path: str) -> None:
     for one in index.pieces:
         piece, item = one.piece, ITEM_BYTES.get(one.piece.dtype)
         layout = index.layouts[one.layout] if one.layout < len(index.layouts) else ()
-        if piece.scope != "logical" or piece.offsets is not UNSET or (item and math.prod(piece.shape) * item != one.size_bytes):
+        if (
+            piece.scope != "logical"
+            or piece.offsets is not UNSET
+            or (item and math.prod(piece.shape) * item != one.size_bytes)
+        ):
             raise Damaged(path, f"the index gives {piece.pointer!r} a wrong scope, offset or size")
         if not layout or (len(layout) > 1 and not item):
             raise Damaged(path, f"the index gives {piece.pointer!r} no valid layout")
-        if (one.layout, piece.shape) not in checked and (reason := _layout_fault(layout, piece.shape, manifest.node)):
+        if (one.layout, piece.shape) not in checked and (
+            reason := _layout_fault(layout, piece.shape, manifest.node)
+        ):
             raise Damaged(path, f"the index of {piece.pointer!r}: {reason}")
         checked.add((one.layout, piece.shape))
 
 
 def check_against(index: CheckpointIndex, manifests: Sequence[Manifest], name: str) -> None:
-    """Raise Damaged unless the index describes these manifests. Digests of sharded tensors can only be checked against their data."""
+    """Raise Damaged unless the index describes these manifests.
+
+    Digests of sharded tensors can only be checked against their data.
+    """
     *others, last = manifests
     holders = [{shard.node for shard in layout} for layout in index.layouts]
     listed = {(one.piece, node) for one in index.pieces for node in holders[one.layout]}
     stored = {(tensor_of(s.piece), m.node) for m in manifests for s in m.pieces if s.rank is None}
     has_trivial_shard = any(
-        s.piece.shape == s.piece.global_shape or (s.piece.offsets is not UNSET and not s.size_bytes) for m in manifests for s in m.pieces
+        s.piece.shape == s.piece.global_shape or (s.piece.offsets is not UNSET and not s.size_bytes)
+        for m in manifests
+        for s in m.pieces
     )
     if has_trivial_shard or listed != stored or reindexed(last, others).index != index:
         raise Damaged(name, "its index does not match its manifests")
@@ -108,7 +152,9 @@ def _layout_fault(layout: Layout, shape: tuple[int, ...], last_node: int) -> str
 
 
 @lru_cache(256)
-def _tiling_fault(places: tuple[tuple[tuple[int, ...], tuple[int, ...]], ...], shape: tuple[int, ...]) -> str:
+def _tiling_fault(
+    places: tuple[tuple[tuple[int, ...], tuple[int, ...]], ...], shape: tuple[int, ...]
+) -> str:
     """The layouts of replicas differ only in their nodes, and a large job has thousands of them."""
     boxes = [Box(*place) for place in places]
     if boxes == [whole(shape)]:

@@ -1,8 +1,9 @@
 """Assign the bytes of pieces to chunks in one pass.
 
-A piece above SMALL_PIECE_BYTES is cut into chunks of CHUNK_BYTES of its own; smaller ones lie one after another, in pointer order, in
-shared chunks. Leaves are hashed once and serve the chunk's id as well as the piece's digest. Threads hash batches of chunks ahead of the
-caller, and the result does not depend on their number. Only shared chunks, and those that span two buffers, are copied.
+A piece above SMALL_PIECE_BYTES is cut into chunks of CHUNK_BYTES of its own; smaller ones lie one
+after another, in pointer order, in shared chunks. Leaves are hashed once and serve the chunk's id
+as well as the piece's digest. Threads hash batches of chunks ahead of the caller, and the result
+does not depend on their number. Only shared chunks, and those that span two buffers, are copied.
 """
 
 from __future__ import annotations
@@ -37,14 +38,20 @@ def is_large(size_bytes: int) -> bool:
 
 
 Look = Callable[[Piece, Buffer], str]
-"""Returns a problem with a piece's elements, or "". Called in any thread, for each leaf while it is in the CPU cache for hashing."""
+"""Returns a problem with a piece's elements, or "".
+
+Called in any thread, for each leaf while it is in the CPU cache for hashing.
+"""
 
 _Owned = tuple[int | None, AnyPart]
 """A part and its rank, which is None for a logical one."""
 
 
 class _Batch(NamedTuple):
-    """Consecutive chunks of a large piece, each as the views that make it up. `source` is the piece's master, if it is a copy."""
+    """Consecutive chunks of a large piece, each as the views that make it up.
+
+    `source` is the piece's master, if it is a copy.
+    """
 
     rank: int | None
     piece: Piece
@@ -54,7 +61,9 @@ class _Batch(NamedTuple):
 
 
 class _Hashed(NamedTuple):
-    """A batch's chunks, not numbered yet, the digests of the piece's leaves in it, and the findings of `look`."""
+    """A batch's chunks, not numbered yet, the digests of the piece's leaves in it, and the findings
+    of `look`.
+    """
 
     chunks: list[Chunk]
     leaves: list[bytes]
@@ -63,10 +72,13 @@ class _Hashed(NamedTuple):
 
 
 class Layout:
-    """Lays pieces out in chunks. Iterating yields each distinct chunk once, in order, and starts afresh each time.
+    """Lays pieces out in chunks.
 
-    Afterwards, `pieces` has each piece's location and `faults` the distinct findings of `look`. `is_fine` is True if the chunk tables are
-    large. With `derive`, exact half-precision copies of float32 pieces get no chunks.
+    Iterating yields each distinct chunk once, in order, and starts afresh each time.
+
+    Afterwards, `pieces` has each piece's location and `faults` the distinct findings of `look`.
+    `is_fine` is True if the chunk tables are large. With `derive`, exact half-precision copies of
+    float32 pieces get no chunks.
     """
 
     def __init__(
@@ -81,9 +93,15 @@ class Layout:
         self._grain = grain or Grain()
         self._look = look
         self._derive = derive
-        self.size_bytes = sum(part.size_bytes for parts in (logical, *per_rank.values()) for part in parts)
+        self.size_bytes = sum(
+            part.size_bytes for parts in (logical, *per_rank.values()) for part in parts
+        )
         self._parts = list(_in_order(logical, per_rank))
-        many = sum(-(-part.size_bytes // self._grain.own_bytes(part.size_bytes)) for _, part in self._parts if is_large(part.size_bytes))
+        many = sum(
+            -(-part.size_bytes // self._grain.own_bytes(part.size_bytes))
+            for _, part in self._parts
+            if is_large(part.size_bytes)
+        )
         self.is_fine = many > _MANY_CHUNKS and self.size_bytes < many * LEAF_BYTES
         self._reset()
 
@@ -91,12 +109,18 @@ class Layout:
         return self.chunks(threads=1)
 
     def chunks(self, threads: int) -> Generator[Chunk, None, None]:
-        """Iterate, with this many threads hashing. With 1, a piece is read only after the chunks of the one before were taken."""
+        """Iterate, with this many threads hashing.
+
+        With 1, a piece is read only after the chunks of the one before were taken.
+        """
         self._reset()
         copies = self._copies
-        yield from self._lay_out(self._parts if copies is None else copies.early, threads, are_late=False)
+        yield from self._lay_out(
+            self._parts if copies is None else copies.early, threads, are_late=False
+        )
         yield from self._lay_out([] if copies is None else copies.late, threads, are_late=True)
-        for _, part in self._parts:  # the verdicts come last, because one buffer may be spread over several parts
+        # The verdicts come last, because one buffer may be spread over several parts.
+        for _, part in self._parts:
             for segment in segments_of(part):
                 if segment.verify_to is not None:
                     bytes_of(segment)
@@ -128,14 +152,19 @@ class Layout:
             views, source = self._read(rank, part, are_late)
             grain = (part.grain if isinstance(part, LatePart) else None) or self._grain
             size = LEAF_BYTES if source else grain.own_bytes(part.size_bytes)
-            # If chunks end inside leaves, one thread must have the whole piece. Such a piece is small.
+            # If chunks end inside leaves, one thread must have the whole piece. Such a piece is
+            # small.
             num = max(1, BATCH_BYTES // size) if size % LEAF_BYTES == 0 else None
             chunks = _cut(views, size)
             while batch := list(itertools.islice(chunks, num)):
                 yield _Batch(rank, part.piece, batch, bool(segments_of(part)), source)
 
-    def _read(self, rank: int | None, part: AnyPart, is_late: bool) -> tuple[Sequence[Part], Derivation | None]:
-        """Return the buffers that hold a part's bytes, which may not be verified yet, and its master if it is a copy."""
+    def _read(
+        self, rank: int | None, part: AnyPart, is_late: bool
+    ) -> tuple[Sequence[Part], Derivation | None]:
+        """Return the buffers that hold a part's bytes, which may not be verified yet, and its
+        master if it is a copy.
+        """
         views = segments_of(part) or [Part(part.piece, bytes_of(part))]
         copies = self._copies
         if copies is None or not (is_late or copies.wants(rank, part.piece)):
@@ -159,13 +188,19 @@ class Layout:
                 leaf = data[at : at + LEAF_BYTES]
                 hashed.faults.extend(self._inspect(batch.rank, batch.piece, leaf))
                 leaves.append(leaf_digest(leaf))
-            hashed.chunks.append(Chunk(-1, join_leaves(leaves), data, is_resident=batch.is_resident and len(views) == 1))
+            hashed.chunks.append(
+                Chunk(
+                    -1, join_leaves(leaves), data, is_resident=batch.is_resident and len(views) == 1
+                )
+            )
             hashed.leaves.extend(leaves)
         if any(len(chunk.data) % LEAF_BYTES for chunk in hashed.chunks[:-1]):
             hashed.leaves[:] = leaf_digests(memoryview(chunk.data) for chunk in hashed.chunks)
         return hashed
 
-    def _own_chunks(self, rank: int | None, part: AnyPart, batches: Iterator[_Hashed]) -> Iterator[Chunk]:
+    def _own_chunks(
+        self, rank: int | None, part: AnyPart, batches: Iterator[_Hashed]
+    ) -> Iterator[Chunk]:
         extents: list[Extent] = []
         leaves: list[bytes] = []
         left_bytes, source = part.size_bytes, None
@@ -177,9 +212,13 @@ class Layout:
             if source:
                 continue
             for chunk in chunks:
-                number = yield from self._numbered(chunk._replace(place=Place(rank, part.piece, len(extents))))
+                number = yield from self._numbered(
+                    chunk._replace(place=Place(rank, part.piece, len(extents)))
+                )
                 extents.append(Extent(number, 0, len(chunk.data)))
-        self._add(rank, part.piece, part.size_bytes, join_leaves(leaves), tuple(extents), source=source)
+        self._add(
+            rank, part.piece, part.size_bytes, join_leaves(leaves), tuple(extents), source=source
+        )
 
     def _share_chunk(self, rank: int | None, part: AnyPart, is_late: bool) -> Iterator[Chunk]:
         views, source = self._read(rank, part, is_late)
@@ -195,7 +234,10 @@ class Layout:
         self._shared += data
 
     def _inspect(self, rank: int | None, piece: Piece, data: memoryview) -> list[str]:
-        """Return what `look` finds. Derived pieces are inspected too, because what was finite may be too large for fewer bits."""
+        """Return what `look` finds.
+
+        Derived pieces are inspected too, because what was finite may be too large for fewer bits.
+        """
         fault = self._look(piece, data) if self._look is not None and rank is None else ""
         return [fault] if fault else []
 
@@ -218,10 +260,24 @@ class Layout:
         return self._numbers[chunk.id]
 
     def _add(
-        self, rank: int | None, piece: Piece, size: int, value: str, extents: tuple[Extent, ...], *, source: Derivation | None = None
+        self,
+        rank: int | None,
+        piece: Piece,
+        size: int,
+        value: str,
+        extents: tuple[Extent, ...],
+        *,
+        source: Derivation | None = None,
     ) -> None:
         self.pieces.append(
-            StoredPiece(piece=piece, rank=rank, size_bytes=size, digest=value, extents=extents, derived_from=source or UNSET)
+            StoredPiece(
+                piece=piece,
+                rank=rank,
+                size_bytes=size,
+                digest=value,
+                extents=extents,
+                derived_from=source or UNSET,
+            )
         )
 
 
@@ -234,7 +290,10 @@ def _made_ready(owned: _Owned) -> _Owned:
 
 
 def _cut(views: Iterable[Part], size: int) -> Iterator[list[Part]]:
-    """Cut the concatenation of buffers into chunks of `size` bytes, each as a list of views. The last may be shorter."""
+    """Cut the concatenation of buffers into chunks of `size` bytes, each as a list of views.
+
+    The last may be shorter.
+    """
     chunk: list[Part] = []
     room = size
     for view in views:
@@ -253,16 +312,26 @@ def _joined(views: Sequence[memoryview]) -> memoryview:
     return views[0] if len(views) == 1 else memoryview(b"".join(views))
 
 
-def _in_order(logical: Sequence[AnyPart], per_rank: Mapping[int, Sequence[AnyPart]]) -> Iterator[tuple[int | None, AnyPart]]:
-    groups: list[tuple[int | None, Sequence[AnyPart]]] = [(None, logical), *sorted(per_rank.items())]
+def _in_order(
+    logical: Sequence[AnyPart], per_rank: Mapping[int, Sequence[AnyPart]]
+) -> Iterator[tuple[int | None, AnyPart]]:
+    groups: list[tuple[int | None, Sequence[AnyPart]]] = [
+        (None, logical),
+        *sorted(per_rank.items()),
+    ]
     num_pieces = sum(len(parts) for _, parts in groups)
     if num_pieces > MAX_PIECES:
-        raise ValueError(f"{num_pieces} pieces in one checkpoint; at most {MAX_PIECES}: put small values into one array")
+        raise ValueError(
+            f"{num_pieces} pieces in one checkpoint; at most {MAX_PIECES}: put small values into "
+            "one array"
+        )
     for rank, parts in groups:
         scope = "logical" if rank is None else "rank"
         before = None
         for part in sorted(parts, key=lambda part: part.piece.pointer):
-            assert part.piece.scope == scope, f"{part.piece.pointer}: scope {part.piece.scope!r} among the {scope} pieces"
+            assert part.piece.scope == scope, (
+                f"{part.piece.pointer}: scope {part.piece.scope!r} among the {scope} pieces"
+            )
             assert part.piece.pointer != before, f"{part.piece.pointer}: two pieces of this name"
             before = part.piece.pointer
             yield rank, part

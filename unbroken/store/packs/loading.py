@@ -1,7 +1,7 @@
 """Read and verify pieces from packs.
 
-Large pieces are read directly into their final memory. Several threads each take one chunk at a time: they read it, apply its deltas in
-order and hash the result, which verifies the whole chain.
+Large pieces are read directly into their final memory. Several threads each take one chunk at a
+time: they read it, apply its deltas in order and hash the result, which verifies the whole chain.
 
 Files are not mapped. A mapped page can be evicted and read again after it was verified, and an I/O
 error there kills the process.
@@ -48,11 +48,15 @@ READ_THREADS = 8
 _HUGE_PAGE_BYTES = 2 << 20
 
 
-def read_pieces(tier: Tier, manifest: Manifest, wanted: Iterable[StoredPiece]) -> Iterator[tuple[StoredPiece, Buffer]]:
-    """Pieces with their verified bytes, in the order of their chunks, copies right before their masters.
+def read_pieces(
+    tier: Tier, manifest: Manifest, wanted: Iterable[StoredPiece]
+) -> Iterator[tuple[StoredPiece, Buffer]]:
+    """Pieces with their verified bytes, in the order of their chunks, copies right before their
+    masters.
 
-    Memory: two pieces, and per thread one chunk, or three for deltas. An object store takes 72 MiB more.
-    From OWN_PAGES_BYTES on a piece is a view of memory of its own, which may be kept and written. A copy costs the reading of its master.
+    Memory: two pieces, and per thread one chunk, or three for deltas. An object store takes 72 MiB
+    more. From OWN_PAGES_BYTES on a piece is a view of memory of its own, which may be kept and
+    written. A copy costs the reading of its master.
     """
     asked = list(wanted)
     copies = by_master(asked)
@@ -61,7 +65,11 @@ def read_pieces(tier: Tier, manifest: Manifest, wanted: Iterable[StoredPiece]) -
         return
     stored_ones = {_name(stored): stored for stored in asked if stored.derived_from is UNSET}
     to_read = dict(stored_ones)
-    to_read |= {_name(stored): stored for stored in manifest.pieces if _name(stored) in copies and stored.derived_from is UNSET}
+    to_read |= {
+        _name(stored): stored
+        for stored in manifest.pieces
+        if _name(stored) in copies and stored.derived_from is UNSET
+    }
     for master, data in _read_stored(tier, manifest, to_read.values()):
         for copy in copies.pop(_name(master), ()):
             yield copy, _halved(copy, master, data, manifest.chunks)
@@ -75,26 +83,38 @@ def _name(stored: StoredPiece) -> Place:
     return stored.rank, stored.piece.pointer
 
 
-def _halved(copy: StoredPiece, master: StoredPiece, data: Buffer, chunks: Sequence[ChunkRef]) -> Buffer:
+def _halved(
+    copy: StoredPiece, master: StoredPiece, data: Buffer, chunks: Sequence[ChunkRef]
+) -> Buffer:
     """Derive a copy from its master's bytes, and verify it against its own digest."""
     assert copy.derived_from is not UNSET
-    memory = fresh(copy.size_bytes) if copy.size_bytes >= OWN_PAGES_BYTES else bytearray(copy.size_bytes)
+    memory = (
+        fresh(copy.size_bytes) if copy.size_bytes >= OWN_PAGES_BYTES else bytearray(copy.size_bytes)
+    )
     view = memoryview(memory)[: copy.size_bytes]
     halve(copy.derived_from.rule, data, view)
     if digest(view) != copy.digest:
         path = chunks[master.extents[0].chunk].pack if master.extents else copy.piece.pointer
-        raise Damaged(path, f"piece {copy.piece.pointer}, derived from {master.piece.pointer}, does not match its digest")
+        raise Damaged(
+            path,
+            f"piece {copy.piece.pointer}, derived from {master.piece.pointer}, does not match its "
+            "digest",
+        )
     return view if isinstance(memory, mmap.mmap) else bytes(memory)
 
 
-def _read_stored(tier: Tier, manifest: Manifest, wanted: Iterable[StoredPiece]) -> Iterator[tuple[StoredPiece, Buffer]]:
+def _read_stored(
+    tier: Tier, manifest: Manifest, wanted: Iterable[StoredPiece]
+) -> Iterator[tuple[StoredPiece, Buffer]]:
     in_order = sorted(wanted, key=lambda s: s.extents[0].chunk if s.extents else -1)
     numbers = (extent.chunk for stored in in_order for extent in stored.extents)
     with foreseen(tier, _ranges(manifest.chunks, numbers)) as early:
         yield from _read_in_order(early, manifest, in_order)
 
 
-def _read_in_order(tier: Tier, manifest: Manifest, in_order: Sequence[StoredPiece]) -> Iterator[tuple[StoredPiece, Buffer]]:
+def _read_in_order(
+    tier: Tier, manifest: Manifest, in_order: Sequence[StoredPiece]
+) -> Iterator[tuple[StoredPiece, Buffer]]:
     chunks = Chunks(tier, manifest)
     threads = READ_THREADS if sum(s.size_bytes for s in in_order) >= AHEAD_BYTES else 1
 
@@ -102,20 +122,28 @@ def _read_in_order(tier: Tier, manifest: Manifest, in_order: Sequence[StoredPiec
         return target, [] if target.view is None else chunks.into(target.number, target.view)
 
     leaves: list[bytes] = []
-    for (stored, number, view), found in side_by_side(_targets(in_order, manifest.chunks), read, threads):
+    for (stored, number, view), found in side_by_side(
+        _targets(in_order, manifest.chunks), read, threads
+    ):
         if view is None:
             yield stored, assemble(stored, chunks)
             continue
         leaves += found
         if number == stored.extents[-1].chunk:
             if join_leaves(leaves) != stored.digest:
-                raise Damaged(manifest.chunks[number].pack, f"piece {stored.piece.pointer} does not match its digest")
+                raise Damaged(
+                    manifest.chunks[number].pack,
+                    f"piece {stored.piece.pointer} does not match its digest",
+                )
             leaves.clear()
             yield stored, memoryview(view.obj)[: stored.size_bytes]
 
 
 class _Target(NamedTuple):
-    """A chunk and its position in a piece's memory. Without a view, the whole piece has to be assembled from parts of chunks."""
+    """A chunk and its position in a piece's memory.
+
+    Without a view, the whole piece has to be assembled from parts of chunks.
+    """
 
     stored: StoredPiece
     number: int = -1
@@ -136,9 +164,11 @@ def _targets(pieces: Iterable[StoredPiece], chunks: Sequence[ChunkRef]) -> Itera
 def fresh(size: int) -> mmap.mmap:
     """Allocate at least `size` bytes of new pages.
 
-    Huge pages avoid most page faults. They can be slower where the kernel must first assemble them, or a hypervisor back them.
+    Huge pages avoid most page faults. They can be slower where the kernel must first assemble them,
+    or a hypervisor back them.
     """
-    unit = _HUGE_PAGE_BYTES if size >= _HUGE_PAGE_BYTES else mmap.PAGESIZE  # Linux aligns only multiples of a huge page
+    # Linux aligns only multiples of a huge page.
+    unit = _HUGE_PAGE_BYTES if size >= _HUGE_PAGE_BYTES else mmap.PAGESIZE
     memory = mmap.mmap(-1, -(-size // unit) * unit, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     if size >= _HUGE_PAGE_BYTES:
         with suppress(OSError, AttributeError):  # not every system has them
@@ -147,13 +177,18 @@ def fresh(size: int) -> mmap.mmap:
 
 
 def _is_row(stored: StoredPiece, chunks: Sequence[ChunkRef]) -> bool:
-    """Return whether the piece is a sequence of distinct chunks. With repeated extents a small file could declare any size."""
+    """Return whether the piece is a sequence of distinct chunks.
+
+    With repeated extents a small file could declare any size.
+    """
     if stored.size_bytes < OWN_PAGES_BYTES or _is_repeating(stored, chunks):
         return False
     refs = [chunks[e.chunk] for e in stored.extents]
     if len({(ref.pack, ref.offset) for ref in refs}) < len(refs):
         return False
-    return all(ref.codec != IDENTITY or ref.stored_bytes == ref.raw_bytes for ref in refs) and is_cut_at_leaves(stored, chunks)
+    return all(
+        ref.codec != IDENTITY or ref.stored_bytes == ref.raw_bytes for ref in refs
+    ) and is_cut_at_leaves(stored, chunks)
 
 
 def _fill(tier: Tier, chunk: ChunkRef, view: memoryview) -> None:
@@ -170,7 +205,10 @@ def _fill(tier: Tier, chunk: ChunkRef, view: memoryview) -> None:
 
 
 class Chunks:
-    """The chunks of one manifest, verified; the last few are kept, since small pieces share them. Only `into` is thread-safe."""
+    """The chunks of one manifest, verified; the last few are kept, since small pieces share them.
+
+    Only `into` is thread-safe.
+    """
 
     def __init__(self, tier: Tier, manifest: Manifest) -> None:
         self.refs = manifest.chunks
@@ -197,12 +235,15 @@ class Chunks:
         return self._kept[number]
 
     def into(self, number: int, target: memoryview) -> list[bytes]:
-        """Read a chunk into `target`, which has its size, and return its leaf digests. Safe to call from several threads.
+        """Read a chunk into `target`, which has its size, and return its leaf digests.
+
+        Safe to call from several threads.
 
         Raises:
             Damaged: Names the pack of the first chunk in the delta chain that is wrong.
         """
-        with suppress(ValueError):  # an invalid layer leaves a wrong digest, which is diagnosed below
+        # An invalid layer leaves a wrong digest, which is diagnosed below.
+        with suppress(ValueError):
             for ref in _chain(self.refs, number):
                 self._apply(ref, target)
         leaves = chunk_leaves(target)
@@ -253,7 +294,10 @@ def _chain(refs: Sequence[ChunkRef], number: int) -> list[ChunkRef]:
 
 
 def _ranges(refs: Sequence[ChunkRef], numbers: Iterable[int]) -> Iterator[Range]:
-    """Yield the byte ranges to read for these chunks. An oversized chunk is rejected when it is reached."""
+    """Yield the byte ranges to read for these chunks.
+
+    An oversized chunk is rejected when it is reached.
+    """
     for number in numbers:
         for ref in _chain(refs, number):
             if 0 < ref.stored_bytes <= MAX_CHUNK_BYTES:
@@ -261,21 +305,32 @@ def _ranges(refs: Sequence[ChunkRef], numbers: Iterable[int]) -> Iterator[Range]
 
 
 def check_claim(stored: StoredPiece, chunks: Chunks) -> None:
-    """Verify a piece with repeated extents before memory is allocated, since a small file could declare any size. Raises Damaged."""
+    """Verify a piece with repeated extents before memory is allocated, since a small file could
+    declare any size. Raises Damaged.
+    """
     if _is_repeating(stored, chunks.refs) and _streamed_digest(stored, chunks) != stored.digest:
-        raise Damaged(chunks.refs[stored.extents[0].chunk].pack, f"piece {stored.piece.pointer} does not match its digest")
+        raise Damaged(
+            chunks.refs[stored.extents[0].chunk].pack,
+            f"piece {stored.piece.pointer} does not match its digest",
+        )
 
 
 def assemble(stored: StoredPiece, chunks: Chunks) -> Buffer:
     """A piece's bytes, verified."""
     check_claim(stored, chunks)
-    memory = fresh(stored.size_bytes) if stored.size_bytes >= OWN_PAGES_BYTES else bytearray(stored.size_bytes)
+    memory = (
+        fresh(stored.size_bytes)
+        if stored.size_bytes >= OWN_PAGES_BYTES
+        else bytearray(stored.size_bytes)
+    )
     piece = memoryview(memory)[: stored.size_bytes]
     start = 0
     leaves = []
     for extent in stored.extents:
         data, of_chunk = chunks.get(extent.chunk)
-        piece[start : start + extent.length] = memoryview(data)[extent.offset : extent.offset + extent.length]
+        piece[start : start + extent.length] = memoryview(data)[
+            extent.offset : extent.offset + extent.length
+        ]
         start += extent.length
         leaves += of_chunk
     value = join_leaves(leaves) if is_cut_at_leaves(stored, chunks.refs) else digest(piece)
@@ -286,8 +341,13 @@ def assemble(stored: StoredPiece, chunks: Chunks) -> Buffer:
 
 
 def _is_repeating(stored: StoredPiece, chunks: Sequence[ChunkRef]) -> bool:
-    """Return whether the piece refers to any bytes twice, in which case its size is not trusted until its digest is verified."""
-    places = {(chunks[e.chunk].pack, chunks[e.chunk].offset): chunks[e.chunk].raw_bytes for e in stored.extents}
+    """Return whether the piece refers to any bytes twice, in which case its size is not trusted
+    until its digest is verified.
+    """
+    places = {
+        (chunks[e.chunk].pack, chunks[e.chunk].offset): chunks[e.chunk].raw_bytes
+        for e in stored.extents
+    }
     return stored.size_bytes > sum(places.values())
 
 
@@ -295,7 +355,9 @@ def _streamed_digest(stored: StoredPiece, chunks: Chunks) -> str:
     """Compute a piece's digest without assembling it in memory."""
     leaves, rest = [], bytearray()
     for extent in stored.extents:
-        rest += memoryview(chunks.get(extent.chunk).data)[extent.offset : extent.offset + extent.length]
+        rest += memoryview(chunks.get(extent.chunk).data)[
+            extent.offset : extent.offset + extent.length
+        ]
         whole = len(rest) - len(rest) % LEAF_BYTES
         leaves += [leaf_digest(rest[i : i + LEAF_BYTES]) for i in range(0, whole, LEAF_BYTES)]
         del rest[:whole]

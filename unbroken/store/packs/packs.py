@@ -1,13 +1,15 @@
 """Packs: many chunks in one file, so that a checkpoint costs a handful of fsyncs.
 
     0      header, 64 bytes: magic 16, format u32, min_reader u32, generation u64, nonce 16, zeros
-    4096k  chunks, each at a multiple of 4096, zeros between
-           footer: JSON list of [id, offset, stored_bytes, raw_bytes, codec]; from format 5 on as one zstd frame
-    -64    trailer: footer offset u64, footer length u64, digest of header and footer 32, zeros 8, magic 8
+    4096k  chunks, each at a multiple of 4096, zeros between footer: JSON list of [id, offset,
+           stored_bytes, raw_bytes, codec]; from format 5 on as one zstd frame
+    -64    trailer: footer offset u64, footer length u64, digest of header and footer 32, zeros 8,
+           magic 8
 
-Numbers are little-endian. Every byte is covered: the header and footer by the trailer's digest, chunks by the digests in the footer, the
-rest is zero. The id of a chunk in the footer is the digest of its bytes there: only a chunk stored as it is has the id of a manifest.
-Generation and nonce are those of the generation that wrote the pack. See `paths.spread` for the nonce's first byte.
+Numbers are little-endian. Every byte is covered: the header and footer by the trailer's digest,
+chunks by the digests in the footer, the rest is zero. The id of a chunk in the footer is the digest
+of its bytes there: only a chunk stored as it is has the id of a manifest. Generation and nonce are
+those of the generation that wrote the pack. See `paths.spread` for the nonce's first byte.
 """
 
 from __future__ import annotations
@@ -30,7 +32,15 @@ from unbroken.core.ports import Buffer, Tier
 from unbroken.core.records import ChunkRef, Count, Digest, Piece
 from unbroken.store.paths import is_named_after, nonce_hex
 from unbroken.store.pipeline import side_by_side
-from unbroken.store.sealed import BROKEN_INPUT, PLAIN_FORMAT, SQUEEZED_FORMAT, check_format, squeeze, unreadable, unsqueezed
+from unbroken.store.sealed import (
+    BROKEN_INPUT,
+    PLAIN_FORMAT,
+    SQUEEZED_FORMAT,
+    check_format,
+    squeeze,
+    unreadable,
+    unsqueezed,
+)
 
 ALIGN_BYTES = 4096
 MAX_CHUNK_BYTES = 32 << 20
@@ -52,10 +62,13 @@ class Place(NamedTuple):
 
 
 class Chunk(NamedTuple):
-    """A chunk to write. `number` is its index in the manifest, and `place` is None if small pieces share it.
+    """A chunk to write.
 
-    `stored` is the encoding of `data` by `codec`, or None to write `data` itself. `raw_bytes` gives the size if `data` is absent.
-    `is_resident` means that `data` is a view of memory that stays allocated anyway.
+    `number` is its index in the manifest, and `place` is None if small pieces share it.
+
+    `stored` is the encoding of `data` by `codec`, or None to write `data` itself. `raw_bytes` gives
+    the size if `data` is absent. `is_resident` means that `data` is a view of memory that stays
+    allocated anyway.
     """
 
     number: int
@@ -114,11 +127,18 @@ def chunk_leaves(data: Buffer) -> list[bytes]:
 
 
 def write_packs(
-    tier: Tier, chunks: Iterator[Chunk], origin: Origin, new_path: Callable[[], str], number: int = PLAIN_FORMAT
+    tier: Tier,
+    chunks: Iterator[Chunk],
+    origin: Origin,
+    new_path: Callable[[], str],
+    number: int = PLAIN_FORMAT,
 ) -> dict[int, ChunkRef]:
-    """Write all chunks durably, in packs of about PACK_BYTES, and return their locations by index. Holds one chunk at a time.
+    """Write all chunks durably, in packs of about PACK_BYTES, and return their locations by index.
 
-    `number` is the packs' format. Encoded chunks need sealed.ENCODED_FORMAT, and footers are compressed from SQUEEZED_FORMAT on.
+    Holds one chunk at a time.
+
+    `number` is the packs' format. Encoded chunks need sealed.ENCODED_FORMAT, and footers are
+    compressed from SQUEEZED_FORMAT on.
     """
     refs: dict[int, ChunkRef] = {}
     for group in in_packs(chunks):
@@ -140,12 +160,16 @@ def in_packs(chunks: Iterable[Chunk]) -> Iterator[Iterator[Chunk]]:
     return (group for _, group in itertools.groupby(chunks, pack_of))
 
 
-def write_pack(tier: Tier, path: str, chunks: Iterable[Chunk], origin: Origin, number: int) -> dict[int, ChunkRef]:
+def write_pack(
+    tier: Tier, path: str, chunks: Iterable[Chunk], origin: Origin, number: int
+) -> dict[int, ChunkRef]:
     """Write one pack durably, and return the locations of its chunks by index."""
     refs: dict[int, ChunkRef] = {}
 
     def parts() -> Iterator[Buffer]:
-        header = _HEADER.pack(_MAGIC, number, number, origin.generation, bytes.fromhex(nonce_hex(origin.nonce)))
+        header = _HEADER.pack(
+            _MAGIC, number, number, origin.generation, bytes.fromhex(nonce_hex(origin.nonce))
+        )
         yield header
         offset = len(header)
         footer: list[Packed] = []
@@ -154,9 +178,14 @@ def write_pack(tier: Tier, path: str, chunks: Iterable[Chunk], origin: Origin, n
             offset += gap
             data = chunk.content
             refs[chunk.number] = ChunkRef(
-                id=chunk.id, pack=path, offset=offset, stored_bytes=len(data), raw_bytes=chunk.num_raw, codec=chunk.codec,
+                id=chunk.id,
+                pack=path,
+                offset=offset,
+                stored_bytes=len(data),
+                raw_bytes=chunk.num_raw,
+                codec=chunk.codec,
                 sum=UNSET if chunk.codec == IDENTITY else join_leaves(chunk_leaves(data)),
-            )  # fmt: skip
+            )
             footer.append(packed(refs[chunk.number]))
             yield bytes(gap)
             yield data
@@ -178,9 +207,15 @@ def read_chunk(tier: Tier, ref: ChunkRef, base: Buffer | None = None) -> Read:
     Raises Damaged with the pack's name, or Transient if a retry may help.
     """
     if not (0 < ref.raw_bytes <= MAX_CHUNK_BYTES and 0 < ref.stored_bytes <= MAX_CHUNK_BYTES):
-        raise Damaged(ref.pack, f"chunk at {ref.offset} claims {ref.stored_bytes} stored and {ref.raw_bytes} raw bytes")
+        raise Damaged(
+            ref.pack,
+            f"chunk at {ref.offset} claims {ref.stored_bytes} stored and {ref.raw_bytes} raw bytes",
+        )
     if (ref.codec in NEEDS_BASE) != (base is not None):
-        raise Damaged(ref.pack, f"chunk at {ref.offset} has codec {ref.codec} and {'no' if base is None else 'a'} base")
+        raise Damaged(
+            ref.pack,
+            f"chunk at {ref.offset} has codec {ref.codec} and {'no' if base is None else 'a'} base",
+        )
     stored = _read(tier, ref.pack, ref.offset, ref.stored_bytes)
     try:
         data = decode(ref.codec, stored, ref.raw_bytes, base)
@@ -196,25 +231,38 @@ def read_stored(tier: Tier, ref: ChunkRef) -> Buffer:
     """A chunk's bytes as they are stored, verified. Raises as `read_chunk` does."""
     sum_ = ref.id if ref.sum is UNSET else ref.sum
     return read_chunk(
-        tier, ChunkRef(id=sum_, pack=ref.pack, offset=ref.offset, stored_bytes=ref.stored_bytes, raw_bytes=ref.stored_bytes)
+        tier,
+        ChunkRef(
+            id=sum_,
+            pack=ref.pack,
+            offset=ref.offset,
+            stored_bytes=ref.stored_bytes,
+            raw_bytes=ref.stored_bytes,
+        ),
     ).data
 
 
 BLOCK_BYTES = 4 << 20
-"""When reading a whole pack, chunks are fetched together up to this size, so that small ones do not cost a request each."""
+"""When reading a whole pack, chunks are fetched together up to this size, so that small ones do not
+cost a request each.
+"""
 
 
 def audit_pack(tier: Tier, path: str) -> dict[Packed, list[bytes]]:
-    """Verify every byte of a pack, and return its chunks with the leaf digests of their stored bytes. Raises Damaged at the first fault."""
+    """Verify every byte of a pack, and return its chunks with the leaf digests of their stored
+    bytes. Raises Damaged at the first fault.
+    """
     frame = _Frame(tier, path)
     return {line: read.leaves for line, read in _verified(tier, path, frame)}
 
 
 class PackParts:
-    """A reusable iterable over a pack's bytes, which verifies each part before yielding it and raises Damaged otherwise.
+    """A reusable iterable over a pack's bytes, which verifies each part before yielding it and
+    raises Damaged otherwise.
 
-    The header and footer are verified before the first byte. `lines` are the footer's entries. Up to `at_once` reads run concurrently, and
-    memory is `at_once + 1` times BLOCK_BYTES or the largest chunk.
+    The header and footer are verified before the first byte. `lines` are the footer's entries. Up
+    to `at_once` reads run concurrently, and memory is `at_once + 1` times BLOCK_BYTES or the
+    largest chunk.
     """
 
     def __init__(self, tier: Tier, path: str, at_once: int = 1) -> None:
@@ -235,7 +283,9 @@ class PackParts:
 
 
 class _Frame:
-    """Header, footer and trailer of a pack, verified: `end` is where the chunks end and `tail`, footer and trailer, begins."""
+    """Header, footer and trailer of a pack, verified: `end` is where the chunks end and `tail`,
+    footer and trailer, begins.
+    """
 
     def __init__(self, tier: Tier, path: str) -> None:
         self.header = _read(tier, path, 0, _HEADER.size)
@@ -244,10 +294,16 @@ class _Frame:
         self.end, self.tail, self.lines = _read_footer(tier, path, self.header)
 
 
-def _verified(tier: Tier, path: str, frame: _Frame, at_once: int = 1) -> Iterator[tuple[Packed, Read]]:
-    """Yield each stored chunk after verifying it, and check that the padding between chunks is zero."""
+def _verified(
+    tier: Tier, path: str, frame: _Frame, at_once: int = 1
+) -> Iterator[tuple[Packed, Read]]:
+    """Yield each stored chunk after verifying it, and check that the padding between chunks is
+    zero.
+    """
     blocks = _blocks(path, frame)
-    for start, lines, data in side_by_side(blocks, lambda block: (*block, memoryview(_read(tier, path, *_span(*block)))), at_once):
+    for start, lines, data in side_by_side(
+        blocks, lambda block: (*block, memoryview(_read(tier, path, *_span(*block)))), at_once
+    ):
         end = start
         for line in lines:
             if any(data[end - start : line.offset - start]):
@@ -256,23 +312,40 @@ def _verified(tier: Tier, path: str, frame: _Frame, at_once: int = 1) -> Iterato
             stored = data[line.offset - start : end - start]
             leaves = chunk_leaves(stored)
             if join_leaves(leaves) != line.id:
-                raise Damaged(path, f"chunk at {line.offset} does not match its digest {line.id[:16]}")
+                raise Damaged(
+                    path, f"chunk at {line.offset} does not match its digest {line.id[:16]}"
+                )
             progress.advance(line.stored_bytes, "bytes")
             yield line, Read(stored, leaves)
 
 
 def _blocks(path: str, frame: _Frame) -> list[tuple[int, list[Packed]]]:
-    """What is read together: where it begins, right after what precedes it, and its chunks. Damaged if they cannot lie as claimed."""
+    """What is read together: where it begins, right after what precedes it, and its chunks.
+
+    Damaged if they cannot lie as claimed.
+    """
     blocks: list[tuple[int, list[Packed]]] = []
     end = _HEADER.size
     for line in frame.lines:
         after = line.offset + line.stored_bytes
-        if line.offset % ALIGN_BYTES or not end <= line.offset < end + ALIGN_BYTES or after > frame.end:
+        if (
+            line.offset % ALIGN_BYTES
+            or not end <= line.offset < end + ALIGN_BYTES
+            or after > frame.end
+        ):
             raise Damaged(path, f"the footer places a chunk at {line.offset}, where none can be")
         if not (0 < line.raw_bytes <= MAX_CHUNK_BYTES and 0 < line.stored_bytes <= MAX_CHUNK_BYTES):
-            raise Damaged(path, f"chunk at {line.offset} claims {line.stored_bytes} stored and {line.raw_bytes} raw bytes")
+            raise Damaged(
+                path,
+                f"chunk at {line.offset} claims {line.stored_bytes} stored and {line.raw_bytes} "
+                "raw bytes",
+            )
         if line.codec == IDENTITY and line.raw_bytes != line.stored_bytes:
-            raise Damaged(path, f"the footer claims {line.raw_bytes} bytes for a chunk of {line.stored_bytes} that is stored as it is")
+            raise Damaged(
+                path,
+                f"the footer claims {line.raw_bytes} bytes for a chunk of {line.stored_bytes} "
+                "that is stored as it is",
+            )
         if not blocks or after - blocks[-1][0] > BLOCK_BYTES:
             blocks.append((end, []))
         blocks[-1][1].append(line)
@@ -289,20 +362,33 @@ def _span(start: int, lines: list[Packed]) -> tuple[int, int]:
 
 def packed(ref: ChunkRef) -> Packed:
     """The footer line that a reference expects."""
-    return Packed(ref.id if ref.sum is UNSET else ref.sum, ref.offset, ref.stored_bytes, ref.raw_bytes, ref.codec)
+    return Packed(
+        ref.id if ref.sum is UNSET else ref.sum,
+        ref.offset,
+        ref.stored_bytes,
+        ref.raw_bytes,
+        ref.codec,
+    )
 
 
 def _read_footer(tier: Tier, path: str, header: bytes) -> tuple[int, bytes, list[Packed]]:
     size = _size(tier, path)
     trailer = _read(tier, path, max(0, size - _TRAILER.size), _TRAILER.size)
     offset, length, digest, end = _TRAILER.unpack(trailer)
-    if end != _END or any(trailer[48:56]) or length > _MAX_FOOTER_BYTES or offset + length + _TRAILER.size != size:
+    if (
+        end != _END
+        or any(trailer[48:56])
+        or length > _MAX_FOOTER_BYTES
+        or offset + length + _TRAILER.size != size
+    ):
         raise Damaged(path, "the end of the file is not a pack's trailer")
     raw = _read(tier, path, offset, length)
     if _digest(header, raw) != digest:
         raise Damaged(path, "header and footer do not match the digest in the trailer")
     try:
-        footer = unsqueezed(raw, _MAX_FOOTER_BYTES) if _number_of(header) >= SQUEEZED_FORMAT else raw
+        footer = (
+            unsqueezed(raw, _MAX_FOOTER_BYTES) if _number_of(header) >= SQUEEZED_FORMAT else raw
+        )
         return offset, raw + trailer, msgspec.json.decode(footer, type=list[Packed])
     except BROKEN_INPUT as e:
         raise Damaged(path, f"the footer cannot be read ({e})") from e

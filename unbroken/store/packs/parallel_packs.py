@@ -1,6 +1,9 @@
-"""Write several packs at once. They get the same chunks as those that `write_packs` writes one after another.
+"""Write several packs at once.
 
-A chunk that is a view of the state costs no memory while it waits, so the producer can run whole packs ahead of the storage.
+They get the same chunks as those that `write_packs` writes one after another.
+
+A chunk that is a view of the state costs no memory while it waits, so the producer can run whole
+packs ahead of the storage.
 """
 
 from __future__ import annotations
@@ -26,12 +29,18 @@ class _Aborted(Exception):
 
 
 def write_in_parallel(
-    chunks: Iterable[Chunk], new_path: Callable[[], str], write: Callable[[str, Iterator[Chunk]], None], size_bytes: int
+    chunks: Iterable[Chunk],
+    new_path: Callable[[], str],
+    write: Callable[[str, Iterator[Chunk]], None],
+    size_bytes: int,
 ) -> None:
-    """Call `write(path, chunks)` for each pack, in up to PACKS_AT_ONCE threads. No call is running when this returns or raises.
+    """Call `write(path, chunks)` for each pack, in up to PACKS_AT_ONCE threads.
 
-    Waiting chunks with memory of their own take at most a sixteenth of `size_bytes`, within 16 MiB and 1 GiB. After a Transient error the
-    other open packs are completed, so that a second attempt need not write them again.
+    No call is running when this returns or raises.
+
+    Waiting chunks with memory of their own take at most a sixteenth of `size_bytes`, within 16 MiB
+    and 1 GiB. After a Transient error the other open packs are completed, so that a second attempt
+    need not write them again.
     """
     queues = _Queues(min(max(_LEAST_HELD_BYTES, size_bytes // 16), _MOST_HELD_BYTES))
     with Workers(PACKS_AT_ONCE, "pack writer") as workers:
@@ -70,17 +79,23 @@ class _Queues:
             return deque()
 
     def fill(self, queue: deque[Chunk | None], chunks: Iterable[Chunk]) -> bool:
-        """Queue a pack's chunks. After an error in any pack, end this one early and return False."""
+        """Queue a pack's chunks.
+
+        After an error in any pack, end this one early and return False.
+        """
         try:
             for chunk in chunks:
                 with self._changed:
                     queue.append(chunk)
                     self._held_bytes += chunk.held_bytes
                     self._changed.notify_all()
-                    self._wait(lambda: self._held_bytes < self._limit_bytes or self.error is not None)
+                    self._wait(
+                        lambda: self._held_bytes < self._limit_bytes or self.error is not None
+                    )
                     if self.error is not None:
                         return False
-        except BaseException as error:  # noqa: BLE001  recorded before the queue ends, so that the pack is discarded
+        except BaseException as error:  # noqa: BLE001
+            # Recorded before the queue ends, so that the pack is discarded.
             self.fail(error)
             return False
         finally:
@@ -100,7 +115,10 @@ class _Queues:
             self._changed.notify_all()
 
     def fail(self, error: BaseException) -> None:
-        """Record an error. The first one that is not Transient counts, because it rules out a second attempt."""
+        """Record an error.
+
+        The first one that is not Transient counts, because it rules out a second attempt.
+        """
         with self._changed:
             if not self._is_aborted:
                 self.error = error

@@ -15,9 +15,10 @@ from unbroken.store.packs.packs import ALIGN_BYTES
 class Part:
     """A piece and its little-endian, contiguous bytes, which must not change during the write.
 
-    If `ready` is set, it blocks until the bytes are available, or raises. Any thread may call it, and more than once.
-    If `verify_to` is set too, the bytes are there already and `ready` only verifies them. `verify_to(end)` does that work for the first
-    `end` bytes, so a writer calls it while they are in the CPU cache, and calls `ready` last.
+    If `ready` is set, it blocks until the bytes are available, or raises. Any thread may call it,
+    and more than once. If `verify_to` is set too, the bytes are there already and `ready` only
+    verifies them. `verify_to(end)` does that work for the first `end` bytes, so a writer calls it
+    while they are in the CPU cache, and calls `ready` last.
     """
 
     piece: Piece
@@ -32,14 +33,22 @@ class Part:
     def slice(self, start: int, end: int) -> Part:
         """Return the bytes [start, end) as a part."""
         data, verify_to = memoryview(self.data).cast("B")[start:end], self.verify_to
-        return Part(self.piece, data, self.ready, None if verify_to is None else lambda size_bytes: verify_to(start + size_bytes))
+        return Part(
+            self.piece,
+            data,
+            self.ready,
+            None if verify_to is None else lambda size_bytes: verify_to(start + size_bytes),
+        )
 
 
 @dataclass(frozen=True)
 class LatePart:
-    """A part whose `size_bytes` bytes are produced on demand and dropped once written. `grain` overrides its chunk size.
+    """A part whose `size_bytes` bytes are produced on demand and dropped once written.
 
-    If the bytes are in memory already, but in several places, `segments` lists those in order. Writing them then needs no `read`.
+    `grain` overrides its chunk size.
+
+    If the bytes are in memory already, but in several places, `segments` lists those in order.
+    Writing them then needs no `read`.
     """
 
     piece: Piece
@@ -52,12 +61,15 @@ class LatePart:
     def data(self) -> memoryview:
         """The bytes; rebuilt each time."""
         data = self.read()
-        assert len(data) == self.size_bytes, f"{self.piece.pointer}: {len(data)} bytes where {self.size_bytes} were announced"
+        assert len(data) == self.size_bytes, (
+            f"{self.piece.pointer}: {len(data)} bytes where {self.size_bytes} were announced"
+        )
         return data
 
 
 class Grain(NamedTuple):
-    """Chunk sizes: a large piece gets about `num` chunks of `least` to `most` bytes, and small pieces share chunks of `shared` bytes.
+    """Chunk sizes: a large piece gets about `num` chunks of `least` to `most` bytes, and small
+    pieces share chunks of `shared` bytes.
 
     `least` is a multiple of ALIGN_BYTES, `most` a power of two.
     """
@@ -70,7 +82,8 @@ class Grain(NamedTuple):
     def own_bytes(self, size: int) -> int:
         """Return the chunk size for a piece of `size` bytes.
 
-        It is `most` or a smaller power of two. If that would be too small, the piece is split into equal parts of at least `least`.
+        It is `most` or a smaller power of two. If that would be too small, the piece is split into
+        equal parts of at least `least`.
         """
         wanted = 1 << (-(-size // self.num) - 1).bit_length()
         if wanted > self.least_bytes or self.least_bytes == self.most_bytes:
@@ -80,17 +93,25 @@ class Grain(NamedTuple):
 
 
 FINE = Grain(30 * ALIGN_BYTES, LEAF_BYTES, 32, 2 * SMALL_PIECE_BYTES)
-"""For shards. A rank on another mesh reads only some rows, and a chunk is the smallest unit that it can verify."""
+"""For shards.
+
+A rank on another mesh reads only some rows, and a chunk is the smallest unit that it can verify.
+"""
 
 LEAVES = Grain(LEAF_BYTES, LEAF_BYTES)
-"""For whole tensors of which ranks read some rows. This is the smallest size that deltas and in-place reads allow."""
+"""For whole tensors of which ranks read some rows.
+
+This is the smallest size that deltas and in-place reads allow.
+"""
 
 
 AnyPart = Part | LatePart
 
 
 def segments_of(part: AnyPart) -> Sequence[Part]:
-    """Return the buffers in memory that make up a part, or nothing if its bytes have to be produced."""
+    """Return the buffers in memory that make up a part, or nothing if its bytes have to be
+    produced.
+    """
     return [part] if isinstance(part, Part) else part.segments
 
 

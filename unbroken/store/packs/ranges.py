@@ -16,7 +16,9 @@ Array = np.ndarray[Any, Any]
 
 
 def spans(stored: StoredPiece, place: Box, box: Box) -> Iterator[tuple[int, int, int]]:
-    """Yield (chunk, start, end) for the rows that contain `box`, in a piece that covers the box `place`."""
+    """Yield (chunk, start, end) for the rows that contain `box`, in a piece that covers the box
+    `place`.
+    """
     size = stored.size_bytes
     first, last = 0, size
     if place.shape:
@@ -43,13 +45,17 @@ def cut(rows: Buffer, place: Box, box: Box, item: int) -> Array:
 
 
 def crop(data: Buffer, place: Box, box: Box, item: int) -> memoryview:
-    """Return the bytes of `box` from those of `place`, which contains it. Copies only if they are not contiguous."""
+    """Return the bytes of `box` from those of `place`, which contains it.
+
+    Copies only if they are not contiguous.
+    """
     table = np.frombuffer(data, np.uint8).reshape(*place.shape, item)
     return np.ascontiguousarray(table[box.slices(place)]).reshape(-1).data
 
 
 def join(want: Box, parts: Sequence[tuple[Box, Buffer]], item: int) -> memoryview:
-    """The bytes of a box out of parts of its tensor, `item` bytes per element; ValueError if they do not make it up.
+    """The bytes of a box out of parts of its tensor, `item` bytes per element; ValueError if they
+    do not make it up.
 
     Parts that lie at the same place count once. Cost: one copy, none where a part is the box.
     """
@@ -65,5 +71,7 @@ def join(want: Box, parts: Sequence[tuple[Box, Buffer]], item: int) -> memoryvie
     memory = memoryview(fresh(size) if size >= OWN_PAGES_BYTES else bytearray(size))[:size]
     out = np.frombuffer(memory, np.uint8).reshape(*want.shape, item)
     for place, common in needed.items():
-        out[common.slices(want)] = np.frombuffer(found[place], np.uint8).reshape(*place.shape, item)[common.slices(place)]
+        out[common.slices(want)] = np.frombuffer(found[place], np.uint8).reshape(
+            *place.shape, item
+        )[common.slices(place)]
     return memory

@@ -1,4 +1,7 @@
-"""Read boxes of tensors from the manifests of several nodes. Only the manifests and chunks that hold them are fetched."""
+"""Read boxes of tensors from the manifests of several nodes.
+
+Only the manifests and chunks that hold them are fetched.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,15 @@ from unbroken.core.errors import Damaged
 from unbroken.core.ownership import Region, Tiling, hash_spans, tensor_digest
 from unbroken.core.ports import Buffer, Tier
 from unbroken.core.records import CheckpointIndex, Manifest, StoredPiece
-from unbroken.store.packs.loading import AHEAD_BYTES, OWN_PAGES_BYTES, READ_THREADS, Chunks, check_claim, fresh, read_pieces
+from unbroken.store.packs.loading import (
+    AHEAD_BYTES,
+    OWN_PAGES_BYTES,
+    READ_THREADS,
+    Chunks,
+    check_claim,
+    fresh,
+    read_pieces,
+)
 from unbroken.store.packs.manifests import is_cut_at_leaves
 from unbroken.store.packs.ranges import cut, join, spans
 from unbroken.store.packs.shards import box_of, tensor_pointer
@@ -27,7 +38,10 @@ HELD_BYTES = 2 << 30
 
 
 class Fragment(NamedTuple):
-    """The wanted `box` of a stored piece that lies at `place`. Both are in the coordinates of the global tensor."""
+    """The wanted `box` of a stored piece that lies at `place`.
+
+    Both are in the coordinates of the global tensor.
+    """
 
     node: int
     stored: StoredPiece
@@ -36,7 +50,10 @@ class Fragment(NamedTuple):
 
 
 class NodeManifest(NamedTuple):
-    """An open manifest. `pieces` has its logical pieces by pointer, with shards under the pointer of their tensor."""
+    """An open manifest.
+
+    `pieces` has its logical pieces by pointer, with shards under the pointer of their tensor.
+    """
 
     manifest: Manifest
     chunks: Chunks
@@ -44,7 +61,10 @@ class NodeManifest(NamedTuple):
 
 
 class _Span(NamedTuple):
-    """The bytes from `start` on of a chunk, and where they go. If `is_direct`, the whole chunk is read there by any thread."""
+    """The bytes from `start` on of a chunk, and where they go.
+
+    If `is_direct`, the whole chunk is read there by any thread.
+    """
 
     number: int
     start: int
@@ -53,7 +73,10 @@ class _Span(NamedTuple):
 
 
 class ShardReader:
-    """Reads from the manifests that `load` returns by node number. All data is verified, and errors are Damaged. Not thread-safe."""
+    """Reads from the manifests that `load` returns by node number.
+
+    All data is verified, and errors are Damaged. Not thread-safe.
+    """
 
     def __init__(self, tier: Tier, load: Callable[[int], Manifest]) -> None:
         self._tier = tier
@@ -74,7 +97,10 @@ class ShardReader:
         return self._nodes[number]
 
     def fragments(self, nodes: Iterable[int], region: Region, where: str) -> list[Fragment]:
-        """Find the pieces on `nodes` that make up a region. Raises Damaged, naming the file `where`, if they do not tile it."""
+        """Find the pieces on `nodes` that make up a region.
+
+        Raises Damaged, naming the file `where`, if they do not tile it.
+        """
         pointer, box = region
         found = []
         for node in nodes:
@@ -87,10 +113,18 @@ class ShardReader:
         return found
 
     def preload(self, fragments: Iterable[Fragment]) -> None:
-        """Read and verify the chunks of these fragments, and keep up to HELD_BYTES of them for `read`."""
-        for node, group in itertools.groupby(sorted(fragments, key=_position), key=lambda one: one.node):
+        """Read and verify the chunks of these fragments, and keep up to HELD_BYTES of them for
+        `read`.
+        """
+        for node, group in itertools.groupby(
+            sorted(fragments, key=_position), key=lambda one: one.node
+        ):
             own, (manifest, chunks, _) = list(group), self.node(node)
-            for _ in read_pieces(self._tier, manifest, [one.stored for one in own if one.stored.derived_from is not UNSET]):
+            for _ in read_pieces(
+                self._tier,
+                manifest,
+                [one.stored for one in own if one.stored.derived_from is not UNSET],
+            ):
                 pass
             numbers = self._missing(own)
             with chunks.foreseen(numbers):
@@ -108,21 +142,39 @@ class ShardReader:
             entire: dict[str, list[tuple[int, Fragment]]] = {}
             by_rows = []
             for i, one in group:
-                is_direct = one.box == one.place and one.stored.size_bytes >= OWN_PAGES_BYTES and not self._held
-                if one.stored.derived_from is not UNSET or (is_direct and is_cut_at_leaves(one.stored, manifest.chunks)):
+                is_direct = (
+                    one.box == one.place
+                    and one.stored.size_bytes >= OWN_PAGES_BYTES
+                    and not self._held
+                )
+                if one.stored.derived_from is not UNSET or (
+                    is_direct and is_cut_at_leaves(one.stored, manifest.chunks)
+                ):
                     entire.setdefault(one.stored.piece.pointer, []).append((i, one))
                 else:
                     by_rows.append((i, one))
             if entire:
-                for stored, data in read_pieces(self._tier, manifest, [same[0][1].stored for same in entire.values()]):
+                for stored, data in read_pieces(
+                    self._tier, manifest, [same[0][1].stored for same in entire.values()]
+                ):
                     for i, one in entire[stored.piece.pointer]:
                         yield i, join(one.box, [(one.place, data)], ITEM_BYTES[stored.piece.dtype])
             with chunks.foreseen(self._missing(one for _, one in by_rows)):
-                yield from zip((i for i, _ in by_rows), self._read_rows(node, [one for _, one in by_rows]), strict=True)
+                yield from zip(
+                    (i for i, _ in by_rows),
+                    self._read_rows(node, [one for _, one in by_rows]),
+                    strict=True,
+                )
 
-    def assemble(self, wanted: Sequence[tuple[Box, Sequence[Fragment]]]) -> Iterator[tuple[int, memoryview]]:
-        """Yield each box's position in `wanted` and its bytes, as soon as all its fragments are read."""
-        yield from ((i, memoryview(b"")) for i, (_, fragments) in enumerate(wanted) if not fragments)
+    def assemble(
+        self, wanted: Sequence[tuple[Box, Sequence[Fragment]]]
+    ) -> Iterator[tuple[int, memoryview]]:
+        """Yield each box's position in `wanted` and its bytes, as soon as all its fragments are
+        read.
+        """
+        yield from (
+            (i, memoryview(b"")) for i, (_, fragments) in enumerate(wanted) if not fragments
+        )
         flat = [(i, one) for i, (_, fragments) in enumerate(wanted) for one in fragments]
         arrived: dict[int, list[tuple[Box, Buffer]]] = {}
         for position, data in self.read([one for _, one in flat]):
@@ -139,7 +191,14 @@ class ShardReader:
 
     def read_regions(self, node: int, regions: Sequence[Region]) -> list[Buffer]:
         """Return the bytes of regions that one node stores."""
-        found = dict(self.assemble([(region[1], self.fragments([node], region, f"manifest of node {node}")) for region in regions]))
+        found = dict(
+            self.assemble(
+                [
+                    (region[1], self.fragments([node], region, f"manifest of node {node}"))
+                    for region in regions
+                ]
+            )
+        )
         return [found[i] for i in range(len(regions))]
 
     def sharded_digests(self, index: CheckpointIndex) -> dict[str, str]:
@@ -147,14 +206,26 @@ class ShardReader:
         tilings = (
             (one.piece.pointer, Tiling.stored(one.piece, index.layouts[one.layout]))
             for one in index.pieces
-            if self.node(index.layouts[one.layout][0].node).pieces[one.piece.pointer][0].piece.offsets is not UNSET
+            if self.node(index.layouts[one.layout][0].node)
+            .pieces[one.piece.pointer][0]
+            .piece.offsets
+            is not UNSET
         )
-        spans = ((pointer, tiling, span) for pointer, tiling in tilings for span in tiling.all_spans)
-        by_tensor = itertools.groupby(hash_spans(spans, self.read_regions), key=lambda hashed: hashed[0])
-        return {pointer: tensor_digest(hashed[1:] for hashed in group) for pointer, group in by_tensor}
+        spans = (
+            (pointer, tiling, span) for pointer, tiling in tilings for span in tiling.all_spans
+        )
+        by_tensor = itertools.groupby(
+            hash_spans(spans, self.read_regions), key=lambda hashed: hashed[0]
+        )
+        return {
+            pointer: tensor_digest(hashed[1:] for hashed in group) for pointer, group in by_tensor
+        }
 
     def _read_rows(self, node: int, fragments: Sequence[Fragment]) -> Iterator[memoryview]:
-        """Yield the bytes of one node's fragments in order. Threads read ahead, straight into the memory of the rows."""
+        """Yield the bytes of one node's fragments in order.
+
+        Threads read ahead, straight into the memory of the rows.
+        """
         chunks = self.node(node).chunks
         ranges = [list(spans(one.stored, one.place, one.box)) for one in fragments]
         sizes = [sum(end - start for _, start, end in of_one) for of_one in ranges]
@@ -163,9 +234,15 @@ class ShardReader:
 
         def targets() -> Iterator[_Span]:
             for position, size in enumerate(sizes):
-                rows = allocated[position] = memoryview(fresh(size) if size >= OWN_PAGES_BYTES else bytearray(size))[:size]
+                rows = allocated[position] = memoryview(
+                    fresh(size) if size >= OWN_PAGES_BYTES else bytearray(size)
+                )[:size]
                 for number, start, end in ranges[position]:
-                    is_direct = end - start == chunks.refs[number].raw_bytes and uses[number] == 1 and (node, number) not in self._held
+                    is_direct = (
+                        end - start == chunks.refs[number].raw_bytes
+                        and uses[number] == 1
+                        and (node, number) not in self._held
+                    )
                     yield _Span(number, start, rows[: end - start], is_direct)
                     rows = rows[end - start :]
 
@@ -174,21 +251,35 @@ class ShardReader:
                 chunks.into(span.number, span.target)
             return span
 
-        with closing(side_by_side(targets(), read, READ_THREADS if sum(sizes) >= AHEAD_BYTES else 1)) as arrived:
+        with closing(
+            side_by_side(targets(), read, READ_THREADS if sum(sizes) >= AHEAD_BYTES else 1)
+        ) as arrived:
             for position, one in enumerate(fragments):
-                for number, start, target, is_direct in itertools.islice(arrived, len(ranges[position])):
+                for number, start, target, is_direct in itertools.islice(
+                    arrived, len(ranges[position])
+                ):
                     if not is_direct:
-                        target[:] = memoryview(self._held.get((node, number)) or chunks.get(number).data)[start : start + len(target)]
+                        target[:] = memoryview(
+                            self._held.get((node, number)) or chunks.get(number).data
+                        )[start : start + len(target)]
                 rows = allocated.pop(position, memoryview(b""))
                 yield (
                     rows
                     if one.box.shape[1:] == one.place.shape[1:]
-                    else cut(rows, one.place, one.box, ITEM_BYTES[one.stored.piece.dtype]).reshape(-1).data
+                    else cut(rows, one.place, one.box, ITEM_BYTES[one.stored.piece.dtype])
+                    .reshape(-1)
+                    .data
                 )
 
     def _missing(self, fragments: Iterable[Fragment]) -> list[int]:
-        """Return the numbers of the chunks that fragments of one node need and that are not preloaded."""
-        needed = {(one.node, number) for one in fragments for number, _, _ in spans(one.stored, one.place, one.box)}
+        """Return the numbers of the chunks that fragments of one node need and that are not
+        preloaded.
+        """
+        needed = {
+            (one.node, number)
+            for one in fragments
+            for number, _, _ in spans(one.stored, one.place, one.box)
+        }
         return sorted(number for node, number in needed if (node, number) not in self._held)
 
 

@@ -1,4 +1,6 @@
-"""Name stored shards, and check that the manifests of all nodes together form one complete state."""
+"""Name stored shards, and check that the manifests of all nodes together form one
+complete state.
+"""
 
 from __future__ import annotations
 
@@ -39,11 +41,17 @@ def tensor_pointer(piece: Piece) -> str:
 
 def tensor_of(piece: Piece) -> Piece:
     """Describe the global tensor of a stored shard. Other pieces are returned unchanged."""
-    return piece if piece.offsets is UNSET else replace(whole_piece(piece), pointer=tensor_pointer(piece))
+    return (
+        piece
+        if piece.offsets is UNSET
+        else replace(whole_piece(piece), pointer=tensor_pointer(piece))
+    )
 
 
 def is_dcp_index(piece: Piece) -> bool:
-    """Return whether this is the piece that marks a checkpoint of torch.distributed.checkpoint and lists its entries."""
+    """Return whether this is the piece that marks a checkpoint of torch.distributed.checkpoint and
+    lists its entries.
+    """
     return piece.pointer == DCP_INDEX and piece.kind == "index"
 
 
@@ -53,22 +61,49 @@ def shard_pointer(tensor: str, offsets: Sequence[int]) -> str:
 
 
 def check_shard(stored: StoredPiece, path: str) -> None:
-    """Raise Damaged for a shard that lies outside its tensor or whose name does not match its offsets."""
+    """Raise Damaged for a shard that lies outside its tensor or whose name does not match its
+    offsets.
+    """
     piece = stored.piece
     if piece.offsets is UNSET and piece.global_shape is UNSET:
         return
-    if piece.offsets is UNSET or piece.global_shape is UNSET or not len(piece.offsets) == len(piece.shape) == len(piece.global_shape):
-        raise Damaged(path, f"shard {piece.pointer!r} has offsets, shape and global shape of different lengths")
-    if piece.dtype not in ITEM_BYTES or len(piece.shape) > _MAX_DIMS or math.prod(max(n, 1) for n in piece.global_shape) > _MAX_ELEMENTS:
-        raise Damaged(path, f"shard {piece.pointer!r} belongs to a tensor of a shape that none can have")
-    if any(at + n > end for at, n, end in zip(piece.offsets, piece.shape, piece.global_shape, strict=True)):
-        raise Damaged(path, f"shard {piece.pointer!r} at {list(piece.offsets)} leads outside {list(piece.global_shape)}")
+    if (
+        piece.offsets is UNSET
+        or piece.global_shape is UNSET
+        or not len(piece.offsets) == len(piece.shape) == len(piece.global_shape)
+    ):
+        raise Damaged(
+            path,
+            f"shard {piece.pointer!r} has offsets, shape and global shape of different lengths",
+        )
+    if (
+        piece.dtype not in ITEM_BYTES
+        or len(piece.shape) > _MAX_DIMS
+        or math.prod(max(n, 1) for n in piece.global_shape) > _MAX_ELEMENTS
+    ):
+        raise Damaged(
+            path, f"shard {piece.pointer!r} belongs to a tensor of a shape that none can have"
+        )
+    if any(
+        at + n > end
+        for at, n, end in zip(piece.offsets, piece.shape, piece.global_shape, strict=True)
+    ):
+        raise Damaged(
+            path,
+            f"shard {piece.pointer!r} at {list(piece.offsets)} leads outside "
+            f"{list(piece.global_shape)}",
+        )
     if piece.pointer != shard_pointer(tensor_pointer(piece), piece.offsets):
-        raise Damaged(path, f"shard {piece.pointer!r} at {list(piece.offsets)} has the name of another one")
+        raise Damaged(
+            path, f"shard {piece.pointer!r} at {list(piece.offsets)} has the name of another one"
+        )
 
 
 def check_partials(manifests: Sequence[Manifest], name: str) -> str:
-    """The state root over the pieces of all nodes. Raises Damaged if two hold the same, or shards do not make up their tensor."""
+    """The state root over the pieces of all nodes.
+
+    Raises Damaged if two hold the same, or shards do not make up their tensor.
+    """
     seen: set[str] = set()
     tensors: dict[str, list[Piece]] = {}
     for manifest in manifests:
@@ -90,12 +125,18 @@ def check_tensor(pointer: str, shards: Sequence[Piece], name: str) -> None:
     first = shards[0]
     if any((one.dtype, one.global_shape) != (first.dtype, first.global_shape) for one in shards):
         raise Damaged(name, f"tensor {pointer!r} has shards of different tensors")
-    if reason := misfit(whole(global_shape(first)), (Box(one.offsets, one.shape) for one in shards if one.offsets is not UNSET)):
+    if reason := misfit(
+        whole(global_shape(first)),
+        (Box(one.offsets, one.shape) for one in shards if one.offsets is not UNSET),
+    ):
         raise Damaged(name, f"tensor {pointer!r}: {reason}")
 
 
 def merged(pieces: Iterable[StoredPiece]) -> list[StoredPiece]:
-    """List the pieces of a format 3 checkpoint with each sharded tensor once. Its digest covers the shards' digests."""
+    """List the pieces of a format 3 checkpoint with each sharded tensor once.
+
+    Its digest covers the shards' digests.
+    """
     found: list[StoredPiece] = []
     tensors: dict[str, list[StoredPiece]] = {}
     for stored in pieces:
@@ -105,12 +146,37 @@ def merged(pieces: Iterable[StoredPiece]) -> list[StoredPiece]:
             tensors.setdefault(tensor_pointer(stored.piece), []).append(stored)
     for pointer, shards in tensors.items():
         shape = global_shape(shards[0].piece)
-        piece = replace(shards[0].piece, pointer=pointer, shape=shape, kind="tensor", global_shape=UNSET, offsets=UNSET)
-        value = text_digest(*(text for one in sorted(shards, key=lambda s: s.piece.pointer) for text in (one.piece.pointer, one.digest)))
-        found.append(StoredPiece(piece=piece, size_bytes=sum(one.size_bytes for one in shards), digest=value, extents=()))
+        piece = replace(
+            shards[0].piece,
+            pointer=pointer,
+            shape=shape,
+            kind="tensor",
+            global_shape=UNSET,
+            offsets=UNSET,
+        )
+        value = text_digest(
+            *(
+                text
+                for one in sorted(shards, key=lambda s: s.piece.pointer)
+                for text in (one.piece.pointer, one.digest)
+            )
+        )
+        found.append(
+            StoredPiece(
+                piece=piece,
+                size_bytes=sum(one.size_bytes for one in shards),
+                digest=value,
+                extents=(),
+            )
+        )
     return found
 
 
 def joined_root(manifests: Iterable[Manifest]) -> str:
     """State root over the logical pieces of all these manifests."""
-    return state_root((stored.piece, stored.digest) for manifest in manifests for stored in manifest.pieces if stored.rank is None)
+    return state_root(
+        (stored.piece, stored.digest)
+        for manifest in manifests
+        for stored in manifest.pieces
+        if stored.rank is None
+    )

@@ -1,1 +1,4 @@
-"""Storage backends for named objects. All implement `core.ports.Tier` and pass one contract suite."""
+"""Storage backends for named objects.
+
+All implement `core.ports.Tier` and pass one contract suite.
+"""

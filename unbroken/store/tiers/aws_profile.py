@@ -1,4 +1,7 @@
-"""Credentials and region from the AWS profile: AWS_PROFILE, or "default". obstore itself does not read `~/.aws`."""
+"""Credentials and region from the AWS profile: AWS_PROFILE, or "default".
+
+obstore itself does not read `~/.aws`.
+"""
 
 from __future__ import annotations
 
@@ -18,53 +21,82 @@ _NEEDS_BOTO3 = {"role_arn", "sso_session", "sso_start_url", "credential_process"
 
 
 def provider() -> Callable[[], Mapping[str, Any]] | None:
-    """Return a provider of the profile's credentials, or None if the environment or the machine's role supplies them.
+    """Return a provider of the profile's credentials, or None if the environment or the machine's
+    role supplies them.
 
     Raises:
-        ValueError: AWS_PROFILE names a profile that does not exist, or that needs boto3 and it is not installed.
+        ValueError: AWS_PROFILE names a profile that does not exist, or that needs boto3 and it is
+            not installed.
     """
     name = environment("AWS_PROFILE")
-    if environment("AWS_ACCESS_KEY_ID") or (environment("AWS_WEB_IDENTITY_TOKEN_FILE") and not name):
+    if environment("AWS_ACCESS_KEY_ID") or (
+        environment("AWS_WEB_IDENTITY_TOKEN_FILE") and not name
+    ):
         return None
     settings = _settings()
     if settings is None:
         if name:
-            raise ValueError(f"AWS_PROFILE={name!r} was not found in the AWS config and credentials files. Correct it or unset it.")
+            raise ValueError(
+                f"AWS_PROFILE={name!r} was not found in the AWS config and credentials files. "
+                "Correct it or unset it."
+            )
         return None
     if not settings.keys() & _NEEDS_BOTO3:
         return _read_keys if "aws_access_key_id" in settings else None
     try:
         from obstore.auth.boto3 import Boto3CredentialProvider
     except ImportError as error:
-        message = f"The AWS profile {name or 'default'!r} uses a role, SSO or a credential process. To use it, pip install boto3."
+        message = (
+            f"The AWS profile {name or 'default'!r} uses a role, SSO or a credential process. To "
+            "use it, pip install boto3."
+        )
         if name:
             raise ValueError(message) from error
         logger.warning(message)
         return None
-    return Boto3CredentialProvider(ttl=LIFETIME).__call__  # without its `config`, whose region ignores AWS_REGION
+    # Without its `config`, whose region ignores AWS_REGION.
+    return Boto3CredentialProvider(ttl=LIFETIME).__call__
 
 
 def endpoint() -> str:
     """Return the S3 server that the environment names, or ""."""
-    return environment("AWS_ENDPOINT_URL_S3") or environment("AWS_ENDPOINT_URL") or environment("AWS_ENDPOINT")
+    return (
+        environment("AWS_ENDPOINT_URL_S3")
+        or environment("AWS_ENDPOINT_URL")
+        or environment("AWS_ENDPOINT")
+    )
 
 
 def region() -> str:
     """Return the profile's region, or "" if it has none or the environment sets one."""
-    return "" if environment("AWS_REGION") or environment("AWS_DEFAULT_REGION") else (_settings() or {}).get("region", "")
+    return (
+        ""
+        if environment("AWS_REGION") or environment("AWS_DEFAULT_REGION")
+        else (_settings() or {}).get("region", "")
+    )
 
 
 class NamedProfile:
-    """A credential provider for one profile, for commands that use two servers. Raises ValueError if the profile has no keys."""
+    """A credential provider for one profile, for commands that use two servers.
+
+    Raises ValueError if the profile has no keys.
+    """
 
     def __init__(self, name: str) -> None:
         settings = _settings(name) or {}
         if not settings.keys() >= {"aws_access_key_id", "aws_secret_access_key"}:
-            raise ValueError(f"The AWS profile {name!r} does not exist or has no keys. For a role or SSO, set AWS_PROFILE instead.")
+            raise ValueError(
+                f"The AWS profile {name!r} does not exist or has no keys. For a role or SSO, set "
+                "AWS_PROFILE instead."
+            )
         self._name = name
         self.endpoint = settings.get("endpoint_url")
-        if self.endpoint and environment("AWS_ENDPOINT_URL_S3") not in ("", self.endpoint):  # obstore gives it precedence
-            raise ValueError(f"AWS_ENDPOINT_URL_S3 would override the endpoint of profile {name!r}. Set AWS_ENDPOINT_URL instead.")
+        # obstore gives it precedence.
+        if self.endpoint and environment("AWS_ENDPOINT_URL_S3") not in ("", self.endpoint):
+            raise ValueError(
+                f"AWS_ENDPOINT_URL_S3 would override the endpoint of profile {name!r}. Set "
+                "AWS_ENDPOINT_URL instead."
+            )
         self.config = {"region": settings["region"]} if "region" in settings else {}
 
     def __call__(self) -> dict[str, Any]:
@@ -84,12 +116,16 @@ def _read_keys(name: str = "") -> dict[str, Any]:
 
 def _settings(name: str = "") -> dict[str, str] | None:
     name, found = name or environment("AWS_PROFILE") or "default", None
-    for variable, default in (("AWS_CONFIG_FILE", "~/.aws/config"), ("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials")):
+    for variable, default in (
+        ("AWS_CONFIG_FILE", "~/.aws/config"),
+        ("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials"),
+    ):
         parser = configparser.RawConfigParser(strict=False)
         path = os.path.expanduser(environment(variable) or default)
         try:
             parser.read(path, encoding="utf-8")
-        except (configparser.Error, UnicodeError):  # the error quotes the line, which may hold a secret
+        except (configparser.Error, UnicodeError):
+            # The error quotes the line, which may hold a secret.
             logger.warning(f"Ignoring {path}: it is not a valid INI file.")
             continue
         for section in (name, f"profile {name}", f'profile "{name}"'):

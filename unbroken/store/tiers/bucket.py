@@ -1,9 +1,10 @@
 """Object store requests with timeouts and translated errors.
 
-There are three clients. One retries reads. One never retries, because a repeated conditional put cannot tell its own success from another
-writer's. One has a longer timeout for large uploads.
+There are three clients. One retries reads. One never retries, because a repeated conditional put
+cannot tell its own success from another writer's. One has a longer timeout for large uploads.
 
-Some S3 servers, such as Alibaba OSS, reject `If-None-Match` and bulk deletes. The first such answer selects a client that does without.
+Some S3 servers, such as Alibaba OSS, reject `If-None-Match` and bulk deletes. The first such answer
+selects a client that does without.
 """
 
 from __future__ import annotations
@@ -38,11 +39,17 @@ _MARK = "unbrokenwriter"
 _FIRST_PAUSE_S = 0.1
 
 _FORBID_OVERWRITE = {"x-oss-forbid-overwrite": "true"}
-"""Alibaba's condition for a put. Other servers, and OSS buckets with versioning, ignore it. `probe` finds that out."""
+"""Alibaba's condition for a put.
+
+Other servers, and OSS buckets with versioning, ignore it. `probe` finds that out.
+"""
 
 
 class Bucket:
-    """Objects by key, under the prefix of the URL. Errors: FileNotFoundError, FileExistsError, Permanent with a remedy, Transient."""
+    """Objects by key, under the prefix of the URL.
+
+    Errors: FileNotFoundError, FileExistsError, Permanent with a remedy, Transient.
+    """
 
     def __init__(
         self,
@@ -56,7 +63,8 @@ class Bucket:
         self.place: Place = place_of(url, endpoint, credentials)
         self._clock = clock or SystemClock()
         self._timeout_s = timeout_s
-        third = timeout_s / 3  # an attempt starts within two thirds of the timeout, and lasts at most one third
+        # An attempt starts within two thirds of the timeout, and lasts at most one third.
+        third = timeout_s / 3
         self._asking = self._opened(third, 2 * third)
         self._once = self._opened(third, 0)
         self._uploading = self._opened(max(timeout_s, UPLOAD_TIMEOUT_S), timeout_s)
@@ -68,7 +76,9 @@ class Bucket:
         return f"Bucket({self.place.url!r})"
 
     def put_new(self, path: str, data: bytes, mark: str) -> None:
-        """Put if absent, or raise FileExistsError. After a lost response, check whether the put succeeded.
+        """Put if absent, or raise FileExistsError.
+
+        After a lost response, check whether the put succeeded.
 
         `mark` identifies the writer and must be unique.
         """
@@ -76,7 +86,8 @@ class Bucket:
         is_unsure, pause_s = False, _FIRST_PAUSE_S
         while True:
             try:
-                # Look first: a server can refuse a repeated put before it reads the body, which resets the connection.
+                # Look first: a server can refuse a repeated put before it reads the body, which
+                # resets the connection.
                 with suppress(FileNotFoundError):
                     if is_unsure and self.has_marks and self._mark_of(path, retry=False) == mark:
                         return
@@ -87,7 +98,9 @@ class Bucket:
                     return
                 if self.size_if_there(path) is not None:
                     raise
-                failure: Exception = Transient(f"{path}: put while another request for it was under way")
+                failure: Exception = Transient(
+                    f"{path}: put while another request for it was under way"
+                )
                 failure.__cause__ = error.__cause__
             except Transient as error:
                 is_unsure, failure = True, error
@@ -97,7 +110,10 @@ class Bucket:
             pause_s *= 2
 
     def upload(self, path: str, parts: Iterable[Buffer], mark: str) -> int:
-        """Upload a large object, replacing any existing one, and return its size. If `parts` raises, nothing is stored."""
+        """Upload a large object, replacing any existing one, and return its size.
+
+        If `parts` raises, nothing is stored.
+        """
         with Workers(1, "upload") as reader:
             return self._upload(path, _Feed(parts, reader), mark)
 
@@ -116,7 +132,12 @@ class Bucket:
                 ),
             )
         except StoreError:
-            if feed.error is None and feed.is_at_end and self.has_marks and self._mark_of(path) == mark:
+            if (
+                feed.error is None
+                and feed.is_at_end
+                and self.has_marks
+                and self._mark_of(path) == mark
+            ):
                 return feed.num_bytes  # the answer to the last request was lost, not the request
             if feed.error is None:
                 raise
@@ -125,19 +146,27 @@ class Bucket:
         return feed.num_bytes
 
     def is_ours(self, path: str, data: bytes, mark: str) -> bool:
-        """Return True if the object was written with this mark. If the store keeps no metadata, compare the contents."""
+        """Return True if the object was written with this mark.
+
+        If the store keeps no metadata, compare the contents.
+        """
         found = self._mark_of(path)
         return self.read(path, 0, None)[0] == data if found is None else found == mark
 
     def read(self, path: str, offset: int, length: int | None) -> tuple[bytes, int]:
-        """Return up to `length` bytes from `offset`, and the object's size. Costs one request, or two beyond the end."""
+        """Return up to `length` bytes from `offset`, and the object's size.
+
+        Costs one request, or two beyond the end.
+        """
         options: Any = None
         if length is not None:
             options = {"range": (offset, offset + length)}
         elif offset:
             options = {"range": {"offset": offset}}
         try:
-            return self._call(path, lambda: _content(obstore.get(self._asking, path, options=options)))
+            return self._call(
+                path, lambda: _content(obstore.get(self._asking, path, options=options))
+            )
         except StoreError as error:
             if options is None or "range" not in str(error).lower():
                 raise
@@ -168,7 +197,9 @@ class Bucket:
 
     def folders(self, prefix: str) -> set[str]:
         """Names of the folders directly below a folder."""
-        found = self._call(prefix, lambda: obstore.list_with_delimiter(self._asking, prefix or None))
+        found = self._call(
+            prefix, lambda: obstore.list_with_delimiter(self._asking, prefix or None)
+        )
         return {str(path).rpartition("/")[2] for path in found["common_prefixes"]}
 
     def delete(self, path: str) -> None:
@@ -177,7 +208,10 @@ class Bucket:
             self._delete([path])
 
     def delete_many(self, paths: Sequence[str]) -> None:
-        """Delete objects in bulk, or several at a time where the store has no such request. Missing ones are ignored."""
+        """Delete objects in bulk, or several at a time where the store has no such request.
+
+        Missing ones are ignored.
+        """
         try:
             self._delete(paths)
         except FileNotFoundError:  # GCS and Azure stop at a missing one
@@ -190,7 +224,11 @@ class Bucket:
             self._call(paths[0], lambda: obstore.delete(client, paths))
         except Permanent as error:
             # obstore sends even a single delete as a bulk request
-            if client is not self._asking or self.place.scheme != "s3" or not has_code(error, "400", "405", "501"):
+            if (
+                client is not self._asking
+                or self.place.scheme != "s3"
+                or not has_code(error, "400", "405", "501")
+            ):
                 raise
             third = self._timeout_s / 3
             self._deleting = self._opened(third, 2 * third, disable_bulk_delete=True)
@@ -200,37 +238,72 @@ class Bucket:
         attributes = self._attributes(mark)
         if self._without_if_none_match is None:
             try:
-                self._call(path, lambda: obstore.put(self._once, path, data, mode="create", attributes=attributes))
+                self._call(
+                    path,
+                    lambda: obstore.put(
+                        self._once, path, data, mode="create", attributes=attributes
+                    ),
+                )
                 return
             except Permanent as error:
-                # No other refusal may drop the condition: the put could then overwrite another writer's log entry (I16).
+                # No other refusal may drop the condition: the put could then overwrite another
+                # writer's log entry (I16).
                 if self.place.scheme != "s3" or not has_code(error, "NotImplemented"):
                     raise
-            self._without_if_none_match = self._opened(self._timeout_s / 3, 0, headers=_FORBID_OVERWRITE)
-        self._call(path, lambda: obstore.put(self._without_if_none_match, path, data, use_multipart=False, attributes=attributes))
+            self._without_if_none_match = self._opened(
+                self._timeout_s / 3, 0, headers=_FORBID_OVERWRITE
+            )
+        self._call(
+            path,
+            lambda: obstore.put(
+                self._without_if_none_match, path, data, use_multipart=False, attributes=attributes
+            ),
+        )
 
     def _mark_of(self, path: str, *, retry: bool = True) -> str | None:
-        found = self._call(path, lambda: obstore.get(self._asking if retry else self._once, path, options={"head": True}).attributes)
-        return next((str(value) for name, value in found.items() if str(name).lower() == _MARK), None)
+        found = self._call(
+            path,
+            lambda: (
+                obstore.get(
+                    self._asking if retry else self._once, path, options={"head": True}
+                ).attributes
+            ),
+        )
+        return next(
+            (str(value) for name, value in found.items() if str(name).lower() == _MARK), None
+        )
 
     def _attributes(self, mark: str) -> Any:
         return {_MARK: mark} if self.has_marks else None
 
     def _opened(self, timeout_s: float, retry_s: float, **settings: Any) -> Any:
-        return self._call("", lambda: self.place.opened(timeout_s=timeout_s, retry_s=retry_s, **settings))
+        return self._call(
+            "", lambda: self.place.opened(timeout_s=timeout_s, retry_s=retry_s, **settings)
+        )
 
     def _call(self, path: str, act: Callable[[], T]) -> T:
         try:
             return act()
         except ANSWERS as error:
-            failure = explained(path, error, self.place.secrets, self.place.scheme, can_refresh=self.place.credentials is not None)
-        raise failure  # outside of the handler: what obstore said may hold a secret, and must not hang on the error as its context
+            failure = explained(
+                path,
+                error,
+                self.place.secrets,
+                self.place.scheme,
+                can_refresh=self.place.credentials is not None,
+            )
+        # Outside of the handler: what obstore said may hold a secret, and must not hang on the
+        # error as its context.
+        raise failure
 
 
 class _Feed:
-    """Splits an upload into request-sized blocks, so that only those in flight are in memory. Records any error from the source.
+    """Splits an upload into request-sized blocks, so that only those in flight are in memory.
 
-    `reader` runs the source. It may read another bucket, which obstore forbids in the thread that asks for the blocks.
+    Records any error from the source.
+
+    `reader` runs the source. It may read another bucket, which obstore forbids in the thread that
+    asks for the blocks.
     """
 
     def __init__(self, parts: Iterable[Buffer], reader: Workers) -> None:
@@ -246,7 +319,8 @@ class _Feed:
     def __next__(self) -> memoryview:
         try:
             piece = finished(self._reader.submit(lambda: next(self._pieces, None)), ONE_S).result()
-        except BaseException as error:  # kept as it is: what obstore makes of it on the way may be another kind
+        except BaseException as error:
+            # Kept as it is: what obstore makes of it on the way may be another kind.
             self.error = error
             raise
         if piece is None:
@@ -259,7 +333,9 @@ class _Feed:
     def _cut(parts: Iterable[Buffer]) -> Iterator[memoryview]:
         for part in parts:
             view = memoryview(part).cast("B")
-            yield from (view[start : start + PART_BYTES] for start in range(0, len(view), PART_BYTES))
+            yield from (
+                view[start : start + PART_BYTES] for start in range(0, len(view), PART_BYTES)
+            )
 
 
 def _content(result: Any) -> tuple[bytes, int]:

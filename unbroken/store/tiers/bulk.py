@@ -21,8 +21,13 @@ BATCHES_PER_JOB = 64
 """Handing a job to a thread costs more CPU time than deleting a file."""
 
 
-def delete_all(tier: Tier, paths: Sequence[str], is_cancelled: Callable[[], bool] = lambda: False) -> Iterator[str]:
-    """Delete objects in any order, and yield those that are known to be gone. A failure is not raised: the caller tries again later."""
+def delete_all(
+    tier: Tier, paths: Sequence[str], is_cancelled: Callable[[], bool] = lambda: False
+) -> Iterator[str]:
+    """Delete objects in any order, and yield those that are known to be gone.
+
+    A failure is not raised: the caller tries again later.
+    """
     size = BULK_OBJECTS if traits_of(tier).bulk_deletes else 1
     bulk: Any = tier
 

@@ -1,4 +1,7 @@
-"""Choose the tier for a path or URL. A URL that may contain a secret is rejected without being printed."""
+"""Choose the tier for a path or URL.
+
+A URL that may contain a secret is rejected without being printed.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,10 @@ def is_object(url: str | os.PathLike[str]) -> bool:
 
 
 def shown(url: object) -> str:
-    """Return a URL without user, password, query and fragment, for display. An unparsable one is hidden entirely."""
+    """Return a URL without user, password, query and fragment, for display.
+
+    An unparsable one is hidden entirely.
+    """
     try:
         text = os.fspath(url)  # type: ignore[call-overload]
         scheme, separator, rest = text.partition("://")
@@ -46,7 +52,10 @@ def shown(url: object) -> str:
 
 
 def check_place(value: object) -> str:
-    """Normalise the URL of a backup, such as s3://bucket/prefix or file:///folder. Raises ValueError with only the fix."""
+    """Normalise the URL of a backup, such as s3://bucket/prefix or file:///folder.
+
+    Raises ValueError with only the fix.
+    """
     if not isinstance(value, (str, os.PathLike)) or not os.fspath(value):
         raise ValueError('give a URL such as "s3://bucket/run" or "file:///other/disk/run"')
     url = os.fspath(value)
@@ -56,15 +65,23 @@ def check_place(value: object) -> str:
     if scheme in OBJECT_SCHEMES:
         parts = urllib.parse.urlsplit(url)
         if "@" in parts.netloc or parts.query or parts.fragment or "?" in url or "#" in url:
-            raise ValueError("it holds a key, a token or a query, which would appear in logs: set credentials in the environment")
+            raise ValueError(
+                "it holds a key, a token or a query, which would appear in logs: set credentials "
+                "in the environment"
+            )
         if not parts.netloc or not parts.path.strip("/"):
             raise ValueError(f"name bucket and prefix: {scheme}://bucket/run")
         return url.rstrip("/")
     if scheme not in ("", "file"):
-        raise ValueError('only s3://, gs://, az:// and file:///folder are supported, as in "s3://bucket/run" or "file:///other/disk/run"')
+        raise ValueError(
+            'only s3://, gs://, az:// and file:///folder are supported, as in "s3://bucket/run" '
+            'or "file:///other/disk/run"'
+        )
     path = _folder(url)
     if not os.path.isabs(path):
-        raise ValueError("a relative path means another folder in each working directory: give file:///folder")
+        raise ValueError(
+            "a relative path means another folder in each working directory: give file:///folder"
+        )
     return "file://" + urllib.parse.quote(os.path.normpath(path))
 
 
@@ -78,7 +95,10 @@ def require_apart(copy_to: str | None, directory: str) -> None:
     if copy_to:
         place, own = identity_of(named(copy_to)), identity_of(directory)
         if place == own or place.startswith(own + os.sep) or own.startswith(place + os.sep):
-            raise ValueError(f"copy_to={copy_to!r} and the folder {directory} overlap: choose another folder or disk")
+            raise ValueError(
+                f"copy_to={copy_to!r} and the folder {directory} overlap: choose another folder "
+                "or disk"
+            )
 
 
 def named(url: str | os.PathLike[str]) -> str:
@@ -91,15 +111,20 @@ def named(url: str | os.PathLike[str]) -> str:
 
 
 def absolute(url: str | os.PathLike[str]) -> str:
-    """Return a folder's absolute path, or the URL of an object store. Raises ValueError as `tier_at` does."""
+    """Return a folder's absolute path, or the URL of an object store.
+
+    Raises ValueError as `tier_at` does.
+    """
     place = named(url)
     return place if is_object(place) else os.path.abspath(place)
 
 
 def local_folder(place: str, run_id: str) -> str:
-    """Return the folder for a run's files that need a file system, such as metrics and slots on disk.
+    """Return the folder for a run's files that need a file system, such as metrics and slots on
+    disk.
 
-    That is the run folder itself. For a run in a bucket it is created in the user's cache or, failing that, in the runtime directory.
+    That is the run folder itself. For a run in a bucket it is created in the user's cache or,
+    failing that, in the runtime directory.
     """
     if not is_object(place):
         return place
@@ -115,21 +140,30 @@ def local_folder(place: str, run_id: str) -> str:
 
 
 def identity_of(place: str) -> str:
-    """Return a key that is equal for all names of one location: a folder's real path, or the URL."""
+    """Return a key that is equal for all names of one location: a folder's real path, or
+    the URL.
+    """
     return place if is_object(place) else os.path.realpath(place)
 
 
 def unique_name_of(place: str) -> str:
-    """Like `identity_of`, but equal URLs on different servers get different names. The name is for comparing, not for opening."""
+    """Like `identity_of`, but equal URLs on different servers get different names.
+
+    The name is for comparing, not for opening.
+    """
     azure = environment("AZURE_STORAGE_ENDPOINT") or environment("AZURE_STORAGE_ACCOUNT_NAME")
     server = {"s3": aws_profile.endpoint(), "az": azure}.get(scheme_of(place))
     return f"{place}@{text_digest(server.rstrip('/'))[:16]}" if server else identity_of(place)
 
 
-def tier_at(url: str | os.PathLike[str], retry_s: float = RETRY_S, timeout_s: float = TIMEOUT_S) -> Tier:
-    """Return the tier for a path, file:// URL or object store URL, without creating anything or sending a request.
+def tier_at(
+    url: str | os.PathLike[str], retry_s: float = RETRY_S, timeout_s: float = TIMEOUT_S
+) -> Tier:
+    """Return the tier for a path, file:// URL or object store URL, without creating anything or
+    sending a request.
 
-    For an object store, `timeout_s` limits one call including the client's own retries, and failed calls are retried for `retry_s`.
+    For an object store, `timeout_s` limits one call including the client's own retries, and failed
+    calls are retried for `retry_s`.
 
     Raises:
         ValueError: The URL is invalid or contains secrets.

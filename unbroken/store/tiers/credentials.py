@@ -1,6 +1,8 @@
-"""Resolve a URL to a bucket and its credentials: a provider, the environment, an AWS profile or the machine's role.
+"""Resolve a URL to a bucket and its credentials: a provider, the environment, an AWS profile or the
+machine's role.
 
-URLs are s3://bucket/prefix, gs://bucket/prefix and az://container/prefix. Tests also use file:///folder (no fsync) and memory://name.
+URLs are s3://bucket/prefix, gs://bucket/prefix and az://container/prefix. Tests also use
+file:///folder (no fsync) and memory://name.
 """
 
 from __future__ import annotations
@@ -18,7 +20,10 @@ from unbroken.store.tiers import aws_profile
 from unbroken.store.tiers.responses import Secrets
 
 Credentials = Callable[[], Mapping[str, Any]]
-"""Returns credentials like an obstore provider. For S3: access_key_id, secret_access_key, token and expires_at (aware, or None)."""
+"""Returns credentials like an obstore provider.
+
+For S3: access_key_id, secret_access_key, token and expires_at (aware, or None).
+"""
 
 SCHEMES = ("s3", "gs", "az", "file", "memory")
 REFRESH_S = 60.0
@@ -52,33 +57,52 @@ class Place:
     credentials: Credentials | None = field(default=None, repr=False)
     secrets: Secrets = field(default_factory=Secrets, repr=False, compare=False)
 
-    def opened(self, *, timeout_s: float, retry_s: float, headers: Mapping[str, str] | None = None, **settings: Any) -> Any:
-        """Return an obstore store with a timeout of `timeout_s` that retries for up to `retry_s` (0 means never).
+    def opened(
+        self,
+        *,
+        timeout_s: float,
+        retry_s: float,
+        headers: Mapping[str, str] | None = None,
+        **settings: Any,
+    ) -> Any:
+        """Return an obstore store with a timeout of `timeout_s` that retries for up to `retry_s` (0
+        means never).
 
         It sends `headers` with each request. `settings` are those of obstore.
         """
         if self.scheme == "memory":
             return _memories.setdefault(self.url, MemoryStore())
         if self.scheme == "file":
-            return LocalStore(urllib.parse.unquote(urllib.parse.urlsplit(self.url).path), mkdir=True)
+            return LocalStore(
+                urllib.parse.unquote(urllib.parse.urlsplit(self.url).path), mkdir=True
+            )
         options: dict[str, Any] = {
             "client_options": {
                 "connect_timeout": timedelta(seconds=min(5.0, timeout_s)),
                 "read_timeout": timedelta(seconds=timeout_s),
-                "timeout": timedelta(hours=1),  # for the whole transfer; read_timeout catches a stalled one
+                # For the whole transfer; read_timeout catches a stalled one.
+                "timeout": timedelta(hours=1),
                 "allow_http": self.endpoint is not None and self.endpoint.startswith("http://"),
             },
             "retry_config": {
                 "max_retries": 10 if retry_s else 0,
                 "retry_timeout": timedelta(seconds=retry_s),
-                "backoff": {"init_backoff": timedelta(seconds=0.1), "max_backoff": timedelta(seconds=2), "base": 2},
+                "backoff": {
+                    "init_backoff": timedelta(seconds=0.1),
+                    "max_backoff": timedelta(seconds=2),
+                    "base": 2,
+                },
             },
         }
         if headers:
             options["client_options"]["default_headers"] = dict(headers)
         if self.credentials is not None:
             options["credential_provider"] = self.credentials
-        if self.scheme == "s3" and not getattr(self.credentials, "config", None) and (region := aws_profile.region()):
+        if (
+            self.scheme == "s3"
+            and not getattr(self.credentials, "config", None)
+            and (region := aws_profile.region())
+        ):
             options["region"] = region
         if self.endpoint is not None:
             options["endpoint"] = self.endpoint
@@ -86,11 +110,19 @@ class Place:
         return kind.from_url(self.url, **options, **settings)
 
 
-def place_of(url: str, endpoint: str | None = None, credentials: Credentials | None = None) -> Place:
-    """Parse an object store URL. Raises ValueError if it is invalid or contains secrets, which the message omits."""
+def place_of(
+    url: str, endpoint: str | None = None, credentials: Credentials | None = None
+) -> Place:
+    """Parse an object store URL.
+
+    Raises ValueError if it is invalid or contains secrets, which the message omits.
+    """
     scheme, separator, _ = url.partition("://")
     if not separator or scheme not in SCHEMES:
-        raise ValueError(f"not the URL of an object store: it starts with one of {', '.join(f'{name}://' for name in SCHEMES)}")
+        raise ValueError(
+            "not the URL of an object store: it starts with one of "
+            f"{', '.join(f'{name}://' for name in SCHEMES)}"
+        )
     parts = _without_secrets(url, "the URL")
     if scheme in ("s3", "gs", "az") and not parts.netloc:
         raise ValueError(f"{url!r}: name the bucket: {scheme}://bucket/prefix")
@@ -109,7 +141,10 @@ def place_of(url: str, endpoint: str | None = None, credentials: Credentials | N
 def _without_secrets(url: str, what: str) -> urllib.parse.SplitResult:
     parts = urllib.parse.urlsplit(url)
     if parts.username or parts.password or parts.query or parts.fragment:
-        raise ValueError(f"{what} holds a key, a token or a query, which would appear in logs: set credentials in the environment")
+        raise ValueError(
+            f"{what} holds a key, a token or a query, which would appear in logs: set credentials "
+            "in the environment"
+        )
     return parts
 
 
@@ -118,23 +153,30 @@ def _endpoint(endpoint: str, scheme: str) -> str:
     if scheme not in ("s3", "az"):
         raise ValueError("only s3:// and az:// URLs accept an endpoint. Remove it")
     if parts.scheme not in ("http", "https") or not parts.netloc:
-        raise ValueError(f"{endpoint!r}: an endpoint is https://host, or http://host without encryption")
+        raise ValueError(
+            f"{endpoint!r}: an endpoint is https://host, or http://host without encryption"
+        )
     return endpoint.rstrip("/")
 
 
 class _Provider:
-    """Wraps a user's credential provider. obstore refreshes only on expiry, so it is given an earlier expiry time."""
+    """Wraps a user's credential provider.
+
+    obstore refreshes only on expiry, so it is given an earlier expiry time.
+    """
 
     def __init__(self, ask: Credentials, secrets: Secrets) -> None:
         self._ask = ask
         self._secrets = secrets
-        self.config = getattr(ask, "config", {})  # obstore takes the region of a boto3 session from here
+        # obstore takes the region of a boto3 session from here.
+        self.config = getattr(ask, "config", {})
 
     def __call__(self) -> dict[str, Any]:
         failed = ""
         try:
             found = dict(self._ask())
-        except Exception as error:  # noqa: BLE001 - report only the type, because the message may contain a secret
+        except Exception as error:  # noqa: BLE001
+            # - report only the type, because the message may contain a secret.
             failed = type(error).__name__
         if failed:
             raise RuntimeError(f"the provider of credentials raised {failed}")

@@ -1,7 +1,9 @@
-"""Write and read large files with O_DIRECT, bypassing the page cache, which allocates and copies every page.
+"""Write and read large files with O_DIRECT, bypassing the page cache, which allocates and copies
+every page.
 
-Writing 706 MB takes 0.53 s of CPU time through the cache and 0.37 s in aligned blocks, or less if large parts are already aligned and need
-no copy. A verified load takes 0.83 s and 0.64 s. Pages that are already in the cache are read from there.
+Writing 706 MB takes 0.53 s of CPU time through the cache and 0.37 s in aligned blocks, or less if
+large parts are already aligned and need no copy. A verified load takes 0.83 s and 0.64 s. Pages
+that are already in the cache are read from there.
 """
 
 from __future__ import annotations
@@ -18,24 +20,32 @@ from unbroken.core.ports import Buffer
 from unbroken.store.tiers.into import ReadInto
 
 BLOCK_BYTES = 8 << 20
-"""Size of one write: enough for the device's full bandwidth, and small enough to keep as a buffer."""
+"""Size of one write: enough for the device's full bandwidth, and small enough to keep as
+a buffer.
+"""
 
 REFER_BYTES = 256 << 10
-"""Parts of at least this size are written without a copy, if they are page-aligned in memory and in the file."""
+"""Parts of at least this size are written without a copy, if they are page-aligned in memory and in
+the file.
+"""
 
 _libc = ctypes.CDLL(None)
 
 
 class BlockWriter:
-    """Writes a new file in large aligned blocks, with O_DIRECT if the file system supports it. The tail goes through the page cache.
+    """Writes a new file in large aligned blocks, with O_DIRECT if the file system supports it.
 
-    A large part is not copied, so it must not change until `finish`. Everything else is copied once.
+    The tail goes through the page cache.
+
+    A large part is not copied, so it must not change until `finish`. Everything else is copied
+    once.
     """
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
         self._block = memoryview(mmap.mmap(-1, BLOCK_BYTES))
-        self._start = self._filled = 0  # of the block: what is already in the queue, and what is in use
+        # Of the block: what is already in the queue, and what is in use.
+        self._start = self._filled = 0
         self._queue: list[memoryview] = []
         self._queued = self._size = 0
         self._may_be_direct = True
@@ -65,7 +75,11 @@ class BlockWriter:
 
     def _refer(self, view: memoryview) -> int:
         """Queue the whole pages of a large part without copying, and return their size."""
-        if len(view) < REFER_BYTES or (self._queued + self._filled - self._start) % mmap.PAGESIZE or _address(view) % mmap.PAGESIZE:
+        if (
+            len(view) < REFER_BYTES
+            or (self._queued + self._filled - self._start) % mmap.PAGESIZE
+            or _address(view) % mmap.PAGESIZE
+        ):
             return 0
         whole = len(view) // mmap.PAGESIZE * mmap.PAGESIZE
         self._close_block()
@@ -93,7 +107,8 @@ class BlockWriter:
             except OSError as error:
                 if not direct or error.errno != errno.EINVAL:
                     raise
-                self._may_be_direct = direct = False  # some file systems accept the flag and refuse the write
+                # Some file systems accept the flag and refuse the write.
+                self._may_be_direct = direct = False
                 continue
             done += count
             self._queue = _without(self._queue, count)
@@ -117,9 +132,12 @@ class BlockWriter:
 
 @contextlib.contextmanager
 def past_cache(fd: int) -> Iterator[ReadInto]:
-    """Yield a function that reads whole pages with O_DIRECT. It returns 0 if the caller should use an ordinary read instead.
+    """Yield a function that reads whole pages with O_DIRECT.
 
-    That is the case if O_DIRECT is unavailable, the pages are cached, or other workers on this host would benefit from caching them.
+    It returns 0 if the caller should use an ordinary read instead.
+
+    That is the case if O_DIRECT is unavailable, the pages are cached, or other workers on this host
+    would benefit from caching them.
     """
     try:
         direct = os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_DIRECT | os.O_CLOEXEC)
@@ -129,7 +147,12 @@ def past_cache(fd: int) -> Iterator[ReadInto]:
 
     def read_into(offset: int, view: memoryview) -> int:
         whole = len(view) // mmap.PAGESIZE * mmap.PAGESIZE
-        if whole < REFER_BYTES or offset % mmap.PAGESIZE or _address(view) % mmap.PAGESIZE or _is_shared():
+        if (
+            whole < REFER_BYTES
+            or offset % mmap.PAGESIZE
+            or _address(view) % mmap.PAGESIZE
+            or _is_shared()
+        ):
             return 0
         if _is_cached(fd, offset, whole):
             return 0
@@ -153,14 +176,22 @@ def _is_cached(fd: int, offset: int, size: int) -> bool:
     import numpy as np
 
     resident = np.zeros(size // mmap.PAGESIZE, np.uint8)
-    with contextlib.suppress(OSError, ValueError), mmap.mmap(fd, size, offset=offset, access=mmap.ACCESS_READ) as pages:
-        _libc.mincore(ctypes.c_void_p(_address(memoryview(pages))), ctypes.c_size_t(size), ctypes.c_void_p(_address(resident.data)))
+    with (
+        contextlib.suppress(OSError, ValueError),
+        mmap.mmap(fd, size, offset=offset, access=mmap.ACCESS_READ) as pages,
+    ):
+        _libc.mincore(
+            ctypes.c_void_p(_address(memoryview(pages))),
+            ctypes.c_size_t(size),
+            ctypes.c_void_p(_address(resident.data)),
+        )
     return bool((resident & 1).all())
 
 
 def _address(view: memoryview) -> int:
     """Return the view's memory address."""
-    import numpy as np  # only here, because the health monitor imports this module and has a memory budget
+    # Only here, because the health monitor imports this module and has a memory budget.
+    import numpy as np
 
     return int(np.frombuffer(view, np.uint8).__array_interface__["data"][0])
 

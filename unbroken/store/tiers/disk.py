@@ -1,9 +1,13 @@
-"""A tier in a local or shared folder. Put-if-absent links an fsynced temporary file, so readers see a whole object or none.
+"""A tier in a local or shared folder.
 
-Temporary files are named `.<name>.<pid>-<host>-<boot>.tmp-<nonce>`. They are never listed, and can be removed once their process has
-exited. Besides the write, `create` costs one file fsync, one folder fsync (2-10 ms on an SSD), and another for each new folder.
+Put-if-absent links an fsynced temporary file, so readers see a whole object or none.
 
-NFS remembers for up to a minute that a name is missing. A name therefore counts as missing only after its folder has been revalidated.
+Temporary files are named `.<name>.<pid>-<host>-<boot>.tmp-<nonce>`. They are never listed, and can
+be removed once their process has exited. Besides the write, `create` costs one file fsync, one
+folder fsync (2-10 ms on an SSD), and another for each new folder.
+
+NFS remembers for up to a minute that a name is missing. A name therefore counts as missing only
+after its folder has been revalidated.
 """
 
 from __future__ import annotations
@@ -28,7 +32,18 @@ from unbroken.store.paths import is_inside
 from unbroken.store.tiers.direct import BlockWriter, past_cache
 from unbroken.store.tiers.into import ReadInto
 
-_PASSING = frozenset({errno.EINTR, errno.EAGAIN, errno.EBUSY, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ESTALE, errno.ETIMEDOUT})
+_PASSING = frozenset(
+    {
+        errno.EINTR,
+        errno.EAGAIN,
+        errno.EBUSY,
+        errno.EMFILE,
+        errno.ENFILE,
+        errno.ENOMEM,
+        errno.ESTALE,
+        errno.ETIMEDOUT,
+    }
+)
 _TEMPORARY = re.compile(r"\..*\.(\d{1,10})-([0-9a-f]{8})-([0-9a-f]{8})\.tmp-[0-9a-f]+")
 T = TypeVar("T")
 
@@ -37,7 +52,10 @@ _KEEP_CACHED_BYTES = 1 << 20
 
 
 def local_path(url: str | os.PathLike[str]) -> str:
-    """The folder that a path (~ is home) or file:// URL names. ValueError for other schemes, and for a folder whose name is not UTF-8."""
+    """The folder that a path (~ is home) or file:// URL names.
+
+    ValueError for other schemes, and for a folder whose name is not UTF-8.
+    """
     text = os.fspath(url)
     if not text:
         raise ValueError("the folder's name is empty: pass a path, or file:///path")
@@ -56,12 +74,17 @@ def _checked(path: str) -> str:
     try:
         absolute.encode()
     except UnicodeEncodeError:
-        raise ValueError(f"{absolute!r}: the name of the folder is not UTF-8: rename it, or choose another path") from None
+        raise ValueError(
+            f"{absolute!r}: the name of the folder is not UTF-8: rename it, or choose another path"
+        ) from None
     return path
 
 
 class DiskTier:
-    """Objects are files under `root`. Modes follow the umask; names in the folder are durable when a call returns."""
+    """Objects are files under `root`.
+
+    Modes follow the umask; names in the folder are durable when a call returns.
+    """
 
     def __init__(self, root: str, nonces: Nonces | None = None) -> None:
         self.root = os.path.abspath(root)
@@ -101,7 +124,8 @@ class DiskTier:
             self._make_folder(folder)
             fd = os.open(final, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o666)
             try:
-                if os.fstat(fd).st_size == 0:  # new, or left by an append that failed: its name may not be durable yet
+                # New, or left by an append that failed: its name may not be durable yet.
+                if os.fstat(fd).st_size == 0:
                     sync_directory(folder)
                 _append_whole(fd, data)
             finally:
@@ -121,7 +145,9 @@ class DiskTier:
             def read_into(offset: int, view: memoryview) -> int:
                 done = read_pages(offset, view)
                 with _explained(path):
-                    while done < len(view) and (count := _asked_twice(os.preadv, fd, [view[done:]], offset + done)):
+                    while done < len(view) and (
+                        count := _asked_twice(os.preadv, fd, [view[done:]], offset + done)
+                    ):
                         done += count
                 return done
 
@@ -132,10 +158,14 @@ class DiskTier:
             return _regular_size(fd, path)
 
     def sweep(self) -> list[str]:
-        """Remove the temporary files of this host's exited processes. Those of other hosts may still be in use, and stay."""
+        """Remove the temporary files of this host's exited processes.
+
+        Those of other hosts may still be in use, and stay.
+        """
         removed = []
         for path in self.temporaries():
-            with suppress(OSError):  # a leftover temporary file is never listed, and the next sweep retries
+            # A leftover temporary file is never listed, and the next sweep retries.
+            with suppress(OSError):
                 os.unlink(os.path.join(self.root, path))
                 removed.append(path)
         return sorted(removed)
@@ -145,10 +175,16 @@ class DiskTier:
         found = {}
         for path in _files(self.root):
             match = _TEMPORARY.fullmatch(os.path.basename(path))
-            if match is None or match[2] != self._host or (match[3] == self._boot and is_alive(int(match[1]))):
+            if (
+                match is None
+                or match[2] != self._host
+                or (match[3] == self._boot and is_alive(int(match[1])))
+            ):
                 continue
             with suppress(OSError):  # its own sweep has just removed it
-                found[os.path.relpath(path, self.root).replace(os.sep, "/")] = os.lstat(path).st_size
+                found[os.path.relpath(path, self.root).replace(os.sep, "/")] = os.lstat(
+                    path
+                ).st_size
         return found
 
     def list(self, prefix: str) -> list[str]:
@@ -158,13 +194,21 @@ class DiskTier:
             mounts.require(self._mount_point)
             start = self._locate(prefix) if prefix else self.root
             skip = len(self.root.rstrip(os.sep)) + 1  # relpath would take 25 us for each
-            return sorted(path[skip:].replace(os.sep, "/") for path in _files(start) if not _is_temporary(path))
+            return sorted(
+                path[skip:].replace(os.sep, "/")
+                for path in _files(start)
+                if not _is_temporary(path)
+            )
 
     def folders(self, prefix: str) -> builtins.list[str]:
         with _explained(prefix or self.root):
             try:
-                with _revalidating(os.scandir, self._locate(prefix) if prefix else self.root) as entries:
-                    return sorted(entry.name for entry in entries if entry.is_dir(follow_symlinks=False))
+                with _revalidating(
+                    os.scandir, self._locate(prefix) if prefix else self.root
+                ) as entries:
+                    return sorted(
+                        entry.name for entry in entries if entry.is_dir(follow_symlinks=False)
+                    )
             except (FileNotFoundError, NotADirectoryError):
                 return []
 
@@ -174,11 +218,14 @@ class DiskTier:
             os.unlink(self._locate(path))
 
     def remove_empty(self, prefix: str) -> None:
-        """Remove the empty folders at and under `prefix`, and make this and earlier deletions there durable."""
+        """Remove the empty folders at and under `prefix`, and make this and earlier deletions there
+        durable.
+        """
         with _explained(prefix):
             start = self._locate(prefix)
             for folder, _, _ in os.walk(start, topdown=False):
-                with suppress(OSError):  # safe: it holds something, or somebody else has just removed it
+                # Safe: it holds something, or somebody else has just removed it.
+                with suppress(OSError):
                     os.rmdir(folder)
             for folder in (start, os.path.dirname(start)):
                 if os.path.isdir(folder):
@@ -193,7 +240,9 @@ class DiskTier:
         return f".{name[:100]}.{os.getpid()}-{self._host}-{self._boot}.tmp-{self._nonces.nonce()}"
 
     def _locate(self, path: str) -> str:
-        """Absolute path of an object; a name that leaves the root, by its text or through a symbolic link, is refused."""
+        """Absolute path of an object; a name that leaves the root, by its text or through a
+        symbolic link, is refused.
+        """
         if not is_inside(path) or _TEMPORARY.fullmatch(path.rsplit("/", 1)[-1]):
             raise Permanent(f"{path[:200]!r}: not a path inside the store")
         mounts.require(self._mount_point)
@@ -209,11 +258,16 @@ class DiskTier:
         return absolute
 
     def _make_folder(self, folder: str) -> None:
-        """Create `folder` and its parents durably. Existing folders are synced too, because their creator may have crashed first."""
+        """Create `folder` and its parents durably.
+
+        Existing folders are synced too, because their creator may have crashed first.
+        """
         if folder in self._durable and os.path.isdir(folder):
             return
         parent = os.path.dirname(folder)
-        is_inside_root = folder != self.root and folder.startswith(self.root.rstrip(os.sep) + os.sep)
+        is_inside_root = folder != self.root and folder.startswith(
+            self.root.rstrip(os.sep) + os.sep
+        )
         if is_inside_root or not os.path.isdir(parent):
             self._make_folder(parent)
         if not os.path.isdir(folder):
@@ -227,7 +281,10 @@ class DiskTier:
     @contextmanager
     def _opened(self, path: str) -> Iterator[int]:
         try:
-            fd = _revalidating(lambda name: os.open(name, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), self._locate(path))
+            fd = _revalidating(
+                lambda name: os.open(name, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC),
+                self._locate(path),
+            )
         except NotADirectoryError as e:
             raise FileNotFoundError(errno.ENOENT, "not there", path) from e
         try:
@@ -238,7 +295,10 @@ class DiskTier:
 
 @contextmanager
 def _explained(path: str, *, missing_is_passing: bool = False) -> Iterator[None]:
-    """Convert an OSError to Permanent or Transient. By default, FileNotFoundError and FileExistsError pass through."""
+    """Convert an OSError to Permanent or Transient.
+
+    By default, FileNotFoundError and FileExistsError pass through.
+    """
     try:
         yield
     except FileExistsError:
@@ -253,7 +313,10 @@ def _explained(path: str, *, missing_is_passing: bool = False) -> Iterator[None]
 
 
 def _revalidating(open_path: Callable[[str], T], path: str) -> T:
-    """Open a file or folder. If it seems to be missing, open its folder, which makes NFS ask the server, and try once more."""
+    """Open a file or folder.
+
+    If it seems to be missing, open its folder, which makes NFS ask the server, and try once more.
+    """
     try:
         return open_path(path)
     except FileNotFoundError:
@@ -264,7 +327,11 @@ def _revalidating(open_path: Callable[[str], T], path: str) -> T:
 
 def _revalidate(folder: str) -> bool:
     try:
-        os.close(_revalidating(lambda name: os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC), folder))
+        os.close(
+            _revalidating(
+                lambda name: os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC), folder
+            )
+        )
     except OSError:  # missing too, or it may only be traversed
         return False
     return True
@@ -288,7 +355,10 @@ def _write_new(path: str, parts: Iterable[Buffer]) -> int:
 
 
 def _link(temporary: str, final: str) -> None:
-    """Publish the object unless its name is taken. On NFS a retransmitted request can fail after succeeding, so check the link count."""
+    """Publish the object unless its name is taken.
+
+    On NFS a retransmitted request can fail after succeeding, so check the link count.
+    """
     try:
         publish(temporary, final)
     except FileExistsError:
@@ -348,7 +418,10 @@ def _regular_size(fd: int, path: str) -> int:
 
 
 def _files(folder: str) -> Iterator[str]:
-    """Yield all regular files under a folder. Files that vanish are skipped, and symbolic links are not followed."""
+    """Yield all regular files under a folder.
+
+    Files that vanish are skipped, and symbolic links are not followed.
+    """
     try:
         entries = list(_revalidating(os.scandir, folder))
     except (FileNotFoundError, NotADirectoryError):

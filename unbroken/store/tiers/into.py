@@ -1,4 +1,6 @@
-"""Read into an existing buffer, directly if the tier supports it and through `Tier.read` otherwise."""
+"""Read into an existing buffer, directly if the tier supports it and through
+`Tier.read` otherwise.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +10,16 @@ from contextlib import AbstractContextManager, contextmanager
 from unbroken.core.ports import Tier
 
 ReadInto = Callable[[int, memoryview], int]
-"""(offset, view) -> bytes read from there into the view; fewer than it holds at the end of the object. Errors as of `Tier.read`."""
+"""(offset, view) -> bytes read from there into the view; fewer than it holds at the end of the
+object. Errors as of `Tier.read`.
+"""
 
 
 def reading(tier: Tier, path: str) -> AbstractContextManager[ReadInto]:
-    """One object, open for reading by several threads. A tier may have a method `reading` of its own; of others `read` is called."""
+    """One object, open for reading by several threads.
+
+    A tier may have a method `reading` of its own; of others `read` is called.
+    """
     own = getattr(tier, "reading", None)
     found: AbstractContextManager[ReadInto] = _by_read(tier, path) if own is None else own(path)
     return found

@@ -1,4 +1,7 @@
-"""Keep objects open between reads. Opening a file costs a dozen system calls, and a request to the server of a shared file system."""
+"""Keep objects open between reads.
+
+Opening a file costs a dozen system calls, and a request to the server of a shared file system.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,8 @@ class KeptOpen(WrappedTier):
             if path not in self._open:
                 stack = ExitStack()
                 self._open[path] = stack.enter_context(reading(self._tier, path)), stack
-            read_into, _ = self._open[path] = self._open.pop(path)  # the last entry is the most recently used
+            # The last entry is the most recently used.
+            read_into, _ = self._open[path] = self._open.pop(path)
             self._users[path] += 1
         try:
             yield read_into

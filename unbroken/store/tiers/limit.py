@@ -12,15 +12,21 @@ _SLICE_BYTES = 1 << 20
 
 
 class LimitTier(WrappedTier):
-    """`tier` at `bytes_per_s` on average; what was not used in the last second may come at once. Calls of all threads share it.
+    """`tier` at `bytes_per_s` on average; what was not used in the last second may come at once.
 
-    A write waits before its bytes go out, a read after they came: of a read only the store knows how long it will be. Around a RetryTier
-    this takes away the second try of a `create`, whose parts then come only once: put the RetryTier outside.
+    Calls of all threads share it.
+
+    A write waits before its bytes go out, a read after they came: of a read only the store knows
+    how long it will be. Around a RetryTier this takes away the second try of a `create`, whose
+    parts then come only once: put the RetryTier outside.
     """
 
     def __init__(self, tier: Tier, bytes_per_s: float, *, clock: Clock | None = None) -> None:
         if not bytes_per_s > 0:
-            raise ValueError(f"a limit of {bytes_per_s} bytes/s: it must be positive; for no limit use the tier itself")
+            raise ValueError(
+                f"a limit of {bytes_per_s} bytes/s: it must be positive; for no limit use the "
+                "tier itself"
+            )
         super().__init__(tier)
         self._rate = bytes_per_s
         self._clock = clock or SystemClock()
@@ -52,7 +58,10 @@ class LimitTier(WrappedTier):
                 yield block
 
     def _pay(self, num_bytes: int) -> None:
-        """Take tokens, going into debt if necessary, and wait until it is repaid. Callers are therefore served in order."""
+        """Take tokens, going into debt if necessary, and wait until it is repaid.
+
+        Callers are therefore served in order.
+        """
         with self._lock:
             now = self._clock.monotonic()
             self._tokens = min(self._rate, self._tokens + (now - self._at) * self._rate) - num_bytes

@@ -1,4 +1,7 @@
-"""A deterministic in-memory tier for tests and model checking. Its whole state is one hashable value."""
+"""A deterministic in-memory tier for tests and model checking.
+
+Its whole state is one hashable value.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,10 @@ Snapshot = tuple[tuple[str, bytes], ...]
 
 
 class MemoryTier:
-    """Objects in a dict. `snapshot` gives all of them, sorted by path; a tier made from it is equal."""
+    """Objects in a dict.
+
+    `snapshot` gives all of them, sorted by path; a tier made from it is equal.
+    """
 
     def __init__(self, snapshot: Snapshot = ()) -> None:
         self.traits = Traits(listed_sizes=True)
@@ -61,7 +67,11 @@ class MemoryTier:
     def sizes(self, prefix: str) -> dict[str, int]:
         """Return the size of each object under a folder, by path."""
         with self._lock:
-            return {path: len(data) for path, data in self._objects.items() if path.startswith(f"{prefix}/")}
+            return {
+                path: len(data)
+                for path, data in self._objects.items()
+                if path.startswith(f"{prefix}/")
+            }
 
     def folders(self, prefix: str) -> builtins.list[str]:
         if prefix:

@@ -1,10 +1,13 @@
-"""A tier in an object store, using obstore: s3://, gs:// and az://, and file:// and memory:// for tests.
+"""A tier in an object store, using obstore: s3://, gs:// and az://, and file:// and memory:// for
+tests.
 
-Put-if-absent uses the store's conditional put for objects up to CONDITIONAL_BYTES. Larger objects are streamed after an existence check,
-which does not exclude a concurrent writer. Only packs and manifests are that large, and their names are never reused.
+Put-if-absent uses the store's conditional put for objects up to CONDITIONAL_BYTES. Larger objects
+are streamed after an existence check, which does not exclude a concurrent writer. Only packs and
+manifests are that large, and their names are never reused.
 
-Object stores cannot append. `append` creates an empty marker at `path` and numbered parts, each put if absent, in the sibling folder
-`.parts-<name>`, because some servers forbid objects below `path`. `list`, `size` and `read` present them as one object.
+Object stores cannot append. `append` creates an empty marker at `path` and numbered parts, each put
+if absent, in the sibling folder `.parts-<name>`, because some servers forbid objects below `path`.
+`list`, `size` and `read` present them as one object.
 """
 
 from __future__ import annotations
@@ -30,7 +33,8 @@ except ModuleNotFoundError as error:
     raise MissingExtra("obstore", "object") from error
 
 CONDITIONAL_BYTES = 16 << 20
-"""Objects up to this size, which include all log entries, are buffered and written in one conditional request.
+"""Objects up to this size, which include all log entries, are buffered and written in one
+conditional request.
 
 That request must complete within a third of `timeout_s`.
 """
@@ -44,13 +48,16 @@ _READERS = 8
 class ObjectTier:
     """Objects in a bucket, under the URL's path.
 
-    Credentials: `credentials`, AWS_* and the like in the environment, AWS_PROFILE (with boto3), the instance's role, in this order. Plain
-    http only where `endpoint` (or AWS_ENDPOINT_URL) says http. Errors of a call: those of every tier; a call that gets no answer is
-    Transient after at most about `timeout_s`, a large upload that has begun after 30 s more. ValueError for a URL that is none.
+    Credentials: `credentials`, AWS_* and the like in the environment, AWS_PROFILE (with boto3), the
+    instance's role, in this order. Plain http only where `endpoint` (or AWS_ENDPOINT_URL) says
+    http. Errors of a call: those of every tier; a call that gets no answer is Transient after at
+    most about `timeout_s`, a large upload that has begun after 30 s more. ValueError for a URL that
+    is none.
 
-    Requests: read 1; create 1, or 3 and one per 8 MiB; append 3; read and size of an appended object 2, and one for each part read; list
-    and delete_many one per 1,000 objects; delete 2. Memory: CONDITIONAL_BYTES and 5 parts of 8 MiB for each `create`. No forked child of
-    a process that has used one may use it, or make another.
+    Requests: read 1; create 1, or 3 and one per 8 MiB; append 3; read and size of an appended
+    object 2, and one for each part read; list and delete_many one per 1,000 objects; delete 2.
+    Memory: CONDITIONAL_BYTES and 5 parts of 8 MiB for each `create`. No forked child of a process
+    that has used one may use it, or make another.
     """
 
     def __init__(
@@ -65,7 +72,9 @@ class ObjectTier:
     ) -> None:
         self.url = url.rstrip("/")
         self.traits = Traits(listed_sizes=True, bulk_deletes=True, reads_at_once=_READERS)
-        self._bucket = Bucket(url, endpoint=endpoint, credentials=credentials, timeout_s=timeout_s, clock=clock)
+        self._bucket = Bucket(
+            url, endpoint=endpoint, credentials=credentials, timeout_s=timeout_s, clock=clock
+        )
         self._nonces = nonces or SystemNonces()
         self._writer = self._nonces.nonce()
         self._appending = threading.Lock()
@@ -92,7 +101,8 @@ class ObjectTier:
     def append(self, path: str, data: Buffer) -> None:
         """Append `data`, atomically up to CONDITIONAL_BYTES.
 
-        Raises Permanent if `create` made the object with content, or if another writer has appended meanwhile. Its data is not overwritten.
+        Raises Permanent if `create` made the object with content, or if another writer has appended
+        meanwhile. Its data is not overwritten.
         """
         self._check(path)
         view = memoryview(data).cast("B")
@@ -105,9 +115,11 @@ class ObjectTier:
                     block = bytes(view[start : start + CONDITIONAL_BYTES])
                     self._put_part(path, len(sizes), block)
                     sizes = (*sizes, len(block))
-            except BaseException as error:  # raised again: half of the data must not stay, as far as that can be helped
+            except BaseException as error:
+                # Raised again: half of the data must not stay, as far as that can be helped.
                 self._sizes.pop(path, None)
-                if not isinstance(error, Permanent):  # else another's part may follow ours, and a gap would make it unreadable
+                # Else another's part may follow ours, and a gap would make it unreadable.
+                if not isinstance(error, Permanent):
                     self._take_back(path, sizes, start)
                 raise
             self._sizes[path] = sizes
@@ -125,7 +137,10 @@ class ObjectTier:
         return self._bucket.size(path) or sum(self._part_sizes(path))
 
     def sweep(self) -> list[str]:
-        """Do nothing, because obstore cannot list aborted uploads. A bucket lifecycle rule removes them; see docs/storage.md."""
+        """Do nothing, because obstore cannot list aborted uploads.
+
+        A bucket lifecycle rule removes them; see docs/storage.md.
+        """
         return []
 
     def list(self, prefix: str) -> list[str]:
@@ -135,15 +150,23 @@ class ObjectTier:
         """Return the size of each object under a folder, by path. An appended object has size 0."""
         if prefix:
             self._check(prefix)
-        return {path: size for path, size in self._bucket.list(prefix) if is_inside(path) and not _is_part(path)}
+        return {
+            path: size
+            for path, size in self._bucket.list(prefix)
+            if is_inside(path) and not _is_part(path)
+        }
 
     def folders(self, prefix: str) -> builtins.list[str]:
         if prefix:
             self._check(prefix)
-        return sorted(name for name in self._bucket.folders(prefix) if is_inside(name) and not _is_part(name))
+        return sorted(
+            name for name in self._bucket.folders(prefix) if is_inside(name) and not _is_part(name)
+        )
 
     def delete(self, path: str) -> None:
-        """Delete an object's parts and then the object, so that an interrupted delete can be seen and repeated."""
+        """Delete an object's parts and then the object, so that an interrupted delete can be seen
+        and repeated.
+        """
         self._check(path)
         failpoint("store.delete")
         size = self._bucket.size_if_there(path)
@@ -164,12 +187,16 @@ class ObjectTier:
         size = self._bucket.size_if_there(path)
         if size is None:
             self._sizes.pop(path, None)
-            with suppress(FileExistsError):  # another writer was faster: the parts decide between us
+            # Another writer was faster: the parts decide between us.
+            with suppress(FileExistsError):
                 self._bucket.put_new(path, b"", self._nonces.nonce())
                 return
             size = self._bucket.size(path)
         if size:
-            raise Permanent(f"{path}: an object of {size} bytes that was written in one piece; an object store cannot append to it")
+            raise Permanent(
+                f"{path}: an object of {size} bytes that was written in one piece; an object "
+                "store cannot append to it"
+            )
 
     def _put_part(self, path: str, n: int, data: bytes) -> None:
         part = _part(path, n)
@@ -179,7 +206,10 @@ class ObjectTier:
             # Ours when an earlier attempt that was given up has arrived after all.
             is_ours = self._bucket.has_marks and self._bucket.is_ours(part, data, self._writer)
             if not is_ours or self._bucket.read(part, 0, None)[0] != data:
-                raise Permanent(f"{path}: another writer adds to it: part {n} is there already, and was left as it is") from error
+                raise Permanent(
+                    f"{path}: another writer adds to it: part {n} is there already, and was left "
+                    "as it is"
+                ) from error
 
     def _take_back(self, path: str, sizes: tuple[int, ...], done_bytes: int) -> None:
         """Remove the parts that a failed append wrote, last first."""
@@ -191,9 +221,12 @@ class ObjectTier:
                 done_bytes -= sizes[n]
 
     def _part_sizes(self, path: str) -> tuple[int, ...]:
-        """Return the sizes of an appended object's parts. Parts never change, so this costs one request if none were added.
+        """Return the sizes of an appended object's parts.
 
-        A listing may lag, so unlisted parts are requested directly. Raises Permanent if a part is missing before an existing one.
+        Parts never change, so this costs one request if none were added.
+
+        A listing may lag, so unlisted parts are requested directly. Raises Permanent if a part is
+        missing before an existing one.
         """
         known = list(self._sizes.get(path, ()))
         following = self._bucket.size_if_there(_part(path, len(known)))
@@ -208,7 +241,9 @@ class ObjectTier:
                 break
             known.append(size)
         if max(listed, default=0) > len(known):
-            raise Permanent(f"{path}: part {len(known)} is missing, but later parts exist, so it was deleted")
+            raise Permanent(
+                f"{path}: part {len(known)} is missing, but later parts exist, so it was deleted"
+            )
         self._sizes[path] = tuple(known)
         return tuple(known)
 
@@ -239,7 +274,8 @@ class ObjectTier:
     def _delete_parts(self, path: str) -> None:
         self._sizes.pop(path, None)
         numbers = {n for n, _ in self._listed_parts(path)}
-        with suppress(Permanent):  # an interrupted delete leaves a part missing; delete the others anyway
+        # An interrupted delete leaves a part missing; delete the others anyway.
+        with suppress(Permanent):
             numbers |= set(range(len(self._part_sizes(path))))
         for n in sorted(numbers, reverse=True):
             self._bucket.delete(_part(path, n))
@@ -248,8 +284,14 @@ class ObjectTier:
     def _check(self, path: str) -> None:
         if not is_inside(path) or _is_part(path):
             raise Permanent(f"{path[:200]!r}: not a path inside the store")
-        if len(f"{self._bucket.place.prefix}/{path}/{_PARTS}".encode()) + _PART_DIGITS > _MAX_KEY_BYTES:
-            raise Permanent(f"{path[:200]!r}: longer than an object store allows ({_MAX_KEY_BYTES} bytes): choose a shorter prefix")
+        if (
+            len(f"{self._bucket.place.prefix}/{path}/{_PARTS}".encode()) + _PART_DIGITS
+            > _MAX_KEY_BYTES
+        ):
+            raise Permanent(
+                f"{path[:200]!r}: longer than an object store allows ({_MAX_KEY_BYTES} bytes): "
+                "choose a shorter prefix"
+            )
 
 
 def _part(path: str, n: int) -> str:
@@ -263,7 +305,10 @@ def _is_part(path: str) -> bool:
 
 
 def _up_to(parts: Iterator[Buffer], limit: int) -> tuple[builtins.list[memoryview], int]:
-    """Take parts until their total exceeds `limit` bytes or none remain. Returns them and their total size."""
+    """Take parts until their total exceeds `limit` bytes or none remain.
+
+    Returns them and their total size.
+    """
     found: list[memoryview] = []
     num_bytes = 0
     while num_bytes <= limit:

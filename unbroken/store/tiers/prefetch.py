@@ -1,4 +1,7 @@
-"""Start known reads early and in parallel to hide an object store's latency. Nearby ranges share one request."""
+"""Start known reads early and in parallel to hide an object store's latency.
+
+Nearby ranges share one request.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,9 @@ _GAP_BYTES = 64 << 10
 
 @contextmanager
 def foreseen(tier: Tier, ranges: Iterable[Range]) -> Iterator[Tier]:
-    """Yield a tier that prefetches `ranges`, or keeps files open, or else `tier` itself. Read each range, in about this order.
+    """Yield a tier that prefetches `ranges`, or keeps files open, or else `tier` itself.
+
+    Read each range, in about this order.
 
     Holds `traits.reads_at_once` + 1 blocks in memory. An error is raised when its range is read.
     """
@@ -80,10 +85,16 @@ class _Early(WrappedTier):
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def _place(self, path: str, offset: int, length: int) -> None:
-        """Add a range to the last block if it is contiguous and fits, and otherwise start a new block."""
+        """Add a range to the last block if it is contiguous and fits, and otherwise start a new
+        block.
+        """
         if self._blocks:
             same, start, size = self._blocks[-1]
-            if same == path and 0 <= offset - start - size <= _GAP_BYTES and offset + length - start <= BLOCK_BYTES:
+            if (
+                same == path
+                and 0 <= offset - start - size <= _GAP_BYTES
+                and offset + length - start <= BLOCK_BYTES
+            ):
                 self._blocks[-1] = path, start, offset + length - start
                 self._block_of[path, offset, length] = len(self._blocks) - 1
                 return

@@ -15,14 +15,18 @@ _WAIT_S = 120.0
 
 @dataclass(frozen=True)
 class Probe:
-    """The result of a probe. `faults` describes the failed checks, and is empty if the store can hold a run."""
+    """The result of a probe.
+
+    `faults` describes the failed checks, and is empty if the store can hold a run.
+    """
 
     conditional_put: bool
     faults: tuple[str, ...]
 
 
 def probe(tier: Tier, nonces: Nonces | None = None) -> Probe:
-    """Create, create again, race, read, list, append and delete under a name of its own, which is removed again.
+    """Create, create again, race, read, list, append and delete under a name of its own, which is
+    removed again.
 
     Raises StoreError when the store cannot be used at all. Cost: about 25 requests.
     """
@@ -30,9 +34,14 @@ def probe(tier: Tier, nonces: Nonces | None = None) -> Probe:
     try:
         faults = [*_again(tier, f"{folder}/again"), *_race(tier, f"{folder}/race")]
         is_conditional = not faults
-        faults += _reading(tier, f"{folder}/again") + _listing(tier, folder) + _appending(tier, f"{folder}/appended")
+        faults += (
+            _reading(tier, f"{folder}/again")
+            + _listing(tier, folder)
+            + _appending(tier, f"{folder}/appended")
+        )
     finally:
-        with suppress(StoreError):  # what cannot be removed is small, and the error that came first matters more
+        # What cannot be removed is small, and the error that came first matters more.
+        with suppress(StoreError):
             for path in tier.list(folder):
                 tier.delete(path)
     return Probe(is_conditional, tuple(faults))
@@ -43,8 +52,15 @@ def _again(tier: Tier, path: str) -> list[str]:
     try:
         tier.create(path, [b"later"])
     except FileExistsError:
-        return [] if tier.read(path) == b"first" else ["put-if-absent reports an existing object, but replaces it anyway"]
-    return ["put-if-absent does not hold: a second create of one name succeeds, so two writers would overwrite each other"]
+        return (
+            []
+            if tier.read(path) == b"first"
+            else ["put-if-absent reports an existing object, but replaces it anyway"]
+        )
+    return [
+        "put-if-absent does not hold: a second create of one name succeeds, so two writers would "
+        "overwrite each other"
+    ]
 
 
 def _race(tier: Tier, path: str) -> list[str]:
@@ -70,18 +86,29 @@ def _race(tier: Tier, path: str) -> list[str]:
     if errors:
         raise errors[0]
     if len(won) != 1 or tier.read(path) != b"%d" % won[0]:
-        return [f"put-if-absent does not hold: of {_RACERS} creates of one name at once {len(won)} succeeded"]
+        return [
+            f"put-if-absent does not hold: of {_RACERS} creates of one name at once {len(won)} "
+            "succeeded"
+        ]
     return []
 
 
 def _reading(tier: Tier, path: str) -> list[str]:
     content = tier.read(path)
-    is_right = tier.read(path, 1, 3) == content[1:4] and tier.read(path, 99, 1) == b"" and tier.size(path) == len(content)
+    is_right = (
+        tier.read(path, 1, 3) == content[1:4]
+        and tier.read(path, 99, 1) == b""
+        and tier.size(path) == len(content)
+    )
     return [] if is_right else ["parts of an object cannot be read"]
 
 
 def _listing(tier: Tier, folder: str) -> list[str]:
-    return [] if tier.list(folder) == [f"{folder}/again", f"{folder}/race"] else ["a new object is not listed: listings are not consistent"]
+    return (
+        []
+        if tier.list(folder) == [f"{folder}/again", f"{folder}/race"]
+        else ["a new object is not listed: listings are not consistent"]
+    )
 
 
 def _appending(tier: Tier, path: str) -> list[str]:
@@ -92,6 +119,7 @@ def _appending(tier: Tier, path: str) -> list[str]:
     tier.delete(path)
     return (
         []
-        if tier.list(path.rpartition("/")[0]) == [path.replace("appended", "again"), path.replace("appended", "race")]
+        if tier.list(path.rpartition("/")[0])
+        == [path.replace("appended", "again"), path.replace("appended", "race")]
         else ["delete leaves objects"]
     )

@@ -1,4 +1,6 @@
-"""Translate object store errors into FileNotFoundError, FileExistsError, Permanent or Transient, with secrets redacted."""
+"""Translate object store errors into FileNotFoundError, FileExistsError, Permanent or Transient,
+with secrets redacted.
+"""
 
 from __future__ import annotations
 
@@ -24,11 +26,32 @@ ANSWERS = (BaseError, OSError, NotImplementedError, ValueError, RuntimeError)
 
 _MAX_CHARS = 600
 _MIN_SECRET_CHARS = 4
-_PASSING = frozenset({"408", "429", "500", "502", "503", "504", "RequestTimeout", "SlowDown", "InternalError", "IncompleteBody"})
+_PASSING = frozenset(
+    {
+        "408",
+        "429",
+        "500",
+        "502",
+        "503",
+        "504",
+        "RequestTimeout",
+        "SlowDown",
+        "InternalError",
+        "IncompleteBody",
+    }
+)
 _METADATA_HOST = "169.254.169.254"
 """Where the client asks for the role of an instance when it has no keys."""
 
-_WRONG_REGION = frozenset({"301", "307", "PermanentRedirect", "AuthorizationHeaderMalformed", "IllegalLocationConstraintException"})
+_WRONG_REGION = frozenset(
+    {
+        "301",
+        "307",
+        "PermanentRedirect",
+        "AuthorizationHeaderMalformed",
+        "IllegalLocationConstraintException",
+    }
+)
 _KEY_VARIABLES = {
     "s3": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
     "gs": "GOOGLE_APPLICATION_CREDENTIALS",
@@ -37,20 +60,35 @@ _KEY_VARIABLES = {
 
 _STATUS = re.compile(r"status code: (\d{3})")
 _CODE = re.compile(r"\(code: (\w+)\)|<Code>(\w+)</Code>")
-_SIGNED = re.compile(r"(?i)((?:signature|sig|x-amz-security-token|x-amz-credential|authorization)[=:]\s?)[^&\s<>\"']+")
-_TAGGED = re.compile(r"(?s)<(AWSAccessKeyId|StringToSign\w*|SignatureProvided|CanonicalRequest\w*)>.*?(</\1>|$)")
+_SIGNED = re.compile(
+    r"(?i)((?:signature|sig|x-amz-security-token|x-amz-credential|"
+    r"authorization)[=:]\s?)[^&\s<>\"']+"
+)
+_TAGGED = re.compile(
+    r"(?s)<(AWSAccessKeyId|StringToSign\w*|SignatureProvided|CanonicalRequest\w*)>.*?(</\1>|$)"
+)
 
 _REMEDIES: tuple[tuple[frozenset[str], str], ...] = (
-    (frozenset({"404", "NoSuchBucket"}), "the bucket does not exist: create it, or correct the URL"),
     (
-        frozenset({"401", "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "InvalidToken"}),
-        "the credentials are not valid there: check the keys or the role, the endpoint and the clock of this host",
+        frozenset({"404", "NoSuchBucket"}),
+        "the bucket does not exist: create it, or correct the URL",
+    ),
+    (
+        frozenset(
+            {"401", "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "InvalidToken"}
+        ),
+        "the credentials are not valid there: check the keys or the role, the endpoint and the "
+        "clock of this host",
     ),
     (
         frozenset({"403", "AccessDenied"}),
-        "the credentials lack a permission: allow reading, writing, listing and deleting of objects in this bucket",
+        "the credentials lack a permission: allow reading, writing, listing and deleting of "
+        "objects in this bucket",
     ),
-    (frozenset({"400", "405", "501"}), "the server rejects this request: check the endpoint and region, or use another server"),
+    (
+        frozenset({"400", "405", "501"}),
+        "the server rejects this request: check the endpoint and region, or use another server",
+    ),
 )
 
 
@@ -62,25 +100,41 @@ class Secrets:
         self.add(values)
 
     def add(self, values: Iterable[str | None]) -> None:
-        """Remember secrets to redact. Very short values are ignored, because they would garble ordinary words."""
+        """Remember secrets to redact.
+
+        Very short values are ignored, because they would garble ordinary words.
+        """
         self._values |= {value for value in values if value and len(value) >= _MIN_SECRET_CHARS}
 
     def without(self, text: str) -> str:
         """Return the text with all secrets and signatures redacted, shortened for display."""
         for value in sorted(self._values, key=len, reverse=True):
             text = text.replace(value, "***")
-        text = _TAGGED.sub(r"<\1>***</\1>", _SIGNED.sub(r"\1***", text.partition("\n\nDebug source")[0]))
+        text = _TAGGED.sub(
+            r"<\1>***</\1>", _SIGNED.sub(r"\1***", text.partition("\n\nDebug source")[0])
+        )
         return " ".join(text.split())[:_MAX_CHARS]
 
 
-def explained(path: str, error: BaseException, secrets: Secrets, scheme: str = "s3", *, can_refresh: bool = False) -> Exception:
+def explained(
+    path: str,
+    error: BaseException,
+    secrets: Secrets,
+    scheme: str = "s3",
+    *,
+    can_refresh: bool = False,
+) -> Exception:
     """Return the exception to raise instead of `error`. Its cause is a redacted copy of `error`.
 
     With `can_refresh`, a provider supplies the credentials, so an expired token is worth a retry.
     """
     text = secrets.without(str(error))
     is_stale = can_refresh and "ExpiredToken" in _codes(str(error))
-    result = Transient(f"{path or 'the store'}: {text}") if is_stale else _meaning(path, error, str(error), text, scheme)
+    result = (
+        Transient(f"{path or 'the store'}: {text}")
+        if is_stale
+        else _meaning(path, error, str(error), text, scheme)
+    )
     result.__cause__ = _copy(error, text)
     return result
 
@@ -97,7 +151,11 @@ def _meaning(path: str, error: BaseException, raw: str, text: str, scheme: str) 
     if isinstance(error, FileNotFoundError) and "NoSuchBucket" not in codes:
         return FileNotFoundError(errno.ENOENT, "not there", path)
     remedy = _remedy(error, codes, raw, scheme)
-    return Permanent(f"{path or 'the store'}: {remedy} ({text})") if remedy else Transient(f"{path or 'the store'}: {text}")
+    return (
+        Permanent(f"{path or 'the store'}: {remedy} ({text})")
+        if remedy
+        else Transient(f"{path or 'the store'}: {text}")
+    )
 
 
 def _codes(raw: str) -> set[str]:
@@ -106,15 +164,28 @@ def _codes(raw: str) -> set[str]:
 
 
 def _remedy(error: BaseException, codes: set[str], raw: str, scheme: str) -> str:
-    if isinstance(error, UnauthenticatedError) or (_METADATA_HOST in raw and codes & {"400", "401", "403", "404"}):
-        return f"no valid credentials: set {_KEY_VARIABLES.get(scheme, 'the keys')}, attach a role to the machine, or pass a provider"
-    if codes & _WRONG_REGION or "redirect without LOCATION" in raw:  # obstore reports S3's 301 without its status code
-        return "the bucket is in another region: set AWS_REGION" if scheme == "s3" else "the server redirects requests: check the endpoint"
+    if isinstance(error, UnauthenticatedError) or (
+        _METADATA_HOST in raw and codes & {"400", "401", "403", "404"}
+    ):
+        return (
+            f"no valid credentials: set {_KEY_VARIABLES.get(scheme, 'the keys')}, attach a role "
+            "to the machine, or pass a provider"
+        )
+    # obstore reports S3's 301 without its status code.
+    if codes & _WRONG_REGION or "redirect without LOCATION" in raw:
+        return (
+            "the bucket is in another region: set AWS_REGION"
+            if scheme == "s3"
+            else "the server redirects requests: check the endpoint"
+        )
     for known, remedy in _REMEDIES:
         if codes & known and not codes & _PASSING:
             return remedy
     if isinstance(error, PermissionDeniedError):
-        return "the credentials lack a permission: allow reading, writing, listing and deleting of objects in this bucket"
+        return (
+            "the credentials lack a permission: allow reading, writing, listing and deleting of "
+            "objects in this bucket"
+        )
     if isinstance(error, (NotSupportedError, NotImplementedError)):
         return "this kind of store does not support the request: use another one"
     if isinstance(error, (InvalidPathError, UnknownConfigurationKeyError, ValueError)):
@@ -127,4 +198,8 @@ def _remedy(error: BaseException, codes: set[str], raw: str, scheme: str) -> str
 def _copy(error: BaseException, text: str) -> BaseException:
     if isinstance(error, OSError):
         return type(error)(error.errno, text) if error.errno else type(error)(text)
-    return type(error)(text) if isinstance(error, BaseError) else RuntimeError(f"{type(error).__name__}: {text}")
+    return (
+        type(error)(text)
+        if isinstance(error, BaseError)
+        else RuntimeError(f"{type(error).__name__}: {text}")
+    )

@@ -1,4 +1,7 @@
-"""Retry transient failures for a limited time. Before a write is repeated, check whether it succeeded."""
+"""Retry transient failures for a limited time.
+
+Before a write is repeated, check whether it succeeded.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +20,15 @@ _COMPARED_BYTES = 8 << 20
 
 
 class RetryTier(WrappedTier):
-    """Retries Transient errors for `total_s`, with exponential backoff from `first_s` to `max_s`. Other errors are raised immediately.
+    """Retries Transient errors for `total_s`, with exponential backoff from `first_s` to `max_s`.
 
-    Each pause is jittered to 50-100 %, so writers that failed together do not retry together. A `create` from an iterator is not retried. A
-    retried `create` that finds its own bytes has succeeded, so two writers must never write equal objects to one name; ours include the
-    writer's id. An `append` is retried only if none of it was written, and raises Permanent if part was. That costs one `size` per
-    `append`.
+    Other errors are raised immediately.
+
+    Each pause is jittered to 50-100 %, so writers that failed together do not retry together. A
+    `create` from an iterator is not retried. A retried `create` that finds its own bytes has
+    succeeded, so two writers must never write equal objects to one name; ours include the writer's
+    id. An `append` is retried only if none of it was written, and raises Permanent if part was.
+    That costs one `size` per `append`.
     """
 
     def __init__(
@@ -36,9 +42,13 @@ class RetryTier(WrappedTier):
         nonces: Nonces | None = None,
     ) -> None:
         if not 0 < first_s <= max_s or total_s < 0:
-            raise ValueError(f"pauses from {first_s} s to {max_s} s within {total_s} s: use 0 < first_s <= max_s and total_s >= 0")
+            raise ValueError(
+                f"pauses from {first_s} s to {max_s} s within {total_s} s: use 0 < first_s <= "
+                "max_s and total_s >= 0"
+            )
         super().__init__(tier)
-        self._appending = threading.Lock()  # else another thread's append would be taken for half of one that failed
+        # Else another thread's append would be taken for half of one that failed.
+        self._appending = threading.Lock()
         self._total_s = total_s
         self._first_s = first_s
         self._max_s = max_s
@@ -129,14 +139,22 @@ class RetryTier(WrappedTier):
             return -1
 
     def _has_been_added(self, path: str, before: int, data: Buffer) -> bool:
-        """Return True if a failed append took effect. Raises Permanent if it did so partly, because a retry would corrupt the object."""
+        """Return True if a failed append took effect.
+
+        Raises Permanent if it did so partly, because a retry would corrupt the object.
+        """
         now = self._size_or_none(path)
         start = max(0, before)
-        if now == start + len(memoryview(data).cast("B")) and self._tier.read(path, start) == bytes(data):
+        if now == start + len(memoryview(data).cast("B")) and self._tier.read(path, start) == bytes(
+            data
+        ):
             return True
         if now in (before, start):
             return False
-        raise Permanent(f"{path}: {now} bytes after an append to {start} that failed: it was written only in part")
+        raise Permanent(
+            f"{path}: {now} bytes after an append to {start} that failed: it was written only in "
+            "part"
+        )
 
     def _size_if_same(self, path: str, parts: Iterable[Buffer]) -> int | None:
         """The object's size when its bytes are those of `parts`."""

@@ -12,11 +12,17 @@ from unbroken.core.ports import Buffer, Nonces, Tier
 from unbroken.store.tiers.probe import probe
 from unbroken.store.tiers.wrapper import WrappedTier
 
-LOWER_LEVEL = "this store has no conditional puts, so it cannot exclude a second writer: make sure that only one job writes"
+LOWER_LEVEL = (
+    "this store has no conditional puts, so it cannot exclude a second writer: make sure that "
+    "only one job writes"
+)
 
 
 class SingleWriterTier(WrappedTier):
-    """Wraps a store without conditional writes, and rejects `create` for an existing name. Costs one `size` per `create`."""
+    """Wraps a store without conditional writes, and rejects `create` for an existing name.
+
+    Costs one `size` per `create`.
+    """
 
     def create(self, path: str, parts: Iterable[Buffer]) -> int:
         try:
@@ -29,7 +35,8 @@ class SingleWriterTier(WrappedTier):
 def settled(tier: Tier, nonces: Nonces | None = None) -> tuple[Tier, str]:
     """Probe a tier with about 25 requests. Returns the tier to write through, and a warning or "".
 
-    Raises Permanent if the store cannot hold a run safely, and StoreError if it cannot be used at all.
+    Raises Permanent if the store cannot hold a run safely, and StoreError if it cannot be used at
+    all.
     """
     found = probe(tier, nonces)
     if not found.faults:

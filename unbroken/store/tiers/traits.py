@@ -14,17 +14,25 @@ class Traits:
     """The capabilities of a tier. The defaults apply to a tier that declares none."""
 
     listed_sizes: bool = False
-    """The tier has `sizes(prefix)`, which lists the objects that `create` made with their sizes, for no more requests than `list`."""
+    """The tier has `sizes(prefix)`, which lists the objects that `create` made with their sizes,
+    for no more requests than `list`.
+    """
 
     bulk_deletes: bool = False
-    """The tier has `delete_many(paths)` for objects that `create` made. After an error, any of them may be gone."""
+    """The tier has `delete_many(paths)` for objects that `create` made.
+
+    After an error, any of them may be gone.
+    """
 
     reads_at_once: int = 1
     """The number of concurrent reads that improves throughput."""
 
 
 def sizes_in(tier: Tier, prefix: str) -> dict[str, int]:
-    """Return the listed paths with their sizes. If the tier's listings have no sizes, each is reported as the maximum."""
+    """Return the listed paths with their sizes.
+
+    If the tier's listings have no sizes, each is reported as the maximum.
+    """
     if not traits_of(tier).listed_sizes:
         return dict.fromkeys(tier.list(prefix), sys.maxsize)
     known: Any = tier

@@ -1,10 +1,14 @@
-"""Find the state that differs between ranks on purpose, so that each rank saves its own. See `state.per_rank` for the stored form.
+"""Find the state that differs between ranks on purpose, so that each rank saves its own.
 
-State that nothing is known to keep equal is saved once for as long as it is equal. The ranks compare it at the start, after the first step
-of an external loop, and before a snapshot that they wait for. The fingerprints of other snapshots are compared one step later, with the
-replicas', and a snapshot in which a group differs for the first time is taken again.
+See `state.per_rank` for the stored form.
 
-No collective is added to an ordinary boundary, because one rank may evaluate there for longer than any timeout.
+State that nothing is known to keep equal is saved once for as long as it is equal. The ranks
+compare it at the start, after the first step of an external loop, and before a snapshot that they
+wait for. The fingerprints of other snapshots are compared one step later, with the replicas', and a
+snapshot in which a group differs for the first time is taken again.
+
+No collective is added to an ordinary boundary, because one rank may evaluate there for longer than
+any timeout.
 """
 
 from __future__ import annotations
@@ -38,7 +42,9 @@ _Summand = tuple[Piece, str, bytes, int]
 
 
 class Differences:
-    """The groups of state that this rank saves for itself. Until `begin` is called, there are none and nothing is compared.
+    """The groups of state that this rank saves for itself.
+
+    Until `begin` is called, there are none and nothing is compared.
 
     Attributes:
         separate: The groups that have been seen to differ. The set only grows within a generation.
@@ -62,12 +68,21 @@ class Differences:
 
     @property
     def is_reduced_by_script(self) -> bool:
-        """True if all weights are equal so far, although no wrapper or mesh is known to keep any of them equal."""
+        """True if all weights are equal so far, although no wrapper or mesh is known to keep any of
+        them equal.
+        """
         weights = [member for member in self._members.values() if member.content == "weights"]
-        is_explained = any(member.is_replicated or member.group in self.separate for member in weights)
+        is_explained = any(
+            member.is_replicated or member.group in self.separate for member in weights
+        )
         return bool(weights) and not is_explained and not self._distrust
 
-    def begin(self, exchange: Exchange, wrappers: Iterable[DistributedDataParallel] | None, distrust: Distrust = "") -> None:
+    def begin(
+        self,
+        exchange: Exchange,
+        wrappers: Iterable[DistributedDataParallel] | None,
+        distrust: Distrust = "",
+    ) -> None:
         """Begin a generation. Call on all ranks, and `compare_live` next.
 
         Args:
@@ -79,38 +94,60 @@ class Differences:
         self._rank = exchange.rank
         self.separate, self._members, self._ranks = set(), {}, range(exchange.world_size)
         if stages is not None:  # only the ranks of one stage are compared
-            self._ranks = [rank for rank, prefix in enumerate(exchange.share(stages.prefix, str)) if prefix == stages.prefix]
-        self._all, self._peers = exchange, exchange if stages is None else exchange.part(list(self._ranks))
+            self._ranks = [
+                rank
+                for rank, prefix in enumerate(exchange.share(stages.prefix, str))
+                if prefix == stages.prefix
+            ]
+        self._all, self._peers = (
+            exchange,
+            exchange if stages is None else exchange.part(list(self._ranks)),
+        )
         self._reduced = None if wrappers is None else reduced_by(wrappers, len(self._ranks))
         self._distrust = _LEVELS[max(exchange.share(_LEVELS.index(distrust), int))]
 
     def distrust(self, level: Distrust) -> bool:
-        """Stop taking this state for replicated. Call on all ranks. Returns False if that changes nothing."""
+        """Stop taking this state for replicated.
+
+        Call on all ranks. Returns False if that changes nothing.
+        """
         is_new = self.is_active and _LEVELS.index(level) > _LEVELS.index(self._distrust)
         if is_new:
             self._distrust = level
         return is_new
 
     def watch(self, items: Sequence[Item]) -> None:
-        """Learn the groups of this rank's current state, which the other methods then apply to its fingerprints."""
+        """Learn the groups of this rank's current state, which the other methods then apply to its
+        fingerprints.
+        """
         if self.is_active:
             self._members = self.classifier()(items)
 
     def classifier(self) -> Classifier:
         """Return what `as_stored_by` needs to know about the models, as they are now."""
-        return classifier_of(self._state, self._reduced, len(self._ranks)) if self.is_active else lambda items: {}
+        return (
+            classifier_of(self._state, self._reduced, len(self._ranks))
+            if self.is_active
+            else lambda items: {}
+        )
 
-    def as_stored(self, items: list[Item], *, cautious: bool = False, members: dict[str, Member] | None = None) -> list[Item]:
+    def as_stored(
+        self, items: list[Item], *, cautious: bool = False, members: dict[str, Member] | None = None
+    ) -> list[Item]:
         """Return the items as a snapshot holds them. Uses no collective.
 
-        With `cautious`, small pieces that scripts change are also saved per rank. That is for a snapshot which could not be repeated.
-        `members` is what a `classifier` returns for the items, if the caller has that.
+        With `cautious`, small pieces that scripts change are also saved per rank. That is for a
+        snapshot which could not be repeated. `members` is what a `classifier` returns for the
+        items, if the caller has that.
         """
         self._members = self.classifier()(items) if members is None else members
         return self._stored(items, cautious=cautious)
 
     def as_stored_by(self, rank: int, items: list[Item], classify: Classifier) -> list[Item]:
-        """Return the items as a cautious snapshot of this rank or a replica holds them. Safe in any thread."""
+        """Return the items as a cautious snapshot of this rank or a replica holds them.
+
+        Safe in any thread.
+        """
         other = copy.copy(self)
         other._rank, other._members = rank, classify(items)
         return other._stored(items, cautious=True)
@@ -121,9 +158,16 @@ class Differences:
         stored = []
         for item in items:
             member = self._members.get(item.piece.pointer)
-            is_own = member is not None and (member.group in self.separate or (cautious and member.is_minor))
+            is_own = member is not None and (
+                member.group in self.separate or (cautious and member.is_minor)
+            )
             stored.append(self._as_own(item, member) if member is not None and is_own else item)
-        record = record_items(stored, self._trained_names(), self._distrust, is_partitioned=any(item.is_partial for item in items))
+        record = record_items(
+            stored,
+            self._trained_names(),
+            self._distrust,
+            is_partitioned=any(item.is_partial for item in items),
+        )
         return stored + self._state.as_stored(record)
 
     @property
@@ -142,29 +186,50 @@ class Differences:
         return member is None or member.group not in self.separate
 
     def term(self, found: Mapping[Piece, bytes]) -> int:
-        """Return this rank's term of a sum that is 0 modulo `MODULUS` unless a further group differs in these fingerprints."""
+        """Return this rank's term of a sum that is 0 modulo `MODULUS` unless a further group
+        differs in these fingerprints.
+        """
         return sum(self._terms(found).values()) % MODULUS
 
     def compare_live(self, items: Sequence[Item] | None) -> bool:
-        """Like `compare`, for the live state. A rank whose state cannot be stored passes None, and nothing is compared then."""
+        """Like `compare`, for the live state.
+
+        A rank whose state cannot be stored passes None, and nothing is compared then.
+        """
         if not self.is_active:
             return False
         self.watch(items or ())
-        watched = [(item, member) for item in items or () if (member := self._members.get(item.piece.pointer))]
+        watched = [
+            (item, member)
+            for item in items or ()
+            if (member := self._members.get(item.piece.pointer))
+        ]
         found = dict.fromkeys((item.piece for item, _ in watched), b"")
-        found |= fingerprints([item for item, member in watched if not self._is_trusted(member) and member.group not in self.separate])
+        found |= fingerprints(
+            [
+                item
+                for item, member in watched
+                if not self._is_trusted(member) and member.group not in self.separate
+            ]
+        )
         total, num_failed = _add(self._all, [self.term(found), items is None])
         return not num_failed and total % MODULUS != 0 and self.compare(found)
 
     def compare(self, found: Mapping[Piece, bytes]) -> bool:
-        """Add the groups whose fingerprints differ to `separate`. Call on all ranks. Returns True if any rank has added one."""
+        """Add the groups whose fingerprints differ to `separate`.
+
+        Call on all ranks. Returns True if any rank has added one.
+        """
         if not self.is_active:
             return False
         terms = self._terms(found)
         groups = _from_first(self._peers, sorted(terms))
-        # A group that only some ranks have separated, as after an interrupted comparison, does not cancel either.
+        # A group that only some ranks have separated, as after an interrupted comparison, does not
+        # cancel either.
         sums = _add(self._peers, [terms.pop(group, 0) for group in groups])
-        new = {group for group, total in zip(groups, sums, strict=True) if total % MODULUS} | terms.keys()
+        new = {
+            group for group, total in zip(groups, sums, strict=True) if total % MODULUS
+        } | terms.keys()
         self.separate |= new
         self._tell()
         return bool(_add(self._all, [bool(new)])[0])
@@ -173,7 +238,10 @@ class Differences:
         return member.is_replicated and self._distrust not in ("all", member.content)
 
     def _terms(self, found: Mapping[Piece, bytes]) -> dict[str, int]:
-        """Return a term for each group. The first copy of a piece counts against all others, so equal copies cancel."""
+        """Return a term for each group.
+
+        The first copy of a piece counts against all others, so equal copies cancel.
+        """
         constants, summands = self._summands(list(found))
         terms = dict(constants)
         for piece, group, form, factor in summands:
@@ -181,23 +249,34 @@ class Differences:
         return {group: term % MODULUS for group, term in terms.items()}
 
     def _summands(self, pieces: list[Piece]) -> tuple[dict[str, int], list[_Summand]]:
-        """Return each group's constant, and the pieces whose values enter `_terms`. Both are reused from snapshot to snapshot."""
+        """Return each group's constant, and the pieces whose values enter `_terms`.
+
+        Both are reused from snapshot to snapshot.
+        """
         inputs = pieces, self.trust, self._rank, self._ranks
         summed = self._summed  # another thread may replace it
         if inputs == summed[0]:
-            self._summed = inputs, *summed[1:]  # the next pieces are probably these very objects, which compare faster
+            # The next pieces are probably these very objects, which compare faster.
+            self._summed = inputs, *summed[1:]
             return summed[1:]
         constants: dict[str, int] = defaultdict(int)
         summands = []
         for piece in pieces:
             member = self._members.get(piece.pointer)
-            if member is None or member.group in self.separate or (member.content == "weights" and self._is_trusted(member)):
+            if (
+                member is None
+                or member.group in self.separate
+                or (member.content == "weights" and self._is_trusted(member))
+            ):
                 continue
             form = f"{piece.pointer} {piece.dtype} {piece.shape} {piece.offsets}".encode()
             copies = len(self._ranks) // max(len(member.mesh), 1)
             factor = 1 - copies if self._is_in_first_copy(member) else 1
-            # Of trusted optimizer state only the form counts: optimizers such as Muon keep a weight's state on one rank.
-            constants[member.group] += factor * xxh3_64_intdigest(form) if self._is_trusted(member) else 0
+            # Of trusted optimizer state only the form counts: optimizers such as Muon keep a
+            # weight's state on one rank.
+            constants[member.group] += (
+                factor * xxh3_64_intdigest(form) if self._is_trusted(member) else 0
+            )
             if factor and not self._is_trusted(member):  # a shard without a copy adds nothing
                 summands.append((piece, member.group, form, factor))
         self._summed = inputs, constants, summands
@@ -212,7 +291,9 @@ class Differences:
         return Item(replace(item.piece, scope="rank", offsets=UNSET, global_shape=UNSET), item.data)
 
     def _trained_names(self) -> tuple[str, ...]:
-        groups = {member.group for member in self._members.values() if member.content != "other"} & self.separate
+        groups = {
+            member.group for member in self._members.values() if member.content != "other"
+        } & self.separate
         return tuple(sorted(groups)[:_MAX_NAMED])
 
     def _tell(self) -> None:
@@ -220,14 +301,23 @@ class Differences:
         if self._has_told or not names or self._peers.rank != 0:
             return
         self._has_told = True
-        is_unreduced = self._reduced == [] and not self._state.is_sharded and not self._state.parts.engines
-        if is_unreduced and any(member.content == "weights" and member.group in self.separate for member in self._members.values()):
+        is_unreduced = (
+            self._reduced == [] and not self._state.is_sharded and not self._state.parts.engines
+        )
+        if is_unreduced and any(
+            member.content == "weights" and member.group in self.separate
+            for member in self._members.values()
+        ):
             logger.warning(
-                "WARNING: weights differ between the ranks, so each rank saves its own. If they should be equal, "
-                "seed all ranks alike before building the model, and reduce the gradients"
+                "WARNING: weights differ between the ranks, so each rank saves its own. If they "
+                "should be equal, seed all ranks alike before building the model, and reduce the "
+                "gradients"
             )
         else:
-            logger.info(f"each rank saves its own {', '.join(names)} and any other state that differs between the ranks")
+            logger.info(
+                f"each rank saves its own {', '.join(names)} and any other state that differs "
+                "between the ranks"
+            )
 
 
 def _add(exchange: Exchange, values: Sequence[int]) -> list[int]:
@@ -238,8 +328,13 @@ def _add(exchange: Exchange, values: Sequence[int]) -> list[int]:
 
 
 def _from_first(exchange: Exchange, names: list[str]) -> list[str]:
-    """Return the first rank's list. A gather would grow with the number of ranks times the number of groups."""
+    """Return the first rank's list.
+
+    A gather would grow with the number of ranks times the number of groups.
+    """
     data = msgspec.msgpack.encode(names) if exchange.rank == 0 else b""
     (size,) = _add(exchange, [len(data)])
-    received = exchange.broadcast(torch.frombuffer(bytearray(data.ljust(size)), dtype=torch.uint8).to(exchange.device))
+    received = exchange.broadcast(
+        torch.frombuffer(bytearray(data.ljust(size)), dtype=torch.uint8).to(exchange.device)
+    )
     return msgspec.msgpack.decode(received.cpu().numpy().tobytes(), type=list[str])

@@ -1,1 +1,3 @@
-"""Detect silent data corruption, name the faulty device, and roll back to the last verified step."""
+"""Detect silent data corruption, name the faulty device, and roll back to the last
+verified step.
+"""

@@ -1,4 +1,6 @@
-"""Flip one bit of a weight, of optimizer state or of a gradient, for the "flip" action of `core.faults`."""
+"""Flip one bit of a weight, of optimizer state or of a gradient, for the "flip" action of
+`core.faults`.
+"""
 
 from __future__ import annotations
 
@@ -11,16 +13,31 @@ from unbroken.state.training_state import TrainingState
 
 
 def flip_bit(training_state: TrainingState, target: str, seed: int) -> bool:
-    """Flip a seeded bit in "weights", "optimizer" or "gradients". Returns False if there is nothing to flip yet.
+    """Flip a seeded bit in "weights", "optimizer" or "gradients".
+
+    Returns False if there is nothing to flip yet.
 
     A gradient is flipped when the next backward pass produces it.
     """
     draw = random.Random(seed)
     if target == "optimizer":
-        states = (state for optimizer in training_state.parts.optimizers.values() for state in optimizer.state.values())
-        tensors = [value for state in states for value in state.values() if torch.is_tensor(value) and value.ndim]
+        states = (
+            state
+            for optimizer in training_state.parts.optimizers.values()
+            for state in optimizer.state.values()
+        )
+        tensors = [
+            value
+            for state in states
+            for value in state.values()
+            if torch.is_tensor(value) and value.ndim
+        ]
     else:
-        tensors = _unsharded(training_state) if target == "gradients" else list(training_state.parameters().values())
+        tensors = (
+            _unsharded(training_state)
+            if target == "gradients"
+            else list(training_state.parameters().values())
+        )
     tensors = [tensor for tensor in tensors if sharded.local(tensor).numel()]
     if not tensors:
         return False
@@ -39,9 +56,22 @@ def flip_bit(training_state: TrainingState, target: str, seed: int) -> bool:
 
 def _unsharded(state: TrainingState) -> list[torch.Tensor]:
     """Return the parameters that autograd sees. FSDP2 swaps in its own for forward and backward."""
-    groups = (group for _, module in sharded.named_fsdp_modules(state.parts.models) for group in sharded.param_groups(module))
-    gathered = [one._unsharded_param for group in groups for one in group.fsdp_params if hasattr(one, "_unsharded_param")]
-    return [parameter for parameter in gathered or state.parameters().values() if parameter.requires_grad]
+    groups = (
+        group
+        for _, module in sharded.named_fsdp_modules(state.parts.models)
+        for group in sharded.param_groups(module)
+    )
+    gathered = [
+        one._unsharded_param
+        for group in groups
+        for one in group.fsdp_params
+        if hasattr(one, "_unsharded_param")
+    ]
+    return [
+        parameter
+        for parameter in gathered or state.parameters().values()
+        if parameter.requires_grad
+    ]
 
 
 def _flip(tensor: torch.Tensor, draw: random.Random) -> torch.Tensor:

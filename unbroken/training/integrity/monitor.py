@@ -1,6 +1,8 @@
-"""Act on silent data corruption: journal it, report the device, and roll back to the last verified step.
+"""Act on silent data corruption: journal it, report the device, and roll back to the last verified
+step.
 
-The rollback opens a new generation at that step, so no later snapshot can be restored again, from any node or from storage.
+The rollback opens a new generation at that step, so no later snapshot can be restored again, from
+any node or from storage.
 """
 
 from __future__ import annotations
@@ -35,7 +37,9 @@ from unbroken.training.step.facts import Flags
 from unbroken.worker.link import Fault, tell
 
 MAX_STRIKES = 3
-"""A fault is persistent after this many detections on one device without getting past the step of the previous one."""
+"""A fault is persistent after this many detections on one device without getting past the step of
+the previous one.
+"""
 
 RECORD_FILE = "corruption.json"
 
@@ -45,7 +49,8 @@ class FaultRecord(Struct, frozen=True, kw_only=True):
 
     Attributes:
         last: The latest corruption.
-        strikes: The devices of the corruptions since training last got past one. "" stands for an unidentified device.
+        strikes: The devices of the corruptions since training last got past one. "" stands for an
+            unidentified device.
         dispute: The evidence for `last`, while a replay has yet to name the rank.
         evicted: The devices that were found persistently faulty.
         suspicion: What `OperatorCheck` has found so far. It changes this in place.
@@ -60,22 +65,33 @@ class FaultRecord(Struct, frozen=True, kw_only=True):
 
 
 class IntegrityMonitor:
-    """Watches one generation, under any loop driver. All ranks make the same calls and reach the same decisions.
+    """Watches one generation, under any loop driver.
+
+    All ranks make the same calls and reach the same decisions.
 
     Attributes:
-        corruption: What has been detected. The driver must call `Session.leave_corruption` before it takes another snapshot.
+        corruption: What has been detected. The driver must call `Session.leave_corruption` before
+            it takes another snapshot.
         record: See `FaultRecord`.
         folder: Where it is stored.
     """
 
-    def __init__(self, context: RunContext, plan: Plan, counters: Counters, journal: Callable[[EventRecord], None]) -> None:
+    def __init__(
+        self,
+        context: RunContext,
+        plan: Plan,
+        counters: Counters,
+        journal: Callable[[EventRecord], None],
+    ) -> None:
         self.corruption: Corruption | None = None
         self.record = FaultRecord(run_id=plan.run_id)
         self._context = context
         self._exchange = context.exchange
         self._counters = counters
         self._journal = journal
-        self.folder = job_directory(local_folder(absolute(context.directory), plan.run_id), context.config.lineage)
+        self.folder = job_directory(
+            local_folder(absolute(context.directory), plan.run_id), context.config.lineage
+        )
         self._path = self.folder / RECORD_FILE
         self._replicas = ReplicaComparison(context.exchange)
         self._is_comparing = context.compares_replicas
@@ -93,20 +109,37 @@ class IntegrityMonitor:
     def load(self) -> None:
         """Read the record of earlier generations. Call on all ranks."""
         config = self._context.config
-        if config.verify and config.reduce == "ring" and not self._context.is_followed and self._exchange.rank == 0:
-            logger.warning("WARNING: verify= only compares the replicas here. Recomputing units needs the default reduce")
+        if (
+            config.verify
+            and config.reduce == "ring"
+            and not self._context.is_followed
+            and self._exchange.rank == 0
+        ):
+            logger.warning(
+                "WARNING: verify= only compares the replicas here. Recomputing units needs the "
+                "default reduce"
+            )
         stored = read_json(self._path, FaultRecord) if self._exchange.rank == 0 else None
-        self.record = self._exchange.share(stored if stored and stored.run_id == self.record.run_id else self.record, FaultRecord)[0]
+        self.record = self._exchange.share(
+            stored if stored and stored.run_id == self.record.run_id else self.record, FaultRecord
+        )[0]
 
     def prepare(self, found: Mapping[Piece, bytes]) -> None:
-        """Do the work of `terms` for these fingerprints in advance. For the thread that has taken the snapshot."""
+        """Do the work of `terms` for these fingerprints in advance.
+
+        For the thread that has taken the snapshot.
+        """
         if self._is_comparing or self._differences.is_active:
-            assumptions = self._assumptions()  # read first, so that a change during the work voids the result
+            # Read first, so that a change during the work voids the result.
+            assumptions = self._assumptions()
             self._prepared = found, assumptions, self._term_of(found)
-            self._retired = self._snapshot  # so that the next call frees these fingerprints, and not the training thread
+            # So that the next call frees these fingerprints, and not the training thread.
+            self._retired = self._snapshot
 
     def terms(self, snapshot: tuple[int, Mapping[Piece, bytes]]) -> tuple[int, int]:
-        """Return `Flags.snapshot_sum` and `Flags.replica_sum`, given the step and the fingerprints of this rank's newest snapshot."""
+        """Return `Flags.snapshot_sum` and `Flags.replica_sum`, given the step and the fingerprints
+        of this rank's newest snapshot.
+        """
         if not (self._is_comparing or self._differences.is_active):
             return 0, 0
         if snapshot[0] != self._snapshot[0]:
@@ -118,12 +151,16 @@ class IntegrityMonitor:
         return self._terms
 
     def check(self, flags: Flags) -> bool:
-        """Evaluate the combined flags of a step. Returns True if a rollback is needed. Raises ExchangeFailed if a collective fails."""
+        """Evaluate the combined flags of a step.
+
+        Returns True if a rollback is needed. Raises ExchangeFailed if a collective fails.
+        """
         if self.corruption is not None or not (self._is_comparing or self._differences.is_active):
             return self.corruption is not None
         self._settle_dispute()
         step, found = self._snapshot
-        is_complete = flags.snapshot_sum % MODULUS == 0  # else a rank has skipped this snapshot, or is still copying it
+        # Else a rank has skipped this snapshot, or is still copying it.
+        is_complete = flags.snapshot_sum % MODULUS == 0
         if is_complete and step > self._checked_step:
             if flags.replica_sum % MODULUS and self._explain(step, found):
                 return True
@@ -139,9 +176,13 @@ class IntegrityMonitor:
         return self._compared_step == self._counters.step
 
     def is_suspect(self, step: int) -> bool:
-        """Return True if this rank's state may be corrupt: its device has been blamed, or training has not got past a corruption."""
+        """Return True if this rank's state may be corrupt: its device has been blamed, or training
+        has not got past a corruption.
+        """
         last = self.record.last
-        return self.corruption is not None or (last is not None and (step <= last.step or self.device() in last.devices))
+        return self.corruption is not None or (
+            last is not None and (step <= last.step or self.device() in last.devices)
+        )
 
     def compare_at_boundary(self) -> None:
         """Find the state that differs on purpose, right before a snapshot. Call on all ranks."""
@@ -149,12 +190,17 @@ class IntegrityMonitor:
         self._compared_step = self._counters.step
 
     def expect_differences(self) -> None:
-        """From now on, also after a restart, take no weight or optimizer state for replicated. Call on all ranks."""
+        """From now on, also after a restart, take no weight or optimizer state for replicated.
+
+        Call on all ranks.
+        """
         if self._differences.distrust("all"):
             self._compare_live()
 
     def take_snapshot_request(self) -> bool:
-        """Return True, once and on all ranks, if the newest snapshot was unusable because it held a new difference."""
+        """Return True, once and on all ranks, if the newest snapshot was unusable because it held a
+        new difference.
+        """
         is_wanted = self._wants_snapshot
         self._wants_snapshot = False
         return is_wanted
@@ -171,7 +217,9 @@ class IntegrityMonitor:
         self.corruption = self._attribute(corruption, is_new=True)
 
     def repaired(self, corruption: Corruption) -> None:
-        """Record a corruption that a repeat has already undone, and report its devices as suspect."""
+        """Record a corruption that a repeat has already undone, and report its devices
+        as suspect.
+        """
         self._journal(self._attribute(corruption, is_new=False).event())
         self.store()
 
@@ -186,15 +234,20 @@ class IntegrityMonitor:
         device = self._context.device
         if device.type == "cpu":
             return f"{own_node_name()} cpu of rank {self._exchange.rank}"
-        properties = getattr(torch.get_device_module(device), "get_device_properties", lambda _: None)(device)
+        properties = getattr(
+            torch.get_device_module(device), "get_device_properties", lambda _: None
+        )(device)
         return f"{own_node_name()} {device} {getattr(properties, 'uuid', '')}".rstrip()
 
     def roll_back(self, recover: Callable[[int], Plan]) -> None:
-        """Return to the last verified step with `recover`, which takes the newest acceptable step. Call on all ranks.
+        """Return to the last verified step with `recover`, which takes the newest acceptable step.
+
+        Call on all ranks.
 
         Raises:
             StepLost: A device is persistently faulty. The launcher may replace its node.
-            GaveUp: That device was not replaced, the fault keeps recurring and cannot be located, or no verified snapshot is left.
+            GaveUp: That device was not replaced, the fault keeps recurring and cannot be located,
+                or no verified snapshot is left.
         """
         corruption, record = self.corruption, self.record
         assert corruption is not None
@@ -202,27 +255,40 @@ class IntegrityMonitor:
         facts: Rollback = {"reason": str(corruption), "at_most": str(corruption.verified_step)}
         self._journal(ROLLBACK.record(corruption.step, facts))
         if corruption.persistent:
-            self.record = replace(record, evicted=(*record.evicted, *corruption.devices), strikes=())
+            self.record = replace(
+                record, evicted=(*record.evicted, *corruption.devices), strikes=()
+            )
         self.store()
         try:
             with as_step_lost(f"{corruption}. The rollback failed"):
                 step = recover(corruption.verified_step).step
         except NoCheckpoint as error:
-            raise GaveUp(f"{corruption}. No verified checkpoint is left: {error}. Do not resume this run from a later step") from error
+            raise GaveUp(
+                f"{corruption}. No verified checkpoint is left: {error}. Do not resume this run "
+                "from a later step"
+            ) from error
         link = self._context.link
         link.failures = [failure for failure in link.failures if failure.step <= step]
         text = f"{corruption}. Rolled back to step {step}"
         if corruption.persistent and not corruption.ranks:
-            raise GaveUp(f"{text}. It recurs: test the devices, and check that the script treats the weights alike on all ranks")
+            raise GaveUp(
+                f"{text}. It recurs: test the devices, and check that the script treats the "
+                "weights alike on all ranks"
+            )
         if corruption.persistent and set(corruption.devices) & set(record.evicted):
-            raise GaveUp(f"{text}. The device is still in the job: replace it, and start the run again")
+            raise GaveUp(
+                f"{text}. The device is still in the job: replace it, and start the run again"
+            )
         if corruption.persistent:
             raise StepLost(f"{text}. Exiting, so that the device can be replaced")
         if self._exchange.rank == 0:
             logger.warning(f"WARNING: {text}")
 
     def _items(self) -> list[Item]:
-        """Return the compared pieces. Call on all ranks: if a user's `state_dict` raises on one, all get its error."""
+        """Return the compared pieces.
+
+        Call on all ranks: if a user's `state_dict` raises on one, all get its error.
+        """
         items = together(self._exchange, lambda: self._context.pieces(self._counters))
         self._differences.watch(items)
         return [item for item in items if is_compared(item.piece)]
@@ -232,7 +298,8 @@ class IntegrityMonitor:
             return
         try:
             items = [*self._context.state.collect({}, {}, {}), *self._context.facts()]
-        except Exception:  # noqa: BLE001  the other ranks are waiting, and the next snapshot raises or reports it
+        except Exception:  # noqa: BLE001
+            # The other ranks are waiting, and the next snapshot raises or reports it.
             items = None
         self._differences.compare_live(items)
 
@@ -253,7 +320,9 @@ class IntegrityMonitor:
         return (replicated + self._differences.term(found)) % MODULUS
 
     def _compared_parts(self, found: Mapping[Piece, bytes]) -> list[list[Piece]]:
-        """The result is reused, because the training thread would spend 10 us on each parameter after each snapshot."""
+        """The result is reused, because the training thread would spend 10 us on each parameter
+        after each snapshot.
+        """
         inputs = list(found), self._differences.trust
         known, parts = self._parts
         if inputs != known:
@@ -270,7 +339,10 @@ class IntegrityMonitor:
             self._wants_snapshot = True
             self._context.link.retake(step)
         if had_agreed and not self._has_equal_weights():
-            outlook = "Each rank saves its own from now on. If they should be equal, pass their DDP wrapper, so that this counts as a fault"
+            outlook = (
+                "Each rank saves its own from now on. If they should be equal, pass their DDP "
+                "wrapper, so that this counts as a fault"
+            )
             self.irreproducible(step, f"weights that were equal on all ranks now differ. {outlook}")
         return False
 
@@ -279,14 +351,18 @@ class IntegrityMonitor:
         return not self._awaits_first_step and self._differences.is_reduced_by_script
 
     def _find_mismatch(self, found: Mapping[Piece, bytes]) -> Mismatch | None:
-        if self._has_equal_weights():  # that is weaker evidence than a wrapper, so it takes a majority to call a rank wrong
+        # That is weaker evidence than a wrapper, so it takes a majority to call a rank wrong.
+        if self._has_equal_weights():
             mismatch = self._replicas.examine(_only(found, self._differences.is_shared))
             if mismatch is not None and mismatch.ranks:
                 return mismatch
         return self._replicas.examine(_only(found, self._differences.is_replicated))
 
     def _stop_trusting(self, mismatch: Mismatch) -> bool:
-        """Have each rank save its own copy of state that has never agreed. Returns False if that is not possible."""
+        """Have each rank save its own copy of state that has never agreed.
+
+        Returns False if that is not possible.
+        """
         if all("/optimizer/" in pointer for pointer in mismatch.pointers):
             return self._differences.distrust("optimizer")
         return self._context.is_followed and self._differences.distrust("all")
@@ -297,23 +373,43 @@ class IntegrityMonitor:
             self._terms = self._terms[0], self._term()  # the groups may have changed
             return False
         reason = f"replicas differ in {', '.join(mismatch.pointers)}"
-        if not mismatch.ranks and (mismatch.is_widespread or mismatch.num_replicas > 2) and not self._agreed_step:
+        if (
+            not mismatch.ranks
+            and (mismatch.is_widespread or mismatch.num_replicas > 2)
+            and not self._agreed_step
+        ):
             if self._stop_trusting(mismatch):
-                self.irreproducible(step, f"{reason}, and have never agreed. No device is blamed, and each rank saves its own")
+                self.irreproducible(
+                    step,
+                    f"{reason}, and have never agreed. No device is blamed, and each rank saves "
+                    "its own",
+                )
                 return self._examine(step, found)
             self._is_comparing = False
-            cause = "Gradients are not reduced, or the optimizer is nondeterministic. No device is blamed, but such a state is not saved"
+            cause = (
+                "Gradients are not reduced, or the optimizer is nondeterministic. No device is "
+                "blamed, but such a state is not saved"
+            )
             self.irreproducible(step, f"{reason}, and have never agreed. {cause}")
             return False
         verified_step = min(self._agreed_step, max(step - 1, 0))
         corruption = Corruption(step=step, kind="state", reason=reason, verified_step=verified_step)
-        self.found(replace(corruption, ranks=mismatch.ranks, evidence="majority") if mismatch.ranks else corruption)
+        self.found(
+            replace(corruption, ranks=mismatch.ranks, evidence="majority")
+            if mismatch.ranks
+            else corruption
+        )
         if not mismatch.ranks and mismatch.num_replicas == 2:
-            self.record = replace(self.record, dispute=self._replicas.sample(mismatch, self._items(), self._counters.step))
+            self.record = replace(
+                self.record,
+                dispute=self._replicas.sample(mismatch, self._items(), self._counters.step),
+            )
         return True
 
     def _settle_dispute(self) -> None:
-        """Name the rank of the last corruption, if the replay has reached the step at which two replicas differed."""
+        """Name the rank of the last corruption, if the replay has reached the step at which two
+        replicas differed.
+        """
         dispute, last = self.record.dispute, self.record.last
         if dispute is None or last is None or dispute.step != self._counters.step:
             return
@@ -327,12 +423,20 @@ class IntegrityMonitor:
         self.store()
 
     def _attribute(self, corruption: Corruption, *, is_new: bool) -> Corruption:
-        """Look up the devices of the named ranks, count the strike and report them to the health monitor."""
-        names = self._exchange.share(self.device() if self._exchange.rank in corruption.ranks else "", str)
+        """Look up the devices of the named ranks, count the strike and report them to the health
+        monitor.
+        """
+        names = self._exchange.share(
+            self.device() if self._exchange.rank in corruption.ranks else "", str
+        )
         devices, record = tuple(names[rank] for rank in corruption.ranks), self.record
         if is_new:
             got_past = record.last is None or corruption.verified_step >= record.last.step
-            record = replace(record, strikes=(*(() if got_past else record.strikes), *(devices or [""])), dispute=None)
+            record = replace(
+                record,
+                strikes=(*(() if got_past else record.strikes), *(devices or [""])),
+                dispute=None,
+            )
             recurs = any(record.strikes.count(device) >= MAX_STRIKES for device in devices or [""])
             corruption = replace(corruption, persistent=corruption.persistent or recurs)
         corruption = replace(corruption, devices=devices)
@@ -340,14 +444,21 @@ class IntegrityMonitor:
         if self._exchange.rank in corruption.ranks:
             remedy = "Drain the node and run the vendor's diagnostics."
             reason = str(corruption)[:MAX_MESSAGE_CHARS]
-            finding = Finding(str(self._context.device), "failing" if corruption.persistent else "suspect", "corruption", reason, remedy)
+            finding = Finding(
+                str(self._context.device),
+                "failing" if corruption.persistent else "suspect",
+                "corruption",
+                reason,
+                remedy,
+            )
             tell(Fault(finding, int(environment("RANK", "0"))))
         return corruption
 
     def store(self) -> None:
         """Keep `record` for later generations."""
         if self._exchange.rank == 0:
-            with contextlib.suppress(OSError):  # without it a recurring fault is left to the launcher's restart limit
+            # Without it a recurring fault is left to the launcher's restart limit.
+            with contextlib.suppress(OSError):
                 self._path.parent.mkdir(parents=True, exist_ok=True)
                 write_json(self._path, self.record)
 

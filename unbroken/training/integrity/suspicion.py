@@ -1,7 +1,11 @@
-"""Tell a faulty device from a nondeterministic kernel, by the ranks on which an operator has given two results. No I/O.
+"""Tell a faulty device from a nondeterministic kernel, by the ranks on which an operator has given
+two results.
 
-A nondeterministic kernel differs on all ranks that run it, so a rank is named only when chance cannot explain its share of the mismatches.
-Until then every step is checked. A wrong answer to a product whose result is known needs no further evidence.
+No I/O.
+
+A nondeterministic kernel differs on all ranks that run it, so a rank is named only when chance
+cannot explain its share of the mismatches. Until then every step is checked. A wrong answer to a
+product whose result is known needs no further evidence.
 """
 
 from __future__ import annotations
@@ -19,7 +23,10 @@ QUIET_STEPS = 32
 
 MAX_CHANCE = 1e-5
 MAX_PER_STEP = 3
-"""The layers of one step share their shapes and so their kernels. Their mismatches are not independent evidence."""
+"""The layers of one step share their shapes and so their kernels.
+
+Their mismatches are not independent evidence.
+"""
 
 MAX_UNEXPLAINED = 64
 _SURE_MISMATCHES = 5
@@ -27,14 +34,19 @@ _SURE_MISMATCHES = 5
 
 
 class RankCheck(Struct, frozen=True, array_like=True):
-    """One rank's checked step: the mismatches of each operator that it ran, and its wrong answers."""
+    """One rank's checked step: the mismatches of each operator that it ran, and its
+    wrong answers.
+    """
 
     mismatches: dict[str, int]
     wrong_answers: int = 0
 
 
 class Finding(NamedTuple):
-    """Wrong results since `first_step`. The fault may have passed some checks, so only the one `checks_back` before it is trusted."""
+    """Wrong results since `first_step`.
+
+    The fault may have passed some checks, so only the one `checks_back` before it is trusted.
+    """
 
     reason: str
     ranks: tuple[int, ...]
@@ -61,14 +73,25 @@ class Suspicion(Struct):
     num_mismatches: int = 0
     has_rolled_back: bool = False
 
-    def add(self, step: int, ranks: Sequence[RankCheck], *, is_last: bool = False) -> Finding | None:
-        """Take in a checked step. Returns a finding if a rank can be named, or if a doubt ends unexplained."""
+    def add(
+        self, step: int, ranks: Sequence[RankCheck], *, is_last: bool = False
+    ) -> Finding | None:
+        """Take in a checked step.
+
+        Returns a finding if a rank can be named, or if a doubt ends unexplained.
+        """
         wrong = wrong_ranks(ranks)
         if wrong:
             self._doubt(step, max(ranks[rank].wrong_answers for rank in wrong))
             return self._close(step, WRONG_ANSWER, wrong)
-        for name in sorted({name for rank in ranks for name in rank.mismatches} - self.nondeterministic):
-            found = {rank: check.mismatches[name] for rank, check in enumerate(ranks) if name in check.mismatches}
+        for name in sorted(
+            {name for rank in ranks for name in rank.mismatches} - self.nondeterministic
+        ):
+            found = {
+                rank: check.mismatches[name]
+                for rank, check in enumerate(ranks)
+                if name in check.mismatches
+            }
             if named := self._count(step, name, found):
                 return self._close(step, f"{name} keeps giving two results for one input", named)
         if not self.counts:
@@ -96,7 +119,11 @@ class Suspicion(Struct):
         num_peers = len(found)
         if num_peers == 1 and name in self.passed:  # its own past stands in for a peer
             num_peers = 2
-        return tuple(rank for rank, own in sorted(counts.items()) if own > MAX_PER_STEP and _chance(own, total, num_peers) < MAX_CHANCE)
+        return tuple(
+            rank
+            for rank, own in sorted(counts.items())
+            if own > MAX_PER_STEP and _chance(own, total, num_peers) < MAX_CHANCE
+        )
 
     def _doubt(self, step: int, num_mismatches: int) -> None:
         self.first_step = min(self.first_step or step, step)
@@ -105,7 +132,12 @@ class Suspicion(Struct):
 
     def _close(self, step: int, reason: str, ranks: tuple[int, ...]) -> Finding:
         per_check = self.num_mismatches / max(1, step - self.first_step + 1)
-        finding = Finding(reason, ranks, self.first_step, min(math.ceil(_SURE_MISMATCHES / per_check), MAX_CHECKS_BACK))
+        finding = Finding(
+            reason,
+            ranks,
+            self.first_step,
+            min(math.ceil(_SURE_MISMATCHES / per_check), MAX_CHECKS_BACK),
+        )
         self.first_step = self.num_mismatches = 0
         self.until = step  # the replay of an unexplained doubt is checked in full
         if ranks:
@@ -119,11 +151,16 @@ WRONG_ANSWER = "a matrix product with a known result was wrong"
 
 
 def wrong_ranks(ranks: Sequence[RankCheck]) -> tuple[int, ...]:
-    """Return the ranks with a wrong answer. If most of several have one, the cause is in the software."""
+    """Return the ranks with a wrong answer.
+
+    If most of several have one, the cause is in the software.
+    """
     wrong = tuple(rank for rank, check in enumerate(ranks) if check.wrong_answers)
     return wrong if len(wrong) <= max(1, len(ranks) / 2) else ()
 
 
 def _chance(own: int, total: int, num_peers: int) -> float:
-    """Return a bound on the chance that any of several equal ranks has at least `own` of `total` mismatches."""
+    """Return a bound on the chance that any of several equal ranks has at least `own` of `total`
+    mismatches.
+    """
     return math.comb(total, own) * float(num_peers) ** (1 - own)

@@ -17,7 +17,9 @@ from unbroken.training.step.overlap import dense
 from unbroken.training.step.update import Update
 
 BACKGROUND_BYTES = 1 << 20
-"""A smaller gradient is hashed after the backward pass, which is faster than handing it to a thread."""
+"""A smaller gradient is hashed after the backward pass, which is faster than handing it to a
+thread.
+"""
 
 
 class _Pending(NamedTuple):
@@ -29,9 +31,11 @@ class _Pending(NamedTuple):
 
 
 class GradientTap:
-    """Hashes one backward pass at a time, in a background thread and on a side stream, while that pass continues.
+    """Hashes one backward pass at a time, in a background thread and on a side stream, while that
+    pass continues.
 
-    FSDP2's unsharded gradients are read as they enter the reduce-scatter. Other gradients must stay in `.grad` until `read`.
+    FSDP2's unsharded gradients are read as they enter the reduce-scatter. Other gradients must stay
+    in `.grad` until `read`.
 
     Attributes:
         is_collective: All ranks must run the same number of backward passes.
@@ -59,26 +63,49 @@ class GradientTap:
         if self._state.is_sharded:
             return
         for parameter in self._state.parameters().values():
-            if parameter.requires_grad and not is_lazy(parameter) and parameter.nbytes >= BACKGROUND_BYTES:
+            if (
+                parameter.requires_grad
+                and not is_lazy(parameter)
+                and parameter.nbytes >= BACKGROUND_BYTES
+            ):
                 self._hooks.append(parameter.register_post_accumulate_grad_hook(self._accumulated))  # type: ignore[no-untyped-call]
 
     def backward(self, loss: torch.Tensor | None, weight: int, samples: int) -> None:
         """Run the backward pass of a discarded unit, scaled as that of its owner."""
         if loss is not None:
-            Update.backward(self._update, loss, weight, samples)  # a subclass would count it as a round of the step
+            # A subclass would count it as a round of the step.
+            Update.backward(self._update, loss, weight, samples)
         elif weight:
             self._update.take_over(weight, samples)
 
     def read(self, loss: torch.Tensor | None, *, loss_only: bool = False) -> int:
-        """Return the digest of the pass that has just ended. `loss` is None if the script has run backward itself."""
+        """Return the digest of the pass that has just ended.
+
+        `loss` is None if the script has run backward itself.
+        """
         if loss_only:
             return combined(tensor_fingerprints([None if loss is None else local(loss.detach())]))
-        scattered = {id(parameter) for reducer in self._reducers for parameter in reducer.parameters}
-        parameters = [parameter for parameter in self._state.parameters().values() if id(parameter) not in scattered]
-        pending = [None if loss is None else self._unchanged(parameter) for parameter in parameters]  # a script may edit `.grad.data`
-        rest = iter(tensor_fingerprints(dense(parameter.grad) for parameter, one in zip(parameters, pending, strict=True) if not one))
+        scattered = {
+            id(parameter) for reducer in self._reducers for parameter in reducer.parameters
+        }
+        parameters = [
+            parameter
+            for parameter in self._state.parameters().values()
+            if id(parameter) not in scattered
+        ]
+        # A script may edit `.grad.data`.
+        pending = [None if loss is None else self._unchanged(parameter) for parameter in parameters]
+        rest = iter(
+            tensor_fingerprints(
+                dense(parameter.grad)
+                for parameter, one in zip(parameters, pending, strict=True)
+                if not one
+            )
+        )
         whole = [one.result.result()[0] if one else next(rest) for one in pending]
-        return combined([*(found for result in self._scattered for found in result.result()), *whole])
+        return combined(
+            [*(found for result in self._scattered for found in result.result()), *whole]
+        )
 
     def close(self) -> None:
         """Stop watching. Idempotent."""
@@ -98,11 +125,14 @@ class GradientTap:
 
     def _accumulated(self, parameter: torch.Tensor) -> None:
         if (gradient := parameter.grad) is not None and not gradient.is_sparse:
-            self._pending[id(parameter)] = _Pending(gradient, gradient._version, self._start([gradient]))
+            self._pending[id(parameter)] = _Pending(
+                gradient, gradient._version, self._start([gradient])
+            )
 
     def _scattering(self, gradients: list[torch.Tensor]) -> None:
         if self._scattered:
-            self._scattered[-1].result()  # so that at most one module's unsharded gradient is kept alive
+            # So that at most one module's unsharded gradient is kept alive.
+            self._scattered[-1].result()
         self._scattered.append(self._start(gradients))
 
     def _start(self, gradients: list[torch.Tensor]) -> Future[list[bytes]]:
@@ -111,4 +141,8 @@ class GradientTap:
 
     def _unchanged(self, parameter: torch.Tensor) -> _Pending | None:
         one = self._pending.get(id(parameter))
-        return one if one and one.gradient is parameter.grad and one.gradient._version == one.version else None
+        return (
+            one
+            if one and one.gradient is parameter.grad and one.gradient._version == one.version
+            else None
+        )

@@ -1,10 +1,12 @@
 """Run the heavy operators of a step twice, and count those whose results differ.
 
-Our kernels sit at the dispatcher's last key before the device. They see plain tensors under DTensor, autocast and activation
-checkpointing, the backward threads, and the library calls of compiled code. A `TorchDispatchMode` would not do: under one, autograd picks
-other formulas, which changes bits, and `torch.compile` recompiles or falls back.
+Our kernels sit at the dispatcher's last key before the device. They see plain tensors under
+DTensor, autocast and activation checkpointing, the backward threads, and the library calls of
+compiled code. A `TorchDispatchMode` would not do: under one, autograd picks other formulas, which
+changes bits, and `torch.compile` recompiles or falls back.
 
-Only a checksum of the first result is kept, so no result is in memory twice. Nothing here waits for the device.
+Only a checksum of the first result is kept, so no result is in memory twice. Nothing here waits for
+the device.
 """
 
 from __future__ import annotations
@@ -20,9 +22,17 @@ import torch
 from unbroken.compat.kernels import Interception
 from unbroken.training.stream_probe import is_tracing
 
-PRODUCTS = tuple(f"{name}{overload}" for name in ("mm", "addmm", "bmm", "baddbmm") for overload in ("", ".out"))
+PRODUCTS = tuple(
+    f"{name}{overload}" for name in ("mm", "addmm", "bmm", "baddbmm") for overload in ("", ".out")
+)
 _ATTENTION = tuple(
-    f"_scaled_dot_product_{kind}" for kind in ("flash_attention", "efficient_attention", "cudnn_attention", "flash_attention_for_cpu")
+    f"_scaled_dot_product_{kind}"
+    for kind in (
+        "flash_attention",
+        "efficient_attention",
+        "cudnn_attention",
+        "flash_attention_for_cpu",
+    )
 )
 _USE_ATOMICS = ("convolution_backward", *(f"{name}_backward" for name in _ATTENTION))
 """On an accelerator, these are reproducible only under `torch.use_deterministic_algorithms`."""
@@ -63,7 +73,10 @@ class Recomputation:
         self.seen: dict[str, torch.dtype] = {}
         self.mismatches = torch.zeros(len(OPERATORS), dtype=torch.int32, device=device)
         self._ignored = set(ignored)
-        is_deterministic = torch.are_deterministic_algorithms_enabled() and not torch.is_deterministic_algorithms_warn_only_enabled()
+        is_deterministic = (
+            torch.are_deterministic_algorithms_enabled()
+            and not torch.is_deterministic_algorithms_warn_only_enabled()
+        )
         if device.type != "cpu" and not is_deterministic:
             self._ignored.update(_USE_ATOMICS)
         self._pid = os.getpid()
@@ -76,12 +89,16 @@ class Recomputation:
             _kernels().switch(None)
 
     def _run(self, name: str, arguments: dict[str, Any], compute: Callable[[], Any]) -> Any:
-        """Return the result of an operator. Those that it calls itself are not recomputed once more."""
+        """Return the result of an operator.
+
+        Those that it calls itself are not recomputed once more.
+        """
         if not _is_repeatable(arguments):
             return compute()
         thread = threading.get_ident()
         device = next(iter(arguments.values())).device
-        is_ours = device == self.mismatches.device and os.getpid() == self._pid  # a loader may fork its workers during the step
+        # A loader may fork its workers during the step.
+        is_ours = device == self.mismatches.device and os.getpid() == self._pid
         if not is_ours or name in self._ignored or thread in self._busy_threads or is_tracing():
             return compute()
         self._busy_threads.add(thread)
@@ -104,7 +121,9 @@ def _kernels() -> Interception:
 def _is_repeatable(arguments: dict[str, Any]) -> bool:
     """Return False for a call that draws random numbers, or overwrites its own input."""
     tensors = [value for value in arguments.values() if isinstance(value, torch.Tensor)]
-    if arguments.get("dropout_p") or any(tensor.layout != torch.strided or tensor.is_nested for tensor in tensors):
+    if arguments.get("dropout_p") or any(
+        tensor.layout != torch.strided or tensor.is_nested for tensor in tensors
+    ):
         return False
     out = arguments.get("out")
     return out is None or sum(torch._C._is_alias_of(out, tensor) for tensor in tensors) == 1  # type: ignore[attr-defined]
@@ -120,7 +139,8 @@ def _outputs(name: str, result: Any) -> list[torch.Tensor]:
 def _checksum(tensor: torch.Tensor) -> torch.Tensor:
     """Add the bits as integers along the longest dimension, which is exact in any order.
 
-    One total would miss the same bit flipped in two places. A wider integer would first copy the tensor.
+    One total would miss the same bit flipped in two places. A wider integer would first copy the
+    tensor.
     """
     longest = max(range(tensor.ndim), key=tensor.size, default=0)
     integers = _INTEGERS[tensor.element_size()]

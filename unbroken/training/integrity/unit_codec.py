@@ -1,4 +1,7 @@
-"""Serialize a micro-batch for another rank, without pickle. No module is imported and no constructor runs."""
+"""Serialize a micro-batch for another rank, without pickle.
+
+No module is imported and no constructor runs.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +18,16 @@ from unbroken.training.step.live_buffers import Packed
 
 
 def encode_unit(unit: Unit) -> bytes:
-    """Serialize a unit whose data consists of tensors, arrays, plain values, containers and objects with a `__dict__`.
+    """Serialize a unit whose data consists of tensors, arrays, plain values, containers and objects
+    with a `__dict__`.
 
     Raises:
         TypeError: The data holds something else.
     """
     try:
-        return msgpack.encode([unit.step, unit.unit, unit.ids.tolist(), unit.weight, _encode(unit.data)])
+        return msgpack.encode(
+            [unit.step, unit.unit, unit.ids.tolist(), unit.weight, _encode(unit.data)]
+        )
     except (OverflowError, RecursionError, ValueError) as error:
         raise TypeError(f"the micro-batch cannot be serialized: {error}") from error
 
@@ -37,19 +43,38 @@ def _encode(value: Any) -> Any:
     if value is None or kind in (bool, int, float, str, bytes):
         return value
     if kind is torch.Tensor and value.layout == torch.strided and not value.is_nested:
-        order = sorted(range(value.ndim), key=lambda dim: -value.stride(dim))  # kernels are chosen by memory format
+        # Kernels are chosen by memory format.
+        order = sorted(range(value.ndim), key=lambda dim: -value.stride(dim))
         packed = Packed.of(value.permute(order))
-        return ["tensor", packed.dtype, packed.shape, packed.data, order, value.is_cpu, value.requires_grad]
+        return [
+            "tensor",
+            packed.dtype,
+            packed.shape,
+            packed.data,
+            order,
+            value.is_cpu,
+            value.requires_grad,
+        ]
     if (kind is np.ndarray or isinstance(value, np.generic)) and value.dtype.kind not in "OV":
         return ["array", value.dtype.str, value.shape, value.tobytes(), kind is np.ndarray]
     base = next((base for base in (dict, list, tuple) if isinstance(value, base)), object)
-    native = [one for one in kind.__mro__ if one not in (base, object) and ("__new__" in vars(one) or vars(one).get("__slots__"))]
+    native = [
+        one
+        for one in kind.__mro__
+        if one not in (base, object) and ("__new__" in vars(one) or vars(one).get("__slots__"))
+    ]
     is_plain = base is tuple or (not native and (base is not object or hasattr(value, "__dict__")))
     if not is_plain or _find_class(kind.__module__, kind.__qualname__) is not kind:
         raise TypeError(f"the micro-batch holds a {kind.__qualname__}, which cannot be serialized")
     children = [] if base is object else value.items() if base is dict else value
     attributes = {name: _encode(child) for name, child in getattr(value, "__dict__", {}).items()}
-    return ["object", kind.__module__, kind.__qualname__, [_encode(child) for child in children], attributes]
+    return [
+        "object",
+        kind.__module__,
+        kind.__qualname__,
+        [_encode(child) for child in children],
+        attributes,
+    ]
 
 
 def _decode(tree: Any, device: torch.device) -> Any:
@@ -61,9 +86,13 @@ def _decode(tree: Any, device: torch.device) -> Any:
             array = np.frombuffer(data, dtype).reshape(shape).copy()
             return array if is_array else array[()]
         case ["object", module, name, children, attributes]:
-            value = _rebuild(_find_class(module, name), [_decode(child, device) for child in children])
+            value = _rebuild(
+                _find_class(module, name), [_decode(child, device) for child in children]
+            )
             if attributes:
-                vars(value).update({key: _decode(child, device) for key, child in attributes.items()})
+                vars(value).update(
+                    {key: _decode(child, device) for key, child in attributes.items()}
+                )
             return value
     return tree
 
@@ -86,4 +115,6 @@ def _rebuild(kind: Any, children: list[Any]) -> Any:
 
 
 def _find_class(module: str, name: str) -> Any:
-    return functools.reduce(lambda owner, part: getattr(owner, part, None), name.split("."), sys.modules.get(module))
+    return functools.reduce(
+        lambda owner, part: getattr(owner, part, None), name.split("."), sys.modules.get(module)
+    )

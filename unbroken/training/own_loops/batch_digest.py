@@ -15,24 +15,31 @@ from unbroken.training.recomputed import PartedDigest
 
 
 def content_digest(value: Any) -> str:
-    """Hash a micro-batch to 32 hex digits: tensors, arrays, numbers, text, in dicts (any order), lists and tuples.
+    """Hash a micro-batch to 32 hex digits: tensors, arrays, numbers, text, in dicts (any order),
+    lists and tuples.
 
-    For other objects, only the class is hashed. Cost: a copy of its tensors to the host and 1 ns per byte.
+    For other objects, only the class is hashed. Cost: a copy of its tensors to the host and 1 ns
+    per byte.
     """
     return _hash(_parts(value))
 
 
 class PendingDigest:
-    """The `content_digest` of a batch, which `str` computes. By then the device is busy with the batch, so hashing delays nothing.
+    """The `content_digest` of a batch, which `str` computes.
 
-    Tensors on a device are copied to pinned memory at once, without a wait. Those on the host are hashed as they are at the end.
+    By then the device is busy with the batch, so hashing delays nothing.
+
+    Tensors on a device are copied to pinned memory at once, without a wait. Those on the host are
+    hashed as they are at the end.
     """
 
     def __init__(self, value: Any) -> None:
         self._parts: list[bytes | torch.Tensor] = []
         self._arrivals: dict[torch.device, torch.Event] = {}
         for part in _parts(value):
-            self._parts.append(part if isinstance(part, bytes) or part.is_cpu else self._fetch(part))
+            self._parts.append(
+                part if isinstance(part, bytes) or part.is_cpu else self._fetch(part)
+            )
 
     def __str__(self) -> str:
         for arrival in self._arrivals.values():
@@ -43,7 +50,9 @@ class PendingDigest:
     def _fetch(self, tensor: torch.Tensor) -> torch.Tensor:
         host = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
         host.copy_(tensor, non_blocking=True)
-        self._arrivals[tensor.device] = torch.accelerator.current_stream(tensor.device).record_event()
+        self._arrivals[tensor.device] = torch.accelerator.current_stream(
+            tensor.device
+        ).record_event()
         return host
 
 

@@ -1,4 +1,6 @@
-"""Load the weights that `keep_best` has kept into the live model, for a trainer whose own best checkpoint is lost."""
+"""Load the weights that `keep_best` has kept into the live model, for a trainer whose own best
+checkpoint is lost.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,10 @@ class BestWeights:
         return next(filter(None, self._context.exchange.share(name, str)), "")
 
     def step_with(self, metric: str, score: float) -> int | None:
-        """Return the first stored step that has logged this value, or None. Rank 0's arguments count."""
+        """Return the first stored step that has logged this value, or None.
+
+        Rank 0's arguments count.
+        """
         exchange = self._context.exchange
         steps = on_rank_0(exchange, partial(self._steps_with, metric, score))
         return min(exchange.share(steps or [], list[int])[0], default=None)
@@ -36,11 +41,16 @@ class BestWeights:
     def stored_steps(self) -> list[int]:
         """Return the steps of the run's checkpoints."""
         exchange = self._context.exchange
-        steps = on_rank_0(exchange, lambda: [commit.step for commit in self._repository().visible()])
+        steps = on_rank_0(
+            exchange, lambda: [commit.step for commit in self._repository().visible()]
+        )
         return list(exchange.share(steps or [], list[int])[0])
 
     def load(self, step: int) -> dict[str, Any]:
-        """Put a step's weights into the live model. Returns that step's extras, whose large tensors are read on demand."""
+        """Put a step's weights into the live model.
+
+        Returns that step's extras, whose large tensors are read on demand.
+        """
         return together(self._context.exchange, partial(self._load, step))
 
     def _repository(self) -> Repository:
@@ -49,11 +59,15 @@ class BestWeights:
     def _steps_with(self, metric: str, score: float) -> list[int]:
         repository = self._repository()
         commits = repository.visible()
-        values = LoggedValues(repository.tier, repository.lineage, metric).of(repository.log.state, commits)
+        values = LoggedValues(repository.tier, repository.lineage, metric).of(
+            repository.log.state, commits
+        )
         return [commit.step for commit in commits if values.get(key_of(commit), math.nan) == score]
 
     def _load(self, step: int) -> dict[str, Any]:
         stored = read_run(self._repository(), step, lazy=True)
-        source = Foreign(path=self._context.directory, format="unbroken", state=stored.state, step=step)
+        source = Foreign(
+            path=self._context.directory, format="unbroken", state=stored.state, step=step
+        )
         load_weights(self._context.state, source)
         return dict(stored.state["extras"])

@@ -1,7 +1,8 @@
-"""For `unbroken check`: find the script's variables that carry data from one iteration to the next, such as a prefetched batch.
+"""For `unbroken check`: find the script's variables that carry data from one iteration to the next,
+such as a prefetched batch.
 
-Such a variable is set before the loop, and is either replaced in it or is an iterator. That is no proof, so the names are shown only
-when a resume has gone wrong.
+Such a variable is set before the loop, and is either replaced in it or is an iterator. That is no
+proof, so the names are shown only when a resume has gone wrong.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ class CarriedVariables:
     """
 
     def __init__(self, frame: FrameType, saved: list[Mapping[str, Any]], path: str) -> None:
-        while frame.f_back is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:  # ours, and wrappers such as tqdm
+        # Ours, and wrappers such as tqdm.
+        while frame.f_back is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
             frame = frame.f_back
         self._frame = frame
         self._saved = saved
@@ -36,13 +38,20 @@ class CarriedVariables:
 
     def write(self) -> None:
         """Write the names of the suspects. Call between two iterations."""
-        saved = {id(one) for values in self._saved for value in values.values() for one in (value, *_arrays(value))}
+        saved = {
+            id(one)
+            for values in self._saved
+            for value in values.values()
+            for one in (value, *_arrays(value))
+        }
         names = []
         for name, value in self._frame.f_locals.items():
             if name not in self._before or id(value) in saved:
                 continue
             known = saved | set(map(id, self._before[name]))
-            is_replaced = bool(self._before[name]) and any(id(array) not in known for array in _arrays(value))
+            is_replaced = bool(self._before[name]) and any(
+                id(array) not in known for array in _arrays(value)
+            )
             if is_replaced or _is_data_iterator(value):
                 names.append(name)
         Path(self._path).write_text("\n".join(sorted(names)), encoding="utf-8")
@@ -57,4 +66,8 @@ def _arrays(value: Any) -> list[Any]:
 
 
 def _is_data_iterator(value: Any) -> bool:
-    return isinstance(value, Iterator) and not isinstance(value, io.IOBase) and not getattr(value, "gi_running", False)
+    return (
+        isinstance(value, Iterator)
+        and not isinstance(value, io.IOBase)
+        and not getattr(value, "gi_running", False)
+    )

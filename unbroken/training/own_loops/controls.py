@@ -21,11 +21,16 @@ class Controls:
 
     @property
     def loss(self) -> float:
-        """The last step's loss, averaged over its batches and all ranks. NaN if `step` was given none."""
+        """The last step's loss, averaged over its batches and all ranks.
+
+        NaN if `step` was given none.
+        """
         return self._loop.loss
 
     def log(self, metrics: Mapping[str, Any] | None = None, /, **more: Any) -> None:
-        """Log metrics of the last step, as `Run.log` does. Call it after `step`, or at the end of the epoch.
+        """Log metrics of the last step, as `Run.log` does.
+
+        Call it after `step`, or at the end of the epoch.
 
         Metrics that are logged while the next step is in progress belong to that step.
         """
@@ -34,7 +39,8 @@ class Controls:
     def save(self, *, milestone: bool = False, wait: bool = False) -> None:
         """Take a snapshot of the last step, even if none is due. Call on all ranks.
 
-        It is taken when the loop asks for its next batch or epoch, so it includes the rest of the loop body.
+        It is taken when the loop asks for its next batch or epoch, so it includes the rest of the
+        loop body.
 
         Args:
             milestone: Never prune this checkpoint.
@@ -44,7 +50,9 @@ class Controls:
 
     @contextmanager
     def eval(self) -> Iterator[None]:
-        """Evaluate without affecting training, as `Run.eval` does. The block is exempt from the step's hang timeout.
+        """Evaluate without affecting training, as `Run.eval` does.
+
+        The block is exempt from the step's hang timeout.
 
         It sets eval mode and disables gradients, then restores the modes and the random state.
         """
@@ -52,5 +60,8 @@ class Controls:
             yield
 
     def once(self, key: str) -> bool:
-        """Return True on rank 0 for the run's first call with this key, across restarts. See `Run.once`."""
+        """Return True on rank 0 for the run's first call with this key, across restarts.
+
+        See `Run.once`.
+        """
         return self._loop.once(key)

@@ -1,8 +1,10 @@
-"""Give a resumed DistributedDataParallel the gradient buckets and the buffer broadcasts of the uninterrupted run.
+"""Give a resumed DistributedDataParallel the gradient buckets and the buffer broadcasts of the
+uninterrupted run.
 
-DDP rebuilds its buckets after the first step, in the order in which the gradients became ready. On three or more ranks the layout decides
-the order of additions, so the first step after a restart would give other bits. This module records that order, and repeats it after a
-restart with one backward pass of zeros.
+DDP rebuilds its buckets after the first step, in the order in which the gradients became ready. On
+three or more ranks the layout decides the order of additions, so the first step after a restart
+would give other bits. This module records that order, and repeats it after a restart with one
+backward pass of zeros.
 """
 
 from __future__ import annotations
@@ -17,19 +19,36 @@ from torch.nn.parallel import DistributedDataParallel
 
 def ddp_wrappers(models: Mapping[str, Any]) -> dict[str, DistributedDataParallel]:
     """Find the DDP wrappers, also inside `torch.compile` or a container."""
-    modules = ((key, *named) for key, model in models.items() if isinstance(model, torch.nn.Module) for named in model.named_modules())
-    return {f"{key}.{name}" if name else key: module for key, name, module in modules if isinstance(module, DistributedDataParallel)}
+    modules = (
+        (key, *named)
+        for key, model in models.items()
+        if isinstance(model, torch.nn.Module)
+        for named in model.named_modules()
+    )
+    return {
+        f"{key}.{name}" if name else key: module
+        for key, name, module in modules
+        if isinstance(module, DistributedDataParallel)
+    }
 
 
 def can_replay(model: Any) -> TypeGuard[DistributedDataParallel]:
     """Return True for a DDP wrapper that rebuilds its buckets in a way that can be repeated."""
-    if not isinstance(model, DistributedDataParallel) or model.find_unused_parameters or model.static_graph:
+    if (
+        not isinstance(model, DistributedDataParallel)
+        or model.find_unused_parameters
+        or model.static_graph
+    ):
         return False
-    return model.process_group.size() > 2 and not any(getattr(module, "sparse", False) is True for module in model.modules())
+    return model.process_group.size() > 2 and not any(
+        getattr(module, "sparse", False) is True for module in model.modules()
+    )
 
 
 def unsynced(wrappers: Mapping[str, DistributedDataParallel]) -> list[str]:
-    """Name the wrappers that will not broadcast their buffers in the next forward pass, because the last one had no gradients."""
+    """Name the wrappers that will not broadcast their buffers in the next forward pass, because the
+    last one had no gradients.
+    """
     return [key for key, ddp in wrappers.items() if not ddp.require_forward_param_sync]
 
 
@@ -55,11 +74,15 @@ class BucketOrder:
         """Replay a complete saved order, or else begin to record. Call on all ranks."""
         if saved is None or len(saved) != len(self._parameters):
             register: Any = torch.Tensor.register_post_accumulate_grad_hook
-            self._hooks = {index: register(one, partial(self._ready, index)) for index, one in enumerate(self._parameters)}
+            self._hooks = {
+                index: register(one, partial(self._ready, index))
+                for index, one in enumerate(self._parameters)
+            }
             return
         self._order = saved.tolist()
         self._ddp._run_ddp_forward = self._zero_loss
-        self._ddp.require_forward_param_sync = False  # or this pass would replace the restored buffers by the first rank's
+        # Or this pass would replace the restored buffers by the first rank's.
+        self._ddp.require_forward_param_sync = False
         try:
             with torch.enable_grad():
                 self._ddp.forward(None).backward()
@@ -69,7 +92,12 @@ class BucketOrder:
 
     def _zero_loss(self, _: None) -> torch.Tensor:
         """Autograd visits the newest operation first, so the parameters are used in reverse."""
-        return torch.stack([self._parameters[index].sum().real.float() for index in reversed(self._order)]).sum() * 0
+        return (
+            torch.stack(
+                [self._parameters[index].sum().real.float() for index in reversed(self._order)]
+            ).sum()
+            * 0
+        )
 
     def _ready(self, index: int, parameter: torch.Tensor) -> None:
         self._order.append(index)

@@ -1,4 +1,7 @@
-"""Find the DeepSpeed engines among the objects that a loop has passed. All loop drivers share this."""
+"""Find the DeepSpeed engines among the objects that a loop has passed.
+
+All loop drivers share this.
+"""
 
 from __future__ import annotations
 
@@ -16,17 +19,21 @@ _MAX_WRAPPERS = 4
 
 
 def adopt_engines(parts: Parts, wrapped: Iterable[Any] = ()) -> None:
-    """Change `parts` in place: replace each engine by its model and its torch optimizer, and add its scheduler and counters.
+    """Change `parts` in place: replace each engine by its model and its torch optimizer, and add
+    its scheduler and counters.
 
     Args:
-        parts: The live objects. The optimizer and scheduler of an engine may be missing, or wrapped by a framework.
+        parts: The live objects. The optimizer and scheduler of an engine may be missing, or wrapped
+            by a framework.
         wrapped: Further candidates, for drivers that pass the bare model in `parts`.
 
     Raises:
         Refused: An engine uses a feature that is not supported.
     """
     models: dict[str, Any] = parts.models
-    live = {id(names.unwrap(one.module)): one for one in (*models.values(), *wrapped) if is_engine(one)}
+    live = {
+        id(names.unwrap(one.module)): one for one in (*models.values(), *wrapped) if is_engine(one)
+    }
     for model_key, model in models.items():
         module = model.module if is_engine(model) else model
         if not live or id(names.unwrap(module)) not in live:
@@ -38,11 +45,16 @@ def adopt_engines(parts: Parts, wrapped: Iterable[Any] = ()) -> None:
         parts.extras[label] = engine
         if engine.optimizer is None:
             continue
-        given = [key for key, optimizer in parts.optimizers.items() if _holds(optimizer, "optimizer", engine.optimizer)]
+        given = [
+            key
+            for key, optimizer in parts.optimizers.items()
+            if _holds(optimizer, "optimizer", engine.optimizer)
+        ]
         key = given[0] if given else model_key
         if not given and (key in parts.optimizers or "" in parts.optimizers):
             raise ValueError(
-                "optimizer= does not include the optimizer of the DeepSpeed engine: leave it out, or pass all of them in a dict"
+                "optimizer= does not include the optimizer of the DeepSpeed engine: leave it out, "
+                "or pass all of them in a dict"
             )
         parts.optimizers[key] = engine.optimizer
         parts.engines[key] = engine
@@ -51,14 +63,23 @@ def adopt_engines(parts: Parts, wrapped: Iterable[Any] = ()) -> None:
 
 def _require_no_engine(model: Any) -> None:
     """Without its engine, a model's master weights and moments would be in no checkpoint."""
-    trained = (parameter for parameter in model.parameters() if parameter.requires_grad) if isinstance(model, nn.Module) else ()
+    trained = (
+        (parameter for parameter in model.parameters() if parameter.requires_grad)
+        if isinstance(model, nn.Module)
+        else ()
+    )
     if any(is_partitioned(parameter) or hasattr(parameter, "_hp_mapping") for parameter in trained):
-        raise TypeError("DeepSpeed trains this model: pass the engine from deepspeed.initialize() as model=, and leave optimizer= out")
+        raise TypeError(
+            "DeepSpeed trains this model: pass the engine from deepspeed.initialize() as model=, "
+            "and leave optimizer= out"
+        )
 
 
 def _add_scheduler(parts: Parts, engine: DeepSpeedView, key: str, label: str) -> None:
     scheduler = engine.scheduler
-    if scheduler is None or any(_holds(given, "scheduler", scheduler) for given in parts.schedulers.values()):
+    if scheduler is None or any(
+        _holds(given, "scheduler", scheduler) for given in parts.schedulers.values()
+    ):
         return
     if parts.schedulers:
         parts.extras[f"{label} scheduler"] = scheduler

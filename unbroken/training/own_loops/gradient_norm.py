@@ -1,7 +1,8 @@
 """Observe the gradient norm of an external loop, before clipping and without a wait for the device.
 
-A loop that clips has computed the norm anyway, and so has an engine. Otherwise it is computed after the optimizer's step, and replicas
-divide that pass over the gradients among themselves. Each rank has one value. Their root mean square is the norm.
+A loop that clips has computed the norm anyway, and so has an engine. Otherwise it is computed after
+the optimizer's step, and replicas divide that pass over the gradients among themselves. Each rank
+has one value. Their root mean square is the norm.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ from unbroken.training.own_loops.deepspeed_engines import layers_of
 from unbroken.training.stream_probe import is_tracing
 
 _installed: list[ExitStack] = []
-"""The hooks of the newest loop. It removes those of an earlier one, which may have failed without closing."""
+"""The hooks of the newest loop.
+
+It removes those of an earlier one, which may have failed without closing.
+"""
 
 
 class GradientNorm:
@@ -48,12 +52,17 @@ class GradientNorm:
         while _installed:
             _installed.pop().close()
         _installed.append(self._hooks)
-        targets: list[tuple[Any, str]] = [(clip_grad, "_get_total_norm"), (torch.nn.utils, "get_total_norm")]
+        targets: list[tuple[Any, str]] = [
+            (clip_grad, "_get_total_norm"),
+            (torch.nn.utils, "get_total_norm"),
+        ]
         if fsdp := sys.modules.get("torch.distributed.fsdp"):
             targets.append((fsdp.FullyShardedDataParallel, "clip_grad_norm_"))
         for owner, name in targets:
             if hasattr(owner, name):
-                self._hooks.enter_context(Patch(owner, **{name: self._observed(getattr(owner, name))}))
+                self._hooks.enter_context(
+                    Patch(owner, **{name: self._observed(getattr(owner, name))})
+                )
         if not self._parts.engines:
             self._hooks.enter_context(register_optimizer_step_post_hook(self._stepped))
 
@@ -66,8 +75,14 @@ class GradientNorm:
         self._is_in_step = True
 
     def take(self, device: torch.device) -> torch.Tensor | None:
-        """Return this rank's value for the step as a float32 scalar on `device`, or None if it has none."""
-        of_engines = [norm for engine in self._parts.engines.values() if (norm := engine.gradient_norm()) is not None]
+        """Return this rank's value for the step as a float32 scalar on `device`, or None if it has
+        none.
+        """
+        of_engines = [
+            norm
+            for engine in self._parts.engines.values()
+            if (norm := engine.gradient_norm()) is not None
+        ]
         norms = [_as_scalar(norm, device) for norm in of_engines or self._norms]
         self._norms = []
         self._is_in_step = self._has_clipped = False
@@ -81,7 +96,9 @@ class GradientNorm:
             norm = compute(*args, **kwargs)
             if not is_tracing() and self._is_in_step:
                 self._has_clipped = True
-                self._optional.call(lambda: self._add(sharded.local(norm).detach(), _num_shards(norm)))
+                self._optional.call(
+                    lambda: self._add(sharded.local(norm).detach(), _num_shards(norm))
+                )
             return norm
 
         return observed
@@ -90,11 +107,20 @@ class GradientNorm:
         """Runs after the step, because a closure computes the gradients inside it."""
         if is_tracing() or self._has_clipped or not self._is_in_step:
             return
-        if any(layer is optimizer for outer in self._parts.optimizers.values() for layer in layers_of(outer, "optimizer")):
+        if any(
+            layer is optimizer
+            for outer in self._parts.optimizers.values()
+            for layer in layers_of(outer, "optimizer")
+        ):
             self._optional.call(lambda: self._measure(optimizer))
 
     def _measure(self, optimizer: Any) -> None:
-        gradients = [one.grad for group in optimizer.param_groups for one in group["params"] if one.grad is not None]
+        gradients = [
+            one.grad
+            for group in optimizer.param_groups
+            for one in group["params"]
+            if one.grad is not None
+        ]
         if self._num_replicas > 1:
             gradients.sort(key=torch.Tensor.numel)  # so that the shares are about equal
         own = map(sharded.local, gradients[self._replica :: self._num_replicas])
@@ -103,14 +129,17 @@ class GradientNorm:
             self._add(get_total_norm(dense), self._num_replicas * _num_shards(gradients[0]))
 
     def _add(self, norm: torch.Tensor, num_parts: int) -> None:
-        self._norms.append(norm * math.sqrt(num_parts))  # also a copy, which the script cannot change
+        # Also a copy, which the script cannot change.
+        self._norms.append(norm * math.sqrt(num_parts))
 
 
 def _num_shards(tensor: Any) -> int:
     if not sharded.is_distributed(tensor):
         return 1
     return math.prod(
-        size for size, placement in zip(tensor.device_mesh.shape, tensor.placements, strict=True) if not placement.is_replicate()
+        size
+        for size, placement in zip(tensor.device_mesh.shape, tensor.placements, strict=True)
+        if not placement.is_replicate()
     )
 
 

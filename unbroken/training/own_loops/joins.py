@@ -1,8 +1,9 @@
 """Follow a loop through PyTorch's `Join`, in which the ranks have different numbers of batches.
 
-A rank that runs out of data waits in `Join.__exit__`, where it mirrors DDP's collectives but none of ours. From then on, the other ranks
-keep their step reports instead of exchanging them. All ranks record those steps when the block ends. No snapshot is taken meanwhile,
-because the ranks are at different steps.
+A rank that runs out of data waits in `Join.__exit__`, where it mirrors DDP's collectives but none
+of ours. From then on, the other ranks keep their step reports instead of exchanging them. All ranks
+record those steps when the block ends. No snapshot is taken meanwhile, because the ranks are at
+different steps.
 
 `Join` accepts no hook from outside the objects that it is given, so its methods are wrapped.
 """
@@ -51,7 +52,10 @@ class JoinWatcher:
         _watchers.discard(self)
 
     def has_lost_ranks(self) -> bool:
-        """Return True if a rank had run out of data at the last forward pass. All ranks that took part in it get the same answer."""
+        """Return True if a rank had run out of data at the last forward pass.
+
+        All ranks that took part in it get the same answer.
+        """
         if not self.is_inside or self._roll_call is None:
             return False
         return int(self._roll_call.get_future().wait()[0]) < self._num_ranks
@@ -111,8 +115,13 @@ def _wrap_join() -> None:
         finally:
             if join._enable:
                 in_block.close()
-            # With throw_on_early_termination, all ranks leave with this error. After any other, the peers may be anywhere.
-            has_met = error is None or (isinstance(error, RuntimeError) and "exhausted" in str(error) and join._throw_on_early_termination)
+            # With throw_on_early_termination, all ranks leave with this error. After any other, the
+            # peers may be anywhere.
+            has_met = error is None or (
+                isinstance(error, RuntimeError)
+                and "exhausted" in str(error)
+                and join._throw_on_early_termination
+            )
             for watcher in watchers:
                 watcher._exit(has_met=has_met)
 

@@ -1,6 +1,8 @@
-"""`verify` in an external loop, which cannot recompute a micro-batch: check the operators of evenly spaced steps instead.
+"""`verify` in an external loop, which cannot recompute a micro-batch: check the operators of evenly
+spaced steps instead.
 
-In `integrity`, `twice` and `known_answers` test the device, `suspicion` judges the results, and `IntegrityMonitor` acts on a finding.
+In `integrity`, `twice` and `known_answers` test the device, `suspicion` judges the results, and
+`IntegrityMonitor` acts on a finding.
 """
 
 from __future__ import annotations
@@ -17,11 +19,14 @@ from unbroken.training.session.session import Session
 
 
 class OperatorCheck:
-    """All ranks make the same calls, except for `begin` and `stop`. A checked step costs one more small collective.
+    """All ranks make the same calls, except for `begin` and `stop`.
+
+    A checked step costs one more small collective.
 
     Attributes:
         share: The share of the steps that are checked. Steering may raise it.
-        suspect_step: A step that is repeated because of a spike. Its devices get the known answers even without a share.
+        suspect_step: A step that is repeated because of a spike. Its devices get the known answers
+            even without a share.
     """
 
     def __init__(self, session: Session) -> None:
@@ -36,7 +41,11 @@ class OperatorCheck:
     def begin(self, step: int) -> None:
         """Start to recompute, if the step is due. Call before each of its forward passes."""
         if self._recomputation is None and self._is_due(step):
-            ignored = self._suspicion.nondeterministic if self.share else set(OPERATORS).difference(PRODUCTS)
+            ignored = (
+                self._suspicion.nondeterministic
+                if self.share
+                else set(OPERATORS).difference(PRODUCTS)
+            )
             self._recomputation = Recomputation(self._context.device, ignored)
 
     def stop(self) -> Recomputation | None:
@@ -52,7 +61,10 @@ class OperatorCheck:
         return self._is_due(step) and self._judge(step, is_last=False)
 
     def conclude(self, step: int) -> bool:
-        """Test the devices after the last step, and settle an open doubt. Returns True if the run must roll back."""
+        """Test the devices after the last step, and settle an open doubt.
+
+        Returns True if the run must roll back.
+        """
         return bool(self.share) and self._judge(step, is_last=True)
 
     def _is_due(self, step: int) -> bool:
@@ -71,7 +83,9 @@ class OperatorCheck:
         finding = suspicion.add(step, ranks, is_last=is_last)
         if new := ", ".join(sorted(suspicion.nondeterministic - known)):
             self._monitor.irreproducible(
-                step, f"the kernels of {new} are nondeterministic. No device is blamed, and they are not recomputed"
+                step,
+                f"the kernels of {new} are nondeterministic. No device is blamed, and they are "
+                "not recomputed",
             )
         if finding is not None and self._act(step, finding):
             return True
@@ -89,8 +103,12 @@ class OperatorCheck:
 
     def _act(self, step: int, finding: Finding) -> bool:
         if not finding.ranks:
-            if self._suspicion.has_rolled_back:  # a kernel with a rare race must not keep the run from advancing
-                self._monitor.irreproducible(step, f"{finding.reason} again, too rarely to blame a device. Training continues")
+            # A kernel with a rare race must not keep the run from advancing.
+            if self._suspicion.has_rolled_back:
+                self._monitor.irreproducible(
+                    step,
+                    f"{finding.reason} again, too rarely to blame a device. Training continues",
+                )
                 return False
             self._suspicion.has_rolled_back = True
         period = math.ceil(1 / (self._context.config.verify or 1))

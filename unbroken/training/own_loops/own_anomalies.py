@@ -1,9 +1,12 @@
-"""Apply the rules for NaN, spikes and divergence to a loop that belongs to the script or a framework.
+"""Apply the rules for NaN, spikes and divergence to a loop that belongs to the script or a
+framework.
 
-Such a loop has applied its update before the loss is known, and only a restart can rewind it. So the ranks record what to leave out, roll
-the run back, and exit. A non-finite loss may come from the gradient of an earlier step. Unless the state before the step is known to be
-finite, the next start therefore repeats the steps with a scan after each, and finds the first bad one. Without permission to skip it,
-that step fails like any other: the launcher repeats it, then moves its rank, and only then stops.
+Such a loop has applied its update before the loss is known, and only a restart can rewind it. So
+the ranks record what to leave out, roll the run back, and exit. A non-finite loss may come from the
+gradient of an earlier step. Unless the state before the step is known to be finite, the next start
+therefore repeats the steps with a scan after each, and finds the first bad one. Without permission
+to skip it, that step fails like any other: the launcher repeats it, then moves its rank, and only
+then stops.
 """
 
 from __future__ import annotations
@@ -30,7 +33,9 @@ from unbroken.training.step.anomalies import Spike, Watch, divergence_rule, judg
 from unbroken.worker.link import Ask, Blamed, Skippable, tell
 
 MAX_DROPPED = 8
-"""After this many dropped updates in a row with a non-finite loss on the same few ranks, their devices are suspected."""
+"""After this many dropped updates in a row with a non-finite loss on the same few ranks, their
+devices are suspected.
+"""
 
 
 class OwnAnomalies:
@@ -55,23 +60,38 @@ class OwnAnomalies:
         """Finds a divergence that is only reported. That must not change the state root."""
 
     def judge(self, values: StepValues, own_loss: Callable[[], float]) -> None:
-        """Check a step that has just been applied, before it is journalled. Raises StepLost to leave it out, or GaveUp."""
+        """Check a step that has just been applied, before it is journalled.
+
+        Raises StepLost to leave it out, or GaveUp.
+        """
         step = self._session.counters.step + 1
         loss = values.loss
         is_careful = step <= self._bad_steps.check_until
         with as_step_lost(f"step {step} could not be checked"):
             if loss is not None and not math.isfinite(loss):
-                if self._context.state.parts.scaler is not None:  # it leaves out such an update by itself
+                # It leaves out such an update by itself.
+                if self._context.state.parts.scaler is not None:
                     self.dropped(loss, own_loss)
-                elif self._skips_nan or (self._rules.nan == "skip" and self._poison()):  # a batch without labels leaves the state finite
-                    self._leave_out(step, f"the loss is {loss}", is_proven=is_careful, is_suspect=not math.isfinite(own_loss()))
+                elif self._skips_nan or (self._rules.nan == "skip" and self._poison()):
+                    # A batch without labels leaves the state finite.
+                    self._leave_out(
+                        step,
+                        f"the loss is {loss}",
+                        is_proven=is_careful,
+                        is_suspect=not math.isfinite(own_loss()),
+                    )
             else:
                 self._judge_curve(step, values, own_loss)
             if is_careful and (found := self._poison()):
-                self._leave_out(step, f"its update makes the state non-finite: {found}", is_proven=True)
+                self._leave_out(
+                    step, f"its update makes the state non-finite: {found}", is_proven=True
+                )
 
     def dropped(self, loss: float | None, own_loss: Callable[[], float]) -> None:
-        """Check a step whose update a loss scaler or ZeRO has dropped. Nothing else would notice a device that computes NaN there."""
+        """Check a step whose update a loss scaler or ZeRO has dropped.
+
+        Nothing else would notice a device that computes NaN there.
+        """
         step = self._session.counters.step + 1
         if loss is None or math.isfinite(loss):
             return
@@ -85,7 +105,9 @@ class OwnAnomalies:
             self.trace_dropped(step - MAX_DROPPED + 1, is_suspect=self._is_always_own)
 
     def trace_dropped(self, first: int, *, is_suspect: bool) -> None:
-        """Go back to before step `first` and fail, if the non-finite losses since then single out some ranks."""
+        """Go back to before step `first` and fail, if the non-finite losses since then single out
+        some ranks.
+        """
         step, exchange = self._session.counters.step + 1, self._context.exchange
         if self._rules.nan == "ignore":
             return
@@ -94,15 +116,23 @@ class OwnAnomalies:
             is_singled_out = 0 < num_suspects <= exchange.world_size / 2
             if not is_singled_out or not self._may_be_hardware(first):
                 return
-            reason = f"the loss has not been finite on this rank for {MAX_DROPPED} updates, which were dropped"
-            with contextlib.suppress(GaveUp):  # without an older checkpoint they stay dropped, as they would without us
+            reason = (
+                f"the loss has not been finite on this rank for {MAX_DROPPED} updates, which were "
+                "dropped"
+            )
+            # Without an older checkpoint they stay dropped, as they would without us.
+            with contextlib.suppress(GaveUp):
                 self._go_back(step, first - 1, reason)
             if is_suspect:
-                tell(Skippable(first))  # if it follows the data, the launcher lets the engine drop these updates
+                # If it follows the data, the launcher lets the engine drop these updates.
+                tell(Skippable(first))
             self._try_elsewhere(first, reason, is_suspect=is_suspect)
 
     def poisoned(self) -> NoReturn:
-        """Handle the agent's report that an earlier state was not finite. A step's flags only say that some rank has heard it."""
+        """Handle the agent's report that an earlier state was not finite.
+
+        A step's flags only say that some rank has heard it.
+        """
         link = self._context.link
         with as_step_lost("the run could not go back"):
             heard = self._context.exchange.share((link.poisoned_step, link.poison), tuple[int, str])
@@ -113,7 +143,10 @@ class OwnAnomalies:
             self._leave_out(step, why, is_proven=False)
 
     def distrusted(self, first: int) -> NoReturn:
-        """Discard the steps from `first` on, as steering asks. If no checkpoint is that old, discard those since the newest snapshot."""
+        """Discard the steps from `first` on, as steering asks.
+
+        If no checkpoint is that old, discard those since the newest snapshot.
+        """
         step = self._session.counters.step
         reason = "steering: a device has reported memory errors"
         with as_step_lost(f"the run could not go back from step {step}"):
@@ -127,7 +160,11 @@ class OwnAnomalies:
         step = self._session.counters.step
         refusal = self._bad_steps.refusal(step)
         why += self._saved_since(step)
-        if (refusal and not _can_repeat()) or self._rules.nan != "skip" or step <= self._bad_steps.check_until:
+        if (
+            (refusal and not _can_repeat())
+            or self._rules.nan != "skip"
+            or step <= self._bad_steps.check_until
+        ):
             self._give_up(why, refusal)
         self._abandon()
         self._bad_steps.check(step)
@@ -138,12 +175,17 @@ class OwnAnomalies:
         return self._rules.nan == "skip" and self._context.config.skip_bad_steps > 0
 
     def _judge_curve(self, step: int, values: StepValues, own_loss: Callable[[], float]) -> None:
-        """Apply the rules for spikes and divergence. The hardware is ruled out before any data is dropped."""
+        """Apply the rules for spikes and divergence.
+
+        The hardware is ruled out before any data is dropped.
+        """
         rules = self._rules
         watch = self._session.counters.watch
         action, reason = judge(values.loss, watch.losses, rules)
         is_dropped = action in ("skip", "rollback")
-        if self.is_watching and (spike := self.spikes.judge(step, values, own_loss, reason if is_dropped else "")):
+        if self.is_watching and (
+            spike := self.spikes.judge(step, values, own_loss, reason if is_dropped else "")
+        ):
             self._restart_from(step, step - 1, f"{spike.reason}, so the step is repeated")
         if values.loss is None:
             return
@@ -156,29 +198,50 @@ class OwnAnomalies:
         if rules.divergence == "rollback":
             if reason := watch.diverges(values.loss, rules.patience):
                 self._drop(step, divergence_rule(rules), reason)
-        elif self.is_watching and (reason := self._unsaved_watch.diverges(values.loss, rules.patience)):
-            self.spikes.report(SpikeRecord(step=step, reason=f"{reason} (UNBROKEN_ANOMALIES=divergence=rollback would go back)"))
+        elif self.is_watching and (
+            reason := self._unsaved_watch.diverges(values.loss, rules.patience)
+        ):
+            self.spikes.report(
+                SpikeRecord(
+                    step=step,
+                    reason=f"{reason} (UNBROKEN_ANOMALIES=divergence=rollback would go back)",
+                )
+            )
 
     def _restart_from(self, seen: int, at_most: int, reason: str) -> NoReturn:
         base = self._go_back(seen, at_most, reason)
-        tell(Blamed(seen))  # or the launcher would take several rollbacks to one snapshot for a step that keeps failing
-        self._context.exchange.share(None, None)  # the launcher may end this process as soon as a peer exits
+        # Or the launcher would take several rollbacks to one snapshot for a step that keeps
+        # failing.
+        tell(Blamed(seen))
+        # The launcher may end this process as soon as a peer exits.
+        self._context.exchange.share(None, None)
         # With a cause, no traceback is printed.
-        raise StepLost(f"step {seen}: {reason}. A restart resumes from step {base}") from FloatingPointError(reason)
+        raise StepLost(
+            f"step {seen}: {reason}. A restart resumes from step {base}"
+        ) from FloatingPointError(reason)
 
     def _drop(self, step: int, rule: Spike, reason: str) -> NoReturn:
         skips = self._bad_steps.skips
         first = last = step
         if rule.action == "rollback":
-            first, last, _ = window_of(step, rule, [(skip.first, skip.last) for skip in skips if skip.last < step], reason)
+            first, last, _ = window_of(
+                step, rule, [(skip.first, skip.last) for skip in skips if skip.last < step], reason
+            )
         most = self._rules.max_rollbacks if rule.action == "rollback" else self._rules.max_skipped
         if num_before(skips, first) >= most:
             self._give_up(reason, f"{most} spikes right before it were left out already")
         self._go_back(step, first - 1, reason)
-        self._restart_without(Skip(first=first, last=last, reason=f"step {step}: {reason}", is_spike=True))
+        self._restart_without(
+            Skip(first=first, last=last, reason=f"step {step}: {reason}", is_spike=True)
+        )
 
-    def _leave_out(self, step: int, reason: str, *, is_proven: bool, is_suspect: bool = True) -> NoReturn:
-        """Skip the step if the state before it `is_proven` to be finite, or turns out to be. Otherwise look for an earlier cause."""
+    def _leave_out(
+        self, step: int, reason: str, *, is_proven: bool, is_suspect: bool = True
+    ) -> NoReturn:
+        """Skip the step if the state before it `is_proven` to be finite, or turns out to be.
+
+        Otherwise look for an earlier cause.
+        """
         exchange = self._context.exchange
         ranks = [rank for rank, suspects in enumerate(exchange.share(is_suspect, bool)) if suspects]
         if refusal := self._bad_steps.refusal(step):
@@ -189,22 +252,30 @@ class OwnAnomalies:
                 if is_suspect:
                     self._bad_steps.suspect(step, f"FloatingPointError: {reason}")
                 self._try_elsewhere(step, reason, is_suspect=is_suspect)
-            self._restart_without(Skip(first=step, last=step, reason=reason, ranks=tuple(ranks[:MAX_RANKS])))
+            self._restart_without(
+                Skip(first=step, last=step, reason=reason, ranks=tuple(ranks[:MAX_RANKS]))
+            )
         self._look_for_cause(step, reason)
 
-    def _repeat(self, step: int, reason: str, ranks: list[int], refusal: str, *, is_proven: bool) -> NoReturn:
+    def _repeat(
+        self, step: int, reason: str, ranks: list[int], refusal: str, *, is_proven: bool
+    ) -> NoReturn:
         """Go back and fail, because the step may not be skipped. `ranks` are the suspects."""
         exchange = self._context.exchange
         is_singled_out = 0 < len(ranks) < exchange.world_size
         if is_singled_out:
             reason += f" on {name_ranks(ranks)}"
         if not all(exchange.share(_can_repeat(), bool)):
-            self._give_up(f"NaN or infinity in step {step}: {reason}{self._saved_since(step)}", refusal)
+            self._give_up(
+                f"NaN or infinity in step {step}: {reason}{self._saved_since(step)}", refusal
+            )
         base = self._go_back(step, step - 1, reason)
         is_cause = base == step - 1 or is_proven or is_singled_out
         if exchange.rank == 0:
             saved = self._saved_since(step if is_cause else base + 1)
-            logger.warning(f"step {step}: {reason}. The run goes back to step {base} and tries again{saved}.")
+            logger.warning(
+                f"step {step}: {reason}. The run goes back to step {base} and tries again{saved}."
+            )
         if not is_cause:
             self._look_for_cause(step, reason)
         tell(Blamed(step))
@@ -215,19 +286,30 @@ class OwnAnomalies:
         raise StepLost(f"step {step}: {reason}. A restart looks for the step that causes it")
 
     def _saved_since(self, first: int) -> str:
-        """Return a further sentence that names the trainer's checkpoints from this step on, or ""."""
+        """Return a further sentence that names the trainer's checkpoints from this step on,
+        or "".
+        """
         steps = sorted({step for step in self._session.checkpointer.trainer_saves if step >= first})
         if not steps:
             return ""
-        return f". What the trainer has saved at step {', '.join(map(str, steps))} may not be finite"
+        return (
+            f". What the trainer has saved at step {', '.join(map(str, steps))} may not be finite"
+        )
 
     def _may_be_hardware(self, step: int) -> bool:
         exchange = self._context.exchange
-        return bool(exchange.share(on_rank_0(exchange, lambda: self._bad_steps.may_be_hardware(step)), bool | None)[0])
+        return bool(
+            exchange.share(
+                on_rank_0(exchange, lambda: self._bad_steps.may_be_hardware(step)), bool | None
+            )[0]
+        )
 
     def _try_elsewhere(self, step: int, reason: str, *, is_suspect: bool) -> NoReturn:
-        """Fail as a bad sample would, so that the launcher finds out whether a device has computed the NaN."""
-        self._context.exchange.share(None, None)  # the launcher may end this process as soon as a peer exits
+        """Fail as a bad sample would, so that the launcher finds out whether a device has computed
+        the NaN.
+        """
+        # The launcher may end this process as soon as a peer exits.
+        self._context.exchange.share(None, None)
         if is_suspect:
             raise FloatingPointError(f"step {step}: {reason}")
         raise StepLost(f"step {step} is tried again: {reason}")
@@ -237,10 +319,15 @@ class OwnAnomalies:
         raise StepLost(f"step {skip.first} is left out after a restart: {skip.reason}")
 
     def _go_back(self, seen: int, at_most: int, reason: str) -> int:
-        """Make the newest finite state up to step `at_most` the one that a restart resumes from. Returns its step."""
+        """Make the newest finite state up to step `at_most` the one that a restart resumes from.
+
+        Returns its step.
+        """
         session = self._session
         self._abandon()
-        session.checkpointer.note(ROLLBACK.record(seen, {"reason": reason, "at_most": str(at_most)}))
+        session.checkpointer.note(
+            ROLLBACK.record(seen, {"reason": reason, "at_most": str(at_most)})
+        )
         session.checkpointer.give_up_snapshots()
         try:
             while True:
@@ -249,17 +336,28 @@ class OwnAnomalies:
                     return step
                 at_most = step - 1
         except NoCheckpoint as error:
-            raise GaveUp(f"step {seen}: {reason}; {error}. Raise keep= to retain older checkpoints") from error
+            raise GaveUp(
+                f"step {seen}: {reason}; {error}. Raise keep= to retain older checkpoints"
+            ) from error
 
     def _poison(self) -> str:
         context = self._context
-        own = together(context.exchange, lambda: first_poison(context.pieces(self._session.counters)))
+        own = together(
+            context.exchange, lambda: first_poison(context.pieces(self._session.counters))
+        )
         return next(filter(None, context.exchange.share(own, str)), "")
 
     def _give_up(self, why: str, refusal: str) -> NoReturn:
         self._abandon()
-        advice = f'{refusal}, and anomalies="ignore" would continue' if refusal else 'anomalies="ignore" would continue'
-        raise GaveUp(f"after step {self._session.counters.step}: {why}. The newest checkpoint is from before it; {advice}")
+        advice = (
+            f'{refusal}, and anomalies="ignore" would continue'
+            if refusal
+            else 'anomalies="ignore" would continue'
+        )
+        raise GaveUp(
+            f"after step {self._session.counters.step}: {why}. The newest checkpoint is from "
+            f"before it; {advice}"
+        )
 
 
 def _can_repeat() -> bool:
@@ -268,10 +366,15 @@ def _can_repeat() -> bool:
 
 
 class Overflows:
-    """Notices a GradScaler that drops update after update. To `follow`, that looks like one step whose gradients keep accumulating."""
+    """Notices a GradScaler that drops update after update.
+
+    To `follow`, that looks like one step whose gradients keep accumulating.
+    """
 
     def __init__(self, scaler: Any) -> None:
-        self._scaler = scaler if isinstance(scaler, torch.amp.GradScaler) and scaler.is_enabled() else None
+        self._scaler = (
+            scaler if isinstance(scaler, torch.amp.GradScaler) and scaler.is_enabled() else None
+        )
         self._scale: Any = None
         self.updated()
 
@@ -282,10 +385,16 @@ class Overflows:
             self._scale = self._scaler.get_scale() if scale is None else scale.clone()
 
     def is_lasting(self, iterations: int, usual: int | None) -> bool:
-        """Return True once, on all ranks, when `MAX_DROPPED` updates have been dropped. A step of the `usual` length costs no wait."""
+        """Return True once, on all ranks, when `MAX_DROPPED` updates have been dropped.
+
+        A step of the `usual` length costs no wait.
+        """
         if self._scaler is None or self._scale is None or iterations < max(MAX_DROPPED, usual or 0):
             return False
-        if self._scaler.get_scale() > float(self._scale) * self._scaler.get_backoff_factor() ** MAX_DROPPED:
+        if (
+            self._scaler.get_scale()
+            > float(self._scale) * self._scaler.get_backoff_factor() ** MAX_DROPPED
+        ):
             return False
         self._scale = None
         return True

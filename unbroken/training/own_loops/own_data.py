@@ -1,4 +1,6 @@
-"""Describe a loop that belongs to the script or a framework: its data, its options, and how its batch split may change."""
+"""Describe a loop that belongs to the script or a framework: its data, its options, and how its
+batch split may change.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +36,13 @@ _NOT_OURS = ("total_steps", "reduce", "units")
 """Options that only `Run` supports."""
 
 LOOP_VERSION = 2
-"""Recorded when a run is created. A run keeps the behaviour of its version, and so its bits and state roots.
+"""Recorded when a run is created.
 
-Version 1 overwrote every rank's buffers with the first rank's after each step, counted only `optimizer.step()` as an update, and under
-Accelerate took an epoch's last snapshot before the code at the end of the epoch.
+A run keeps the behaviour of its version, and so its bits and state roots.
+
+Version 1 overwrote every rank's buffers with the first rank's after each step, counted only
+`optimizer.step()` as an update, and under Accelerate took an epoch's last snapshot before the code
+at the end of the epoch.
 """
 
 
@@ -58,8 +63,10 @@ class OwnLoopData(ExternalSource):
         per_step: Micro-batches per step over all ranks.
         rank_state: Returns what this rank needs to restore its data position. Called at boundaries.
         inexact: Why the data cannot be reproduced exactly, or "".
-        resplit: Converts a saved `rank_state` in place to another batch split. Returns the value for `SplitChange.converted`.
-        mismatch: Returns why a restart has not reproduced this rank's data, or "". Called after its first step.
+        resplit: Converts a saved `rank_state` in place to another batch split. Returns the value
+            for `SplitChange.converted`.
+        mismatch: Returns why a restart has not reproduced this rank's data, or "". Called after its
+            first step.
     """
 
     given: Mapping[str, Any]
@@ -69,7 +76,10 @@ class OwnLoopData(ExternalSource):
     resplit: Callable[[dict[str, Any], SplitChange], int | None] | None = None
     mismatch: Callable[[], str] = str
     is_resplit: bool = False
-    """Whether the batch split has changed since the run was created. Snapshots then record the current one."""
+    """Whether the batch split has changed since the run was created.
+
+    Snapshots then record the current one.
+    """
     buckets: Mapping[str, BucketOrder] = dataclasses.field(default_factory=dict)
     """The bucket layouts of DDP wrappers, which are saved with the rank's state."""
     wrappers: Mapping[str, DistributedDataParallel] = dataclasses.field(default_factory=dict)
@@ -86,7 +96,10 @@ class OwnLoopData(ExternalSource):
     """What has paused the training, and in which launch."""
     log_lengths: Callable[[], bytes] = bytes
     kept_batch: KeptBatch | None = None
-    """How the loop keeps its steps on another number of ranks. None if it cannot, or if the run was created without that."""
+    """How the loop keeps its steps on another number of ranks.
+
+    None if it cannot, or if the run was created without that.
+    """
 
     @property
     def grade(self) -> Grade:
@@ -96,10 +109,16 @@ class OwnLoopData(ExternalSource):
     @property
     def limit(self) -> str:
         """The limitation shown in the startup banner."""
-        return self.inexact or "the loop reduces its own gradients, so it resumes to the same bits on the same number of ranks only"
+        return self.inexact or (
+            "the loop reduces its own gradients, so it resumes to the same bits on the same "
+            "number of ranks only"
+        )
 
     def facts(self) -> dict[str, Any]:
-        """Return the metadata. Sample ids are unknown, so the journal records digests of the batch contents."""
+        """Return the metadata.
+
+        Sample ids are unknown, so the journal records digests of the batch contents.
+        """
         return {"kind": "foreign", "ids": "content", **self.given}
 
     def recorded(self) -> dict[str, Any]:
@@ -112,7 +131,10 @@ class OwnLoopData(ExternalSource):
         return None
 
     def bind(self, *, units: int, block: range, rank: int, world_size: int) -> None:
-        """Do nothing, because the loop reads its own data. The same holds for the other reading methods."""
+        """Do nothing, because the loop reads its own data.
+
+        The same holds for the other reading methods.
+        """
 
     def seek(self, step: int) -> None: ...
 
@@ -148,8 +170,12 @@ class OwnLoopData(ExternalSource):
     def close(self) -> None: ...
 
     def agree_on_length(self, exchange: Exchange) -> None:
-        """If each rank has a dataset of its own length, describe the data by the total, so that all ranks describe it alike."""
-        lengths = exchange.share((self.given.get("num_samples", -1), self.given.get("batches", -1)), tuple[int, int])
+        """If each rank has a dataset of its own length, describe the data by the total, so that all
+        ranks describe it alike.
+        """
+        lengths = exchange.share(
+            (self.given.get("num_samples", -1), self.given.get("batches", -1)), tuple[int, int]
+        )
         samples, batches = zip(*lengths, strict=True)
         if len(set(samples)) > 1:
             common = {"num_samples": sum(samples), "batches": max(batches)}
@@ -157,8 +183,14 @@ class OwnLoopData(ExternalSource):
 
     def loop_options(self, world_size: int) -> dict[str, Any]:
         """Return what a new run stores about the loop."""
-        options: dict[str, Any] = {"loop": "foreign", "gathered_ranks": MAX_GATHERED_RANKS, "loop_version": LOOP_VERSION}
-        if moves_buckets(tuple(model for model in self.reducers if not can_replay(model)), world_size):
+        options: dict[str, Any] = {
+            "loop": "foreign",
+            "gathered_ranks": MAX_GATHERED_RANKS,
+            "loop_version": LOOP_VERSION,
+        }
+        if moves_buckets(
+            tuple(model for model in self.reducers if not can_replay(model)), world_size
+        ):
             options["buckets"] = "moving"
         if self.origin:
             options["started_from"] = self.origin
@@ -167,7 +199,10 @@ class OwnLoopData(ExternalSource):
         return options
 
     def accept_split(self, plan: Plan) -> Plan:
-        """Return the plan as if the run had today's batch split and number of processes. `convert_position` reports a change."""
+        """Return the plan as if the run had today's batch split and number of processes.
+
+        `convert_position` reports a change.
+        """
         if plan.options.get("loop") != "foreign":
             return plan
         if KEPT_BATCH not in plan.options:
@@ -178,35 +213,54 @@ class OwnLoopData(ExternalSource):
         was_single = created.get("world_size") == 1
         is_single = now.get("world_size") == 1
         if "sampler_seed" in now and was_single != is_single:
-            data["sampler_seed"] = now["sampler_seed"]  # Lightning adds a seeded sampler only for several processes
+            # Lightning adds a seeded sampler only for several processes.
+            data["sampler_seed"] = now["sampler_seed"]
         self.is_resplit = data != created
-        return structs.replace(plan, stored_world_size=0, options=plan.options | {"data": data, "units": self.per_step})
+        return structs.replace(
+            plan, stored_world_size=0, options=plan.options | {"data": data, "units": self.per_step}
+        )
 
-    def compare_job(self, plan: Plan, saved: Mapping[str, Any], exchange: Exchange) -> tuple[str, ...]:
+    def compare_job(
+        self, plan: Plan, saved: Mapping[str, Any], exchange: Exchange
+    ) -> tuple[str, ...]:
         """See `JobCheck.compare`."""
         if self.job is None:
             return ()
         return self.job.compare(saved.get("job", b""), plan.step, exchange)
 
-    def convert_position(self, plan: Plan, saved: dict[str, Any], exchange: Exchange) -> tuple[dict[str, Any], SplitChange | None]:
-        """Return this rank's position under today's batch split, and how that split differs from the saved one. Call on all ranks."""
-        if exchange.world_size > plan.stored_world_size:  # the new ranks have no position of their own
+    def convert_position(
+        self, plan: Plan, saved: dict[str, Any], exchange: Exchange
+    ) -> tuple[dict[str, Any], SplitChange | None]:
+        """Return this rank's position under today's batch split, and how that split differs from
+        the saved one. Call on all ranks.
+        """
+        # The new ranks have no position of their own.
+        if exchange.world_size > plan.stored_world_size:
             of_rank_0 = broadcast_state(saved, exchange)
             if exchange.rank >= plan.stored_world_size:
                 saved = of_rank_0
         self.is_resplit |= "split" in saved
         created = plan.options["data"]
-        before = with_split(created, saved.get("split", created)) | {"world_size": plan.stored_world_size}
+        before = with_split(created, saved.get("split", created)) | {
+            "world_size": plan.stored_world_size
+        }
         now = self.facts() | {"world_size": exchange.world_size}
         if split_of(before) == split_of(now):
             return saved, None
         converted = self.resplit(saved, SplitChange(before, now)) if self.resplit else None
         return saved, SplitChange(before, now, converted)
 
-    def announce_batch(self, change: SplitChange | None, config: RunConfig, world_size: int) -> None:
-        """Tell the user what has become of the global batch, and the launcher which sizes keep it. Call on rank 0."""
+    def announce_batch(
+        self, change: SplitChange | None, config: RunConfig, world_size: int
+    ) -> None:
+        """Tell the user what has become of the global batch, and the launcher which sizes keep it.
+
+        Call on rank 0.
+        """
         kept = self.kept_batch
-        sizes = () if kept is None or config.batch_scaling != "keep" else kept.world_sizes(world_size)
+        sizes = (
+            () if kept is None or config.batch_scaling != "keep" else kept.world_sizes(world_size)
+        )
         if kept is not None:
             tell(Fits(sizes, is_required=bool(kept.required_sizes)))
         if kept is not None and kept.is_resized:
@@ -214,7 +268,10 @@ class OwnLoopData(ExternalSource):
         if change is None or (kept is not None and kept.is_global):
             return
         if sizes:
-            logger.info(f"The global batch fits {', '.join(map(str, sizes))} processes. An elastic job takes the largest that it can.")
+            logger.info(
+                f"The global batch fits {', '.join(map(str, sizes))} processes. An elastic job "
+                "takes the largest that it can."
+            )
         if warning := change.batch_warning():  # not a Python warning, which many scripts turn off
             logger.warning(warning)
 
@@ -230,25 +287,40 @@ def broadcast_state(state: dict[str, Any], exchange: Exchange) -> Any:
 
 
 def moves_buckets(wrapped: tuple[Any, ...], world_size: int) -> bool:
-    """Return True if DDP rebuilds its buckets, which changes the order of additions on three or more ranks."""
-    return world_size > 2 and any(isinstance(m, DistributedDataParallel) and not m.find_unused_parameters for m in wrapped)
+    """Return True if DDP rebuilds its buckets, which changes the order of additions on three or
+    more ranks.
+    """
+    return world_size > 2 and any(
+        isinstance(m, DistributedDataParallel) and not m.find_unused_parameters for m in wrapped
+    )
 
 
-def config_of(lose_at_most: str | None, resume: str | None, options: Options, *, goes_on: bool) -> RunConfig:
+def config_of(
+    lose_at_most: str | None, resume: str | None, options: Options, *, goes_on: bool
+) -> RunConfig:
     """Return the options of an external loop. Raises TypeError for those that need `Run`."""
     for name in _NOT_OURS:
         if name in options:
-            raise TypeError(f"{name}= belongs to unbroken.Run. It has no effect on a loop that reduces its own gradients: remove it")
+            raise TypeError(
+                f"{name}= belongs to unbroken.Run. It has no effect on a loop that reduces its "
+                "own gradients: remove it"
+            )
     config = configure(lose_at_most, resume, Options(**options, reduce="ring"))
     if config.replay is not None:
-        raise Refused("unbroken materialize recomputes steps of unbroken.Run only, not of a script's own loop")
+        raise Refused(
+            "unbroken materialize recomputes steps of unbroken.Run only, not of a script's own loop"
+        )
     if config.start_from is not None and goes_on:
-        config = dataclasses.replace(config, start_from=structs.replace(config.start_from, goes_on=True))
+        config = dataclasses.replace(
+            config, start_from=structs.replace(config.start_from, goes_on=True)
+        )
     return config
 
 
 def ranks_per_batch(parts: Parts) -> int:
-    """Return how many ranks compute each batch together, through tensor and pipeline parallelism."""
+    """Return how many ranks compute each batch together, through tensor and
+    pipeline parallelism.
+    """
     if parts.divider is not None:
         return parts.divider.ranks_per_batch
     world_size = torch.distributed.get_world_size() if torch.distributed.is_initialized() else 1

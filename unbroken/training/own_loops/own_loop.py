@@ -1,7 +1,10 @@
-"""The driver for a loop that belongs to the script or a framework. `unbroken.follow` and the trainer integrations build on it.
+"""The driver for a loop that belongs to the script or a framework.
+
+`unbroken.follow` and the trainer integrations build on it.
 
     own_loop = OwnLoop("runs/gpt", parts=Parts(...), data=OwnLoopData({...}, per_step=8))
-    own_loop.enter()                                 # the state is restored; resume at own_loop.completed
+    own_loop.enter()                                 # the state is restored; resume at
+                                                     # own_loop.completed
     for each step:
         own_loop.begin()                             # before fetching the data
         own_loop.unit(digest, samples, loss)         # once per micro-batch of this rank
@@ -9,8 +12,9 @@
         own_loop.boundary()                          # the step is finished; a snapshot may be taken
     own_loop.close()
 
-The loop reduces its own gradients and uses the global RNGs, so a failed step cannot be undone in place. The process exits and resumes from
-the newest snapshot. The result is bit-identical only at the same world size.
+The loop reduces its own gradients and uses the global RNGs, so a failed step cannot be undone in
+place. The process exits and resumes from the newest snapshot. The result is bit-identical only at
+the same world size.
 """
 
 from __future__ import annotations
@@ -46,7 +50,13 @@ from unbroken.training.config import Options
 from unbroken.training.context import RunContext, device_of
 from unbroken.training.own_loops.batch_digest import PendingDigest, content_digest
 from unbroken.training.own_loops.best_weights import BestWeights
-from unbroken.training.own_loops.ddp_buckets import BucketOrder, can_replay, ddp_wrappers, skip_next_sync, unsynced
+from unbroken.training.own_loops.ddp_buckets import (
+    BucketOrder,
+    can_replay,
+    ddp_wrappers,
+    skip_next_sync,
+    unsynced,
+)
 from unbroken.training.own_loops.deepspeed_engines import adopt_engines
 from unbroken.training.own_loops.gradient_norm import GradientNorm
 from unbroken.training.own_loops.held.held_state import HeldState
@@ -92,10 +102,13 @@ class _LoopRewind(Rewind):
 
 
 class OwnLoop:
-    """One process's part in a run with an external loop. All ranks make the same calls in the same order.
+    """One process's part in a run with an external loop.
 
-    The constructor restores the newest state into the live objects, or creates the run from them. Each step costs a small
-    collective and one wait for the device; see `step_report`. A snapshot costs one copy of the state.
+    All ranks make the same calls in the same order.
+
+    The constructor restores the newest state into the live objects, or creates the run from them.
+    Each step costs a small collective and one wait for the device; see `step_report`. A snapshot
+    costs one copy of the state.
 
     Args:
         parts: The live objects.
@@ -145,7 +158,9 @@ class OwnLoop:
 
         # Where the loop is.
         self._is_inside = False
-        """Whether the state may have changed since the last boundary, so that it must not be saved."""
+        """Whether the state may have changed since the last boundary, so that it must not
+        be saved.
+        """
         self._boundary_open = False
         """Whether a step has been recorded, and its boundary has not passed."""
         self._gave_up = False
@@ -161,20 +176,31 @@ class OwnLoop:
         self._joins = JoinWatcher(self._leaving_join, self._left_join)
         self._hooks = ExitStack()
         self._hooks.callback(self._joins.stop)
-        context = RunContext(directory, self._config, self._state, data, device, self._clock, moments)
-        hooks = DriverHooks(enter=self._enter, finish=self._finish, hand_over=self.abandon, release=self._hooks.close)
+        context = RunContext(
+            directory, self._config, self._state, data, device, self._clock, moments
+        )
+        hooks = DriverHooks(
+            enter=self._enter,
+            finish=self._finish,
+            hand_over=self.abandon,
+            release=self._hooks.close,
+        )
         self._session = Session(context, hooks)
         self._uneven = UnevenSteps(self._session)
         seeded = self.streams.read()
         self._session.open()
 
-        # The safeguard starts only now: after an error in a restore, the state is neither the script's nor the snapshot's.
+        # The safeguard starts only now: after an error in a restore, the state is neither the
+        # script's nor the snapshot's.
         self.safeguard = Safeguard(self._session, lambda: self._gave_up, self._turn_off)
         self._bad_steps = context.bad_steps
         self._is_inside = self.resumes_early
         self._watch_numbers()
         self.split_change = self._session.generation.split_change
-        """How the batch split differs from the checkpoint's, or None. The driver must convert its position before the next snapshot."""
+        """How the batch split differs from the checkpoint's, or None.
+
+        The driver must convert its position before the next snapshot.
+        """
         if data.job is not None:
             data.job.end()
         if self._held is not None and self.is_resumed:
@@ -198,7 +224,9 @@ class OwnLoop:
         if self._anomalies.is_watching:
             self._norm.install()
 
-    def _track_held(self, parts: Parts, holds: Callable[[], Roots] | None, device: torch.device) -> HeldState | None:
+    def _track_held(
+        self, parts: Parts, holds: Callable[[], Roots] | None, device: torch.device
+    ) -> HeldState | None:
         if holds is None:
             return None
         held = HeldState(parts, holds, device, self._clock)
@@ -208,7 +236,14 @@ class OwnLoop:
 
     def _check_job(self, job: Job, directory: str, *, has_loaded: bool) -> JobCheck:
         continues = self._config.if_changed == "continue" or self._config.trial is not None
-        return JobCheck(job, directory, self._state.models.tensor_items, self._clock, continues=continues, has_loaded=has_loaded)
+        return JobCheck(
+            job,
+            directory,
+            self._state.models.tensor_items,
+            self._clock,
+            continues=continues,
+            has_loaded=has_loaded,
+        )
 
     def _describe_parallelism(self, wrapped: tuple[Any, ...]) -> None:
         data = self._data
@@ -218,7 +253,9 @@ class OwnLoop:
             data.given = {**data.given, "ranks_per_batch": self._ranks_per_batch}
         self._wrappers = ddp_wrappers(keyed_parts(wrapped, "model") or parts.models)
         data.reducers = tuple(self._wrappers.values())
-        data.buckets = {key: BucketOrder(model) for key, model in self._wrappers.items() if can_replay(model)}
+        data.buckets = {
+            key: BucketOrder(model) for key, model in self._wrappers.items() if can_replay(model)
+        }
 
     def _enter(self, generation: Generation) -> int:
         """Take over the settings of the run, which keeps those that it was created with."""
@@ -229,10 +266,17 @@ class OwnLoop:
         self._combine = ReportGatherer() if is_small else add_reports
         self.version: int = plan.options.get("loop_version", 1)
         """See `LOOP_VERSION`."""
-        self._buffers = track_buffers(self._state, exchange, self._wrappers.values()) if self.version == 1 else None
+        self._buffers = (
+            track_buffers(self._state, exchange, self._wrappers.values())
+            if self.version == 1
+            else None
+        )
         self.is_resumed = plan.source != "fresh"
         self.resumes_early = plan.early
-        """Whether the restored step's evaluation or save has to be repeated. Its boundary is then open after `enter`."""
+        """Whether the restored step's evaluation or save has to be repeated.
+
+        Its boundary is then open after `enter`.
+        """
         self._unchecked: Plan | None = plan if self.is_resumed else None
         """The plan of a restart, until its first step has checked the data."""
         self.start_from: StartFrom | None = None if self.is_resumed else self._config.start_from
@@ -241,18 +285,32 @@ class OwnLoop:
 
     def _resume_held(self, held: HeldState) -> None:
         change = self.split_change
-        is_resharded = change is not None and change.before["world_size"] != change.now["world_size"]
-        # The release that began to save held state also began to store the job's identity, which the first rank keeps.
-        is_from_older = self._session.exchange.rank == 0 and self.completed > 0 and "job" not in self.rank_state
-        held.resume(self.rank_state.get("held", b""), is_resharded=is_resharded, is_from_older=is_from_older)
+        is_resharded = (
+            change is not None and change.before["world_size"] != change.now["world_size"]
+        )
+        # The release that began to save held state also began to store the job's identity, which
+        # the first rank keeps.
+        is_from_older = (
+            self._session.exchange.rank == 0 and self.completed > 0 and "job" not in self.rank_state
+        )
+        held.resume(
+            self.rank_state.get("held", b""), is_resharded=is_resharded, is_from_older=is_from_older
+        )
 
     def _track_logs(self) -> None:
         session = self._session
-        self._logs = JobLogs(self.rank_state.get("log_lengths", b""), session.generation.plan, session.exchange, lambda: self.completed)
+        self._logs = JobLogs(
+            self.rank_state.get("log_lengths", b""),
+            session.generation.plan,
+            session.exchange,
+            lambda: self.completed,
+        )
         self._data.log_lengths = self._logs.state
 
     def _resume_ddp(self) -> None:
-        """Give DDP its earlier buckets, which decide the order of additions, and its next broadcast of buffers."""
+        """Give DDP its earlier buckets, which decide the order of additions, and its next broadcast
+        of buffers.
+        """
         saved_buckets = self.rank_state.get("buckets", {})
         if self.has_stages and self.split_change is not None:  # they may be another stage's
             saved_buckets = {}
@@ -299,7 +357,9 @@ class OwnLoop:
 
     @property
     def rank_state(self) -> dict[str, Any]:
-        """What `OwnLoopData.state` gave on this rank when the state was saved; {} for a fresh run."""
+        """What `OwnLoopData.state` gave on this rank when the state was saved; {} for a
+        fresh run.
+        """
         return self._session.generation.loader_state
 
     @property
@@ -309,17 +369,25 @@ class OwnLoop:
 
     @property
     def may_skip(self) -> bool:
-        """Whether any step may be left out, so that the loader should deliver its errors as a `FailedBatch`."""
+        """Whether any step may be left out, so that the loader should deliver its errors as a
+        `FailedBatch`.
+        """
         return self._bad_steps.is_active
 
     @property
     def skips_step(self) -> bool:
-        """Whether the next step is left out. The driver then passes its batches to `drop` and calls `step`, without computing."""
+        """Whether the next step is left out.
+
+        The driver then passes its batches to `drop` and calls `step`, without computing.
+        """
         return bool(self._bad_steps.reason(self.completed + 1))
 
     @guarded
     def on_any_shard(self, found: bool) -> bool:
-        """Return True if any rank has found something in its part of the weights. Call on all ranks. Replicas need no collective."""
+        """Return True if any rank has found something in its part of the weights.
+
+        Call on all ranks. Replicas need no collective.
+        """
         if not self.is_sharded or self._joins.is_inside:
             return found
         with _as_lost(f"in step {self.completed + 1},"):
@@ -327,19 +395,26 @@ class OwnLoop:
 
     @guarded
     def report_unprotected(self, reason: str, remedy: str) -> None:
-        """Report that the work in progress cannot be saved. Raises GaveUp if the run must stop then."""
+        """Report that the work in progress cannot be saved.
+
+        Raises GaveUp if the run must stop then.
+        """
         protection = self._session.checkpointer.protection
         protection.reject(self.completed + 1, reason, remedy)
         protection.stop_if_asked()
 
     @guarded
     def expect_differences(self) -> None:
-        """Save each rank's weights from now on, because the loop updates them with unreduced gradients. Call on all ranks."""
+        """Save each rank's weights from now on, because the loop updates them with unreduced
+        gradients. Call on all ranks.
+        """
         with _as_lost(f"in step {self.completed + 1},"):
             self._session.checkpointer.integrity.expect_differences()
 
     def hold(self) -> Rewind:
-        """Remember the training state, to undo the effects of code that runs a second time after a restart."""
+        """Remember the training state, to undo the effects of code that runs a second time after a
+        restart.
+        """
         if self._held is not None:
             self._held.scan({})
         rewind = _LoopRewind(self._state, self._session.generation.current_source())
@@ -353,13 +428,18 @@ class OwnLoop:
         return rewind
 
     def settle(self) -> None:
-        """Restore what the trainer holds. Call once the start-up hooks have created it, unless `enter` comes next."""
+        """Restore what the trainer holds.
+
+        Call once the start-up hooks have created it, unless `enter` comes next.
+        """
         self._logs.resume()
         if self._held is not None:
             self._held.settle()
 
     def enter(self) -> None:
-        """Start the loop: save a new run's initial state, and defer stop requests to step boundaries from now on."""
+        """Start the loop: save a new run's initial state, and defer stop requests to step
+        boundaries from now on.
+        """
         self._require_open()
         if self._held is not None:
             self._held.begin()
@@ -373,7 +453,10 @@ class OwnLoop:
         self.safeguard.call(self._session.stop_if_requested)
 
     def has_data(self, look_ahead: Callable[[], bool]) -> bool:
-        """Call a function that fetches the next step's data before the boundary. Its time counts for that step."""
+        """Call a function that fetches the next step's data before the boundary.
+
+        Its time counts for that step.
+        """
         heartbeat = self._session.heartbeat
         heartbeat.begin(self.completed + 1)
         heartbeat.mark(Phase.DATA)
@@ -399,7 +482,10 @@ class OwnLoop:
 
     @guarded
     def no_data(self) -> bool:
-        """Record that the data is exhausted. Returns True if no step is in progress, so the state is that of the last boundary."""
+        """Record that the data is exhausted.
+
+        Returns True if no step is in progress, so the state is that of the last boundary.
+        """
         if not self._units and not self._boundary_open:
             self._bad_steps.computing = 0
             self._is_inside = False
@@ -422,7 +508,8 @@ class OwnLoop:
         Args:
             digest: The `content_digest` of the micro-batch, or its `digest_later`.
             samples: Its number of samples.
-            loss: Its share of this rank's loss for the step, or None if unknown. A tensor is read when the step ends.
+            loss: Its share of this rank's loss for the step, or None if unknown. A tensor is read
+                when the step ends.
         """
         failpoint("step.backward")
         if torch.is_tensor(loss):
@@ -433,18 +520,25 @@ class OwnLoop:
     def drop(self, batches: Sequence[Any]) -> None:
         """Record the batches of a step that is left out."""
         self._bad_steps.keep(self.completed + 1, batches)
-        samples = sum(num_samples(batch.indices if isinstance(batch, FailedBatch) else batch) for batch in batches)
+        samples = sum(
+            num_samples(batch.indices if isinstance(batch, FailedBatch) else batch)
+            for batch in batches
+        )
         self._units.append(MicroBatch(content_digest(batches), samples, None))
 
     @guarded
     def keeps_overflowing(self, losses: Sequence[Any]) -> None:
-        """Report that a GradScaler has dropped `MAX_DROPPED` updates inside this step, with this rank's losses. Call on all ranks."""
+        """Report that a GradScaler has dropped `MAX_DROPPED` updates inside this step, with this
+        rank's losses. Call on all ranks.
+        """
         if not self._joins.is_inside:
             num_bad = sum(not math.isfinite(float(loss)) for loss in losses)
             self._anomalies.trace_dropped(self.completed + 1, is_suspect=num_bad >= MAX_DROPPED)
 
     def step(self, *, skipped: bool = False) -> None:
-        """Record an optimizer step. Call on all ranks. `skipped` means that the GradScaler skipped it after an overflow.
+        """Record an optimizer step.
+
+        Call on all ranks. `skipped` means that the GradScaler skipped it after an overflow.
 
         Raises:
             StepLost: Another rank has failed, or the replicas differ.
@@ -459,12 +553,18 @@ class OwnLoop:
     def _step(self, *, skipped: bool) -> None:
         self._require_open()
         self._bad_steps.computing = 0
-        step = RankStep(self._units, skipped or self.skips_step, self._early_metrics, self._norm.take(self._session.exchange.device))
+        step = RankStep(
+            self._units,
+            skipped or self.skips_step,
+            self._early_metrics,
+            self._norm.take(self._session.exchange.device),
+        )
         self._units = []
         self._early_metrics = {}
         self._has_computed = False
         self._session.heartbeat.mark(Phase.COLLECTIVE)
-        if self._joins.has_lost_ranks():  # they take no part in our collective, so `_left_join` records the step
+        # They take no part in our collective, so `_left_join` records the step.
+        if self._joins.has_lost_ranks():
             self._operators.stop()
             self._uneven.steps.append(step)
         else:
@@ -479,7 +579,9 @@ class OwnLoop:
         counters = self._session.counters
         flags = self._session.checkpointer.flags(self._session.stop.requested)
         wrote_buffers = self._buffers is not None and self._buffers.were_written()
-        report, losses = step.report(self._session.exchange.device, flags, wrote_buffers=wrote_buffers)
+        report, losses = step.report(
+            self._session.exchange.device, flags, wrote_buffers=wrote_buffers
+        )
         failpoint("step.reduce")
         with _as_lost(f"step {counters.step + 1} was applied, but"):
             total = self._combine(self._session.exchange, report, losses, step.norm)
@@ -505,8 +607,14 @@ class OwnLoop:
         self._operators.share = total.flags.verify_ppm / 1e6 or self._operators.share
         loss = None if applied.loss_bits == NO_LOSS else applied.loss
         if applied.status == "applied":
-            has_overflowed = total.norm == math.inf and self.parts.scaler is not None  # the step includes an update that was dropped
-            values = StepValues(batches_of(total.units), applied.num_samples, loss, None if has_overflowed else total.norm)
+            # The step includes an update that was dropped.
+            has_overflowed = total.norm == math.inf and self.parts.scaler is not None
+            values = StepValues(
+                batches_of(total.units),
+                applied.num_samples,
+                loss,
+                None if has_overflowed else total.norm,
+            )
             self._anomalies.judge(values, step.own_loss)
         else:
             self._anomalies.dropped(loss, step.own_loss)
@@ -530,10 +638,15 @@ class OwnLoop:
 
     @guarded
     def _left_join(self) -> None:
-        """Record the steps that only some ranks have made. All ranks are then at the boundary of the last one."""
+        """Record the steps that only some ranks have made.
+
+        All ranks are then at the boundary of the last one.
+        """
         checkpointer = self._session.checkpointer
         with _as_lost("at the end of a Join block,"):
-            end = self._uneven.meet(has_gradients=self._has_computed, has_boundary=self._boundary_open)
+            end = self._uneven.meet(
+                has_gradients=self._has_computed, has_boundary=self._boundary_open
+            )
         for step in end.steps:
             checkpointer.pass_over([self._flags])
             self._record(step, is_uneven=True)
@@ -545,7 +658,9 @@ class OwnLoop:
             self._require_sound()
 
     def _check_data(self, step: int) -> None:
-        """After a restart, lower the certificate's grade if any rank could not reproduce its data or held state."""
+        """After a restart, lower the certificate's grade if any rank could not reproduce its data
+        or held state.
+        """
         plan = self._unchecked
         if plan is None:
             return
@@ -556,12 +671,19 @@ class OwnLoop:
         exchange = self._session.exchange
         reason = max(exchange.share(own_reason, str))
         if reason:
-            journal = JournalClient(self._session.context.link, plan, exchange.rank, exchange.world_size)
+            journal = JournalClient(
+                self._session.context.link, plan, exchange.rank, exchange.world_size
+            )
             journal.event(DIVERGED.record(step - 1, {"reason": f"{INEXACT_RESUME}: {reason}"}))
 
     def _applied(self, total: StepTotal, *, is_uneven: bool) -> Applied:
-        """Return the step's journal entry. The loss is the mean over all ranks that can have one."""
-        has_ranks_without_loss = is_uneven or self.has_stages or self._state.parts.divider is not None
+        """Return the step's journal entry.
+
+        The loss is the mean over all ranks that can have one.
+        """
+        has_ranks_without_loss = (
+            is_uneven or self.has_stages or self._state.parts.divider is not None
+        )
         needed = 1 if has_ranks_without_loss else self._session.exchange.world_size
         loss = total.loss_sum / total.num_losses if total.num_losses >= needed else None
         return Applied(
@@ -575,7 +697,10 @@ class OwnLoop:
 
     @guarded
     def before_evaluation(self) -> None:
-        """Keep the step just recorded, so that a failure before its boundary need not repeat it. Call at most once for each step."""
+        """Keep the step just recorded, so that a failure before its boundary need not repeat it.
+
+        Call at most once for each step.
+        """
         if self._boundary_open and not self._joins.is_inside:
             with Interrupt().waiting():
                 self._session.before_evaluation([self._flags])
@@ -588,7 +713,8 @@ class OwnLoop:
     def boundary(self, *, last: bool = False) -> None:
         """Take a snapshot if one is due. Call after the step's logging and evaluation.
 
-        With `last`, wait until it is durable. If any rank has a stop request, commit and raise SystemExit(0).
+        With `last`, wait until it is durable. If any rank has a stop request, commit and raise
+        SystemExit(0).
         """
         if not self._boundary_open:
             return
@@ -598,7 +724,9 @@ class OwnLoop:
             return
         if self._held is not None:
             self._held.is_thorough = last or self._config.trial is not None
-            write_fingerprints(self._held, self._config.trial, self.completed, self._session.exchange.rank)
+            write_fingerprints(
+                self._held, self._config.trial, self.completed, self._session.exchange.rank
+            )
         self._check_before_commit(last=last)
         with Interrupt().waiting():  # or the agent's pending reply would answer the next request
             stop = self._session.boundary([self._flags], last=last)
@@ -607,7 +735,10 @@ class OwnLoop:
             self._session.stop_and_exit()
 
     def _check_before_commit(self, *, last: bool) -> None:
-        """Check a state that the script will wait for. Usually the next step's report carries these results."""
+        """Check a state that the script will wait for.
+
+        Usually the next step's report carries these results.
+        """
         checkpointer = self._session.checkpointer
         is_final = last and checkpointer.can_store()
         if not self.completed:
@@ -623,7 +754,10 @@ class OwnLoop:
 
     @guarded
     def log(self, metrics: Mapping[str, Any]) -> None:
-        """Log metrics of the last step, as `Run.log` does. They are dropped if its boundary has passed."""
+        """Log metrics of the last step, as `Run.log` does.
+
+        They are dropped if its boundary has passed.
+        """
         if self._boundary_open and not self._session.is_closed and self.completed:
             self._session.checkpointer.log(metrics)
 
@@ -640,7 +774,8 @@ class OwnLoop:
         kept = self._early_metrics
         if self._uneven.steps and not self._has_computed:
             kept = self._uneven.steps[-1].metrics
-        for name, value in metrics.items():  # the script may overwrite a tensor before the step ends
+        # The script may overwrite a tensor before the step ends.
+        for name, value in metrics.items():
             kept[name] = value.detach().clone() if torch.is_tensor(value) else value
 
     def best_weights(self) -> BestWeights:
@@ -658,13 +793,18 @@ class OwnLoop:
 
     @guarded
     def request_save(self, *, milestone: bool, wait: bool) -> None:
-        """Like `save`, but a request that misses the last step's boundary is kept for `save_if_requested` or the next boundary."""
+        """Like `save`, but a request that misses the last step's boundary is kept for
+        `save_if_requested` or the next boundary.
+        """
         if not self._session.is_closed:
             self._session.checkpointer.want(milestone, wait)
 
     @guarded
     def save_if_requested(self, *, last: bool = False) -> None:
-        """Serve a request that came after the boundary. Call where a restart can resume, such as between two epochs."""
+        """Serve a request that came after the boundary.
+
+        Call where a restart can resume, such as between two epochs.
+        """
         needs_gradients = self._has_computed and not last  # no snapshot holds them
         if not self._session.is_active or needs_gradients or self._gave_up or self._joins.is_inside:
             return
@@ -675,14 +815,18 @@ class OwnLoop:
 
     @guarded
     def save(self, *, milestone: bool = False) -> None:
-        """Take a snapshot at the coming boundary, even if none is due. A milestone is never pruned."""
+        """Take a snapshot at the coming boundary, even if none is due.
+
+        A milestone is never pruned.
+        """
         if (self._boundary_open or self._uneven.steps) and not self._session.is_closed:
             self._session.checkpointer.want(milestone, False, explicit=False)
 
     @guarded
     def save_now(self) -> None:
         """Take a snapshot at once, because the loop has ended. Uses no collective."""
-        if self._joins.defer(lambda: self.boundary(last=True)):  # where the ranks meet whose loops have ended without `break`
+        # Where the ranks meet whose loops have ended without `break`.
+        if self._joins.defer(lambda: self.boundary(last=True)):
             return
         if self._session.is_active and not self._gave_up:
             self._is_inside = False
@@ -703,21 +847,28 @@ class OwnLoop:
         if pause := self.rank_state.get("pause"):
             launch = launch_id()
             own = pause["by"], pause["launch"] != launch if launch else not attempt()
-        for by, is_new_launch in filter(None, self._session.exchange.share(own, tuple[str, bool] | None)):
+        for by, is_new_launch in filter(
+            None, self._session.exchange.share(own, tuple[str, bool] | None)
+        ):
             if not is_new_launch:
                 self.pause(by)
             return bool(is_new_launch)
         return False
 
     def interrupt(self) -> None:
-        """Note that the loop was left at an unknown point, so that `close` does not save the state."""
+        """Note that the loop was left at an unknown point, so that `close` does not save
+        the state.
+        """
         self._operators.stop()
         self._is_inside = True
         self._session.heartbeat.mark(Phase.OUTSIDE)
         self.rescue()
 
     def rescue(self) -> None:
-        """Have the last boundary saved, because an exception is leaving the loop. The script's handlers may change the state."""
+        """Have the last boundary saved, because an exception is leaving the loop.
+
+        The script's handlers may change the state.
+        """
         self.safeguard.call(self._session.rescuer.rescue)
 
     def leave(self, error: BaseException) -> None:
@@ -727,14 +878,28 @@ class OwnLoop:
             self._session.leave(error)
 
     def close(self) -> None:
-        """Commit the last boundary, wait until it is durable, and disconnect. Later changes are not saved. Idempotent."""
+        """Commit the last boundary, wait until it is durable, and disconnect.
+
+        Later changes are not saved. Idempotent.
+        """
         self._logs.close()
-        has_not_trained = self._unchecked is not None and self.completed > 0 and not (self._is_inside or self.resumes_early)
+        has_not_trained = (
+            self._unchecked is not None
+            and self.completed > 0
+            and not (self._is_inside or self.resumes_early)
+        )
         has_trainer = self._data.job is not None and self._data.job.may_refuse
-        if has_not_trained and has_trainer and not self._data.pause and self._session.is_active and self._session.exchange.rank == 0:
+        if (
+            has_not_trained
+            and has_trainer
+            and not self._data.pause
+            and self._session.is_active
+            and self._session.exchange.rank == 0
+        ):
             logger.warning(
-                f"WARNING: this run is already finished at step {self.completed}, so nothing is left to train. The script continues with "
-                "its stored result. To train anew, use a new run folder."
+                f"WARNING: this run is already finished at step {self.completed}, so nothing is "
+                "left to train. The script continues with its stored result. To train anew, use a "
+                "new run folder."
             )
         with self.safeguard.guard():
             self._session.close()
@@ -751,18 +916,26 @@ class OwnLoop:
         self._session.heartbeat.mark(Phase.OUTSIDE)
         if self._is_inside and not self._gave_up:
             step = self.completed + (not self._boundary_open)
-            warnings.warn(f"step {step} was interrupted, so its changes are not saved", SaveWarning, stacklevel=4)
+            warnings.warn(
+                f"step {step} was interrupted, so its changes are not saved",
+                SaveWarning,
+                stacklevel=4,
+            )
         return not self._is_inside
 
     def _require_intact(self, finds_corruption: Callable[[], bool]) -> None:
-        """After a corruption, discard the suspect snapshots and raise StepLost, because only a restart can rewind the loop."""
+        """After a corruption, discard the suspect snapshots and raise StepLost, because only a
+        restart can rewind the loop.
+        """
         with as_step_lost(f"the replicas could not be compared after step {self.completed}"):
             if not finds_corruption():
                 return
         self._stop_saving()
         self._session.leave_corruption()
         step = self._session.generation.plan.step
-        raise StepLost(f"{SILENT_CORRUPTION} was detected. A restart resumes from the verified step {step}")
+        raise StepLost(
+            f"{SILENT_CORRUPTION} was detected. A restart resumes from the verified step {step}"
+        )
 
     def _turn_off(self) -> None:
         self._bad_steps.computing = 0

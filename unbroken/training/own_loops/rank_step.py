@@ -31,13 +31,18 @@ class RankStep(NamedTuple):
         """Return this rank's loss. Waits for the device."""
         return sum(float(unit.loss) for unit in self.units if unit.loss is not None)
 
-    def report(self, device: torch.device, flags: Flags, *, wrote_buffers: bool) -> tuple[StepReport, torch.Tensor | None]:
+    def report(
+        self, device: torch.device, flags: Flags, *, wrote_buffers: bool
+    ) -> tuple[StepReport, torch.Tensor | None]:
         """Return this rank's report, and its losses if they can stay on the device."""
         losses = [unit.loss for unit in self.units]
         unread = on_device(losses, device)
         must_read = unread is None and bool(losses) and all(loss is not None for loss in losses)
         report = StepReport(
-            units=tuple(unit.digest if isinstance(unit.digest, str) else str(unit.digest) for unit in self.units),
+            units=tuple(
+                unit.digest if isinstance(unit.digest, str) else str(unit.digest)
+                for unit in self.units
+            ),
             samples=sum(unit.samples for unit in self.units),
             loss=bits(self.own_loss()) if must_read else "",
             skipped=self.skipped,

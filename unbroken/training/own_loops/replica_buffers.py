@@ -1,6 +1,8 @@
-"""Give the replicas of an external loop one set of buffers to save, although each computes its own statistics, as BatchNorm does.
+"""Give the replicas of an external loop one set of buffers to save, although each computes its own
+statistics, as BatchNorm does.
 
-Only runs of loop version 1 use this, so that they keep their bits. Newer runs never write to a buffer; see `differences`.
+Only runs of loop version 1 use this, so that they keep their bits. Newer runs never write to a
+buffer; see `differences`.
 """
 
 from __future__ import annotations
@@ -17,18 +19,32 @@ from unbroken.training.step.exchange import Exchange
 from unbroken.training.step.live_buffers import REPLACED, LiveBuffers, as_bytes, from_first_rank
 
 
-def track_buffers(state: TrainingState, replicas: Exchange, wrappers: Iterable[Any]) -> BroadcastBuffers | OwnBuffers | None:
+def track_buffers(
+    state: TrainingState, replicas: Exchange, wrappers: Iterable[Any]
+) -> BroadcastBuffers | OwnBuffers | None:
     """Choose how the buffers of these DDP wrappers are kept. Call on all ranks."""
     models, stages = state.models, state.parts.stages
     if stages is not None:
-        replicas = replicas.part([rank for rank, prefix in enumerate(replicas.share(stages.prefix, str)) if prefix == stages.prefix])
+        replicas = replicas.part(
+            [
+                rank
+                for rank, prefix in enumerate(replicas.share(stages.prefix, str))
+                if prefix == stages.prefix
+            ]
+        )
     if replicas.world_size > 1 and any(wrapper.broadcast_buffers for wrapper in wrappers):
         return BroadcastBuffers(models, replicas)
-    return OwnBuffers(models, replicas) if replicas.world_size > 1 or models.first_ranks_buffers else None
+    return (
+        OwnBuffers(models, replicas)
+        if replicas.world_size > 1 or models.first_ranks_buffers
+        else None
+    )
 
 
 class BroadcastBuffers:
-    """For DDP with `broadcast_buffers=True`: broadcasts rank 0's buffers at the end of a step, as DDP would at the next forward pass."""
+    """For DDP with `broadcast_buffers=True`: broadcasts rank 0's buffers at the end of a step, as
+    DDP would at the next forward pass.
+    """
 
     def __init__(self, models: ModelState, exchange: Exchange) -> None:
         self._models = models
@@ -46,13 +62,18 @@ class BroadcastBuffers:
     def settle(self) -> None:
         """Call on all ranks if `were_written` was True on any."""
         is_replaced, *written = _on_any_rank(self._exchange, self._written)
-        self._live.broadcast(self._exchange, {index for index, flag in [(REPLACED, is_replaced), *enumerate(written)] if flag})
+        self._live.broadcast(
+            self._exchange,
+            {index for index, flag in [(REPLACED, is_replaced), *enumerate(written)] if flag},
+        )
         self._live.remember()
-        self._models.first_ranks_buffers = {}  # the checkpoint may be from a job that did not broadcast them
+        # The checkpoint may be from a job that did not broadcast them.
+        self._models.first_ranks_buffers = {}
 
 
 class OwnBuffers:
-    """For FSDP and `broadcast_buffers=False`: leaves each rank its own values, and keeps `ModelState.first_ranks_buffers` up to date.
+    """For FSDP and `broadcast_buffers=False`: leaves each rank its own values, and keeps
+    `ModelState.first_ranks_buffers` up to date.
 
     It holds one copy of the buffers. Only those that change are sent.
     """
@@ -65,9 +86,15 @@ class OwnBuffers:
         self._written: list[bool] = []
 
     def were_written(self) -> bool:
-        """Return True if this rank's buffers may differ from the first rank's. Waits for the device."""
+        """Return True if this rank's buffers may differ from the first rank's.
+
+        Waits for the device.
+        """
         live, diverged = self._live(), self._models.first_ranks_buffers
-        changed = (name in diverged or _differs(live.get(name), copy) for name, copy in self._copies.items())
+        changed = (
+            name in diverged or _differs(live.get(name), copy)
+            for name, copy in self._copies.items()
+        )
         self._written = [_forms(live) != self._forms, *changed]
         return any(self._written)
 
@@ -80,17 +107,31 @@ class OwnBuffers:
             self._forms = _forms(live)
             self._copies = {}
             ranks = exchange.share(self._forms, dict[str, str])
-            names = sorted(name for name, form in self._forms.items() if all(forms.get(name) == form for forms in ranks))
+            names = sorted(
+                name
+                for name, form in self._forms.items()
+                if all(forms.get(name) == form for forms in ranks)
+            )
         self._models.first_ranks_buffers = {}
         if not names:
             return
-        self._copies.update(zip(names, from_first_rank(exchange, [live[name] for name in names]), strict=True))
-        differ = _on_any_rank(exchange, [_differs(live[name], self._copies[name]) for name in names])
-        self._models.first_ranks_buffers = {name: self._copies[name] for name, flag in zip(names, differ, strict=True) if flag}
+        self._copies.update(
+            zip(names, from_first_rank(exchange, [live[name] for name in names]), strict=True)
+        )
+        differ = _on_any_rank(
+            exchange, [_differs(live[name], self._copies[name]) for name in names]
+        )
+        self._models.first_ranks_buffers = {
+            name: self._copies[name] for name, flag in zip(names, differ, strict=True) if flag
+        }
 
     def _live(self) -> dict[str, torch.Tensor]:
         buffers = self._models.unique("buffers").items()
-        return {name: b.detach() for name, b in buffers if b.numel() and b.layout == torch.strided and not sharded.is_distributed(b)}
+        return {
+            name: b.detach()
+            for name, b in buffers
+            if b.numel() and b.layout == torch.strided and not sharded.is_distributed(b)
+        }
 
 
 def _on_any_rank(exchange: Exchange, flags: list[bool]) -> list[bool]:

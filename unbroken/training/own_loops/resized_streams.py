@@ -1,4 +1,6 @@
-"""After a change of the batch split, keep the random streams equal on those ranks that the script has seeded equally."""
+"""After a change of the batch split, keep the random streams equal on those ranks that the script
+has seeded equally.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,10 @@ from unbroken.training.step.exchange import Exchange
 
 
 def share_host_streams(seeded: dict[str, Any], exchange: Exchange) -> None:
-    """Give rank 0's generators to the ranks that the script has seeded like it. A sampler may draw the order for all from them."""
+    """Give rank 0's generators to the ranks that the script has seeded like it.
+
+    A sampler may draw the order for all from them.
+    """
     host = Streams(0, torch.device("cpu"))
     seeds = exchange.share(content_digest(seeded["torch"]["cpu"]), str)
     of_rank_0 = broadcast_state(host.read(), exchange)
@@ -21,10 +26,13 @@ def share_host_streams(seeded: dict[str, Any], exchange: Exchange) -> None:
         host.write(of_rank_0)
 
 
-def reseed_like(seeded: dict[str, Any], streams: Streams, exchange: Exchange, generation: int) -> None:
+def reseed_like(
+    seeded: dict[str, Any], streams: Streams, exchange: Exchange, generation: int
+) -> None:
     """Start new random streams, equal on those ranks that the script has seeded equally.
 
-    Ranks that compute one batch together must draw the same dropout masks, but their saved streams may belong to different batches.
+    Ranks that compute one batch together must draw the same dropout masks, but their saved streams
+    may belong to different batches.
     """
 
     def anew(initial: Any) -> dict[str, Any]:
@@ -33,4 +41,6 @@ def reseed_like(seeded: dict[str, Any], streams: Streams, exchange: Exchange, ge
         return streams.read()
 
     of_torch = {device: anew(state)["torch"][device] for device, state in seeded["torch"].items()}
-    streams.write({name: anew(seeded[name])[name] for name in ("python", "numpy")} | {"torch": of_torch})
+    streams.write(
+        {name: anew(seeded[name])[name] for name in ("python", "numpy")} | {"torch": of_torch}
+    )

@@ -1,7 +1,9 @@
-"""Report the spikes of an external loop, and repeat a suspect step to tell the hardware from the data.
+"""Report the spikes of an external loop, and repeat a suspect step to tell the hardware from the
+data.
 
-A repeat is a rollback and a restart, so the first result is stored beside the health reports. The history of the detector is stored only
-then. It is in no checkpoint, because a run must have the same state root with and without the watch.
+A repeat is a rollback and a restart, so the first result is stored beside the health reports. The
+history of the detector is stored only then. It is in no checkpoint, because a run must have the
+same state root with and without the watch.
 """
 
 from __future__ import annotations
@@ -27,20 +29,30 @@ MAX_LOGGED = 5
 
 MIN_REPEAT_S = 60.0
 MAX_REPEAT_S = 3600.0
-"""A repeat counts with at least and at most this time. A longer one has waited for something else, such as a queue."""
+"""A repeat counts with at least and at most this time.
+
+A longer one has waited for something else, such as a queue.
+"""
 
 OVERDRAFT_S = 180.0
-"""A severe spike is repeated until the budget is overdrawn by this much, so that a young run is protected too."""
+"""A severe spike is repeated until the budget is overdrawn by this much, so that a young run is
+protected too.
+"""
 
 MIN_RESTARTS = 5
 """With a smaller `--max-restarts`, repeats could end a healthy job."""
 
 _MAX_VALUE = 3e38
-"""Stands for an infinite norm, which JSON lacks. Finite gradients give one if their squares overflow."""
+"""Stands for an infinite norm, which JSON lacks.
+
+Finite gradients give one if their squares overflow.
+"""
 
 
 class StepValues(Struct, frozen=True):
-    """What all ranks know of a step: a digest of its batches, and its loss and gradient norm if the loop has them."""
+    """What all ranks know of a step: a digest of its batches, and its loss and gradient norm if the
+    loop has them.
+    """
 
     batches: str
     num_samples: int
@@ -77,8 +89,18 @@ class Verdict(NamedTuple):
     ranks: tuple[int, ...] = ()
 
 
-def judge_repeat(first: Suspect, values: StepValues, before: StepValues | None, losses: list[float], *, has_spike: bool) -> Verdict:
-    """Compare a repeat with the first result. Nondeterministic kernels change the last bits, but do not remove a spike."""
+def judge_repeat(
+    first: Suspect,
+    values: StepValues,
+    before: StepValues | None,
+    losses: list[float],
+    *,
+    has_spike: bool,
+) -> Verdict:
+    """Compare a repeat with the first result.
+
+    Nondeterministic kernels change the last bits, but do not remove a spike.
+    """
     if values.batches != first.values.batches or len(losses) != len(first.losses):
         return Verdict("inconclusive")
     pairs = (values.loss, first.values.loss), (values.norm, first.values.norm)
@@ -89,13 +111,17 @@ def judge_repeat(first: Suspect, values: StepValues, before: StepValues | None, 
     changed = tuple(rank for rank, loss in enumerate(losses) if loss != first.losses[rank])
     if values.loss is not None and len(changed) <= len(losses) / 2:
         return Verdict("hardware", changed)
-    if before is None:  # nothing was reproduced, so a random generator may be missing from the state
+    # Nothing was reproduced, so a random generator may be missing from the state.
+    if before is None:
         return Verdict("inconclusive")
     return Verdict("hardware", changed if len(losses) == 1 else ())
 
 
 class SpikeWatch:
-    """All ranks make the same calls and reach the same decisions. Only a step with a spike costs collectives."""
+    """All ranks make the same calls and reach the same decisions.
+
+    Only a step with a spike costs collectives.
+    """
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -117,11 +143,14 @@ class SpikeWatch:
         """The step that is being repeated, or 0."""
         return self._stored.suspect.spike.step if self._stored.suspect else 0
 
-    def judge(self, step: int, values: StepValues, own_loss: Callable[[], float], refusal: str = "") -> SpikeRecord | None:
+    def judge(
+        self, step: int, values: StepValues, own_loss: Callable[[], float], refusal: str = ""
+    ) -> SpikeRecord | None:
         """Check an applied step. Returns its spike if the run must go back to repeat it.
 
         Args:
-            refusal: Why another rule is about to drop the step's data, or "". That makes it a severe spike.
+            refusal: Why another rule is about to drop the step's data, or "". That makes it a
+                severe spike.
         """
         values = replace(values, loss=_storable(values.loss), norm=_storable(values.norm))
         self._first = self._first or (step, self._context.clock.monotonic())
@@ -151,23 +180,42 @@ class SpikeWatch:
     def report(self, spike: SpikeRecord) -> None:
         """Journal, store and log a spike."""
         stored = self._stored
-        stored.spikes = [*(one for one in stored.spikes if one.step != spike.step), spike][-MAX_RECENT:]
+        stored.spikes = [*(one for one in stored.spikes if one.step != spike.step), spike][
+            -MAX_RECENT:
+        ]
         self._session.checkpointer.record(spike.event())
         if self._context.exchange.rank != 0:
             return
         self._store()
         self._num_logged += 1
         if self._num_logged <= MAX_LOGGED or spike.outcome != "applied":
-            logger.warning(f"{spike}." + " `unbroken report` lists further spikes." * (self._num_logged == MAX_LOGGED))
+            logger.warning(
+                f"{spike}."
+                + " `unbroken report` lists further spikes." * (self._num_logged == MAX_LOGGED)
+            )
 
     def _found(
-        self, step: int, values: StepValues, losses: list[float], rises: dict[str, Rise], refusal: str, *, is_severe: bool
+        self,
+        step: int,
+        values: StepValues,
+        losses: list[float],
+        rises: dict[str, Rise],
+        refusal: str,
+        *,
+        is_severe: bool,
     ) -> SpikeRecord | None:
-        explained = [one.step for one in self._stored.spikes if one.outcome in ("data", "inconclusive")]
-        if step in explained or (step <= self._quiet_until and any(0 < step - one <= LEVEL_STEPS for one in explained)):
+        explained = [
+            one.step for one in self._stored.spikes if one.outcome in ("data", "inconclusive")
+        ]
+        if step in explained or (
+            step <= self._quiet_until and any(0 < step - one <= LEVEL_STEPS for one in explained)
+        ):
             return None
         first = self._session.counters.samples
-        parts = [f"the {name} spikes from {rise.level:.4g} to {rise.value:.4g}" for name, rise in rises.items()]
+        parts = [
+            f"the {name} spikes from {rise.level:.4g} to {rise.value:.4g}"
+            for name, rise in rises.items()
+        ]
         spike = SpikeRecord(
             step=step,
             reason=refusal or ", and ".join(parts),
@@ -177,9 +225,16 @@ class SpikeWatch:
         exchange = self._context.exchange
         now_s = unix_time(self._context.clock)
         self._stored.suspect = Suspect(
-            spike=spike, values=values, before=self._before, losses=losses, detector=self._detector, time_s=now_s
+            spike=spike,
+            values=values,
+            before=self._before,
+            losses=losses,
+            detector=self._detector,
+            time_s=now_s,
         )
-        agrees = self._resumes_exactly() and (exchange.rank != 0 or (self._can_afford(step, is_severe=is_severe) and self._store()))
+        agrees = self._resumes_exactly() and (
+            exchange.rank != 0 or (self._can_afford(step, is_severe=is_severe) and self._store())
+        )
         if all(exchange.share(agrees, bool)):
             spike = replace(spike, outcome="repeating")
             self.report(spike)
@@ -194,11 +249,17 @@ class SpikeWatch:
         assert suspect is not None
         self._stored.suspect = None
         outcome, ranks = judge_repeat(suspect, values, self._before, losses, has_spike=has_spike)
-        spike = replace(suspect.spike, outcome=outcome, rank=ranks[0] if ranks else suspect.spike.rank)
+        spike = replace(
+            suspect.spike, outcome=outcome, rank=ranks[0] if ranks else suspect.spike.rank
+        )
         if outcome == "hardware":
             reason = f"{spike.reason}, but not in a repeat"
-            found = Corruption(step=spike.step, kind="gradient", reason=reason, verified_step=spike.step - 1)
-            self._session.checkpointer.integrity.repaired(replace(found, ranks=ranks, evidence="replay") if ranks else found)
+            found = Corruption(
+                step=spike.step, kind="gradient", reason=reason, verified_step=spike.step - 1
+            )
+            self._session.checkpointer.integrity.repaired(
+                replace(found, ranks=ranks, evidence="replay") if ranks else found
+            )
         else:  # the budget only limits the repeats that find nothing
             took_s = unix_time(self._context.clock) - suspect.time_s
             self._stored.spent_s += min(max(took_s, MIN_REPEAT_S), MAX_REPEAT_S)
@@ -207,12 +268,22 @@ class SpikeWatch:
     def _resumes_exactly(self) -> bool:
         """Return True if our launcher would restart this rank, and that would change nothing."""
         context = self._context
-        if self._rules.watch != "repeat" or context.config.trial is not None or context.source.grade == "order-only":
+        if (
+            self._rules.watch != "repeat"
+            or context.config.trial is not None
+            or context.source.grade == "order-only"
+        ):
             return False
-        return int(environment("TORCHELASTIC_MAX_RESTARTS", "0")) >= MIN_RESTARTS and tell(Ask()) is not None
+        return (
+            int(environment("TORCHELASTIC_MAX_RESTARTS", "0")) >= MIN_RESTARTS
+            and tell(Ask()) is not None
+        )
 
     def _can_afford(self, step: int, *, is_severe: bool) -> bool:
-        """Return True if a recent state exists to go back to, and the budget allows it. For rank 0."""
+        """Return True if a recent state exists to go back to, and the budget allows it.
+
+        For rank 0.
+        """
         assert self._first is not None
         first_step, first_s = self._first
         step_s = (self._context.clock.monotonic() - first_s) / max(1, step - first_step)
@@ -232,7 +303,9 @@ class SpikeWatch:
         empty = _Stored(run_id=plan.run_id)
         if plan.source == "fresh":
             return empty
-        stored: _Stored | None = exchange.share(read_json(self._path, _Stored) if exchange.rank == 0 else None, _Stored | None)[0]
+        stored: _Stored | None = exchange.share(
+            read_json(self._path, _Stored) if exchange.rank == 0 else None, _Stored | None
+        )[0]
         if stored is None or stored.run_id != plan.run_id:
             return empty
         if stored.suspect is not None and stored.suspect.spike.step <= plan.step:

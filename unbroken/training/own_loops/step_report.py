@@ -1,9 +1,11 @@
 """Combine what the ranks of an external loop report about a step.
 
-A small job gathers the reports, so that its journal lists every micro-batch. A large job adds them up in one all-reduce of a fixed size.
-All summands are integers, so the result does not depend on the order in which the backend adds them.
+A small job gathers the reports, so that its journal lists every micro-batch. A large job adds them
+up in one all-reduce of a fixed size. All summands are integers, so the result does not depend on
+the order in which the backend adds them.
 
-The losses and the gradient norm are written into the message on the device. The host therefore waits only once, to read the result.
+The losses and the gradient norm are written into the message on the device. The host therefore
+waits only once, to read the result.
 """
 
 from __future__ import annotations
@@ -37,7 +39,10 @@ _LOSS_SCALE, _LOSS_LIMBS = 1 << _LOSS_BITS, 66
 
 _NORM_SCALES = tuple(2.0**power for power in range(42, -70, -7))
 _NORM_LIMIT = 1 << 42
-"""A squared norm is sent as an integer at each of these scales, cut off at the limit. The finest sum below the limit is read."""
+"""A squared norm is sent as an integer at each of these scales, cut off at the limit.
+
+The finest sum below the limit is read.
+"""
 
 _DIGEST_LIMBS = 4
 _FIRST_ROW_WORDS = 64
@@ -57,9 +62,12 @@ class StepReport(Struct, frozen=True, array_like=True):
 
 
 class StepTotal(NamedTuple):
-    """The reports of all ranks. `num_losses` of them had a loss, and a flag is set if any rank has set it.
+    """The reports of all ranks.
 
-    `norm` is the root mean square of the ranks' gradient norms, or None if that is 0, NaN or unknown.
+    `num_losses` of them had a loss, and a flag is set if any rank has set it.
+
+    `norm` is the root mean square of the ranks' gradient norms, or None if that is 0, NaN or
+    unknown.
     """
 
     units: tuple[str, ...]
@@ -73,15 +81,26 @@ class StepTotal(NamedTuple):
 
 
 class ReportGatherer:
-    """Combines the reports with one gather, whose cost grows with the world size. The rows grow on all ranks when one does not fit."""
+    """Combines the reports with one gather, whose cost grows with the world size.
+
+    The rows grow on all ranks when one does not fit.
+    """
 
     def __init__(self) -> None:
         self._num_words = _FIRST_ROW_WORDS
 
     def __call__(
-        self, exchange: Exchange, report: StepReport, losses: torch.Tensor | None = None, norm: torch.Tensor | None = None
+        self,
+        exchange: Exchange,
+        report: StepReport,
+        losses: torch.Tensor | None = None,
+        norm: torch.Tensor | None = None,
     ) -> StepTotal:
-        """Call on all ranks. `losses` is a float32 vector on the device, whose sum stands for `report.loss`. `norm` is a scalar there."""
+        """Call on all ranks.
+
+        `losses` is a float32 vector on the device, whose sum stands for `report.loss`. `norm` is a
+        scalar there.
+        """
         if exchange.world_size == 1:
             rows = [_read_alone(report, losses, norm)]
         else:
@@ -89,12 +108,23 @@ class ReportGatherer:
         ranks, norms = zip(*rows, strict=True)
         counts = [sum(column) for column in zip(*map(_counts, ranks), strict=True)]
         units = tuple(str(digest) for rank in ranks for digest in rank.units)
-        return _total(counts, units, sum(from_bits(rank.loss) for rank in ranks if rank.loss), math.hypot(*norms) / math.sqrt(len(norms)))
+        return _total(
+            counts,
+            units,
+            sum(from_bits(rank.loss) for rank in ranks if rank.loss),
+            math.hypot(*norms) / math.sqrt(len(norms)),
+        )
 
     def _gather(
-        self, exchange: Exchange, text: bytes, losses: torch.Tensor | None, norm: torch.Tensor | None
+        self,
+        exchange: Exchange,
+        text: bytes,
+        losses: torch.Tensor | None,
+        norm: torch.Tensor | None,
     ) -> list[tuple[StepReport, float]]:
-        """A row holds the number of words that it needs, the number of losses, their bits, the report, the norm's bits and a checksum."""
+        """A row holds the number of words that it needs, the number of losses, their bits, the
+        report, the norm's bits and a checksum.
+        """
         num_losses = 0 if losses is None else len(losses)
         words = np.frombuffer(text + b" " * (-len(text) % 8), np.int64)
         needed = 2 + num_losses + len(words) + 2
@@ -115,8 +145,16 @@ class ReportGatherer:
             self._num_words = 2 * int(table[:, 0].max())
 
 
-def add_reports(exchange: Exchange, report: StepReport, losses: torch.Tensor | None = None, norm: torch.Tensor | None = None) -> StepTotal:
-    """Combine the reports with an all-reduce of 848 bytes. One digest stands for all micro-batches. Otherwise like `ReportGatherer`."""
+def add_reports(
+    exchange: Exchange,
+    report: StepReport,
+    losses: torch.Tensor | None = None,
+    norm: torch.Tensor | None = None,
+) -> StepTotal:
+    """Combine the reports with an all-reduce of 848 bytes.
+
+    One digest stands for all micro-batches. Otherwise like `ReportGatherer`.
+    """
     if losses is not None:
         report = _with_losses(report, [0.0])
     loss = from_bits(report.loss) if report.loss else 0.0
@@ -133,15 +171,33 @@ def add_reports(exchange: Exchange, report: StepReport, losses: torch.Tensor | N
     if losses is not None:
         row[-(_LOSS_LIMBS + len(_NON_FINITE) + 1) : -1] = _summands(losses)
     if norm is not None:
-        row[: len(_NORM_SCALES)] = (norm * _norm_scales(norm.device)).square().clamp(max=_NORM_LIMIT).nan_to_num()
-    sums = iter(_read(exchange, exchange.add_up(_sealed(row)), len(own), exchange.world_size)[0].tolist())
-    squares, counts, digest, limbs, non_finite, _ = (list(islice(sums, len(section))) for section in sections)
-    mean = _join(limbs) / (_LOSS_SCALE * exchange.world_size)  # the sum itself could overflow the division
-    loss_sum = mean * exchange.world_size + sum(float(name) for name, count in zip(_NON_FINITE, non_finite, strict=True) if count)
-    norms = (math.sqrt(one / exchange.world_size) / scale for one, scale in zip(squares, _NORM_SCALES, strict=True) if one < _NORM_LIMIT)
+        row[: len(_NORM_SCALES)] = (
+            (norm * _norm_scales(norm.device)).square().clamp(max=_NORM_LIMIT).nan_to_num()
+        )
+    sums = iter(
+        _read(exchange, exchange.add_up(_sealed(row)), len(own), exchange.world_size)[0].tolist()
+    )
+    squares, counts, digest, limbs, non_finite, _ = (
+        list(islice(sums, len(section))) for section in sections
+    )
+    # The sum itself could overflow the division.
+    mean = _join(limbs) / (_LOSS_SCALE * exchange.world_size)
+    loss_sum = mean * exchange.world_size + sum(
+        float(name) for name, count in zip(_NON_FINITE, non_finite, strict=True) if count
+    )
+    norms = (
+        math.sqrt(one / exchange.world_size) / scale
+        for one, scale in zip(squares, _NORM_SCALES, strict=True)
+        if one < _NORM_LIMIT
+    )
     total_norm = next(norms, math.inf)
     if _has_parts(report.units):
-        return _total(counts, (str(PartedDigest.of(text_digest(str(limb)) for limb in digest)),), loss_sum, total_norm)
+        return _total(
+            counts,
+            (str(PartedDigest.of(text_digest(str(limb)) for limb in digest)),),
+            loss_sum,
+            total_norm,
+        )
     return _total(counts, (text_digest(str(digest))[:32],), loss_sum, total_norm)
 
 
@@ -150,8 +206,13 @@ def _norm_scales(device: torch.device) -> torch.Tensor:
     return torch.from_numpy(np.array(_NORM_SCALES, np.float32)).to(device, non_blocking=True)
 
 
-def _read_alone(report: StepReport, losses: torch.Tensor | None, norm: torch.Tensor | None) -> tuple[StepReport, float]:
-    """Read a single rank's values with at most one wait. A step that reports no loss has none, and gets none for its norm."""
+def _read_alone(
+    report: StepReport, losses: torch.Tensor | None, norm: torch.Tensor | None
+) -> tuple[StepReport, float]:
+    """Read a single rank's values with at most one wait.
+
+    A step that reports no loss has none, and gets none for its norm.
+    """
     if losses is None:
         return report, float(norm) if norm is not None and (norm.is_cpu or report.loss) else 0.0
     if norm is None:
@@ -167,13 +228,24 @@ def _has_parts(units: Sequence[str]) -> bool:
 def _digest_limbs(rank: int, units: Sequence[str]) -> list[int]:
     """Each part of a `PartedDigest` has its own limb, so that the sum still tells them apart."""
     if _has_parts(units):
-        return [int(text_digest(str(rank), part)[: _LIMB_BITS // 4], 16) for part in PartedDigest(units[0]).parts()]
+        return [
+            int(text_digest(str(rank), part)[: _LIMB_BITS // 4], 16)
+            for part in PartedDigest(units[0]).parts()
+        ]
     return _split(int(text_digest(str(rank), *units)[:32], 16), _DIGEST_LIMBS)
 
 
 def on_device(losses: Sequence[Any], device: torch.device) -> torch.Tensor | None:
-    """Return the losses as one float32 vector, or None unless all are scalars on the device that float32 holds exactly."""
-    if not all(torch.is_tensor(loss) and loss.numel() == 1 and loss.dtype in _NARROW and loss.device == device for loss in losses):
+    """Return the losses as one float32 vector, or None unless all are scalars on the device that
+    float32 holds exactly.
+    """
+    if not all(
+        torch.is_tensor(loss)
+        and loss.numel() == 1
+        and loss.dtype in _NARROW
+        and loss.device == device
+        for loss in losses
+    ):
         return None
     return torch.stack([loss.reshape(()).float() for loss in losses]) if losses else None
 
@@ -188,8 +260,13 @@ def _sealed(row: torch.Tensor) -> torch.Tensor:
     return row
 
 
-def _read(exchange: Exchange, result: torch.Tensor, num_words: int, num_summands: int) -> NDArray[np.int64]:
-    """Wait for a collective and return its rows. They are checked, because a peer whose collective is aborted may forward garbage."""
+def _read(
+    exchange: Exchange, result: torch.Tensor, num_words: int, num_summands: int
+) -> NDArray[np.int64]:
+    """Wait for a collective and return its rows.
+
+    They are checked, because a peer whose collective is aborted may forward garbage.
+    """
     table = result.cpu().numpy().reshape(-1, num_words)
     exchange.require_connected()
     if (table.sum(axis=1) != -num_summands).any():
@@ -206,11 +283,14 @@ def _decode_row(row: NDArray[np.int64]) -> tuple[StepReport, float]:
 
 
 def _summands(losses: torch.Tensor) -> torch.Tensor:
-    """Return the limbs of the scaled sum of float32 values, then the counts of `_NON_FINITE`, without reading the device."""
+    """Return the limbs of the scaled sum of float32 values, then the counts of `_NON_FINITE`,
+    without reading the device.
+    """
     raw = losses.view(torch.int32).long()
     exponent = (raw >> 23) & 0xFF
     significand = (raw & 0x7FFFFF) | ((exponent > 0).long() << 23)
-    shift = exponent.clamp(min=1) + (_LOSS_BITS - 150)  # a float32 is its significand times 2**(exponent - 150)
+    # A float32 is its significand times 2**(exponent - 150).
+    shift = exponent.clamp(min=1) + (_LOSS_BITS - 150)
     shifted = significand << (shift % _LIMB_BITS)
     distance = torch.arange(_LOSS_LIMBS, device=losses.device) - (shift // _LIMB_BITS)[:, None]
     low, high = shifted & ((1 << _LIMB_BITS) - 1), shifted >> _LIMB_BITS
@@ -221,7 +301,12 @@ def _summands(losses: torch.Tensor) -> torch.Tensor:
 
 
 def _counts(report: StepReport) -> list[int]:
-    flags = [report.flags.stop, report.flags.snapshot_next, report.flags.agent_lost, bool(report.flags.poisoned)]
+    flags = [
+        report.flags.stop,
+        report.flags.snapshot_next,
+        report.flags.agent_lost,
+        bool(report.flags.poisoned),
+    ]
     return [
         report.samples,
         bool(report.loss),
@@ -241,13 +326,42 @@ def _counts(report: StepReport) -> list[int]:
 
 def _total(counts: list[int], units: tuple[str, ...], loss_sum: float, norm: float) -> StepTotal:
     samples, num_losses, verify_ppm, distrusted = counts[:4]
-    skipped, wrote_buffers, stop, snapshot_next, agent_lost, poisoned, deferred, is_slow, is_missing, early_deferred = map(
-        bool, counts[4:-2]
+    (
+        skipped,
+        wrote_buffers,
+        stop,
+        snapshot_next,
+        agent_lost,
+        poisoned,
+        deferred,
+        is_slow,
+        is_missing,
+        early_deferred,
+    ) = map(bool, counts[4:-2])
+    flags = Flags(
+        stop,
+        snapshot_next,
+        agent_lost,
+        poisoned,
+        snapshot_sum=counts[-2],
+        replica_sum=counts[-1],
+        memory_deferred=deferred,
     )
-    flags = Flags(stop, snapshot_next, agent_lost, poisoned, snapshot_sum=counts[-2], replica_sum=counts[-1], memory_deferred=deferred)
-    flags = msgspec.structs.replace(flags, storage_slow=is_slow, memory_missing=is_missing, early_deferred=early_deferred)
-    flags = msgspec.structs.replace(flags, verify_ppm=verify_ppm, distrusted=distrusted)  # only rank 0 sets them
-    return StepTotal(units, samples, loss_sum, num_losses, skipped, flags, wrote_buffers, norm if norm > 0 else None)
+    flags = msgspec.structs.replace(
+        flags, storage_slow=is_slow, memory_missing=is_missing, early_deferred=early_deferred
+    )
+    # Only rank 0 sets them.
+    flags = msgspec.structs.replace(flags, verify_ppm=verify_ppm, distrusted=distrusted)
+    return StepTotal(
+        units,
+        samples,
+        loss_sum,
+        num_losses,
+        skipped,
+        flags,
+        wrote_buffers,
+        norm if norm > 0 else None,
+    )
 
 
 def _split(number: int, count: int) -> list[int]:

@@ -1,4 +1,7 @@
-"""The collectives with which the ranks agree on their steps inside PyTorch's `Join`. `joins` tells a loop where it is in such a block."""
+"""The collectives with which the ranks agree on their steps inside PyTorch's `Join`.
+
+`joins` tells a loop where it is in such a block.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,8 @@ class BlockEnd(NamedTuple):
     """Where the ranks stand at the end of a block.
 
     Attributes:
-        steps: This rank's steps that are still to be recorded. It has empty ones in place of those that only others have made.
+        steps: This rank's steps that are still to be recorded. It has empty ones in place of those
+            that only others have made.
         has_gradients: A rank has begun to accumulate the next step.
         has_boundary: The last step can still be saved.
     """
@@ -37,7 +41,10 @@ class UnevenSteps:
         self.has_voted = False
 
     def all_go_on(self, *, goes_on: bool) -> bool:
-        """Ask whether all ranks are at this boundary with more to do. One that is leaving has run other code since."""
+        """Ask whether all ranks are at this boundary with more to do.
+
+        One that is leaving has run other code since.
+        """
         if self.has_voted:
             return False
         self.has_voted = True
@@ -54,7 +61,8 @@ class UnevenSteps:
         lengths, with_gradients, with_boundary, requests = zip(*ranks, strict=True)
 
         steps += [RankStep([], False, {})] * (max(lengths) - len(steps))
-        if steps:  # a rank without data has not stepped its optimizer, so the replicas differ from now on
+        # A rank without data has not stepped its optimizer, so the replicas differ from now on.
+        if steps:
             checkpointer.integrity.expect_differences()
         for request in filter(None, requests):  # nor has it run the code that asked for a save
             checkpointer.want(request.milestone, request.wait, explicit=request.explicit)

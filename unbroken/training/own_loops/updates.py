@@ -1,7 +1,8 @@
 """Tell whether an iteration of a script's own loop has updated the weights.
 
-Usually a hook on `optimizer.step()` says so. A replayed CUDA graph or a hand-written update fires no hook, and a graph does not even
-advance the tensors' version counters. So when an update is due and no hook has fired, a sample of the weights is compared.
+Usually a hook on `optimizer.step()` says so. A replayed CUDA graph or a hand-written update fires
+no hook, and a graph does not even advance the tensors' version counters. So when an update is due
+and no hook has fired, a sample of the weights is compared.
 """
 
 from __future__ import annotations
@@ -17,17 +18,21 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from unbroken.state import sharded
 
 SAMPLED_TENSORS = 8
-"""The largest ones, because small ones, such as a norm's weights in bfloat16, may not change for many steps."""
+"""The largest ones, because small ones, such as a norm's weights in bfloat16, may not change for
+many steps.
+"""
 
 SAMPLED_PER_DIMENSION = 16
 
 
 class Updates:
-    """Watches the optimizers of one loop. An ordinary step costs a few small copies on the device, and no wait.
+    """Watches the optimizers of one loop.
+
+    An ordinary step costs a few small copies on the device, and no wait.
 
     Attributes:
-        interval: The iterations that the last `optimizer.step()` took. The weights are not sampled earlier, while gradients accumulate.
-            None turns the sampling off.
+        interval: The iterations that the last `optimizer.step()` took. The weights are not sampled
+            earlier, while gradients accumulate. None turns the sampling off.
     """
 
     def __init__(self) -> None:
@@ -41,14 +46,22 @@ class Updates:
         self._samples: list[torch.Tensor] | None = None
 
     def watch(self, optimizers: Iterable[Any], on_any_rank: Callable[[bool], bool]) -> None:
-        """Begin to watch. `on_any_rank` combines the findings of ranks that hold different weights."""
+        """Begin to watch.
+
+        `on_any_rank` combines the findings of ranks that hold different weights.
+        """
         self._optimizers = list(optimizers)
         self._on_any_rank = on_any_rank
-        self._hooks = [_after_step(optimizer, self._optimizer_stepped) for optimizer in self._optimizers]
+        self._hooks = [
+            _after_step(optimizer, self._optimizer_stepped) for optimizer in self._optimizers
+        ]
 
     @property
     def has_hooks(self) -> bool:
-        """False if an optimizer's steps cannot be observed. Each `run.step` then counts as an update."""
+        """False if an optimizer's steps cannot be observed.
+
+        Each `run.step` then counts as an update.
+        """
         return all(self._hooks)
 
     def state(self) -> dict[str, int]:
@@ -62,26 +75,41 @@ class Updates:
         self._has_stepped = False
 
     def begin_iteration(self, *, is_declared: bool) -> None:
-        """Sample the weights if this iteration should update them. `is_declared`: the script says itself when it has."""
+        """Sample the weights if this iteration should update them.
+
+        `is_declared`: the script says itself when it has.
+        """
         self._iterations += 1
         if self.interval is None or self._iterations < self.interval or is_declared:
             return
-        if self._iterations > self.interval or not self._sampled:  # the script may have frozen the tensors that were chosen
+        # The script may have frozen the tensors that were chosen.
+        if self._iterations > self.interval or not self._sampled:
             self._sampled = _largest(self._optimizers)
         self._samples = list(map(_sample, self._sampled))
 
     def end_iteration(self) -> None:
-        """Drop the sample, so that code between iterations, such as a swap of averaged weights, is not taken for an update."""
+        """Drop the sample, so that code between iterations, such as a swap of averaged weights, is
+        not taken for an update.
+        """
         self._samples = None
 
     def has_updated(self) -> bool:
-        """Return True if the weights were updated since `begin_step`. Waits for the device if no hook has fired although one is due."""
+        """Return True if the weights were updated since `begin_step`.
+
+        Waits for the device if no hook has fired although one is due.
+        """
         if self._has_stepped or self._samples is None:
             return self._has_stepped
         samples, self._samples = self._samples, None  # one comparison for each iteration
-        changed = [_differs(_sample(tensor), before) for tensor, before in zip(self._sampled, samples, strict=True)]
-        num_changed = int(torch.stack([one.to(changed[0].device) for one in changed]).sum()) if changed else 0
-        # One tensor alone proves little: Embedding(max_norm=...) writes its weight in the forward pass.
+        changed = [
+            _differs(_sample(tensor), before)
+            for tensor, before in zip(self._sampled, samples, strict=True)
+        ]
+        num_changed = (
+            int(torch.stack([one.to(changed[0].device) for one in changed]).sum()) if changed else 0
+        )
+        # One tensor alone proves little: Embedding(max_norm=...) writes its weight in the forward
+        # pass.
         self._has_stepped = self._on_any_rank(num_changed >= min(2, max(1, len(changed))))
         return self._has_stepped
 
@@ -93,7 +121,8 @@ class Updates:
         self._samples = None
 
     def _optimizer_stepped(self, *_: Any) -> None:
-        if self._iterations and self.interval is not None:  # several optimizers may step in one iteration
+        # Several optimizers may step in one iteration.
+        if self._iterations and self.interval is not None:
             self.interval = self._iterations
         self._has_stepped = True
         self._iterations = 0
@@ -102,16 +131,28 @@ class Updates:
 def _after_step(optimizer: Any, hook: Any) -> Any:
     """Register a hook for `optimizer.step()`. Returns None for an object without hooks."""
     if any(isinstance(value, torch.optim.Optimizer) for value in vars(optimizer).values()):
-        return register_optimizer_step_post_hook(hook)  # a wrapper such as SAM may step only its inner optimizer
-    if "_optimizer_step_post_hooks" in vars(optimizer) and getattr(type(optimizer).step, "hooked", False):
+        # A wrapper such as SAM may step only its inner optimizer.
+        return register_optimizer_step_post_hook(hook)
+    if "_optimizer_step_post_hooks" in vars(optimizer) and getattr(
+        type(optimizer).step, "hooked", False
+    ):
         return optimizer.register_step_post_hook(hook)
     return None
 
 
 def _largest(optimizers: Iterable[Any]) -> list[torch.Tensor]:
-    parameters = (parameter for optimizer in optimizers for group in optimizer.param_groups for parameter in group["params"])
-    trained = (parameter for parameter in parameters if parameter.requires_grad and not is_lazy(parameter))
-    return heapq.nlargest(SAMPLED_TENSORS, filter(_is_plain, trained), key=lambda parameter: _local(parameter).numel())
+    parameters = (
+        parameter
+        for optimizer in optimizers
+        for group in optimizer.param_groups
+        for parameter in group["params"]
+    )
+    trained = (
+        parameter for parameter in parameters if parameter.requires_grad and not is_lazy(parameter)
+    )
+    return heapq.nlargest(
+        SAMPLED_TENSORS, filter(_is_plain, trained), key=lambda parameter: _local(parameter).numel()
+    )
 
 
 def _local(parameter: torch.Tensor) -> torch.Tensor:
@@ -120,13 +161,19 @@ def _local(parameter: torch.Tensor) -> torch.Tensor:
 
 def _is_plain(parameter: torch.Tensor) -> bool:
     local = _local(parameter)
-    return type(local) is torch.Tensor and local.layout == torch.strided and bool(local.untyped_storage().nbytes())
+    return (
+        type(local) is torch.Tensor
+        and local.layout == torch.strided
+        and bool(local.untyped_storage().nbytes())
+    )
 
 
 def _sample(parameter: torch.Tensor) -> torch.Tensor:
     local = _local(parameter)
     per_dimension = SAMPLED_PER_DIMENSION if local.ndim > 1 else SAMPLED_PER_DIMENSION**2
-    return local[tuple(slice(None, None, max(1, size // per_dimension)) for size in local.shape)].clone()
+    return local[
+        tuple(slice(None, None, max(1, size // per_dimension)) for size in local.shape)
+    ].clone()
 
 
 def _differs(now: torch.Tensor, before: torch.Tensor) -> torch.Tensor:

@@ -1,1 +1,3 @@
-"""The worker's side of restoring and saving: the agent connection, restore plans, snapshots and the journal."""
+"""The worker's side of restoring and saving: the agent connection, restore plans, snapshots and the
+journal.
+"""

@@ -1,4 +1,6 @@
-"""Record the runs that each attempt of a launch opens, so that a restart cannot silently start from scratch (I10)."""
+"""Record the runs that each attempt of a launch opens, so that a restart cannot silently start from
+scratch (I10).
+"""
 
 from __future__ import annotations
 
@@ -23,13 +25,19 @@ def attempt() -> int:
 
 
 def wait_for_other_tasks(location: str, lineage: str, clock: Clock) -> bool:
-    """Name the run that this worker is about to open, and wait while the launcher compares it with those of the other Slurm tasks.
+    """Name the run that this worker is about to open, and wait while the launcher compares it with
+    those of the other Slurm tasks.
 
-    Returns True if another task has asked for it first. The launcher may also kill this process and start one job: see `task_vote.py`.
+    Returns True if another task has asked for it first. The launcher may also kill this process and
+    start one job: see `task_vote.py`.
     """
     opening = link.Opening(os.fsencode(f"{location}\0{lineage}"))
     deadline_s = clock.monotonic() + 4 * node_timeout_s() + REPLY_TIMEOUT_S
-    while (launch := link.tell(opening)) is not None and launch.is_undecided and clock.monotonic() < deadline_s:
+    while (
+        (launch := link.tell(opening)) is not None
+        and launch.is_undecided
+        and clock.monotonic() < deadline_s
+    ):
         if launch.refused == opening.run:
             return True
         clock.sleep(0.05)
@@ -37,39 +45,53 @@ def wait_for_other_tasks(location: str, lineage: str, clock: Clock) -> bool:
 
 
 def tell_launcher(directory: str, lineage: str = MAIN_LINEAGE, first_rank: int = 0) -> None:
-    """Record an opened run, so that the launcher keeps its agent alive and later attempts expect to find it."""
+    """Record an opened run, so that the launcher keeps its agent alive and later attempts expect to
+    find it.
+    """
     if environment("LOCAL_RANK", "0") == "0":
         link.tell(link.Opened(directory, lineage, first_rank, attempt()))
 
 
 def tell_launcher_of_end() -> None:
-    """Record that the script has ended its run. Until then, a restart that does not open the run has failed."""
+    """Record that the script has ended its run.
+
+    Until then, a restart that does not open the run has failed.
+    """
     link.tell(link.Closed())
 
 
 def launch_id() -> str:
-    """Return a name that an automatic restart keeps and a new launch changes, or "" under another launcher."""
+    """Return a name that an automatic restart keeps and a new launch changes, or "" under another
+    launcher.
+    """
     launch = link.tell(link.Ask())
     return "" if launch is None else launch.id
 
 
 def launchers_notes() -> list[Note]:
-    """Return the events that the launcher could not leave with the coordinator, because this node did not have rank 0 before."""
+    """Return the events that the launcher could not leave with the coordinator, because this node
+    did not have rank 0 before.
+    """
     launch = link.tell(link.Ask())
     return [] if launch is None else launch.notes
 
 
 def opened_so_far() -> list[Opened] | None:
-    """Return the runs that this launch has opened, in order. Returns None under another launcher, which does not record them."""
+    """Return the runs that this launch has opened, in order.
+
+    Returns None under another launcher, which does not record them.
+    """
     launch = link.tell(link.Ask())
     return None if launch is None else [(run.attempt, run.directory) for run in launch.runs]
 
 
 def must_find(directory: str, now: int, opened: Sequence[Opened] | None) -> tuple[int, str]:
-    """Return the restart number if `directory` must hold a run (else 0), and the previous attempt's folder if different (else "").
+    """Return the restart number if `directory` must hold a run (else 0), and the previous attempt's
+    folder if different (else "").
 
-    A job may open several runs in sequence, as a sweep does. A folder that no earlier attempt opened may be new only after this attempt has
-    found the last opened run. Otherwise the working directory has changed, and a relative path now points elsewhere.
+    A job may open several runs in sequence, as a sweep does. A folder that no earlier attempt
+    opened may be new only after this attempt has found the last opened run. Otherwise the working
+    directory has changed, and a relative path now points elsewhere.
     """
     if now == 0 or opened is None:
         return now, ""

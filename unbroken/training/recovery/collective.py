@@ -1,4 +1,6 @@
-"""Run an action on all ranks so that either all succeed, or all raise an error that names the failed rank."""
+"""Run an action on all ranks so that either all succeed, or all raise an error that names the
+failed rank.
+"""
 
 from __future__ import annotations
 
@@ -28,16 +30,22 @@ class _Outcome(Struct, frozen=True):
 
 
 def together(exchange: Exchange, action: Callable[[], T]) -> T:
-    """Run `action` on this rank, then gather every rank's outcome. Use it only for start-up and recovery."""
+    """Run `action` on this rank, then gather every rank's outcome.
+
+    Use it only for start-up and recovery.
+    """
     outcome = _Outcome()
     failure = None
     result = None
     try:
         result = action()
-    except Exception as error:  # noqa: BLE001  (kept and raised below, after the others have been told)
+    except Exception as error:  # noqa: BLE001
+        # Kept and raised below, after the others have been told.
         failure = error
         code = error.exit_code if isinstance(error, UnbrokenError) else 1
-        outcome = _Outcome(kind=type(error).__name__, text=str(error)[:MAX_DESCRIPTION_CHARS], code=code)
+        outcome = _Outcome(
+            kind=type(error).__name__, text=str(error)[:MAX_DESCRIPTION_CHARS], code=code
+        )
     outcomes = exchange.share(outcome, _Outcome)
     if failure is not None:
         raise failure
@@ -61,15 +69,22 @@ def as_step_lost(what: str) -> Iterator[None]:
         raise StepLost(f"{what}: {error}") from error
 
 
-def within_memory(exchange: Exchange, action: Callable[[], T], need_bytes: int, clock: Clock, name: str = "") -> T:
-    """Like `together`, for a long action that needs `need_bytes` of host memory. Can be used once per connection and `name`.
+def within_memory(
+    exchange: Exchange, action: Callable[[], T], need_bytes: int, clock: Clock, name: str = ""
+) -> T:
+    """Like `together`, for a long action that needs `need_bytes` of host memory.
 
-    All hosts work at once, each on as many ranks as fit into its memory. Ranks wait on the store, because a collective would time out.
-    After a failure, the ranks that were waiting for that one skip the action.
+    Can be used once per connection and `name`.
+
+    All hosts work at once, each on as many ranks as fit into its memory. Ranks wait on the store,
+    because a collective would time out. After a failure, the ranks that were waiting for that one
+    skip the action.
     """
     if exchange.world_size == 1:
         return together(exchange, action)
-    hosts = exchange.share((boot_id(), available_memory_bytes() // max(1, need_bytes)), tuple[str, int])
+    hosts = exchange.share(
+        (boot_id(), available_memory_bytes() // max(1, need_bytes)), tuple[str, int]
+    )
     local = [rank for rank, (host, _) in enumerate(hosts) if host == hosts[exchange.rank][0]]
     before = local.index(exchange.rank) - max(1, hosts[local[0]][1])
     store = exchange.store

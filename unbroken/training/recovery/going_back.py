@@ -1,4 +1,6 @@
-"""Choose the branch that a start trains, and create one if `start_from` newly names an older checkpoint of the run itself."""
+"""Choose the branch that a start trains, and create one if `start_from` newly names an older
+checkpoint of the run itself.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,15 @@ from unbroken.checkpoint.reference import Place, parse_place
 from unbroken.core.log import logger
 from unbroken.core.ports import SystemClock, SystemNonces, environment
 from unbroken.core.records import MAIN_LINEAGE
-from unbroken.store.heads import Head, Heads, find_head, free_name, holds_run, read_heads, write_heads
+from unbroken.store.heads import (
+    Head,
+    Heads,
+    find_head,
+    free_name,
+    holds_run,
+    read_heads,
+    write_heads,
+)
 from unbroken.store.repository import Repository, naming
 from unbroken.store.tiers.choose import identity_of, tier_at
 from unbroken.training.config import RunConfig
@@ -19,7 +29,10 @@ from unbroken.training.recovery.attempts import attempt, opened_so_far
 
 
 def may_go_back(directory: str, config: RunConfig) -> bool:
-    """Return True if a person has launched this start, and has not chosen a branch. An automatic restart always continues."""
+    """Return True if a person has launched this start, and has not chosen a branch.
+
+    An automatic restart always continues.
+    """
     if config.lineage != MAIN_LINEAGE or config.resume == "never" or config.trial is not None:
         return False
     if environment("SLURM_RESTART_COUNT", "0") != "0":
@@ -27,7 +40,9 @@ def may_go_back(directory: str, config: RunConfig) -> bool:
     opened = opened_so_far()
     if opened is None:
         return attempt() == 0
-    return not any(f"{folder}/".startswith(f"{directory}/") for number, folder in opened if number < attempt())
+    return not any(
+        f"{folder}/".startswith(f"{directory}/") for number, folder in opened if number < attempt()
+    )
 
 
 def current_head(directory: str, config: RunConfig) -> Head:
@@ -37,7 +52,11 @@ def current_head(directory: str, config: RunConfig) -> Head:
 
 def choose_head(directory: str, config: RunConfig) -> Head:
     """Like `current_head`, after going back to `start_from` if that is due. Call on one rank."""
-    if config.copy_to and read_heads(directory) is None and (copied := read_heads(directory, config.copy_to)):
+    if (
+        config.copy_to
+        and read_heads(directory) is None
+        and (copied := read_heads(directory, config.copy_to))
+    ):
         write_heads(directory, copied)  # the run folder was lost
     place = _own_checkpoint(directory, config)
     if place is not None and may_go_back(directory, config):
@@ -51,14 +70,23 @@ def on_branch(directory: str, config: RunConfig, head: Head) -> tuple[str, RunCo
         return directory, config
     copy_to = head.folder_in(config.copy_to) if config.copy_to else None
     start_from = None if _own_checkpoint(directory, config) else config.start_from
-    return head.folder_in(directory), dataclasses.replace(config, lineage=head.lineage, copy_to=copy_to, start_from=start_from)
+    return head.folder_in(directory), dataclasses.replace(
+        config, lineage=head.lineage, copy_to=copy_to, start_from=start_from
+    )
 
 
-def switch_to(directory: str, config: RunConfig, heads: Heads, branch: Head, checkpoint: str) -> None:
+def switch_to(
+    directory: str, config: RunConfig, heads: Heads, branch: Head, checkpoint: str
+) -> None:
     """Make a new branch the one that the run continues on, and say so."""
     left = find_head(directory, heads)
-    write_heads(directory, structs.replace(heads, branches=(*heads.branches, branch)), config.copy_to)
-    logger.warning(f"Going back to {checkpoint}, on the new branch {branch.name}. The later steps are kept as {directory}@{left.name}.")
+    write_heads(
+        directory, structs.replace(heads, branches=(*heads.branches, branch)), config.copy_to
+    )
+    logger.warning(
+        f"Going back to {checkpoint}, on the new branch {branch.name}. The later steps are kept "
+        f"as {directory}@{left.name}."
+    )
 
 
 def _own_checkpoint(directory: str, config: RunConfig) -> Place | None:
@@ -71,7 +99,11 @@ def _own_checkpoint(directory: str, config: RunConfig) -> Place | None:
     except ValueError:  # another tool's checkpoint, with "@" in its path
         return None
     step = spec.step if place.step is None else place.step
-    if step is None or identity_of(place.directory) != identity_of(directory) or not holds_run(directory):
+    if (
+        step is None
+        or identity_of(place.directory) != identity_of(directory)
+        or not holds_run(directory)
+    ):
         return None
     return place._replace(step=step)
 

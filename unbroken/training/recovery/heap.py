@@ -1,7 +1,9 @@
-"""Keep the steps of a run on CPUs equally fast before and after a restore, by tuning glibc's allocator.
+"""Keep the steps of a run on CPUs equally fast before and after a restore, by tuning glibc's
+allocator.
 
-If the gradients are at the top of the heap, `free` returns them to the kernel, and the next step takes a page fault for every 4 KiB. That
-is the rule in a resumed run, which allocates its optimizer state first, and it can happen in a new one.
+If the gradients are at the top of the heap, `free` returns them to the kernel, and the next step
+takes a page fault for every 4 KiB. That is the rule in a resumed run, which allocates its optimizer
+state first, and it can happen in a new one.
 """
 
 from __future__ import annotations
@@ -16,33 +18,55 @@ from unbroken.state.tensors import DTYPES, empty_host
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 _MMAP_BYTES = 32 << 20
-"""Where glibc's self-adjusting mmap threshold ends. Setting the trim threshold stops that adjustment, so it is set as well."""
+"""Where glibc's self-adjusting mmap threshold ends.
+
+Setting the trim threshold stops that adjustment, so it is set as well.
+"""
 
 _MAX_INT = (1 << 31) - 1
 _USER_SETTINGS = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUNABLES")
 
 
 def keep_heap(items: Sequence[Item]) -> None:
-    """Let the allocator keep as much free memory as the trained state in host memory takes, unless the user has tuned it."""
-    trained = [i for i in items if i.piece.kind in ("parameter", "optimizer_state") and not isinstance(i.data, bytes) and i.data.is_cpu]
+    """Let the allocator keep as much free memory as the trained state in host memory takes, unless
+    the user has tuned it.
+    """
+    trained = [
+        i
+        for i in items
+        if i.piece.kind in ("parameter", "optimizer_state")
+        and not isinstance(i.data, bytes)
+        and i.data.is_cpu
+    ]
     parameters = [item for item in trained if item.piece.kind == "parameter"]
-    expected_bytes = 3 * sum(item.nbytes for item in parameters)  # a new run has no optimizer state yet
+    # A new run has no optimizer state yet.
+    expected_bytes = 3 * sum(item.nbytes for item in parameters)
     if not _keep(max(expected_bytes, sum(item.nbytes for item in trained))):
         return
-    # Reserve the room for the gradients in huge pages and free it at once, which halves the page faults of the first step.
+    # Reserve the room for the gradients in huge pages and free it at once, which halves the page
+    # faults of the first step.
     reserved = [empty_host(item.piece.shape, DTYPES[item.piece.dtype]) for item in parameters]
     reserved.clear()
 
 
 def prefault_heap(state_bytes: int, size_bytes: int) -> None:
-    """Take the page faults for `size_bytes` of later allocations now, in a process that has time to spare."""
+    """Take the page faults for `size_bytes` of later allocations now, in a process that has time to
+    spare.
+    """
     if _keep(state_bytes):
-        touched = [empty_host((_MMAP_BYTES // 2,), DTYPES["uint8"]).zero_() for _ in range(size_bytes // (_MMAP_BYTES // 2))]
+        touched = [
+            empty_host((_MMAP_BYTES // 2,), DTYPES["uint8"]).zero_()
+            for _ in range(size_bytes // (_MMAP_BYTES // 2))
+        ]
         touched.clear()
 
 
 def _keep(size_bytes: int) -> bool:
-    if size_bytes <= 2 * _MMAP_BYTES or platform.libc_ver()[0] != "glibc" or any(map(environment, _USER_SETTINGS)):
+    if (
+        size_bytes <= 2 * _MMAP_BYTES
+        or platform.libc_ver()[0] != "glibc"
+        or any(map(environment, _USER_SETTINGS))
+    ):
         return False
     libc = ctypes.CDLL(None)
     libc.mallopt(_M_MMAP_THRESHOLD, _MMAP_BYTES)

@@ -1,4 +1,7 @@
-"""Send rank 0's journal records to the agent: steps, snapshots and recovery timings. A send takes about 30 us and awaits no reply."""
+"""Send rank 0's journal records to the agent: steps, snapshots and recovery timings.
+
+A send takes about 30 us and awaits no reply.
+"""
 
 from __future__ import annotations
 
@@ -27,14 +30,18 @@ MAX_FACT_CHARS = 4000
 """Limit on user text in an event, such as an error, so that the message fits."""
 
 MAX_UNCOVERED = 1 << 16
-"""Limit on the uncommitted steps kept for a replacement agent's journal. Beyond it, the run cannot continue in place."""
+"""Limit on the uncommitted steps kept for a replacement agent's journal.
+
+Beyond it, the run cannot continue in place.
+"""
 
 
 class JournalClient:
     """Writes one generation's journal. On ranks other than 0, every call does nothing.
 
     Attributes:
-        keeps_backlog: Keep the records that no checkpoint covers, for `continued`. Set it on any rank that may become rank 0.
+        keeps_backlog: Keep the records that no checkpoint covers, for `continued`. Set it on any
+            rank that may become rank 0.
         is_muted: Only keep records, because the ranks have regrouped and have no generation yet.
     """
 
@@ -58,35 +65,56 @@ class JournalClient:
     def inherit(self, backlog: Sequence[StepRecord | EventRecord]) -> None:
         """Take over the `backlog` of another client."""
         self._uncovered.extend(record for record in backlog if isinstance(record, StepRecord))
-        self._uncovered_metrics.extend(record for record in backlog if isinstance(record, EventRecord))
+        self._uncovered_metrics.extend(
+            record for record in backlog if isinstance(record, EventRecord)
+        )
 
     def continued(self, link: AgentClient, plan: Plan) -> JournalClient:
-        """The journal of the next generation, after the agent has died: it starts with the steps that no checkpoint covers.
+        """The journal of the next generation, after the agent has died: it starts with the steps
+        that no checkpoint covers.
 
-        StepLost when steps between the newest checkpoint and those kept here are missing (a checkpoint was damaged meanwhile).
+        StepLost when steps between the newest checkpoint and those kept here are missing (a
+        checkpoint was damaged meanwhile).
         """
         kept = [record for record in self._uncovered if record.step > plan.step]
         if kept and kept[0].step != plan.step + 1:
-            raise StepLost(f"the agent died, and steps {plan.step + 1} to {kept[0].step - 1} are in no checkpoint that can be read")
+            raise StepLost(
+                f"the agent died, and steps {plan.step + 1} to {kept[0].step - 1} are in no "
+                "checkpoint that can be read"
+            )
         journal = JournalClient(link, plan, self._rank, self._world_size)
         journal.keeps_backlog = self.keeps_backlog
         journal._aligned_s = journal._compensated_s = self._aligned_s
-        clock = [msgspec.structs.replace(r, clock=((plan.generation, r.step, self._world_size),)) for r in kept]
+        clock = [
+            msgspec.structs.replace(r, clock=((plan.generation, r.step, self._world_size),))
+            for r in kept
+        ]
         journal._uncovered.extend(clock)
-        metrics = [event for event in self._uncovered_metrics if event.step > plan.point.last_boundary]
+        metrics = [
+            event for event in self._uncovered_metrics if event.step > plan.point.last_boundary
+        ]
         journal._uncovered_metrics.extend(metrics)
         records: list[StepRecord | EventRecord] = [*clock, *metrics]
-        in_order = sorted(records, key=lambda record: record.step)  # a step stays before its metrics
+        # A step stays before its metrics.
+        in_order = sorted(records, key=lambda record: record.step)
         journal.write(CONTINUED.record(plan.step, {"steps": len(kept)}), *in_order)
         return journal
 
     def start(self, moments: dict[str, float], **facts: float | str | None) -> None:
-        """Record the start-up phases. `moments` has the monotonic time at which each ended on the slowest rank."""
+        """Record the start-up phases.
+
+        `moments` has the monotonic time at which each ended on the slowest rank.
+        """
         self._aligned_s = self._compensated_s = moments["align"]
-        self.write(START.record(self._plan.step, {"source": self._plan.source, **facts}, at=moments))
+        self.write(
+            START.record(self._plan.step, {"source": self._plan.source, **facts}, at=moments)
+        )
 
     def step(self, step: int, attempt: int, applied: Applied, now_s: float) -> None:
-        """Record a step that all ranks applied. After a failure, also record when the lost step has been recomputed."""
+        """Record a step that all ranks applied.
+
+        After a failure, also record when the lost step has been recomputed.
+        """
         record = StepRecord(
             step=step,
             attempt=attempt,
@@ -111,14 +139,20 @@ class JournalClient:
         self.record(METRICS.record(step, metrics.encode(values)))
 
     def record(self, event: EventRecord) -> None:
-        """Journal an event that belongs to its step, and is repeated with it in a `continued` journal."""
+        """Journal an event that belongs to its step, and is repeated with it in a `continued`
+        journal.
+        """
         if self.keeps_backlog:
             self._uncovered_metrics.append(event)
         self.write(event)
 
     def captured(self, taken: Taken) -> None:
         """Record a snapshot's copy time and the time that training stalled."""
-        numbers: Captured = {"capture_s": taken.capture_s, "stall_s": taken.stall_s, "size_bytes": taken.size_bytes}
+        numbers: Captured = {
+            "capture_s": taken.capture_s,
+            "stall_s": taken.stall_s,
+            "size_bytes": taken.size_bytes,
+        }
         self.write(CAPTURED.record(taken.step, numbers))
 
     def event(self, event: EventRecord) -> None:
@@ -134,7 +168,11 @@ class JournalClient:
             for part in _parts(records):
                 self._link.send(Journal(generation=self._plan.generation, records=part))
         except AgentLost as error:
-            warnings.warn(f"{error}; training continues, another agent is started at the next boundary", SaveWarning, stacklevel=3)
+            warnings.warn(
+                f"{error}; training continues, another agent is started at the next boundary",
+                SaveWarning,
+                stacklevel=3,
+            )
 
     def _caught_up(self, step: int, now_s: float) -> list[EventRecord]:
         """The step after the newest one in the old journal was in flight when the failure came."""

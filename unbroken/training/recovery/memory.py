@@ -1,8 +1,12 @@
-"""Read one rank's state from the memory snapshot of its node. Every piece is verified against its hash from the time of capture (I3).
+"""Read one rank's state from the memory snapshot of its node.
 
-The large tensors of a committed snapshot are read from the slots only once: they are copied first, and `check_copied` hashes the result on
-the target device. That is safe because the checkpoint of the same step can overwrite them. Everything else is verified before it is used.
-On a single node, replicas divide that work: each verifies its own slot, and none loads anything until all have succeeded.
+Every piece is verified against its hash from the time of capture (I3).
+
+The large tensors of a committed snapshot are read from the slots only once: they are copied first,
+and `check_copied` hashes the result on the target device. That is safe because the checkpoint of
+the same step can overwrite them. Everything else is verified before it is used. On a single node,
+replicas divide that work: each verifies its own slot, and none loads anything until all have
+succeeded.
 """
 
 from __future__ import annotations
@@ -34,9 +38,16 @@ def open_snapshot(link: AgentClient, plan: Plan) -> NodeSnapshot:
     try:
         snapshot = NodeSnapshot(slots)
         if (snapshot.step, snapshot.generation) != (plan.step, plan.stored_generation):
-            raise Damaged("memory slots", f"hold step {snapshot.step} of generation {snapshot.generation}, not the planned snapshot")
+            raise Damaged(
+                "memory slots",
+                f"hold step {snapshot.step} of generation {snapshot.generation}, not the planned "
+                "snapshot",
+            )
         if wrong := list(snapshot.diverged()):
-            raise Damaged("memory slots", f"{len(wrong)} pieces are not the same on all ranks, first {wrong[:3]}")
+            raise Damaged(
+                "memory slots",
+                f"{len(wrong)} pieces are not the same on all ranks, first {wrong[:3]}",
+            )
     except Damaged:
         for slot in slots:
             slot.close()
@@ -44,15 +55,18 @@ def open_snapshot(link: AgentClient, plan: Plan) -> NodeSnapshot:
     return snapshot
 
 
-def from_own_slot(snapshot: NodeSnapshot, rank: int, shares: Shares, *, root: str, trusts_replicas: bool) -> Loaded | None:
-    """Return views of the pieces that this rank captured, or None if it was on another node or had other shards.
+def from_own_slot(
+    snapshot: NodeSnapshot, rank: int, shares: Shares, *, root: str, trusts_replicas: bool
+) -> Loaded | None:
+    """Return views of the pieces that this rank captured, or None if it was on another node or had
+    other shards.
 
     Args:
         snapshot: This node's snapshot.
         rank: This rank.
         shares: The boxes that it needs.
-        root: The state root if the snapshot is committed. The large tensors are then left `unverified`, and the caller must call
-            `check_copied` after loading them.
+        root: The state root if the snapshot is committed. The large tensors are then left
+            `unverified`, and the caller must call `check_copied` after loading them.
         trusts_replicas: Also leave those `unverified` that are in other ranks' slots.
 
     Raises:
@@ -66,25 +80,36 @@ def from_own_slot(snapshot: NodeSnapshot, rank: int, shares: Shares, *, root: st
         return None
     for slot in {one.slot for one in staged if one.slot is not None and one.rank == rank}:
         slot.populate()
-    loaded = Loaded({}, own=True, root=root)  # the agent computed the root from bytes with the same checksums
+    # The agent computed the root from bytes with the same checksums.
+    loaded = Loaded({}, own=True, root=root)
     for one in staged:
         pointer = one.piece.pointer
-        is_large = one.piece.kind in COPIED_FIRST and "float" in one.piece.dtype and len(one.data) >= LARGE_BYTES
+        is_large = (
+            one.piece.kind in COPIED_FIRST
+            and "float" in one.piece.dtype
+            and len(one.data) >= LARGE_BYTES
+        )
         loaded.pieces[pointer] = one.piece, one.data
         if is_large and (root or (trusts_replicas and one.rank != rank)):
             loaded.unverified[pointer] = one
         if one.piece.role == "restored":
             loaded.hashes[pointer] = Hashes(one.checksum, one.fingerprint)
         loaded.bytes_from["memory"] += len(one.data)
-    on_own_cores((one for one in staged if one.piece.pointer not in loaded.unverified), Staged.verify, lambda one: len(one.data))
+    on_own_cores(
+        (one for one in staged if one.piece.pointer not in loaded.unverified),
+        Staged.verify,
+        lambda one: len(one.data),
+    )
     return loaded
 
 
 def check_copied(loaded: Loaded, items: Sequence[Item]) -> set[str]:
-    """Verify the live tensors that were loaded from `unverified` pieces, and return the pointers of those that match.
+    """Verify the live tensors that were loaded from `unverified` pieces, and return the pointers of
+    those that match.
 
     Raises:
-        Damaged: A slot is corrupt. A tensor that differs for another reason, such as a load hook, is only left out of the result.
+        Damaged: A slot is corrupt. A tensor that differs for another reason, such as a load hook,
+            is only left out of the result.
     """
     copied = [item for item in items if item.piece.pointer in loaded.unverified]
     matching = {item.piece.pointer for item in copied} - set(mismatched(copied, loaded.hashes))
@@ -96,8 +121,9 @@ def check_copied(loaded: Loaded, items: Sequence[Item]) -> set[str]:
 def mismatched(items: Sequence[Item], hashes: MutableMapping[str, Hashes]) -> list[str]:
     """Return the pointers of the live items that do not have the given hashes.
 
-    A tensor that has moved to an accelerator has another fingerprint there, so it is copied back, one at a time, to compare its checksum.
-    If that matches, its fingerprint is entered in `hashes`, and later comparisons need no copy.
+    A tensor that has moved to an accelerator has another fingerprint there, so it is copied back,
+    one at a time, to compare its checksum. If that matches, its fingerprint is entered in `hashes`,
+    and later comparisons need no copy.
     """
     live, wrong = fingerprints(items), []
     for item in items:
@@ -113,17 +139,34 @@ def mismatched(items: Sequence[Item], hashes: MutableMapping[str, Hashes]) -> li
 
 
 def loaders_in(snapshot: NodeSnapshot) -> list[dict[str, tuple[Piece, Buffer]]]:
-    """Return every rank's loader state, for a rank that may take over others' units. Raises Damaged if it does not verify."""
-    return [{one.piece.pointer: _verified(one) for one in snapshot.own(rank) if is_loaders(one.piece)} for rank in snapshot.ranks]
+    """Return every rank's loader state, for a rank that may take over others' units.
+
+    Raises Damaged if it does not verify.
+    """
+    return [
+        {one.piece.pointer: _verified(one) for one in snapshot.own(rank) if is_loaders(one.piece)}
+        for rank in snapshot.ranks
+    ]
 
 
 def require_sound(loaded: Loaded, plan: Plan, rank: int) -> None:
-    """Raise Damaged if an uncommitted snapshot has NaN or infinity. The agent has already scanned a committed one."""
+    """Raise Damaged if an uncommitted snapshot has NaN or infinity.
+
+    The agent has already scanned a committed one.
+    """
     if plan.state_root:
         return
-    own = (stored for pointer, stored in loaded.pieces.items() if pointer not in loaded.unverified)  # a replica scans the others
-    if found := list(filter(None, on_own_cores(own, lambda stored: poison(*stored), lambda stored: len(stored[1])))):
-        raise Damaged(f"memory slot of rank {rank}", f"the state of step {plan.step} in it is poisoned: {found[0]}")
+    # A replica scans the others.
+    own = (stored for pointer, stored in loaded.pieces.items() if pointer not in loaded.unverified)
+    if found := list(
+        filter(
+            None, on_own_cores(own, lambda stored: poison(*stored), lambda stored: len(stored[1]))
+        )
+    ):
+        raise Damaged(
+            f"memory slot of rank {rank}",
+            f"the state of step {plan.step} in it is poisoned: {found[0]}",
+        )
 
 
 def _verified(staged: Staged) -> tuple[Piece, Buffer]:

@@ -1,7 +1,8 @@
 """Group the ranks into nodes, and connect each rank to its node's agent.
 
-A node is one launcher instance, so several nodes can share a machine. The lowest rank of a node starts its agent and speaks for it.
-`connect`, `plan` and `open_generation` are the agent's part in a recovery, for a training session and for DCP.
+A node is one launcher instance, so several nodes can share a machine. The lowest rank of a node
+starts its agent and speaks for it. `connect`, `plan` and `open_generation` are the agent's part in
+a recovery, for a training session and for DCP.
 """
 
 from __future__ import annotations
@@ -25,7 +26,21 @@ from unbroken.core.errors import HeldByTask, NoCheckpoint, Refused, UnbrokenErro
 from unbroken.core.hosts import ROUND_VARIABLE, own_node_name, require_job_size
 from unbroken.core.limits import REPLY_TIMEOUT_S, TASK_TIMEOUT_S
 from unbroken.core.log import logger
-from unbroken.core.messages import Bad, Begin, Dismiss, FindSlots, Hello, Join, Listen, Opened, Plan, Replan, Resumed, SnapshotPart, Wait
+from unbroken.core.messages import (
+    Bad,
+    Begin,
+    Dismiss,
+    FindSlots,
+    Hello,
+    Join,
+    Listen,
+    Opened,
+    Plan,
+    Replan,
+    Resumed,
+    SnapshotPart,
+    Wait,
+)
 from unbroken.core.ports import Clock, environment
 from unbroken.health.network.routes import Routes
 from unbroken.store.tiers.choose import identity_of, unique_name_of
@@ -37,7 +52,10 @@ from unbroken.training.step.exchange import Exchange
 T = TypeVar("T")
 Echoed = TypeVar("Echoed", Join, FindSlots, Resumed)
 
-SAME_FOLDER = "The run folder must be the same at each start and on all ranks, and so must the working directory if its path is relative"
+SAME_FOLDER = (
+    "The run folder must be the same at each start and on all ranks, and so must the working "
+    "directory if its path is relative"
+)
 
 
 class RankInfo(Struct, frozen=True):
@@ -56,7 +74,10 @@ class RankInfo(Struct, frozen=True):
 
 
 def _build_to_compare() -> str:
-    """Return the build on the first rank of each of torchrun's nodes, and "" elsewhere. Our launchers compare theirs when they meet."""
+    """Return the build on the first rank of each of torchrun's nodes, and "" elsewhere.
+
+    Our launchers compare theirs when they meet.
+    """
     if environment(ROUND_VARIABLE) or environment("GROUP_WORLD_SIZE", "1") == "1":
         return ""
     return build_id() if environment("LOCAL_RANK") == "0" else ""
@@ -67,7 +88,8 @@ class Nodes:
 
     Attributes:
         groups: The ranks of each node, rank 0's node first.
-        followers: The ranks of the other nodes, by the id of their agent. A retired agent (see `Follower`) has none.
+        followers: The ranks of the other nodes, by the id of their agent. A retired agent (see
+            `Follower`) has none.
     """
 
     def __init__(self, exchange: Exchange, directory: str, lineage: str, clock: Clock) -> None:
@@ -91,14 +113,28 @@ class Nodes:
         return self.groups[self._index_of(self._exchange.rank)]
 
     def discover(self) -> None:
-        """Learn which ranks share a node. Raises Refused, naming the node, if versions or run folders differ, or if there are too many."""
+        """Learn which ranks share a node.
+
+        Raises Refused, naming the node, if versions or run folders differ, or if there are too
+        many.
+        """
         is_held = wait_for_other_tasks(unique_name_of(self._directory), self._lineage, self._clock)
         launcher = environment("GROUP_RANK")
         folders = (self._directory, identity_of(self._directory))
-        own = RankInfo(host.boot_id(), host.hostname(), launcher, unbroken.__version__, *folders, self._lineage, is_held, own_node_name())
+        own = RankInfo(
+            host.boot_id(),
+            host.hostname(),
+            launcher,
+            unbroken.__version__,
+            *folders,
+            self._lineage,
+            is_held,
+            own_node_name(),
+        )
         own = replace(own, build=_build_to_compare())
         infos: list[RankInfo] = self._exchange.share(own, RankInfo)
-        if any(info.is_held_by_task for info in infos):  # all ranks raise, so that they take the next folder together
+        # All ranks raise, so that they take the next folder together.
+        if any(info.is_held_by_task for info in infos):
             raise HeldByTask(f"{self._directory} is in use by another task of this Slurm step")
         groups: dict[object, list[int]] = {}
         for rank, info in enumerate(infos):
@@ -110,22 +146,34 @@ class Nodes:
             self._require_same(rank, info, infos[0])
 
     def connect(self, *, stays: bool = False) -> AgentClient:
-        """Connect to this node's agent, starting it if necessary. `stays`: this process can outlive another rank."""
+        """Connect to this node's agent, starting it if necessary.
+
+        `stays`: this process can outlive another rank.
+        """
         hello = Hello(
             role="worker",
             pid=host.current_pid(),
             rank=self._exchange.rank,
             world_size=self._exchange.world_size,
             stays=stays,
-            keeper_pid=int(environment("UNBROKEN_KEEPER_PID", "0")) or (host.parent_pid() if environment("TORCHELASTIC_RUN_ID") else 0),
+            keeper_pid=int(environment("UNBROKEN_KEEPER_PID", "0"))
+            or (host.parent_pid() if environment("TORCHELASTIC_RUN_ID") else 0),
         )
         exchange, first_rank = self._exchange, self.first_rank
 
         def open_link() -> AgentClient:
             start = exchange.rank == first_rank
-            return AgentClient.open(self._directory, hello, self._clock, start=start, lineage=self._lineage, first_rank=first_rank)
+            return AgentClient.open(
+                self._directory,
+                hello,
+                self._clock,
+                start=start,
+                lineage=self._lineage,
+                first_rank=first_rank,
+            )
 
-        is_cluster = len(self.groups) > 1 or bool(environment(ROUND_VARIABLE))  # it may have shrunk to one node
+        # It may have shrunk to one node.
+        is_cluster = len(self.groups) > 1 or bool(environment(ROUND_VARIABLE))
         if is_cluster:
             self._on_each_node(lambda: self._dismiss_stale_agents(hello.keeper_pid))
         opened = self._on_each_node(open_link)
@@ -139,7 +187,10 @@ class Nodes:
         return link
 
     def plan(self, link: AgentClient, begin: Begin, elsewhere: str = "") -> Plan:
-        """Return the agent's first plan on all ranks, or raise its error. `elsewhere` is the previous attempt's folder, if different."""
+        """Return the agent's first plan on all ranks, or raise its error.
+
+        `elsewhere` is the previous attempt's folder, if different.
+        """
         more, begin = begin.in_packets()
         for message in more:
             on_rank_0(self._exchange, partial(link.send, message))
@@ -147,12 +198,19 @@ class Nodes:
         self._join_agents(link)
         return self.request_plan(link, Replan()) if plan.is_provisional else plan
 
-    def request_plan(self, link: AgentClient, question: Begin | Replan | Bad, elsewhere: str = "") -> Plan:
-        """Broadcast the agent's plan from rank 0. During a long download the ranks synchronize periodically, so no collective times out."""
+    def request_plan(
+        self, link: AgentClient, question: Begin | Replan | Bad, elsewhere: str = ""
+    ) -> Plan:
+        """Broadcast the agent's plan from rank 0.
+
+        During a long download the ranks synchronize periodically, so no collective times out.
+        """
         rank, reason = self._exchange.rank, ""
         deadline_s = self._clock.monotonic() + TASK_TIMEOUT_S
         while True:
-            ask = lambda is_asked=bool(reason): self._ask_for_plan(link, question, elsewhere, is_asked=is_asked)  # noqa: E731
+            ask = lambda is_asked=bool(reason): self._ask_for_plan(  # noqa: E731
+                link, question, elsewhere, is_asked=is_asked
+            )
             answer = self._exchange.share(on_rank_0(self._exchange, ask), Plan | Wait | None)[0]
             if isinstance(answer, Plan):
                 return answer
@@ -164,19 +222,34 @@ class Nodes:
                 raise TimeoutError(f"no plan after {TASK_TIMEOUT_S:g} s: {reason}")
 
     def _join_agents(self, link: AgentClient) -> None:
-        """Connect the followers to the coordinator. Call before reading a checkpoint: this proves that the folder is shared."""
+        """Connect the followers to the coordinator.
+
+        Call before reading a checkpoint: this proves that the folder is shared.
+        """
         if self.followers:
             listen = Listen(host=environment("MASTER_ADDR") or host.hostname())
-            answer = self._on_each_node(lambda: None if self.first_rank else link.ask(listen, Join)[0])
+            answer = self._on_each_node(
+                lambda: None if self.first_rank else link.ask(listen, Join)[0]
+            )
             invitation = self._exchange.share(answer, Join | None)[0]
             self._ask_retired(invitation)
             self._on_each_node(lambda: link.ask(invitation, Join) if self.first_rank else None)
 
     def locate(self, link: AgentClient, plan: Plan) -> InMemory:
-        """Find the planned step in the memory of all nodes. Parts of it may be there even if the plan names a checkpoint."""
-        if not self.followers and (plan.source == "disk" or len(plan.slots) >= plan.stored_world_size):
+        """Find the planned step in the memory of all nodes.
+
+        Parts of it may be there even if the plan names a checkpoint.
+        """
+        if not self.followers and (
+            plan.source == "disk" or len(plan.slots) >= plan.stored_world_size
+        ):
             return InMemory(plan.slots)
-        question = FindSlots(generation=plan.stored_generation, step=plan.step, milestone=plan.milestone, early=plan.early)
+        question = FindSlots(
+            generation=plan.stored_generation,
+            step=plan.step,
+            milestone=plan.milestone,
+            early=plan.early,
+        )
 
         def ask() -> tuple[FindSlots, bytes]:
             found = link.ask(question, FindSlots)[0]
@@ -185,11 +258,16 @@ class Nodes:
         found, secret = together(self._exchange, ask)
         first = self.first_rank
         here = [part for answer in (found, *self._ask_retired(question)) for part in answer.parts]
-        parts = self._exchange.share(here if self._exchange.rank == first else (), tuple[SnapshotPart, ...])
+        parts = self._exchange.share(
+            here if self._exchange.rank == first else (), tuple[SnapshotPart, ...]
+        )
         routes = Routes.load(self._directory, self._lineage, first)
-        order = routes.prefer([*range(first + 1, len(parts)), *range(first)])  # each node starts with another peer
+        # Each node starts with another peer.
+        order = routes.prefer([*range(first + 1, len(parts)), *range(first)])
         others = [routes.routed(part, node) for node in order for part in parts[node]]
-        if plan.source == "memory" and not complete_set([*parts[first], *others], plan.stored_world_size):
+        if plan.source == "memory" and not complete_set(
+            [*parts[first], *others], plan.stored_world_size
+        ):
             return InMemory()
         return InMemory(found.slots, [*parts[first][bool(found.slots) :], *others], secret)
 
@@ -197,15 +275,19 @@ class Nodes:
         """Have the coordinator open the plan's generation, then tell the followers."""
         on_rank_0(self._exchange, lambda: link.ask(opened, Opened))
         if self.followers:
-            message = Resumed(generation=plan.generation, keep_step=plan.step if plan.source == "memory" else -1)
-            self._ask_retired(replace(message, keep_step=-1) if plan.state_root else message)  # free their memory if the step is durable
+            message = Resumed(
+                generation=plan.generation, keep_step=plan.step if plan.source == "memory" else -1
+            )
+            # Free their memory if the step is durable.
+            self._ask_retired(replace(message, keep_step=-1) if plan.state_root else message)
             self._close_retired(self.followers)
             self._on_each_node(lambda: link.ask(message, Resumed) if self.first_rank else None)
 
     def _ask_retired(self, message: Echoed) -> list[Echoed]:
         answers = []
         for link in self._retired:
-            with contextlib.suppress(UnbrokenError, OSError):  # its parts are then read from a copy or from storage
+            # Its parts are then read from a copy or from storage.
+            with contextlib.suppress(UnbrokenError, OSError):
                 answers.append(link.ask(message, type(message))[0])
         return answers
 
@@ -214,15 +296,22 @@ class Nodes:
             self._retired.remove(link)
             link.close()
 
-    def _ask_for_plan(self, link: AgentClient, question: Begin | Replan | Bad, elsewhere: str, *, is_asked: bool) -> Plan | Wait:
+    def _ask_for_plan(
+        self, link: AgentClient, question: Begin | Replan | Bad, elsewhere: str, *, is_asked: bool
+    ) -> Plan | Wait:
         try:
             answers: tuple[type[Plan], type[Wait]] = Plan, Wait
             found = link.expect(answers) if is_asked else link.ask(question, answers)
             return found[0]  # type: ignore[return-value]  # mypy joins the two
         except NoCheckpoint as error:
             moved = f"; the attempt before trained in {elsewhere}" if elsewhere else ""
-            hint = f"{moved}. {SAME_FOLDER}" if isinstance(question, Begin) and question.restart_count else ""
-            named = str(error).removeprefix(f"{self._directory}: ")  # most of what the agent says names the folder already
+            hint = (
+                f"{moved}. {SAME_FOLDER}"
+                if isinstance(question, Begin) and question.restart_count
+                else ""
+            )
+            # Most of what the agent says names the folder already.
+            named = str(error).removeprefix(f"{self._directory}: ")
             raise NoCheckpoint(f"{self._directory}: {named}{hint}") from None
 
     def _index_of(self, rank: int) -> int:
@@ -234,7 +323,9 @@ class Nodes:
     def _require_same(self, rank: int, info: RankInfo, first: RankInfo) -> None:
         if info.real_folder != first.real_folder and rank in self.groups[0]:
             names = " and ".join(sorted((first.real_folder, info.real_folder)))
-            raise ValueError(f"the ranks name 2 run folders, {names}: give all the same one. {SAME_FOLDER}")
+            raise ValueError(
+                f"the ranks name 2 run folders, {names}: give all the same one. {SAME_FOLDER}"
+            )
         folder = first.folder if info.real_folder == first.real_folder else info.folder
         compared = {
             "unbroken version": (info.version, first.version),
@@ -245,10 +336,16 @@ class Nodes:
             compared["unbroken build"] = (info.build, first.build)
         for what, (found, expected) in compared.items():
             if found != expected:
-                raise Refused(f"{self._name(rank)} has the {what} {found}, but {self._name(0)} has {expected}. Use the same on all nodes")
+                raise Refused(
+                    f"{self._name(rank)} has the {what} {found}, but {self._name(0)} has "
+                    f"{expected}. Use the same on all nodes"
+                )
 
     def _on_each_node(self, action: Callable[[], T]) -> T | None:
-        """Run `action` on the first rank of each node. An error is raised on all ranks, and names its node."""
+        """Run `action` on the first rank of each node.
+
+        An error is raised on all ranks, and names its node.
+        """
 
         def act() -> T | None:
             try:
@@ -261,11 +358,22 @@ class Nodes:
         return together(self._exchange, act)
 
     def _dismiss_stale_agents(self, keeper_pid: int) -> None:
-        """Retire the agents that served this launcher under other ranks. A former coordinator must exit, because it holds the lease."""
+        """Retire the agents that served this launcher under other ranks.
+
+        A former coordinator must exit, because it holds the lease.
+        """
         hello = Hello(role="observer", pid=host.current_pid())
         for first_rank in set(local_agents(self._directory, self._lineage)) - {self.first_rank}:
-            with contextlib.suppress(UnbrokenError, OSError):  # it is gone already, or belongs to another node on this machine
-                link = AgentClient.open(self._directory, hello, self._clock, start=False, lineage=self._lineage, first_rank=first_rank)
+            # It is gone already, or belongs to another node on this machine.
+            with contextlib.suppress(UnbrokenError, OSError):
+                link = AgentClient.open(
+                    self._directory,
+                    hello,
+                    self._clock,
+                    start=False,
+                    lineage=self._lineage,
+                    first_rank=first_rank,
+                )
                 with contextlib.ExitStack() as stack:
                     stack.callback(link.close)
                     link.ask(Dismiss(keeper_pid=keeper_pid), Dismiss)

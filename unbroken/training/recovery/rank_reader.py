@@ -65,9 +65,15 @@ class RankReader:
             self.replicas.decline()  # now, so that the others do not wait for this rank's read
         snapshot = None
         with contextlib.suppress(Damaged) if plan.source == "disk" else contextlib.nullcontext():
-            snapshot = open_snapshot(self.link, replace(plan, slots=memory.slots)) if memory.slots else None
+            snapshot = (
+                open_snapshot(self.link, replace(plan, slots=memory.slots))
+                if memory.slots
+                else None
+            )
         try:
-            loaded = self._from_own_slot(plan, snapshot, memory) or self._from_anywhere(plan, snapshot, memory)
+            loaded = self._from_own_slot(plan, snapshot, memory) or self._from_anywhere(
+                plan, snapshot, memory
+            )
         except Damaged:
             if snapshot is not None:
                 snapshot.close()
@@ -76,9 +82,16 @@ class RankReader:
         return loaded
 
     @contextlib.contextmanager
-    def read_again(self, plan: Plan, memory: InMemory, pointers: Set[str]) -> Iterator[Mapping[str, tuple[Piece, Buffer]]]:
-        """Yield some pieces of a plan that was read before. The agents keep its snapshot until a newer one is taken."""
-        reader = dataclasses.replace(self, wants=lambda piece: piece.pointer in pointers, substitute=None)
+    def read_again(
+        self, plan: Plan, memory: InMemory, pointers: Set[str]
+    ) -> Iterator[Mapping[str, tuple[Piece, Buffer]]]:
+        """Yield some pieces of a plan that was read before.
+
+        The agents keep its snapshot until a newer one is taken.
+        """
+        reader = dataclasses.replace(
+            self, wants=lambda piece: piece.pointer in pointers, substitute=None
+        )
         try:
             loaded = reader.read(plan, memory)
         except UnbrokenError:  # the agent or a peer has gone, but may have committed the step first
@@ -86,11 +99,24 @@ class RankReader:
         with contextlib.closing(loaded):
             yield loaded.pieces
 
-    def _from_own_slot(self, plan: Plan, snapshot: NodeSnapshot | None, memory: InMemory) -> Loaded | None:
-        if plan.source != "memory" or snapshot is None or snapshot.world_size != self.world_size or self.wants is not None:
+    def _from_own_slot(
+        self, plan: Plan, snapshot: NodeSnapshot | None, memory: InMemory
+    ) -> Loaded | None:
+        if (
+            plan.source != "memory"
+            or snapshot is None
+            or snapshot.world_size != self.world_size
+            or self.wants is not None
+        ):
             return None
         try:
-            loaded = from_own_slot(snapshot, self.rank, self.shares, root=plan.state_root, trusts_replicas=not memory.peers)
+            loaded = from_own_slot(
+                snapshot,
+                self.rank,
+                self.shares,
+                root=plan.state_root,
+                trusts_replicas=not memory.peers,
+            )
             if loaded is not None and _has_stripes(plan):
                 loaded.loaders = loaders_in(snapshot)
             return loaded
@@ -102,24 +128,40 @@ class RankReader:
     def _from_anywhere(self, plan: Plan, snapshot: NodeSnapshot | None, memory: InMemory) -> Loaded:
         stored = None
         if plan.source == "disk":
-            stored = StoredState(self.tier, self.commit or planned_commit(self.tier, plan, self.lineage))
+            stored = StoredState(
+                self.tier, self.commit or planned_commit(self.tier, plan, self.lineage)
+            )
         with open_reader(plan, snapshot, memory, stored) as reader:
             replicas, read_shared = self.replicas, None
             if replicas is not None and replicas.is_open and stored is not None:
-                loaders = _some_loaders(reader, replicas.part_of(reader.world_size)) if _has_stripes(plan) else None
+                loaders = (
+                    _some_loaders(reader, replicas.part_of(reader.world_size))
+                    if _has_stripes(plan)
+                    else None
+                )
                 read_shared = partial(replicas.read, reader, stored, loaders=loaders)
-            loaded = read_state(reader, self.rank, self.shares, self.wants, self.substitute, read_shared=read_shared)
+            loaded = read_state(
+                reader, self.rank, self.shares, self.wants, self.substitute, read_shared=read_shared
+            )
             if replicas is not None and replicas.loaders is not None:
-                loaded.loaders = [{piece.pointer: (piece, data) for piece, data in own} for _, own in sorted(replicas.loaders.items())]
+                loaded.loaders = [
+                    {piece.pointer: (piece, data) for piece, data in own}
+                    for _, own in sorted(replicas.loaders.items())
+                ]
             elif _has_stripes(plan):
                 loaded.loaders = read_loaders(reader)
             return loaded
 
 
 def _some_loaders(reader: SnapshotReader, ranks: range) -> Loaders:
-    return {rank: [(piece, bytes(data)) for piece, data in reader.read_rank(rank, is_loaders)] for rank in ranks}
+    return {
+        rank: [(piece, bytes(data)) for piece, data in reader.read_rank(rank, is_loaders)]
+        for rank in ranks
+    }
 
 
 def _has_stripes(plan: Plan) -> bool:
-    """Return True if each unit has its own data stream, whose position another rank may have saved."""
+    """Return True if each unit has its own data stream, whose position another rank may
+    have saved.
+    """
     return "stripes" in plan.options.get("data", {})

@@ -1,4 +1,7 @@
-"""Connect a run to the launch record of its process (`worker/record`). Without a record, nothing happens."""
+"""Connect a run to the launch record of its process (`worker/record`).
+
+Without a record, nothing happens.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +35,24 @@ def has_compared_inputs() -> bool:
 
 
 def run_opened(directory: str, plan: Plan, *, is_own_loop: bool) -> None:
-    """Call once the run exists, and before a collective. A script that uses `Run` looks after its own files."""
+    """Call once the run exists, and before a collective.
+
+    A script that uses `Run` looks after its own files.
+    """
     if record := launch_record():
         training = nearest_training()
-        root = training.directory if training is not None and directory.startswith(f"{training.directory}/") else directory
-        record.call(record.opened, root, is_new=plan.source == "fresh", has_outputs=is_own_loop, is_branch=root != directory)
+        root = (
+            training.directory
+            if training is not None and directory.startswith(f"{training.directory}/")
+            else directory
+        )
+        record.call(
+            record.opened,
+            root,
+            is_new=plan.source == "fresh",
+            has_outputs=is_own_loop,
+            is_branch=root != directory,
+        )
 
 
 def all_ranks_opened() -> None:
@@ -51,14 +67,18 @@ def run_closed() -> None:
 
 
 class JobLogs:
-    """The lengths of the job's own logs, as part of a rank's state. Create it on all ranks, after the restore.
+    """The lengths of the job's own logs, as part of a rank's state.
+
+    Create it on all ranks, after the restore.
 
     Args:
         saved: What `state` returned for the snapshot.
         completed: Returns the number of finished steps.
     """
 
-    def __init__(self, saved: bytes, plan: Plan, exchange: Exchange, completed: Callable[[], int]) -> None:
+    def __init__(
+        self, saved: bytes, plan: Plan, exchange: Exchange, completed: Callable[[], int]
+    ) -> None:
         self._saved = saved
         self._plan = plan
         self._exchange = exchange
@@ -80,18 +100,34 @@ class JobLogs:
         return msgspec.msgpack.encode(lengths) if lengths else b""
 
     def resume(self) -> None:
-        """Cut the logs, after the last code that a restart repeats. Call on all ranks. Only the first call has an effect."""
+        """Cut the logs, after the last code that a restart repeats.
+
+        Call on all ranks. Only the first call has an effect.
+        """
         is_shared = any(length.num_ranks > 1 for length in self._lengths)
         self._cut(self._lengths)
         if is_shared:  # no rank may write before all have cut
             self._exchange.share(True, bool)
 
     def close(self) -> None:
-        """Like `resume`, for a run that was finished already. It uses no collective, so a log of several ranks stays as it is."""
-        self._cut([msgspec.structs.replace(one, has_other_writer=True) if one.num_ranks > 1 else one for one in self._lengths])
+        """Like `resume`, for a run that was finished already.
+
+        It uses no collective, so a log of several ranks stays as it is.
+        """
+        self._cut(
+            [
+                msgspec.structs.replace(one, has_other_writer=True) if one.num_ranks > 1 else one
+                for one in self._lengths
+            ]
+        )
 
     def _cut(self, lengths: list[Length]) -> None:
         self._lengths = []
         record = self._record
         if record is not None and record.resumes_outputs:
-            record.call(record.resume_outputs, lengths, is_early=self._plan.early, has_lost_steps=self._plan.last_step > self._plan.step)
+            record.call(
+                record.resume_outputs,
+                lengths,
+                is_early=self._plan.early,
+                has_lost_steps=self._plan.last_step > self._plan.step,
+            )

@@ -1,7 +1,10 @@
-"""Read each stored byte once per restore. Ranks that need the same pieces read a part each, and broadcast it to the others.
+"""Read each stored byte once per restore.
 
-They work in rounds. Each reads one batch, all say whether that worked, and then each broadcasts its batch. After a failure they all stop
-at the same round, and each reads the rest alone. A damaged checkpoint is therefore reported as if nothing had been shared.
+Ranks that need the same pieces read a part each, and broadcast it to the others.
+
+They work in rounds. Each reads one batch, all say whether that worked, and then each broadcasts its
+batch. After a failure they all stop at the same round, and each reads the rest alone. A damaged
+checkpoint is therefore reported as if nothing had been shared.
 """
 
 from __future__ import annotations
@@ -41,7 +44,10 @@ Take = Callable[[Piece, Buffer], None]
 
 
 class _Offer(Struct, frozen=True, array_like=True):
-    """Ranks with the same non-empty `key` need the same pieces. `loaders` is this rank's part of all loader states."""
+    """Ranks with the same non-empty `key` need the same pieces.
+
+    `loaders` is this rank's part of all loader states.
+    """
 
     key: str = ""
     loaders: Loaders | None = None
@@ -55,19 +61,31 @@ class _Header(Struct, frozen=True):
 
 
 def broadcast_commit(exchange: Exchange, find: Callable[[], CommitEntry]) -> CommitEntry | None:
-    """Return on all ranks the commit that rank 0 finds in the log. After an error it is None, and each rank reads the log itself."""
+    """Return on all ranks the commit that rank 0 finds in the log.
+
+    After an error it is None, and each rank reads the log itself.
+    """
     raw = b""
     if exchange.rank == 0:
         with contextlib.suppress(OSError, UnbrokenError):
             raw = msgpack.encode(find())
-    size, expected = exchange.share((len(raw), checksum(raw)) if raw else None, tuple[int, bytes] | None)[0] or (0, b"")
-    return msgpack.decode(_broadcast(exchange, 0, raw, size, expected), type=CommitEntry) if size else None
+    size, expected = exchange.share(
+        (len(raw), checksum(raw)) if raw else None, tuple[int, bytes] | None
+    )[0] or (0, b"")
+    return (
+        msgpack.decode(_broadcast(exchange, 0, raw, size, expected), type=CommitEntry)
+        if size
+        else None
+    )
 
 
 class Replicas:
-    """One rank's side of one attempt to read a checkpoint. Every rank must call `read` or `decline` before its next collective.
+    """One rank's side of one attempt to read a checkpoint.
 
-    Leave the `with` block only after a later collective of all ranks, because a peer may still be receiving until then.
+    Every rank must call `read` or `decline` before its next collective.
+
+    Leave the `with` block only after a later collective of all ranks, because a peer may still be
+    receiving until then.
 
     Attributes:
         is_open: This rank has called neither yet.
@@ -95,17 +113,36 @@ class Replicas:
         if self.is_open:
             self._meet(_Offer())
 
-    def read(self, reader: SnapshotReader, stored: StoredState, boxes: Boxes, take: Take, loaders: Loaders | None) -> None:
-        """Pass each piece to `take`, verified. `reader` must read only `stored`. Raises Damaged if this rank cannot read a piece."""
+    def read(
+        self,
+        reader: SnapshotReader,
+        stored: StoredState,
+        boxes: Boxes,
+        take: Take,
+        loaders: Loaders | None,
+    ) -> None:
+        """Pass each piece to `take`, verified.
+
+        `reader` must read only `stored`. Raises Damaged if this rank cannot read a piece.
+        """
         sizes = {pointer: _size(stored, pointer, box) for pointer, box in boxes.items()}
-        key = digest(msgpack.encode(sorted(boxes.items())))[:32] if sum(sizes.values()) >= LEAST_BYTES else ""
+        key = (
+            digest(msgpack.encode(sorted(boxes.items())))[:32]
+            if sum(sizes.values()) >= LEAST_BYTES
+            else ""
+        )
         members = self._meet(_Offer(key, loaders))
         if len(members) < 2:
             left = [boxes]
         else:
-            batches = [{pointer: boxes[pointer] for pointer in batch} for batch in _batches(stored, sizes, len(members))]
+            batches = [
+                {pointer: boxes[pointer] for pointer in batch}
+                for batch in _batches(stored, sizes, len(members))
+            ]
             with self._or_abandon():
-                rounds = _Rounds(self._groups.enter_context(self._exchange.temporary_part(members)), reader, take)
+                rounds = _Rounds(
+                    self._groups.enter_context(self._exchange.temporary_part(members)), reader, take
+                )
                 left = rounds.run(batches)
             if rounds.error is not None:
                 raise rounds.error
@@ -124,17 +161,25 @@ class Replicas:
 
     @contextlib.contextmanager
     def _or_abandon(self) -> Iterator[None]:
-        """A rank that leaves in the middle of a round, as when memory runs out, must not let the others wait for it."""
+        """A rank that leaves in the middle of a round, as when memory runs out, must not let the
+        others wait for it.
+        """
         try:
             yield
         except BaseException as error:
-            logger.warning(f"rank {self._exchange.rank} could not exchange the checkpoint with its replicas: {error!r}")
+            logger.warning(
+                f"rank {self._exchange.rank} could not exchange the checkpoint with its replicas: "
+                f"{error!r}"
+            )
             self._exchange.abandon()
             raise
 
 
 class _Rounds:
-    """The exchange within one group. `error` is what a read or `take` raised here, other than Damaged."""
+    """The exchange within one group.
+
+    `error` is what a read or `take` raised here, other than Damaged.
+    """
 
     def __init__(self, group: Exchange, reader: SnapshotReader, take: Take) -> None:
         self.error: Exception | None = None
@@ -143,7 +188,10 @@ class _Rounds:
         self._take = take
 
     def run(self, batches: Sequence[Boxes]) -> list[Boxes]:
-        """Exchange batches until a rank fails. Returns the others, beginning with those that failed."""
+        """Exchange batches until a rank fails.
+
+        Returns the others, beginning with those that failed.
+        """
         num = self._group.world_size
         for start in range(0, len(batches), num):
             of_round = batches[start : start + num]
@@ -151,7 +199,10 @@ class _Rounds:
             header = b"" if own is None else _header(own)
             said = self._group.share((len(header), checksum(header)), tuple[int, bytes])
             if failed := [start + rank for rank, (size, _) in enumerate(said) if not size]:
-                return [batches[at] for at in sorted(range(start, len(batches)), key=lambda at: at not in failed)]
+                return [
+                    batches[at]
+                    for at in sorted(range(start, len(batches)), key=lambda at: at not in failed)
+                ]
             for source in range(len(of_round)):
                 self._pass_on(source, header, own or [], *said[source])
         return []
@@ -167,12 +218,22 @@ class _Rounds:
             self.error = error
             return None
 
-    def _pass_on(self, source: int, raw: bytes, own: list[tuple[Piece, Buffer]], header_bytes: int, header_sum: bytes) -> None:
+    def _pass_on(
+        self,
+        source: int,
+        raw: bytes,
+        own: list[tuple[Piece, Buffer]],
+        header_bytes: int,
+        header_sum: bytes,
+    ) -> None:
         """Broadcast the batch of the rank `source`."""
-        header = msgpack.decode(_broadcast(self._group, source, raw, header_bytes, header_sum), type=_Header)
+        header = msgpack.decode(
+            _broadcast(self._group, source, raw, header_bytes, header_sum), type=_Header
+        )
         sent = {piece.pointer: data for piece, data in own}
         large = (
-            (piece, _broadcast(self._group, source, sent.get(piece.pointer, b""), size, expected)) for piece, size, expected in header.large
+            (piece, _broadcast(self._group, source, sent.get(piece.pointer, b""), size, expected))
+            for piece, size, expected in header.large
         )
         pieces: Iterator[tuple[Piece, Buffer]] = itertools.chain(header.small, large)
         for piece, data in pieces:
@@ -181,21 +242,31 @@ class _Rounds:
             try:
                 if self.error is None:
                     self._take(piece, data)
-            except Exception as error:  # noqa: BLE001  this rank must stay in the round; the next one stops
+            except Exception as error:  # noqa: BLE001
+                # This rank must stay in the round; the next one stops.
                 self.error = error
 
 
 def _size(stored: StoredState, pointer: str, box: Box | None) -> int:
     found = stored.pieces[pointer]
-    return found.size_bytes if box is None else found.size_bytes * box.volume // max(1, Box((), found.piece.shape).volume)
+    return (
+        found.size_bytes
+        if box is None
+        else found.size_bytes * box.volume // max(1, Box((), found.piece.shape).volume)
+    )
 
 
 def _batches(stored: StoredState, sizes: Mapping[str, int], num_ranks: int) -> list[list[str]]:
-    """Group pieces that are neighbours in storage, so that a rank opens few manifests and packs, and no shared chunk is read twice."""
+    """Group pieces that are neighbours in storage, so that a rank opens few manifests and packs,
+    and no shared chunk is read twice.
+    """
     limit_bytes = min(BATCH_BYTES, sum(sizes.values()) // num_ranks)
     batches: list[list[str]] = []
     room_bytes = 0
-    for pointer in sorted(sizes, key=lambda pointer: (is_large(sizes[pointer]), stored.layout(pointer)[0].node, pointer)):
+    for pointer in sorted(
+        sizes,
+        key=lambda pointer: (is_large(sizes[pointer]), stored.layout(pointer)[0].node, pointer),
+    ):
         if room_bytes <= 0:
             batches.append([])
             room_bytes = limit_bytes
@@ -206,12 +277,17 @@ def _batches(stored: StoredState, sizes: Mapping[str, int], num_ranks: int) -> l
 
 def _header(pieces: Sequence[tuple[Piece, Buffer]]) -> bytes:
     small = [(piece, bytes(data)) for piece, data in pieces if len(data) < OWN_PAGES_BYTES]
-    large = [(piece, len(data), checksum(data)) for piece, data in pieces if len(data) >= OWN_PAGES_BYTES]
+    large = [
+        (piece, len(data), checksum(data)) for piece, data in pieces if len(data) >= OWN_PAGES_BYTES
+    ]
     return msgpack.encode(_Header(small, large))
 
 
 def _broadcast(group: Exchange, source: int, data: Buffer, size: int, expected: bytes) -> Buffer:
-    """Return the `size` bytes of the rank `source`. The others ignore their `data`, and verify what they receive (I3)."""
+    """Return the `size` bytes of the rank `source`.
+
+    The others ignore their `data`, and verify what they receive (I3).
+    """
     is_source = group.rank == source
     if not is_source:
         data = memoryview(fresh(size))[:size]

@@ -1,7 +1,8 @@
-"""Restore into the large tensors that a process already has, and skip those that already hold the step.
+"""Restore into the large tensors that a process already has, and skip those that already hold the
+step.
 
-A survivor has the tensors that it trained with. A hot standby loads each new checkpoint into its own. Either way the live state is hashed
-afterwards, like any restored state (I3).
+A survivor has the tensors that it trained with. A hot standby loads each new checkpoint into its
+own. Either way the live state is hashed afterwards, like any restored state (I3).
 """
 
 from __future__ import annotations
@@ -47,38 +48,80 @@ class Resident:
     step: int = -1
     generation: int = -1
     commit: CommitEntry | None = None
-    _loaded: dict[str, tuple[Piece, str, Hashes]] = field(default_factory=dict)  # of `commit`, with each piece's stored digest
+    # Of `commit`, with each piece's stored digest.
+    _loaded: dict[str, tuple[Piece, str, Hashes]] = field(default_factory=dict)
 
     @classmethod
     def of(cls, state: TrainingState, step: int = -1, generation: int = -1) -> Resident:
-        """Collect the live tensors. Those of a sharded or pipelined model are left to the ordinary restore."""
-        items: Iterable[Item] = () if state.is_sharded or state.is_staged else state.collect({}, {}, {})
-        found = {item.piece.pointer: item.data.detach() for item in items if tensors.is_plain(item.data) and _is_large(item.piece)}
-        return cls({pointer: tensor for pointer, tensor in found.items() if tensor.is_contiguous()}, step, generation)
+        """Collect the live tensors.
+
+        Those of a sharded or pipelined model are left to the ordinary restore.
+        """
+        items: Iterable[Item] = (
+            () if state.is_sharded or state.is_staged else state.collect({}, {}, {})
+        )
+        found = {
+            item.piece.pointer: item.data.detach()
+            for item in items
+            if tensors.is_plain(item.data) and _is_large(item.piece)
+        }
+        return cls(
+            {pointer: tensor for pointer, tensor in found.items() if tensor.is_contiguous()},
+            step,
+            generation,
+        )
 
     @property
     def is_mostly_frozen(self) -> bool:
         """True if at least half of the loaded bytes never change, as with LoRA."""
-        frozen_bytes = sum(self.tensors[p].nbytes for p, (piece, _, _) in self._loaded.items() if piece.kind == "frozen")
+        frozen_bytes = sum(
+            self.tensors[p].nbytes
+            for p, (piece, _, _) in self._loaded.items()
+            if piece.kind == "frozen"
+        )
         return 0 < sum(self.tensors[p].nbytes for p in self._loaded) <= 2 * frozen_bytes
 
     def keep_unchanged(self, stored: StoredState, commit: CommitEntry) -> list[str]:
-        """Move on to a checkpoint without reading its data. Returns the pointers of the large tensors that are not held then."""
-        large = {pointer: found for pointer, found in stored.pieces.items() if _is_large(found.piece)}
-        self._loaded = {p: held for p, held in self._loaded.items() if p in large and (large[p].piece, large[p].digest) == held[:2]}
+        """Move on to a checkpoint without reading its data.
+
+        Returns the pointers of the large tensors that are not held then.
+        """
+        large = {
+            pointer: found for pointer, found in stored.pieces.items() if _is_large(found.piece)
+        }
+        self._loaded = {
+            p: held
+            for p, held in self._loaded.items()
+            if p in large and (large[p].piece, large[p].digest) == held[:2]
+        }
         self.commit = commit
         return [pointer for pointer in large if pointer not in self._loaded]
 
-    def follow(self, tier: Tier, commit: CommitEntry, device: torch.device, is_cancelled: Callable[[], bool]) -> None:
-        """Load the large tensors of a checkpoint that have changed since the last one. Raises Damaged if one does not verify."""
+    def follow(
+        self,
+        tier: Tier,
+        commit: CommitEntry,
+        device: torch.device,
+        is_cancelled: Callable[[], bool],
+    ) -> None:
+        """Load the large tensors of a checkpoint that have changed since the last one.
+
+        Raises Damaged if one does not verify.
+        """
         stored = StoredState(tier, commit)
         for found, data in stored.read(self.keep_unchanged(stored, commit)):
             piece = found.piece
             if self._fits(piece):
                 tensors.fill(self.tensors[piece.pointer], piece.dtype, piece.shape, raw(data))
             else:
-                self.tensors[piece.pointer] = tensors.read(piece.dtype, piece.shape, raw(data), device=device)
-            self._loaded[piece.pointer] = piece, found.digest, Hashes(known := checksum(data), known)
+                self.tensors[piece.pointer] = tensors.read(
+                    piece.dtype, piece.shape, raw(data), device=device
+                )
+            self._loaded[piece.pointer] = (
+                piece,
+                found.digest,
+                Hashes(known := checksum(data), known),
+            )
             if is_cancelled():
                 return
 
@@ -87,8 +130,10 @@ class Resident:
         with contextlib.suppress(Damaged):
             if self._has_loaded(plan):
                 rest = replace(reader, wants=lambda piece: piece.pointer not in self._loaded)
-                loaded = rest.read(structs.replace(plan, source="disk"), InMemory())  # whose digests vouch for the root
-                if read_record(loaded.pieces.values()) is not None:  # a standby has loaded the first rank's values, not this rank's
+                # Whose digests vouch for the root.
+                loaded = rest.read(structs.replace(plan, source="disk"), InMemory())
+                # A standby has loaded the first rank's values, not this rank's.
+                if read_record(loaded.pieces.values()) is not None:
                     self._loaded = {}
                     return reader.read(plan, memory)
                 loaded.root = plan.state_root
@@ -97,13 +142,24 @@ class Resident:
                     loaded.hashes[pointer] = hashes
                     loaded.bytes_from["standby"] += self.tensors[pointer].nbytes
                 return loaded
-            if plan.source == "disk" and memory.slots and plan.stored_generation == self.generation:  # this process took that snapshot
+            # This process took that snapshot.
+            if plan.source == "disk" and memory.slots and plan.stored_generation == self.generation:
                 return reader.read(structs.replace(plan, source="memory"), InMemory(memory.slots))
         return reader.read(plan, memory)
 
     def restore(self, state: TrainingState, plan: Plan, loaded: Loaded) -> set[str] | None:
-        """Load the live objects. Returns the pointers of the tensors that were verified, or None if an ordinary restore must follow."""
-        current = self.tensors if plan.step == self.step else self._loaded if self._has_loaded(plan) else {}
+        """Load the live objects.
+
+        Returns the pointers of the tensors that were verified, or None if an ordinary restore must
+        follow.
+        """
+        current = (
+            self.tensors
+            if plan.step == self.step
+            else self._loaded
+            if self._has_loaded(plan)
+            else {}
+        )
         placed: dict[str, tuple[Piece, Buffer]] = {}
         for pointer, (piece, data) in loaded.pieces.items():
             if self._fits(piece) and pointer in loaded.hashes:
@@ -117,13 +173,22 @@ class Resident:
     def _has_loaded(self, plan: Plan) -> bool:
         commit = self.commit
         planned = plan.step, plan.stored_generation, plan.state_root
-        return commit is not None and bool(self._loaded) and (commit.step, commit.generation, commit.state_root) == planned
+        return (
+            commit is not None
+            and bool(self._loaded)
+            and (commit.step, commit.generation, commit.state_root) == planned
+        )
 
     def _fits(self, piece: Piece) -> bool:
         tensor = self.tensors.get(piece.pointer)
-        return tensor is not None and (tensors.name_of(tensor.dtype), tuple(tensor.shape)) == (piece.dtype, piece.shape)
+        return tensor is not None and (tensors.name_of(tensor.dtype), tuple(tensor.shape)) == (
+            piece.dtype,
+            piece.shape,
+        )
 
 
 def _is_large(piece: Piece) -> bool:
-    is_float = piece.kind in COPIED_FIRST and piece.dtype in tensors.DTYPES and "float" in piece.dtype
+    is_float = (
+        piece.kind in COPIED_FIRST and piece.dtype in tensors.DTYPES and "float" in piece.dtype
+    )
     return is_float and math.prod(piece.shape) * tensors.DTYPES[piece.dtype].itemsize >= LARGE_BYTES

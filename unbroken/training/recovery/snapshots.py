@@ -39,7 +39,10 @@ _MEMORY_CHECK_S = 2.0
 
 @dataclass(frozen=True)
 class Taken:
-    """A snapshot's copy time, and the total time that training stalled. `setup_s` of that went into getting a slot ready."""
+    """A snapshot's copy time, and the total time that training stalled.
+
+    `setup_s` of that went into getting a slot ready.
+    """
 
     step: int
     capture_s: float
@@ -49,26 +52,41 @@ class Taken:
 
 
 class HiddenCost(NamedTuple):
-    """What snapshots have cost beyond their stalls: later delays of training, and CPU time in other threads and in the agent."""
+    """What snapshots have cost beyond their stalls: later delays of training, and CPU time in other
+    threads and in the agent.
+    """
 
     delay_s: float = 0.0
     cpu_s: float = 0.0
 
 
 class Snapshots:
-    """This rank's slots. Uses no collectives. `directory` takes the slots that do not fit in memory.
+    """This rank's slots.
+
+    Uses no collectives. `directory` takes the slots that do not fit in memory.
 
     Attributes:
         replicas: The ranks that share the staging with this one. By default it stages everything.
         memory: Where the slots go. By default they are in memory if the agent finds room.
-        persists_all: No snapshot that was meant for storage may be superseded, as `keep_best` requires.
+        persists_all: No snapshot that was meant for storage may be superseded, as `keep_best`
+            requires.
         error: Why the last `take` failed, or "" if it succeeded or only found no free slot.
-        unwritten_step: The step that the run has resumed from if the agent has yet to persist it, else -1.
+        unwritten_step: The step that the run has resumed from if the agent has yet to persist it,
+            else -1.
         incomplete_step: A step of whose memory snapshot some rank has no part.
         fingerprints: The step and the fingerprints of the newest snapshot at a boundary.
     """
 
-    def __init__(self, link: AgentClient, clock: Clock, rank: int, world_size: int, generation: int, *, directory: str = "") -> None:
+    def __init__(
+        self,
+        link: AgentClient,
+        clock: Clock,
+        rank: int,
+        world_size: int,
+        generation: int,
+        *,
+        directory: str = "",
+    ) -> None:
         self.replicas = Replicas((rank,), (rank,))
         self.memory = MemoryPlan(ranks=(), available_bytes=0)
         self.persists_all = False
@@ -82,13 +100,15 @@ class Snapshots:
         self._world_size = world_size
         self._generation = generation
         self._slots: list[Slot] = []
-        self._awaited_until: dict[Slot, float] = {}  # for the slots whose snapshot is meant for storage
+        # For the slots whose snapshot is meant for storage.
+        self._awaited_until: dict[Slot, float] = {}
         self._agent_cpu_ms = 0
         self._hidden = HiddenCost()
         self._pages: dict[Slot, SlotPages] = {}
         self._device: torch.device | None = None
         self._frozen = FrozenSlot(rank, self._request_frozen)
-        self._layouts: dict[bool, SlotLayout] = {}  # by `memory_only`, because the two kinds list their pieces in different orders
+        # By `memory_only`, because the two kinds list their pieces in different orders.
+        self._layouts: dict[bool, SlotLayout] = {}
         self._background: BackgroundCopy | None = None
         self._trailing: TrailingSnapshot | None = None
         self._may_overlap = True
@@ -111,10 +131,19 @@ class Snapshots:
         self._has_opened_frozen = False
 
     def pin_for(self, items: Sequence[Item]) -> None:
-        """Pin the slots, now and when they are replaced, if any of these items is on an accelerator."""
+        """Pin the slots, now and when they are replaced, if any of these items is on an
+        accelerator.
+        """
         if self._device is not None:
             return
-        self._device = next((item.data.device for item in items if not isinstance(item.data, bytes) and not item.data.is_cpu), None)
+        self._device = next(
+            (
+                item.data.device
+                for item in items
+                if not isinstance(item.data, bytes) and not item.data.is_cpu
+            ),
+            None,
+        )
         if self._device is not None:
             self._prepare_pages()
 
@@ -124,7 +153,8 @@ class Snapshots:
         Args:
             size_bytes: The size of a snapshot.
             shrink: Replace slots that are much larger.
-            wait: If False, allocate the pages of new slots in the background. A snapshot then waits only for its own slot.
+            wait: If False, allocate the pages of new slots in the background. A snapshot then waits
+                only for its own slot.
         """
         most_bytes = size_bytes + size_bytes // 25 + _MAX_UNUSED_BYTES if shrink else None
         if self._slots and size_bytes <= self.slot_bytes <= (most_bytes or self.slot_bytes):
@@ -133,14 +163,23 @@ class Snapshots:
         self._close_slots()
         spare = spare_bytes(size_bytes) * (4 if is_growing else 1)
         on_disk = self.memory.slots_on_disk
-        request = NeedSlots(size_bytes=size_bytes, num=self.memory.num_slots, spare_bytes=spare, most_bytes=most_bytes, on_disk=on_disk)
+        request = NeedSlots(
+            size_bytes=size_bytes,
+            num=self.memory.num_slots,
+            spare_bytes=spare,
+            most_bytes=most_bytes,
+            on_disk=on_disk,
+        )
         self._slots = self._request(request, wait=wait)
         self._agent_cpu_ms = self._slots[0].agent_cpu_ms
         self.slot_bytes = min(slot.size_bytes for slot in self._slots)
         self._prepare_pages()
 
     def give_back_memory(self) -> None:
-        """Move the slots to disk if the job is about to run out of host memory (I23). The newest snapshot stays until the next one."""
+        """Move the slots to disk if the job is about to run out of host memory (I23).
+
+        The newest snapshot stays until the next one.
+        """
         now_s = self._clock.monotonic()
         if now_s < self._memory_check_s or not self._slots:
             return
@@ -151,7 +190,10 @@ class Snapshots:
             self._memory_check_s = now_s
             return
         self.settle()
-        logger.warning(f"rank {self._rank}: host memory is running out, so snapshots are now staged on disk, which is slower")
+        logger.warning(
+            f"rank {self._rank}: host memory is running out, so snapshots are now staged on disk, "
+            "which is slower"
+        )
         self.memory = plan_on_disk(self.memory)
         self._close_slots()
         try:
@@ -173,7 +215,9 @@ class Snapshots:
         """Return True if a memory-only snapshot would wait for its slot to be pinned."""
         if not any(pages.is_queued for pages in self._pages.values()):
             return False
-        return any(self._pages[slot].is_queued for slot in writable(self._slots, self._is_needed)[:1])
+        return any(
+            self._pages[slot].is_queued for slot in writable(self._slots, self._is_needed)[:1]
+        )
 
     def is_writing(self) -> bool:
         """Return True while the agent persists one of this rank's snapshots, or is about to."""
@@ -207,8 +251,10 @@ class Snapshots:
             step: The step that it belongs to.
             milestone: Keep its checkpoint forever.
             wait_s: How long to wait for a free slot.
-            overlap: Return while an accelerator's tensors are still being copied. `settle` reports the outcome.
-            memory_only: Do not have it persisted. Taking the same step again without this flag needs no second copy.
+            overlap: Return while an accelerator's tensors are still being copied. `settle` reports
+                the outcome.
+            memory_only: Do not have it persisted. Taking the same step again without this flag
+                needs no second copy.
             early: The step's evaluation or save is still to come. See `core.step_point`.
 
         Returns:
@@ -220,20 +266,31 @@ class Snapshots:
         failpoint("capture.begin")
         try:
             newest = self._newest
-            if newest is not None and newest.memory_only and newest.step == step and not (newest.early or milestone):
+            if (
+                newest is not None
+                and newest.memory_only
+                and newest.step == step
+                and not (newest.early or milestone)
+            ):
                 return self._persist_newest(newest)
             layout = self._layout_for(items, memory_only=memory_only)
             frozen = [items[number] for number in layout.frozen]
             staged = self._frozen.stage(frozen) if frozen or self._frozen.id else {}
             index, size = layout.place(items, staged.keys())
-            index = structs.replace(index, generation=self._generation, step=step, milestone=milestone, early=early)
+            index = structs.replace(
+                index, generation=self._generation, step=step, milestone=milestone, early=early
+            )
             planned = self._clock.monotonic()
             self.reserve(size, shrink=step > 0)
             self.pin_for(items)
             slot = self._wait_for_slot(wait_s, memory_only=memory_only)
             if slot is None:
                 if not memory_only:
-                    warnings.warn(f"no snapshot at step {step}: the one before is still being written", SaveWarning, stacklevel=3)
+                    warnings.warn(
+                        f"no snapshot at step {step}: the one before is still being written",
+                        SaveWarning,
+                        stacklevel=3,
+                    )
                 return None
             copying = self._clock.monotonic()
             overlap = self._pages[slot].prepare() and overlap and self._may_overlap
@@ -244,15 +301,32 @@ class Snapshots:
                 self._awaited_until[slot] = copied + MILESTONE_WAIT_S
         except (UnbrokenError, OSError, DeviceOutOfMemory) as error:
             self.error = str(error)
-            warnings.warn(f"no snapshot at step {step}, training continues: {error}", SaveWarning, stacklevel=3)
+            warnings.warn(
+                f"no snapshot at step {step}, training continues: {error}",
+                SaveWarning,
+                stacklevel=3,
+            )
             return None
         failpoint("capture.ready")
-        return Taken(step, copied - copying, self._clock.monotonic() - began, size, setup_s=prepared - planned)
+        return Taken(
+            step,
+            copied - copying,
+            self._clock.monotonic() - began,
+            size,
+            setup_s=prepared - planned,
+        )
 
     def trail(
-        self, recorded: Recorded, digest: Callable[[Mapping[Piece, bytes]], None], *, is_polite: bool, early: bool = False
+        self,
+        recorded: Recorded,
+        digest: Callable[[Mapping[Piece, bytes]], None],
+        *,
+        is_polite: bool,
+        early: bool = False,
     ) -> TrailingSnapshot | None:
-        """Begin a memory-only snapshot that is copied behind the next step. Returns None if no slot is free.
+        """Begin a memory-only snapshot that is copied behind the next step.
+
+        Returns None if no slot is free.
 
         Raises:
             UnbrokenError: The agent is lost.
@@ -266,7 +340,8 @@ class Snapshots:
         if slot is None:
             return None
         self._forget(slot)
-        self._link.before_close = self.settle  # a slot must not become READY after a rollback has discarded its step
+        # A slot must not become READY after a rollback has discarded its step.
+        self._link.before_close = self.settle
         self._trailing = TrailingSnapshot(
             recorded,
             slot,
@@ -283,7 +358,9 @@ class Snapshots:
         return self._trailing
 
     def settle(self, *, wait: bool = True) -> bool:
-        """Collect the outcome of a background copy. If it failed, warn, stop overlapping copies, and return False.
+        """Collect the outcome of a background copy.
+
+        If it failed, warn, stop overlapping copies, and return False.
 
         With `wait`, a trailing snapshot is completed too. Its owner reads the outcome.
         """
@@ -295,10 +372,15 @@ class Snapshots:
             return True
         error = finished(background.result, DRAIN_TIMEOUT_S).exception()
         self._background = None
-        self._hidden = HiddenCost(self._hidden.delay_s + background.delay_s, self._hidden.cpu_s + background.cpu_s)
+        self._hidden = HiddenCost(
+            self._hidden.delay_s + background.delay_s, self._hidden.cpu_s + background.cpu_s
+        )
         if error is not None:
             self._may_overlap = False
-            text = f"no snapshot at step {background.step}: {error}. From now on, training waits while a snapshot is copied"
+            text = (
+                f"no snapshot at step {background.step}: {error}. From now on, training waits "
+                "while a snapshot is copied"
+            )
             warnings.warn(text, SaveWarning, stacklevel=3)
         return error is None
 
@@ -315,11 +397,23 @@ class Snapshots:
         return Taken(newest.step, 0.0, 0.0, 0)
 
     def _fill(
-        self, slot: Slot, index: SlotIndex, items: Sequence[Item], staged: Mapping[Piece, Hashes], *, overlap: bool, memory_only: bool
+        self,
+        slot: Slot,
+        index: SlotIndex,
+        items: Sequence[Item],
+        staged: Mapping[Piece, Hashes],
+        *,
+        overlap: bool,
+        memory_only: bool,
     ) -> None:
         self._forget(slot)
         copied, targets = threading.Event(), begin_slot(slot, index, self._frozen.id)
-        capture = Capture([item for item in items if item.piece not in staged], targets, overlap=overlap, copied=copied.set)
+        capture = Capture(
+            [item for item in items if item.piece not in staged],
+            targets,
+            overlap=overlap,
+            copied=copied.set,
+        )
 
         def finish() -> None:
             hashes = {**staged, **capture.finish()}
@@ -329,14 +423,17 @@ class Snapshots:
 
         if overlap and self._device is not None:
             self._background = BackgroundCopy(index.step, self._device, finish, copied)
-            self._link.before_close = self.settle  # a slot must not become READY after a rollback has discarded its step
+            # A slot must not become READY after a rollback has discarded its step.
+            self._link.before_close = self.settle
         else:
             finish()
 
     def _layout_for(self, items: Sequence[Item], *, memory_only: bool) -> SlotLayout:
         layout = self._layouts.get(memory_only)
         if layout is None or not layout.fits(items, self.replicas):
-            layout = self._layouts[memory_only] = SlotLayout(items, self._rank, self._world_size, self.replicas)
+            layout = self._layouts[memory_only] = SlotLayout(
+                items, self._rank, self._world_size, self.replicas
+            )
         return layout
 
     def _forget(self, slot: Slot) -> None:
@@ -346,7 +443,13 @@ class Snapshots:
             self._newest = None
 
     def _publish(
-        self, slot: Slot, index: SlotIndex, checksums: Mapping[Piece, bytes], fingerprints: dict[Piece, bytes], *, memory_only: bool
+        self,
+        slot: Slot,
+        index: SlotIndex,
+        checksums: Mapping[Piece, bytes],
+        fingerprints: dict[Piece, bytes],
+        *,
+        memory_only: bool,
     ) -> None:
         seal_slot(slot, index, checksums, fingerprints)
         if not index.early:  # the ranks compare one snapshot of each step
@@ -366,7 +469,8 @@ class Snapshots:
     def _prepare_pages(self) -> None:
         self._pages = {slot: SlotPages(slot, self._device) for slot in self._slots}
         if self._device is not None and self._slots:
-            free_first = sorted(self._slots, key=lambda slot: (slot.is_ready, slot.held))  # the order in which snapshots will use them
+            # The order in which snapshots will use them.
+            free_first = sorted(self._slots, key=lambda slot: (slot.is_ready, slot.held))
             pin_in_background([self._pages[slot] for slot in free_first], self._device)
 
     def _close_slots(self) -> None:
@@ -378,13 +482,25 @@ class Snapshots:
         self._awaited_until = {}
 
     def _request_frozen(self, size_bytes: int, num: int) -> list[Slot]:
-        return self._request(NeedSlots(size_bytes=size_bytes, num=num, on_disk=int(self.memory.frozen_on_disk), frozen=True))
+        return self._request(
+            NeedSlots(
+                size_bytes=size_bytes, num=num, on_disk=int(self.memory.frozen_on_disk), frozen=True
+            )
+        )
 
     def _request(self, request: NeedSlots, *, wait: bool = True) -> list[Slot]:
-        answer, fds = self._link.ask(structs.replace(request, directory=self._directory, keeps_copies=self.memory.keeps_copies), Slots)
+        answer, fds = self._link.ask(
+            structs.replace(
+                request, directory=self._directory, keeps_copies=self.memory.keeps_copies
+            ),
+            Slots,
+        )
         slots = [Slot(fd, size) for fd, size in zip(fds, answer.sizes, strict=True)]
         if sum(slot.is_on_disk for slot in slots) > request.on_disk:
-            logger.warning(f"rank {self._rank}: host memory is short, so snapshots are staged on disk, which is slower")
+            logger.warning(
+                f"rank {self._rank}: host memory is short, so snapshots are staged on disk, which "
+                "is slower"
+            )
         if not wait:
             allocate_in_background(slots)
             return slots
@@ -401,12 +517,17 @@ class Snapshots:
         """Return True if `pick` would find a slot, or if there are none yet."""
         num_ready = sum(slot.is_ready for slot in self._slots)
         unheld = [slot for slot in self._slots if not slot.held]
-        return not self._slots or any(not slot.is_ready or (num_ready > 1 and not is_kept(slot)) for slot in unheld)
+        return not self._slots or any(
+            not slot.is_ready or (num_ready > 1 and not is_kept(slot)) for slot in unheld
+        )
 
     def _is_outstanding(self, slot: Slot) -> bool:
-        """Return True for a snapshot that is meant for storage and has no outcome yet. The agent may not have held it.
+        """Return True for a snapshot that is meant for storage and has no outcome yet.
 
-        This times out: if another rank lacks the snapshot, no outcome arrives until a newer one, which needs this slot.
+        The agent may not have held it.
+
+        This times out: if another rank lacks the snapshot, no outcome arrives until a newer one,
+        which needs this slot.
         """
         is_recent = self._clock.monotonic() < self._awaited_until.get(slot, 0.0)
         return is_recent and not self._link.knows_outcome(slot.step, slot.milestone)
@@ -426,21 +547,29 @@ class Snapshots:
         return is_newest and not self._newest_gives_way()
 
     def _newest_gives_way(self) -> bool:
-        """Return True for a memory-only snapshot that is incomplete, or that the agent does not hold because it is in the last slot."""
+        """Return True for a memory-only snapshot that is incomplete, or that the agent does not
+        hold because it is in the last slot.
+        """
         if self._newest is None or not self._newest.memory_only:
             return False
         is_in_last_slot = sum(map(self._is_being_written, self._slots)) >= len(self._slots) - 1
         return is_in_last_slot or self._newest.step == self.incomplete_step
 
     def _is_newest_on_its_way(self) -> bool:
-        """Return True until all nodes have the newest memory snapshot and its copies. If others overtook it, no copy might ever end."""
+        """Return True until all nodes have the newest memory snapshot and its copies.
+
+        If others overtook it, no copy might ever end.
+        """
         if self._newest is None or not self._newest.memory_only or self._newest_gives_way():
             return False
         slot = self._slots[self._newest.slot]
         return slot.is_ready and not slot.held
 
     def _is_storage_full(self) -> bool:
-        """Return True if one checkpoint is being written and another waits. A third would put more than `lose_at_most` at risk."""
+        """Return True if one checkpoint is being written and another waits.
+
+        A third would put more than `lose_at_most` at risk.
+        """
         return sum(map(self._is_being_written, self._slots)) >= NUM_SLOTS
 
     def _is_being_written(self, slot: Slot) -> bool:
@@ -452,8 +581,12 @@ class Snapshots:
     def _wait_for_slot(self, wait_s: float, *, memory_only: bool) -> Slot | None:
         is_kept = self._is_needed if memory_only else self._is_awaited
         end = self._clock.monotonic() + wait_s
-        patience = Patience(self._link, self._clock, "for memory: earlier snapshots are still being written", wait_s)
-        while (self._is_storage_full() and not memory_only) or (slot := pick(self._slots, is_kept)) is None:
+        patience = Patience(
+            self._link, self._clock, "for memory: earlier snapshots are still being written", wait_s
+        )
+        while (self._is_storage_full() and not memory_only) or (
+            slot := pick(self._slots, is_kept)
+        ) is None:
             if self._clock.monotonic() >= end or self._link.lost is not None:
                 return None
             self._link.poll()

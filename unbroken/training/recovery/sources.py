@@ -43,8 +43,10 @@ class Loaded:
         hashes: The hashes of the restored pieces.
         unverified: The pieces that `memory.check_copied` has yet to verify.
         loaders: Every rank's loader state, if this rank may take over other ranks' data.
-        bytes_from: The bytes read from "memory", "peer" and "storage", and those that a "replica" has read from storage.
-        root: The state root, if the source vouches for it. It does not for pieces that were assembled or mixed.
+        bytes_from: The bytes read from "memory", "peer" and "storage", and those that a "replica"
+            has read from storage.
+        root: The state root, if the source vouches for it. It does not for pieces that were
+            assembled or mixed.
     """
 
     pieces: dict[str, tuple[Piece, Buffer]]
@@ -67,7 +69,9 @@ class Loaded:
 
 @dataclass(frozen=True)
 class InMemory:
-    """Where a step is in memory: in this node's `slots`, and in `peers`, nearest first, whose agents accept `secret`."""
+    """Where a step is in memory: in this node's `slots`, and in `peers`, nearest first, whose
+    agents accept `secret`.
+    """
 
     slots: tuple[SlotSource, ...] = ()
     peers: Sequence[SnapshotPart] = ()
@@ -79,18 +83,32 @@ def planned_commit(tier: Tier, plan: Plan, lineage: str = MAIN_LINEAGE) -> Commi
     for commit in Repository.open(tier, lineage).visible(lossy=True):
         if (commit.step, commit.generation) == (plan.step, plan.stored_generation):
             return commit
-    raise Damaged("log", f"the commit of step {plan.step}, generation {plan.stored_generation}, is not visible")
+    raise Damaged(
+        "log",
+        f"the commit of step {plan.step}, generation {plan.stored_generation}, is not visible",
+    )
 
 
 @contextlib.contextmanager
-def open_reader(plan: Plan, local: NodeSnapshot | None, memory: InMemory, stored: StoredState | None) -> Iterator[SnapshotReader]:
-    """Yield a reader over this node's snapshot, the peers and the checkpoint, as far as they are given."""
+def open_reader(
+    plan: Plan, local: NodeSnapshot | None, memory: InMemory, stored: StoredState | None
+) -> Iterator[SnapshotReader]:
+    """Yield a reader over this node's snapshot, the peers and the checkpoint, as far as they are
+    given.
+    """
     sources: list[Source] = [] if local is None else [MemorySource.of(local)]
     with contextlib.ExitStack() as stack:
         if memory.peers:
-            from unbroken.snapshot.transfer import peer_sources  # a single node does not load ZeroMQ
+            # A single node does not load ZeroMQ.
+            from unbroken.snapshot.transfer import peer_sources
 
-            snapshot = SnapshotId(plan.step, plan.stored_generation, plan.milestone, plan.stored_world_size, not plan.early)
+            snapshot = SnapshotId(
+                plan.step,
+                plan.stored_generation,
+                plan.milestone,
+                plan.stored_world_size,
+                not plan.early,
+            )
             sources += stack.enter_context(peer_sources(memory.secret, snapshot, memory.peers))
         yield SnapshotReader(sources, stored)
 
@@ -102,26 +120,37 @@ def read_state(
     wants: Callable[[Piece], bool] | None = None,
     substitute: Substitute | None = None,
     *,
-    read_shared: Callable[[Mapping[str, Box | None], Callable[[Piece, Buffer], None]], None] | None = None,
+    read_shared: Callable[[Mapping[str, Box | None], Callable[[Piece, Buffer], None]], None]
+    | None = None,
 ) -> Loaded:
     """Read and verify one rank's state.
 
     Args:
         reader: The step to read.
-        rank: This rank. If the step was saved by fewer ranks, it gets only rank 0's environment, to compare its own with.
+        rank: This rank. If the step was saved by fewer ranks, it gets only rank 0's environment, to
+            compare its own with.
         shares: The boxes that this rank needs.
         wants: Selects the pieces, such as those of one pipeline stage.
         substitute: Decides what to keep of each restored piece.
-        read_shared: Reads the logical pieces together with other ranks, and passes each to the function that it gets.
+        read_shared: Reads the logical pieces together with other ranks, and passes each to the
+            function that it gets.
 
     Raises:
         Damaged: No source has a valid copy of a piece.
     """
     loaded = Loaded({}, own=rank < reader.world_size, bytes_from=reader.bytes_from)
-    own = reader.read_rank(rank) if loaded.own else reader.read_rank(0, lambda piece: piece.role == "compared")
+    own = (
+        reader.read_rank(rank)
+        if loaded.own
+        else reader.read_rank(0, lambda piece: piece.role == "compared")
+    )
     own = [(piece, data) for piece, data in own if wants is None or wants(piece)]
     is_shared, replaced = shares_with_first(own), {piece.pointer for piece, _ in own}
-    wanted = [piece for piece in filter(wants, reader.pieces.values()) if is_shared(piece) and piece.pointer not in replaced]
+    wanted = [
+        piece
+        for piece in filter(wants, reader.pieces.values())
+        if is_shared(piece) and piece.pointer not in replaced
+    ]
     boxes = shares(wanted)
 
     def take(piece: Piece, data: Buffer) -> None:
@@ -143,8 +172,14 @@ def read_state(
 
 
 def read_loaders(reader: SnapshotReader) -> list[dict[str, tuple[Piece, Buffer]]]:
-    """Read every rank's loader state, for a rank that may take over others' units. Raises Damaged if it does not verify."""
-    return [{piece.pointer: (piece, data) for piece, data in reader.read_rank(rank, is_loaders)} for rank in range(reader.world_size)]
+    """Read every rank's loader state, for a rank that may take over others' units.
+
+    Raises Damaged if it does not verify.
+    """
+    return [
+        {piece.pointer: (piece, data) for piece, data in reader.read_rank(rank, is_loaders)}
+        for rank in range(reader.world_size)
+    ]
 
 
 def is_loaders(piece: Piece) -> bool:

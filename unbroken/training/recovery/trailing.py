@@ -1,7 +1,8 @@
 """Take a boundary's memory snapshot behind the next step.
 
-The step record has the small state by value, and evidence against writes to the large state. The training thread therefore only claims a
-slot. A thread lays it out, copies the large tensors, and marks it READY if the evidence still holds (I18).
+The step record has the small state by value, and evidence against writes to the large state. The
+training thread therefore only claims a slot. A thread lays it out, copies the large tensors, and
+marks it READY if the evidence still holds (I18).
 
 Checkpoints are not taken in this way. They are rare, and a copy at the boundary needs no such
 evidence.
@@ -118,21 +119,30 @@ class TrailingSnapshot:
         index, self.size_bytes = layout.place(items, staged.keys())
         if self.size_bytes > self._slot.size_bytes:
             raise NeedsSlots("the state has grown")
-        index = structs.replace(index, generation=self._generation, step=self.step, milestone=False, early=self.early)
+        index = structs.replace(
+            index, generation=self._generation, step=self.step, milestone=False, early=self.early
+        )
         if not self._pages.prepare() and self._device is not None:
             raise Discarded("the slot is not pinned")
 
         destination = Destination(self._slot, index, self._frozen.id)
-        reading = Reading([item for item in items if item.piece not in staged], destination, self._device)
+        reading = Reading(
+            [item for item in items if item.piece not in staged], destination, self._device
+        )
         yield from self._read(reading)
         failpoint("trail.copied")
         fingerprints = {piece.pointer: found for piece, found in reading.fingerprints.items()}
         constant = {piece.pointer: one.fingerprint for piece, one in staged.items()}
-        # A frozen weight that a replica stores needs no second reading while it has the value of the audit.
+        # A frozen weight that a replica stores needs no second reading while it has the value of
+        # the audit.
         for item in filter(is_frozen, items):
             pointer = item.piece.pointer
             audited = self._recorded.audit.get(pointer)
-            if audited and destination.memory(item.piece) is None and fingerprints.get(pointer) == audited.fingerprint:
+            if (
+                audited
+                and destination.memory(item.piece) is None
+                and fingerprints.get(pointer) == audited.fingerprint
+            ):
                 constant[pointer] = fingerprints.pop(pointer)
         yield from self._confirm(fingerprints, constant)
         if self._device is not None:
@@ -149,11 +159,16 @@ class TrailingSnapshot:
     def _confirm(self, copied: Mapping[str, bytes], constant: Mapping[str, bytes]) -> Work:
         """Raise unless these fingerprints are those of the boundary.
 
-        A script may swap other weights in through `.data`, and swap them out again before the evidence is read. The weights are
-        therefore read a second time, between two looks at the evidence.
+        A script may swap other weights in through `.data`, and swap them out again before the
+        evidence is read. The weights are therefore read a second time, between two looks at the
+        evidence.
         """
         touched = self._touched()
-        again = Reading([item for item in self._recorded.watched if item.piece.pointer in copied], None, self._device)
+        again = Reading(
+            [item for item in self._recorded.watched if item.piece.pointer in copied],
+            None,
+            self._device,
+        )
         yield from self._read(again)
         touched |= self._touched()
         for piece, found in again.fingerprints.items():

@@ -1,4 +1,6 @@
-"""The worker's side of hang detection: the heartbeat page, a thread that sends samples, and signal handlers that dump stacks and exit."""
+"""The worker's side of hang detection: the heartbeat page, a thread that sends samples, and signal
+handlers that dump stacks and exit.
+"""
 
 from __future__ import annotations
 
@@ -27,18 +29,28 @@ from unbroken.worker.link import Staged
 
 
 class WatchdogClient:
-    """Registers this rank with the watchdog. `hang_timeout` is in seconds, "auto" to learn it, or None to disable detection.
+    """Registers this rank with the watchdog.
+
+    `hang_timeout` is in seconds, "auto" to learn it, or None to disable detection.
 
     A rank with an accelerator passes its `stream_probe`.
     """
 
-    def __init__(self, hang_timeout: float | str | None, clock: Clock, *, probe: Callable[[], bool] | None = None) -> None:
+    def __init__(
+        self,
+        hang_timeout: float | str | None,
+        clock: Clock,
+        *,
+        probe: Callable[[], bool] | None = None,
+    ) -> None:
         self.heartbeat = Heartbeat(clock.monotonic)
         self._hang_timeout = hang_timeout
         self._probe = probe
         self._fd = -1
         self._sampler: _Sampler | None = None
-        self.heartbeat.on_loop = partial(_report_stage, 0.0 if isinstance(hang_timeout, str) else hang_timeout)
+        self.heartbeat.on_loop = partial(
+            _report_stage, 0.0 if isinstance(hang_timeout, str) else hang_timeout
+        )
 
     @property
     def is_on(self) -> bool:
@@ -46,13 +58,18 @@ class WatchdogClient:
         return self._fd >= 0
 
     def start(self, link: AgentClient) -> None:
-        """Register with the agent; call again after it is replaced. Does nothing in interactive sessions, where long pauses are normal."""
+        """Register with the agent; call again after it is replaced.
+
+        Does nothing in interactive sessions, where long pauses are normal.
+        """
         self.stop()
         if self._hang_timeout is None or hasattr(sys, "ps1") or "IPython" in sys.modules:
             return
         timeout_s = self._hang_timeout if isinstance(self._hang_timeout, float) else None
         try:
-            _, fds = link.ask(Watch(timeout_s=timeout_s, aloud=not environment("UNBROKEN_LAUNCH_FILE")), Watched)
+            _, fds = link.ask(
+                Watch(timeout_s=timeout_s, aloud=not environment("UNBROKEN_LAUNCH_FILE")), Watched
+            )
         except UnbrokenError as error:  # safe: training needs no watchdog
             logger.warning(f"hang detection is off for this rank: {error}")
             return
@@ -83,7 +100,9 @@ def _report_stage(hang_timeout: float | None, is_inside: bool) -> None:
 
 
 class _Sampler:
-    """A thread that sleeps until the watchdog finds this rank late, and then samples the thread that has created it."""
+    """A thread that sleeps until the watchdog finds this rank late, and then samples the thread
+    that has created it.
+    """
 
     def __init__(self, connection: socket.socket, probe: Callable[[], bool] | None) -> None:
         connection.setblocking(True)
@@ -106,9 +125,15 @@ class _Sampler:
         try:
             while self._connection.recv(1):
                 has_queued_work = self._probe is not None and self._probe()
-                sample = take_sample(self._training_thread, has_accelerator=self._probe is not None, has_queued_work=has_queued_work)
+                sample = take_sample(
+                    self._training_thread,
+                    has_accelerator=self._probe is not None,
+                    has_queued_work=has_queued_work,
+                )
                 self._connection.send(msgspec.msgpack.encode(sample), socket.MSG_NOSIGNAL)
         except OSError:  # the agent has gone, or the run is closed
             pass
         except Exception as error:  # noqa: BLE001  the watchdog still has the stack dumps
-            logger.warning(f"a hang of this rank will be diagnosed from its stack alone: {describe(error)}")
+            logger.warning(
+                f"a hang of this rank will be diagnosed from its stack alone: {describe(error)}"
+            )

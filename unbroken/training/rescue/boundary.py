@@ -1,11 +1,15 @@
-"""A rank's state at one boundary: small pieces by value, and large ones by reference, with evidence against later writes.
+"""A rank's state at one boundary: small pieces by value, and large ones by reference, with evidence
+against later writes.
 
-Hashing the large state at every boundary would cost too much. The evidence is therefore of three kinds:
+Hashing the large state at every boundary would cost too much. The evidence is therefore of three
+kinds:
 
 - Version counters and addresses show every in-place operation, except those through `.data`.
-- A sample of each tensor shows a write through `.data` that changes much of it, such as a swap of averaged weights.
-- An *audit* hashes everything at a boundary and again before the update. It finds the tensors that the script writes in every step,
-  however few elements it changes. Those are recorded by value from then on.
+- A sample of each tensor shows a write through `.data` that changes much of it, such as a swap of
+  averaged weights.
+- An *audit* hashes everything at a boundary and again before the update. It finds the tensors that
+  the script writes in every step, however few elements it changes. Those are recorded by value from
+  then on.
 """
 
 from __future__ import annotations
@@ -44,13 +48,17 @@ class InDoubt(UnbrokenError):
 
 
 class Division:
-    """Divides the tensors of an outline into those that a record holds by value, and those that it watches."""
+    """Divides the tensors of an outline into those that a record holds by value, and those that it
+    watches.
+    """
 
     def __init__(self, outline: Outline, rewritten: Set[str]) -> None:
         self.outline = outline
         self.rewritten = rewritten
         self.copied, self.watched = _divide(outline.model_tensors, rewritten)
-        self.encoded = msgspec.msgpack.encode([*_by_value(outline.fixed), *_by_reference(self.watched)])
+        self.encoded = msgspec.msgpack.encode(
+            [*_by_value(outline.fixed), *_by_reference(self.watched)]
+        )
         self.tensors = _tensors_of(self.watched)
         self.sampler = Sampler(self.tensors)
 
@@ -79,44 +87,73 @@ class Boundary:
         self._versions, self._addresses = self._read_versions(), self._read_addresses()
         self._writes = self.outline.writes(optimizer_values)
         self._samples = b"".join(sampler.read() for sampler in self._samplers)
-        self._entries = [*_by_value([*self._copied, *(item for item in moving if isinstance(item.data, bytes))]), *_by_reference(watched)]
+        self._entries = [
+            *_by_value([*self._copied, *(item for item in moving if isinstance(item.data, bytes))]),
+            *_by_reference(watched),
+        ]
         self._likeness = checksum(
-            b"".join([self.outline.layout.encode(), *(item.piece.pointer.encode() for item in watched), self._samples])
+            b"".join(
+                [
+                    self.outline.layout.encode(),
+                    *(item.piece.pointer.encode() for item in watched),
+                    self._samples,
+                ]
+            )
         )
 
     def record(self, generation: int, *, milestone: bool) -> Record:
         """Return the step record."""
         pieces = msgspec.Raw(msgspec.msgpack.encode(self._entries))
         return Record(
-            self._division.encoded, msgspec.msgpack.encode(StepPart(generation, self.step, milestone, self._likeness, "", pieces))
+            self._division.encoded,
+            msgspec.msgpack.encode(
+                StepPart(generation, self.step, milestone, self._likeness, "", pieces)
+            ),
         )
 
     def audited(self) -> dict[str, Item]:
         """Return the live pieces that an audit compares, by pointer."""
-        rewritten = [item for item in self._copied if item.piece.pointer in self._division.rewritten]
-        return {item.piece.pointer: item for item in (*self.watched, *rewritten, *self.outline.optimizer_state())}
+        rewritten = [
+            item for item in self._copied if item.piece.pointer in self._division.rewritten
+        ]
+        return {
+            item.piece.pointer: item
+            for item in (*self.watched, *rewritten, *self.outline.optimizer_state())
+        }
 
     def keep(self) -> Callable[[], list[Item]]:
-        """Return a function that lists the pieces of this boundary's snapshot, with the recorded values in place of live ones.
+        """Return a function that lists the pieces of this boundary's snapshot, with the recorded
+        values in place of live ones.
 
         Call this at the boundary. The function is for another thread.
         """
         # A large tensor stays a tensor, because its fingerprint depends on its device.
-        large = [item.data for item in self._copied if not isinstance(item.data, bytes) and item.nbytes >= LARGE_BYTES]
+        large = [
+            item.data
+            for item in self._copied
+            if not isinstance(item.data, bytes) and item.nbytes >= LARGE_BYTES
+        ]
         clones = {id(tensor): tensor.detach().clone() for tensor in large}
 
         def items() -> list[Item]:
             values: dict[int, torch.Tensor | bytes] = {
-                id(item.data): bytes(data or b"") for item, (_, data, _) in zip(self._copied, self._entries, strict=False)
+                id(item.data): bytes(data or b"")
+                for item, (_, data, _) in zip(self._copied, self._entries, strict=False)
             }
             values |= clones
             live = self.outline.snapshot(self._moving)
-            return [Item(item.piece, values[id(item.data)], item.is_partial) if id(item.data) in values else item for item in live]
+            return [
+                Item(item.piece, values[id(item.data)], item.is_partial)
+                if id(item.data) in values
+                else item
+                for item in live
+            ]
 
         return items
 
     def verify(self) -> tuple[list[Item], dict[str, Hashes]]:
-        """Return the pieces that the record does not hold, and the hashes that they had at the boundary.
+        """Return the pieces that the record does not hold, and the hashes that they had at the
+        boundary.
 
         Raises:
             InDoubt: One of them may have been written since.
@@ -126,26 +163,47 @@ class Boundary:
         items = [*self.watched, *self.outline.optimizer_state()]
         hashes = hash_items(items)
         touched |= self.touched()
-        self.require_unchanged(touched, {pointer: found.fingerprint for pointer, found in hashes.items()})
+        self.require_unchanged(
+            touched, {pointer: found.fingerprint for pointer, found in hashes.items()}
+        )
         return items, hashes
 
     def require_unchanged(self, touched: set[str], fingerprints: Mapping[str, bytes]) -> None:
-        """Raise InDoubt unless fingerprints that were read before `touched` are those of this boundary."""
+        """Raise InDoubt unless fingerprints that were read before `touched` are those of this
+        boundary.
+        """
         # A constant may be written with its own value, as DDP does when it broadcasts buffers.
-        suspects = touched | (self.audit.keys() & fingerprints.keys()) if self.is_audited else touched
+        suspects = (
+            touched | (self.audit.keys() & fingerprints.keys()) if self.is_audited else touched
+        )
         for pointer in sorted(suspects):
-            if pointer not in self.audit or fingerprints.get(pointer) != self.audit[pointer].fingerprint:
+            if (
+                pointer not in self.audit
+                or fingerprints.get(pointer) != self.audit[pointer].fingerprint
+            ):
                 raise InDoubt(f"{pointer} has been written since the end of step {self.step}")
 
     def written_weights(self) -> set[str]:
-        """Return the trained weights that an in-place operation has written, even if it has left their values unchanged."""
+        """Return the trained weights that an in-place operation has written, even if it has left
+        their values unchanged.
+        """
         versions = zip(self.watched, self._read_versions(), self._versions, strict=True)
-        return {item.piece.pointer for item, now, before in versions if now != before and item.piece.kind == "parameter"}
+        return {
+            item.piece.pointer
+            for item, now, before in versions
+            if now != before and item.piece.kind == "parameter"
+        }
 
     def touched(self) -> set[str]:
-        """Return the watched tensors that have been written or moved. Raises InDoubt if a value is seen to have changed."""
+        """Return the watched tensors that have been written or moved.
+
+        Raises InDoubt if a value is seen to have changed.
+        """
         if self.outline.writes(self.outline.optimizer_values()) != self._writes:
-            raise InDoubt(f"the optimizer's state or a sharded weight has been written since the end of step {self.step}")
+            raise InDoubt(
+                "the optimizer's state or a sharded weight has been written since the end of step "
+                f"{self.step}"
+            )
         if b"".join(sampler.read_again() for sampler in self._samplers) != self._samples:
             raise InDoubt(f"weights have been written since the end of step {self.step}")
         written = compress(self.watched, map(ne, self._read_versions(), self._versions))
@@ -165,15 +223,23 @@ def hash_items(items: Sequence[Item]) -> dict[str, Hashes]:
 
 
 def items_of(record: Record, live: Sequence[Item]) -> list[Item]:
-    """Return a rank's whole state, given its record and the result of `Boundary.verify` on that rank or on a replica."""
+    """Return a rank's whole state, given its record and the result of `Boundary.verify` on that
+    rank or on a replica.
+    """
     others = {item.piece.pointer: item for item in live}
     items = []
-    for piece, data, is_partial in (*_decode_entries(record.outline), *_decode_entries(record.step_part().pieces)):
+    for piece, data, is_partial in (
+        *_decode_entries(record.outline),
+        *_decode_entries(record.step_part().pieces),
+    ):
         if data is None:
             if piece.pointer not in others or others[piece.pointer].piece != piece:
                 raise InDoubt(f"it has no replica of {piece.pointer}")
-        elif piece.dtype in tensors.DTYPES and len(data) >= LARGE_BYTES:  # a large tensor is compared between ranks on its own
-            items.append(Item(piece, torch.frombuffer(bytearray(data), dtype=torch.uint8), is_partial))
+        elif piece.dtype in tensors.DTYPES and len(data) >= LARGE_BYTES:
+            # A large tensor is compared between ranks on its own.
+            items.append(
+                Item(piece, torch.frombuffer(bytearray(data), dtype=torch.uint8), is_partial)
+            )
         else:
             items.append(Item(piece, data, is_partial))
     return [*items, *live]
@@ -201,8 +267,13 @@ def _tensors_of(items: Sequence[Item]) -> list[torch.Tensor]:
 
 def _by_value(items: Sequence[Item]) -> list[Entry]:
     with torch.no_grad():
-        values = iter(to_host([item.data.reshape(-1) for item in items if not isinstance(item.data, bytes)]))
-    return [(item.piece, item.data if isinstance(item.data, bytes) else next(values), item.is_partial) for item in items]
+        values = iter(
+            to_host([item.data.reshape(-1) for item in items if not isinstance(item.data, bytes)])
+        )
+    return [
+        (item.piece, item.data if isinstance(item.data, bytes) else next(values), item.is_partial)
+        for item in items
+    ]
 
 
 def _by_reference(items: Sequence[Item]) -> list[Entry]:

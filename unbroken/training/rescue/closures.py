@@ -1,7 +1,8 @@
 """Find the moment at which an optimizer's update begins.
 
-`optimizer.step(closure)` runs the forward and backward pass itself, as under Lightning. The state is then still that of the boundary until
-the closure returns. An optimizer that writes before it calls the closure is noticed like a script that does: see `boundary`.
+`optimizer.step(closure)` runs the forward and backward pass itself, as under Lightning. The state
+is then still that of the boundary until the closure returns. An optimizer that writes before it
+calls the closure is noticed like a script that does: see `boundary`.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 def after_gradients(begin_update: Callable[[], None]) -> Callable[..., Arguments | None]:
-    """Return a pre-hook for `optimizer.step` that calls `begin_update` at once or, if there is a closure, whenever that returns."""
+    """Return a pre-hook for `optimizer.step` that calls `begin_update` at once or, if there is a
+    closure, whenever that returns.
+    """
     begin_update = _uncompiled(begin_update)
 
     def followed(closure: Callable[..., Any]) -> Callable[..., Any]:
@@ -33,7 +36,8 @@ def after_gradients(begin_update: Callable[[], None]) -> Callable[..., Arguments
     def hook(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
         if callable(kwargs.get("closure")):
             return args, kwargs | {"closure": followed(kwargs["closure"])}
-        if len(args) > 1 and callable(args[1]) and _takes_closure_first(type(optimizer).step):  # args[0] is the optimizer
+        # args[0] is the optimizer.
+        if len(args) > 1 and callable(args[1]) and _takes_closure_first(type(optimizer).step):
             return (args[0], followed(args[1]), *args[2:]), kwargs
         begin_update()
         return None

@@ -16,7 +16,15 @@ from unbroken.core.ports import failpoint
 from unbroken.core.records import Piece
 from unbroken.core.rescue_messages import Borrow
 from unbroken.core.step_point import StepPoint
-from unbroken.snapshot.capture.copying import Capture, Replicas, begin_slot, finish_slot, is_frozen, left_to_others, plan_slot
+from unbroken.snapshot.capture.copying import (
+    Capture,
+    Replicas,
+    begin_slot,
+    finish_slot,
+    is_frozen,
+    left_to_others,
+    plan_slot,
+)
 from unbroken.snapshot.capture.frozen import FrozenSlot
 from unbroken.snapshot.capture.pinning import fastest_mapping
 from unbroken.snapshot.slots import Hashes, Slot, slot_bytes
@@ -39,17 +47,26 @@ class Donor:
     hashes: Mapping[str, Hashes]
 
     def give(self, rank: int, record: Record, elsewhere: Container[int]) -> None:
-        """Write the slot that `rank` would have written. Raises InDoubt, and leaves the slot incomplete, unless it is exact (I18)."""
+        """Write the slot that `rank` would have written.
+
+        Raises InDoubt, and leaves the slot incomplete, unless it is exact (I18).
+        """
         part, world_size = record.step_part(), self.context.exchange.world_size
-        items = self.context.differences.as_stored_by(rank, items_of(record, self.live), self.outline.classify)
+        items = self.context.differences.as_stored_by(
+            rank, items_of(record, self.live), self.outline.classify
+        )
         if rank != self.context.exchange.rank:
             self._require_replicated(rank, items)
 
-        replicas = Replicas(*(tuple(other for other in ranks if other not in elsewhere) for ranks in self.replicas))
+        replicas = Replicas(
+            *(tuple(other for other in ranks if other not in elsewhere) for ranks in self.replicas)
+        )
         others = left_to_others(items, rank, replicas)
         frozen = [item for item in items if is_frozen(item) and item.piece not in others]
         with contextlib.ExitStack() as stack:
-            frozen_slot = stack.enter_context(contextlib.closing(FrozenSlot(rank, partial(self._borrow, rank, frozen=True))))
+            frozen_slot = stack.enter_context(
+                contextlib.closing(FrozenSlot(rank, partial(self._borrow, rank, frozen=True)))
+            )
             known: dict[Piece, Hashes] = frozen_slot.stage(frozen) if frozen else {}
             index = plan_slot(
                 items,
@@ -58,28 +75,48 @@ class Donor:
                 rank=rank,
                 world_size=world_size,
                 milestone=part.milestone,
-                stage=world_size + rank,  # other ranks may have ordinary snapshots of this step, which list other pieces
+                # Other ranks may have ordinary snapshots of this step, which list other pieces.
+                stage=world_size + rank,
                 elsewhere=others | known.keys(),
             )
             index = structs.replace(index, early=part.early)
-            known |= {piece: self.hashes[piece.pointer] for piece in others if piece.pointer in self.hashes}
+            known |= {
+                piece: self.hashes[piece.pointer]
+                for piece in others
+                if piece.pointer in self.hashes
+            }
             (slot,) = self._borrow(rank, slot_bytes(index), 1)
             stack.callback(slot.close)
             slot = stack.enter_context(fastest_mapping(slot))
-            hashes = known | Capture([item for item in items if item.piece not in known], begin_slot(slot, index, frozen_slot.id)).finish()
+            hashes = (
+                known
+                | Capture(
+                    [item for item in items if item.piece not in known],
+                    begin_slot(slot, index, frozen_slot.id),
+                ).finish()
+            )
             failpoint("rescue.copied")
             for piece, found in hashes.items():
-                if piece.pointer in self.hashes and found.fingerprint != self.hashes[piece.pointer].fingerprint:
+                if (
+                    piece.pointer in self.hashes
+                    and found.fingerprint != self.hashes[piece.pointer].fingerprint
+                ):
                     raise InDoubt(f"{piece.pointer} was written while it was being copied")
             finish_slot(slot, index, hashes)
 
     def _require_replicated(self, rank: int, items: Sequence[Item]) -> None:
         for item in items:
-            if item.piece.pointer in self.hashes and (item.piece.scope == "rank" or item.is_partial):
-                raise InDoubt(f"it cannot stand in for rank {rank}, which had its own {item.piece.pointer}")
+            if item.piece.pointer in self.hashes and (
+                item.piece.scope == "rank" or item.is_partial
+            ):
+                raise InDoubt(
+                    f"it cannot stand in for rank {rank}, which had its own {item.piece.pointer}"
+                )
 
     def _borrow(self, rank: int, size_bytes: int, num: int, *, frozen: bool = False) -> list[Slot]:
-        answer, fds = self.link.ask(Borrow(rank=rank, size_bytes=size_bytes, num=num, frozen=frozen), Slots)
+        answer, fds = self.link.ask(
+            Borrow(rank=rank, size_bytes=size_bytes, num=num, frozen=frozen), Slots
+        )
         slots = [Slot(fd, size) for fd, size in zip(fds, answer.sizes, strict=True)]
         for slot in slots:
             slot.allocate()

@@ -34,11 +34,19 @@ def pair_nodes(context: RunContext, address: Address | None) -> Pairing:
     groups, rank = context.nodes.groups, context.exchange.rank
     if len(groups) == 1:
         return Pairing()
-    told = context.exchange.share((_shards_of(context.state, rank), address), tuple[str, Address | None])
+    told = context.exchange.share(
+        (_shards_of(context.state, rank), address), tuple[str, Address | None]
+    )
     num_holders = Counter(shards for shards, _ in told)
-    unique_ranks = frozenset(other for other, (shards, _) in enumerate(told) if num_holders[shards] == 1)
+    unique_ranks = frozenset(
+        other for other, (shards, _) in enumerate(told) if num_holders[shards] == 1
+    )
     own = {told[other][0] for other in context.nodes.own_ranks}
-    ring = [ranks[0] for ranks in groups if told[ranks[0]][1] is not None and {told[other][0] for other in ranks} == own]
+    ring = [
+        ranks[0]
+        for ranks in groups
+        if told[ranks[0]][1] is not None and {told[other][0] for other in ranks} == own
+    ]
     if len(ring) == 1 or context.nodes.first_rank not in ring:
         return Pairing(None, unique_ranks)
 
@@ -54,7 +62,8 @@ def _shards_of(state: TrainingState, rank: int) -> str:
     if state.parts.divider is not None:
         return state.parts.divider.replica_name() or str(rank)
     stages = state.parts.stages
-    if state.is_sharded and stages is None and not sharded.is_sharded(state.parts.models):  # ZeRO and FSDP1
+    # ZeRO and FSDP1.
+    if state.is_sharded and stages is None and not sharded.is_sharded(state.parts.models):
         return str(rank)
     boxes = (str(sharded.box_of(parameter)) for parameter in state.parameters().values())
     return text_digest("" if stages is None else stages.prefix, *boxes)[:16]

@@ -1,4 +1,6 @@
-"""Make a rank's step records, within a share of the training time, and audit the assumption that they rest on."""
+"""Make a rank's step records, within a share of the training time, and audit the assumption that
+they rest on.
+"""
 
 from __future__ import annotations
 
@@ -15,19 +17,31 @@ from unbroken.training.rescue.boundary import Boundary, Division, InDoubt, hash_
 
 RECORD_SHARE = 0.007
 AUDIT_SHARE = 0.0005
-"""The largest shares of the training time. Automatic snapshots get what records and reports leave of 1 %."""
+"""The largest shares of the training time.
+
+Automatic snapshots get what records and reports leave of 1 %.
+"""
 
 ALLOWANCE_S = 2.0
 """What records may cost beyond their share, before they pause."""
 
 REPORT_S = 0.002
-"""The host time of a step's report. It cannot be timed, because it includes the wait for the device and the slowest rank."""
+"""The host time of a step's report.
 
-TOO_COSTLY = f"step records are paused, because they took more than {RECORD_SHARE:.1%} of the training time"
+It cannot be timed, because it includes the wait for the device and the slowest rank.
+"""
+
+TOO_COSTLY = (
+    f"step records are paused, because they took more than {RECORD_SHARE:.1%} of the training time"
+)
 
 
 class Budget:
-    """A token bucket. Once it is empty it fills up completely, because records are useful only in steps in which all ranks make one."""
+    """A token bucket.
+
+    Once it is empty it fills up completely, because records are useful only in steps in which all
+    ranks make one.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -52,7 +66,8 @@ class Budget:
     def take_charge(self) -> float:
         """Return what the steps since the last call have taken from the snapshots' budget.
 
-        A pause is charged the records' share and no reports, because snapshots are then the only protection.
+        A pause is charged the records' share and no reports, because snapshots are then the only
+        protection.
         """
         charge_s = self._charge_s
         self._charge_s = 0.0
@@ -80,7 +95,10 @@ class Recorder:
         self._audit_due_s = -math.inf
 
     def mark(self, counters: Counters, *, may_audit: bool = True) -> Boundary:
-        """Remember this boundary. Raises InDoubt if it cannot be rescued, and whatever reading the state raises."""
+        """Remember this boundary.
+
+        Raises InDoubt if it cannot be rescued, and whatever reading the state raises.
+        """
         self.boundary = None
         if self._is_auditing:  # no optimizer has run, so this audit is repeated
             self._is_auditing = False
@@ -118,8 +136,13 @@ class Recorder:
         began_s = self._clock.monotonic()
         live = boundary.audited()
         hashes = hash_items(list(live.values()))
-        changed = {pointer for pointer in hashes.keys() | self._audited.keys() if hashes.get(pointer) != self._audited.get(pointer)}
-        changed |= boundary.written_weights()  # Embedding(max_norm=...) may change nothing until much later
+        changed = {
+            pointer
+            for pointer in hashes.keys() | self._audited.keys()
+            if hashes.get(pointer) != self._audited.get(pointer)
+        }
+        # Embedding(max_norm=...) may change nothing until much later.
+        changed |= boundary.written_weights()
         self._objection = self._judge(changed, live)
         if not self._objection and not changed <= self._rewritten:
             self._rewritten |= changed
@@ -128,7 +151,9 @@ class Recorder:
 
     def _read(self, counters: Counters) -> Boundary:
         division = self._division
-        if division is None or not division.outline.is_current(values := division.outline.optimizer_values()):
+        if division is None or not division.outline.is_current(
+            values := division.outline.optimizer_values()
+        ):
             with walks.unchanging():
                 division = Division(Outline(self._context), self._rewritten)
             values = division.outline.optimizer_values()
@@ -138,11 +163,18 @@ class Recorder:
         return Boundary(division, counters, values)
 
     def _judge(self, changed: set[str], live: dict[str, Item]) -> str:
-        """Return why the pieces that an audit has found changed cannot be recorded by value, or ""."""
+        """Return why the pieces that an audit has found changed cannot be recorded by value,
+        or "".
+        """
         for pointer in sorted(changed):
             if pointer not in live or live[pointer].piece.kind in ("optimizer_state", "container"):
                 return f"the script changes {pointer} before optimizer.step()"
-        size_bytes = sum(live[pointer].nbytes for pointer in changed | self._rewritten if pointer in live)
+        size_bytes = sum(
+            live[pointer].nbytes for pointer in changed | self._rewritten if pointer in live
+        )
         if size_bytes > MAX_RECORD_BYTES // 2:
-            return f"the script writes {size_bytes} bytes of its state before optimizer.step(), such as {min(changed | self._rewritten)}"
+            return (
+                f"the script writes {size_bytes} bytes of its state before optimizer.step(), such "
+                f"as {min(changed | self._rewritten)}"
+            )
         return ""

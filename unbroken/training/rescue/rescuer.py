@@ -1,8 +1,9 @@
 """One rank's part in a rescue.
 
-The training thread leaves a step record at each boundary. A second thread waits for the agent, because after a failure the training
-thread may be blocked in a collective for good. One lock, the *gate*, keeps them apart: the training thread holds it during a boundary, and
-passes it before each update.
+The training thread leaves a step record at each boundary. A second thread waits for the agent,
+because after a failure the training thread may be blocked in a collective for good. One lock, the
+*gate*, keeps them apart: the training thread holds it during a boundary, and passes it before each
+update.
 
 There is no rescue once the update has begun, because a dead rank's random state and the code after
 its update cannot be reconstructed.
@@ -47,7 +48,10 @@ MAX_REASON_CHARS = 500
 
 
 class Rescuer:
-    """Does nothing until `enlist`, or if the run has no use for a rescue. No failure of it ends training (I9)."""
+    """Does nothing until `enlist`, or if the run has no use for a rescue.
+
+    No failure of it ends training (I9).
+    """
 
     def __init__(self, context: RunContext) -> None:
         self._context = context
@@ -63,10 +67,14 @@ class Rescuer:
         address = None
         if config.rescue and config.replay is None and config.trial is None:
             try:
-                self._client = _RescueClient(context, plan, Recorder(context, self._budget), self._gate)
+                self._client = _RescueClient(
+                    context, plan, Recorder(context, self._budget), self._gate
+                )
                 address = self._client.address
             except (UnbrokenError, OSError) as error:
-                logger.warning(f"rank {context.exchange.rank} cannot take part in a rescue: {error}")
+                logger.warning(
+                    f"rank {context.exchange.rank} cannot take part in a rescue: {error}"
+                )
         pair, unique_ranks = pair_nodes(context, address)
         if self._client is None:
             return
@@ -77,8 +85,12 @@ class Rescuer:
                 self._client.has_guardian = True
 
     @contextlib.contextmanager
-    def at_boundary(self, checkpointer: RescueHost, *, is_resumable: bool, early: bool = False) -> Iterator[None]:
-        """Leave a step record, and keep a rescue away from the slots while the block takes a snapshot."""
+    def at_boundary(
+        self, checkpointer: RescueHost, *, is_resumable: bool, early: bool = False
+    ) -> Iterator[None]:
+        """Leave a step record, and keep a rescue away from the slots while the block takes a
+        snapshot.
+        """
         if not self._context.policy.continues:  # such a policy outlives the script's groups
             require_intact_groups(self._context.device)
         with self._gate:
@@ -92,21 +104,26 @@ class Rescuer:
                 self._gate.notify_all()
 
     def forget_boundary(self) -> None:
-        """Call before a snapshot outside a boundary, whose state may differ from the recorded one."""
+        """Call before a snapshot outside a boundary, whose state may differ from the
+        recorded one.
+        """
         with self._gate:
             if self._client is not None:
                 self._client.recorder.boundary = None
 
     def rescue(self) -> None:
-        """This rank is failing, or has lost a peer. Have the last boundary saved, and wait for that."""
+        """This rank is failing, or has lost a peer.
+
+        Have the last boundary saved, and wait for that.
+        """
         client = self._client
         if client is None or client.pid != os.getpid():
             return
         with self._gate:
             client.has_left = True
             self._gate.notify_all()
-        # A rank whose device has failed can give nothing, and must report its error before NCCL's watchdog ends it.
-        # Its exit starts the rescue.
+        # A rank whose device has failed can give nothing, and must report its error before NCCL's
+        # watchdog ends it. Its exit starts the rescue.
         if client.reserve is None or not client.reserve.has_device_failed:
             _await_rescue(self._context)
 
@@ -122,7 +139,9 @@ class Rescuer:
 class _RescueClient:
     """The connection, the record file and the thread of one generation."""
 
-    def __init__(self, context: RunContext, plan: Plan, recorder: Recorder, gate: threading.Condition) -> None:
+    def __init__(
+        self, context: RunContext, plan: Plan, recorder: Recorder, gate: threading.Condition
+    ) -> None:
         self._context = context
         self._generation = plan.generation
         self.recorder = recorder
@@ -139,7 +158,12 @@ class _RescueClient:
         self.link = _connect(context)
         try:
             enlisted, fds = self.link.ask(
-                Enlist(run_id=plan.run_id, generation=plan.generation, rank=context.exchange.rank, node_ranks=context.nodes.own_ranks),
+                Enlist(
+                    run_id=plan.run_id,
+                    generation=plan.generation,
+                    rank=context.exchange.rank,
+                    node_ranks=context.nodes.own_ranks,
+                ),
                 Enlist,
             )
         except BaseException:
@@ -164,17 +188,25 @@ class _RescueClient:
         if not early:
             self._has_seen_update = False
         wanted = checkpointer.wanted
-        milestone = self._context.config.is_milestone(counters.step) or (wanted is not None and wanted.milestone)
+        milestone = self._context.config.is_milestone(counters.step) or (
+            wanted is not None and wanted.milestone
+        )
         try:
             self._abort_hooks.refresh()
             if self._context.device.type != "cpu":
                 self.reserve = reserve_of(self._context.device)
             if is_resumable:
-                boundary = self.recorder.mark(counters, may_audit=not early)  # an audit ends with the next update
-                checkpointer.memory.outline, record = boundary.outline, boundary.record(self._generation, milestone=milestone)
+                # An audit ends with the next update.
+                boundary = self.recorder.mark(counters, may_audit=not early)
+                checkpointer.memory.outline, record = (
+                    boundary.outline,
+                    boundary.record(self._generation, milestone=milestone),
+                )
                 checkpointer.journal_metrics()  # the step will not be repeated
                 self._file.write(_as_early(record) if early else record)
-                if has_seen_update:  # an update that runs no hook, such as one in a CUDA graph, would not wait for a trailing snapshot
+                # An update that runs no hook, such as one in a CUDA graph, would not wait for a
+                # trailing snapshot.
+                if has_seen_update:
                     checkpointer.memory.recorded = boundary
             else:
                 self._refuse("the step was skipped because of an anomaly")
@@ -201,26 +233,33 @@ class _RescueClient:
         self.recorder.boundary = None
         self._refusal = reason
         with contextlib.suppress(OSError):
-            part = StepPart(self._generation, self._recorded.step, refusal=reason, early=self._recorded.early)
+            part = StepPart(
+                self._generation, self._recorded.step, refusal=reason, early=self._recorded.early
+            )
             self._file.write(Record(b"", msgspec.msgpack.encode(part)))
 
     def _tell_refusal(self) -> None:
         if not self._has_told and self._context.exchange.rank == 0:
-            logger.info(f"Step {self._recorded.step} cannot be rescued, so a failure goes back to the newest snapshot: {self._refusal}")
+            logger.info(
+                f"Step {self._recorded.step} cannot be rescued, so a failure goes back to the "
+                f"newest snapshot: {self._refusal}"
+            )
         self._has_told = True
 
     def _before_update(self, *_: Any) -> None:
         if self.pid != os.getpid():
             return
         device = self._context.device
-        if device.type == "cuda" and torch.cuda.is_current_stream_capturing():  # neither a wait nor an audit is allowed
+        # Neither a wait nor an audit is allowed.
+        if device.type == "cuda" and torch.cuda.is_current_stream_capturing():
             self.recorder.boundary = None
             return
         self._has_seen_update = True
         if self.recorder.boundary is None or self._checkpointer is None:
             return
         if device.type != "cpu" and self._context.exchange.world_size > 1:
-            # NCCL returns at once. Without this wait, the update would count as begun while the gradients wait for a dead peer.
+            # NCCL returns at once. Without this wait, the update would count as begun while the
+            # gradients wait for a dead peer.
             torch.accelerator.current_stream(device).synchronize()
             require_intact_groups(device)  # an abort ends the wait too
         self._checkpointer.memory.before_update()
@@ -233,7 +272,8 @@ class _RescueClient:
     # The rescue thread
 
     def _serve(self) -> None:
-        with contextlib.suppress(UnbrokenError, OSError, ValueError):  # the agent has gone, or the link was closed
+        # The agent has gone, or the link was closed.
+        with contextlib.suppress(UnbrokenError, OSError, ValueError):
             while not self._is_closed:
                 with contextlib.suppress(TimeoutError):
                     self._take_part(self.link.expect(Hold)[0])
@@ -247,11 +287,19 @@ class _RescueClient:
             self._gate.wait_for(lambda: not self._is_about_to_arrive(hold.point), CATCH_UP_S)
             with contextlib.ExitStack() as stack:
                 try:
-                    if self._checkpointer is not None and not self._checkpointer.memory.stop_trailing():
-                        raise InDoubt("its snapshot is blocked")  # and could still write into the slot that a rescue would get
+                    if (
+                        self._checkpointer is not None
+                        and not self._checkpointer.memory.stop_trailing()
+                    ):
+                        # And could still write into the slot that a rescue would get.
+                        raise InDoubt("its snapshot is blocked")
                     if lost := self.unique_ranks.intersection(hold.gone):
-                        raise InDoubt(f"the shards of rank {min(lost)} are gone, and no live rank has a replica of them")
-                    if self.reserve is not None:  # the boundary has waited for the training stream, which may be blocked now
+                        raise InDoubt(
+                            f"the shards of rank {min(lost)} are gone, and no live rank has a "
+                            "replica of them"
+                        )
+                    # The boundary has waited for the training stream, which may be blocked now.
+                    if self.reserve is not None:
                         stack.enter_context(self.reserve.use())
                     donor = self._hold()
                 except Exception as error:  # noqa: BLE001  such as an error of the device
@@ -265,7 +313,9 @@ class _RescueClient:
         self._answer_give(None)
 
     def _is_about_to_arrive(self, point: StepPoint) -> bool:
-        """Return True if the ranks have finished a step whose boundary this one has yet to reach."""
+        """Return True if the ranks have finished a step whose boundary this one has yet
+        to reach.
+        """
         is_behind = self._recorded < point or self._recorded.step < self._counters.step
         return is_behind and not (self.has_left or self._is_closed)
 
@@ -276,7 +326,14 @@ class _RescueClient:
         if checkpointer.integrity.is_suspect(boundary.step):
             raise InDoubt("it is suspected of corrupting data")
         failpoint("rescue.begin")
-        return Donor(self._context, self.link, self._recorded, boundary.outline, checkpointer.replicas, *boundary.verify())
+        return Donor(
+            self._context,
+            self.link,
+            self._recorded,
+            boundary.outline,
+            checkpointer.replicas,
+            *boundary.verify(),
+        )
 
     def _answer_give(self, donor: Donor | None) -> None:
         give, fds = self.link.expect(Give, RESCUE_S)
@@ -310,11 +367,16 @@ def _give(donor: Donor | None, give: Give, files: Sequence[RecordFile]) -> None:
 def _connect(context: RunContext) -> AgentClient:
     hello = Hello(role="observer", pid=os.getpid())
     lineage, first_rank = context.config.lineage, context.nodes.first_rank
-    return AgentClient.open(context.directory, hello, context.clock, start=False, lineage=lineage, first_rank=first_rank)
+    return AgentClient.open(
+        context.directory, hello, context.clock, start=False, lineage=lineage, first_rank=first_rank
+    )
 
 
 def _await_rescue(context: RunContext) -> None:
-    """Have the agent rescue the node's last boundary, and wait until that is over. Safe in any thread."""
+    """Have the agent rescue the node's last boundary, and wait until that is over.
+
+    Safe in any thread.
+    """
     with contextlib.suppress(UnbrokenError, OSError), contextlib.closing(_connect(context)) as link:
         link.ask(Rescue(), Rescue, RESCUE_S + 1)
 

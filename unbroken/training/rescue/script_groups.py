@@ -1,9 +1,13 @@
-"""Learn of failures in the script's own process groups, which an accelerator's backend does not raise.
+"""Learn of failures in the script's own process groups, which an accelerator's backend does not
+raise.
 
-How torch handles such a failure is left as the job has configured it. Two consequences matter to a run:
+How torch handles such a failure is left as the job has configured it. Two consequences matter to a
+run:
 
-- From torch 2.15, NCCL's watchdog ends the process within a second. It first calls the group's abort hooks, and waits for them.
-- An aborted collective returns garbage. With TORCH_NCCL_ASYNC_ERROR_HANDLING=2, the process then lives on.
+- From torch 2.15, NCCL's watchdog ends the process within a second. It first calls the group's
+  abort hooks, and waits for them.
+- An aborted collective returns garbage. With TORCH_NCCL_ASYNC_ERROR_HANDLING=2, the process then
+  lives on.
 
 The mode cannot be changed for a run's sake. It is read when a group is created, before it is known
 that a run will follow, and without a run nothing else would end the worker.
@@ -35,7 +39,8 @@ class AbortHooks:
         known = self._backends
         self._backends = _backends(self._device)
         for group in self._backends.keys() - known.keys():
-            with contextlib.suppress(AttributeError, RuntimeError):  # this backend has no such hooks
+            # This backend has no such hooks.
+            with contextlib.suppress(AttributeError, RuntimeError):
                 self._backends[group].register_abort_hook(id(self), self._hook)
         for group in known.keys() - self._backends.keys():
             self._unregister(known[group])
@@ -51,14 +56,23 @@ class AbortHooks:
 
 
 def require_intact_groups(device: torch.device) -> None:
-    """Raise what the next collective would, if a group has failed. Covers the collectives that the host has waited for."""
+    """Raise what the next collective would, if a group has failed.
+
+    Covers the collectives that the host has waited for.
+    """
     for backend in _backends(device).values():
         if error := error_of(backend):
-            raise dist.DistBackendError(f"this step's results are not valid: the communicator was aborted, or has failed, with {error}")
+            raise dist.DistBackendError(
+                "this step's results are not valid: the communicator was aborted, or has failed, "
+                f"with {error}"
+            )
 
 
 def _backends(device: torch.device) -> dict[Any, Any]:
-    """Return what serves `device` in each of the script's groups. Gloo needs no watching, because its collectives raise."""
+    """Return what serves `device` in each of the script's groups.
+
+    Gloo needs no watching, because its collectives raise.
+    """
     if device.type == "cpu":
         return {}
     backends: dict[Any, Any] = {}

@@ -1,9 +1,11 @@
-"""Decide whether a step may be applied, and roll back when the state has become non-finite ("poisoned").
+"""Decide whether a step may be applied, and roll back when the state has become non-finite
+("poisoned").
 
-All ranks see a bad loss before the update, and skip the step. A bad gradient with a finite loss, or an update that overflows, is detected
-at the next loss or by the agent before it commits a snapshot. All ranks then roll back and do a *careful* replay up to the point of
-detection, checking the gradients before each update and the state after it. This finds and skips the responsible step, with the same result
-as immediate detection.
+All ranks see a bad loss before the update, and skip the step. A bad gradient with a finite loss, or
+an update that overflows, is detected at the next loss or by the agent before it commits a snapshot.
+All ranks then roll back and do a *careful* replay up to the point of detection, checking the
+gradients before each update and the state after it. This finds and skips the responsible step, with
+the same result as immediate detection.
 """
 
 from __future__ import annotations
@@ -25,7 +27,15 @@ from unbroken.training.integrity.verifier import Coverage
 from unbroken.training.recovery.collective import as_step_lost, together
 from unbroken.training.session.causes import Rollback
 from unbroken.training.session.session import Session
-from unbroken.training.step.anomalies import Action, Anomalies, Watch, Window, divergence_rule, judge, window_of
+from unbroken.training.step.anomalies import (
+    Action,
+    Anomalies,
+    Watch,
+    Window,
+    divergence_rule,
+    judge,
+    window_of,
+)
 from unbroken.training.step.exchange import ExchangeFailed
 from unbroken.training.step.reduce import Reduced
 from unbroken.training.step.update import Applied
@@ -33,9 +43,12 @@ from unbroken.worker.link import Skippable, tell
 
 
 class _Pending(NamedTuple):
-    """A rollback to step `at_most` or earlier, for an anomaly detected at step `seen`. The replay skips `window`.
+    """A rollback to step `at_most` or earlier, for an anomaly detected at step `seen`.
 
-    With `suspects`, those ranks fail afterwards, so that the launcher tries the steps again and then on other devices.
+    The replay skips `window`.
+
+    With `suspects`, those ranks fail afterwards, so that the launcher tries the steps again and
+    then on other devices.
     """
 
     seen: int
@@ -46,10 +59,13 @@ class _Pending(NamedTuple):
 
 
 class AnomalyGuard:
-    """Applies the anomaly rules across generations. All ranks make the same calls and reach the same decisions.
+    """Applies the anomaly rules across generations.
 
-    Costs 10 us per step, plus 30 us with a spike rule. A non-finite loss and each step of a careful replay cost a scan of the state and a
-    small gather. It also schedules the rollbacks that `IntegrityMonitor` and steering ask for.
+    All ranks make the same calls and reach the same decisions.
+
+    Costs 10 us per step, plus 30 us with a spike rule. A non-finite loss and each step of a careful
+    replay cost a scan of the state and a small gather. It also schedules the rollbacks that
+    `IntegrityMonitor` and steering ask for.
 
     Attributes:
         coverage: The state of gradient verification.
@@ -78,7 +94,8 @@ class AnomalyGuard:
         self._context = context
         self._counters = counters
         self._checkpointer = session.checkpointer
-        if not self._keeps_coverage:  # a new rank may have joined, and all ranks must schedule the same checks
+        # A new rank may have joined, and all ranks must schedule the same checks.
+        if not self._keeps_coverage:
             self.coverage = Coverage(context.config.verify or 0.0)
         elif self.coverage.verified_step is not None:
             self.coverage.verified_step = min(self.coverage.verified_step, counters.step)
@@ -87,7 +104,11 @@ class AnomalyGuard:
     @property
     def must_go_back(self) -> bool:
         """True while a rollback is pending."""
-        return self._back is not None or self._distrusted > 0 or self._checkpointer.integrity.corruption is not None
+        return (
+            self._back is not None
+            or self._distrusted > 0
+            or self._checkpointer.integrity.corruption is not None
+        )
 
     @property
     def checks_norm(self) -> bool:
@@ -104,10 +125,17 @@ class AnomalyGuard:
             if window.first <= step <= window.last:
                 return window.reason
         known = any(first <= step <= last for first, last in self._counters.watch.windows)
-        return "part of a window that is passed over" if known else self._context.bad_steps.reason(step)
+        return (
+            "part of a window that is passed over"
+            if known
+            else self._context.bad_steps.reason(step)
+        )
 
     def judge(self, reduced: Reduced) -> tuple[Action, str]:
-        """Return the action for the current step, and the reason. May raise GaveUp, or ExchangeFailed if a collective fails."""
+        """Return the action for the current step, and the reason.
+
+        May raise GaveUp, or ExchangeFailed if a collective fails.
+        """
         step = self._counters.step + 1
         rules = self.rules
         watch = self._counters.watch
@@ -115,7 +143,8 @@ class AnomalyGuard:
             return "rollback", ""
         loss = reduced.loss
         action, reason = judge(loss, watch.losses, rules)
-        if loss is not None and action == "skip" and not math.isfinite(loss):  # the batch's fault, or that of the state?
+        # The batch's fault, or that of the state?
+        if loss is not None and action == "skip" and not math.isfinite(loss):
             if self._checkpointer.integrity.inspect():
                 return "rollback", ""
             found = self._poison_anywhere(self._counters)
@@ -129,7 +158,9 @@ class AnomalyGuard:
         if action == "stop":
             self._give_up(f"step {step}: {reason}")
         rule = rules.spike
-        if action in ("apply", "warn") and (divergence := self._divergence(loss, replace(watch, high=list(watch.high)))):
+        if action in ("apply", "warn") and (
+            divergence := self._divergence(loss, replace(watch, high=list(watch.high)))
+        ):
             action = "rollback"
             reason = divergence
             rule = divergence_rule(rules)
@@ -142,15 +173,21 @@ class AnomalyGuard:
         return action, reason
 
     def _divergence(self, loss: float | None, watch: Watch) -> str:
-        """Add a loss to `watch`, which is a copy until the step is committed. Returns the reason for a rollback, or ""."""
+        """Add a loss to `watch`, which is a copy until the step is committed.
+
+        Returns the reason for a rollback, or "".
+        """
         if self.rules.divergence != "rollback" or loss is None or not math.isfinite(loss):
             return ""
         return watch.diverges(loss, self.rules.patience)
 
     def reduced(self, reduced: Reduced) -> None:
-        """Check one pass of a manual update, which cannot be skipped. Raises GaveUp under `nan="stop"`.
+        """Check one pass of a manual update, which cannot be skipped.
 
-        A non-finite loss schedules a scan of the state after the update. A report of earlier non-finite state schedules a rollback.
+        Raises GaveUp under `nan="stop"`.
+
+        A non-finite loss schedules a scan of the state after the update. A report of earlier
+        non-finite state schedules a rollback.
         """
         loss = reduced.loss
         with as_step_lost(f"the replicas could not be compared in step {self._counters.step + 1}"):
@@ -162,7 +199,9 @@ class AnomalyGuard:
         self._doubt = True
 
     def _is_told(self, reduced: Reduced) -> bool:
-        """Schedule a rollback and return True if any rank reports that an earlier state was corrupt or non-finite."""
+        """Schedule a rollback and return True if any rank reports that an earlier state was corrupt
+        or non-finite.
+        """
         step = self._counters.step + 1
         flags = reduced.facts.flags
         self.coverage.budget = flags.verify_ppm / 1e6 or self.coverage.budget
@@ -172,12 +211,17 @@ class AnomalyGuard:
         first = flags.poisoned or (step - 1 if flags.bad_norm else 0)
         if self.rules.nan == "ignore" or not first:
             return False
-        reason = self._context.link.poison or f"the gradient or the state of step {first} was not finite"
+        reason = (
+            self._context.link.poison or f"the gradient or the state of step {first} was not finite"
+        )
         self._plan_back(_Pending(step, first - 1, reason))
         return True
 
     def committed(self, applied: Applied, action: Action) -> None:
-        """Record a committed step and the `action` that `judge` chose. Raises GaveUp after too many consecutive skipped steps."""
+        """Record a committed step and the `action` that `judge` chose.
+
+        Raises GaveUp after too many consecutive skipped steps.
+        """
         step, watch = self._counters.step, self._counters.watch
         if applied.status == "applied":
             self._suspects = None
@@ -185,11 +229,15 @@ class AnomalyGuard:
             self._divergence(applied.loss, watch)
         if not applied.reason:
             return
-        if self.rules.nan == "stop" and action != "skip":  # its gradient turned out to be bad; else it was a spike
+        # Its gradient turned out to be bad; else it was a spike.
+        if self.rules.nan == "stop" and action != "skip":
             self._give_up(f"step {step}: {applied.reason}")
         watch.streak += 1
         if watch.streak > self.rules.max_skipped:
-            why = f"{watch.streak} steps in a row could not be applied, the last is step {step}: {applied.reason}"
+            why = (
+                f"{watch.streak} steps in a row could not be applied, the last is step {step}: "
+                f"{applied.reason}"
+            )
             if not self._suspects or not self._may_be_hardware(step, self._suspects):
                 self._give_up(why)
             self._plan_back(_Pending(step, step - watch.streak, why, suspects=self._suspects))
@@ -198,7 +246,9 @@ class AnomalyGuard:
             return  # occasional overflows are normal with a GradScaler
         most = f"at most {self.rules.max_skipped} in a row"
         self._say(
-            f"step {step} is not applied: {applied.reason}. The weights are unchanged, and its data counts as used ({most})", "skipped"
+            f"step {step} is not applied: {applied.reason}. The weights are unchanged, and its "
+            f"data counts as used ({most})",
+            "skipped",
         )
 
     def _may_be_hardware(self, step: int, suspects: frozenset[int]) -> bool:
@@ -216,13 +266,17 @@ class AnomalyGuard:
                 watch.entered(window)
 
     def finds_poison(self, *, asked: bool, bad_norm: bool) -> bool:
-        """Scan the state for non-finite values if a scan is due. Returns True if a rollback is needed. Call on all ranks at a boundary.
+        """Scan the state for non-finite values if a scan is due.
 
-        A scan is due during a careful replay, before a skipped window, and after a manual update with a bad loss. `asked` forces one: after
-        the final step, which no later loss would check, and when the loop waits for a checkpoint.
+        Returns True if a rollback is needed. Call on all ranks at a boundary.
+
+        A scan is due during a careful replay, before a skipped window, and after a manual update
+        with a bad loss. `asked` forces one: after the final step, which no later loss would check,
+        and when the loop waits for a checkpoint.
         """
         with as_step_lost(f"the replicas could not be compared after step {self._counters.step}"):
-            if self.must_go_back or (asked and self._checkpointer.integrity.inspect()):  # a manual update only schedules its rollback
+            # A manual update only schedules its rollback.
+            if self.must_go_back or (asked and self._checkpointer.integrity.inspect()):
                 return True
         step = self._counters.step
         asked = asked or self._doubt
@@ -232,20 +286,30 @@ class AnomalyGuard:
         if self.rules.nan == "ignore" or not step or not (is_careful or is_before_window or asked):
             return False
         with as_step_lost(f"the state after step {step} could not be compared"):
-            found = self._poison_anywhere(self._counters, "the norm of the gradient was not finite" if bad_norm else "")
+            found = self._poison_anywhere(
+                self._counters, "the norm of the gradient was not finite" if bad_norm else ""
+            )
         if found:
             reason = f"after step {step} {found}"
-            window = Window(step, step, f"the update of this step makes the state non-finite: {found}") if is_careful else None
+            window = (
+                Window(step, step, f"the update of this step makes the state non-finite: {found}")
+                if is_careful
+                else None
+            )
             self._plan_back(_Pending(step, step - 1, reason, window))
         return bool(found)
 
     def go_back(self) -> None:
-        """Restore the newest state before the anomaly, in a new generation on all ranks. Raises GaveUp if rollbacks do not help."""
+        """Restore the newest state before the anomaly, in a new generation on all ranks.
+
+        Raises GaveUp if rollbacks do not help.
+        """
         back, context = self._back, self._context
         failpoint("rollback.begin")
         self._keeps_coverage = True
         if (corruption := self._checkpointer.integrity.corruption) is not None:
-            self._back, self._distrusted, self.gave_up = None, 0, True  # if it raises, nothing more may be saved
+            # If it raises, nothing more may be saved.
+            self._back, self._distrusted, self.gave_up = None, 0, True
             self._session.leave_corruption()
             self.gave_up = False
             self.coverage.full_until = corruption.step
@@ -255,23 +319,35 @@ class AnomalyGuard:
             return
         try:
             known = context.link.committed
-            committed = context.exchange.share(-1 if known is None else known.step, int)[0]  # all ranks use rank 0's value
+            # All ranks use rank 0's value.
+            committed = context.exchange.share(-1 if known is None else known.step, int)[0]
             if committed > self._best:
                 self._best = committed
                 self._num_back = 0
             self._num_back += 1
-            if self.rules.nan == "stop" and ((self.rules.spike is None and self.rules.divergence == "warn") or back.window is None):
+            if self.rules.nan == "stop" and (
+                (self.rules.spike is None and self.rules.divergence == "warn")
+                or back.window is None
+            ):
                 self._give_up(back.reason)
             if self._num_back > self.rules.max_rollbacks:
-                self._give_up(f"rolling back {self.rules.max_rollbacks} times brought no new checkpoint; step {back.seen}: {back.reason}")
-            self._checkpointer.note(ROLLBACK.record(back.seen, {"reason": back.reason, "at_most": str(back.at_most)}))
+                self._give_up(
+                    f"rolling back {self.rules.max_rollbacks} times brought no new checkpoint; "
+                    f"step {back.seen}: {back.reason}"
+                )
+            self._checkpointer.note(
+                ROLLBACK.record(back.seen, {"reason": back.reason, "at_most": str(back.at_most)})
+            )
             generation = self._session.recover(Rollback(max(back.at_most, 0)))
-            while self.rules.nan != "ignore" and self._poison_anywhere(generation.counters):  # it may have been committed unchecked
+            # It may have been committed unchecked.
+            while self.rules.nan != "ignore" and self._poison_anywhere(generation.counters):
                 generation = self._session.recover(Rollback(generation.plan.step - 1))
         except ExchangeFailed as error:
             raise StepLost(f"the run could not go back from step {back.seen}: {error}") from error
         except NoCheckpoint as error:
-            self._give_up(f"step {back.seen}: {back.reason}; {error}. Raise keep= to retain older checkpoints")
+            self._give_up(
+                f"step {back.seen}: {back.reason}; {error}. Raise keep= to retain older checkpoints"
+            )
         failpoint("rollback.opened")
         if back.suspects:
             self._try_elsewhere(back)
@@ -284,7 +360,9 @@ class AnomalyGuard:
             logger.warning(f"step {back.seen}: {back.reason}: back to step {generation.plan.step}")
 
     def _try_elsewhere(self, back: _Pending) -> NoReturn:
-        """If the failure follows the data, the launcher names the step as bad, and the next attempt gives up."""
+        """If the failure follows the data, the launcher names the step as bad, and the next attempt
+        gives up.
+        """
         context = self._context
         self.gave_up = True
         context.launcher.report("leaves")
@@ -292,17 +370,28 @@ class AnomalyGuard:
         if is_suspect:
             tell(Skippable(back.seen))
         with as_step_lost(f"step {back.seen} is tried again"):
-            context.exchange.share(None, None)  # the launcher may end this process as soon as a peer exits
+            # The launcher may end this process as soon as a peer exits.
+            context.exchange.share(None, None)
         if is_suspect:
             raise FloatingPointError(back.reason)
         raise StepLost(f"step {back.seen} is tried again: {back.reason}")
 
     def _go_back_as_precaution(self) -> None:
-        """Discard the steps that steering distrusts or, if no checkpoint is that old, those since the newest snapshot."""
+        """Discard the steps that steering distrusts or, if no checkpoint is that old, those since
+        the newest snapshot.
+        """
         step = self._counters.step
         at_most = self._distrusted - 1
         self._distrusted = 0
-        self._checkpointer.note(ROLLBACK.record(step, {"reason": "steering: a device has reported memory errors", "at_most": str(at_most)}))
+        self._checkpointer.note(
+            ROLLBACK.record(
+                step,
+                {
+                    "reason": "steering: a device has reported memory errors",
+                    "at_most": str(at_most),
+                },
+            )
+        )
         with as_step_lost(f"the run could not roll back from step {step}"):
             try:
                 self._session.recover(Rollback(at_most))
@@ -311,25 +400,47 @@ class AnomalyGuard:
 
     def _plan_back(self, back: _Pending) -> None:
         known = {(window.first, window.last) for window in self._planned}
-        self._planned += [Window(*w, "part of a window that is passed over") for w in self._counters.watch.windows if w not in known]
+        self._planned += [
+            Window(*w, "part of a window that is passed over")
+            for w in self._counters.watch.windows
+            if w not in known
+        ]
         self._back = back
 
     def _poison_anywhere(self, counters: Counters, found: str = "") -> str:
-        """Describe the non-finite state on the lowest rank that has any, or return "". Costs one scan and two small gathers."""
+        """Describe the non-finite state on the lowest rank that has any, or return "".
+
+        Costs one scan and two small gathers.
+        """
         context = self._context
-        mine = together(context.exchange, lambda: found or first_poison(context.pieces(counters)))  # a state_dict of the user's may raise
+        # A state_dict of the user's may raise.
+        mine = together(context.exchange, lambda: found or first_poison(context.pieces(counters)))
         texts = context.exchange.share(mine, str)
-        return next((f"{text} on rank {rank}" if not all(texts) else text for rank, text in enumerate(texts) if text), "")
+        return next(
+            (
+                f"{text} on rank {rank}" if not all(texts) else text
+                for rank, text in enumerate(texts)
+                if text
+            ),
+            "",
+        )
 
     def _give_up(self, why: str) -> NoReturn:
         self.gave_up = True
-        raise GaveUp(f"{why}. The newest checkpoint is from before it; pass anomalies= to change this behaviour")
+        raise GaveUp(
+            f"{why}. The newest checkpoint is from before it; pass anomalies= to change this "
+            "behaviour"
+        )
 
     def _say(self, text: str, kind: str) -> None:
         """Warn once per kind of anomaly. The journal records every occurrence."""
         if self._context.exchange.rank == 0 and kind not in self._warned:
             self._warned.add(kind)
-            warnings.warn(f"{text}; further ones are journalled without a warning", AnomalyWarning, stacklevel=5)
+            warnings.warn(
+                f"{text}; further ones are journalled without a warning",
+                AnomalyWarning,
+                stacklevel=5,
+            )
 
 
 def _not_finite(reduced: Reduced) -> Any:

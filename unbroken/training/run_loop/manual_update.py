@@ -4,16 +4,18 @@
         with run.update() as update:
             for micro in batch:
                 micro.backward(discriminator_loss(micro.x))
-            update.reduce()                  # .grad is now the step's gradient, identical on every rank
+            update.reduce()                  # .grad is now the step's gradient, identical on every
+                                             # rank
             discriminator_optimizer.step()
             for micro in batch:              # the same units again, with new random numbers
                 micro.backward(generator_loss(micro.x))
             update.reduce()
             generator_optimizer.step()
 
-Units computed before the block are reduced on entry. A manual update cannot be undone or retried in place, because an optimizer may have
-run. A failed collective therefore raises StepLost, and all ranks resume from a snapshot. It cannot be skipped either: non-finite state is
-detected at the boundary, all ranks roll back, and the replay skips the step.
+Units computed before the block are reduced on entry. A manual update cannot be undone or retried in
+place, because an optimizer may have run. A failed collective therefore raises StepLost, and all
+ranks resume from a snapshot. It cannot be skipped either: non-finite state is detected at the
+boundary, all ranks roll back, and the replay skips the step.
 """
 
 from __future__ import annotations
@@ -34,9 +36,12 @@ class ManualStepper(Stepper):
 
     @contextmanager
     def update(self, stop: Callable[[], bool]) -> Iterator[OwnUpdate]:
-        """Enter the block in which the loop reduces and applies gradients itself. Call `close_update` afterwards.
+        """Enter the block in which the loop reduces and applies gradients itself.
 
-        Raises RuntimeError outside a batch, on a second use for one batch, or if the gradients were not reduced.
+        Call `close_update` afterwards.
+
+        Raises RuntimeError outside a batch, on a second use for one batch, or if the gradients were
+        not reduced.
         """
         try:
             self._open()
@@ -46,13 +51,19 @@ class ManualStepper(Stepper):
             yield update
             self._streams.leave()
             if self._reduced is None or self._batch.begun:
-                raise RuntimeError("run.update() ended without update.reduce() after the last pass over the batch: its gradients are lost")
+                raise RuntimeError(
+                    "run.update() ended without update.reduce() after the last pass over the "
+                    "batch: its gradients are lost"
+                )
         except BaseException:  # raised again: only ends what it has interrupted
             self.is_own = False
             raise
 
     def close_update(self, now_s: Callable[[], float]) -> Applied:
-        """Commit the update that the loop has applied. `now_s` is called afterwards, for the step's timestamp."""
+        """Commit the update that the loop has applied.
+
+        `now_s` is called afterwards, for the step's timestamp.
+        """
         assert self._reduced is not None
         applied = self._update.finish(self._reduced, self._update.optimizers.have_run)
         return self._done(applied, self._reduced, "apply", now_s)
@@ -60,23 +71,36 @@ class ManualStepper(Stepper):
     def _open(self) -> None:
         self._streams.leave()
         if not self.is_inside or self._outcome is not None or self.is_own:
-            raise RuntimeError("call run.update() inside the loop over the run, once per batch, in place of run.step()")
+            raise RuntimeError(
+                "call run.update() inside the loop over the run, once per batch, in place of "
+                "run.step()"
+            )
         self.is_own = True
         self._update.own("with a closure")
 
     def _reduce_pass(self, stop: bool) -> float:
-        """Reduce one pass over the batch into `.grad`. Returns the mean loss, or NaN if there is none."""
+        """Reduce one pass over the batch into `.grad`.
+
+        Returns the mean loss, or NaN if there is none.
+        """
         self._streams.leave()
         if not self.is_own:
-            raise RuntimeError("call update.reduce() inside the block of `with run.update() as update`")
+            raise RuntimeError(
+                "call update.reduce() inside the block of `with run.update() as update`"
+            )
         self._require_all_units("update.reduce()")
         failpoint("step.reduce")
         try:
-            reduced = self._update.reduce(self._flags(stop), lambda: self._heartbeat.mark(Phase.COLLECTIVE))
+            reduced = self._update.reduce(
+                self._flags(stop), lambda: self._heartbeat.mark(Phase.COLLECTIVE)
+            )
         except ExchangeFailed as error:
             self._exchange.abandon()
             step = self._counters.step + 1
-            raise StepLost(f"step {step}: a collective failed inside run.update(), which cannot be retried in place: {error}") from error
+            raise StepLost(
+                f"step {step}: a collective failed inside run.update(), which cannot be retried "
+                f"in place: {error}"
+            ) from error
         self._guard.reduced(reduced)
         self._heartbeat.mark(Phase.UPDATE)
         self.is_whole = False
@@ -99,9 +123,9 @@ class OwnUpdate:
     def reduce(self) -> float:
         """Sum the units' gradients over all ranks, in unit order. Call on all ranks.
 
-        `.grad` holds the result until the next unit starts. You may unscale, clip or modify it and step optimizers, identically on every
-        rank. The batch can then be iterated again, from the current buffers and with new random numbers. Costs two collectives of the
-        gradient's size.
+        `.grad` holds the result until the next unit starts. You may unscale, clip or modify it and
+        step optimizers, identically on every rank. The batch can then be iterated again, from the
+        current buffers and with new random numbers. Costs two collectives of the gradient's size.
 
         Returns:
             The mean loss of the pass, or NaN if none was given.

@@ -7,9 +7,9 @@
             micro.backward(loss_of(run.model, micro))
         run.step()
 
-`__iter__` yields this rank's units (micro-batches). `micro.backward` stores each unit's gradient, and `step` reduces and applies them or
-undoes the attempt. The request for the next batch is the step's *boundary*, where a snapshot may be copied to memory for the agent to
-persist.
+`__iter__` yields this rank's units (micro-batches). `micro.backward` stores each unit's gradient,
+and `step` reduces and applies them or undoes the attempt. The request for the next batch is the
+step's *boundary*, where a snapshot may be copied to memory for the agent to persist.
 """
 
 from __future__ import annotations
@@ -41,7 +41,11 @@ from unbroken.training.run_loop.anomaly_guard import AnomalyGuard
 from unbroken.training.run_loop.manual_update import ManualStepper, OwnUpdate
 from unbroken.training.run_loop.policies.base import FirstAttempt
 from unbroken.training.run_loop.policies.choose import choose_policy
-from unbroken.training.schedulers import check_interval, describe_scheduler, refuse_metric_schedulers
+from unbroken.training.schedulers import (
+    check_interval,
+    describe_scheduler,
+    refuse_metric_schedulers,
+)
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.session import DriverHooks, Session
 from unbroken.training.step.micro import Batch
@@ -51,24 +55,30 @@ from unbroken.worker.interrupt import Interrupt, left_by_error
 __all__ = ["EnvironmentChanged", "Run", "SaveWarning", "StepLost"]
 
 _EPOCH_START = -1
-"""Names the random streams of the code at the start of an epoch; passes over a batch count from 0."""
+"""Names the random streams of the code at the start of an epoch; passes over a batch count
+from 0.
+"""
 
 
 class Run:
     """A training run that resumes after any failure, with the same bits on any number of ranks.
 
-    The same script runs under python, torchrun and `unbroken run`. Options can also come from UNBROKEN_* variables and unbroken.toml.
+    The same script runs under python, torchrun and `unbroken run`. Options can also come from
+    UNBROKEN_* variables and unbroken.toml.
 
     Args:
-        directory: The run folder, which is created if necessary, or a URL such as "s3://bucket/run".
+        directory: The run folder, which is created if necessary, or a URL such as
+            "s3://bucket/run".
         model: A module, or a list or dict of modules. Wrap, move and compile it first.
         optimizer: An optimizer, or a list or dict of them.
         data: `Batches`, `Stripes` or a DataLoader.
         scheduler: A scheduler, or a list or dict of them.
-        scheduler_interval: `Run` steps the schedulers after each "step" (the default) or "epoch". With "manual", your loop does.
+        scheduler_interval: `Run` steps the schedulers after each "step" (the default) or "epoch".
+            With "manual", your loop does.
         scaler: A GradScaler.
         extras: Other state by name, such as an EMA model, generators or plain values.
-        lose_at_most: The interval between checkpoints, such as "30s" or "100 steps". Default: 60 s, or longer on slow storage.
+        lose_at_most: The interval between checkpoints, such as "30s" or "100 steps". Default: 60 s,
+            or longer on slow storage.
         resume: "auto" resumes if there is a run, "must" requires one, and "never" refuses one.
         **options: See `Options`.
 
@@ -119,7 +129,9 @@ class Run:
         self._epoch: int | None = None  # inside `epochs`
         self._num_epochs: int | None = None
         self._rewind: Rewind | None = None
-        seed = config.seed if config.seed is not None else int(self._source.facts().get("seed") or 0)
+        seed = (
+            config.seed if config.seed is not None else int(self._source.facts().get("seed") or 0)
+        )
         self._streams = Streams(seed, device)
         self._state = TrainingState(parts, self._streams)
         self._interrupt = Interrupt()
@@ -129,19 +141,33 @@ class Run:
         self._loop: CodeType | None = None
         self._versions_left: Any = None
         self._session = Session(
-            RunContext(self._directory, config, self._state, self._source, device, self._clock, moments),
-            DriverHooks(enter=self._enter, finish=self._finish, hand_over=self._hand_over, release=self._release),
+            RunContext(
+                self._directory, config, self._state, self._source, device, self._clock, moments
+            ),
+            DriverHooks(
+                enter=self._enter,
+                finish=self._finish,
+                hand_over=self._hand_over,
+                release=self._release,
+            ),
         )
         self._policy = choose_policy(self._session)
         first = self._policy.open()
-        self._directory = self._session.context.directory if config.trial is None else self._directory
+        self._directory = (
+            self._session.context.directory if config.trial is None else self._directory
+        )
         self._is_joining = first is not None  # the other ranks are already inside their loops
         if first is not None:
             self._make_stepper(first)
         if self._session.exchange.rank == 0:
             for one in parts.schedulers.values():
                 steps_per_epoch = getattr(self._source, "steps_per_epoch", None)
-                describe_scheduler(one, scheduler_interval, steps_per_epoch, config.total_steps or self._source.num_steps())
+                describe_scheduler(
+                    one,
+                    scheduler_interval,
+                    steps_per_epoch,
+                    config.total_steps or self._source.num_steps(),
+                )
         self._streams_at_start: dict[str, Any] | None = self._streams.read()
         self._versions: Any = self._state.versions()
 
@@ -149,10 +175,16 @@ class Run:
         if not self._has_stepper:
             return "<unbroken.Run: not started>"
         done = f"{self.completed} steps done, loss {self.loss:.6g}"
-        state = "gave way to a newer Run" if self._session.is_superseded else "closed" if self._session.is_closed else "open"
+        state = (
+            "gave way to a newer Run"
+            if self._session.is_superseded
+            else "closed"
+            if self._session.is_closed
+            else "open"
+        )
         return f"<unbroken.Run {self._directory!r}: {done}, {state}>"
 
-    # -- the loop -----------------------------------------------------------------------------------------------------------
+    # -- the loop ----------------------------------------------------------------------------------
 
     @property
     def completed(self) -> int:
@@ -165,12 +197,16 @@ class Run:
         return self._epoch_after(self.completed - bool(self._boundary_open and self.completed))
 
     def epochs(self, num: int | None = None) -> Iterator[int]:
-        """Yield the unfinished epochs, then close the run. Inside, `for batch in run` ends with the epoch.
+        """Yield the unfinished epochs, then close the run.
 
-        Code before and after the inner loop changes the training state exactly once per epoch, wherever a failure lands.
+        Inside, `for batch in run` ends with the epoch.
+
+        Code before and after the inner loop changes the training state exactly once per epoch,
+        wherever a failure lands.
 
         Args:
-            num: The total number of epochs. By default, until the data or `total_steps` end. A larger number extends a finished run.
+            num: The total number of epochs. By default, until the data or `total_steps` end. A
+                larger number extends a finished run.
 
         Raises:
             TypeError: The data is a mixture or a stream, which has no epochs.
@@ -183,12 +219,22 @@ class Run:
             while not self._at_end():
                 self._epoch = self._epoch_after(self.completed)
                 repeats_start = self._is_joining or not self._is_epoch_start()
-                self._rewind = Rewind(self._state, self._session.generation.current_source()) if repeats_start else None
+                self._rewind = (
+                    Rewind(self._state, self._session.generation.current_source())
+                    if repeats_start
+                    else None
+                )
                 position = self.completed, self._session.checkpointer
-                self._streams.enter(self._epoch, 0, _EPOCH_START)  # until the inner loop, so that a resumed epoch draws the same
+                # Until the inner loop, so that a resumed epoch draws the same.
+                self._streams.enter(self._epoch, 0, _EPOCH_START)
                 yield self._epoch
-                if position == (self.completed, self._session.checkpointer) or not (self._is_epoch_start() or self._at_end()):
-                    raise RuntimeError(f"epoch {self._epoch} was left before its end: finish `for batch in run`, or leave both loops")
+                if position == (self.completed, self._session.checkpointer) or not (
+                    self._is_epoch_start() or self._at_end()
+                ):
+                    raise RuntimeError(
+                        f"epoch {self._epoch} was left before its end: finish `for batch in run`, "
+                        "or leave both loops"
+                    )
                 with self._interrupt.waiting():
                     self._boundary()
                 if self._guard.must_go_back:
@@ -199,7 +245,10 @@ class Run:
         self._end()
 
     def __iter__(self) -> Iterator[Batch]:
-        """Yield one batch per step until the data or `total_steps` ends. Asking for the next batch is the step boundary."""
+        """Yield one batch per step until the data or `total_steps` ends.
+
+        Asking for the next batch is the step boundary.
+        """
         self._prepare()
         self._looping = True
         self._session.stop.underway()
@@ -209,7 +258,9 @@ class Run:
                 self._enter_loop()
             self._stepper.mark()
             if self._at_end() and self._session.exchange.rank == 0:
-                logger.info(f"{self._directory}: nothing to do, all {self.completed} steps are done")
+                logger.info(
+                    f"{self._directory}: nothing to do, all {self.completed} steps are done"
+                )
             while self._goes_on():
                 if self._stepper.pass_over(self._session.stop.requested, self._clock.monotonic):
                     if self._stepper.was_applied:
@@ -220,11 +271,14 @@ class Run:
                 if self._stepper.was_applied:
                     if self._epoch is not None and self._is_epoch_start():
                         self._interrupt.release()
-                        break  # `epochs` passes the boundary, after the script's code at the end of the epoch
+                        # `epochs` passes the boundary, after the script's code at the end of the
+                        # epoch.
+                        break
                     self._interrupt.hold()  # a step that was passed over had no run.step()
                     self._boundary()
                 self._interrupt.release()
-        except Exception as error:  # re-raised; other ranks must neither wait for this one nor continue without it
+        except Exception as error:
+            # re-raised; other ranks must neither wait for this one nor continue without it.
             self._session.leave(error)
             raise
         finally:
@@ -241,7 +295,8 @@ class Run:
         """Return to the last boundary, whatever the script has done since."""
         self._require_open()
         if self._streams_at_start is not None:
-            # whatever the script drew or seeded since Run() was made (warm-up, sanity check) must not move the run
+            # whatever the script drew or seeded since Run() was made (warm-up, sanity check) must
+            # not move the run
             self._streams.write(self._streams_at_start)
             self._streams_at_start = None
         with self._interrupt.waiting():
@@ -258,28 +313,41 @@ class Run:
             sys.exit(0)  # what the script does after its loop is for the end of the run
 
     def _epoch_after(self, completed: int) -> int:
-        if not isinstance(self._source, OrderedSource | IndexedLoader) or self._source.steps_per_epoch is None:
-            raise TypeError("this data has no epochs: use unbroken.Batches with one data set, or count steps with total_steps")
+        if (
+            not isinstance(self._source, OrderedSource | IndexedLoader)
+            or self._source.steps_per_epoch is None
+        ):
+            raise TypeError(
+                "this data has no epochs: use unbroken.Batches with one data set, or count steps "
+                "with total_steps"
+            )
         return self._source.epoch_of(completed + 1)
 
     def _is_epoch_start(self) -> bool:
-        return not self.completed or self._epoch_after(self.completed) != self._epoch_after(self.completed - 1)
+        return not self.completed or self._epoch_after(self.completed) != self._epoch_after(
+            self.completed - 1
+        )
 
     def _applied(self) -> None:
         self._boundary_open = True
         for scheduler in self._state.parts.schedulers_per("epoch"):
-            for _ in range(self._epoch_after(self.completed - 1), self._epoch_after(self.completed)):
+            for _ in range(
+                self._epoch_after(self.completed - 1), self._epoch_after(self.completed)
+            ):
                 scheduler.step()
 
     def _enter_loop(self) -> None:
         """Pass the boundary before the first step of a generation. Call on all ranks."""
         if not self._is_joining:
-            with self._interrupt.waiting():  # or the agent's pending reply would answer the next request
+            # Or the agent's pending reply would answer the next request.
+            with self._interrupt.waiting():
                 self._boundary()
             self._session.stop_if_requested()
 
     def _goes_on(self) -> bool:
-        """Perform any pending change of ranks or rollback, and return True if another step follows."""
+        """Perform any pending change of ranks or rollback, and return True if another
+        step follows.
+        """
         self._is_joining = False
         if self._stepper.must_regroup:
             self._regroup()
@@ -291,24 +359,32 @@ class Run:
 
     def _require_open(self) -> None:
         if self._session.is_superseded:
-            raise RuntimeError(f"another Run in this process has opened {self._directory} since, which closed this one: use the new Run")
+            raise RuntimeError(
+                f"another Run in this process has opened {self._directory} since, which closed "
+                "this one: use the new Run"
+            )
         if self._session.is_closed:  # also true after the loop has ended by itself
             raise RuntimeError("this run is closed; create a new Run to continue")
         if not (self._stepper.is_whole or self._stepper.is_own):
             raise RuntimeError(
-                "a step was interrupted by an error, so the state is inconsistent; create a new Run, which restores a snapshot"
+                "a step was interrupted by an error, so the state is inconsistent; create a new "
+                "Run, which restores a snapshot"
             )
 
     def _require_unchanged(self) -> None:
-        """Raise RuntimeError if parameters changed between Run() and the loop. After a resume, that would overwrite the restored state."""
+        """Raise RuntimeError if parameters changed between Run() and the loop.
+
+        After a resume, that would overwrite the restored state.
+        """
         versions = self._versions
         self._versions = None
         if versions is not None and versions != self._state.versions():
             changed = self._session.changed_parameters()
             if changed:
                 raise RuntimeError(
-                    f"{len(changed)} parameters changed between Run(...) and the loop, first {changed[0]!r}: load or draw weights "
-                    "before Run(...). Otherwise a resume would overwrite the trained weights"
+                    f"{len(changed)} parameters changed between Run(...) and the loop, first "
+                    f"{changed[0]!r}: load or draw weights before Run(...). Otherwise a resume "
+                    "would overwrite the trained weights"
                 )
 
     def _at_end(self, steps_ahead: int = 0) -> bool:
@@ -319,7 +395,9 @@ class Run:
         return bool(ends) and completed >= min(ends)
 
     def step(self, *, clip_grad_norm: float | None = None) -> bool:
-        """Reduce the units' gradients and apply the update on all ranks, or on none. Call once per batch on all ranks.
+        """Reduce the units' gradients and apply the update on all ranks, or on none.
+
+        Call once per batch on all ranks.
 
         Costs two collectives of the gradient's size; see `training.step.update`.
 
@@ -327,8 +405,10 @@ class Run:
             clip_grad_norm: The maximum 2-norm of the reduced gradient over all parameters.
 
         Returns:
-            True if the step was applied, or recorded as skipped after a loss-scale overflow or an anomaly.
-                False if it was undone. The loop then yields the same units again (a collective failed) or earlier ones (a rollback).
+            True if the step was applied, or recorded as skipped after a loss-scale overflow or an
+            anomaly.
+                False if it was undone. The loop then yields the same units again (a collective
+                failed) or earlier ones (a rollback).
 
         Raises:
             StepLost: The step failed and cannot be retried in this process.
@@ -337,7 +417,9 @@ class Run:
         """
         self._require_open()
         with self._interrupt.waiting(after_success=True):  # until the boundary
-            applied = self._stepper.step(self._session.stop.requested, clip_grad_norm, self._clock.monotonic)
+            applied = self._stepper.step(
+                self._session.stop.requested, clip_grad_norm, self._clock.monotonic
+            )
         if applied is None:
             return False
         self.loss = applied.loss
@@ -346,16 +428,19 @@ class Run:
 
     @contextmanager
     def update(self) -> Iterator[OwnUpdate]:
-        """Apply an update manually instead of calling `step`, for example to alternate between optimizers.
+        """Apply an update manually instead of calling `step`, for example to alternate between
+        optimizers.
 
-        Inside the block, you unscale, clip, and step the optimizers, schedulers and scaler. The block counts as one step, and `loss`
-        becomes that of its last pass. If it raises, the step is lost and the run must resume from a snapshot.
+        Inside the block, you unscale, clip, and step the optimizers, schedulers and scaler. The
+        block counts as one step, and `loss` becomes that of its last pass. If it raises, the step
+        is lost and the run must resume from a snapshot.
 
         Yields:
             An `OwnUpdate`. Call its `reduce` after each pass over the batch.
 
         Raises:
-            RuntimeError: It is used outside a batch or twice for one batch, or the last pass was not reduced.
+            RuntimeError: It is used outside a batch or twice for one batch, or the last pass was
+                not reduced.
         """
         self._require_open()
         with self._stepper.update(lambda: self._session.stop.requested) as update:
@@ -366,25 +451,32 @@ class Run:
 
     @contextmanager
     def eval(self) -> Iterator[None]:
-        """Evaluate without affecting training: set eval mode and disable gradients, then restore the modes and RNG states.
+        """Evaluate without affecting training: set eval mode and disable gradients, then restore
+        the modes and RNG states.
 
-        Use it inside or outside the loop, on all ranks or some. If you swap in other weights, such as an EMA, swap them back yourself.
-        After a stop request the block has 2 s to finish, or 12 s if more than one step would be lost; then the process exits. Costs 90 us,
-        plus 3 us per module.
+        Use it inside or outside the loop, on all ranks or some. If you swap in other weights, such
+        as an EMA, swap them back yourself. After a stop request the block has 2 s to finish, or 12
+        s if more than one step would be lost; then the process exits. Costs 90 us, plus 3 us per
+        module.
         """
-        if not self._session.is_closed:  # a final evaluation follows the loop, whose end has closed the run
+        # A final evaluation follows the loop, whose end has closed the run.
+        if not self._session.is_closed:
             self._require_open()
         with self._session.evaluating(self.completed - self._boundary_open):
             yield
 
     def log(self, metrics: Mapping[str, Any] | None = None, /, **more: Any) -> None:
-        """Log metrics for the step just completed. Call after `step` and before the next batch. Several calls are merged.
+        """Log metrics for the step just completed.
 
-        Any rank may call it, but only rank 0's values are kept. They reach the `log_to` sinks once the step is committed. Metrics of an
-        undone step are dropped, because it will be repeated. Costs 2 us per value and one message per step, with no device synchronisation.
+        Call after `step` and before the next batch. Several calls are merged.
+
+        Any rank may call it, but only rank 0's values are kept. They reach the `log_to` sinks once
+        the step is committed. Metrics of an undone step are dropped, because it will be repeated.
+        Costs 2 us per value and one message per step, with no device synchronisation.
 
         Args:
-            metrics: Numbers, 0-dim tensors, bools or short strings by name. Use it for names such as "train/lr".
+            metrics: Numbers, 0-dim tensors, bools or short strings by name. Use it for names such
+                as "train/lr".
             **more: Further metrics.
 
         Raises:
@@ -396,14 +488,17 @@ class Run:
         if self._stepper.was_refused:
             return
         if self._stepper.is_inside or not self._boundary_open or not self.completed:
-            raise RuntimeError("call run.log() after run.step() and before the next batch: it logs the step that has just completed")
+            raise RuntimeError(
+                "call run.log() after run.step() and before the next batch: it logs the step that "
+                "has just completed"
+            )
         self._session.checkpointer.log({**(metrics or {}), **more})
 
     def once(self, key: str) -> bool:
         """Guard a side effect that should happen once per run, across restarts.
 
-        The key is saved with the next snapshot. After a failure before then it counts as new again, so the guarantee is at-least-once. Only
-        rank 0 needs to call it.
+        The key is saved with the next snapshot. After a failure before then it counts as new again,
+        so the guarantee is at-least-once. Only rank 0 needs to call it.
 
         Args:
             key: A short, printable name for the effect.
@@ -417,17 +512,18 @@ class Run:
         self._require_open()
         return self._session.context.once(key)
 
-    # -- boundaries and snapshots -------------------------------------------------------------------------------------------
+    # -- boundaries and snapshots ------------------------------------------------------------------
 
     def save(self, *, milestone: bool = False, wait: bool = False) -> None:
         """Take a snapshot of the step just applied. Call on all ranks.
 
-        Inside the loop it is taken at the step's boundary, so it includes the rest of the loop body, such as an EMA update. Outside the
-        loop it is taken immediately.
+        Inside the loop it is taken at the step's boundary, so it includes the rest of the loop
+        body, such as an EMA update. Outside the loop it is taken immediately.
 
         Args:
             milestone: Never prune this checkpoint.
-            wait: Block until the checkpoint is durable. Inside the loop, the wait and any error come at the boundary.
+            wait: Block until the checkpoint is durable. Inside the loop, the wait and any error
+                come at the boundary.
 
         Raises:
             SaveFailed: `wait` is set and the checkpoint was not saved.
@@ -436,7 +532,10 @@ class Run:
         self._require_open()
         milestone = milestone and self._config.replay is None  # a replay keeps only its last step
         if self._stepper.is_inside:
-            raise RuntimeError("call run.save() after run.step() or outside the loop: inside a step, the state is incomplete")
+            raise RuntimeError(
+                "call run.save() after run.step() or outside the loop: inside a step, the state "
+                "is incomplete"
+            )
         if self._looping or self._epoch is not None:
             self._session.checkpointer.want(milestone, wait)
         else:
@@ -448,18 +547,26 @@ class Run:
         if self._boundary_open:
             self._boundary_open, last = False, self._at_end()
             is_checked = last and self._session.checkpointer.can_store()
-            if self._guard.finds_poison(asked=is_checked or self._session.checkpointer.must_wait, bad_norm=self._stepper.has_bad_norm()):
+            if self._guard.finds_poison(
+                asked=is_checked or self._session.checkpointer.must_wait,
+                bad_norm=self._stepper.has_bad_norm(),
+            ):
                 return
-            if self._session.boundary(self._stepper.rank_flags, last=last, put_off=self._stepper.was_skipped):
+            if self._session.boundary(
+                self._stepper.rank_flags, last=last, put_off=self._stepper.was_skipped
+            ):
                 self._session.stop_and_exit()
         self._stepper.mark()
 
-    # -- recovery and shutdown ----------------------------------------------------------------------------------------------
+    # -- recovery and shutdown ---------------------------------------------------------------------
 
     def close(self) -> None:
-        """Commit the last boundary and wait until it is durable. Warns if an automatic save failed. Idempotent.
+        """Commit the last boundary and wait until it is durable.
 
-        While an exception is leaving the loop, a step that has not reached its boundary is not saved.
+        Warns if an automatic save failed. Idempotent.
+
+        While an exception is leaving the loop, a step that has not reached its boundary is not
+        saved.
         """
         if self._boundary_open and self.completed and sys.exc_info()[0] is not None:
             self._stepper.is_whole = False
@@ -468,7 +575,12 @@ class Run:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
         if kind is None:
             self.close()
 
@@ -481,35 +593,45 @@ class Run:
         self._stepper.mark()
 
     def _should_admit(self) -> bool:
-        """Return True if replacements are ready, or only one step is left: the code after the loop needs all ranks."""
+        """Return True if replacements are ready, or only one step is left: the code after the loop
+        needs all ranks.
+        """
         return self._stepper.rank_flags[0].regroup or self._at_end(steps_ahead=1)
 
     def _regroup(self) -> None:
         """Keep this process while ranks are lost or replaced. The policy decides how."""
         admit, (report, finished) = self._should_admit(), self._stepper.leave()
-        self._guard = AnomalyGuard(self._config.anomalies)  # the new rank has no history, and all ranks must decide alike
+        # The new rank has no history, and all ranks must decide alike.
+        self._guard = AnomalyGuard(self._config.anomalies)
         first = self._policy.regroup(report, finished, admit=admit)
         if first is None:
             self._enter_loop()
             return
         if self.completed != report.step and self._epoch is not None and self._is_epoch_start():
-            raise StepLost(f"this rank has missed the end of epoch {self._epoch}, which other ranks have passed")
+            raise StepLost(
+                f"this rank has missed the end of epoch {self._epoch}, which other ranks have "
+                "passed"
+            )
         self._make_stepper(first)
         self._stepper.mark()
 
     def _make_stepper(self, first: FirstAttempt) -> None:
         self._guard.enter(self._session)
-        self._stepper: ManualStepper = ManualStepper(self._session, self._guard, self._policy, first)
+        self._stepper: ManualStepper = ManualStepper(
+            self._session, self._guard, self._policy, first
+        )
         self._has_stepper = True
 
     def _leave_loop(self) -> None:
-        """Take a snapshot when an interactive user leaves the loop, because the next cell may change the state."""
+        """Take a snapshot when an interactive user leaves the loop, because the next cell may
+        change the state.
+        """
         self._stepper.give_up()
         if self._stepper.is_whole and not self._boundary_open:
             self._session.hand_over()
         self._versions_left = self._state.versions()
 
-    # -- the session's hooks, see `DriverHooks` -----------------------------------------------------------------------------
+    # -- the session's hooks, see `DriverHooks` ----------------------------------------------------
 
     def _enter(self, generation: Generation) -> int:
         self._make_stepper(FirstAttempt())
@@ -522,12 +644,21 @@ class Run:
             return False
         if not self._stepper.is_whole:
             step = self.completed + (not self._boundary_open)
-            warnings.warn(f"step {step} was interrupted by an error, so its changes are not saved", SaveWarning, stacklevel=4)
+            warnings.warn(
+                f"step {step} was interrupted by an error, so its changes are not saved",
+                SaveWarning,
+                stacklevel=4,
+            )
         return self._stepper.is_whole
 
     def _hand_over(self) -> None:
         """Save a step that ended with `break`, unless the state has changed since."""
-        is_left_whole = self._boundary_open and not self._looping and self._stepper.is_whole and not left_by_error(self._loop)
+        is_left_whole = (
+            self._boundary_open
+            and not self._looping
+            and self._stepper.is_whole
+            and not left_by_error(self._loop)
+        )
         if is_left_whole and self._versions_left == self._state.versions():
             self._session.hand_over()
 
@@ -543,13 +674,19 @@ def refuse_sync_batch_norm(models: Mapping[str, nn.Module]) -> None:
         for name, module in model.named_modules():
             if isinstance(module, nn.SyncBatchNorm):
                 raise Refused(
-                    f"{name or 'the model'} is SyncBatchNorm, whose result depends on which ranks compute a step; "
-                    "use BatchNorm, whose buffers Run averages over units, or GroupNorm"
+                    f"{name or 'the model'} is SyncBatchNorm, whose result depends on which ranks "
+                    "compute a step; use BatchNorm, whose buffers Run averages over units, or "
+                    "GroupNorm"
                 )
 
 
 def _extras(given: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Return the user's own dict, so that its plain values are saved as they change and restored where the script reads them."""
+    """Return the user's own dict, so that its plain values are saved as they change and restored
+    where the script reads them.
+    """
     if given is not None and not isinstance(given, Mapping):
-        raise TypeError(f"extras= got a {type(given).__name__}: pass a dict of names and objects, such as extras={{'ema': ema}}")
+        raise TypeError(
+            f"extras= got a {type(given).__name__}: pass a dict of names and objects, such as "
+            "extras={'ema': ema}"
+        )
     return given if isinstance(given, dict) else dict(given or {})

@@ -1,7 +1,9 @@
-"""Drive one step of a `Run`: yield its units, then apply the update on all ranks or return to the last boundary.
+"""Drive one step of a `Run`: yield its units, then apply the update on all ranks or return to the
+last boundary.
 
-This module handles the work between boundaries, and `checkpointer` the work at them. The state is consistent (`is_whole`) once a step is
-applied or undone. While the optimizers run it is not, and must not be saved.
+This module handles the work between boundaries, and `checkpointer` the work at them. The state is
+consistent (`is_whole`) once a step is applied or undone. While the optimizers run it is not, and
+must not be saved.
 """
 
 from __future__ import annotations
@@ -38,13 +40,22 @@ from unbroken.training.step.ring import RingUpdate
 from unbroken.training.step.roles import Roles, roles_of
 from unbroken.training.step.sharded import ShardedUpdate
 from unbroken.training.step.undo import Undo
-from unbroken.training.step.update import Applied, Finished, Update, check_clip, passed_over, refuse_scaled
+from unbroken.training.step.update import (
+    Applied,
+    Finished,
+    Update,
+    check_clip,
+    passed_over,
+    refuse_scaled,
+)
 
 
 class Stepper:
     """Runs one step at a time on this rank. All ranks call the same methods in the same order."""
 
-    def __init__(self, session: Session, guard: AnomalyGuard, policy: Policy, first: FirstAttempt) -> None:
+    def __init__(
+        self, session: Session, guard: AnomalyGuard, policy: Policy, first: FirstAttempt
+    ) -> None:
         context = session.context
         counters = session.counters
         checkpointer = session.checkpointer
@@ -65,8 +76,12 @@ class Stepper:
         self._update = _make_update(context, roles, interleave, policy.options.continues)
         self._shadows = ShadowCheck(context, checkpointer.integrity, self._update)
         self._sharded = self._update if isinstance(self._update, ShardedUpdate) else None
-        self._update.optimizers.clipper = Clipper(self._exchange if self._sharded else None, context.clip_version)
-        self._lr_hooks = scale_learning_rates(self._state.parts.optimizers.values(), context.lr_factor)
+        self._update.optimizers.clipper = Clipper(
+            self._exchange if self._sharded else None, context.clip_version
+        )
+        self._lr_hooks = scale_learning_rates(
+            self._state.parts.optimizers.values(), context.lr_factor
+        )
         self._undo = Undo(self._state.parts.extras)
         self._roles = roles
         rank = roles.rank
@@ -79,7 +94,13 @@ class Stepper:
         self._follow_deals()
         self._cursor.start(counters.step + 1, session.generation.loader_state)
         self._verifier = Verifier(
-            context, checkpointer.integrity, guard.coverage, self._update, roles=roles, deal=self._regular, padding=self._cursor.padding
+            context,
+            checkpointer.integrity,
+            guard.coverage,
+            self._update,
+            roles=roles,
+            deal=self._regular,
+            padding=self._cursor.padding,
         )
         self._attempt = 0
         self._was_skipped = False
@@ -102,7 +123,9 @@ class Stepper:
     @property
     def gradient_bytes(self) -> int:
         """The memory used by gradient buffers."""
-        return self._update.reduction.buffers_bytes + (self._sharded.added_bytes if self._sharded else 0)
+        return self._update.reduction.buffers_bytes + (
+            self._sharded.added_bytes if self._sharded else 0
+        )
 
     @property
     def was_applied(self) -> bool:
@@ -128,8 +151,12 @@ class Stepper:
         return has_step
 
     def _skips_loading(self) -> bool:
-        """Return True if the next step is left out after an error, and its samples are known without loading them."""
-        return isinstance(self._source, OrderedSource) and bool(self._bad_steps.reason(self._counters.step + 1))
+        """Return True if the next step is left out after an error, and its samples are known
+        without loading them.
+        """
+        return isinstance(self._source, OrderedSource) and bool(
+            self._bad_steps.reason(self._counters.step + 1)
+        )
 
     def begin(self) -> Batch:
         """Return the units of the next step, or of the failed step that is being retried."""
@@ -138,12 +165,19 @@ class Stepper:
         return self._batch
 
     def end(self) -> None:
-        """Raise RuntimeError if the loop asks for the next batch without having called run.step()."""
+        """Raise RuntimeError if the loop asks for the next batch without having
+        called run.step().
+        """
         if self.is_inside and self._outcome is None:
-            raise RuntimeError("the loop asked for the next batch without run.step() or run.update(); call one of them for each batch")
+            raise RuntimeError(
+                "the loop asked for the next batch without run.step() or run.update(); call one "
+                "of them for each batch"
+            )
 
     def give_up(self) -> None:
-        """Roll buffers, gradients, extras, RNG state and the data position back to the last boundary."""
+        """Roll buffers, gradients, extras, RNG state and the data position back to the last
+        boundary.
+        """
         self._streams.leave()
         if self.is_inside:
             self.is_inside = False
@@ -155,20 +189,34 @@ class Stepper:
         elif self._cursor.is_broken:
             self._cursor.repeat(self._counters.step + 1)
 
-    def step(self, stop: bool, clip_grad_norm: float | None, now_s: Callable[[], float]) -> Applied | None:
-        """Reduce and apply the gradients. Returns None if the step failed and was rolled back. `now_s` gives its timestamp."""
+    def step(
+        self, stop: bool, clip_grad_norm: float | None, now_s: Callable[[], float]
+    ) -> Applied | None:
+        """Reduce and apply the gradients.
+
+        Returns None if the step failed and was rolled back. `now_s` gives its timestamp.
+        """
         self._streams.leave()
         if self._outcome is not None:
             raise RuntimeError("run.step() was called twice for one batch")
         if self.is_own:
-            raise RuntimeError("run.step() inside run.update(): call update.reduce() and your optimizers' step() there")
+            raise RuntimeError(
+                "run.step() inside run.update(): call update.reduce() and your optimizers' step() "
+                "there"
+            )
         check_clip(clip_grad_norm)
         self._require_all_units("run.step()")
         failpoint("step.reduce")
         try:
-            reduced = self._update.reduce(self._flags(stop), lambda: self._heartbeat.mark(Phase.COLLECTIVE))
-            must_repeat = self._shadows.must_repeat(self._counters.step + 1, reduced.facts.flags.shadow_sum)
-            verdict: tuple[Action, str] = ("rollback", "") if must_repeat else self._guard.judge(reduced)
+            reduced = self._update.reduce(
+                self._flags(stop), lambda: self._heartbeat.mark(Phase.COLLECTIVE)
+            )
+            must_repeat = self._shadows.must_repeat(
+                self._counters.step + 1, reduced.facts.flags.shadow_sum
+            )
+            verdict: tuple[Action, str] = (
+                ("rollback", "") if must_repeat else self._guard.judge(reduced)
+            )
         except ExchangeFailed as error:
             self._refuse(error)
             return None
@@ -185,8 +233,11 @@ class Stepper:
         checks = {"check_norm": self._guard.checks_norm, "careful": self._guard.is_careful()}
         skip, lost_share = reason if action == "skip" else "", self._lost_share(reduced)
         try:
-            applied = self._update.apply(reduced, clip_grad_norm, skip=skip, lost_share=lost_share, **checks)
-        except ExchangeFailed as error:  # while clipping sharded gradients, so before any optimizer has run
+            applied = self._update.apply(
+                reduced, clip_grad_norm, skip=skip, lost_share=lost_share, **checks
+            )
+        except ExchangeFailed as error:
+            # While clipping sharded gradients, so before any optimizer has run.
             if not self._policy.options.continues or self._state.parts.scaler is not None:
                 raise
             self.is_whole = True
@@ -195,9 +246,12 @@ class Stepper:
         return self._done(applied, reduced, action, now_s)
 
     def pass_over(self, stop: bool, now_s: Callable[[], float]) -> bool:
-        """Commit the next step as skipped, without computing it, if an anomaly rule says so. Returns False otherwise.
+        """Commit the next step as skipped, without computing it, if an anomaly rule says so.
 
-        Its samples count as used, so that the certificate accounts for them. Also costs one small gather.
+        Returns False otherwise.
+
+        Its samples count as used, so that the certificate accounts for them. Also costs one small
+        gather.
         """
         step = self._counters.step + 1
         reason = self._guard.passes_over(step)
@@ -207,7 +261,9 @@ class Stepper:
         position[0] = step
         if self._skips_loading():
             loaded = {}
-            self._bad_steps.keep(step, [{"indices": self._ids(number)} for number in self._cursor.block])
+            self._bad_steps.keep(
+                step, [{"indices": self._ids(number)} for number in self._cursor.block]
+            )
             self._cursor.repeat(step + 1)
         else:
             taken = [self._cursor.take(step, number) for number in self._cursor.block]
@@ -217,7 +273,9 @@ class Stepper:
         for number in self._deal.units[self._roles.rank]:
             ids, weight = loaded.get(number) or (self._ids(number), len(self._ids(number)))
             units.append(UnitFacts(number, unit_digest(ids), weight, "", samples=weight))
-        own_facts = RankFacts(units=tuple(units if self._roles.is_first else ()), flags=self._flags(stop))
+        own_facts = RankFacts(
+            units=tuple(units if self._roles.is_first else ()), flags=self._flags(stop)
+        )
         try:
             facts = share_facts(self._exchange, own_facts, self._update.reduction.shares.most_units)
         except ExchangeFailed as error:
@@ -240,17 +298,24 @@ class Stepper:
         return self._was_skipped
 
     def leave(self) -> tuple[Report, Finished | None]:
-        """Close this stepper between two steps, and return what the rank brings to a new process group.
+        """Close this stepper between two steps, and return what the rank brings to a new process
+        group.
 
         Raises:
-            StepLost: The loop has changed state that cannot be restored, although `run.step()` returned False.
+            StepLost: The loop has changed state that cannot be restored, although `run.step()`
+                returned False.
         """
         step = self._counters.step + 1
         finished = self._finished
         self.is_whole = False
         if self.must_regroup and self._policy.options.continues:
-            if changed := self._undo.changed() or ["scheduler"] * (self._scheduler_steps != self._read_schedulers()):
-                raise StepLost(f"step {step} was undone, but the loop has updated {changed}: do that only if run.step() returns True")
+            if changed := self._undo.changed() or ["scheduler"] * (
+                self._scheduler_steps != self._read_schedulers()
+            ):
+                raise StepLost(
+                    f"step {step} was undone, but the loop has updated {changed}: do that only if "
+                    "run.step() returns True"
+                )
             self._undo.back()
             self._streams.back()
         self.close()
@@ -271,30 +336,51 @@ class Stepper:
             hook.remove()
 
     def _deal_of(self, step: int) -> Deal:
-        return self._first.deal if self._first.deal and step == self._counters.step + 1 else self._policy.deal(step, self._regular)
+        return (
+            self._first.deal
+            if self._first.deal and step == self._counters.step + 1
+            else self._policy.deal(step, self._regular)
+        )
 
     def _flags(self, stop: bool) -> Flags:
         flags = self._checkpointer.flags(stop)
         if not self._policy.options.continues:
             return flags
-        return structs.replace(flags, regroup=self._policy.has_replacements(), shadow_sum=self._shadows.term)
+        return structs.replace(
+            flags, regroup=self._policy.has_replacements(), shadow_sum=self._shadows.term
+        )
 
     def _lost_share(self, reduced: Reduced) -> float:
         """Return the share of the step's samples whose gradient is extrapolated."""
         if not self._deal.dropped or self._policy.options.compensate != "extrapolate":
             return 0.0
-        return int(reduced.facts.units["samples"][list(self._deal.dropped)].sum()) / max(1, reduced.facts.num_samples)
+        return int(reduced.facts.units["samples"][list(self._deal.dropped)].sum()) / max(
+            1, reduced.facts.num_samples
+        )
 
     def _read_schedulers(self) -> list[Any]:
-        return [getattr(one, "last_epoch", None) for one in (*self._state.parts.schedulers.values(), *self._state.parts.extras.values())]
+        return [
+            getattr(one, "last_epoch", None)
+            for one in (*self._state.parts.schedulers.values(), *self._state.parts.extras.values())
+        ]
 
     def _to_compute(self, step: int) -> Sequence[int]:
-        """Return the units that this rank loads and computes. Its own come last, so that their gradients can be sent during backward."""
+        """Return the units that this rank loads and computes.
+
+        Its own come last, so that their gradients can be sent during backward.
+        """
         deal, rank = self._deal_of(step), self._roles.rank
         if deal is self._regular:
             return deal.units[rank]
-        kept = self._first.finished.numbers if self._first.finished and deal is self._first.deal else ()
-        return [*deal.mirrored.get(rank, ()), *sorted(set(deal.units[rank]).difference(kept, deal.dropped))]
+        kept = (
+            self._first.finished.numbers
+            if self._first.finished and deal is self._first.deal
+            else ()
+        )
+        return [
+            *deal.mirrored.get(rank, ()),
+            *sorted(set(deal.units[rank]).difference(kept, deal.dropped)),
+        ]
 
     def _follow_deals(self) -> None:
         """Let the loader prefetch whatever this rank is dealt, from the next step on."""
@@ -310,14 +396,18 @@ class Stepper:
         self._cursor.repeat(self._counters.step + 1)
 
     def _ids(self, unit: int) -> Any:
-        assert isinstance(self._source, OrderedSource), "only its units can be dealt to another rank"
+        assert isinstance(self._source, OrderedSource), (
+            "only its units can be dealt to another rank"
+        )
         return self._source.ids(self._counters.step + 1, unit)
 
     def _micros(self) -> Iterator[Micro]:
         step = self._counters.step + 1
         if self._turn:
             self._update.own("with a closure")
-        self._verifier.begin(step, self._turn, skip=self._is_ring or self._deal is not self._regular)
+        self._verifier.begin(
+            step, self._turn, skip=self._is_ring or self._deal is not self._regular
+        )
         for number in self._cursor.block:
             self._heartbeat.mark(Phase.DATA, number)
             unit = self._take(step, number)
@@ -350,7 +440,9 @@ class Stepper:
         self._streams.enter(unit.step, unit.unit, self._turn)
         position[0] = unit.step
         failpoint("step.forward")
-        micro = Micro(unit, self._backward, is_collective=self._state.is_sharded, is_padding=not unit.weight)
+        micro = Micro(
+            unit, self._backward, is_collective=self._state.is_sharded, is_padding=not unit.weight
+        )
         self._shadows.watch(micro)
         yield micro
         self._streams.leave()
@@ -358,18 +450,22 @@ class Stepper:
             return
         if self._rounds_left():
             raise RuntimeError(
-                f"a micro-batch of step {unit.step} ended without micro.backward(loss): backward of a sharded model is a collective, so "
-                "call it for every micro, also for padding and at weight 0"
+                f"a micro-batch of step {unit.step} ended without micro.backward(loss): backward "
+                "of a sharded model is a collective, so call it for every micro, also for padding "
+                "and at weight 0"
             )
         if micro.weight and not self._is_ring:
             raise RuntimeError(
-                f"unit {unit.unit} of step {unit.step} ended without micro.backward(loss): call it, not loss.backward(), once for each "
-                "micro, before the next one is taken"
+                f"unit {unit.unit} of step {unit.step} ended without micro.backward(loss): call "
+                "it, not loss.backward(), once for each micro, before the next one is taken"
             )
         self._update.finish_unit(unit.unit, self._digest, micro.weight, None, unit.weight)
 
     def _take(self, step: int, number: int) -> Unit:
-        """Return a unit. The first step with a second pass reloads its units; later steps keep them between passes."""
+        """Return a unit.
+
+        The first step with a second pass reloads its units; later steps keep them between passes.
+        """
         block = self._cursor.block
         if self._turn and number == block[0] and len(self._held) != len(block):
             self._holds_units = True
@@ -387,15 +483,24 @@ class Stepper:
         samples = len(micro.ids)
         if loss is not None:
             refuse_scaled(self._state.parts.scaler, loss)
-            is_last = micro.unit in self._cursor.block[-1:] and micro.unit in self._deal.units[self._roles.rank]
-            last_unit = micro.unit if is_last and not (self._verifier.is_due or self._shadows.is_due) else None
+            is_last = (
+                micro.unit in self._cursor.block[-1:]
+                and micro.unit in self._deal.units[self._roles.rank]
+            )
+            last_unit = (
+                micro.unit
+                if is_last and not (self._verifier.is_due or self._shadows.is_due)
+                else None
+            )
             self._update.backward(loss, micro.weight, samples, last_unit=last_unit)
         elif micro.weight or self._rounds_left():
             self._update.take_over(micro.weight, samples)
         self._verifier.computed(micro, loss)
         self._shadows.computed(micro, loss)
         if not micro.is_padding:
-            self._update.finish_unit(micro.unit, self._digest, micro.weight, loss if micro.weight else None, samples)
+            self._update.finish_unit(
+                micro.unit, self._digest, micro.weight, loss if micro.weight else None, samples
+            )
 
     def _enter(self) -> None:
         if (deal := self._deal_of(self._counters.step + 1)) is not self._deal:
@@ -407,7 +512,9 @@ class Stepper:
         if self._first.finished:
             self._update.resume(self._first.finished)
         for number in set(deal.dropped).intersection(deal.units[self._roles.rank]):
-            self._update.finish_unit(number, unit_digest(ids := self._ids(number)), 0, None, len(ids))
+            self._update.finish_unit(
+                number, unit_digest(ids := self._ids(number)), 0, None, len(ids)
+            )
         self._shadows.begin(deal)
         self._outcome = None
         self.is_inside = True
@@ -427,7 +534,9 @@ class Stepper:
         if done != due or self._rounds_left() or (self.is_own and not self._batch.begun):
             raise RuntimeError(f"{what} after {done} of {due} units: iterate over the whole batch")
 
-    def _done(self, applied: Applied, reduced: Reduced, action: Action, now_s: Callable[[], float]) -> Applied:
+    def _done(
+        self, applied: Applied, reduced: Reduced, action: Action, now_s: Callable[[], float]
+    ) -> Applied:
         self._outcome = True
         self.is_inside = False
         self.is_own = False
@@ -455,14 +564,18 @@ class Stepper:
         counters.skipped += applied.status == "skipped"
 
     def _refuse(self, error: ExchangeFailed) -> None:
-        """Undo a step whose collective has failed, and ask the policy what follows. It may have succeeded on other ranks."""
+        """Undo a step whose collective has failed, and ask the policy what follows.
+
+        It may have succeeded on other ranks.
+        """
         step = self._counters.step + 1
         self._outcome = False
         with self._heartbeat.within(Phase.VERDICT):
             self._exchange.abandon()
             if changed := self._undo.changed():
                 raise StepLost(
-                    f"step {step} was refused ({error}) and extras {changed} have changed in it, so it cannot be retried in place"
+                    f"step {step} was refused ({error}) and extras {changed} have changed in it, "
+                    "so it cannot be retried in place"
                 )
             attempt = self._policy.step_failed(step, self._attempt, error)
             self._finished = self._update.finished
@@ -481,16 +594,31 @@ class Stepper:
         self._streams.back()
 
 
-def _make_update(context: RunContext, roles: Roles, interleave: int, outlives_replicas: bool) -> Update:
-    common = (context.state, context.num_units, context.exchange, full_weight(context.source.facts(), context.num_units))
+def _make_update(
+    context: RunContext, roles: Roles, interleave: int, outlives_replicas: bool
+) -> Update:
+    common = (
+        context.state,
+        context.num_units,
+        context.exchange,
+        full_weight(context.source.facts(), context.num_units),
+    )
     if context.config.reduce == "ring" and not context.state.is_sharded:
         return RingUpdate(*common)
     per_host = ranks_per_host(context.nodes.groups, roles.degree)
     if context.state.is_sharded:
-        return ShardedUpdate(*common, roles=roles, interleave=interleave, per_host=per_host, outlives_replicas=outlives_replicas)
+        return ShardedUpdate(
+            *common,
+            roles=roles,
+            interleave=interleave,
+            per_host=per_host,
+            outlives_replicas=outlives_replicas,
+        )
     return Update(*common, interleave=interleave, per_host=per_host)
 
 
 def full_weight(data: Mapping[str, Any], num_units: int) -> int:
-    """Return the number of samples in a full step, assuming one per unit if the data's metadata does not say."""
+    """Return the number of samples in a full step, assuming one per unit if the data's metadata
+    does not say.
+    """
     return int(data.get("global_batch") or num_units * int(data.get("batch_size") or 1))

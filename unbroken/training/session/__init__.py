@@ -1,1 +1,4 @@
-"""One process's part in a run: how it recovers, restores and saves. Start at `session.Session.recover`."""
+"""One process's part in a run: how it recovers, restores and saves.
+
+Start at `session.Session.recover`.
+"""

@@ -1,4 +1,6 @@
-"""The startup banner: where the run resumes, which resources it needs, and what has changed since the checkpoint."""
+"""The startup banner: where the run resumes, which resources it needs, and what has changed since
+the checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +30,14 @@ from unbroken.training.schedulers import warn_of_unsaved_plateau
 from unbroken.training.session.generation import Generation
 
 GRADES = {
-    "equal-world-size": "this loader keeps its own order, which depends on the number of ranks; unbroken.Batches does not",
-    "order-only": "the order of samples is kept, random augmentation is not; wrap the data set as unbroken.keyed(dataset)",
+    "equal-world-size": (
+        "this loader keeps its own order, which depends on the number of ranks; unbroken.Batches "
+        "does not"
+    ),
+    "order-only": (
+        "the order of samples is kept, random augmentation is not; wrap the data set as "
+        "unbroken.keyed(dataset)"
+    ),
 }
 """The explanation of each data grade."""
 
@@ -37,31 +45,48 @@ PACED = "Slow storage lengthens the interval, so that writing takes at most a qu
 
 
 def announce(context: RunContext, generation: Generation, memory: MemoryPlan) -> None:
-    """Log the banner on rank 0. The first rank of each node warns if its snapshots do not fit in memory."""
+    """Log the banner on rank 0.
+
+    The first rank of each node warns if its snapshots do not fit in memory.
+    """
     plan = generation.plan
     local = local_folder(context.directory, plan.run_id)
     if memory.disk_bytes and context.exchange.rank == context.nodes.first_rank:
         logger.warning(
-            f"{own_node_name()}: {size(memory.available_bytes)} of host memory are available, which is too little for all snapshots. "
-            f"{NUM_SLOTS - memory.slots_on_disk} of {NUM_SLOTS} slots stay in memory, and {size(memory.disk_bytes)} are staged on disk in "
-            f"{slot_directory(local, memory.disk_bytes)}. This is slower. To avoid it, raise the job's memory limit"
+            f"{own_node_name()}: {size(memory.available_bytes)} of host memory are available, "
+            f"which is too little for all snapshots. {NUM_SLOTS - memory.slots_on_disk} of "
+            f"{NUM_SLOTS} slots stay in memory, and {size(memory.disk_bytes)} are staged on disk "
+            f"in {slot_directory(local, memory.disk_bytes)}. This is slower. To avoid it, raise "
+            "the job's memory limit"
         )
     if not memory.keeps_copies and context.exchange.rank == context.nodes.first_rank:
         logger.warning(
-            f"{own_node_name()}: copies of another node's snapshots need {size(memory.peer_bytes)} of host memory, which do not fit. "
-            "If that node is lost, the run resumes from storage. To avoid it, raise the job's memory limit"
+            f"{own_node_name()}: copies of another node's snapshots need "
+            f"{size(memory.peer_bytes)} of host memory, which do not fit. If that node is lost, "
+            "the run resumes from storage. To avoid it, raise the job's memory limit"
         )
     if context.exchange.rank != 0:
         return
     if memory.num_slots < MAX_SLOTS and context.config.snapshot_every != "off":
-        logger.info("A node has no memory for a third snapshot slot. A failure while a checkpoint is written may go back to it.")
+        logger.info(
+            "A node has no memory for a third snapshot slot. A failure while a checkpoint is "
+            "written may go back to it."
+        )
     logger.info(_describe_start(context, plan))
     if plan.early:
         logger.info(f"Repeating the evaluation or save that follows step {plan.step}.")
     if plan.source != "fresh" and plan.last_step > plan.step:
-        logger.info(f"Repeating {_count(plan.last_step - plan.step, 'step')}, up to step {plan.last_step}: {_why_repeated(context, plan)}.")
-    is_restart = bool(attempt()) and plan.source != "fresh" and plan.stored_world_size == context.exchange.world_size
-    if not context.has_logged_settings and not is_restart:  # a process that rolls back or outlives another has logged them too
+        logger.info(
+            f"Repeating {_count(plan.last_step - plan.step, 'step')}, up to step "
+            f"{plan.last_step}: {_why_repeated(context, plan)}."
+        )
+    is_restart = (
+        bool(attempt())
+        and plan.source != "fresh"
+        and plan.stored_world_size == context.exchange.world_size
+    )
+    # A process that rolls back or outlives another has logged them too.
+    if not context.has_logged_settings and not is_restart:
         context.has_logged_settings = True
         _log_settings(context, plan, memory, local)
     if plan.source == "fresh":
@@ -69,7 +94,11 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
     for note in (*plan.notes, *generation.notes, *context.state.notes):
         logger.info(note)
     for difference in generation.differences:
-        warnings.warn(f"changed since the checkpoint, so the bits may differ: {difference}", EnvironmentChanged, stacklevel=5)
+        warnings.warn(
+            f"changed since the checkpoint, so the bits may differ: {difference}",
+            EnvironmentChanged,
+            stacklevel=5,
+        )
 
 
 def _describe_start(context: RunContext, plan: Plan) -> str:
@@ -85,12 +114,17 @@ def _describe_start(context: RunContext, plan: Plan) -> str:
 
 def _why_repeated(context: RunContext, plan: Plan) -> str:
     events = []
-    with contextlib.suppress(OSError, StoreError):  # a missing explanation must not stop the restart
-        _, tail = read_ends(tier_at(context.directory, retry_s=0), context.config.lineage, plan.generation - 1)
+    # A missing explanation must not stop the restart.
+    with contextlib.suppress(OSError, StoreError):
+        _, tail = read_ends(
+            tier_at(context.directory, retry_s=0), context.config.lineage, plan.generation - 1
+        )
         events = [record for record in tail if isinstance(record, EventRecord)]
     if any(event.name == ROLLBACK.name for event in events):
         return "the run was rolled back"
-    outcome = rescues.outcome_of([event for event in events if event.name in rescues.EVENTS], plan.step)
+    outcome = rescues.outcome_of(
+        [event for event in events if event.name in rescues.EVENTS], plan.step
+    )
     if outcome is not None and not outcome.is_used:
         return str(outcome).rstrip(".")
     if plan.source == "memory":
@@ -107,7 +141,10 @@ def _log_settings(context: RunContext, plan: Plan, memory: MemoryPlan, local: st
     if len(context.nodes.groups) > 1:
         logger.info(describe_peer_network())
     if config.is_paced:
-        logger.info(f"Losing the memory snapshots costs up to {config.interval.seconds:g} s of work, plus one write. {PACED}")
+        logger.info(
+            f"Losing the memory snapshots costs up to {config.interval.seconds:g} s of work, plus "
+            f"one write. {PACED}"
+        )
     if strange := told_strange_variables():
         logger.warning(strange)
     if config.copy_to:
@@ -116,9 +153,14 @@ def _log_settings(context: RunContext, plan: Plan, memory: MemoryPlan, local: st
         logger.info(f"local files, such as metrics.jsonl, are in {local}")
     if disk is not None and disk.remedy:
         logger.warning(f"{disk.name}: {disk.remedy}")
-    is_usual = context.source.grade == "exact" or (context.is_followed and context.source.grade == "equal-world-size")
+    is_usual = context.source.grade == "exact" or (
+        context.is_followed and context.source.grade == "equal-world-size"
+    )
     if not is_usual:
-        logger.warning(f"exact resume is limited: {getattr(context.source, 'limit', '') or GRADES[context.source.grade]}")
+        logger.warning(
+            "exact resume is limited: "
+            f"{getattr(context.source, 'limit', '') or GRADES[context.source.grade]}"
+        )
 
 
 def describe_peer_network() -> str:
@@ -129,15 +171,32 @@ def describe_peer_network() -> str:
     if (named := named_interface()) is not None:
         return f"Peer copies use {named.name} ({named.address}), as {named.variable} says."
     interface = interface_towards(master)
-    route = f"the route to {master or 'node 0'}" if interface in (None, "lo") else f"{interface}, the route to {master}"
-    if requested := " and ".join(f"{name}={value}" for name, value in requested_interfaces().items()):
-        return f"Peer copies use {route}, because no running interface with a routable address matches {requested}."
-    return f"Peer copies use {route}, until probes find a faster link. NCCL_SOCKET_IFNAME or GLOO_SOCKET_IFNAME selects an interface."
+    route = (
+        f"the route to {master or 'node 0'}"
+        if interface in (None, "lo")
+        else f"{interface}, the route to {master}"
+    )
+    if requested := " and ".join(
+        f"{name}={value}" for name, value in requested_interfaces().items()
+    ):
+        return (
+            f"Peer copies use {route}, because no running interface with a routable address "
+            f"matches {requested}."
+        )
+    return (
+        f"Peer copies use {route}, until probes find a faster link. NCCL_SOCKET_IFNAME or "
+        "GLOO_SOCKET_IFNAME selects an interface."
+    )
 
 
 def _summary(context: RunContext, memory: MemoryPlan) -> str:
-    """Return the settings and costs in one line, for a script that has its own loop and its own output."""
-    text = f"Writing {context.config.interval}. This adds {size(memory.host_bytes)} of host memory on this node"
+    """Return the settings and costs in one line, for a script that has its own loop and its own
+    output.
+    """
+    text = (
+        f"Writing {context.config.interval}. This adds {size(memory.host_bytes)} of host memory "
+        "on this node"
+    )
     if device_bytes := memory.device_bytes + context.exchange.device_bytes:
         text += f", up to {size(device_bytes)} per device"
     if context.exchange.device_bytes:
@@ -158,10 +217,16 @@ def _log_details(context: RunContext, plan: Plan, memory: MemoryPlan, disk: Find
     threads = _count(plan.options["threads"], "thread")
     logger.info(f"generation {plan.generation}; {units} per step on {ranks}, {threads} each")
     if (idle := world_size - context.num_units) > 0:
-        logger.info(f"{idle} of {world_size} ranks have nothing to compute: units={context.num_units} was fixed when the run was created")
+        logger.info(
+            f"{idle} of {world_size} ranks have nothing to compute: units={context.num_units} was "
+            "fixed when the run was created"
+        )
     logger.info(f"{config.interval}; {describe_memory(memory)}")
     if context.exchange.device_bytes:
-        logger.info(f"communication buffers of unbroken take {size(context.exchange.device_bytes)} on {context.device}")
+        logger.info(
+            f"communication buffers of unbroken take {size(context.exchange.device_bytes)} on "
+            f"{context.device}"
+        )
     if config.origins:
         logger.info(", ".join(config.origins))
     if disk is not None:
@@ -170,22 +235,40 @@ def _log_details(context: RunContext, plan: Plan, memory: MemoryPlan, disk: Find
 
 def describe_memory(memory: MemoryPlan) -> str:
     """Describe the memory that the run adds on this node."""
-    parts = f"{size(memory.snapshot_bytes)} for snapshots, {size(memory.buffer_bytes)} for gradients"
-    parts += f", {size(memory.peer_bytes)} for peer copies" if memory.peer_bytes and memory.keeps_copies else ""
-    text = f"adds {size(memory.host_bytes)} of host memory on this node ({parts}; {size(memory.available_bytes)} available)"
+    parts = (
+        f"{size(memory.snapshot_bytes)} for snapshots, {size(memory.buffer_bytes)} for gradients"
+    )
+    parts += (
+        f", {size(memory.peer_bytes)} for peer copies"
+        if memory.peer_bytes and memory.keeps_copies
+        else ""
+    )
+    text = (
+        f"adds {size(memory.host_bytes)} of host memory on this node ({parts}; "
+        f"{size(memory.available_bytes)} available)"
+    )
     return f"{text} and {size(memory.device_bytes)} per device" if memory.device_bytes else text
 
 
 def _needs(config: RunConfig, state_bytes: int) -> Needs:
-    keep = config.keep + (config.keep_hours or 0) + (config.keep_best.num if config.keep_best is not None else 0)
+    keep = (
+        config.keep
+        + (config.keep_hours or 0)
+        + (config.keep_best.num if config.keep_best is not None else 0)
+    )
     return Needs(state_bytes=state_bytes, keep=keep)
 
 
 def _judge_room(context: RunContext, state_bytes: int) -> Finding | None:
-    """Compare the disk space that this node's checkpoints need with what is free. A bucket has no limit."""
+    """Compare the disk space that this node's checkpoints need with what is free.
+
+    A bucket has no limit.
+    """
     if context.room is None:
         return None
-    return judge_disk(_needs(context.config, state_bytes), context.room.free_bytes, context.room.stored_bytes)
+    return judge_disk(
+        _needs(context.config, state_bytes), context.room.free_bytes, context.room.stored_bytes
+    )
 
 
 def told_copies(config: RunConfig, slot_bytes: int) -> str:
@@ -195,7 +278,8 @@ def told_copies(config: RunConfig, slot_bytes: int) -> str:
         often = str(config.copy_every).replace("checkpoint", "copy")
     each, total = mebibytes(slot_bytes), mebibytes(slot_bytes * (config.copy_keep + 1))
     return (
-        f"copies in {config.copies_to}: {often}; at most {each} per checkpoint, {config.copy_keep} kept besides milestones: up to {total}"
+        f"copies in {config.copies_to}: {often}; at most {each} per checkpoint, "
+        f"{config.copy_keep} kept besides milestones: up to {total}"
     )
 
 

@@ -9,7 +9,10 @@ from unbroken.training.session.membership import Membership
 
 
 class Cause:
-    """Why the ranks recover. With `keeps_state` they continue with their live state, and otherwise they load a stored one."""
+    """Why the ranks recover.
+
+    With `keeps_state` they continue with their live state, and otherwise they load a stored one.
+    """
 
     keeps_state = False
 
@@ -19,7 +22,9 @@ class Start(Cause):
 
 
 class Rejoin(Cause):
-    """This process has outlived another rank, and returns to the newest snapshot together with its replacement."""
+    """This process has outlived another rank, and returns to the newest snapshot together with its
+    replacement.
+    """
 
 
 @dataclass(frozen=True)
@@ -30,14 +35,20 @@ class Rollback(Cause):
 
 
 class LostAgent(Cause):
-    """The ranks have no agent to save to. They start one, or attach to theirs again after a regrouping."""
+    """The ranks have no agent to save to.
+
+    They start one, or attach to theirs again after a regrouping.
+    """
 
     keeps_state = True
 
 
 @dataclass(frozen=True)
 class Regroup(Cause):
-    """Ranks have left or are joining, under a policy that continues. See `Policy.regroup` for `report` and `admit`."""
+    """Ranks have left or are joining, under a policy that continues.
+
+    See `Policy.regroup` for `report` and `admit`.
+    """
 
     keeps_state = True
 

@@ -1,7 +1,8 @@
 """Decide at each step boundary whether to take a snapshot, and serve the script's requests to save.
 
-All ranks must choose the same boundaries. Each therefore sends `flags` with its step, and `boundary` decides from those of all ranks.
-`saver` takes the snapshots, `step_journal` journals the steps, and `ending` has the end of the run.
+All ranks must choose the same boundaries. Each therefore sends `flags` with its step, and
+`boundary` decides from those of all ranks. `saver` takes the snapshots, `step_journal` journals the
+steps, and `ending` has the end of the run.
 """
 
 from __future__ import annotations
@@ -46,14 +47,17 @@ _AFTER_OWN_SAVE = SaveRequest(milestone=False, wait=False, explicit=False)
 class Checkpointer:
     """Saves one session's state. All ranks make the same calls at the same boundaries.
 
-    `flags` and `stepped` cost about 50 us of host time per step. `boundary` polls the socket, and on snapshot steps traverses and copies
-    the state once. `reattach` opens a generation with another agent, and keeps the live state.
+    `flags` and `stepped` cost about 50 us of host time per step. `boundary` polls the socket, and
+    on snapshot steps traverses and copies the state once. `reattach` opens a generation with
+    another agent, and keeps the live state.
 
     Attributes:
         memory: The snapshots that are not persisted.
     """
 
-    def __init__(self, context: RunContext, generation: Generation, reattach: Callable[[], Generation]) -> None:
+    def __init__(
+        self, context: RunContext, generation: Generation, reattach: Callable[[], Generation]
+    ) -> None:
         self._context = context
         self._counters = generation.counters
         self._clock = context.clock
@@ -108,17 +112,23 @@ class Checkpointer:
     # Each step: flags, stepped, boundary
 
     def flags(self, stop: bool) -> Flags:
-        """Return the flags to send with the next step. Rank 0 schedules snapshots one step ahead, to avoid an extra collective."""
+        """Return the flags to send with the next step.
+
+        Rank 0 schedules snapshots one step ahead, to avoid an extra collective.
+        """
         context = self._context
         link = context.link
         context.saving.call(self.memory.collect)
         is_due, is_slow = self._plan_ahead()
 
-        # The terms take a pass over the fingerprints if these are new, which is part of the last snapshot's cost.
+        # The terms take a pass over the fingerprints if these are new, which is part of the last
+        # snapshot's cost.
         began_s = self._clock.monotonic()
         snapshot_sum, replica_sum = self.integrity.terms(self._snapshots.fingerprints)
         hidden = self._snapshots.take_hidden_cost()
-        self.memory.schedule.add_hidden(hidden.delay_s + self._clock.monotonic() - began_s, hidden.cpu_s)
+        self.memory.schedule.add_hidden(
+            hidden.delay_s + self._clock.monotonic() - began_s, hidden.cpu_s
+        )
 
         steering = self._tuner.steering
         return Flags(
@@ -137,13 +147,20 @@ class Checkpointer:
         )
 
     def _plan_ahead(self) -> tuple[bool, bool]:
-        """Return whether a snapshot will be due at the boundary after the coming one, and whether storage is slow."""
+        """Return whether a snapshot will be due at the boundary after the coming one, and whether
+        storage is slow.
+        """
         boundary = self._counters.step + 2
         link = self._context.link
 
-        # A write that has just ended may lengthen the interval. The agent reports it before it releases the slot, so poll second.
+        # A write that has just ended may lengthen the interval. The agent reports it before it
+        # releases the slot, so poll second.
         is_writing = self._snapshots.is_writing()
-        if self._is_first_rank and self._context.config.is_paced and self._schedule.due_after(boundary):
+        if (
+            self._is_first_rank
+            and self._context.config.is_paced
+            and self._schedule.due_after(boundary)
+        ):
             link.poll()
             self._pace()
 
@@ -173,7 +190,9 @@ class Checkpointer:
             self._saver.snapshot_in_memory(early=True)
 
     def boundary(self, rank_flags: list[Flags], *, last: bool, put_off: bool = False) -> bool:
-        """Take a snapshot if one is due. Call on all ranks. Returns True if any rank requested a stop.
+        """Take a snapshot if one is due.
+
+        Call on all ranks. Returns True if any rank requested a stop.
 
         Args:
             rank_flags: The ranks' flags for the step just applied.
@@ -224,7 +243,8 @@ class Checkpointer:
         is_memory_due = self.memory.is_due(rank_flags)
         self._schedule.due |= self.integrity.take_snapshot_request()
 
-        # The ranks meet at this boundary anyway, so compare the replicas before their state is saved.
+        # The ranks meet at this boundary anyway, so compare the replicas before their state is
+        # saved.
         if is_final or self.must_wait:
             with contextlib.suppress(ExchangeFailed):
                 self.integrity.compare_at_boundary()
@@ -246,7 +266,8 @@ class Checkpointer:
         if is_final and not is_agent_lost:
             self._ending.replace_lost_agent(milestone, wait=not stop, may_defer=True)
 
-        # No flags have travelled before the first step of a process, so the schedule keeps its own first decision.
+        # No flags have travelled before the first step of a process, so the schedule keeps its own
+        # first decision.
         if not is_first and step != self._repeated_step:
             is_postponed = self._schedule.due and put_off
             self._schedule.due = rank_flags[0].snapshot_next or is_postponed
@@ -274,7 +295,10 @@ class Checkpointer:
         self._tuner.pace(self._saver.grace.growth, self.generation)
 
     def pass_over(self, rank_flags: list[Flags]) -> None:
-        """Leave out a boundary at which the ranks could not meet. A snapshot that was due is taken at the next one."""
+        """Leave out a boundary at which the ranks could not meet.
+
+        A snapshot that was due is taken at the next one.
+        """
         self._schedule.due |= rank_flags[0].snapshot_next
 
     # Saves on request
@@ -294,7 +318,9 @@ class Checkpointer:
         if not explicit:
             self.trainer_saves.append(self._counters.step)
         before = self._wanted or SaveRequest(False, False, False)
-        self._wanted = SaveRequest(milestone or before.milestone, wait or before.wait, explicit or before.explicit)
+        self._wanted = SaveRequest(
+            milestone or before.milestone, wait or before.wait, explicit or before.explicit
+        )
 
     def save_wanted(self, *, milestone: bool = False) -> None:
         """Serve the request of `want`, if there is one."""
@@ -304,13 +330,16 @@ class Checkpointer:
             self.save(wanted.milestone or milestone, wanted.wait, explicit=wanted.explicit)
 
     def save_wanted_late(self) -> None:
-        """Serve a request that came after the step's boundary, when the state may have changed since."""
+        """Serve a request that came after the step's boundary, when the state may have changed
+        since.
+        """
         wanted = self._wanted
         if wanted is None or self.num_unsaved:
             self.save_wanted()
             return
 
-        # A step has only one state root, so it cannot be saved again as a milestone. The next step becomes one instead.
+        # A step has only one state root, so it cannot be saved again as a milestone. The next step
+        # becomes one instead.
         if not wanted.milestone:
             self._wanted = None
         self.save(False, wanted.wait)
@@ -318,13 +347,15 @@ class Checkpointer:
     def save(self, milestone: bool, wait: bool, *, explicit: bool = True) -> None:
         """Save now; with `wait`, return when it is durable or raise SaveFailed.
 
-        All ranks call it, and an agent that dies meanwhile is replaced, once. Cost of that with `wait`: two small gathers.
-        An `explicit` save is the script's own, and raises TypeError for a value that cannot be stored.
+        All ranks call it, and an agent that dies meanwhile is replaced, once. Cost of that with
+        `wait`: two small gathers. An `explicit` save is the script's own, and raises TypeError for
+        a value that cannot be stored.
         """
         if self._saver.is_passed_by_replay:
             return
 
-        # A rank whose save has failed still takes part in the vote on the agent, or the others would wait for it.
+        # A rank whose save has failed still takes part in the vote on the agent, or the others
+        # would wait for it.
         failure: SaveFailed | None = None
         try:
             self._save_once(milestone, wait, explicit)
@@ -337,20 +368,32 @@ class Checkpointer:
             raise failure
 
     def _save_once(self, milestone: bool, wait: bool, explicit: bool) -> None:
-        is_taken = self._saver.snapshot(milestone=milestone, wait_s=DRAIN_TIMEOUT_S, explicit=explicit)
+        is_taken = self._saver.snapshot(
+            milestone=milestone, wait_s=DRAIN_TIMEOUT_S, explicit=explicit
+        )
         if not wait:
             return
-        is_incomplete = self._saver.drops_incomplete_snapshot()  # on all ranks, also those that have no snapshot
+        # On all ranks, also those that have no snapshot.
+        is_incomplete = self._saver.drops_incomplete_snapshot()
         if is_incomplete or not is_taken:
-            raise SaveFailed(f"no snapshot of step {self._counters.step} could be taken, see the warning; older checkpoints are untouched")
+            raise SaveFailed(
+                f"no snapshot of step {self._counters.step} could be taken, see the warning; "
+                "older checkpoints are untouched"
+            )
         self._saver.wait_for_pending(DRAIN_TIMEOUT_S)
 
     # Metrics and events
 
     def log(self, metrics: Mapping[str, Any]) -> None:
-        """Log metrics for the step just completed. Raises RuntimeError if that step has already been saved."""
+        """Log metrics for the step just completed.
+
+        Raises RuntimeError if that step has already been saved.
+        """
         if self._saver.has_saved_step:
-            raise RuntimeError(f"step {self._counters.step} has been saved already: call run.log() before run.save()")
+            raise RuntimeError(
+                f"step {self._counters.step} has been saved already: call run.log() before "
+                "run.save()"
+            )
         self._context.recording.call(lambda: self.reporter.add(self._counters.step, metrics))
 
     def journal_metrics(self) -> None:
@@ -358,7 +401,10 @@ class Checkpointer:
         self._saver.journal_metrics()
 
     def note(self, event: EventRecord, *, is_last: bool = False) -> None:
-        """Journal an event. With `is_last`, all ranks exit at this boundary after making its snapshot durable."""
+        """Journal an event.
+
+        With `is_last`, all ranks exit at this boundary after making its snapshot durable.
+        """
         self._saver.journal.event(event)
         if not is_last:
             return
@@ -378,19 +424,34 @@ class Checkpointer:
         step = self._counters.step
         link = self._context.link
         link.poll()
-        is_open = saver.has_saved_step and saver.pending is not None and not link.has_committed(step, milestone=False)
+        is_open = (
+            saver.has_saved_step
+            and saver.pending is not None
+            and not link.has_committed(step, milestone=False)
+        )
         is_periodic = self._schedule.due or self._schedule.is_overdue or is_open
         is_milestone = self._milestone_step == step and not link.has_committed(step, milestone=True)
         return Owed(is_periodic, is_milestone)
 
     def handover(self) -> Handover:
-        """Return what the next checkpointer needs, on this rank or on one that receives its state."""
+        """Return what the next checkpointer needs, on this rank or on one that receives
+        its state.
+        """
         saver = self._saver
         saver.journal_metrics()
-        return Handover(saver.journal.backlog, saver.saved_step, self._schedule.saved_s, self._clock.monotonic(), boot_id())
+        return Handover(
+            saver.journal.backlog,
+            saver.saved_step,
+            self._schedule.saved_s,
+            self._clock.monotonic(),
+            boot_id(),
+        )
 
     def take_over(self, handover: Handover, owed: Owed, *, is_attached: bool) -> None:
-        """Continue another checkpointer's work. Call on all ranks. With `is_attached`, they have just opened this one's generation."""
+        """Continue another checkpointer's work.
+
+        Call on all ranks. With `is_attached`, they have just opened this one's generation.
+        """
         saver = self._saver
         step = self._counters.step
 
@@ -412,7 +473,8 @@ class Checkpointer:
         self._schedule.due |= owed.periodic
         position[:] = [step + 1, self.generation]
 
-        # A milestone cannot wait for the next boundary. Only the new generation's plan tells whether it was committed after all.
+        # A milestone cannot wait for the next boundary. Only the new generation's plan tells
+        # whether it was committed after all.
         if owed.milestone:
             self._milestone_step = step
             saver.attach_group()
@@ -421,22 +483,31 @@ class Checkpointer:
                 saver.snapshot(milestone=True, wait_s=DRAIN_TIMEOUT_S)
 
     def hand_over(self) -> None:
-        """Snapshot this step and wait for the agent to process all messages, so that a later `Run` resumes here. Best effort."""
+        """Snapshot this step and wait for the agent to process all messages, so that a later `Run`
+        resumes here. Best effort.
+        """
         # Other ranks may be waiting for this one to be started again.
         wait_s = LEAVE_WAIT_S if self._context.exchange.world_size == 1 else SLOT_WAIT_S
         try:
             if self._saver.snapshot(milestone=False, wait_s=wait_s):
                 self._context.phase()
-        except (UnbrokenError, OSError) as error:  # training continues, because an older snapshot exists
-            warnings.warn(f"step {self._counters.step} was not kept: {error}", SaveWarning, stacklevel=4)
+        except (UnbrokenError, OSError) as error:
+            # Training continues, because an older snapshot exists.
+            warnings.warn(
+                f"step {self._counters.step} was not kept: {error}", SaveWarning, stacklevel=4
+            )
 
     def give_up_snapshots(self) -> None:
-        """Stop expecting a checkpoint of this generation's snapshots, because they may be corrupt."""
+        """Stop expecting a checkpoint of this generation's snapshots, because they may
+        be corrupt.
+        """
         self._saver.settle(wait=True)
         self._saver.pending = None
 
     def leave(self) -> None:
-        """Release this generation's slots and metric sinks before the process opens the next one."""
+        """Release this generation's slots and metric sinks before the process opens the
+        next one.
+        """
         self._tuner.close()
         self._snapshots.close()
         self.reporter.end(complete=False)
@@ -446,7 +517,8 @@ class Checkpointer:
     def can_store(self) -> bool:
         """Return False if any rank's state holds a value that cannot be stored. Call on all ranks.
 
-        The final checks read the state as a snapshot does. They are skipped then, so that the script still gets to save its own result.
+        The final checks read the state as a snapshot does. They are skipped then, so that the
+        script still gets to save its own result.
         """
 
         def can_flatten() -> bool:
@@ -462,9 +534,11 @@ class Checkpointer:
             return all(exchange.share(own, bool))
 
     def close(self, timeout_s: float = DRAIN_TIMEOUT_S, *, whole: bool = True) -> None:
-        """Save the state if it is consistent (`whole`), wait until it is durable, and report failed saves.
+        """Save the state if it is consistent (`whole`), wait until it is durable, and report failed
+        saves.
 
-        A dead agent is replaced only at world size 1, because other ranks may not be closing. Also waits briefly for `copy_to`, except
-        after a stop request, when time is short. On slow storage, a followed loop without `lose_at_most` leaves these waits to its exit.
+        A dead agent is replaced only at world size 1, because other ranks may not be closing. Also
+        waits briefly for `copy_to`, except after a stop request, when time is short. On slow
+        storage, a followed loop without `lose_at_most` leaves these waits to its exit.
         """
         self._ending.close(timeout_s, whole=whole)

@@ -1,4 +1,6 @@
-"""End a run: save its last step, and wait until that is durable, or leave the wait to the exit of the process."""
+"""End a run: save its last step, and wait until that is durable, or leave the wait to the exit of
+the process.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,9 @@ class Ending:
         was_asked: A stop was requested at the last boundary, so time is short.
     """
 
-    def __init__(self, context: RunContext, counters: Counters, saver: Saver, steps: StepJournal) -> None:
+    def __init__(
+        self, context: RunContext, counters: Counters, saver: Saver, steps: StepJournal
+    ) -> None:
         self._context = context
         self._counters = counters
         self._saver = saver
@@ -34,13 +38,16 @@ class Ending:
         self.was_asked = False
 
     def replace_lost_agent(self, milestone: bool, *, wait: bool, may_defer: bool = False) -> bool:
-        """Check for an agent failure at the final boundary, which no later step would reveal. Returns True if a new agent took over.
+        """Check for an agent failure at the final boundary, which no later step would reveal.
+
+        Returns True if a new agent took over.
 
         Call on all ranks. Costs two small gathers.
 
         Args:
             milestone: The step is saved again as one.
-            wait: First wait for the snapshot, as `close` would. Pass False if a stop has yet to be journalled.
+            wait: First wait for the snapshot, as `close` would. Pass False if a stop has yet to be
+                journalled.
             may_defer: On slow storage, that wait may be left to the exit.
         """
         saver = self._saver
@@ -97,7 +104,11 @@ class Ending:
         saver.snapshot(milestone=False, wait_s=timeout_s)
 
         # The agent may also die during this very write.
-        if can_replace_agent and not saver.is_durable(self._patience_s(timeout_s)) and saver.replaces_agent():
+        if (
+            can_replace_agent
+            and not saver.is_durable(self._patience_s(timeout_s))
+            and saver.replaces_agent()
+        ):
             saver.snapshot(milestone=False, wait_s=timeout_s)
 
     def _finish(self, timeout_s: float) -> None:
@@ -115,8 +126,13 @@ class Ending:
         self._steps.end()
 
     def _patience_s(self, timeout_s: float) -> float:
-        """Return how long the end of the loop may still wait for the last write. A script with its own loop has more to do after it."""
-        can_defer = self._context.is_followed and self._context.config.is_paced and not self.was_asked
+        """Return how long the end of the loop may still wait for the last write.
+
+        A script with its own loop has more to do after it.
+        """
+        can_defer = (
+            self._context.is_followed and self._context.config.is_paced and not self.was_asked
+        )
         if not can_defer:
             return timeout_s
         if self._saver.tuner.write_s > SLOW_WRITE_S:
@@ -125,7 +141,9 @@ class Ending:
         return min(timeout_s, max(0.0, left_s))
 
     def _leaves_write_to_exit(self, timeout_s: float) -> bool:
-        """Return True if the last snapshot is still being written when the script's patience is over."""
+        """Return True if the last snapshot is still being written when the script's patience is
+        over.
+        """
         pending = self._saver.pending
         patience_s = self._patience_s(timeout_s)
         if pending is None or patience_s >= timeout_s:
@@ -141,7 +159,9 @@ class Ending:
             self._wait_for_upkeep(link, DRAIN_TIMEOUT_S)
 
     def _wait_for_upkeep(self, link: AgentClient, timeout_s: float) -> None:
-        """Wait briefly until old checkpoints are deleted and the last one is copied, except after a stop request."""
+        """Wait briefly until old checkpoints are deleted and the last one is copied, except after a
+        stop request.
+        """
         if not self._is_first_rank or self.was_asked:
             return
         clock = self._context.clock

@@ -1,4 +1,6 @@
-"""Describe how the environment and the settings differ from those that a snapshot was taken with."""
+"""Describe how the environment and the settings differ from those that a snapshot was
+taken with.
+"""
 
 from __future__ import annotations
 
@@ -12,15 +14,22 @@ from unbroken.state.tree import Item, rebuild
 from unbroken.training.step.exchange import Exchange
 
 MAX_DIFFERENCES = 64
-"""Limit on the differences that are logged, journalled and certified, so that they fit in one message. The rest are counted."""
+"""Limit on the differences that are logged, journalled and certified, so that they fit in one
+message. The rest are counted.
+"""
 
 MAX_DIFFERENCE_CHARS = 300
 
 _CONTAINER = object()
 
 
-def environment_changes(exchange: Exchange, stored: Pieces, items: list[Item], of_files: Sequence[str] = ()) -> tuple[str, ...]:
-    """Return which compared values differ from the stored ones on any rank, naming the first few. Call on all ranks."""
+def environment_changes(
+    exchange: Exchange, stored: Pieces, items: list[Item], of_files: Sequence[str] = ()
+) -> tuple[str, ...]:
+    """Return which compared values differ from the stored ones on any rank, naming the first few.
+
+    Call on all ranks.
+    """
     own = [*_own_changes(stored, items), *of_files[:MAX_DIFFERENCES]]
     merged = sorted({text for of_rank in exchange.share(own, list[str]) for text in of_rank})
     if len(merged) <= MAX_DIFFERENCES:
@@ -37,7 +46,8 @@ def _own_changes(stored: Pieces, items: list[Item]) -> list[str]:
         now = _value(live[pointer].piece, view(live[pointer])) if pointer in live else None
         if before is _CONTAINER or now is _CONTAINER:  # its entries are pieces of their own
             continue
-        if pointer == "/environment/versions/unbroken":  # each release resumes an earlier one's run to the same bits
+        # Each release resumes an earlier one's run to the same bits.
+        if pointer == "/environment/versions/unbroken":
             continue
         if before != now:
             changes.append(_shortened(f"{pointer[1:]}: ", before, now))
@@ -54,4 +64,6 @@ def _shortened(name: str, before: Any, now: Any) -> str:
     """Format both values, shortened if they are too long."""
     name = name[: MAX_DIFFERENCE_CHARS // 2]
     room = (MAX_DIFFERENCE_CHARS - len(name) - len(" -> ")) // 2
-    return name + " -> ".join(text if len(text) <= room else text[: room - 1] + "…" for text in (f"{before}", f"{now}"))
+    return name + " -> ".join(
+        text if len(text) <= room else text[: room - 1] + "…" for text in (f"{before}", f"{now}")
+    )

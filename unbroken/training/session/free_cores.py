@@ -20,7 +20,8 @@ class FreeCores:
     """Measures the idle time of the cores that this process may use.
 
     Attributes:
-        unclaimed: The cores beyond `busy_threads`. It is at least 1, in which case background work delays training in full.
+        unclaimed: The cores beyond `busy_threads`. It is at least 1, in which case background work
+            delays training in full.
     """
 
     def __init__(self, clock: Clock, *, busy_threads: int) -> None:
@@ -28,7 +29,8 @@ class FreeCores:
         self._cpus = os.sched_getaffinity(0)
         quota = cgroups.limits().processors or math.inf
         self.unclaimed = max(1.0, min(len(self._cpus), quota) - busy_threads)
-        self._quota = quota if quota < len(self._cpus) else math.inf  # idle cores are of no use beyond it
+        # Idle cores are of no use beyond it.
+        self._quota = quota if quota < len(self._cpus) else math.inf
         self._busy_threads = busy_threads
         self._used_s = cgroups.cpu_seconds()
         self._looked_s, self._idle_s = clock.monotonic(), self._read_idle_s()
@@ -40,13 +42,19 @@ class FreeCores:
         if now_s - self._looked_s >= PERIOD_S:
             idle_s = self._read_idle_s()
             period_s = now_s - self._looked_s
-            self._exist = min((idle_s - self._idle_s) / period_s, self._unused_quota(period_s)) >= MIN_IDLE_CORES
+            self._exist = (
+                min((idle_s - self._idle_s) / period_s, self._unused_quota(period_s))
+                >= MIN_IDLE_CORES
+            )
             self._looked_s = now_s
             self._idle_s = idle_s
         return self._exist
 
     def _unused_quota(self, period_s: float) -> float:
-        """Return the cores that the cgroup has left unused. Its usage includes threads that spin, and excludes those that sleep."""
+        """Return the cores that the cgroup has left unused.
+
+        Its usage includes threads that spin, and excludes those that sleep.
+        """
         if self._quota == math.inf:
             return math.inf
         before_s = self._used_s
@@ -56,12 +64,15 @@ class FreeCores:
         return self._quota - (self._used_s - before_s) / period_s
 
     def _read_idle_s(self) -> float:
-        """The time of low-priority threads, such as our own, counts as idle, unless training has a low priority too."""
+        """The time of low-priority threads, such as our own, counts as idle, unless training has a
+        low priority too.
+        """
         try:
             times = psutil.cpu_times(percpu=True)
         except (OSError, psutil.Error):
             return 0.0
-        if len(times) > max(self._cpus):  # else a container shows only its own cores, with other numbers
+        # Else a container shows only its own cores, with other numbers.
+        if len(times) > max(self._cpus):
             times = [times[cpu] for cpu in self._cpus]
         counts_nice = os.getpriority(os.PRIO_PROCESS, 0) <= 0
         return float(sum(one.idle + one.iowait + one.nice * counts_nice for one in times))

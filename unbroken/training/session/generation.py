@@ -16,14 +16,19 @@ from unbroken.training.rewind import RestoreSource
 
 
 class Owed(Struct, frozen=True, array_like=True):
-    """The snapshots that a loss may have prevented: a periodic one, taken at the next boundary, and a milestone of the current step."""
+    """The snapshots that a loss may have prevented: a periodic one, taken at the next boundary, and
+    a milestone of the current step.
+    """
 
     periodic: bool = False
     milestone: bool = False
 
 
 class Handover(Struct, frozen=True, array_like=True):
-    """What a checkpointer passes to its successor. Times are on the monotonic clock of the host `boot_id`, read at `now_s`."""
+    """What a checkpointer passes to its successor.
+
+    Times are on the monotonic clock of the host `boot_id`, read at `now_s`.
+    """
 
     backlog: list[StepRecord | EventRecord]
     saved_step: int
@@ -67,7 +72,9 @@ class Generation:
     handover: Handover | None = None
 
     def current_source(self) -> RestoreSource | None:
-        """Return `source`, or None after the first step, when newer snapshots may have replaced it."""
+        """Return `source`, or None after the first step, when newer snapshots may have
+        replaced it.
+        """
         return self.source if self.counters.step == self.plan.step else None
 
 

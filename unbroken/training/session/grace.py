@@ -26,15 +26,18 @@ def grace_period_s() -> float:
 
 
 def grace_warning(*, step_s: float, stall_s: float, write_s: float, grace_s: float) -> str:
-    """Return a warning if finishing a step, taking a snapshot and writing it take longer than `grace_s`, else ""."""
+    """Return a warning if finishing a step, taking a snapshot and writing it take longer than
+    `grace_s`, else "".
+    """
     needed_s = step_s + stall_s + write_s
     if needed_s <= grace_s:
         return ""
     enough_s = math.ceil(needed_s + write_s)  # a checkpoint that is being written comes first
     return (
-        f"a stop signal needs about {needed_s:.0f} s ({step_s:.1f} s to finish the step, {stall_s + write_s:.1f} s to commit), but the "
-        f"grace period is {grace_s:g} s. A preemption would lose the steps since the last checkpoint. "
-        f"Set UNBROKEN_GRACE_S={enough_s}, and have the scheduler send its signal at least that early"
+        f"a stop signal needs about {needed_s:.0f} s ({step_s:.1f} s to finish the step, "
+        f"{stall_s + write_s:.1f} s to commit), but the grace period is {grace_s:g} s. A "
+        "preemption would lose the steps since the last checkpoint. Set "
+        f"UNBROKEN_GRACE_S={enough_s}, and have the scheduler send its signal at least that early"
     )
 
 
@@ -50,7 +53,9 @@ class GraceCheck:
         self._is_done = False
 
     def expect(self, items: Sequence[Item], future: Sequence[Item]) -> None:
-        """Note how later checkpoints differ from that of step 0: they add the optimizer's `future` state, and reuse frozen tensors."""
+        """Note how later checkpoints differ from that of step 0: they add the optimizer's `future`
+        state, and reuse frozen tensors.
+        """
         later_bytes = sum(item.nbytes for item in (*items, *future) if not is_frozen(item))
         self.growth = later_bytes / max(1, sum(item.nbytes for item in items))
 
@@ -64,5 +69,7 @@ class GraceCheck:
         self._is_done = True
         growth = self.growth if committed.step == 0 else 1.0
         write_s = growth * committed.seconds
-        if text := grace_warning(step_s=seen.step_s, stall_s=seen.stall_s, write_s=write_s, grace_s=grace_period_s()):
+        if text := grace_warning(
+            step_s=seen.step_s, stall_s=seen.stall_s, write_s=write_s, grace_s=grace_period_s()
+        ):
             logger.warning(f"WARNING: {text}")

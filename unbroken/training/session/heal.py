@@ -1,7 +1,8 @@
 """Send the live training state to a rank that lacks it, while the sender computes its next step.
 
-Weights and optimizer state do not change before the step's update, which needs the receiver's part in the reduction. They are therefore
-read in place, by a background thread. The transfer has a Gloo group of its own, so it cannot block the training collectives.
+Weights and optimizer state do not change before the step's update, which needs the receiver's part
+in the reduction. They are therefore read in place, by a background thread. The transfer has a Gloo
+group of its own, so it cannot block the training collectives.
 """
 
 from __future__ import annotations
@@ -38,10 +39,21 @@ class _Header(Struct, frozen=True):
     handover: Handover
 
 
-def send_state(context: RunContext, counters: Counters, handover: Handover, store: Any, receivers: list[int]) -> None:
-    """Copy the small pieces, and start sending the state to each of `receivers`, which are ranks of the new group."""
-    items = [*context.pieces(counters), *(item for item in context.facts() if item.piece.pointer == "/naming")]
-    large = [item for item in items if item.nbytes >= LARGE_BYTES and item.piece.kind in _UNCHANGED_IN_A_STEP]
+def send_state(
+    context: RunContext, counters: Counters, handover: Handover, store: Any, receivers: list[int]
+) -> None:
+    """Copy the small pieces, and start sending the state to each of `receivers`, which are ranks of
+    the new group.
+    """
+    items = [
+        *context.pieces(counters),
+        *(item for item in context.facts() if item.piece.pointer == "/naming"),
+    ]
+    large = [
+        item
+        for item in items
+        if item.nbytes >= LARGE_BYTES and item.piece.kind in _UNCHANGED_IN_A_STEP
+    ]
     in_place = set(map(id, large))
     small = [(item.piece, bytes(view(item))) for item in items if id(item) not in in_place]
     header = msgpack.encode(_Header(small, [(item.piece, item.nbytes) for item in large], handover))
@@ -59,7 +71,8 @@ def send_state(context: RunContext, counters: Counters, handover: Handover, stor
 
 
 def receive_state(context: RunContext, store: Any) -> tuple[Counters, Handover]:
-    """Load the state that `send_state` sends to this rank into the live objects, and verify it (I3).
+    """Load the state that `send_state` sends to this rank into the live objects, and verify it
+    (I3).
 
     Raises:
         ExchangeFailed: The sender was lost. Nothing has been changed.
@@ -68,7 +81,9 @@ def receive_state(context: RunContext, store: Any) -> tuple[Counters, Handover]:
     pair = _pair(context, store, context.exchange.rank, rank=1)
     raw = _receive(pair, pair.share(0, int)[0])
     header = msgpack.decode(raw, type=_Header)
-    pieces: dict[str, tuple[Piece, Buffer]] = {piece.pointer: (piece, data) for piece, data in header.small}
+    pieces: dict[str, tuple[Piece, Buffer]] = {
+        piece.pointer: (piece, data) for piece, data in header.small
+    }
     pieces |= {piece.pointer: (piece, _receive(pair, size)) for piece, size in header.large}
     of_header, *sent = map(bytes.fromhex, pair.share([], list[str])[0])
     context.state.restore(pieces, own_streams=True)
@@ -76,16 +91,29 @@ def receive_state(context: RunContext, store: Any) -> tuple[Counters, Handover]:
     counters = Counters.restored(rebuild(pieces, "/counters"))
     sums = {piece.pointer: checksum(data) for piece, data in header.small}
     sums |= {piece.pointer: found for (piece, _), found in zip(header.large, sent, strict=True)}
-    live = [item for item in context.pieces(counters) if item.piece.role == "restored" and item.piece.scope == "logical"]
+    live = [
+        item
+        for item in context.pieces(counters)
+        if item.piece.role == "restored" and item.piece.scope == "logical"
+    ]
     live = [item for item in live if item.piece.kind != OPAQUE]
     wrong = mismatched(live, {pointer: Hashes(found, found) for pointer, found in sums.items()})
     if wrong or checksum(raw) != of_header:
-        raise StepLost(f"the state received from a peer differs from what was sent, first in {wrong[:3] or 'the header'}")
+        raise StepLost(
+            "the state received from a peer differs from what was sent, first in "
+            f"{wrong[:3] or 'the header'}"
+        )
     return counters, header.handover
 
 
 def _pair(context: RunContext, store: Any, receiver: int, *, rank: int) -> Exchange:
-    pair = Exchange.among(torch.device("cpu"), context.config.collective_timeout, c10d.PrefixStore(f"heal/{receiver}", store), rank, 2)
+    pair = Exchange.among(
+        torch.device("cpu"),
+        context.config.collective_timeout,
+        c10d.PrefixStore(f"heal/{receiver}", store),
+        rank,
+        2,
+    )
     pair.connect("pair")
     return pair
 

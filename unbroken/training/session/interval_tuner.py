@@ -1,4 +1,6 @@
-"""Adapt the checkpoint interval while training, to slow storage, for `lose_at_most="auto"` and for steering. Only rank 0 does."""
+"""Adapt the checkpoint interval while training, to slow storage, for `lose_at_most="auto"` and for
+steering. Only rank 0 does.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +16,25 @@ from unbroken.core.log import logger
 from unbroken.core.messages import Committed, Plan
 from unbroken.core.records import EventRecord
 from unbroken.planner.quantities import duration
-from unbroken.planner.tuning import HYSTERESIS, MAX_INTERVAL_S, AutoInterval, Retuned, forecast_loss, paced_interval_s, retune
+from unbroken.planner.tuning import (
+    HYSTERESIS,
+    MAX_INTERVAL_S,
+    AutoInterval,
+    Retuned,
+    forecast_loss,
+    paced_interval_s,
+    retune,
+)
 from unbroken.training.context import Counters, RunContext
 from unbroken.training.session.snapshot_schedule import SnapshotSchedule
 from unbroken.training.steering import Steering
 from unbroken.training.timing import Timings
 
 SLOW_WRITE_S = 10.0
-"""Storage is slow if a checkpoint takes longer. Without `lose_at_most`, the script never waits longer for one."""
+"""Storage is slow if a checkpoint takes longer.
+
+Without `lose_at_most`, the script never waits longer for one.
+"""
 
 INTERVAL_STEP_S = 10
 """The default interval is rounded up to a multiple of this, so that noise does not change it."""
@@ -33,11 +46,17 @@ class IntervalTuner:
     Attributes:
         timings: The measurements that it decides from.
         steering: The source of decisions if the run is steered.
-        write_s: How long the next checkpoint is expected to take, or 0 while that is unknown. Kept on all ranks.
+        write_s: How long the next checkpoint is expected to take, or 0 while that is unknown. Kept
+            on all ranks.
     """
 
     def __init__(
-        self, context: RunContext, plan: Plan, counters: Counters, schedule: SnapshotSchedule, journal: Callable[[EventRecord], None]
+        self,
+        context: RunContext,
+        plan: Plan,
+        counters: Counters,
+        schedule: SnapshotSchedule,
+        journal: Callable[[EventRecord], None],
     ) -> None:
         config, is_first = context.config, context.exchange.rank == 0
         self._context = context
@@ -54,17 +73,25 @@ class IntervalTuner:
         self._paced: Committed | None = None
 
     def is_slow(self, *, is_writing: bool) -> bool:
-        """Return True if the default interval applies and the storage is slow, judging also by the write in progress."""
+        """Return True if the default interval applies and the storage is slow, judging also by the
+        write in progress.
+        """
         writing_s = self._context.clock.monotonic() - self._schedule.saved_s if is_writing else 0.0
         return self._context.config.is_paced and max(self.write_s, writing_s) > SLOW_WRITE_S
 
     def must_wait(self, *, is_writing: bool) -> bool:
-        """Return True to put off a periodic checkpoint until the one before is written, so that none waits in a queue."""
-        is_overdue = self._context.clock.monotonic() - self._schedule.saved_s > DRAIN_TIMEOUT_S  # its outcome may have been lost
+        """Return True to put off a periodic checkpoint until the one before is written, so that
+        none waits in a queue.
+        """
+        # Its outcome may have been lost.
+        is_overdue = self._context.clock.monotonic() - self._schedule.saved_s > DRAIN_TIMEOUT_S
         return self._is_pacing and is_writing and not is_overdue
 
     def pace(self, growth: float, generation: int) -> None:
-        """Fit the default interval to the newest write. `growth` is the size of later checkpoints relative to that of step 0."""
+        """Fit the default interval to the newest write.
+
+        `growth` is the size of later checkpoints relative to that of step 0.
+        """
         committed = self._context.link.committed
         if committed is not None and committed is not self._measured:
             self._measured = committed
@@ -76,16 +103,24 @@ class IntervalTuner:
         self._paced = committed
         default_s = self._context.config.interval.seconds or 0.0
         current_s = self._schedule.interval.seconds or 0.0
-        interval_s = INTERVAL_STEP_S * math.ceil(paced_interval_s(default_s, replace(seen, write_s=self.write_s)) / INTERVAL_STEP_S)
+        interval_s = INTERVAL_STEP_S * math.ceil(
+            paced_interval_s(default_s, replace(seen, write_s=self.write_s)) / INTERVAL_STEP_S
+        )
         if current_s / HYSTERESIS < interval_s <= current_s:
             return
         self._schedule.interval = Interval(seconds=float(interval_s))
         reason = f"the storage takes about {duration(self.write_s)} for a checkpoint"
-        change = Retuned(interval_s=interval_s, previous_s=current_s, forecast_loss=forecast_loss(interval_s, seen), reason=reason)
+        change = Retuned(
+            interval_s=interval_s,
+            previous_s=current_s,
+            forecast_loss=forecast_loss(interval_s, seen),
+            reason=reason,
+        )
         self._journal(RETUNED.record(self._counters.step, asdict(change)))
         logger.info(
-            f"Writing a checkpoint every {duration(interval_s)} from now on, because {reason}. "
-            f"If the job loses its memory snapshots, up to {duration(interval_s + self.write_s)} of work is at risk."
+            f"Writing a checkpoint every {duration(interval_s)} from now on, because {reason}. If "
+            f"the job loses its memory snapshots, up to {duration(interval_s + self.write_s)} of "
+            "work is at risk."
         )
 
     def saved(self, stall_s: float, generation: int) -> None:
@@ -97,15 +132,27 @@ class IntervalTuner:
         if seen is not None and (change := retune(self._schedule.interval.seconds or 1.0, seen)):
             self._schedule.interval = Interval(seconds=change.interval_s)
             self._journal(RETUNED.record(step, asdict(change)))
-            logger.info(f"a checkpoint every {duration(change.interval_s)} from step {step}: {change.reason}")
+            logger.info(
+                f"a checkpoint every {duration(change.interval_s)} from step {step}: "
+                f"{change.reason}"
+            )
 
     def steer(self) -> bool:
-        """Apply and journal a finished decision, if there is one. Returns True if it asks for a snapshot."""
+        """Apply and journal a finished decision, if there is one.
+
+        Returns True if it asks for a snapshot.
+        """
         if self.steering is None or (taken := self.steering.take()) is None:
             return False
-        (decision, is_new), given, before = taken, self._context.config.interval, self._schedule.interval
+        (decision, is_new), given, before = (
+            taken,
+            self._context.config.interval,
+            self._schedule.interval,
+        )
         longest = Interval(seconds=MAX_INTERVAL_S) if isinstance(given, AutoInterval) else given
-        self._schedule.interval = longest if decision.interval_s is None else Interval(seconds=decision.interval_s)
+        self._schedule.interval = (
+            longest if decision.interval_s is None else Interval(seconds=decision.interval_s)
+        )
         if is_new:
             self._journal(STEERED.record(self._counters.step, asdict(decision)))
             if self._schedule.interval != before or decision.snapshot or decision.distrusted:

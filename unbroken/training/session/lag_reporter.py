@@ -1,4 +1,6 @@
-"""Tell the user and the agent when this rank's memory snapshots or step records stay behind, and when they have caught up."""
+"""Tell the user and the agent when this rank's memory snapshots or step records stay behind, and
+when they have caught up.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,15 @@ class LagReporter:
         self._sent: tuple[int, LagCause] | None = None
         self._logged: set[LagCause] = set()
 
-    def review(self, step: int, generation: int, *, snapshot_step: int, obstacle: tuple[LagCause, str] | None, refusal: str) -> None:
+    def review(
+        self,
+        step: int,
+        generation: int,
+        *,
+        snapshot_step: int,
+        obstacle: tuple[LagCause, str] | None,
+        refusal: str,
+    ) -> None:
         """Call at each boundary.
 
         Args:
@@ -67,20 +77,30 @@ class LagReporter:
         self._send(lag, generation)
 
     def _lag(self, cause: LagCause, reason: str) -> Lag:
-        return Lag(rank=self._context.exchange.rank, cause=cause, reason=reason[:MAX_REASON_CHARS].rstrip("."))
+        return Lag(
+            rank=self._context.exchange.rank,
+            cause=cause,
+            reason=reason[:MAX_REASON_CHARS].rstrip("."),
+        )
 
     def _warn(self, lag: Lag, step: int, now_s: float) -> None:
         if lag.cause in self._logged or lag.rank != self._context.nodes.first_rank:
             return
         self._logged.add(lag.cause)
         work = f"{step - self._snapshots.step} steps ({now_s - self._snapshots.began_s:.0f} s)"
-        logger.warning(f"{lag}. The last {work} are in no snapshot. Snapshots are tried again; see `unbroken status`.")
+        logger.warning(
+            f"{lag}. The last {work} are in no snapshot. Snapshots are tried again; see `unbroken "
+            "status`."
+        )
 
     def _send(self, lag: Lag | None, generation: int) -> None:
         state = None if lag is None else (generation, lag.cause)
         if state == self._sent or self._context.link.lost is not None:
             return
         facts = {"rank": self._context.exchange.rank} if lag is None else asdict(lag)
-        with contextlib.suppress(AgentLost):  # the next agent has another generation, and is told then
-            self._context.link.send(Note(name=LAG, at={}, facts={"generation": generation, **facts}))
+        # The next agent has another generation, and is told then.
+        with contextlib.suppress(AgentLost):
+            self._context.link.send(
+                Note(name=LAG, at={}, facts={"generation": generation, **facts})
+            )
             self._sent = state

@@ -1,4 +1,6 @@
-"""Wait for a run's last checkpoint when the process exits, so that the script's code after training does not wait for slow storage."""
+"""Wait for a run's last checkpoint when the process exits, so that the script's code after training
+does not wait for slow storage.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,11 @@
 """Form process groups among the ranks that the launcher has not declared lost.
 
-The launcher is the only authority on membership. A group is named after its notice, and lost ranks are not part of it, so nothing that
-they compute or send later can reach the others. Their commits are fenced by the next generation.
+The launcher is the only authority on membership. A group is named after its notice, and lost ranks
+are not part of it, so nothing that they compute or send later can reach the others. Their commits
+are fenced by the next generation.
 
-Requests to a store run in a background thread, because they block for minutes if its node or a member has just died.
+Requests to a store run in a background thread, because they block for minutes if its node or a
+member has just died.
 """
 
 from __future__ import annotations
@@ -44,7 +46,9 @@ _ADMIT = 1 << 32
 
 
 class Identity(Struct, frozen=True, array_like=True):
-    """What a replacement must know to open a generation: the run, the root at its last start, and its `start_from`."""
+    """What a replacement must know to open a generation: the run, the root at its last start, and
+    its `start_from`.
+    """
 
     run_id: str
     root: str
@@ -60,7 +64,10 @@ class Member(Struct, frozen=True, array_like=True):
 
 
 class Group(NamedTuple):
-    """What the members have told each other. `donors` maps each rank that lacks the newest state to the one that sends it."""
+    """What the members have told each other.
+
+    `donors` maps each rank that lacks the newest state to the one that sends it.
+    """
 
     reports: list[Report]
     donors: dict[int, int]
@@ -106,10 +113,16 @@ class Membership:
     @property
     def has_news(self) -> bool:
         """True if a member of the newest group has been lost."""
-        return self._notice is not None and self.view.after(self._notice.attempt, self._notice.lost) != self.view
+        return (
+            self._notice is not None
+            and self.view.after(self._notice.attempt, self._notice.lost) != self.view
+        )
 
     def on_notice(self, notice: Notice) -> None:
-        """Interrupt the current group if it contains a lost rank. Called in the launcher link's thread."""
+        """Interrupt the current group if it contains a lost rank.
+
+        Called in the launcher link's thread.
+        """
         if self.rank not in survivors(self.world_size, notice.lost, self.replica_size):
             logger.warning(f"rank {self.rank} exits, because its replica has lost a rank")
             os._exit(1)  # FSDP2's own collectives cannot be interrupted
@@ -135,7 +148,10 @@ class Membership:
         return self._lookup[1].done() and self._lookup[1].exception() is None
 
     def connect(self, *, admit: bool) -> None:
-        """Connect the survivors and, if any of them passes `admit`, the replacements that have been started. Those wait here until then.
+        """Connect the survivors and, if any of them passes `admit`, the replacements that have been
+        started.
+
+        Those wait here until then.
 
         Raises:
             ExchangeFailed: Another rank was lost meanwhile. Call again.
@@ -145,15 +161,23 @@ class Membership:
             self._is_outside = False
             self._connect_all()
             return
-        # A notice that arrives while the group forms stops some ranks, and those that are further along would wait for them.
+        # A notice that arrives while the group forms stops some ranks, and those that are further
+        # along would wait for them.
         with self._changed:
             self._changed.wait_for(self._are_replicas_gone, REPLICA_EXIT_S)
             notice = self._notice
-        if notice is not None and (view := self.view.after(notice.attempt, notice.lost)) != self.view:
+        if (
+            notice is not None
+            and (view := self.view.after(notice.attempt, notice.lost)) != self.view
+        ):
             self.view = view
             self._address = notice.store
             self._round = 0
-        are_coming = notice is not None and notice.is_started and 0 < len(self.view.lost) == self.world_size - len(self.ranks)
+        are_coming = (
+            notice is not None
+            and notice.is_started
+            and 0 < len(self.view.lost) == self.world_size - len(self.ranks)
+        )
         if self._roll_call(1 + _ADMIT * (admit and are_coming)) < _ADMIT:
             self._connect()
             return
@@ -165,7 +189,10 @@ class Membership:
         self._connect_all()
 
     def meet(self, own: Member) -> None:
-        """Compare what the connected ranks have applied and computed. Raises StepLost if their states cannot be combined."""
+        """Compare what the connected ranks have applied and computed.
+
+        Raises StepLost if their states cannot be combined.
+        """
         members: list[Member] = self._context.exchange.share(own, Member)
         reports = [member.report for member in members]
         try:
@@ -173,8 +200,15 @@ class Membership:
         except ValueError as error:
             raise StepLost(f"the survivors cannot continue: {error}") from error
         current = [member for rank, member in enumerate(members) if rank not in sources]
-        joined = [rank for rank, report in zip(self.ranks, reports, strict=True) if report.step == NO_STATE]
-        owed = Owed(any(member.owed.periodic for member in current), any(member.owed.milestone for member in current))
+        joined = [
+            rank
+            for rank, report in zip(self.ranks, reports, strict=True)
+            if report.step == NO_STATE
+        ]
+        owed = Owed(
+            any(member.owed.periodic for member in current),
+            any(member.owed.milestone for member in current),
+        )
         self.group = Group(reports, sources, joined, owed, current[0].identity)
         if joined:
             renew_world(self._context.exchange, PrefixStore("world", self.store))
@@ -187,8 +221,14 @@ class Membership:
 
     def _are_replicas_gone(self) -> bool:
         """Return True if the launcher has declared all ranks of the broken replicas lost."""
-        lost = (self.view if self._notice is None else self.view.after(self._notice.attempt, self._notice.lost)).lost
-        return len(lost) + len(survivors(self.world_size, lost, self.replica_size)) == self.world_size
+        lost = (
+            self.view
+            if self._notice is None
+            else self.view.after(self._notice.attempt, self._notice.lost)
+        ).lost
+        return (
+            len(lost) + len(survivors(self.world_size, lost, self.replica_size)) == self.world_size
+        )
 
     def _roll_call(self, amount: int) -> int:
         """Add to a counter, and return its value once all members have."""
@@ -197,10 +237,14 @@ class Membership:
         size = len(self.ranks)
         key = f"{view}/{self._round}"
         self._round = self._round + 1
-        self.store, total = self._result(self._start(lambda: self._count(address, key, amount, size, view)))
+        self.store, total = self._result(
+            self._start(lambda: self._count(address, key, amount, size, view))
+        )
         return total
 
-    def _count(self, address: Address, key: str, amount: int, size: int, view: View) -> tuple[Any, int]:
+    def _count(
+        self, address: Address, key: str, amount: int, size: int, view: View
+    ) -> tuple[Any, int]:
         clock = self._context.clock
         timeout = datetime.timedelta(seconds=self._context.config.collective_timeout)
         store = PrefixStore(f"unbroken/regroup/{key}", TCPStore(*address, timeout=timeout))
@@ -208,13 +252,24 @@ class Membership:
         while total % _ADMIT < size:
             if self.view != view:
                 raise ExchangeFailed("the ranks have changed")
-            clock.sleep(max(self.world_size / POLLS_PER_S, min(MIN_POLL_S + (clock.monotonic() - began_s) / 100, MAX_POLL_S)))
+            clock.sleep(
+                max(
+                    self.world_size / POLLS_PER_S,
+                    min(MIN_POLL_S + (clock.monotonic() - began_s) / 100, MAX_POLL_S),
+                )
+            )
             total = store.add("count", 0)
         return store, total
 
     def _connect(self) -> None:
         context, ranks = self._context, self.ranks
-        exchange = Exchange.among(context.device, context.config.collective_timeout, self.store, ranks.index(self.rank), len(ranks))
+        exchange = Exchange.among(
+            context.device,
+            context.config.collective_timeout,
+            self.store,
+            ranks.index(self.rank),
+            len(ranks),
+        )
         self._result(self._start(lambda: exchange.connect("group")))
         before = context.exchange
         context.use_group(exchange)
@@ -237,7 +292,10 @@ class Membership:
         return future
 
     def _result(self, future: Future[T]) -> T:
-        """Wait for background work. If it has failed, a member or the store is gone, so wait for the launcher's notice."""
+        """Wait for background work.
+
+        If it has failed, a member or the store is gone, so wait for the launcher's notice.
+        """
         try:
             self._wait(lambda: future.done() and future.exception() is None)
         except StepLost as error:

@@ -1,4 +1,6 @@
-"""Take the snapshots that stay in memory: behind the next step where that is possible, and otherwise at the boundary."""
+"""Take the snapshots that stay in memory: behind the next step where that is possible, and
+otherwise at the boundary.
+"""
 
 from __future__ import annotations
 
@@ -26,17 +28,27 @@ from unbroken.training.step.facts import Flags
 
 MAX_DISCARDS = 2
 PAUSE_S = 60.0
-"""After so many trailing snapshots in a row were discarded, snapshots are taken at the boundary for this long."""
+"""After so many trailing snapshots in a row were discarded, snapshots are taken at the boundary for
+this long.
+"""
 
 ACCELERATOR_THREADS = 2
-"""The busy threads of a rank on an accelerator: training and the backend's proxy. Its pool for CPU kernels is mostly idle."""
+"""The busy threads of a rank on an accelerator: training and the backend's proxy.
+
+Its pool for CPU kernels is mostly idle.
+"""
 
 GIL_SHARE = 0.1
-"""The share of a background thread's Python time that counts as a delay. The training thread spends most of a long step outside Python."""
+"""The share of a background thread's Python time that counts as a delay.
+
+The training thread spends most of a long step outside Python.
+"""
 
 
 class MemorySnapshots:
-    """One rank's memory-only snapshots. All ranks take them at the same boundaries, each in the way that suits it.
+    """One rank's memory-only snapshots.
+
+    All ranks take them at the same boundaries, each in the way that suits it.
 
     Args:
         context: The session's context.
@@ -75,7 +87,9 @@ class MemorySnapshots:
         self._is_off = context.config.snapshot_every == "off"
         on_accelerator = context.device.type != "cpu"
         threads_per_rank = ACCELERATOR_THREADS if on_accelerator else torch.get_num_threads()
-        self._cores = FreeCores(context.clock, busy_threads=max(map(len, context.nodes.groups)) * threads_per_rank)
+        self._cores = FreeCores(
+            context.clock, busy_threads=max(map(len, context.nodes.groups)) * threads_per_rank
+        )
         self.schedule = MemorySchedule(
             context.config.snapshot_every,
             context.clock,
@@ -103,7 +117,9 @@ class MemorySnapshots:
         return self._is_missing
 
     def is_ready(self) -> bool:
-        """Return True if this rank can afford a snapshot at the coming boundary, and has a slot for it."""
+        """Return True if this rank can afford a snapshot at the coming boundary, and has a slot for
+        it.
+        """
         if self._is_off:
             return False
         self._obstacle = self._find_obstacle()
@@ -113,9 +129,17 @@ class MemorySnapshots:
         trails = self._was_recorded and self._may_trail()
         if self._is_automatic and not self.schedule.can_afford(trails=trails):
             reason = self.schedule.describe_cost(trails=trails)
-            return "cost", reason if trails else f"{reason}. Training waits for each copy, because {self._why_not_trailing()}"
+            return (
+                "cost",
+                reason
+                if trails
+                else f"{reason}. Training waits for each copy, because {self._why_not_trailing()}",
+            )
         if not self._snapshots.has_spare_slot():
-            return "no_slot", "the earlier snapshots are still being copied to a peer or written to storage"
+            return (
+                "no_slot",
+                "the earlier snapshots are still being copied to a peer or written to storage",
+            )
         if self._snapshots.is_pinning():
             return "pinning", "their memory is still being pinned"
         return None
@@ -137,18 +161,26 @@ class MemorySnapshots:
             self._was_recorded = self.recorded is not None
         if any(rank.memory_missing for rank in rank_flags):
             self._snapshots.incomplete_step = self._due.step
-        is_as_requested = not self._is_automatic and not self._is_missing  # however long the gaps are
+        # However long the gaps are.
+        is_as_requested = not self._is_automatic and not self._is_missing
         self._lag.review(
             self._counters.step,
             self._snapshots.generation,
-            snapshot_step=self._counters.step if is_as_requested else self._snapshots.fingerprints[0],
+            snapshot_step=self._counters.step
+            if is_as_requested
+            else self._snapshots.fingerprints[0],
             obstacle=("failed", self._failure) if self._failure else self._obstacle,
             refusal=self.refusal,
         )
-        return self.schedule.is_due(self._counters.step, is_deferred=any(rank.memory_deferred for rank in rank_flags))
+        return self.schedule.is_due(
+            self._counters.step, is_deferred=any(rank.memory_deferred for rank in rank_flags)
+        )
 
     def take(self, began_s: float, *, early: bool = False) -> None:
-        """Take or begin a snapshot of this step, unless it would have to wait for a slot. The stall counts from `began_s`."""
+        """Take or begin a snapshot of this step, unless it would have to wait for a slot.
+
+        The stall counts from `began_s`.
+        """
         point = StepPoint.of(self._counters.step, early=early)
         if point == self._due:
             return
@@ -168,7 +200,10 @@ class MemorySnapshots:
             self._trailing.work.catch_up()
 
     def collect(self) -> None:
-        """Account for a trailing snapshot that has ended. Call after each step, even if no optimizer has run."""
+        """Account for a trailing snapshot that has ended.
+
+        Call after each step, even if no optimizer has run.
+        """
         self.before_update()
         trailing = self._trailing
         if trailing is None or not trailing.work.result.done():
@@ -191,7 +226,10 @@ class MemorySnapshots:
             self._paused_until_s = self._clock.monotonic() + PAUSE_S
 
     def stop_trailing(self) -> bool:
-        """Let a trailing snapshot finish, or else cancel it. Returns False if it is blocked. For the rescue thread."""
+        """Let a trailing snapshot finish, or else cancel it.
+
+        Returns False if it is blocked. For the rescue thread.
+        """
         trailing = self._trailing
         if trailing is None:
             return True
@@ -199,21 +237,30 @@ class MemorySnapshots:
         return trailing.work.cancel(TRAILING_WAIT_S / 2)
 
     def _note_failure(self, step: int, error: BaseException) -> None:
-        """A script may write, resize or free a tensor during the step, so only other errors get a warning."""
+        """A script may write, resize or free a tensor during the step, so only other errors get a
+        warning.
+        """
         self._failure = f"the memory snapshot of step {step} was discarded: {describe(error)}"
         if self._has_warned or isinstance(error, UnbrokenError | OSError | ValueError):
             logger.debug(self._failure)
         else:
             self._has_warned = True
-            logger.warning(f"{self._failure}. If this recurs, training waits for each copy, and snapshots are less frequent.")
+            logger.warning(
+                f"{self._failure}. If this recurs, training waits for each copy, and snapshots "
+                "are less frequent."
+            )
 
     def _may_trail(self) -> bool:
         """On busy cores, a copy in the background would cost more than one at the boundary."""
-        return self._clock.monotonic() >= self._paused_until_s and (self._cores.exist() or not self._is_automatic)
+        return self._clock.monotonic() >= self._paused_until_s and (
+            self._cores.exist() or not self._is_automatic
+        )
 
     def _trail(self, recorded: Recorded, began_s: float) -> None:
         try:
-            self._trailing = self._snapshots.trail(recorded, self._digest, is_polite=self._cores.exist(), early=self._due.early)
+            self._trailing = self._snapshots.trail(
+                recorded, self._digest, is_polite=self._cores.exist(), early=self._due.early
+            )
         except AgentLost:  # the next step reports it
             return
         except (UnbrokenError, torch.OutOfMemoryError) as error:
@@ -231,8 +278,17 @@ class MemorySnapshots:
             self._failure = str(error)
             self.schedule.failed()
             return
-        early = self._due.early  # an evaluation may swap the weights, and a failed overlap would end all overlapping
-        taken = self._snapshots.take(pieces, step, milestone=False, wait_s=0, overlap=not early, memory_only=True, early=early)
+        # An evaluation may swap the weights, and a failed overlap would end all overlapping.
+        early = self._due.early
+        taken = self._snapshots.take(
+            pieces,
+            step,
+            milestone=False,
+            wait_s=0,
+            overlap=not early,
+            memory_only=True,
+            early=early,
+        )
         self._failure = self._snapshots.error
         if taken is not None:
             self._is_missing = self._needs_slots = False

@@ -25,7 +25,9 @@ from unbroken.training.step.sharded import max_shards, require_known_sharding
 
 
 def require_sound_parts(context: RunContext) -> None:
-    """Raise TypeError for state that cannot be stored, and Refused or ValueError for gradients that cannot be reduced."""
+    """Raise TypeError for state that cannot be stored, and Refused or ValueError for gradients that
+    cannot be reduced.
+    """
     if not context.is_followed:
         _require_reducible(context)
     context.state.collect({}, {}, {})
@@ -34,9 +36,15 @@ def require_sound_parts(context: RunContext) -> None:
 def _require_reducible(context: RunContext) -> None:
     state, is_ring = context.state, context.config.reduce == "ring"
     if state.is_staged:
-        raise Refused("unbroken.Run supports neither FSDP1 nor ZeroRedundancyOptimizer: shard with fully_shard(), or use unbroken.follow")
+        raise Refused(
+            "unbroken.Run supports neither FSDP1 nor ZeroRedundancyOptimizer: shard with "
+            "fully_shard(), or use unbroken.follow"
+        )
     if state.is_sharded and is_ring:
-        raise Refused('reduce="ring" with a sharded model is not supported: remove it. The default reduces shards in a fixed order')
+        raise Refused(
+            'reduce="ring" with a sharded model is not supported: remove it. The default reduces '
+            "shards in a fixed order"
+        )
     if state.is_sharded:
         require_known_sharding(state)
         roles_of(state, context.exchange)
@@ -45,25 +53,32 @@ def _require_reducible(context: RunContext) -> None:
 
 
 def require_place(context: RunContext) -> None:
-    """Raise Refused if a replay opens another folder, or ordinary training opens a replay's lineage. Reads the lineage's log."""
+    """Raise Refused if a replay opens another folder, or ordinary training opens a replay's
+    lineage. Reads the lineage's log.
+    """
     directory = context.directory
     lineage = context.config.lineage
     replay = context.config.replay
     if replay is not None and os.path.realpath(directory) != os.path.realpath(replay.directory):
         raise Refused(
-            f"this process recomputes step {replay.step} of {replay.directory}, but the script opens a Run in {directory}: "
-            "give `unbroken materialize` the script and the arguments of that run"
+            f"this process recomputes step {replay.step} of {replay.directory}, but the script "
+            f"opens a Run in {directory}: give `unbroken materialize` the script and the "
+            "arguments of that run"
         )
     step = replay_of(Log.open(tier_at(directory), lineage).state)
     if replay is None and step is not None:
         raise Refused(
             f"lineage {lineage!r} holds step {step} as a recomputation and cannot be trained: "
-            f"`unbroken branch {directory} {step} NAME --lineage {lineage}` creates a branch that can"
+            f"`unbroken branch {directory} {step} NAME --lineage {lineage}` creates a branch that "
+            "can"
         )
 
 
 def new_run_options(context: RunContext) -> dict[str, Any]:
-    """Return the options to store if the run is new. An existing run keeps its stored ones. Call on all ranks."""
+    """Return the options to store if the run is new.
+
+    An existing run keeps its stored ones. Call on all ranks.
+    """
     config = context.config
     source = context.source
     world_size = context.exchange.world_size
@@ -97,7 +112,9 @@ def _default_units(context: RunContext) -> int:
 
 
 def _step_options(context: RunContext) -> dict[str, int]:
-    """Return the choices that depend on sharding and affect the bits, so that a resume on any mesh repeats them."""
+    """Return the choices that depend on sharding and affect the bits, so that a resume on any mesh
+    repeats them.
+    """
     state, grad_norm = context.state, context.config.grad_norm
     is_sharded = state.is_sharded and not context.is_followed
     options = {}
@@ -111,17 +128,31 @@ def _step_options(context: RunContext) -> dict[str, int]:
 
 
 def adopt_options(context: RunContext, plan: Plan) -> None:
-    """Adopt the options that the run was created with, and reject arguments that contradict them."""
+    """Adopt the options that the run was created with, and reject arguments that
+    contradict them.
+    """
     if isinstance(context.source, ExternalSource):
         plan = context.source.accept_split(plan)
     created_options, config = plan.options, context.config
     if "units" not in created_options:
-        raise Refused(f"{context.directory} holds checkpoints of a Store, not a run: use another folder")
-    mine = {"seed": config.seed, "units": config.units, "threads": config.threads, "reduce": config.reduce}
+        raise Refused(
+            f"{context.directory} holds checkpoints of a Store, not a run: use another folder"
+        )
+    mine = {
+        "seed": config.seed,
+        "units": config.units,
+        "threads": config.threads,
+        "reduce": config.reduce,
+    }
     wrong = [
-        f"{k}: created with {created_options.get(k)!r}, now {v!r}" for k, v in mine.items() if v is not None and created_options.get(k) != v
+        f"{k}: created with {created_options.get(k)!r}, now {v!r}"
+        for k, v in mine.items()
+        if v is not None and created_options.get(k) != v
     ]
-    context.clip_version, context.stored_interleave = created_options.get("clip", 1), created_options.get("interleave", 0)
+    context.clip_version, context.stored_interleave = (
+        created_options.get("clip", 1),
+        created_options.get("interleave", 0),
+    )
     grad_norm = "sharded" if context.clip_version == INTEGER_NORM else "torch"
     if config.grad_norm not in (None, grad_norm):
         wrong.append(f"grad_norm: created with {grad_norm!r}, now {config.grad_norm!r}")
@@ -130,7 +161,10 @@ def adopt_options(context: RunContext, plan: Plan) -> None:
     if config.batch_scaling not in (rule, "per_rank"):  # any launch may choose the latter
         wrong.append(f"batch_scaling: created with {rule!r}, now {config.batch_scaling!r}")
     if config.reduce == "ring" and plan.stored_world_size not in (0, context.exchange.world_size):
-        wrong.append(f"world size: {plan.stored_world_size} at the checkpoint, now {context.exchange.world_size} (reduce='ring' keeps it)")
+        wrong.append(
+            f"world size: {plan.stored_world_size} at the checkpoint, now "
+            f"{context.exchange.world_size} (reduce='ring' keeps it)"
+        )
     try:
         if isinstance(context.source, OrderedSource):
             context.source.extend(created_options.get("data"))
@@ -146,11 +180,14 @@ def adopt_options(context: RunContext, plan: Plan) -> None:
             + "\nPass the original values, or use a new folder"
         )
         raise LayoutMismatch(text, mismatched=tuple(wrong))
-    context.num_units = scaling.units_at(context.exchange.world_size) if scaling else created_options["units"]
+    context.num_units = (
+        scaling.units_at(context.exchange.world_size) if scaling else created_options["units"]
+    )
     if context.is_followed and context.num_units % context.exchange.world_size:
         raise ValueError(
-            f"the launcher has started {context.exchange.world_size} processes, but the script trains as a single one. "
-            "Call torch.distributed.init_process_group before the run is opened, or start one process"
+            f"the launcher has started {context.exchange.world_size} processes, but the script "
+            "trains as a single one. Call torch.distributed.init_process_group before the run is "
+            "opened, or start one process"
         )
     if config.reduce == "ring":
         require_equal_shares(context.num_units, context.exchange.world_size)
@@ -159,7 +196,10 @@ def adopt_options(context: RunContext, plan: Plan) -> None:
 
 
 def scale_batch(context: RunContext, plan: Plan, counters: Counters) -> tuple[str, ...]:
-    """Follow the run's `batch_scaling` rule, if it has one, and return notes. The data continues at the first unused sample."""
+    """Follow the run's `batch_scaling` rule, if it has one, and return notes.
+
+    The data continues at the first unused sample.
+    """
     scaling, world_size = BatchScaling.of(plan.options), context.exchange.world_size
     if scaling is None or not isinstance(context.source, OrderedSource):
         return ()

@@ -1,7 +1,7 @@
 """Load a planned step into the live objects, and verify them.
 
-Every rank reads the planned step, and a damaged source leads to a new plan. After loading, the live state is hashed and compared with
-what was saved (I3, I5).
+Every rank reads the planned step, and a damaged source leads to a new plan. After loading, the live
+state is hashed and compared with what was saved (I3, I5).
 
 Hashing the live state instead of the slot finds both corrupt memory and load code that changes a
 tensor.
@@ -46,11 +46,16 @@ MAX_OBJECTS = 16
 """Corrupt objects to list in one report. A later read or `verify` finds the rest."""
 
 _SEED = "Seed before the model is built (torch.manual_seed(...) with the same number on every rank)"
-_STAGES = "Some ranks lack some of them. For pipeline stages, pass the PipelineStage as model= to unbroken.follow"
+_STAGES = (
+    "Some ranks lack some of them. For pipeline stages, pass the PipelineStage as model= to "
+    "unbroken.follow"
+)
 
 
 class _Found(Struct, frozen=True):
-    """The result of one rank's read: `root` and `bytes_from` as in `Loaded`, or the damaged object (`path`), why, and on which ranks."""
+    """The result of one rank's read: `root` and `bytes_from` as in `Loaded`, or the damaged object
+    (`path`), why, and on which ranks.
+    """
 
     root: str = ""
     bytes_from: dict[str, int] = {}
@@ -63,7 +68,8 @@ class _Found(Struct, frozen=True):
 class Restorer:
     """Performs one restore, into `resident` if given. `Generation` describes the results.
 
-    Call `load`, then `verify`, on all ranks. The ranks share what they find before each decision, so all take the same branch.
+    Call `load`, then `verify`, on all ranks. The ranks share what they find before each decision,
+    so all take the same branch.
     """
 
     def __init__(self, context: RunContext, resident: Resident | None = None) -> None:
@@ -91,7 +97,9 @@ class Restorer:
         self._pretrained: PretrainedWeights | None = None
 
     def load(self, link: AgentClient, plan: Plan, adopt: Callable[[Plan], None]) -> Plan:
-        """Restore the planned step, planning again after damage. Returns the final plan, whose notes list the skipped sources.
+        """Restore the planned step, planning again after damage.
+
+        Returns the final plan, whose notes list the skipped sources.
 
         `adopt` checks the run's stored options before any state is changed.
         """
@@ -113,7 +121,10 @@ class Restorer:
 
         # A new run must start from the script's own initial state.
         if is_modified:
-            raise NoCheckpoint(f"{self._context.directory}: the memory snapshot is damaged, and no checkpoint is left to replace it")
+            raise NoCheckpoint(
+                f"{self._context.directory}: the memory snapshot is damaged, and no checkpoint is "
+                "left to replace it"
+            )
         self.source = None  # of a step that another rank could not read
         adopt(plan)
         return plan
@@ -134,8 +145,13 @@ class Restorer:
 
     # Reading. No live object changes here.
 
-    def _read_together(self, link: AgentClient, plan: Plan, memory: InMemory) -> tuple[Loaded | None, list[_Found]]:
-        """Read on all ranks, and establish the root of what was read. Returns this rank's state and the faults of all."""
+    def _read_together(
+        self, link: AgentClient, plan: Plan, memory: InMemory
+    ) -> tuple[Loaded | None, list[_Found]]:
+        """Read on all ranks, and establish the root of what was read.
+
+        Returns this rank's state and the faults of all.
+        """
         if plan.source == "disk" and self.exchange.world_size > 1:
             loaded, own = self._read_with_replicas(link, plan, memory)
         else:
@@ -159,13 +175,20 @@ class Restorer:
             loaded.close()
             return self._read_together(link, plan, InMemory())
 
-        # `verify` refuses a checkpoint with another root, unless loading explains the mismatch first.
+        # `verify` refuses a checkpoint with another root, unless loading explains the mismatch
+        # first.
         return loaded, []
 
     def _establish_root(self, plan: Plan, loaded: Loaded, found: list[_Found]) -> str:
-        """Compute the root together unless every rank's source vouches for it. Returns why it is not the planned one, or ""."""
+        """Compute the root together unless every rank's source vouches for it.
+
+        Returns why it is not the planned one, or "".
+        """
         if not all(one.root for one in found):
-            held = ((*loaded.pieces[pointer], hashes.checksum.hex()) for pointer, hashes in loaded.hashes.items())
+            held = (
+                (*loaded.pieces[pointer], hashes.checksum.hex())
+                for pointer, hashes in loaded.hashes.items()
+            )
             try:
                 loaded.root = global_root(self.exchange, held)
             except CheckFailed as error:
@@ -174,10 +197,18 @@ class Restorer:
             return _other_root(plan, loaded.root)
         return ""
 
-    def _read_with_replicas(self, link: AgentClient, plan: Plan, memory: InMemory) -> tuple[Loaded | None, _Found]:
-        """Read a checkpoint on all ranks. Only rank 0 reads the log, and ranks that need the same pieces read a part each."""
+    def _read_with_replicas(
+        self, link: AgentClient, plan: Plan, memory: InMemory
+    ) -> tuple[Loaded | None, _Found]:
+        """Read a checkpoint on all ranks.
+
+        Only rank 0 reads the log, and ranks that need the same pieces read a part each.
+        """
         context = self._context
-        commit = broadcast_commit(self.exchange, lambda: planned_commit(tier_at(context.directory), plan, context.config.lineage))
+        commit = broadcast_commit(
+            self.exchange,
+            lambda: planned_commit(tier_at(context.directory), plan, context.config.lineage),
+        )
 
         def read() -> tuple[Loaded | None, _Found]:
             try:
@@ -190,9 +221,18 @@ class Restorer:
             return together(self.exchange, read)
 
     def _read(
-        self, link: AgentClient, plan: Plan, memory: InMemory, commit: CommitEntry | None = None, replicas: Replicas | None = None
+        self,
+        link: AgentClient,
+        plan: Plan,
+        memory: InMemory,
+        commit: CommitEntry | None = None,
+        replicas: Replicas | None = None,
     ) -> tuple[Loaded | None, _Found]:
-        """Read this rank's state. Damage is returned, so that another plan can be made. Other errors end the start on all ranks."""
+        """Read this rank's state.
+
+        Damage is returned, so that another plan can be made. Other errors end the start on all
+        ranks.
+        """
         config = self._context.config
         tier = tier_at(self._context.directory)
         rank = self.exchange.rank
@@ -205,18 +245,33 @@ class Restorer:
         loaded = None
         try:
             reader = RankReader(
-                link, tier, rank, self.exchange.world_size, config.lineage, self.state.shares, wants, substitute, commit, replicas
+                link,
+                tier,
+                rank,
+                self.exchange.world_size,
+                config.lineage,
+                self.state.shares,
+                wants,
+                substitute,
+                commit,
+                replicas,
             )
-            loaded = self._resident.read(reader, plan, memory) if self._resident else reader.read(plan, memory)
+            loaded = (
+                self._resident.read(reader, plan, memory)
+                if self._resident
+                else reader.read(plan, memory)
+            )
             if config.anomalies.nan != "ignore":
                 require_sound(loaded, plan, rank)
         except Damaged as error:
             if loaded is not None:
                 loaded.close()
-            # This raises if the rank cannot see the folder at all, which says nothing about the checkpoint.
+            # This raises if the rank cannot see the folder at all, which says nothing about the
+            # checkpoint.
             if commit is not None:
                 Repository.open(tier, config.lineage)
-            # Another node's view of the shared folder may be stale, so only the writer's node can condemn a checkpoint.
+            # Another node's view of the shared folder may be stale, so only the writer's node can
+            # condemn a checkpoint.
             is_unreadable = isinstance(error, Unreadable) or self.nodes.first_rank != 0
             return None, _Found(path=error.path, reason=error.reason, is_unreadable=is_unreadable)
 
@@ -225,8 +280,13 @@ class Restorer:
 
     # Loading into the live objects
 
-    def _restore(self, link: AgentClient, plan: Plan, loaded: Loaded, adopt: Callable[[Plan], None]) -> list[_Found]:
-        """Load the live objects on all ranks. Returns the damage that any rank found while verifying the copies."""
+    def _restore(
+        self, link: AgentClient, plan: Plan, loaded: Loaded, adopt: Callable[[Plan], None]
+    ) -> list[_Found]:
+        """Load the live objects on all ranks.
+
+        Returns the damage that any rank found while verifying the copies.
+        """
         own = together(self.exchange, lambda: self._restore_rank(plan, loaded, adopt))
         faults = _faults(self.exchange.share(own, _Found))
         if faults:
@@ -236,8 +296,16 @@ class Restorer:
         self.root = loaded.root
         self.hashes = loaded.hashes
         self._has_own_pieces = loaded.own
-        self._forms = {pointer: _form(piece) for pointer, (piece, _) in loaded.pieces.items() if _is_checked(piece)}
-        self.stored = {pointer: (piece, bytes(data)) for pointer, (piece, data) in loaded.pieces.items() if piece.role == "compared"}
+        self._forms = {
+            pointer: _form(piece)
+            for pointer, (piece, _) in loaded.pieces.items()
+            if _is_checked(piece)
+        }
+        self.stored = {
+            pointer: (piece, bytes(data))
+            for pointer, (piece, data) in loaded.pieces.items()
+            if piece.role == "compared"
+        }
 
         if self.nodes.followers or "peer" in loaded.bytes_from:
             self._report_sources(link, loaded.bytes_from)
@@ -256,7 +324,11 @@ class Restorer:
         if verified is None:
             self._restore_objects(loaded)
             verified = set()
-        loaded.unverified = {pointer: staged for pointer, staged in loaded.unverified.items() if pointer not in verified}
+        loaded.unverified = {
+            pointer: staged
+            for pointer, staged in loaded.unverified.items()
+            if pointer not in verified
+        }
 
         self.counters = Counters.restored(rebuild(loaded.pieces, "/counters"))
         self.loader_state = _loader_state(loaded)
@@ -264,7 +336,8 @@ class Restorer:
         if not loaded.own:
             self.state.streams.start_anew(plan.generation, self.exchange.rank)
 
-        # Hash the live tensors instead of the slot. One pass then finds both corrupt memory and load code that changes a tensor.
+        # Hash the live tensors instead of the slot. One pass then finds both corrupt memory and
+        # load code that changes a tensor.
         if loaded.unverified:
             try:
                 verified = verified | check_copied(loaded, self.state.collect({}, {}, {}))
@@ -274,7 +347,10 @@ class Restorer:
         return _Found()
 
     def _restore_resident(self, plan: Plan, loaded: Loaded) -> set[str] | None:
-        """See `Resident.restore`. It is tried only once, because afterwards the tensors no longer hold the step that it knows."""
+        """See `Resident.restore`.
+
+        It is tried only once, because afterwards the tensors no longer hold the step that it knows.
+        """
         resident = self._resident
         self._resident = None
         if resident is None:
@@ -286,7 +362,8 @@ class Restorer:
         if self._pretrained is None or self.source is None:
             return
 
-        # Frozen weights that the script had loaded were not collected. Read those that the restore has overwritten after all.
+        # Frozen weights that the script had loaded were not collected. Read those that the restore
+        # has overwritten after all.
         overwritten = self._pretrained.overwritten(loaded.hashes)
         if overwritten:
             with self.source.read(overwritten) as pieces:
@@ -297,16 +374,27 @@ class Restorer:
             facts = {f"{origin}_bytes": size for origin, size in bytes_from.items()}
             link.send(Note(name=RESTORED.name, at={}, facts=facts))
         if "peer" in bytes_from:
-            amounts = ", ".join(f"{size:,} bytes from {origin}" for origin, size in sorted(bytes_from.items()))
+            amounts = ", ".join(
+                f"{size:,} bytes from {origin}" for origin, size in sorted(bytes_from.items())
+            )
             self.notes += (f"read {amounts}",)
 
     def _note_resize(self, plan: Plan, loaded: Loaded) -> None:
-        """Say which random streams end or begin because the number of ranks has changed. Call on all ranks."""
+        """Say which random streams end or begin because the number of ranks has changed.
+
+        Call on all ranks.
+        """
         if plan.stored_world_size > self.exchange.world_size:
             gone = f"{self.exchange.world_size}..{plan.stored_world_size - 1}"
-            self.notes += (f"random streams of ranks {gone} of the checkpoint are not continued: there are fewer ranks now",)
+            self.notes += (
+                f"random streams of ranks {gone} of the checkpoint are not continued: there are "
+                "fewer ranks now",
+            )
         if not all(self.exchange.share(loaded.own, bool)):
-            self.notes += (f"ranks beyond the {plan.stored_world_size} of the checkpoint start random streams of their own",)
+            self.notes += (
+                f"ranks beyond the {plan.stored_world_size} of the checkpoint start random "
+                "streams of their own",
+            )
 
     # Verifying the live objects
 
@@ -318,7 +406,8 @@ class Restorer:
         unverified = [item for item in items if item.piece.pointer not in self._verified]
         changed = mismatched(unverified, self.hashes)
         forms = {item.piece.pointer: _form(item.piece) for item in items}
-        reshaped = [pointer for pointer, _ in forms.items() ^ self._forms.items()]  # or added, or missing
+        # Or added, or missing.
+        reshaped = [pointer for pointer, _ in forms.items() ^ self._forms.items()]
         wrong = sorted({*changed, *reshaped})
         if not wrong:
             return
@@ -326,16 +415,25 @@ class Restorer:
         # Only now look for excuses, because that collects the state a second time.
         volatile = self._volatile(items)
         vacant = tuple(f"{pointer}/" for pointer in self.state.vacant)
-        wrong = [pointer for pointer in wrong if pointer not in volatile and not f"{pointer}/".startswith(vacant)]
+        wrong = [
+            pointer
+            for pointer in wrong
+            if pointer not in volatile and not f"{pointer}/".startswith(vacant)
+        ]
         if wrong:
             raise CheckFailed(
-                f"{len(wrong)} pieces differ from the checkpoint, first {wrong[:3]}: an object changed its state while being loaded "
-                "(a load_state_dict that casts or re-initialises)"
+                f"{len(wrong)} pieces differ from the checkpoint, first {wrong[:3]}: an object "
+                "changed its state while being loaded (a load_state_dict that casts or "
+                "re-initialises)"
             )
 
     def _volatile(self, items: list[Item]) -> set[str]:
-        """Return the pointers of the pieces that an object serialises itself, to other bytes each time. They were verified when read."""
-        serialised = [item for item in items if item.piece.kind in ("module_state", "extra", OPAQUE)]
+        """Return the pointers of the pieces that an object serialises itself, to other bytes each
+        time. They were verified when read.
+        """
+        serialised = [
+            item for item in items if item.piece.kind in ("module_state", "extra", OPAQUE)
+        ]
         first = _hashes_of(serialised)
         again = [item for item in self.state.collect({}, {}, {}) if item.piece.pointer in first]
         opaque = [item.piece.pointer for item in serialised if _is_opaque(item.piece)]
@@ -344,13 +442,18 @@ class Restorer:
     def _initial_root(self, items: list[Item]) -> str:
         """Return the root of a new run's state. Raises ValueError unless the ranks agree on it."""
         self.hashes = _hashes_of(items)
-        held = ((item.piece, item.data, self.hashes[item.piece.pointer].checksum.hex()) for item in items)
+        held = (
+            (item.piece, item.data, self.hashes[item.piece.pointer].checksum.hex())
+            for item in items
+        )
         try:
             return global_root(self.exchange, held)
         except CheckFailed as error:
             have_same_names = len(set(self.exchange.share(_names(items), str))) == 1
             remedy = _SEED if have_same_names or self.state.is_staged else _STAGES
-            raise ValueError(f"the ranks do not start from the same state; {error}. {remedy}") from None
+            raise ValueError(
+                f"the ranks do not start from the same state; {error}. {remedy}"
+            ) from None
 
 
 def _faults(found: list[_Found]) -> list[_Found]:
@@ -362,7 +465,8 @@ def _faults(found: list[_Found]) -> list[_Found]:
 
 def _report_of(plan: Plan, faults: list[_Found]) -> Bad:
     """Describe the damage to the agent, within the size of one message."""
-    # An object that could not be read may be intact. It is listed only if nothing is known to be corrupt.
+    # An object that could not be read may be intact. It is listed only if nothing is known to be
+    # corrupt.
     corrupt = [fault for fault in faults if not fault.is_unreadable]
     objects = sorted({fault.path for fault in corrupt or faults})
     reasons = sorted({f"{fault.path}: {fault.reason}{fault.where}" for fault in faults})
@@ -376,7 +480,9 @@ def _report_of(plan: Plan, faults: list[_Found]) -> Bad:
 
 
 def _loader_state(loaded: Loaded) -> dict[str, Any]:
-    """Merge the loader states that this rank may take over: those of all ranks if they were read, or else its own."""
+    """Merge the loader states that this rank may take over: those of all ranks if they were read,
+    or else its own.
+    """
     sources = loaded.loaders
     if not sources and loaded.own:
         sources = [loaded.pieces]
@@ -393,7 +499,10 @@ def _contradicts(plan: Plan, root: str) -> bool:
 
 
 def _other_root(plan: Plan, root: str) -> str:
-    return f"the state loaded at step {plan.step} has root {root[:16]}, stored was {plan.state_root[:16]}"
+    return (
+        f"the state loaded at step {plan.step} has root {root[:16]}, stored was "
+        f"{plan.state_root[:16]}"
+    )
 
 
 def _hashes_of(items: list[Item]) -> dict[str, Hashes]:
@@ -405,7 +514,13 @@ def _hashes_of(items: list[Item]) -> dict[str, Hashes]:
 
 
 def _names(items: list[Item]) -> str:
-    return text_digest(*sorted(item.piece.pointer for item in items if item.piece.scope == "logical" and not item.is_partial))
+    return text_digest(
+        *sorted(
+            item.piece.pointer
+            for item in items
+            if item.piece.scope == "logical" and not item.is_partial
+        )
+    )
 
 
 def _form(piece: Piece) -> tuple[str, tuple[int, ...]]:
@@ -413,11 +528,18 @@ def _form(piece: Piece) -> tuple[str, tuple[int, ...]]:
 
 
 def _is_opaque(piece: Piece) -> bool:
-    """Return True for bytes that need not come out the same after loading, even if two readings in one process agree."""
-    is_bytes = piece.dtype in ("py:bytes", "py:bytearray") or (piece.dtype == "uint8" and len(piece.shape) == 1)
+    """Return True for bytes that need not come out the same after loading, even if two readings in
+    one process agree.
+    """
+    is_bytes = piece.dtype in ("py:bytes", "py:bytearray") or (
+        piece.dtype == "uint8" and len(piece.shape) == 1
+    )
     return piece.kind == OPAQUE or (piece.kind == "module_state" and is_bytes)
 
 
 def _is_checked(piece: Piece) -> bool:
-    """Return True if the piece is restored before the generation opens. Loader state is restored only when the loop begins."""
+    """Return True if the piece is restored before the generation opens.
+
+    Loader state is restored only when the loop begins.
+    """
     return piece.role == "restored" and not is_loaders(piece)

@@ -1,7 +1,8 @@
 """Let an external loop train on without unbroken after a bug in one of its hooks (I23).
 
-The hooks contain collectives, so all ranks must stop calling them. The rank that meets the error says so in the store, and then drops
-our private process group. Its peers' next collective fails, they find the notice, and turn off too. The script's groups are untouched.
+The hooks contain collectives, so all ranks must stop calling them. The rank that meets the error
+says so in the store, and then drops our private process group. Its peers' next collective fails,
+they find the notice, and turn off too. The script's groups are untouched.
 """
 
 from __future__ import annotations
@@ -52,11 +53,14 @@ class Safeguard(OptionalPart):
 
     Args:
         session: An open session.
-        has_given_up: Returns True once the loop is known to be unsound, as during a rollback. Any error then ends the job.
+        has_given_up: Returns True once the loop is known to be unsound, as during a rollback. Any
+            error then ends the job.
         stop_driver: Makes the driver save nothing more.
     """
 
-    def __init__(self, session: Session, has_given_up: Callable[[], bool], stop_driver: Callable[[], None]) -> None:
+    def __init__(
+        self, session: Session, has_given_up: Callable[[], bool], stop_driver: Callable[[], None]
+    ) -> None:
         super().__init__("unbroken", is_own=self._counts, on_off=self._leave)
         self._session = session
         self._has_given_up = has_given_up
@@ -72,11 +76,21 @@ class Safeguard(OptionalPart):
     def _leave(self, reason: str) -> None:
         session, context = self._session, self._session.context
         store = session.exchange.store
-        is_first = store is None or store.add(_NOTICE, 1) == 1  # before the group is dropped, or peers would take it for a failure
-        steps = [session.exchange.abandon, context.watchdog.stop, self._stop_driver, session.stop.remove]
+        # Before the group is dropped, or peers would take it for a failure.
+        is_first = store is None or store.add(_NOTICE, 1) == 1
+        steps = [
+            session.exchange.abandon,
+            context.watchdog.stop,
+            self._stop_driver,
+            session.stop.remove,
+        ]
         steps.append(lambda: context.launcher.report("leaves"))
         if is_first:
-            steps.append(lambda: session.checkpointer.protection.reject(session.counters.step + 1, reason, REMEDY))
+            steps.append(
+                lambda: session.checkpointer.protection.reject(
+                    session.counters.step + 1, reason, REMEDY
+                )
+            )
         for step in steps:
             with contextlib.suppress(Exception):  # the bug may be in any of them
                 step()
@@ -87,7 +101,10 @@ class Safeguard(OptionalPart):
 
 
 def guarded(method: Callable[P, T]) -> Callable[P, T]:
-    """Decorate a hook of an object that has a `safeguard`, or an `own_loop` with one. It does nothing once that is off."""
+    """Decorate a hook of an object that has a `safeguard`, or an `own_loop` with one.
+
+    It does nothing once that is off.
+    """
 
     @functools.wraps(method)
     def hook(*args: P.args, **kwargs: P.kwargs) -> T:

@@ -1,7 +1,10 @@
-"""Take a snapshot when told to, track whether it is durable, and replace the agent when it is lost. `Checkpointer` decides when.
+"""Take a snapshot when told to, track whether it is durable, and replace the agent when it is lost.
 
-Under a policy that continues, the survivors of a loss are *detached*: their generation has ended, and they keep their journal records in
-memory. They open a new one when a snapshot is due or replacements join. It starts at the newest checkpoint, and repeats the records since.
+`Checkpointer` decides when.
+
+Under a policy that continues, the survivors of a loss are *detached*: their generation has ended,
+and they keep their journal records in memory. They open a new one when a snapshot is due or
+replacements join. It starts at the newest checkpoint, and repeats the records since.
 """
 
 from __future__ import annotations
@@ -49,19 +52,24 @@ class Pending(NamedTuple):
 
 
 class Saver:
-    """One rank's snapshots, and what they report to. All ranks make the same calls at the same boundaries.
+    """One rank's snapshots, and what they report to.
+
+    All ranks make the same calls at the same boundaries.
 
     `reattach` opens a generation with another agent, and keeps the live state.
 
     Attributes:
-        plan, journal: Those of the generation in progress. A new agent replaces both, so keep no reference to them.
+        plan, journal: Those of the generation in progress. A new agent replaces both, so keep no
+            reference to them.
         saved_step: The step of the newest snapshot that is to be persisted, or -1.
         pending: The newest snapshot whose checkpoint is still expected.
         has_slots: False between a regrouping and the next snapshot.
         replay: Checks the steps of `unbroken materialize`.
     """
 
-    def __init__(self, context: RunContext, generation: Generation, reattach: Callable[[], Generation]) -> None:
+    def __init__(
+        self, context: RunContext, generation: Generation, reattach: Callable[[], Generation]
+    ) -> None:
         plan = generation.plan
         counters = generation.counters
         config = context.config
@@ -74,7 +82,9 @@ class Saver:
 
         self.plan = plan
         self.saved_step = -1 if plan.source == "fresh" else plan.point.last_boundary
-        self.pending = Pending(self.saved_step, milestone=False) if plan.source == "memory" else None
+        self.pending = (
+            Pending(self.saved_step, milestone=False) if plan.source == "memory" else None
+        )
         self.has_slots = True
         self.schedule = SnapshotSchedule(config.interval, self._clock, counters.step)
 
@@ -82,18 +92,27 @@ class Saver:
         self.journal.keeps_backlog |= context.policy.continues  # any rank may become rank 0
 
         folder = local_folder(absolute(context.directory), plan.run_id)
-        self.snapshots = Snapshots(context.link, self._clock, self._rank, world_size, plan.generation, directory=folder)
+        self.snapshots = Snapshots(
+            context.link, self._clock, self._rank, world_size, plan.generation, directory=folder
+        )
         self.snapshots.persists_all = config.keep_best is not None
         if plan.source == "memory" and not plan.state_root:
             self.snapshots.unwritten_step = self.saved_step
 
         self.integrity = IntegrityMonitor(context, plan, counters, self._journal_event)
         self.memory = MemorySnapshots(
-            context, self.snapshots, counters, walk=self.pieces, journal=self._journal_capture, digest=self.integrity.prepare
+            context,
+            self.snapshots,
+            counters,
+            walk=self.pieces,
+            journal=self._journal_capture,
+            digest=self.integrity.prepare,
         )
         self.reporter = Reporter(context, plan, self._rank)
         self.protection = Protection(context, plan.step)
-        context.saving.on_off = lambda reason: self.protection.reject(counters.step + 1, reason, REMEDY)
+        context.saving.on_off = lambda reason: self.protection.reject(
+            counters.step + 1, reason, REMEDY
+        )
         self.tuner = IntervalTuner(context, plan, counters, self.schedule, self._journal_event)
         self.grace = GraceCheck()
         self.replay: ReplayChecker | None = None
@@ -117,22 +136,32 @@ class Saver:
 
     @unchanging()
     def pieces(self, *, cautious: bool = False) -> list[Item]:
-        """Return everything that a snapshot holds. Raises TypeError for a value that cannot be stored."""
+        """Return everything that a snapshot holds.
+
+        Raises TypeError for a value that cannot be stored.
+        """
         items = [*self._context.pieces(self._counters), *self._context.facts()]
         return self._context.differences.as_stored(items, cautious=cautious)
 
     def reserve(self, gradient_bytes: int) -> MemoryPlan:
-        """Divide the staging among the ranks of this node, plan its memory, and get the slots. Call on all ranks."""
+        """Divide the staging among the ranks of this node, plan its memory, and get the slots.
+
+        Call on all ranks.
+        """
         context = self._context
         items = self.pieces()
-        announce_saves_to(lock_path(context.directory, context.config.lineage, context.nodes.first_rank))
+        announce_saves_to(
+            lock_path(context.directory, context.config.lineage, context.nodes.first_rank)
+        )
 
         future = []
         if self._counters.step == 0:
             parts = context.state.parts
             future = future_moments(parts.optimizers.values(), parts.engines.values())
         self.grace.expect(items, future)
-        slot_bytes = plan_slots(context, self.snapshots, items, future, rank=self._rank, gradient_bytes=gradient_bytes)
+        slot_bytes = plan_slots(
+            context, self.snapshots, items, future, rank=self._rank, gradient_bytes=gradient_bytes
+        )
 
         self.snapshots.reserve(slot_bytes, wait=False)
         self.snapshots.pin_for(items)
@@ -142,18 +171,25 @@ class Saver:
     # Taking snapshots
 
     @without_collections()
-    def snapshot(self, *, milestone: bool, wait_s: float, explicit: bool = False, overlap: bool = False) -> bool:
-        """Take a snapshot that is to be persisted. Returns True if this step is now in memory or durable.
+    def snapshot(
+        self, *, milestone: bool, wait_s: float, explicit: bool = False, overlap: bool = False
+    ) -> bool:
+        """Take a snapshot that is to be persisted.
+
+        Returns True if this step is now in memory or durable.
 
         Args:
             milestone: Retention never removes its checkpoint.
             wait_s: How long to wait for a free slot.
-            explicit: The script has asked for it, and gets the TypeError for a value that cannot be stored.
+            explicit: The script has asked for it, and gets the TypeError for a value that cannot be
+                stored.
             overlap: The copy may continue in the background.
         """
         # Attaching needs all ranks, so it stays outside the part that one rank may turn off.
         self.attach_group()
-        capture = partial(self._capture, milestone=milestone, wait_s=wait_s, explicit=explicit, overlap=overlap)
+        capture = partial(
+            self._capture, milestone=milestone, wait_s=wait_s, explicit=explicit, overlap=overlap
+        )
         return bool(self._context.saving.call(capture))
 
     def _capture(self, *, milestone: bool, wait_s: float, explicit: bool, overlap: bool) -> bool:
@@ -167,7 +203,8 @@ class Saver:
         if self.is_passed_by_replay:
             return False
 
-        # The checkpoint covers the journal up to its snapshot, and retention may need the step's metrics.
+        # The checkpoint covers the journal up to its snapshot, and retention may need the step's
+        # metrics.
         self.journal_metrics()
         began_s = self._clock.monotonic()
         try:
@@ -178,13 +215,18 @@ class Saver:
             self._report_unstorable(error)
             return False
 
-        taken = self.snapshots.take(pieces, self._counters.step, milestone=milestone, wait_s=wait_s, overlap=overlap)
+        taken = self.snapshots.take(
+            pieces, self._counters.step, milestone=milestone, wait_s=wait_s, overlap=overlap
+        )
         if taken is None:
             self._report_skipped()
             return False
 
         if self.schedule.is_overdue and self._rank == 0:
-            logger.warning(f"storage is too slow for lose_at_most: {self.num_unsaved} steps were at risk before step {taken.step}")
+            logger.warning(
+                f"storage is too slow for lose_at_most: {self.num_unsaved} steps were at risk "
+                f"before step {taken.step}"
+            )
         self.saved_step = taken.step
         self.pending = Pending(taken.step, milestone)
         self.schedule.saved()
@@ -194,11 +236,14 @@ class Saver:
     def _report_unstorable(self, error: TypeError) -> None:
         """Something that cannot be stored has come into the state since the start."""
         step = self._counters.step
-        warnings.warn(f"no snapshot at step {step}, training continues: {error}", SaveWarning, stacklevel=5)
+        warnings.warn(
+            f"no snapshot at step {step}, training continues: {error}", SaveWarning, stacklevel=5
+        )
         self.journal.event(SAVE_FAILED.record(step, {"reason": str(error)}))
         self.protection.reject(step, str(error), UNSTORABLE)
 
-        # A new agent does not have the earlier snapshot, so the end of the run must not wait for it.
+        # A new agent does not have the earlier snapshot, so the end of the run must not wait for
+        # it.
         if self.saved_step < 0:
             self.pending = None
 
@@ -206,7 +251,8 @@ class Saver:
         step = self._counters.step
         self.journal.event(SNAPSHOT_SKIPPED.record(step, {}))
 
-        # Without an agent, neither memory nor storage is to blame. Either report may be the send that finds it lost.
+        # Without an agent, neither memory nor storage is to blame. Either report may be the send
+        # that finds it lost.
         if self._context.link.lost is None and self.snapshots.error:
             self.protection.reject(step, self.snapshots.error, NO_MEMORY)
         if self._context.link.lost is None and not self.snapshots.has_room():
@@ -249,10 +295,15 @@ class Saver:
     def wait_for_pending(self, wait_s: float) -> None:
         """Wait for the expected checkpoint, if there is one. Raises SaveFailed."""
         if self.pending is not None:
-            self._context.link.wait_for_step(self.pending.step, wait_s, milestone=self.pending.milestone)
+            self._context.link.wait_for_step(
+                self.pending.step, wait_s, milestone=self.pending.milestone
+            )
 
     def is_durable(self, wait_s: float = 0.0) -> bool:
-        """Return True if the current step is on disk, waiting up to `wait_s`. The end of the run reports any failure."""
+        """Return True if the current step is on disk, waiting up to `wait_s`.
+
+        The end of the run reports any failure.
+        """
         link = self._context.link
         link.poll()
         if not self.has_saved_step:
@@ -265,7 +316,10 @@ class Saver:
         return link.has_committed(*self.pending)
 
     def drops_incomplete_snapshot(self) -> bool:
-        """Stop expecting a checkpoint, and return True, if only some ranks have a snapshot of this step. Call on all ranks.
+        """Stop expecting a checkpoint, and return True, if only some ranks have a snapshot of this
+        step.
+
+        Call on all ranks.
 
         The others would otherwise wait for a commit that cannot come.
         """
@@ -286,11 +340,15 @@ class Saver:
     # Another agent or generation
 
     def replaces_agent(self) -> bool:
-        """Replace the agent and return True if any rank has lost it. Call on all ranks. An unresponsive agent is not replaced."""
+        """Replace the agent and return True if any rank has lost it.
+
+        Call on all ranks. An unresponsive agent is not replaced.
+        """
         link = self._context.link
         has_died = link.lost is not None and not link.is_silent
 
-        # The launcher handles a rank that has exited early. The existing snapshots are not affected.
+        # The launcher handles a rank that has exited early. The existing snapshots are not
+        # affected.
         with contextlib.suppress(ExchangeFailed):
             if any(self._context.exchange.share(has_died, bool)):
                 self.reattach()
@@ -299,7 +357,10 @@ class Saver:
         return False
 
     def attach_group(self) -> None:
-        """After a regrouping, open a generation and get slots, unless that is done. Call on all ranks."""
+        """After a regrouping, open a generation and get slots, unless that is done.
+
+        Call on all ranks.
+        """
         if self.journal.is_muted:
             self.reattach()
 
@@ -309,12 +370,21 @@ class Saver:
             self.has_slots = True
 
     def reattach(self) -> None:
-        """Start a new agent and generation. If that fails, continue training without saving for now."""
+        """Start a new agent and generation.
+
+        If that fails, continue training without saving for now.
+        """
         try:
             self.plan = self._open_next().plan
         except (UnbrokenError, OSError) as error:
-            warnings.warn(f"no agent could be started, nothing is saved for now: {error}", SaveWarning, stacklevel=4)
-            self.protection.reject(self._counters.step, f"no agent could be started: {error}", STORAGE)
+            warnings.warn(
+                f"no agent could be started, nothing is saved for now: {error}",
+                SaveWarning,
+                stacklevel=4,
+            )
+            self.protection.reject(
+                self._counters.step, f"no agent could be started: {error}", STORAGE
+            )
             return
         self.journal = self.journal.continued(self._context.link, self.plan)
         self.snapshots.move(self._context.link, self.plan.generation)
@@ -325,7 +395,9 @@ class Saver:
 
     def journal_metrics(self) -> None:
         """Journal the metrics of the step just completed, even if that must wait for the device."""
-        self._context.recording.call(lambda: self.reporter.send(self.journal, self._counters.step, wait=True))
+        self._context.recording.call(
+            lambda: self.reporter.send(self.journal, self._counters.step, wait=True)
+        )
 
     def _journal_event(self, event: EventRecord) -> None:
         self.journal.write(event)

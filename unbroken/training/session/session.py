@@ -1,7 +1,8 @@
 """The training session: start-up, restore, checkpointing and shutdown of one run in one process.
 
-Two loop drivers use it. `Run` owns the step and reduces gradients itself; `OwnLoop` follows a loop that belongs to the script or to a
-framework. To follow a recovery, read `Session.recover`. To follow a snapshot, read `Session.boundary`.
+Two loop drivers use it. `Run` owns the step and reduces gradients itself; `OwnLoop` follows a loop
+that belongs to the script or to a framework. To follow a recovery, read `Session.recover`. To
+follow a snapshot, read `Session.boundary`.
 """
 
 from __future__ import annotations
@@ -62,9 +63,12 @@ class DriverHooks:
     """The calls that a session makes to its loop driver.
 
     Attributes:
-        enter: Prepare for a new generation, whose state is in the live objects. Returns the bytes held for gradients.
-        finish: End the step in progress because the session closes. Returns True if the state is consistent and may be saved.
-        hand_over: This process is about to open the same run again, as when a notebook cell is run twice.
+        enter: Prepare for a new generation, whose state is in the live objects. Returns the bytes
+            held for gradients.
+        finish: End the step in progress because the session closes. Returns True if the state is
+            consistent and may be saved.
+        hand_over: This process is about to open the same run again, as when a notebook cell is run
+            twice.
         release: Free the driver's resources. Also called after a failed start.
     """
 
@@ -75,12 +79,15 @@ class DriverHooks:
 
 
 class Session:
-    """One process's part in a run. All ranks call the same methods in the same order, except for `close`.
+    """One process's part in a run.
+
+    All ranks call the same methods in the same order, except for `close`.
 
     Attributes:
         generation: The result of the newest recovery.
         counters: The progress of the loop. After a rollback they are replaced by `enter`.
-        paused_by: What in the script has asked to end the loop although the training is unfinished, or "".
+        paused_by: What in the script has asked to end the loop although the training is unfinished,
+            or "".
     """
 
     def __init__(self, context: RunContext, driver: DriverHooks) -> None:
@@ -118,11 +125,16 @@ class Session:
 
     @property
     def is_active(self) -> bool:
-        """True while the session is open. False in a forked child, which only has a copy of this object."""
+        """True while the session is open.
+
+        False in a forked child, which only has a copy of this object.
+        """
         return not self.is_closed and os.getpid() == self._owner
 
     def recover(self, cause: Cause) -> Generation:
-        """Bring all ranks to one verified state, and open the generation in which they continue. Call on all ranks between two steps.
+        """Bring all ranks to one verified state, and open the generation in which they continue.
+
+        Call on all ranks between two steps.
 
         If the state was loaded, call `enter` before the next step.
 
@@ -136,7 +148,8 @@ class Session:
         self.rescuer.resign(has_failed=isinstance(cause, Rejoin))
         stages.form_group(cause, generation, self._checkpointer)
 
-        # Survivors that have only lost ranks train on at once. They open a generation when they next need the agent.
+        # Survivors that have only lost ranks train on at once. They open a generation when they
+        # next need the agent.
         is_detached = isinstance(cause, Regroup) and not cause.membership.group.joined
         if not is_detached:
             with stages.reporting_failure(cause, generation.counters.step):
@@ -151,7 +164,8 @@ class Session:
                 stages.open(cause, generation)
                 self.rescuer.enlist(generation.plan)
 
-        # The live state travels after the last collective, so that its sender can compute the next step meanwhile.
+        # The live state travels after the last collective, so that its sender can compute the next
+        # step meanwhile.
         if isinstance(cause, Regroup):
             generation = stages.send_or_receive(cause.membership, generation, self._checkpointer)
         self.generation = generation
@@ -176,7 +190,8 @@ class Session:
         context.launcher.report("stays" if context.can_stay() else "leaves")
 
     def open(self, join: Callable[[], None] | None = None) -> None:
-        """Recover for the first time, and take over from an earlier session of the same run in this process.
+        """Recover for the first time, and take over from an earlier session of the same run in this
+        process.
 
         A process that enters a running job passes `join`, which calls `regroup` instead.
         """
@@ -187,19 +202,29 @@ class Session:
             if earlier is not None and earlier.is_active:
                 earlier._driver.hand_over()
             if self.context.is_followed and (policy := self.context.policy).continues:
-                raise Refused(f"--policy {policy.name} moves micro-batches between ranks, which needs unbroken.Run: use --policy barrier")
+                raise Refused(
+                    f"--policy {policy.name} moves micro-batches between ranks, which needs "
+                    "unbroken.Run: use --policy barrier"
+                )
             if join is None:
                 self.recover(Start())
-                recorded_launch.run_opened(self.context.directory, self.generation.plan, is_own_loop=self.context.is_followed)
+                recorded_launch.run_opened(
+                    self.context.directory,
+                    self.generation.plan,
+                    is_own_loop=self.context.is_followed,
+                )
                 self.stop.install()
                 self.enter()
             else:
                 join()
-                recorded_launch.run_opened(self.context.directory, self.generation.plan, is_own_loop=False)
+                recorded_launch.run_opened(
+                    self.context.directory, self.generation.plan, is_own_loop=False
+                )
                 self.stop.install()
         except UnbrokenError as error:
             self._release()
-            raise error.with_traceback(None) from None  # the message is complete; our frames would only hide it
+            # The message is complete; our frames would only hide it.
+            raise error.with_traceback(None) from None
         except BaseException:  # the agent and the other ranks must not wait for this one
             self._release()
             raise
@@ -210,7 +235,9 @@ class Session:
         _open_sessions[key] = self
 
     def boundary(self, flags: list[Flags], *, last: bool, put_off: bool = False) -> bool:
-        """Take a snapshot if one is due. Returns True if any rank requested a stop; call `stop_and_exit` then.
+        """Take a snapshot if one is due.
+
+        Returns True if any rank requested a stop; call `stop_and_exit` then.
 
         Args:
             flags: What each rank sent with the step just applied.
@@ -220,20 +247,32 @@ class Session:
         trial, step = self.context.config.trial, self.counters.step
         if trial is not None and step in trial.saved_steps:
             self.checkpointer.want(milestone=True, wait=True)
-        with self.heartbeat.within(Phase.SAVE), self.rescuer.at_boundary(self.checkpointer, is_resumable=not put_off):
+        with (
+            self.heartbeat.within(Phase.SAVE),
+            self.rescuer.at_boundary(self.checkpointer, is_resumable=not put_off),
+        ):
             stop = self.checkpointer.boundary(flags, last=last, put_off=put_off)
             if trial is not None and step == trial.kill_step and self.exchange.rank == 0:
                 for copy in trial.copies:
-                    shutil.copytree(self.context.directory, copy, ignore=shutil.ignore_patterns(".*"))
+                    shutil.copytree(
+                        self.context.directory, copy, ignore=shutil.ignore_patterns(".*")
+                    )
         if self.exchange.world_size > 1:
             self._pace.stepped(self.context.device, step, partial(total_steps, self.context))
-        if self.context.link.fenced:  # another job owns the run now, so nothing that this one computes can be saved
+        # Another job owns the run now, so nothing that this one computes can be saved.
+        if self.context.link.fenced:
             raise Fenced(self.context.link.fenced)
         return stop or (trial is not None and (last or step >= trial.last_step))
 
     def before_evaluation(self, flags: list[Flags]) -> None:
-        """Protect the step just applied during its evaluation or save. The driver must be able to resume there (`core.step_point`)."""
-        with self.heartbeat.within(Phase.SAVE), self.rescuer.at_boundary(self.checkpointer, is_resumable=True, early=True):
+        """Protect the step just applied during its evaluation or save.
+
+        The driver must be able to resume there (`core.step_point`).
+        """
+        with (
+            self.heartbeat.within(Phase.SAVE),
+            self.rescuer.at_boundary(self.checkpointer, is_resumable=True, early=True),
+        ):
             self.checkpointer.before_evaluation(flags)
         self.heartbeat.has_paused = True
 
@@ -243,13 +282,22 @@ class Session:
         state, clock = self.context.state, self.context.clock
         obeying = self.stop.evaluating(lambda: self.checkpointer.num_unsaved)
         began_s = clock.monotonic()
-        with obeying, self.heartbeat.within(Phase.EVAL), state.streams.aside(), state.evaluating(), torch.no_grad():
+        with (
+            obeying,
+            self.heartbeat.within(Phase.EVAL),
+            state.streams.aside(),
+            state.evaluating(),
+            torch.no_grad(),
+        ):
             yield
         self.heartbeat.has_paused = True
         self.checkpointer.evaluations.took(clock.monotonic() - began_s, boundary)
 
     def stop_if_requested(self) -> None:
-        """Exit if any rank has a stop request. Call before the first step; later requests travel with the steps."""
+        """Exit if any rank has a stop request.
+
+        Call before the first step; later requests travel with the steps.
+        """
         if any(self.exchange.share(self.stop.requested, bool)):
             self.stop_and_exit()
 
@@ -264,7 +312,10 @@ class Session:
         self.close()
         step, committed = self.counters.step, self.context.link.committed
         reports = self.exchange.rank == 0 and committed is not None and committed.step == step
-        self.stop.exit((lambda text: logger.info(f"{self.context.directory}: {text}")) if reports else None, step)
+        self.stop.exit(
+            (lambda text: logger.info(f"{self.context.directory}: {text}")) if reports else None,
+            step,
+        )
 
     def hand_over(self) -> None:
         """See `Checkpointer.hand_over`."""
@@ -274,12 +325,16 @@ class Session:
     def leave(self, error: BaseException) -> None:
         """Have the last boundary rescued, then report that this rank is exiting with an error."""
         self._is_cut_short = True
-        self.context.bad_steps.failed(error)  # first, because NCCL's watchdog may end this process during the rescue
+        # First, because NCCL's watchdog may end this process during the rescue.
+        self.context.bad_steps.failed(error)
         self.rescuer.rescue()
         self.context.leave(error)
 
     def rejoin(self) -> None:
-        """Meet the replacement of a lost rank, and roll back with it. Raises StepLost if no snapshot exists."""
+        """Meet the replacement of a lost rank, and roll back with it.
+
+        Raises StepLost if no snapshot exists.
+        """
         self.rescuer.rescue()
         self.checkpointer.leave()
         plan = self.recover(Rejoin()).plan
@@ -287,7 +342,10 @@ class Session:
             raise StepLost("no snapshot of the run is left to go back to")
         self.enter()
         if self.exchange.rank == 0:
-            logger.info(f"{self.context.directory}: this process keeps running, and rolls back to step {plan.step}")
+            logger.info(
+                f"{self.context.directory}: this process keeps running, and rolls back to step "
+                f"{plan.step}"
+            )
 
     def regroup(self, cause: Regroup) -> Group:
         """Continue with the newest live state in another process group."""
@@ -307,9 +365,19 @@ class Session:
         self.checkpointer.integrity.roll_back(lambda at_most: self.recover(Rollback(at_most)).plan)
 
     def changed_parameters(self) -> list[str]:
-        """Return the names of the parameters that have changed since they were loaded. Reads all parameters."""
-        items = [item for item in self.context.pieces(self.counters) if item.piece.kind in ("parameter", "frozen")]
-        return [pointer.removeprefix("/model/parameters/") for pointer in sorted(mismatched(items, self.generation.hashes))]
+        """Return the names of the parameters that have changed since they were loaded.
+
+        Reads all parameters.
+        """
+        items = [
+            item
+            for item in self.context.pieces(self.counters)
+            if item.piece.kind in ("parameter", "frozen")
+        ]
+        return [
+            pointer.removeprefix("/model/parameters/")
+            for pointer in sorted(mismatched(items, self.generation.hashes))
+        ]
 
     def close(self, timeout_s: float = DRAIN_TIMEOUT_S) -> None:
         """Commit the last boundary, wait until it is durable, and disconnect. Idempotent."""
@@ -335,17 +403,27 @@ class Session:
     def _journal_pause(self) -> None:
         self.checkpointer.note(STOPPED.record(self.counters.step, {"paused_by": self.paused_by}))
         if self.exchange.rank == 0:
-            logger.warning(f"{self.paused_by} has paused the unfinished training at step {self.counters.step}: start again to resume")
+            logger.warning(
+                f"{self.paused_by} has paused the unfinished training at step "
+                f"{self.counters.step}: start again to resume"
+            )
 
     def _replace_checkpointer(self) -> None:
         if self._checkpointer is not None:
             self._checkpointer.leave()
         self.counters = self.generation.counters
-        self._checkpointer = Checkpointer(self.context, self.generation, partial(self.recover, LostAgent()))
+        self._checkpointer = Checkpointer(
+            self.context, self.generation, partial(self.recover, LostAgent())
+        )
 
     def _arm_faults(self) -> None:
         context = self.context
-        arm_from_environment(self.exchange.rank, self.generation.plan.generation, context.phase, partial(flip_bit, context.state))
+        arm_from_environment(
+            self.exchange.rank,
+            self.generation.plan.generation,
+            context.phase,
+            partial(flip_bit, context.state),
+        )
 
     def _supersede(self) -> None:
         """Close without writing: a newer session of this process owns the run."""
@@ -363,7 +441,10 @@ class Session:
         self._driver.release()
 
     def _at_exit(self) -> None:
-        """Close for a script that ended without `close`. Other ranks may still be running, so the wait for them is short."""
+        """Close for a script that ended without `close`.
+
+        Other ranks may still be running, so the wait for them is short.
+        """
         if not self.is_active:
             return
         if error := getattr(sys, "last_value", None):

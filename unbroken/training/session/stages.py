@@ -1,6 +1,7 @@
 """The stages of `Session.recover`, in its order.
 
-All ranks run each stage together. Collectives are matched by their order, so a condition that guards one must be equal on all ranks.
+All ranks run each stage together. Collectives are matched by their order, so a condition that
+guards one must be equal on all ranks.
 """
 
 from __future__ import annotations
@@ -27,7 +28,13 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import is_object, require_apart, tier_at
 from unbroken.training.context import Counters, RunContext
 from unbroken.training.external_source import ExternalSource
-from unbroken.training.recovery.attempts import attempt, launchers_notes, must_find, opened_so_far, tell_launcher
+from unbroken.training.recovery.attempts import (
+    attempt,
+    launchers_notes,
+    must_find,
+    opened_so_far,
+    tell_launcher,
+)
 from unbroken.training.recovery.collective import on_rank_0, together
 from unbroken.training.recovery.recorded_launch import changed_inputs
 from unbroken.training.recovery.resident import Resident
@@ -37,17 +44,30 @@ from unbroken.training.session.environment_changes import environment_changes
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.heal import receive_state, send_state
 from unbroken.training.session.membership import Identity, Member, Membership
-from unbroken.training.session.options import adopt_options, new_run_options, require_place, require_sound_parts, rules_of, scale_batch
+from unbroken.training.session.options import (
+    adopt_options,
+    new_run_options,
+    require_place,
+    require_sound_parts,
+    rules_of,
+    scale_batch,
+)
 from unbroken.training.session.restore import Restorer
 from unbroken.training.session.standby import follow_until_promoted
 from unbroken.training.session.start_from import take_over
 from unbroken.training.step.exchange import leave_world
 from unbroken.worker.standby.parking import end_set_up, parking
 
-REMOVED = "the run folder has been removed or replaced: training continues unsaved, and the folder is not recreated"
+REMOVED = (
+    "the run folder has been removed or replaced: training continues unsaved, and the folder is "
+    "not recreated"
+)
 
 PERSIST_WAIT_S = 60.0
-"""How long a new generation waits for the newest snapshot to become a checkpoint. After that, it starts at an older one."""
+"""How long a new generation waits for the newest snapshot to become a checkpoint.
+
+After that, it starts at an older one.
+"""
 
 PERSIST_POLL_S = 0.002
 
@@ -63,7 +83,9 @@ class Stages:
         self._newest_tried = -1  # the newest generation that this process has tried to open
         self._resident: Resident | None = None  # tensors that the next load may keep
 
-    def form_group(self, cause: Cause, previous: Generation, checkpointer: Checkpointer | None) -> None:
+    def form_group(
+        self, cause: Cause, previous: Generation, checkpointer: Checkpointer | None
+    ) -> None:
         """Connect the ranks that continue. A rollback and a lost agent keep their process group."""
         context = self._context
         match cause:
@@ -72,7 +94,9 @@ class Stages:
                 self._meet_all_ranks()
             case Rejoin():
                 self._wait_for_replacements()
-                self._resident = Resident.of(context.state, previous.counters.step, self._newest_tried)
+                self._resident = Resident.of(
+                    context.state, previous.counters.step, self._newest_tried
+                )
                 self._meet_all_ranks()
             case Rollback():
                 self._mark("process")
@@ -84,11 +108,19 @@ class Stages:
                     self._run_id = membership.group.identity.run_id
                     self._newest_tried = -1
                 else:
-                    membership.meet(Member(report, checkpointer.owed(), Identity(self._run_id, previous.root, previous.origin)))
+                    membership.meet(
+                        Member(
+                            report,
+                            checkpointer.owed(),
+                            Identity(self._run_id, previous.root, previous.origin),
+                        )
+                    )
 
     @contextmanager
     def reporting_failure(self, cause: Cause, step: int) -> Iterator[None]:
-        """Training may continue without an agent, so keep the error for the report at the end of the run."""
+        """Training may continue without an agent, so keep the error for the report at the end of
+        the run.
+        """
         try:
             yield
         except (UnbrokenError, OSError) as error:
@@ -97,15 +129,22 @@ class Stages:
             raise
 
     def attach_agent(self, cause: Cause) -> None:
-        """Connect to this node's agent, and start it if necessary. Raises SaveFailed if the run folder was removed or replaced."""
+        """Connect to this node's agent, and start it if necessary.
+
+        Raises SaveFailed if the run folder was removed or replaced.
+        """
         context, keeps_state = self._context, cause.keeps_state
         failures = []
         if before := context.close_link():
-            # A load leaves the non-finite snapshots behind. Other failed saves are reported when the run closes.
-            failures = [failure for failure in before.failures if keeps_state or not failure.poisoned]
+            # A load leaves the non-finite snapshots behind. Other failed saves are reported when
+            # the run closes.
+            failures = [
+                failure for failure in before.failures if keeps_state or not failure.poisoned
+            ]
             self._has_saved |= keeps_state and before.committed is not None
         if not isinstance(cause, Start | Rejoin):
-            on_rank_0(context.exchange, self._require_own_run)  # a new agent would create a new run in an empty folder
+            # A new agent would create a new run in an empty folder.
+            on_rank_0(context.exchange, self._require_own_run)
         context.nodes.discover()
         context.link = context.nodes.connect(stays=context.can_stay())
         context.link.compares_replicas = context.compares_replicas
@@ -121,7 +160,9 @@ class Stages:
         context = self._context
         match cause:
             case Start() | Rejoin():
-                return self._ask(resume=context.config.resume, from_copy=bool(context.config.copies_to))
+                return self._ask(
+                    resume=context.config.resume, from_copy=bool(context.config.copies_to)
+                )
             case Rollback(at_most):
                 return self._ask(resume="must", at_most=at_most, from_copy=False)
 
@@ -137,12 +178,18 @@ class Stages:
         return plan
 
     def keep(self, cause: Cause, plan: Plan, previous: Generation) -> Generation:
-        """Continue with the live state. Raises SaveFailed or Fenced unless it descends from the planned step."""
+        """Continue with the live state.
+
+        Raises SaveFailed or Fenced unless it descends from the planned step.
+        """
         context = self._context
         if plan.run_id != self._run_id or (plan.source == "fresh" and self._has_saved):
             raise SaveFailed(REMOVED)
         if 0 <= self._newest_tried < plan.stored_generation:
-            text = "another job has continued this run meanwhile, so this one can commit nothing. Restart it"
+            text = (
+                "another job has continued this run meanwhile, so this one can commit nothing. "
+                "Restart it"
+            )
             context.link.fenced = f"{context.directory}: {text}"
             raise Fenced(context.link.fenced)
         if isinstance(cause, Regroup) and cause.is_replacement:
@@ -152,20 +199,27 @@ class Stages:
 
     @without_collections()
     def load(self, plan: Plan) -> tuple[Plan, Restorer]:
-        """Load the planned step into the live objects, or an older one if it is damaged. A new run loads its `start_from`, if any."""
+        """Load the planned step into the live objects, or an older one if it is damaged.
+
+        A new run loads its `start_from`, if any.
+        """
         context = self._context
         restorer = Restorer(context, self._resident)
         self._resident = None
         plan = restorer.load(context.link, plan, partial(adopt_options, context))
         if context.config.start_from is not None:
-            plan = take_over(context, restorer, plan, context.config.start_from, is_first=not self._run_id)
+            plan = take_over(
+                context, restorer, plan, context.config.start_from, is_first=not self._run_id
+            )
         restorer.notes += scale_batch(context, plan, restorer.counters)
         context.record_facts(plan)
         return plan, restorer
 
     @without_collections()
     def verify(self, plan: Plan, restorer: Restorer, previous: Generation) -> Generation:
-        """Find what has changed since the state was saved, and check that all ranks hold what was read (I3, I5)."""
+        """Find what has changed since the state was saved, and check that all ranks hold what was
+        read (I3, I5).
+        """
         context = self._context
         source = self._context.source
         counters = restorer.counters
@@ -174,22 +228,37 @@ class Stages:
         differences = tuple[str, ...]()
         if plan.source != "fresh":
             # Settings that an older version did not store are not differences.
-            known = [i for i in context.facts() if i.piece.pointer in restorer.stored or not i.piece.pointer.startswith("/environment/")]
-            differences = environment_changes(context.exchange, restorer.stored, known, changed_inputs(context.directory))
+            known = [
+                i
+                for i in context.facts()
+                if i.piece.pointer in restorer.stored
+                or not i.piece.pointer.startswith("/environment/")
+            ]
+            differences = environment_changes(
+                context.exchange, restorer.stored, known, changed_inputs(context.directory)
+            )
             if isinstance(source, ExternalSource):
                 differences += source.compare_job(plan, loader_state, context.exchange)
-                loader_state, split_change = source.convert_position(plan, loader_state, context.exchange)
+                loader_state, split_change = source.convert_position(
+                    plan, loader_state, context.exchange
+                )
             if split_change is not None:
                 differences += (str(split_change),)
         elif context.config.anomalies.nan != "ignore":
-            together(context.exchange, partial(self._require_finite, counters))  # of a sharded state each rank sees its own part
+            # Of a sharded state each rank sees its own part.
+            together(context.exchange, partial(self._require_finite, counters))
         if not self._run_id:
             restorer.notes += self._inspect_host()
 
         pieces = together(context.exchange, lambda: [*context.pieces(counters), *context.facts()])
-        # Under a policy that continues, a replacement gets another rank's state, so no rank may have state of its own.
-        # An engine that divides the model has said itself which ranks are replicas.
-        if context.exchange.world_size > 1 and not context.policy.continues and context.state.parts.divider is None:
+        # Under a policy that continues, a replacement gets another rank's state, so no rank may
+        # have state of its own. An engine that divides the model has said itself which ranks are
+        # replicas.
+        if (
+            context.exchange.world_size > 1
+            and not context.policy.continues
+            and context.state.parts.divider is None
+        ):
             reducers = source.reducers if isinstance(source, ExternalSource) else None
             context.differences.begin(context.exchange, reducers, restorer.distrust)
             context.differences.compare_live(pieces)
@@ -209,20 +278,34 @@ class Stages:
         )
 
     def open(self, cause: Cause, generation: Generation) -> None:
-        """Have the agent log the generation, which fences all older writers (I6), and watch this rank again."""
+        """Have the agent log the generation, which fences all older writers (I6), and watch this
+        rank again.
+        """
         context, plan = self._context, generation.plan
         self._newest_tried = plan.generation
         root = plan.state_root or generation.root
         differences, origin = generation.differences, generation.origin
-        if not origin and "started_from" in plan.options and isinstance(context.source, ExternalSource):
-            origin = context.source.origin  # a run without a snapshot must start from the same checkpoint again
-        opened = Opened(generation=plan.generation, step=plan.step, loaded_root=root, differences=differences, origin=origin)
+        if (
+            not origin
+            and "started_from" in plan.options
+            and isinstance(context.source, ExternalSource)
+        ):
+            # A run without a snapshot must start from the same checkpoint again.
+            origin = context.source.origin
+        opened = Opened(
+            generation=plan.generation,
+            step=plan.step,
+            loaded_root=root,
+            differences=differences,
+            origin=origin,
+        )
         context.nodes.open_generation(context.link, plan, opened)
         context.watchdog.start(context.link)
         if not cause.keeps_state:
             self._mark("rollback")
         if isinstance(cause, Rejoin | Rollback):
-            context.state.notes.clear()  # they name options that the script has set since, which have been put back
+            # They name options that the script has set since, which have been put back.
+            context.state.notes.clear()
         match cause:
             case Start() | Rejoin():
                 self._tell_launcher()
@@ -237,7 +320,9 @@ class Stages:
                     adopt_options(context, plan)
                 context.record_facts(plan)
 
-    def send_or_receive(self, membership: Membership, generation: Generation, checkpointer: Checkpointer | None) -> Generation:
+    def send_or_receive(
+        self, membership: Membership, generation: Generation, checkpointer: Checkpointer | None
+    ) -> Generation:
         """Bring the ranks that are behind, and the replacements, to the newest live state."""
         context, donors = self._context, membership.group.donors
         if context.exchange.rank in donors:
@@ -245,7 +330,9 @@ class Stages:
         else:
             assert checkpointer is not None
             counters, handover = generation.counters, checkpointer.handover()
-            if receivers := [receiver for receiver, donor in donors.items() if donor == context.exchange.rank]:
+            if receivers := [
+                receiver for receiver, donor in donors.items() if donor == context.exchange.rank
+            ]:
                 send_state(context, counters, handover, membership.store, receivers)
         plan = structs.replace(generation.plan, last_step=0)  # no step is recomputed
         return replace(generation, plan=plan, counters=counters, handover=handover)
@@ -255,7 +342,9 @@ class Stages:
         context = self._context
         if (parked := parking()) is not None:
             folder, lineage = locate(context.directory, context.config.lineage)
-            self._resident = follow_until_promoted(parked, folder, lineage, context.state, device=context.device, clock=context.clock)
+            self._resident = follow_until_promoted(
+                parked, folder, lineage, context.state, device=context.device, clock=context.clock
+            )
             self._mark("process")
         end_set_up()
 
@@ -264,7 +353,8 @@ class Stages:
         context.launcher.report("joining")
         context.close()
         leave_world(context.device)
-        while (notice := context.launcher.wait(STAY_S, started=True)) is None:  # the launcher ends this process if no node arrives
+        # The launcher ends this process if no node arrives.
+        while (notice := context.launcher.wait(STAY_S, started=True)) is None:
             pass
         self._mark("process")
         for name, value in notice.env.items():
@@ -311,23 +401,31 @@ class Stages:
             clock.sleep(PERSIST_POLL_S)
 
     def _require_finite(self, counters: Counters) -> None:
-        """Raise ValueError if the initial state has non-finite values, which would later be treated as an anomaly."""
+        """Raise ValueError if the initial state has non-finite values, which would later be treated
+        as an anomaly.
+        """
         found = first_poison(self._context.pieces(counters))
         if found:
             raise ValueError(
-                f"{found} before the first step: fix its initialization or, if this is intended, make it a buffer (infinities) or give "
+                f"{found} before the first step: fix its initialization or, if this is intended, "
+                "make it a buffer (infinities) or give "
                 'anomalies=unbroken.Anomalies(nan="ignore")'
             )
 
     def _inspect_host(self) -> tuple[str, ...]:
-        """Measure the free disk space, which a bucket does not limit. Returns notes on nondeterministic kernels."""
+        """Measure the free disk space, which a bucket does not limit.
+
+        Returns notes on nondeterministic kernels.
+        """
         context = self._context
         if context.exchange.rank == 0 and not is_object(context.directory):
             context.room = look_around(context.directory, 0)
         return nondeterminism(context.device, context.state.parts.models.values())
 
     def _tell_launcher(self) -> None:
-        tell_launcher(self._context.directory, self._context.config.lineage, self._context.nodes.first_rank)
+        tell_launcher(
+            self._context.directory, self._context.config.lineage, self._context.nodes.first_rank
+        )
 
     def _mark(self, moment: str) -> None:
         self._context.moments[moment] = self._context.clock.monotonic()

@@ -23,16 +23,28 @@ from unbroken.worker.standby.parking import Parking
 
 POLL_S = 0.5
 PAUSE_FACTOR = 3
-"""After each look, pause for this many times its duration, so that following takes at most a quarter of a core and of the storage."""
+"""After each look, pause for this many times its duration, so that following takes at most a
+quarter of a core and of the storage.
+"""
 
 
 def follow_until_promoted(
-    parking: Parking, directory: str, lineage: str, state: TrainingState, *, device: torch.device, clock: Clock
+    parking: Parking,
+    directory: str,
+    lineage: str,
+    state: TrainingState,
+    *,
+    device: torch.device,
+    clock: Clock,
 ) -> Resident | None:
-    """Load each new checkpoint into this process's tensors, and return them when the process has become a worker."""
+    """Load each new checkpoint into this process's tensors, and return them when the process has
+    become a worker.
+    """
     # `Resident` loads whole tensors, and knows no engine's own buffers.
     if state.is_sharded or state.is_staged or state.parts.engines or parking.rules.spares_device:
-        parking.report("with its model built, and loads the state only as a worker", _device_memory(device))
+        parking.report(
+            "with its model built, and loads the state only as a worker", _device_memory(device)
+        )
         parking.is_promoted.wait()
         return None
     resident = Resident.of(state)
@@ -40,30 +52,45 @@ def follow_until_promoted(
     pause_s = 0.0
     while not parking.is_promoted.wait(pause_s):
         began_s = clock.monotonic()
-        with contextlib.suppress(UnbrokenError, OSError):  # for example, it was pruned meanwhile; the restore reads what is missing
+        # For example, it was pruned meanwhile; the restore reads what is missing.
+        with contextlib.suppress(UnbrokenError, OSError):
             tier = tier_at(directory)
             newest = _newest(tier, lineage)
             if newest is not None and newest != done:
                 resident.follow(tier, newest, device, parking.is_promoted.is_set)
                 done = newest
-                if device.type == "cpu" and not parking.is_promoted.is_set():  # for the gradients and their buckets
-                    trained_bytes = sum(one.nbytes for one in state.parameters().values() if one.requires_grad)
-                    prefault_heap(sum(one.nbytes for one in resident.tensors.values()), 2 * trained_bytes)
+                # For the gradients and their buckets.
+                if device.type == "cpu" and not parking.is_promoted.is_set():
+                    trained_bytes = sum(
+                        one.nbytes for one in state.parameters().values() if one.requires_grad
+                    )
+                    prefault_heap(
+                        sum(one.nbytes for one in resident.tensors.values()), 2 * trained_bytes
+                    )
                 parking.report(f"with the state of step {newest.step}", _device_memory(device))
         pause_s = max(POLL_S, PAUSE_FACTOR * (clock.monotonic() - began_s))
-    if resident.is_mostly_frozen:  # a drain commits just before the promotion, and the rest of that step is little to read
+    # A drain commits just before the promotion, and the rest of that step is little to read.
+    if resident.is_mostly_frozen:
         with contextlib.suppress(UnbrokenError, OSError):
-            if (newest := _newest(tier := tier_at(directory), lineage)) is not None and newest != resident.commit:
+            if (
+                newest := _newest(tier := tier_at(directory), lineage)
+            ) is not None and newest != resident.commit:
                 resident.keep_unchanged(StoredState(tier, newest), newest)
     return resident
 
 
 def _newest(tier: Tier, lineage: str) -> CommitEntry | None:
-    return max(Repository.open(tier, lineage).visible(), key=lambda commit: commit.step, default=None)
+    return max(
+        Repository.open(tier, lineage).visible(), key=lambda commit: commit.step, default=None
+    )
 
 
 def _device_memory(device: torch.device) -> str:
-    with contextlib.suppress(AttributeError, RuntimeError):  # not every device type counts its memory
+    # Not every device type counts its memory.
+    with contextlib.suppress(AttributeError, RuntimeError):
         if device.type != "cpu":
-            return f", and {torch.get_device_module(device).memory_reserved(device) / 1e6:,.0f} MB on {device} besides its context"
+            return (
+                f", and {torch.get_device_module(device).memory_reserved(device) / 1e6:,.0f} MB "
+                f"on {device} besides its context"
+            )
     return ""

@@ -19,10 +19,18 @@ from unbroken.training.session.restore import Restorer
 from unbroken.training.step.exchange import Exchange
 
 
-def take_over(context: RunContext, restorer: Restorer, plan: Plan, spec: StartFrom, *, is_first: bool) -> Plan:
-    """Load `start_from` into a new run, and return the plan with its origin. An existing run only gets a note that it is ignored."""
+def take_over(
+    context: RunContext, restorer: Restorer, plan: Plan, spec: StartFrom, *, is_first: bool
+) -> Plan:
+    """Load `start_from` into a new run, and return the plan with its origin.
+
+    An existing run only gets a note that it is ignored.
+    """
     if plan.source != "fresh":
-        ignored = f"start_from={spec.source} is not used: the run exists and resumes from its own step {plan.step}"
+        ignored = (
+            f"start_from={spec.source} is not used: the run exists and resumes from its own step "
+            f"{plan.step}"
+        )
         restorer.notes += (ignored,) if is_first else ()
         return plan
     report = load_source(context.exchange, context.state, spec, context.clock)
@@ -31,10 +39,13 @@ def take_over(context: RunContext, restorer: Restorer, plan: Plan, spec: StartFr
     return structs.replace(plan, options=plan.options | {"started_from": restorer.origin})
 
 
-def load_source(exchange: Exchange, state: TrainingState, spec: StartFrom, clock: Clock) -> StartReport:
+def load_source(
+    exchange: Exchange, state: TrainingState, spec: StartFrom, clock: Clock
+) -> StartReport:
     """Load a source on as many ranks at once as fit into their host's memory. Call on all ranks.
 
-    A rank of a sharded model reads only its shards, and so sees only their damage. If one finds any, all try an older checkpoint.
+    A rank of a sharded model reads only its shards, and so sees only their damage. If one finds
+    any, all try an older checkpoint.
     """
     need_bytes = 0 if state.is_sharded else reader_bytes(spec.source)
     below: int | None = None
@@ -48,13 +59,18 @@ def load_source(exchange: Exchange, state: TrainingState, spec: StartFrom, clock
         except NoCheckpoint as error:
             if not passed:
                 raise
-            raise NoCheckpoint(f"{spec.source}: no usable checkpoint:\n  " + "\n  ".join(passed)) from error
+            raise NoCheckpoint(
+                f"{spec.source}: no usable checkpoint:\n  " + "\n  ".join(passed)
+            ) from error
         found = exchange.share((report.step or 0, report.damage), tuple[int, str])
         steps = {step for step, _ in found}
-        if report.format == "unbroken" and len(steps) > 1:  # the source's run has committed between two ranks' reads
+        # The source's run has committed between two ranks' reads.
+        if report.format == "unbroken" and len(steps) > 1:
             below = min(steps) + 1
         elif damage := next((text for _, text in found if text), ""):
             passed.append(f"step {report.step}: {damage}")
             below = report.step
         else:
-            return structs.replace(report, notes=[*report.notes, *(f"passed over: {text}" for text in passed)])
+            return structs.replace(
+                report, notes=[*report.notes, *(f"passed over: {text}" for text in passed)]
+            )

@@ -1,4 +1,6 @@
-"""Journal the course of a generation: its start, each step, the pauses between steps, and its end."""
+"""Journal the course of a generation: its start, each step, the pauses between steps, and
+its end.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,10 @@ from unbroken.training.step.update import Applied
 from unbroken.training.timing import EvaluationTimer, latest_moments, start_facts
 from unbroken.worker.attach.trainings import nearest_training
 
-NOT_CHECKED = "No step is computed again, so state outside the script's Python objects is not checked. `unbroken check` tests it."
+NOT_CHECKED = (
+    "No step is computed again, so state outside the script's Python objects is not checked. "
+    "`unbroken check` tests it."
+)
 
 
 class StepJournal:
@@ -32,7 +37,9 @@ class StepJournal:
         self._digest_parts = _digest_parts(context, generation)
         self._recomputed: RecomputedSteps | None = None
         if context.exchange.rank == 0 and _must_repeat_steps(context, generation):
-            self._recomputed = RecomputedSteps(tier_at(context.directory), context.config.lineage, generation.plan, context.clock)
+            self._recomputed = RecomputedSteps(
+                tier_at(context.directory), context.config.lineage, generation.plan, context.clock
+            )
 
     def start(self) -> None:
         """Journal the startup. Call on all ranks."""
@@ -51,14 +58,18 @@ class StepJournal:
             journal.event(STARTED_FROM.record(0, facts))
 
     def stepped(self, attempt: int, applied: Applied, now_s: float) -> None:
-        """Journal a step that all ranks applied. Raises Refused if a step of `unbroken materialize` differs from its record."""
+        """Journal a step that all ranks applied.
+
+        Raises Refused if a step of `unbroken materialize` differs from its record.
+        """
         context = self._context
         saver = self._saver
         step = self._counters.step
         if saver.replay is not None:
             saver.replay.stepped(step, applied, context.exchange.world_size)
 
-        # A checkpoint needs the step's record, but not its timing. A bug in either turns off only its own part.
+        # A checkpoint needs the step's record, but not its timing. A bug in either turns off only
+        # its own part.
         context.recording.call(lambda: self._time_step(now_s))
         context.saving.call(lambda: saver.journal.step(step, attempt, applied, now_s))
         saver.schedule.step_done()
@@ -81,7 +92,11 @@ class StepJournal:
     def _compare_recomputed(self, applied: Applied) -> None:
         if self._recomputed is None:
             is_first_step = 1 < self._counters.step == self._saver.plan.step + 1
-            if is_first_step and self._digest_parts is not None and self._context.exchange.rank == 0:
+            if (
+                is_first_step
+                and self._digest_parts is not None
+                and self._context.exchange.rank == 0
+            ):
                 logger.info(NOT_CHECKED)
             return
         difference = self._recomputed.compare(self._counters.step, applied, self._digest_parts)
@@ -91,21 +106,38 @@ class StepJournal:
         steps = 2 * max(1, self._saver.plan.step)
         attached = nearest_training()
         if attached is None:
-            advice = f"Check that all state is passed to the run, or try `unbroken check --steps {steps} SCRIPT`"
+            advice = (
+                "Check that all state is passed to the run, or try `unbroken check --steps "
+                f"{steps} SCRIPT`"
+            )
         else:
-            advice = f"To tell which, run `unbroken check --steps {steps} {attached.attachment.arguments}`"
-        logger.warning(f"WARNING: {difference}. Some state is not saved, the script has changed, or kernels are nondeterministic. {advice}")
+            advice = (
+                f"To tell which, run `unbroken check --steps {steps} "
+                f"{attached.attachment.arguments}`"
+            )
+        logger.warning(
+            f"WARNING: {difference}. Some state is not saved, the script has changed, or kernels "
+            f"are nondeterministic. {advice}"
+        )
 
 
 def _digest_parts(context: RunContext, generation: Generation) -> list[str] | None:
-    """See `RecomputedSteps.compare`. The first release of `--loops` stored no names, and its digests cannot be compared."""
-    if not isinstance(context.source, ExternalSource) or context.source.facts().get("loader") != "loops":
+    """See `RecomputedSteps.compare`.
+
+    The first release of `--loops` stored no names, and its digests cannot be compared.
+    """
+    if (
+        not isinstance(context.source, ExternalSource)
+        or context.source.facts().get("loader") != "loops"
+    ):
         return None
     return str(generation.loader_state.get(PartedDigest.NAMES, "")).splitlines()
 
 
 def _must_repeat_steps(context: RunContext, generation: Generation) -> bool:
-    """Return True if the generation computes steps again that the journal has, and should get the same results."""
+    """Return True if the generation computes steps again that the journal has, and should get the
+    same results.
+    """
     plan = generation.plan
     if plan.source == "fresh" or plan.last_step <= plan.step:
         return False

@@ -1,8 +1,8 @@
 """Pure rules for numerical anomalies: NaN, infinities and loss spikes.
 
-A step is applied if and only if its loss, its gradient and the resulting state are finite, and its loss passes the spike rule, if one is
-set. This depends only on the step's own values. The delay of detection, the number of restarts and the world size cannot change which steps
-are applied (I13).
+A step is applied if and only if its loss, its gradient and the resulting state are finite, and its
+loss passes the spike rule, if one is set. This depends only on the step's own values. The delay of
+detection, the number of restarts and the world size cannot change which steps are applied (I13).
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ _NORMAL = 1.4826
 """The ratio of a normal distribution's standard deviation to its median absolute deviation."""
 
 _FLOOR = 1e-3
-"""Minimum deviation as a fraction of the median, so that rounding noise in a flat loss is not a spike."""
+"""Minimum deviation as a fraction of the median, so that rounding noise in a flat loss is not a
+spike.
+"""
 
 HIGH_FACTOR = 1.5
 _USUAL_STEPS = 128
@@ -38,9 +40,10 @@ class Spike:
     """A rule for loss spikes. Enable it with `Anomalies(spike=Spike())`.
 
     Args:
-        action: "warn" applies the step and reports it. "skip" does not apply it. "rollback" restores an earlier state and skips the data of
-            the steps given by `back` and `ahead`.
-        threshold: A spike exceeds the median loss by more than this many standard deviations, estimated from the median absolute deviation.
+        action: "warn" applies the step and reports it. "skip" does not apply it. "rollback"
+            restores an earlier state and skips the data of the steps given by `back` and `ahead`.
+        threshold: A spike exceeds the median loss by more than this many standard deviations,
+            estimated from the median absolute deviation.
         window: The number of recent applied steps from which the median is taken.
         warmup: The number of losses required before detection starts. At most `window`.
         back: The steps that a rollback skips up to and including the spike.
@@ -62,11 +65,19 @@ class Spike:
         object.__setattr__(self, "threshold", as_int(self.threshold))
         if self.action not in get_args(SpikeAction):
             raise ValueError(f'Spike(action={self.action!r}): give "warn", "skip" or "rollback"')
-        if isinstance(self.threshold, bool) or not isinstance(self.threshold, int | float) or not 0 < self.threshold < math.inf:
-            raise ValueError(f"Spike(threshold={self.threshold!r}): give a number of deviations above 0")
+        if (
+            isinstance(self.threshold, bool)
+            or not isinstance(self.threshold, int | float)
+            or not 0 < self.threshold < math.inf
+        ):
+            raise ValueError(
+                f"Spike(threshold={self.threshold!r}): give a number of deviations above 0"
+            )
         _whole("Spike", self, window=2, warmup=2, back=1, ahead=0)
         if self.warmup > self.window:
-            raise ValueError(f"Spike(warmup={self.warmup}, window={self.window}): warmup must be at most window")
+            raise ValueError(
+                f"Spike(warmup={self.warmup}, window={self.window}): warmup must be at most window"
+            )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,17 +87,21 @@ class Anomalies:
     GradScaler overflows with a finite loss are left to the scaler and do not count.
 
     Args:
-        nan: "skip" skips a step with a non-finite loss or gradient, and rolls back if the state has become non-finite. "stop" raises GaveUp
-            (exit code 5). "ignore" checks nothing, and commits non-finite checkpoints.
+        nan: "skip" skips a step with a non-finite loss or gradient, and rolls back if the state has
+            become non-finite. "stop" raises GaveUp (exit code 5). "ignore" checks nothing, and
+            commits non-finite checkpoints.
         spike: A rule that may drop the data of a loss spike. By default none is dropped.
         max_skipped: End the run after more than this many consecutive skipped steps.
         max_rollbacks: End the run after more than this many rollbacks without a new checkpoint.
-        watch: What a loop outside `Run` does about a spike of the loss or the gradient norm. "warn" reports it. "repeat" also computes
-            the step again, to rule out the hardware. "off" does neither, and nor does `nan="ignore"`.
-        watch_threshold: Such a spike exceeds the recent level by this many times the noise, and by more on a noisy curve.
+        watch: What a loop outside `Run` does about a spike of the loss or the gradient norm. "warn"
+            reports it. "repeat" also computes the step again, to rule out the hardware. "off" does
+            neither, and nor does `nan="ignore"`.
+        watch_threshold: Such a spike exceeds the recent level by this many times the noise, and by
+            more on a noisy curve.
         repeat_budget: The share of the training time for repeats that find no fault.
-        divergence: What to do when the loss stays at 1.5 times its earlier median. "warn" leaves it to `watch`. "rollback" goes back,
-            and skips the data of those steps and of as many before them.
+        divergence: What to do when the loss stays at 1.5 times its earlier median. "warn" leaves it
+            to `watch`. "rollback" goes back, and skips the data of those steps and of as many
+            before them.
         patience: The number of such steps in a row that make a divergence.
 
     Raises:
@@ -109,19 +124,34 @@ class Anomalies:
         if self.nan not in get_args(NanAction):
             raise ValueError(f'Anomalies(nan={self.nan!r}): give "skip", "stop" or "ignore"')
         if self.spike is not None and not isinstance(self.spike, Spike):
-            raise TypeError(f"Anomalies(spike={self.spike!r}): give unbroken.Spike(...), or leave it out")
+            raise TypeError(
+                f"Anomalies(spike={self.spike!r}): give unbroken.Spike(...), or leave it out"
+            )
         _whole("Anomalies", self, max_skipped=0, max_rollbacks=0, patience=2)
-        for name, words in (("watch", ("repeat", "warn", "off")), ("divergence", ("warn", "rollback"))):
+        for name, words in (
+            ("watch", ("repeat", "warn", "off")),
+            ("divergence", ("warn", "rollback")),
+        ):
             object.__setattr__(self, name, as_choice(getattr(self, name)))
             if getattr(self, name) not in words:
-                raise ValueError(f"Anomalies({name}={getattr(self, name)!r}): give one of {', '.join(words)}")
+                raise ValueError(
+                    f"Anomalies({name}={getattr(self, name)!r}): give one of {', '.join(words)}"
+                )
         for name, most in (("watch_threshold", 1000), ("repeat_budget", 1)):
             value = getattr(self, name)
-            if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value <= most:
-                raise ValueError(f"Anomalies({name}={value!r}): give a number above 0, and at most {most}")
+            if (
+                isinstance(value, bool)
+                or not isinstance(value, int | float)
+                or not 0 < value <= most
+            ):
+                raise ValueError(
+                    f"Anomalies({name}={value!r}): give a number above 0, and at most {most}"
+                )
 
     def as_facts(self) -> dict[str, Any]:
-        """Return the non-default rules that decide which steps are applied, so that a resume can report a change."""
+        """Return the non-default rules that decide which steps are applied, so that a resume can
+        report a change.
+        """
         found: dict[str, Any] = {} if self.nan == "skip" else {"nan": self.nan}
         if self.divergence == "rollback":
             found["divergence_patience"] = self.patience
@@ -130,12 +160,16 @@ class Anomalies:
     @property
     def reach_back(self) -> int:
         """How many steps back retention must keep a checkpoint for rollbacks."""
-        for_spike = self.spike.back if self.spike is not None and self.spike.action == "rollback" else 0
+        for_spike = (
+            self.spike.back if self.spike is not None and self.spike.action == "rollback" else 0
+        )
         return max(for_spike, 2 * self.patience if self.divergence == "rollback" else 0)
 
 
 def parse_anomalies(given: str | Mapping[str, Any]) -> Anomalies:
-    """Build the rules from a table of unbroken.toml, or from text such as "divergence=rollback,spike.action=skip"."""
+    """Build the rules from a table of unbroken.toml, or from text such as
+    "divergence=rollback,spike.action=skip".
+    """
     table = _table_of(given) if isinstance(given, str) else dict(given)
     if isinstance(table.get("spike"), Mapping):
         table["spike"] = Spike(**_known(table["spike"], Spike))
@@ -172,7 +206,9 @@ def _whole(what: str, options: Any, **least: int) -> None:
         value = as_int(getattr(options, name))
         object.__setattr__(options, name, value)
         if isinstance(value, bool) or not isinstance(value, int) or value < smallest:
-            raise ValueError(f"{what}({name}={value!r}): give a whole number of at least {smallest}")
+            raise ValueError(
+                f"{what}({name}={value!r}): give a whole number of at least {smallest}"
+            )
 
 
 class Window(NamedTuple):
@@ -185,13 +221,16 @@ class Window(NamedTuple):
 
 @dataclass
 class Watch:
-    """The history that the rules need. It is checkpointed unless empty, so that a resumed run makes the same decisions.
+    """The history that the rules need.
+
+    It is checkpointed unless empty, so that a resumed run makes the same decisions.
 
     Attributes:
         streak: The number of consecutive skipped steps.
         losses: The losses of recent applied steps, for the spike rule.
         windows: The most recent ranges of skipped steps.
-        usual, high: For the divergence rule: the recent losses, and the high ones that have followed them without a gap.
+        usual, high: For the divergence rule: the recent losses, and the high ones that have
+            followed them without a gap.
     """
 
     streak: int = 0
@@ -214,13 +253,20 @@ class Watch:
     def restored(cls, kept: Mapping[str, Any]) -> Watch:
         """Rebuild the object from the result of `as_dict`."""
         windows = [(int(first), int(last)) for first, last in kept.get("windows", ())]
-        losses, usual, high = ([float(loss) for loss in kept.get(name, ())] for name in ("losses", "usual", "high"))
+        losses, usual, high = (
+            [float(loss) for loss in kept.get(name, ())] for name in ("losses", "usual", "high")
+        )
         return cls(int(kept.get("streak", 0)), losses, windows, usual, high)
 
     def diverges(self, loss: float, patience: int) -> str:
-        """Record a finite loss. Returns the reason if it completes a divergence, whose level is then taken for the usual one."""
+        """Record a finite loss.
+
+        Returns the reason if it completes a divergence, whose level is then taken for the usual
+        one.
+        """
         level = _median(self.usual) if len(self.usual) > 1 else math.inf
-        if loss <= HIGH_FACTOR * level or min(self.usual) <= 0:  # a ratio says nothing about a loss that crosses zero
+        # A ratio says nothing about a loss that crosses zero.
+        if loss <= HIGH_FACTOR * level or min(self.usual) <= 0:
             self.usual = [*self.usual, *self.high, loss][-_USUAL_STEPS:]
             self.high = []
             return ""
@@ -229,7 +275,10 @@ class Watch:
             return ""
         self.usual = self.high[-_USUAL_STEPS:]
         self.high = []
-        return f"the loss diverges: it has risen from {level:.4g} to {loss:.4g}, and has been high for {patience} steps"
+        return (
+            f"the loss diverges: it has risen from {level:.4g} to {loss:.4g}, and has been high "
+            f"for {patience} steps"
+        )
 
     def applied(self, loss: float, spike: Spike | None) -> None:
         """Record an applied step."""
@@ -248,7 +297,8 @@ class Watch:
 def judge(loss: float | None, losses: Sequence[float], rules: Anomalies) -> tuple[Action, str]:
     """Decide what to do with a step that was computed from a finite state, and return the reason.
 
-    `loss` is None if the script did not report it. Costs 6 us, or 30 us with a spike rule and its default window.
+    `loss` is None if the script did not report it. Costs 6 us, or 30 us with a spike rule and its
+    default window.
     """
     if loss is None:
         return "apply", ""
@@ -263,21 +313,34 @@ def judge(loss: float | None, losses: Sequence[float], rules: Anomalies) -> tupl
     height = spike_height(loss, losses, rules.spike)
     if height is None:
         return "apply", ""
-    return rules.spike.action, f"the loss {loss:.6g} is a spike, {height:.1f} deviations above the median of {len(losses)} steps"
+    return (
+        rules.spike.action,
+        f"the loss {loss:.6g} is a spike, {height:.1f} deviations above the median of "
+        f"{len(losses)} steps",
+    )
 
 
 def spike_height(loss: float, losses: Sequence[float], spike: Spike) -> float | None:
-    """Return the loss's distance above the median of `losses` in robust standard deviations, or None if it is not a spike."""
+    """Return the loss's distance above the median of `losses` in robust standard deviations, or
+    None if it is not a spike.
+    """
     if len(losses) < spike.warmup:
         return None
     middle = _median(losses)
-    deviation = max(_NORMAL * _median([abs(value - middle) for value in losses]), _FLOOR * abs(middle), math.ulp(1.0))
+    deviation = max(
+        _NORMAL * _median([abs(value - middle) for value in losses]),
+        _FLOOR * abs(middle),
+        math.ulp(1.0),
+    )
     height = (loss - middle) / deviation
     return height if height > spike.threshold else None
 
 
 def window_of(step: int, spike: Spike, windows: Sequence[tuple[int, int]], reason: str) -> Window:
-    """Return the steps to skip for a spike at `step`. The window starts after all earlier ones, so that none is entered twice."""
+    """Return the steps to skip for a spike at `step`.
+
+    The window starts after all earlier ones, so that none is entered twice.
+    """
     end = max((last for _, last in windows), default=0)
     return Window(max(step - spike.back + 1, end + 1, 1), step + spike.ahead, reason)
 

@@ -1,4 +1,6 @@
-"""Run collectives in order in a background thread, on a side stream, so that they overlap computation."""
+"""Run collectives in order in a background thread, on a side stream, so that they overlap
+computation.
+"""
 
 from __future__ import annotations
 
@@ -18,22 +20,30 @@ T = TypeVar("T")
 
 
 class CommThread:
-    """All ranks must submit the same work in the same order. After a failure, all later work fails with the same error.
+    """All ranks must submit the same work in the same order.
 
-    The thread is a daemon, so that a collective which waits for a lost rank cannot keep the process alive. The queue holds at most the
-    buckets of one step.
+    After a failure, all later work fails with the same error.
+
+    The thread is a daemon, so that a collective which waits for a lost rank cannot keep the process
+    alive. The queue holds at most the buckets of one step.
     """
 
     def __init__(self, device: torch.device) -> None:
         self._stream = None if device.type == "cpu" else torch.Stream(device, priority=-1)
-        self._work: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any], torch.Event | None] | None] = queue.SimpleQueue()
+        self._work: queue.SimpleQueue[
+            tuple[Future[Any], Callable[[], Any], torch.Event | None] | None
+        ] = queue.SimpleQueue()
         self._failed: BaseException | None = None
         self._last: Future[Any] | None = None
         self._thread = threading.Thread(target=self._run, name="unbroken exchange", daemon=True)
         self._thread.start()
 
     def submit(self, work: Callable[[], T], uses: Sequence[torch.Tensor] = ()) -> Future[T]:
-        """Queue `work`. If it `uses` tensors of the current stream, its kernels run after those already queued on that stream."""
+        """Queue `work`.
+
+        If it `uses` tensors of the current stream, its kernels run after those already queued on
+        that stream.
+        """
         ready = None
         if self._stream is not None and uses:
             ready = torch.accelerator.current_stream(self._stream.device).record_event()
@@ -44,7 +54,10 @@ class CommThread:
         return self._last
 
     def wait(self) -> None:
-        """Wait for all work, including its kernels, and raise its first error. The collectives' own timeouts expire first."""
+        """Wait for all work, including its kernels, and raise its first error.
+
+        The collectives' own timeouts expire first.
+        """
         if self._last is not None:
             finished(self._last, 3 * EVAL_TIMEOUT_S).result()
         if self._stream is not None:
@@ -54,12 +67,14 @@ class CommThread:
         """Start no more work. The thread exits when its current work ends. Idempotent."""
         self._failed = self._failed or ExchangeFailed("the attempt was given up")
         self._work.put(None)
-        if self._last is None or self._last.done():  # if it freed its tensors and process group while Python exits, the process would abort
+        # If it freed its tensors and process group while Python exits, the process would abort.
+        if self._last is None or self._last.done():
             self._thread.join(EXIT_TIMEOUT_S)
 
     @torch.no_grad()
     def _run(self) -> None:
-        if self._stream is not None:  # not `with stream`, whose exit would select device 0 and create a context there
+        # Not `with stream`, whose exit would select device 0 and create a context there.
+        if self._stream is not None:
             torch.accelerator.set_device_index(self._stream.device_index)
             torch.accelerator.set_stream(self._stream)
         while (item := self._work.get()) is not None:

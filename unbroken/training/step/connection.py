@@ -1,14 +1,15 @@
 """Private process groups that fail on all ranks when one rank drops them.
 
-Gloo does this by itself, because dropping a group closes its sockets. NCCL and its relatives behave differently:
+Gloo does this by itself, because dropping a group closes its sockets. NCCL and its relatives behave
+differently:
 
-| NCCL | consequence |
-|---|---|
-| Peers notice neither an abort nor, within a host, a death | A rank that drops its groups says so in the store, which peers poll |
-| An aborted collective returns garbage and raises nothing | The connection counts as dropped before the abort starts |
-| An abort may wait for peers, or for another group's abort | Each abort runs in its own thread |
-| Only a non-blocking communicator can be aborted safely | Ours are created that way |
-| Errors go to torch's watchdog, which ends the process | That is switched off for these groups, and `get_error` is polled |
+| NCCL | consequence | |---|---| | Peers notice neither an abort nor, within a host, a death | A
+rank that drops its groups says so in the store, which peers poll | | An aborted collective returns
+garbage and raises nothing | The connection counts as dropped before the abort starts | | An abort
+may wait for peers, or for another group's abort | Each abort runs in its own thread | | Only a
+non-blocking communicator can be aborted safely | Ours are created that way | | Errors go to torch's
+watchdog, which ends the process | That is switched off for these groups, and `get_error` is polled
+|
 """
 
 from __future__ import annotations
@@ -36,14 +37,19 @@ MAX_STORE_POLL_S = VERDICT_TIMEOUT_S / 3
 """Even in the largest job, a rank must learn of a dropped group in time to vote on the step."""
 
 GRACE_S = 1.0
-"""The delay before following a peer's abort. If the peer simply finished first, the last collective completes meanwhile."""
+"""The delay before following a peer's abort.
+
+If the peer simply finished first, the last collective completes meanwhile.
+"""
 
 ABORT_WAIT_S = 5.0
 _DROPPED = "dropped"
 _UNUSED_TAG = 1 << 20
 
 _failed_groups: list[Any] = []
-"""Kept alive, because their destructor would wait for torch's watchdog, which sleeps for a minute after an error."""
+"""Kept alive, because their destructor would wait for torch's watchdog, which sleeps for a minute
+after an error.
+"""
 
 
 class Connection:
@@ -74,7 +80,9 @@ class Connection:
         for group in self.groups:
             for peer in set(range(group.size())) - {group.rank()}:
                 try:
-                    group.recv([torch.empty(1)], peer, _UNUSED_TAG).wait(datetime.timedelta(milliseconds=1))
+                    group.recv([torch.empty(1)], peer, _UNUSED_TAG).wait(
+                        datetime.timedelta(milliseconds=1)
+                    )
                 except RuntimeError as error:  # at once if that connection is closed already
                     if "Timed out" in str(error):
                         break
@@ -84,7 +92,10 @@ class Connection:
 
 
 class MonitoredConnection(Connection):
-    """A connection between accelerators. Background threads abort it after an error or a peer's abort."""
+    """A connection between accelerators.
+
+    Background threads abort it after an error or a peer's abort.
+    """
 
     def __init__(self, groups: list[Any], store: Any, world_size: int) -> None:
         super().__init__(groups)
@@ -141,18 +152,31 @@ class MonitoredConnection(Connection):
             self.drop("another rank has left the process group")
 
 
-def new_group(device: torch.device, store: Any, rank: int, world_size: int, timeout_s: float, *, is_small: bool = False) -> Any:
-    """Create a process group outside torch.distributed's world, with the backend that is registered for the device.
+def new_group(
+    device: torch.device,
+    store: Any,
+    rank: int,
+    world_size: int,
+    timeout_s: float,
+    *,
+    is_small: bool = False,
+) -> Any:
+    """Create a process group outside torch.distributed's world, with the backend that is registered
+    for the device.
 
-    With `is_small`, NCCL allocates buffers for one channel instead of dozens. That limits the bandwidth, but not the latency.
+    With `is_small`, NCCL allocates buffers for one channel instead of dozens. That limits the
+    bandwidth, but not the latency.
     """
     timeout = datetime.timedelta(seconds=timeout_s)
     name = dist.get_default_backend_for_device(device).upper()
     if name == "GLOO":
         return dist.ProcessGroupGloo(store, rank, world_size, timeout)
-    with temporary_environment("TORCH_NCCL_ASYNC_ERROR_HANDLING", "0"), binding_groups_to(device):  # read by the constructor
+    # Read by the constructor.
+    with temporary_environment("TORCH_NCCL_ASYNC_ERROR_HANDLING", "0"), binding_groups_to(device):
         if name not in dist.Backend._plugins:  # torch's own, before 2.14: NCCL, XCCL
-            return getattr(c10d, f"ProcessGroup{name}")(store, rank, world_size, _options(name, timeout, is_small))
+            return getattr(c10d, f"ProcessGroup{name}")(
+                store, rank, world_size, _options(name, timeout, is_small)
+            )
         make, is_extended = dist.Backend._plugins[name]
         if not is_extended:
             return make(store, rank, world_size, timeout)
@@ -176,8 +200,9 @@ def new_host_group(interface: str, store: Any, rank: int, world_size: int, timeo
 def binding_groups_to(device: torch.device) -> AbstractContextManager[None]:
     """Make the NCCL groups that are created in this context use `device`.
 
-    From torch 2.15, a group takes the GPU with the number LOCAL_RANK, whichever the script has selected. `init_process_group(device_id=)`
-    would also do, but it changes how older versions create all later groups.
+    From torch 2.15, a group takes the GPU with the number LOCAL_RANK, whichever the script has
+    selected. `init_process_group(device_id=)` would also do, but it changes how older versions
+    create all later groups.
     """
     if device.type != "cuda" or device.index is None:
         return nullcontext()
@@ -185,10 +210,13 @@ def binding_groups_to(device: torch.device) -> AbstractContextManager[None]:
 
 
 def lazy_options(backend: str) -> Any:
-    """Return the `pg_options` with which a group connects at its first collective, or None where that is the default."""
+    """Return the `pg_options` with which a group connects at its first collective, or None where
+    that is the default.
+    """
     if backend != "nccl":
         return None
-    options: Any = getattr(c10d, "ProcessGroupNCCL").Options()  # noqa: B009  a build without CUDA lacks it
+    # A build without CUDA lacks it.
+    options: Any = getattr(c10d, "ProcessGroupNCCL").Options()  # noqa: B009
     if not hasattr(options, "lazy_init"):
         return None
     options.lazy_init = True
@@ -202,7 +230,10 @@ def free_bytes(device: torch.device) -> int:
 
 
 def release_cache(device: torch.device) -> None:
-    """Return the unused memory of torch's allocator to the driver. NCCL allocates for itself, and cannot reclaim it."""
+    """Return the unused memory of torch's allocator to the driver.
+
+    NCCL allocates for itself, and cannot reclaim it.
+    """
     module = torch.get_device_module(device)
     if hasattr(module, "empty_cache"):
         module.empty_cache()
@@ -212,7 +243,8 @@ def _options(name: str, timeout: datetime.timedelta, is_small: bool) -> Any:
     options = getattr(c10d, f"ProcessGroup{name}").Options()
     options._timeout = timeout
     if name == "NCCL":
-        options.config.blocking = 0  # or an abort may wait forever for a peer that died while connecting
+        # Or an abort may wait forever for a peer that died while connecting.
+        options.config.blocking = 0
         if is_small:
             options.config.min_ctas = options.config.max_ctas = 1
     return options

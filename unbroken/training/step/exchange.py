@@ -1,10 +1,11 @@
 """Collectives on private process groups that can be rebuilt without restarting the process.
 
-A failed attempt drops the groups, so peers fail promptly instead of timing out. All ranks can then create new groups under a new name in
-the same store.
+A failed attempt drops the groups, so peers fail promptly instead of timing out. All ranks can then
+create new groups under a new name in the same store.
 
-NCCL's buffers take device memory that a full job does not have: hundreds of MB for a communicator, and gigabytes once it has run an
-all-to-all. Bulk data in host memory therefore travels over Gloo, and a loop that reduces its own gradients gets one small communicator.
+NCCL's buffers take device memory that a full job does not have: hundreds of MB for a communicator,
+and gigabytes once it has run an all-to-all. Bulk data in host memory therefore travels over Gloo,
+and a loop that reduces its own gradients gets one small communicator.
 
 A few CPU ranks exchange by send and receive, because Gloo's all-gather makes two more copies.
 """
@@ -48,7 +49,10 @@ from unbroken.training.step.rounds import launch_round
 from unbroken.worker.replacement_setup import LAZY_GLOO
 
 DIRECT_RANKS = 16
-"""Up to this many CPU ranks use point-to-point sends. Gloo's all-gather makes two extra copies and takes 5 times the CPU time."""
+"""Up to this many CPU ranks use point-to-point sends.
+
+Gloo's all-gather makes two extra copies and takes 5 times the CPU time.
+"""
 
 SLOWEST_BYTES_PER_S = 1e6
 
@@ -61,7 +65,9 @@ BROADCAST_BYTES = 64 << 20
 _HOST = torch.device("cpu")
 
 _times_named: Counter[str] = Counter()
-"""Connections per group name in this process, so that a script's second run does not read the first one's addresses."""
+"""Connections per group name in this process, so that a script's second run does not read the first
+one's addresses.
+"""
 
 
 class ExchangeFailed(RuntimeError):
@@ -69,10 +75,13 @@ class ExchangeFailed(RuntimeError):
 
 
 class _AwaitedSend(NamedTuple):
-    """A send to a peer whose own data has arrived. That peer has therefore posted its receive, and only the transfer remains.
+    """A send to a peer whose own data has arrived.
 
-    Gloo never completes or fails a send if the peer disconnects at the moment of the write, so this wait has a timeout of its own.
-    It includes the node timeout, because a shorter network outage must not fail a step.
+    That peer has therefore posted its receive, and only the transfer remains.
+
+    Gloo never completes or fails a send if the peer disconnects at the moment of the write, so this
+    wait has a timeout of its own. It includes the node timeout, because a shorter network outage
+    must not fail a step.
     """
 
     work: Any
@@ -85,20 +94,28 @@ class _AwaitedSend(NamedTuple):
 class Exchange:
     """Collectives among all ranks of the run. At world size 1 they return their input.
 
-    On an accelerator, `scatter` and `gather` are only queued on the current stream: call `confirm` before their results change any state.
-    The other collectives wait for the device and check their results.
+    On an accelerator, `scatter` and `gather` are only queued on the current stream: call `confirm`
+    before their results change any state. The other collectives wait for the device and check their
+    results.
 
     Args:
         device: Where the collectives' tensors are.
         timeout_s: The limit for one collective.
-        is_light: It carries only small messages, from one thread. On an accelerator it then has one communicator with one channel,
-            and its parts are on the hosts.
+        is_light: It carries only small messages, from one thread. On an accelerator it then has one
+            communicator with one channel, and its parts are on the hosts.
 
     Attributes:
-        store: With several ranks, a key-value store for messages outside collectives. Renewed with each connection.
+        store: With several ranks, a key-value store for messages outside collectives. Renewed with
+            each connection.
     """
 
-    def __init__(self, device: torch.device, timeout_s: float = COLLECTIVE_TIMEOUT_S, *, is_light: bool = False) -> None:
+    def __init__(
+        self,
+        device: torch.device,
+        timeout_s: float = COLLECTIVE_TIMEOUT_S,
+        *,
+        is_light: bool = False,
+    ) -> None:
         self.timeout_s = timeout_s
         self.rank = dist.get_rank() if dist.is_initialized() else 0
         self.world_size = dist.get_world_size() if dist.is_initialized() else 1
@@ -115,26 +132,38 @@ class Exchange:
         self._temporary_parts: Counter[tuple[str, str]] = Counter()
 
     @classmethod
-    def among(cls, device: torch.device, timeout_s: float, store: Any, rank: int, world_size: int) -> Exchange:
-        """Return an unconnected exchange among processes that meet in `store`, or in that of the default group if it is None."""
+    def among(
+        cls, device: torch.device, timeout_s: float, store: Any, rank: int, world_size: int
+    ) -> Exchange:
+        """Return an unconnected exchange among processes that meet in `store`, or in that of the
+        default group if it is None.
+        """
         made = cls(device, timeout_s)
         made._root_store = store
         made.rank = rank
         made.world_size = world_size
-        made._uses_all_to_all = True  # it is connected in the middle of training, when its members may be in different places
+        # It is connected in the middle of training, when its members may be in different places.
+        made._uses_all_to_all = True
         return made
 
     @property
     def device_bytes(self) -> int:
-        """The device memory that the backend took for the current connection and its parts, as far as the driver reports it."""
+        """The device memory that the backend took for the current connection and its parts, as far
+        as the driver reports it.
+        """
         return self._device_bytes + sum(part.device_bytes for part in self._parts.values())
 
     def as_connected(self) -> Exchange:
-        """Return a copy bound to the current group, so that work in flight cannot continue on a later group."""
+        """Return a copy bound to the current group, so that work in flight cannot continue on a
+        later group.
+        """
         return copy.copy(self)
 
     def part(self, members: list[int]) -> Exchange:
-        """Return an exchange among `members`, which must include this rank. It connects and is abandoned together with this one."""
+        """Return an exchange among `members`, which must include this rank.
+
+        It connects and is abandoned together with this one.
+        """
         if len(members) == self.world_size:
             return self
         return self._lasting_part(members, _HOST if self._is_light else self.device)
@@ -146,7 +175,8 @@ class Exchange:
         return self._lasting_part(members, _HOST)
 
     def _lasting_part(self, members: list[int], device: torch.device) -> Exchange:
-        which = f"{device.type} of {digest(msgspec.msgpack.encode(members))[:16]}"  # it goes into store keys, whose length is limited
+        # It goes into store keys, whose length is limited.
+        which = f"{device.type} of {digest(msgspec.msgpack.encode(members))[:16]}"
         if which not in self._parts:
             made = self._parts[which] = self._new_part(members, device)
             if self._name:
@@ -154,7 +184,9 @@ class Exchange:
         return self._parts[which]
 
     def _new_part(self, members: list[int], device: torch.device) -> Exchange:
-        made = Exchange.among(device, self.timeout_s, self._root_store, members.index(self.rank), len(members))
+        made = Exchange.among(
+            device, self.timeout_s, self._root_store, members.index(self.rank), len(members)
+        )
         made._uses_all_to_all = self._uses_all_to_all
         made._is_light = self._is_light
         made._interface = self._interface
@@ -162,7 +194,10 @@ class Exchange:
 
     @contextmanager
     def temporary_part(self, members: list[int]) -> Iterator[Exchange]:
-        """Like `host_part`, but for the block only. No member may leave while another still uses it."""
+        """Like `host_part`, but for the block only.
+
+        No member may leave while another still uses it.
+        """
         if len(members) == self.world_size and self.device.type == "cpu":
             yield self
             return
@@ -183,7 +218,8 @@ class Exchange:
     def prepare_stages(self, stages: Sequence[Stage]) -> None:
         """Connect the groups of these stages for all-to-alls. Call on all ranks.
 
-        An exchange from `among` connects them at their first use instead, because its members may be in different places now.
+        An exchange from `among` connects them at their first use instead, because its members may
+        be in different places now.
         """
         if self._root_store is None:
             for stage in stages:
@@ -203,10 +239,17 @@ class Exchange:
         if self._root_store is not None:  # it belongs to this exchange and its parts alone
             store = c10d.PrefixStore(name, self._root_store)
         else:
-            store = c10d.PrefixStore(f"unbroken/{name}/{_times_named[name]}", c10d._get_default_store())
+            store = c10d.PrefixStore(
+                f"unbroken/{name}/{_times_named[name]}", c10d._get_default_store()
+            )
             _times_named[name] += 1
-        # Collectives are matched by order, so those that may overtake others need a second group. Direct sends have tags for that.
-        stores = [store] if self._is_direct or self._is_light else [store, c10d.PrefixStore("aside", store)]
+        # Collectives are matched by order, so those that may overtake others need a second group.
+        # Direct sends have tags for that.
+        stores = (
+            [store]
+            if self._is_direct or self._is_light
+            else [store, c10d.PrefixStore("aside", store)]
+        )
         release_cache(self.device)
         free_before = free_bytes(self.device)
         try:
@@ -223,11 +266,18 @@ class Exchange:
 
     def _new_group(self, store: Any) -> Any:
         if fails_by_itself(self.device) and self._interface is not None:
-            return new_host_group(self._interface, store, self.rank, self.world_size, self.timeout_s)
-        return new_group(self.device, store, self.rank, self.world_size, self.timeout_s, is_small=self._is_light)
+            return new_host_group(
+                self._interface, store, self.rank, self.world_size, self.timeout_s
+            )
+        return new_group(
+            self.device, store, self.rank, self.world_size, self.timeout_s, is_small=self._is_light
+        )
 
     def prepare_all_to_all(self) -> None:
-        """Connect every pair of ranks, now and with each later connection. Call on all ranks, before training fills the device."""
+        """Connect every pair of ranks, now and with each later connection.
+
+        Call on all ranks, before training fills the device.
+        """
         if self._uses_all_to_all or self.world_size == 1 or fails_by_itself(self.device):
             return
         self._uses_all_to_all = True
@@ -237,18 +287,28 @@ class Exchange:
         self._device_bytes += max(free_before - free_bytes(self.device), 0)
 
     def _run_each_collective(self) -> None:
-        """NCCL allocates its buffers at the first collective of each kind. By the first backward pass, torch may have all the memory.
+        """NCCL allocates its buffers at the first collective of each kind.
 
-        The gather carries the hosts' addresses. A job on accelerators may never have used Gloo, whose default interface is often wrong.
+        By the first backward pass, torch may have all the memory.
+
+        The gather carries the hosts' addresses. A job on accelerators may never have used Gloo,
+        whose default interface is often wrong.
         """
         master = environment("MASTER_ADDR")
         one = torch.tensor([own_ipv4(master)], dtype=torch.int64, device=self.device)
         many = one.new_zeros(self.world_size)
         for aside in (False, True):
-            self._wait("exchange.connect", lambda group: [group._allgather_base(many, one)], aside=aside)
-        self._wait("exchange.connect", lambda group: [group.allreduce([one], dist.AllreduceOptions())])
+            self._wait(
+                "exchange.connect", lambda group: [group._allgather_base(many, one)], aside=aside
+            )
+        self._wait(
+            "exchange.connect", lambda group: [group.allreduce([one], dist.AllreduceOptions())]
+        )
         if self._uses_all_to_all:
-            self._wait("exchange.connect", lambda group: [all_to_all_once(group, self.world_size, self.device)])
+            self._wait(
+                "exchange.connect",
+                lambda group: [all_to_all_once(group, self.world_size, self.device)],
+            )
         addresses = many.tolist()  # waits for all of them
         self.require_connected()
         self._interface = interface_between_hosts(master, max(addresses))
@@ -262,12 +322,16 @@ class Exchange:
             connection.join()
 
     def interrupt(self) -> None:
-        """Fail the collectives in which this rank waits, or will wait, for a lost peer. Safe in any thread."""
+        """Fail the collectives in which this rank waits, or will wait, for a lost peer.
+
+        Safe in any thread.
+        """
         for connection in self._connections():
             connection.interrupt("another rank was lost")
 
     def require_connected(self) -> None:
-        """Raise ExchangeFailed if the group was dropped, because an aborted accelerator collective returns undefined data.
+        """Raise ExchangeFailed if the group was dropped, because an aborted accelerator collective
+        returns undefined data.
 
         Call after synchronizing with the device and before using the result.
         """
@@ -276,57 +340,93 @@ class Exchange:
             raise ExchangeFailed(self._connection.reason or "the ranks are not connected any more")
 
     def confirm(self) -> None:
-        """Raise ExchangeFailed unless the collectives on the current stream succeeded on all ranks. Call on all ranks. Free on CPU.
+        """Raise ExchangeFailed unless the collectives on the current stream succeeded on all ranks.
 
-        A rank whose collective was aborted may have passed garbage on. It finds out before it votes, so no peer counts all votes.
+        Call on all ranks. Free on CPU.
+
+        A rank whose collective was aborted may have passed garbage on. It finds out before it
+        votes, so no peer counts all votes.
         """
         if self.world_size == 1 or fails_by_itself(self.device):
             return
         torch.accelerator.current_stream(self.device).synchronize()
         self.require_connected()
         votes = torch.ones(1, dtype=torch.int64, device=self.device)
-        self._wait("exchange.all_reduce", lambda group: [group.allreduce([votes], dist.AllreduceOptions())])
+        self._wait(
+            "exchange.all_reduce", lambda group: [group.allreduce([votes], dist.AllreduceOptions())]
+        )
         count = votes.item()
         self.require_connected()
         if count != self.world_size:
             raise ExchangeFailed("a collective returned corrupt data")
 
     def scatter(
-        self, frames: torch.Tensor, sent: list[int], received: list[int], out: torch.Tensor | None = None, *, skip_own: bool = False
+        self,
+        frames: torch.Tensor,
+        sent: list[int],
+        received: list[int],
+        out: torch.Tensor | None = None,
+        *,
+        skip_own: bool = False,
     ) -> torch.Tensor:
-        """All-to-all of uint8: `sent[d]` bytes go to rank d, `received[s]` come from rank s, in rank order, into `out` if given.
+        """All-to-all of uint8: `sent[d]` bytes go to rank d, `received[s]` come from rank s, in
+        rank order, into `out` if given.
 
         With `skip_own`, the part that this rank sends to itself may be left out of the result.
         """
         if self.world_size == 1:
             return frames
-        out = torch.empty(sum(received), dtype=torch.uint8, device=frames.device) if out is None else out
+        out = (
+            torch.empty(sum(received), dtype=torch.uint8, device=frames.device)
+            if out is None
+            else out
+        )
         if self._is_direct:
             sources, targets = torch.split(frames, sent), torch.split(out, received)
-            self._wait("exchange.scatter", lambda group: self._send_directly(group, sources, targets, 0, skip_own))
+            self._wait(
+                "exchange.scatter",
+                lambda group: self._send_directly(group, sources, targets, 0, skip_own),
+            )
         else:
-            self._wait("exchange.scatter", lambda group: [group.alltoall_base(out, frames, received, sent)])
+            self._wait(
+                "exchange.scatter", lambda group: [group.alltoall_base(out, frames, received, sent)]
+            )
         return out
 
-    def gather(self, part: torch.Tensor, out: torch.Tensor | None = None, *, aside: bool = False) -> torch.Tensor:
-        """All-gather equally sized parts into one flat tensor in rank order, using `out` if given. `part` may be its own slice of `out`.
+    def gather(
+        self, part: torch.Tensor, out: torch.Tensor | None = None, *, aside: bool = False
+    ) -> torch.Tensor:
+        """All-gather equally sized parts into one flat tensor in rank order, using `out` if given.
+
+        `part` may be its own slice of `out`.
 
         With `aside`, this gather may overlap ordinary collectives in another thread.
         """
         if self.world_size == 1:
             return part
-        out = torch.empty(part.numel() * self.world_size, dtype=part.dtype, device=part.device) if out is None else out
+        out = (
+            torch.empty(part.numel() * self.world_size, dtype=part.dtype, device=part.device)
+            if out is None
+            else out
+        )
         if self._is_direct:
             sources = [part] * self.world_size
             targets = out.view(self.world_size, part.numel()).unbind()
             is_in_place = part.data_ptr() == targets[self.rank].data_ptr()
-            self._wait("exchange.gather", lambda group: self._send_directly(group, sources, targets, 1 + aside, is_in_place))
+            self._wait(
+                "exchange.gather",
+                lambda group: self._send_directly(group, sources, targets, 1 + aside, is_in_place),
+            )
         else:
-            self._wait("exchange.gather", lambda group: [group._allgather_base(out, part)], aside=aside)
+            self._wait(
+                "exchange.gather", lambda group: [group._allgather_base(out, part)], aside=aside
+            )
         return out
 
     def gather_rows(self, row: NDArray[Any], *, aside: bool = False) -> NDArray[Any]:
-        """Stack every rank's array, which must have one shape and dtype. Waits for the current stream.
+        """Stack every rank's array, which must have one shape and dtype.
+
+        Waits for the current stream.
 
         The rows carry checksums, because a peer whose collective is aborted may forward garbage.
         """
@@ -334,36 +434,61 @@ class Exchange:
             return row[None]
         words = np.frombuffer(bytearray(row.tobytes() + bytes(-row.nbytes % 8 + 8)), np.int64)
         words[-1] = ~words.sum()
-        width = len(words) if self.device.type == "cpu" else max(_MIN_STAGED_WORDS, STAGING_BYTES // (8 * self.world_size))
-        table = np.hstack([self._gather_words(words[start : start + width], aside) for start in range(0, len(words), width)])
+        width = (
+            len(words)
+            if self.device.type == "cpu"
+            else max(_MIN_STAGED_WORDS, STAGING_BYTES // (8 * self.world_size))
+        )
+        table = np.hstack(
+            [
+                self._gather_words(words[start : start + width], aside)
+                for start in range(0, len(words), width)
+            ]
+        )
         self.require_connected()
         if (table.sum(axis=1) != -1).any():
             raise ExchangeFailed("a collective returned corrupt data")
-        return np.frombuffer(table.view(np.uint8)[:, : row.nbytes].tobytes(), row.dtype).reshape(self.world_size, *row.shape)
+        return np.frombuffer(table.view(np.uint8)[:, : row.nbytes].tobytes(), row.dtype).reshape(
+            self.world_size, *row.shape
+        )
 
     def _gather_words(self, words: NDArray[np.int64], aside: bool) -> NDArray[np.int64]:
         out = torch.zeros(self.world_size * len(words), dtype=torch.int64, device=self.device)
-        return self.gather(torch.from_numpy(words).to(self.device), out, aside=aside).cpu().numpy().reshape(self.world_size, -1)
+        return (
+            self.gather(torch.from_numpy(words).to(self.device), out, aside=aside)
+            .cpu()
+            .numpy()
+            .reshape(self.world_size, -1)
+        )
 
     def all_reduce(self, tensor: torch.Tensor, op: Any) -> None:
         """Reduce an integer tensor in place with the `ReduceOp` `op`."""
         if self.world_size > 1:
             options = dist.AllreduceOptions()
             options.reduceOp = op
-            staged = tensor.to(self.device)  # with CPU offloading, what is computed from gradients is on the host
+            # With CPU offloading, what is computed from gradients is on the host.
+            staged = tensor.to(self.device)
             self._wait("exchange.all_reduce", lambda group: [group.allreduce([staged], options)])
             self.confirm()
             if staged is not tensor:
                 tensor.copy_(staged)
 
     def add_up(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Sum a tensor over the ranks in place, and return it. Like `gather`, this is only queued on an accelerator."""
+        """Sum a tensor over the ranks in place, and return it.
+
+        Like `gather`, this is only queued on an accelerator.
+        """
         if self.world_size > 1:
-            self._wait("exchange.all_reduce", lambda group: [group.allreduce([tensor], dist.AllreduceOptions())])
+            self._wait(
+                "exchange.all_reduce",
+                lambda group: [group.allreduce([tensor], dist.AllreduceOptions())],
+            )
         return tensor
 
     def share(self, value: Any, as_type: Any) -> list[Any]:
-        """Gather a JSON-serialisable value from every rank, in rank order. Use it for start-up and recovery, not in each step.
+        """Gather a JSON-serialisable value from every rank, in rank order.
+
+        Use it for start-up and recovery, not in each step.
 
         It is safe while gradients of an abandoned step are still in flight.
         """
@@ -372,7 +497,10 @@ class Exchange:
             return [msgspec.json.decode(data, type=as_type)]
         sizes = self.gather_rows(np.array(len(data)), aside=True)
         parts = self.gather_rows(np.frombuffer(data.ljust(sizes.max()), np.uint8), aside=True)
-        return [msgspec.json.decode(part[:size].tobytes(), type=as_type) for part, size in zip(parts, sizes, strict=True)]
+        return [
+            msgspec.json.decode(part[:size].tobytes(), type=as_type)
+            for part, size in zip(parts, sizes, strict=True)
+        ]
 
     def broadcast(self, tensor: torch.Tensor, source: int = 0) -> torch.Tensor:
         """Overwrite a contiguous tensor with that of the rank `source`, and return it."""
@@ -384,7 +512,10 @@ class Exchange:
         return tensor
 
     def broadcast_bytes(self, data: memoryview, source: int) -> None:
-        """Overwrite a host buffer with that of the rank `source`, whose own may be read-only. For an exchange on the hosts."""
+        """Overwrite a host buffer with that of the rank `source`, whose own may be read-only.
+
+        For an exchange on the hosts.
+        """
         host = torch.from_numpy(np.frombuffer(bytearray(data) if data.readonly else data, np.uint8))
         for part in torch.split(host, BROADCAST_BYTES):
             self.broadcast(part, source)
@@ -394,14 +525,29 @@ class Exchange:
         return self.device.type == "cpu" and self.world_size <= DIRECT_RANKS
 
     def _connections(self) -> list[Connection]:
-        return [self._connection, *(connection for part in [*self._parts.values()] for connection in part._connections())]
+        return [
+            self._connection,
+            *(connection for part in [*self._parts.values()] for connection in part._connections()),
+        ]
 
     def _send_directly(
-        self, group: Any, sources: Sequence[torch.Tensor], targets: Sequence[torch.Tensor], tag: int, skip_own: bool
+        self,
+        group: Any,
+        sources: Sequence[torch.Tensor],
+        targets: Sequence[torch.Tensor],
+        tag: int,
+        skip_own: bool,
     ) -> list[Any]:
         peers = [(self.rank + distance) % self.world_size for distance in range(1, self.world_size)]
-        works = [group.recv([targets[peer]], peer, tag) for peer in reversed(peers) if targets[peer].numel()]
-        limit_s = min(self.timeout_s, node_timeout_s() + sum(sources[peer].nbytes for peer in peers) / SLOWEST_BYTES_PER_S)
+        works = [
+            group.recv([targets[peer]], peer, tag)
+            for peer in reversed(peers)
+            if targets[peer].numel()
+        ]
+        limit_s = min(
+            self.timeout_s,
+            node_timeout_s() + sum(sources[peer].nbytes for peer in peers) / SLOWEST_BYTES_PER_S,
+        )
         for peer in (peer for peer in peers if sources[peer].numel()):
             work = group.send([sources[peer]], peer, tag)
             works.append(_AwaitedSend(work, limit_s) if targets[peer].numel() else work)
@@ -414,7 +560,9 @@ class Exchange:
             self._complete(name, start, aside)
         except RuntimeError as error:
             # The traceback refers to the group, and would keep its sockets open after `abandon`.
-            raise ExchangeFailed(self._connection.reason or str(error)) from error.with_traceback(None)
+            raise ExchangeFailed(self._connection.reason or str(error)) from error.with_traceback(
+                None
+            )
 
     def _complete(self, name: str, start: Callable[[Any], list[Any]], aside: bool) -> None:
         if not (groups := self._connection.groups):
@@ -425,13 +573,17 @@ class Exchange:
 
 
 def all_to_all_once(group: Any, size: int, device: torch.device) -> Any:
-    """Start an all-to-all of one byte per rank, which makes the backend connect every pair of the `size` ranks. Returns its work."""
+    """Start an all-to-all of one byte per rank, which makes the backend connect every pair of the
+    `size` ranks. Returns its work.
+    """
     sent, received = (torch.zeros(size, dtype=torch.uint8, device=device) for _ in range(2))
     return group.alltoall_base(received, sent, [1] * size, [1] * size)
 
 
 def join_world(device: torch.device, timeout_s: float = COLLECTIVE_TIMEOUT_S) -> bool:
-    """Initialise torch.distributed if there are several ranks and the script has not done so. Returns True if this call did.
+    """Initialise torch.distributed if there are several ranks and the script has not done so.
+
+    Returns True if this call did.
 
     Raises ExchangeFailed if the ranks do not meet in time.
     """
@@ -439,23 +591,40 @@ def join_world(device: torch.device, timeout_s: float = COLLECTIVE_TIMEOUT_S) ->
         return False
     try:
         backend = dist.get_default_backend_for_device(device)
-        store, rank, world_size = next(rendezvous("env://", timeout=datetime.timedelta(seconds=timeout_s)))
+        store, rank, world_size = next(
+            rendezvous("env://", timeout=datetime.timedelta(seconds=timeout_s))
+        )
         store = c10d.PrefixStore(f"unbroken/{launch_round(store)}", store)
-        # After an error in any NCCL group, the default one would dump its trace and end the process 8 minutes later, even if we recover.
-        with temporary_environment("TORCH_NCCL_DUMP_ON_TIMEOUT", environment("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")), binding_groups_to(device):
-            dist.init_process_group(backend, store=store, rank=rank, world_size=world_size, timeout=datetime.timedelta(seconds=timeout_s))
+        # After an error in any NCCL group, the default one would dump its trace and end the process
+        # 8 minutes later, even if we recover.
+        with (
+            temporary_environment(
+                "TORCH_NCCL_DUMP_ON_TIMEOUT", environment("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")
+            ),
+            binding_groups_to(device),
+        ):
+            dist.init_process_group(
+                backend,
+                store=store,
+                rank=rank,
+                world_size=world_size,
+                timeout=datetime.timedelta(seconds=timeout_s),
+            )
     except (RuntimeError, ValueError) as error:
-        raise ExchangeFailed(f"torch.distributed could not start from the launcher's environment: {error}") from error
+        raise ExchangeFailed(
+            f"torch.distributed could not start from the launcher's environment: {error}"
+        ) from error
     atexit.unregister(_destroy_world)
     atexit.register(_destroy_world, os.getpid())
     return True
 
 
 def renew_world(exchange: Exchange, store: Any) -> None:
-    """Replace the default process group by one of the ranks of `exchange`, so that the script's own collectives work again.
+    """Replace the default process group by one of the ranks of `exchange`, so that the script's own
+    collectives work again.
 
-    Nothing is done if there are other groups, such as a device mesh's, which would be destroyed with it. It connects on first use,
-    where the backend allows that.
+    Nothing is done if there are other groups, such as a device mesh's, which would be destroyed
+    with it. It connects on first use, where the backend allows that.
     """
     backend = dist.get_default_backend_for_device(exchange.device)
     if dist.is_initialized():
@@ -465,25 +634,38 @@ def renew_world(exchange: Exchange, store: Any) -> None:
         leave_world(exchange.device)
     with (
         temporary_environment(LAZY_GLOO, "1"),
-        temporary_environment("TORCH_NCCL_DUMP_ON_TIMEOUT", environment("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")),
+        temporary_environment(
+            "TORCH_NCCL_DUMP_ON_TIMEOUT", environment("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")
+        ),
         binding_groups_to(exchange.device),
     ):
         timeout, options = datetime.timedelta(seconds=exchange.timeout_s), lazy_options(backend)
         dist.init_process_group(
-            backend, store=store, rank=exchange.rank, world_size=exchange.world_size, timeout=timeout, pg_options=options
+            backend,
+            store=store,
+            rank=exchange.rank,
+            world_size=exchange.world_size,
+            timeout=timeout,
+            pg_options=options,
         )
     atexit.unregister(_destroy_world)
     atexit.register(_destroy_world, os.getpid())
 
 
 def _destroy_world(owner: int) -> None:
-    """Destroy the default group at a clean exit, as NCCL expects. After an error this could wait for a dead peer."""
+    """Destroy the default group at a clean exit, as NCCL expects.
+
+    After an error this could wait for a dead peer.
+    """
     if os.getpid() == owner and dist.is_initialized() and getattr(sys, "last_value", None) is None:
         dist.destroy_process_group()
 
 
 def is_world_untouched() -> bool:
-    """Return True if the default process group has run no collective and no other group was created. `Exchange` does not count.
+    """Return True if the default process group has run no collective and no other group was
+    created.
+
+    `Exchange` does not count.
 
     Returns False if the backend does not count its collectives.
     """
@@ -497,12 +679,17 @@ def is_world_untouched() -> bool:
 
 
 def fails_by_itself(device: torch.device) -> bool:
-    """Return True if a collective fails when a peer dies, as Gloo's does. On accelerators it waits forever."""
+    """Return True if a collective fails when a peer dies, as Gloo's does.
+
+    On accelerators it waits forever.
+    """
     return device.type == "cpu"
 
 
 def leave_world(device: torch.device) -> None:
-    """Destroy the default process group after losing members, so that `join_world` can create a new one."""
+    """Destroy the default process group after losing members, so that `join_world` can create a new
+    one.
+    """
     if fails_by_itself(device):
         dist.destroy_process_group()
     else:

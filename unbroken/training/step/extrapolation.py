@@ -1,4 +1,6 @@
-"""Estimate the gradient of lost units from the optimizer's momentum, which averages the recent gradients and costs no extra memory."""
+"""Estimate the gradient of lost units from the optimizer's momentum, which averages the recent
+gradients and costs no extra memory.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +14,21 @@ from unbroken.state.sharded import local
 
 
 def has_momentum(optimizer: torch.optim.Optimizer) -> bool:
-    """Return True if the optimizer keeps a first moment, as the Adam family and SGD with momentum do."""
-    return all(group.get("betas", [0])[0] or ("dampening" in group and group["momentum"]) for group in optimizer.param_groups)
+    """Return True if the optimizer keeps a first moment, as the Adam family and SGD with momentum
+    do.
+    """
+    return all(
+        group.get("betas", [0])[0] or ("dampening" in group and group["momentum"])
+        for group in optimizer.param_groups
+    )
 
 
 @torch.no_grad()
-def extrapolate(optimizers: Iterable[torch.optim.Optimizer], lost_share: float, scaler: Any = None) -> None:
-    """Replace each gradient g, the mean over the remaining units, by (1 - lost_share) g + lost_share m.
+def extrapolate(
+    optimizers: Iterable[torch.optim.Optimizer], lost_share: float, scaler: Any = None
+) -> None:
+    """Replace each gradient g, the mean over the remaining units, by (1 - lost_share) g +
+    lost_share m.
 
     m is the first moment without its bias. A parameter that has none yet keeps g.
     """
@@ -30,14 +40,19 @@ def extrapolate(optimizers: Iterable[torch.optim.Optimizer], lost_share: float, 
                 moment, factor = _first_moment(optimizer.state.get(parameter, {}), group)
                 if moment is not None and parameter.grad is not None and id(parameter) not in seen:
                     seen.add(id(parameter))
-                    local(parameter.grad).mul_(1 - lost_share).add_(local(moment), alpha=lost_share * factor * loss_scale)
+                    local(parameter.grad).mul_(1 - lost_share).add_(
+                        local(moment), alpha=lost_share * factor * loss_scale
+                    )
 
 
-def _first_moment(state: Mapping[str, Any], group: Mapping[str, Any]) -> tuple[torch.Tensor | None, float]:
+def _first_moment(
+    state: Mapping[str, Any], group: Mapping[str, Any]
+) -> tuple[torch.Tensor | None, float]:
     """Return the moment, and the factor that makes it a mean of gradients."""
     if "exp_avg" in state:
         step = float(state.get("step", 0))
         return state["exp_avg"], 1 / (1 - float(group["betas"][0]) ** step) if step else 1.0
-    if "dampening" in group:  # SGD; other optimizers store a moving average, or one of rescaled gradients
+    # SGD; other optimizers store a moving average, or one of rescaled gradients.
+    if "dampening" in group:
         return state.get("momentum_buffer"), (1 - group["momentum"]) / (1 - group["dampening"])
     return None, 1.0

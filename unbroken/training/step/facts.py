@@ -1,7 +1,8 @@
 """The metadata of a step: losses, weights, sample digests, control flags and integer buffers.
 
-Each rank contributes one fixed-size row to a gather, and NumPy combines the rows, so no Python code runs per rank or per unit of another
-rank. The parts of variable size are usually equal on all ranks. Only their digest is sent, and they follow if the digests differ.
+Each rank contributes one fixed-size row to a gather, and NumPy combines the rows, so no Python code
+runs per rank or per unit of another rank. The parts of variable size are usually equal on all
+ranks. Only their digest is sent, and they follow if the digests differ.
 """
 
 from __future__ import annotations
@@ -21,7 +22,9 @@ from unbroken.training.step.exchange import Exchange
 
 
 class UnitFacts(Struct, frozen=True, array_like=True):
-    """A unit's sample digest, weight, float64 loss bits (hex; "" if the script gave no loss) and number of samples."""
+    """A unit's sample digest, weight, float64 loss bits (hex; "" if the script gave no loss) and
+    number of samples.
+    """
 
     unit: int
     digest: str
@@ -39,14 +42,19 @@ class Flags(Struct, frozen=True, array_like=True):
         agent_lost: The rank has lost its agent.
         poisoned: A step whose state was non-finite, or 0.
         bad_norm: The previous step's clip norm was non-finite.
-        snapshot_sum, replica_sum: Terms that cancel if all ranks have the same newest snapshot, and if its replicas agree.
-        verify_ppm: The verification budget that steering asks for, in parts per million, or 0. Set by rank 0.
+        snapshot_sum, replica_sum: Terms that cancel if all ranks have the same newest snapshot, and
+            if its replicas agree.
+        verify_ppm: The verification budget that steering asks for, in parts per million, or 0. Set
+            by rank 0.
         distrusted: Steering asks for a rollback to before this step, or 0. Set by rank 0.
         regroup: Replacements are ready to join before the next step.
         shadow_sum: A term that cancels if shadows agree with the ranks that they mirror.
-        memory_deferred: The rank cannot afford an automatic memory snapshot at the coming boundary, or has no slot for it.
-        storage_slow: Checkpoints follow the default interval only, not the trainer's own saves. Set by rank 0.
-        memory_missing: The rank has no part of the newest memory snapshot, so the others need not keep theirs.
+        memory_deferred: The rank cannot afford an automatic memory snapshot at the coming boundary,
+            or has no slot for it.
+        storage_slow: Checkpoints follow the default interval only, not the trainer's own saves. Set
+            by rank 0.
+        memory_missing: The rank has no part of the newest memory snapshot, so the others need not
+            keep theirs.
         early_deferred: Like `memory_deferred`, for a snapshot before the step's evaluation or save.
     """
 
@@ -84,7 +92,15 @@ class RankFacts(Struct, frozen=True):
 
 
 _UNIT = np.dtype(
-    [("unit", "i4"), ("rank", "i4"), ("digest", "S32"), ("weight", "i8"), ("samples", "i8"), ("loss", "f8"), ("has_loss", "?")]
+    [
+        ("unit", "i4"),
+        ("rank", "i4"),
+        ("digest", "S32"),
+        ("weight", "i8"),
+        ("samples", "i8"),
+        ("loss", "f8"),
+        ("has_loss", "?"),
+    ]
 )
 _NO_UNIT = (-1, 0, "", 0, 0, 0.0, False)
 
@@ -94,8 +110,10 @@ class StepFacts:
     """The metadata of all ranks, identical on each.
 
     Attributes:
-        units: A record per unit, in unit order, with the fields unit, rank, digest, weight, samples, loss and has_loss.
-        flags: Rank 0's `snapshot_next`, the earliest `poisoned`, the sums, and every other flag that any rank set.
+        units: A record per unit, in unit order, with the fields unit, rank, digest, weight,
+            samples, loss and has_loss.
+        flags: Rank 0's `snapshot_next`, the earliest `poisoned`, the sums, and every other flag
+            that any rank set.
         present: For each tensor, whether any rank had a value.
         buffers: The distinct reports in rank order, each with the number of ranks that made it.
         late: Any rank was late.
@@ -124,7 +142,10 @@ class StepFacts:
 
     @cached_property
     def loss(self) -> float | None:
-        """The weighted mean loss, summed along the tree over units. None if a loss is missing or the total weight is 0."""
+        """The weighted mean loss, summed along the tree over units.
+
+        None if a loss is missing or the total weight is 0.
+        """
         weights = self.units["weight"]
         if not self.total_weight or not self.units["has_loss"][weights > 0].all():
             return None
@@ -147,7 +168,18 @@ def share_facts(exchange: Exchange, mine: RankFacts, most_units: int) -> StepFac
     Raises:
         ExchangeFailed: A collective failed.
     """
-    units = [(u.unit, exchange.rank, u.digest, u.weight, u.samples, from_bits(u.loss) if u.loss else 0.0, bool(u.loss)) for u in mine.units]
+    units = [
+        (
+            u.unit,
+            exchange.rank,
+            u.digest,
+            u.weight,
+            u.samples,
+            from_bits(u.loss) if u.loss else 0.0,
+            bool(u.loss),
+        )
+        for u in mine.units
+    ]
     units += [_NO_UNIT] * (max(most_units, 1) - len(units))
     payload = mine.present + mine.buffers
     row = (structs.astuple(mine.flags), mine.late, len(payload), blake3(payload).digest(16), units)
@@ -157,8 +189,12 @@ def share_facts(exchange: Exchange, mine: RankFacts, most_units: int) -> StepFac
     return StepFacts(
         units=table[table["unit"].argsort(kind="stable")],
         flags=_combined(rows["flags"]),
-        present=np.logical_or.reduce([np.frombuffer(data[:num_tensors], np.bool_) for data, _ in payloads]),
-        buffers=[(data[num_tensors:], count) for data, count in payloads if len(data) > num_tensors],
+        present=np.logical_or.reduce(
+            [np.frombuffer(data[:num_tensors], np.bool_) for data, _ in payloads]
+        ),
+        buffers=[
+            (data[num_tensors:], count) for data, count in payloads if len(data) > num_tensors
+        ],
         late=bool(rows["late"].any()),
     )
 
@@ -176,22 +212,37 @@ def from_bits(text: str) -> float:
 @cache
 def _row_type(num_units: int) -> np.dtype[Any]:
     flags = [(field.name, field.type) for field in structs.fields(Flags)]
-    return np.dtype([("flags", flags), ("late", "?"), ("size", "i8"), ("digest", "S16"), ("units", _UNIT, (num_units,))])
+    return np.dtype(
+        [
+            ("flags", flags),
+            ("late", "?"),
+            ("size", "i8"),
+            ("digest", "S16"),
+            ("units", _UNIT, (num_units,)),
+        ]
+    )
 
 
 def _payloads(exchange: Exchange, rows: NDArray[Any], mine: bytes) -> list[tuple[bytes, int]]:
     """Return the ranks' distinct payloads in rank order, with their counts."""
     if (rows["digest"] == rows["digest"][0]).all():
         return [(mine, len(rows))]
-    padded = exchange.gather_rows(np.frombuffer(mine.ljust(rows["size"].max()), np.uint8), aside=True)
+    padded = exchange.gather_rows(
+        np.frombuffer(mine.ljust(rows["size"].max()), np.uint8), aside=True
+    )
     _, ranks, counts = np.unique(rows["digest"], return_index=True, return_counts=True)
-    return [(padded[rank, : rows["size"][rank]].tobytes(), int(count)) for rank, count in sorted(zip(ranks, counts, strict=True))]
+    return [
+        (padded[rank, : rows["size"][rank]].tobytes(), int(count))
+        for rank, count in sorted(zip(ranks, counts, strict=True))
+    ]
 
 
 def _combined(flags: NDArray[Any]) -> Flags:
     values = {name: flags[name].max().item() for name in Flags.__struct_fields__}
     values["snapshot_next"] = bool(flags["snapshot_next"][0])
-    values |= {name: int(flags[name].sum()) for name in ("snapshot_sum", "replica_sum", "shadow_sum")}
+    values |= {
+        name: int(flags[name].sum()) for name in ("snapshot_sum", "replica_sum", "shadow_sum")
+    }
     if values["poisoned"]:
         values["poisoned"] = int(flags["poisoned"][flags["poisoned"] > 0].min())
     return Flags(**values)

@@ -8,7 +8,10 @@ from itertools import accumulate, pairwise
 import torch
 
 ALIGN = 64
-"""Tensors and slices start at multiples of this many elements. CUDA's norms add in another order at an unaligned address."""
+"""Tensors and slices start at multiples of this many elements.
+
+CUDA's norms add in another order at an unaligned address.
+"""
 
 Sums = list[torch.Tensor | None]
 """A sum over some units for each tensor, or None if none of them had a value."""
@@ -25,7 +28,8 @@ class FlatLayout:
     Attributes:
         spans: The start and stop of each tensor.
         size: The padded length of the vector.
-        chunks: The start and stop of the parts that are exchanged at once. Each has about `chunk_size` elements at most.
+        chunks: The start and stop of the parts that are exchanged at once. Each has about
+            `chunk_size` elements at most.
     """
 
     def __init__(self, sizes: Sequence[int], world_size: int, chunk_size: int) -> None:
@@ -38,10 +42,16 @@ class FlatLayout:
 
     def gaps(self) -> list[slice]:
         """Return the padding."""
-        return [slice(stop, start) for (_, stop), (start, _) in pairwise([*self.spans, (self.size, 0)]) if stop < start]
+        return [
+            slice(stop, start)
+            for (_, stop), (start, _) in pairwise([*self.spans, (self.size, 0)])
+            if stop < start
+        ]
 
     def overlaps(self, start: int, stop: int) -> Iterator[tuple[int, slice, slice]]:
-        """Yield each tensor that reaches into a chunk: its number, and the common elements within the tensor and within the chunk."""
+        """Yield each tensor that reaches into a chunk: its number, and the common elements within
+        the tensor and within the chunk.
+        """
         for number, (first, end) in enumerate(self.spans):
             low, high = max(first, start), min(end, stop)
             if low < high:

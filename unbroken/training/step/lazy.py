@@ -19,7 +19,8 @@ class LazyModules:
     """Seeds the initialization of each lazy module from the run's seed and the module's name.
 
     Attributes:
-        pending: The tensors that were uninitialized at the beginning of the step. The names are the same on all ranks.
+        pending: The tensors that were uninitialized at the beginning of the step. The names are the
+            same on all ranks.
     """
 
     def __init__(self, state: TrainingState, buffers: LiveBuffers) -> None:
@@ -29,14 +30,27 @@ class LazyModules:
         self.pending: dict[str, Any] = {}
         for name, module in self._modules.items():
             module.initialize_parameters = partial(self._initialize, name, module)
-            self.pending |= {f"{name}.{key}": tensor for key, tensor in (module._parameters | module._buffers).items() if is_lazy(tensor)}
+            self.pending |= {
+                f"{name}.{key}": tensor
+                for key, tensor in (module._parameters | module._buffers).items()
+                if is_lazy(tensor)
+            }
 
     @torch.no_grad()
     def share(self, exchange: Exchange) -> None:
-        """Send newly initialized tensors to the ranks whose units did not reach them. Call on all ranks."""
-        ready = exchange.share([name for name, tensor in self.pending.items() if not is_lazy(tensor)], set[str])
-        first_here = ready[exchange.rank].difference(*ready[: exchange.rank]) - set.intersection(*ready)
-        for values in exchange.share({name: Packed.of(self.pending[name]) for name in first_here}, dict[str, Packed]):
+        """Send newly initialized tensors to the ranks whose units did not reach them.
+
+        Call on all ranks.
+        """
+        ready = exchange.share(
+            [name for name, tensor in self.pending.items() if not is_lazy(tensor)], set[str]
+        )
+        first_here = ready[exchange.rank].difference(*ready[: exchange.rank]) - set.intersection(
+            *ready
+        )
+        for values in exchange.share(
+            {name: Packed.of(self.pending[name]) for name in first_here}, dict[str, Packed]
+        ):
             for name, value in values.items():
                 if is_lazy(self.pending[name]):
                     self.pending[name].materialize(value.shape)

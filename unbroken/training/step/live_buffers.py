@@ -1,8 +1,10 @@
-"""Track what forward passes do to a model's buffers, so that each unit can start from the values at the beginning of the step.
+"""Track what forward passes do to a model's buffers, so that each unit can start from the values at
+the beginning of the step.
 
-A forward may write a buffer in place or bind a new tensor to its name. If shape and dtype stay, the buffer is *written*. If it appears,
-disappears or changes form, it is *replaced*: later units on the rank see the new tensor, as in plain PyTorch, and at the end of the step
-all ranks take the lowest rank's. Caches (see `state.model_state`) are left alone.
+A forward may write a buffer in place or bind a new tensor to its name. If shape and dtype stay, the
+buffer is *written*. If it appears, disappears or changes form, it is *replaced*: later units on the
+rank see the new tensor, as in plain PyTorch, and at the end of the step all ranks take the lowest
+rank's. Caches (see `state.model_state`) are left alone.
 
 Buffers are compared by value, because BatchNorm does not bump `tensor._version`. Unchanged ones are
 not averaged, which would round constants.
@@ -56,10 +58,16 @@ def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def from_first_rank(exchange: Exchange, values: list[torch.Tensor]) -> list[torch.Tensor]:
-    """Return copies of rank 0's tensors, sent in one broadcast. Call on all ranks with the same shapes."""
+    """Return copies of rank 0's tensors, sent in one broadcast.
+
+    Call on all ranks with the same shapes.
+    """
     own = [as_bytes(value).to(exchange.device) for value in values]
     parts = torch.split(exchange.broadcast(torch.cat(own)), list(map(len, own))) if own else ()
-    return [part.to(like.device, copy=True).view(like.dtype).view(like.shape) for part, like in zip(parts, values, strict=True)]
+    return [
+        part.to(like.device, copy=True).view(like.dtype).view(like.shape)
+        for part, like in zip(parts, values, strict=True)
+    ]
 
 
 class LiveBuffers:
@@ -102,7 +110,9 @@ class LiveBuffers:
                 self._slots[name] = slot
                 if id(slot.tensor) not in self.names:
                     self.names[id(slot.tensor)] = name
-                    (self.floats if slot.tensor.is_floating_point() else self.integers).append(slot.tensor)
+                    (self.floats if slot.tensor.is_floating_point() else self.integers).append(
+                        slot.tensor
+                    )
                 self._began[id(slot.tensor)] = slot.tensor.detach().clone()
 
     def slot(self, buffer: torch.Tensor) -> Slot:
@@ -123,7 +133,8 @@ class LiveBuffers:
             if now is not None and form_of(now) == form_of(buffer):
                 module._buffers[attribute] = buffer.copy_(now)
             elif not self._models.extended and attribute in module._non_persistent_buffers_set:
-                module._buffers[attribute] = buffer  # capture version 1 discards a grown cache, and its state roots depend on that
+                # Capture version 1 discards a grown cache, and its state roots depend on that.
+                module._buffers[attribute] = buffer
 
     @torch.no_grad()
     def rewind(self) -> None:
@@ -134,20 +145,36 @@ class LiveBuffers:
                 buffer.copy_(self._began[id(buffer)])
 
     def changed(self) -> list[torch.Tensor]:
-        """Return for each buffer whether it was written, as tensors on the device. Version counters miss BatchNorm's writes."""
-        return [b.new_zeros((), dtype=torch.bool) if self.is_resized(b) else _differs(b, self._began[id(b)]) for b in self.all]
+        """Return for each buffer whether it was written, as tensors on the device.
+
+        Version counters miss BatchNorm's writes.
+        """
+        return [
+            b.new_zeros((), dtype=torch.bool)
+            if self.is_resized(b)
+            else _differs(b, self._began[id(b)])
+            for b in self.all
+        ]
 
     def replaced(self) -> dict[str, torch.Tensor | None]:
         """Return the buffers that were replaced since the beginning of the step."""
         self.settle()
         now = {name: slot.tensor for name, slot in self._models.slots("buffers").items()}
-        kept = {name for name, slot in self._slots.items() if form_of(now.get(name)) == form_of(self._began[id(slot.tensor)])}
+        kept = {
+            name
+            for name, slot in self._slots.items()
+            if form_of(now.get(name)) == form_of(self._began[id(slot.tensor)])
+        }
         return {name: now.get(name) for name in (*now, *self._slots) if name not in kept}
 
     def undo(self) -> Replacements:
-        """Undo all writes and replacements since the beginning of the step, and return the replacements."""
+        """Undo all writes and replacements since the beginning of the step, and return the
+        replacements.
+        """
         replaced = _packed(self.replaced())
-        self._bind({name: self._slots[name].tensor if name in self._slots else None for name in replaced})
+        self._bind(
+            {name: self._slots[name].tensor if name in self._slots else None for name in replaced}
+        )
         for buffer in filter(self.is_resized, self.all):
             buffer.data = torch.empty_like(self._began[id(buffer)])
         self.rewind()
@@ -155,17 +182,37 @@ class LiveBuffers:
 
     def replace(self, replacements: Replacements) -> None:
         """Register new values."""
-        self._bind({name: None if new is None else new.tensor().to(self._models.device) for name, new in replacements.items()})
+        self._bind(
+            {
+                name: None if new is None else new.tensor().to(self._models.device)
+                for name, new in replacements.items()
+            }
+        )
 
     @torch.no_grad()
     def broadcast(self, exchange: Exchange, indices: set[int]) -> None:
-        """Give all ranks rank 0's values of the buffers with these indices in `all`. Call on all ranks with the same indices."""
-        replaced = set[str]().union(*exchange.share(list(self.replaced()), set[str])) if REPLACED in indices else set()
+        """Give all ranks rank 0's values of the buffers with these indices in `all`.
+
+        Call on all ranks with the same indices.
+        """
+        replaced = (
+            set[str]().union(*exchange.share(list(self.replaced()), set[str]))
+            if REPLACED in indices
+            else set()
+        )
         if replaced:
             live = {name: slot.tensor for name, slot in self._models.slots("buffers").items()}
-            mine = _packed({name: live.get(name) for name in sorted(replaced)}) if exchange.rank == 0 else {}
+            mine = (
+                _packed({name: live.get(name) for name in sorted(replaced)})
+                if exchange.rank == 0
+                else {}
+            )
             self.replace(exchange.share(mine, Replacements)[0])
-        written = [b for index, b in enumerate(self.all) if index in indices and b.numel() and self.names[id(b)] not in replaced]
+        written = [
+            b
+            for index, b in enumerate(self.all)
+            if index in indices and b.numel() and self.names[id(b)] not in replaced
+        ]
         for buffer, value in zip(written, from_first_rank(exchange, written), strict=True):
             buffer.copy_(value)
 

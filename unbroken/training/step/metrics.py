@@ -1,7 +1,8 @@
 """Buffer the values of `run.log` until they are journalled, without synchronizing the device.
 
-A value costs a microsecond, plus a small asynchronous copy if it is on an accelerator. It is read once it has arrived, and at the latest at
-the next boundary, when the following step has synchronized anyway to read its losses.
+A value costs a microsecond, plus a small asynchronous copy if it is on an accelerator. It is read
+once it has arrived, and at the latest at the next boundary, when the following step has
+synchronized anyway to read its losses.
 """
 
 from __future__ import annotations
@@ -28,13 +29,17 @@ class Later(Protocol):
 
 
 class Fetched:
-    """An asynchronous copy of a 0-dim tensor into pinned memory. Later writes to the tensor do not affect it."""
+    """An asynchronous copy of a 0-dim tensor into pinned memory.
+
+    Later writes to the tensor do not affect it.
+    """
 
     def __init__(self, value: torch.Tensor) -> None:
         self._host = torch.empty((), dtype=value.dtype, device="cpu", pin_memory=True)
         self._host.copy_(value.detach(), non_blocking=True)
         self._arrival = torch.Event(device=value.device)
-        self._arrival.record(torch.accelerator.current_stream(value.device))  # by default it is that of the current device
+        # By default it is that of the current device.
+        self._arrival.record(torch.accelerator.current_stream(value.device))
 
     @property
     def is_here(self) -> bool:
@@ -46,15 +51,20 @@ class Fetched:
 
 
 class Metrics:
-    """Unsent metrics, by step: those of the step just completed, and of the one before if its values are still being copied."""
+    """Unsent metrics, by step: those of the step just completed, and of the one before if its
+    values are still being copied.
+    """
 
     def __init__(self) -> None:
         self._by_step: dict[int, dict[str, Value | Later]] = {}
 
     def add(self, step: int, metrics: Mapping[str, Any]) -> None:
-        """Merge metrics into the step's, all or nothing. A later value replaces an earlier one of the same name.
+        """Merge metrics into the step's, all or nothing.
 
-        Raises TypeError for a bad value, and ValueError for too many metrics or a name that a sink would reject.
+        A later value replaces an earlier one of the same name.
+
+        Raises TypeError for a bad value, and ValueError for too many metrics or a name that a sink
+        would reject.
         """
         if not metrics:
             return
@@ -62,16 +72,22 @@ class Metrics:
         for name, value in metrics.items():
             check_name(name)
             merged[name] = _taken(name, value)
-        size = sum(num_bytes(name, value if isinstance(value, str) else 0) for name, value in merged.items())
+        size = sum(
+            num_bytes(name, value if isinstance(value, str) else 0)
+            for name, value in merged.items()
+        )
         if size > MAX_METRICS_BYTES:
             raise ValueError(
-                f"{len(merged)} metrics of step {step} take {size} bytes in the journal, at most {MAX_METRICS_BYTES}: log fewer, or "
-                "under shorter names"
+                f"{len(merged)} metrics of step {step} take {size} bytes in the journal, at most "
+                f"{MAX_METRICS_BYTES}: log fewer, or under shorter names"
             )
         self._by_step[step] = merged
 
     def take(self, step: int, *, wait: bool) -> Iterator[tuple[int, dict[str, Value]]]:
-        """Yield each step whose values have arrived, once and in order. Waits for steps before `step`, or for all if `wait` is set."""
+        """Yield each step whose values have arrived, once and in order.
+
+        Waits for steps before `step`, or for all if `wait` is set.
+        """
         for known in sorted(self._by_step):
             values = self._by_step[known]
             if wait or known < step or all(_is_here(value) for value in values.values()):

@@ -1,4 +1,6 @@
-"""Step the run's optimizers and scaler, and guard against a loop that steps them at the wrong time."""
+"""Step the run's optimizers and scaler, and guard against a loop that steps them at the
+wrong time.
+"""
 
 from __future__ import annotations
 
@@ -15,35 +17,61 @@ from unbroken.state.training_state import TrainingState
 from unbroken.training.step.clipping import Clipper
 
 Applying = Literal["no", "with a closure", "yes"]
-"""Whether `optimizer.step()` is allowed. Before the reduction it is allowed only with a closure, as for LBFGS."""
+"""Whether `optimizer.step()` is allowed.
+
+Before the reduction it is allowed only with a closure, as for LBFGS.
+"""
 
 
 class Optimizers:
     """Steps the optimizers, at a cost of two Python calls each.
 
-    With `reads_norm`, the clip norm is read at once. Otherwise it is kept in `unread` and read with the next step's losses.
+    With `reads_norm`, the clip norm is read at once. Otherwise it is kept in `unread` and read with
+    the next step's losses.
     """
 
     def __init__(self, state: TrainingState, *, reads_norm: bool) -> None:
         self._state = state
         self.parameters = list(state.parameters().values())
         self._ran = {id(o): False for o in state.parts.optimizers.values()}
-        self._applying: list[Applying] = ["no"]  # the hooks hold this and `_ran`, not us: an optimizer may outlive the run
+        # The hooks hold this and `_ran`, not us: an optimizer may outlive the run.
+        self._applying: list[Applying] = ["no"]
         self._undone: list[Callable[[], None]] = []
         self.reads_norm = reads_norm
         self.unread: torch.Tensor | None = None
         self.clipper = Clipper()
         for optimizer in state.parts.optimizers.values():
-            self._undone += [hook.remove for hook in _step_hooks(optimizer, self._applying, self._ran)]
+            self._undone += [
+                hook.remove for hook in _step_hooks(optimizer, self._applying, self._ran)
+            ]
         self.touched_rows: dict[int, torch.Tensor | None] = {}
         """By id of a sparse parameter: non-zero for the rows that some unit had a gradient for."""
-        every = [member for optimizer in state.parts.optimizers.values() for member in members(optimizer).values()]
-        self._sparse = [member for member in every if any("Sparse" in base.__name__ for base in type(member).__mro__)]
-        self._undone += [member.register_step_pre_hook(partial(_sparsify, self.touched_rows)).remove for member in self._sparse]
+        every = [
+            member
+            for optimizer in state.parts.optimizers.values()
+            for member in members(optimizer).values()
+        ]
+        self._sparse = [
+            member
+            for member in every
+            if any("Sparse" in base.__name__ for base in type(member).__mro__)
+        ]
+        self._undone += [
+            member.register_step_pre_hook(partial(_sparsify, self.touched_rows)).remove
+            for member in self._sparse
+        ]
 
     def sparse_parameters(self) -> list[torch.Tensor]:
-        """Return the parameters whose optimizer needs sparse gradients, as SparseAdam does. All others get dense ones."""
-        return [p for optimizer in self._sparse for group in optimizer.param_groups for p in group["params"]]
+        """Return the parameters whose optimizer needs sparse gradients, as SparseAdam does.
+
+        All others get dense ones.
+        """
+        return [
+            p
+            for optimizer in self._sparse
+            for group in optimizer.param_groups
+            for p in group["params"]
+        ]
 
     def close(self) -> None:
         """Remove our hooks from the optimizers. Idempotent."""
@@ -58,18 +86,33 @@ class Optimizers:
 
     @property
     def have_run(self) -> bool:
-        """Return True if any optimizer stepped in the loop's own update. A GradScaler may have skipped all of them."""
+        """Return True if any optimizer stepped in the loop's own update.
+
+        A GradScaler may have skipped all of them.
+        """
         return self._state.parts.scaler is None or any(self._ran.values())
 
-    def run(self, clip_grad_norm: float | None, *, check_norm: bool, careful: bool) -> tuple[bool, str]:
-        """Step the optimizers. Returns whether they ran, and the anomaly that prevented it. A GradScaler overflow is not an anomaly."""
+    def run(
+        self, clip_grad_norm: float | None, *, check_norm: bool, careful: bool
+    ) -> tuple[bool, str]:
+        """Step the optimizers.
+
+        Returns whether they ran, and the anomaly that prevented it. A GradScaler overflow is not an
+        anomaly.
+        """
         scaler, optimizers = self._state.parts.scaler, list(self._state.parts.optimizers.values())
         if scaler is not None:
             optimizers = [o for o in optimizers if _has_gradient(o)]  # a scaler refuses the others
             for optimizer in optimizers:
                 scaler.unscale_(optimizer)
-            if clip_grad_norm is not None and len(optimizers) > 1 and any(_has_overflown(scaler, o) for o in optimizers):
-                scaler.update()  # one norm of all gradients: it would carry the overflow of one optimizer to the others
+            if (
+                clip_grad_norm is not None
+                and len(optimizers) > 1
+                and any(_has_overflown(scaler, o) for o in optimizers)
+            ):
+                # One norm of all gradients: it would carry the overflow of one optimizer to the
+                # others.
+                scaler.update()
                 return False, ""
         if clip_grad_norm is not None:
             norm = self.clipper.clip(self.parameters, clip_grad_norm)
@@ -94,7 +137,9 @@ class Optimizers:
         return applied, ""
 
     def show_scaler(self) -> None:
-        """Update the GradScaler for a step skipped because of a non-finite loss, so that its scale reacts to every overflow."""
+        """Update the GradScaler for a step skipped because of a non-finite loss, so that its scale
+        reacts to every overflow.
+        """
         scaler = self._state.parts.scaler
         optimizers = [o for o in self._state.parts.optimizers.values() if _has_gradient(o)]
         for optimizer in optimizers:
@@ -122,32 +167,54 @@ class Optimizers:
         return "" if bool(norm.isfinite()) else f"the norm of the gradient is {float(norm)}"
 
 
-def _step_hooks(optimizer: torch.optim.Optimizer, applying: list[Applying], ran: dict[int, bool]) -> list[Any]:
+def _step_hooks(
+    optimizer: torch.optim.Optimizer, applying: list[Applying], ran: dict[int, bool]
+) -> list[Any]:
     def before(_: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
         if applying[0] == "no":
             raise RuntimeError(
-                "optimizer.step() was called by the loop: call run.step() instead, which steps the optimizers of Run, "
-                "or step them yourself inside `with run.update() as update:`"
+                "optimizer.step() was called by the loop: call run.step() instead, which steps "
+                "the optimizers of Run, or step them yourself inside `with run.update() as "
+                "update:`"
             )
-        has_closure = (named.get("closure") or (arguments[1] if len(arguments) > 1 else None)) is not None  # the first is the optimizer
+        # The first is the optimizer.
+        has_closure = (
+            named.get("closure") or (arguments[1] if len(arguments) > 1 else None)
+        ) is not None
         if applying[0] == "with a closure" and not has_closure:
-            raise RuntimeError("optimizer.step() before update.reduce(): the gradients are those of this rank's units only")
+            raise RuntimeError(
+                "optimizer.step() before update.reduce(): the gradients are those of this rank's "
+                "units only"
+            )
 
     def after(*_: Any) -> None:
         ran[id(optimizer)] = True
 
     # A wrapper that skips Optimizer.__init__ runs no hooks, so the optimizers inside it report too.
-    hooked = [member for member in members(optimizer).values() if hasattr(member, "_optimizer_step_post_hooks")]
-    return [member.register_step_pre_hook(before) for member in hooked[:1]] + [member.register_step_post_hook(after) for member in hooked]
+    hooked = [
+        member
+        for member in members(optimizer).values()
+        if hasattr(member, "_optimizer_step_post_hooks")
+    ]
+    return [member.register_step_pre_hook(before) for member in hooked[:1]] + [
+        member.register_step_post_hook(after) for member in hooked
+    ]
 
 
-def _sparsify(touched_rows: dict[int, torch.Tensor | None], optimizer: torch.optim.Optimizer, *_: Any) -> None:
-    """Make the reduced gradients sparse again. A row that was used counts even if its gradient is zero."""
+def _sparsify(
+    touched_rows: dict[int, torch.Tensor | None], optimizer: torch.optim.Optimizer, *_: Any
+) -> None:
+    """Make the reduced gradients sparse again.
+
+    A row that was used counts even if its gradient is zero.
+    """
     for parameter in (p for group in optimizer.param_groups for p in group["params"]):
         touched = touched_rows.get(id(parameter))
         if touched is not None and parameter.grad is not None and not parameter.grad.is_sparse:
             rows = touched.nonzero().T
-            parameter.grad = torch.sparse_coo_tensor(rows, parameter.grad[rows[0]], parameter.shape, check_invariants=False)
+            parameter.grad = torch.sparse_coo_tensor(
+                rows, parameter.grad[rows[0]], parameter.shape, check_invariants=False
+            )
 
 
 def _has_gradient(optimizer: torch.optim.Optimizer) -> bool:
@@ -155,8 +222,13 @@ def _has_gradient(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def _skipped_inside(scaler: Any, optimizer: torch.optim.Optimizer) -> bool:
-    """Return True if a fused optimizer skipped its update because of an overflow. Its `step` is called either way."""
-    return getattr(optimizer, "_step_supports_amp_scaling", False) and _has_overflown(scaler, optimizer)
+    """Return True if a fused optimizer skipped its update because of an overflow.
+
+    Its `step` is called either way.
+    """
+    return getattr(optimizer, "_step_supports_amp_scaling", False) and _has_overflown(
+        scaler, optimizer
+    )
 
 
 def _has_overflown(scaler: Any, optimizer: torch.optim.Optimizer) -> bool:

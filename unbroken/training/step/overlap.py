@@ -1,4 +1,5 @@
-"""Overlap communication with backward: send each bucket once the rank's last unit has produced all of its gradients.
+"""Overlap communication with backward: send each bucket once the rank's last unit has produced all
+of its gradients.
 
 Nothing is sent early in the first backward. Re-entrant checkpointing can change a gradient after
 its bucket has left, and must be detected first.
@@ -19,17 +20,21 @@ from unbroken.training.step.reduce import OrderedReduction
 
 
 class EarlyStart:
-    """Hooks the backward pass of a rank's last unit, and starts the buckets in order as they complete.
+    """Hooks the backward pass of a rank's last unit, and starts the buckets in order as they
+    complete.
 
-    The first watched backward of each pass is a dry run that sends nothing. Overlap is disabled once a gradient is accumulated twice, as
-    with reentrant activation checkpointing, or gradients arrive on several streams. A parameter delays its bucket until the end of
-    backward if it gets no gradient, or has user hooks that may still change the gradient.
+    The first watched backward of each pass is a dry run that sends nothing. Overlap is disabled
+    once a gradient is accumulated twice, as with reentrant activation checkpointing, or gradients
+    arrive on several streams. A parameter delays its bucket until the end of backward if it gets no
+    gradient, or has user hooks that may still change the gradient.
 
     Attributes:
         was_late: Overlap was disabled too late for this pass, which must be repeated.
     """
 
-    def __init__(self, parameters: Sequence[torch.nn.Parameter], reduction: OrderedReduction) -> None:
+    def __init__(
+        self, parameters: Sequence[torch.nn.Parameter], reduction: OrderedReduction
+    ) -> None:
         self._parameters = parameters
         self._reduction = reduction
         self._hooks: dict[int, Any] = {}
@@ -48,8 +53,15 @@ class EarlyStart:
         self._shift = shift
         self._weight = weight
         self._buckets = self._reduction.gradient_buckets if turn in self._rehearsed else []
-        self._places = {index: (number, at) for number, bucket in enumerate(self._buckets) for at, index in enumerate(bucket)}
-        self._missing = [{index for index in bucket if self._parameters[index].requires_grad} for bucket in self._buckets]
+        self._places = {
+            index: (number, at)
+            for number, bucket in enumerate(self._buckets)
+            for at, index in enumerate(bucket)
+        }
+        self._missing = [
+            {index for index in bucket if self._parameters[index].requires_grad}
+            for bucket in self._buckets
+        ]
         self._seen: set[int] = set()
         self._taken: set[int] = set()
         self._streams: set[torch.Stream] = set()
@@ -83,9 +95,12 @@ class EarlyStart:
         number, position = self._places[index]
         self._missing[number].discard(index)
         gradient = dense(parameter.grad)
-        if gradient is not None and self._reduction.put(number, position, gradient):  # while it is still in the cache
+        # While it is still in the cache.
+        if gradient is not None and self._reduction.put(number, position, gradient):
             self._release([index])
-        while (number := self._reduction.num_started) < len(self._buckets) and not self._missing[number]:
+        while (number := self._reduction.num_started) < len(self._buckets) and not self._missing[
+            number
+        ]:
             gradients = [dense(self._parameters[i].grad) for i in self._buckets[number]]
             self._reduction.start(self._unit, gradients, self._shift, self._weight)
             self._release(self._buckets[number])
@@ -103,6 +118,12 @@ def dense(gradient: torch.Tensor | None) -> torch.Tensor | None:
 
 
 def outputs_are_reused(device: torch.device) -> bool:
-    """Return True if `torch.compile` has recorded CUDA graphs on this device. The next forward pass then overwrites their gradients."""
+    """Return True if `torch.compile` has recorded CUDA graphs on this device.
+
+    The next forward pass then overwrites their gradients.
+    """
     trees = sys.modules.get("torch._inductor.cudagraph_trees")
-    return trees is not None and trees.get_manager(device.index or 0, create_if_none_exists=False) is not None
+    return (
+        trees is not None
+        and trees.get_manager(device.index or 0, create_if_none_exists=False) is not None
+    )

@@ -1,7 +1,8 @@
 """Partial sums with a separate power-of-two exponent, so that units can be weighted by token count.
 
-The power of two in a unit's weight is not multiplied into its loss, where it would overflow half precision and disturb a GradScaler. Each
-sum carries it as `shift`. Before two sums are added, the one with the smaller shift is scaled down, which is exact.
+The power of two in a unit's weight is not multiplied into its loss, where it would overflow half
+precision and disturb a GradScaler. Each sum carries it as `shift`. Before two sums are added, the
+one with the smaller shift is scaled down, which is exact.
 
 The rest of the weight is applied to the loss, because weighting the gradients would take four more
 passes over them.
@@ -17,7 +18,10 @@ import torch
 from unbroken.training.step.flat import Sums
 
 NO_SHIFT = -(1 << 12)
-"""The shift of a unit of weight 0. Every other shift is larger, and 2 to this power underflows to 0."""
+"""The shift of a unit of weight 0.
+
+Every other shift is larger, and 2 to this power underflows to 0.
+"""
 
 
 class Partial(NamedTuple):
@@ -28,7 +32,10 @@ class Partial(NamedTuple):
 
 
 def shift_of(weight: int, samples: int) -> int:
-    """Return the exponent of the largest power of two <= weight / samples. That factor is kept out of the unit's loss."""
+    """Return the exponent of the largest power of two <= weight / samples.
+
+    That factor is kept out of the unit's loss.
+    """
     if weight < 1:
         return NO_SHIFT
     samples = max(samples, 1)
@@ -37,7 +44,10 @@ def shift_of(weight: int, samples: int) -> int:
 
 
 def add(left: Partial, right: Partial) -> Partial:
-    """Add `right` to `left` in place. Costs one addition, and a pass over one side if the shifts differ."""
+    """Add `right` to `left` in place.
+
+    Costs one addition, and a pass over one side if the shifts differ.
+    """
     shift = max(left.shift, right.shift)
     for side in (left, right):
         if side.shift < shift and (values := [value for value in side.sums if value is not None]):
@@ -46,7 +56,10 @@ def add(left: Partial, right: Partial) -> Partial:
 
 
 def _add(left: Sums, right: Sums) -> Sums:
-    """Add elementwise. None counts as +0.0, so the result does not depend on which side lacks a value."""
+    """Add elementwise.
+
+    None counts as +0.0, so the result does not depend on which side lacks a value.
+    """
     ours: list[torch.Tensor] = []
     theirs: list[torch.Tensor] = []
     alone: list[torch.Tensor] = []

@@ -1,4 +1,6 @@
-"""Reduce-scatter a module's gradients along the tree over units, as `core.order.schedule` plans it."""
+"""Reduce-scatter a module's gradients along the tree over units, as `core.order.schedule`
+plans it.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,9 @@ class ShardSums:
         shifts: The shift of each unit (see `partial`). The caller fills it in before each round.
     """
 
-    def __init__(self, schedule: Schedule, rank: int, groups: Mapping[Stage, Any], shifts: NDArray[Any]) -> None:
+    def __init__(
+        self, schedule: Schedule, rank: int, groups: Mapping[Stage, Any], shifts: NDArray[Any]
+    ) -> None:
         self._schedule = schedule
         self._rank = rank
         self._groups = groups
@@ -46,11 +50,21 @@ class ShardSums:
         self._schedule = schedule
 
     def add(self, number: int, flat: torch.Tensor) -> None:
-        """Add the unsharded gradient of round `number`. Its values are ignored if this rank has no unit in that round."""
+        """Add the unsharded gradient of round `number`.
+
+        Its values are ignored if this rank has no unit in that round.
+        """
         schedule = self._schedule
-        nodes = {Node(0, unit): Partial(int(self._shifts[unit]), [flat]) for unit in schedule.blocks[self._rank][number : number + 1]}
+        nodes = {
+            Node(0, unit): Partial(int(self._shifts[unit]), [flat])
+            for unit in schedule.blocks[self._rank][number : number + 1]
+        }
         for stage in schedule.shard_stages:
-            shape = (schedule.shards // (stage.stride * stage.size), stage.size, flat.numel() // schedule.shards)
+            shape = (
+                schedule.shards // (stage.stride * stage.size),
+                stage.size,
+                flat.numel() // schedule.shards,
+            )
             nodes = self._exchange(stage, number, _values(nodes), shape, flat)
         self._held = merge(self._held | nodes, add, schedule.num_units)
         if number < schedule.num_rounds - 1:
@@ -64,12 +78,24 @@ class ShardSums:
         self.clear()
         padding = -out.numel() % (schedule.world_size // schedule.shards)
         if padding:
-            nodes = {node: Partial(shift, [F.pad(value, (0, padding))]) for node, (shift, (value,)) in nodes.items() if value is not None}
+            nodes = {
+                node: Partial(shift, [F.pad(value, (0, padding))])
+                for node, (shift, (value,)) in nodes.items()
+                if value is not None
+            }
         size = out.numel() + padding
         for stage in schedule.replica_stages:
             size //= stage.size
-            nodes = self._exchange(stage, schedule.num_rounds - 1, _values(nodes), (1, stage.size, size), out)
-        (total,) = _values(merge(nodes | {node: Partial(NO_SHIFT, [None]) for node in schedule.dropped}, add, schedule.num_units))
+            nodes = self._exchange(
+                stage, schedule.num_rounds - 1, _values(nodes), (1, stage.size, size), out
+            )
+        (total,) = _values(
+            merge(
+                nodes | {node: Partial(NO_SHIFT, [None]) for node in schedule.dropped},
+                add,
+                schedule.num_units,
+            )
+        )
         if divisor != 1.0:
             torch._foreach_div_([total], divisor)  # the kernel that unsharded gradients use
         for stage in reversed(schedule.replica_stages):
@@ -78,7 +104,12 @@ class ShardSums:
         out.copy_(total[: out.numel()])
 
     def _exchange(
-        self, stage: Stage, number: int, values: Sequence[torch.Tensor], shape: tuple[int, int, int], like: torch.Tensor
+        self,
+        stage: Stage,
+        number: int,
+        values: Sequence[torch.Tensor],
+        shape: tuple[int, int, int],
+        like: torch.Tensor,
     ) -> dict[Node, Partial]:
         """Send `value.view(shape)[:, i]` of each value to member i, and merge what arrives."""
         senders = self._schedule.senders(stage, self._rank, number)
@@ -91,16 +122,31 @@ class ShardSums:
         arrived = like.new_empty(len(nodes), size)
         received = [size * len(sender) for sender in senders]
         sent = [size * len(values)] * stage.size
-        self._groups[stage].alltoall_base(arrived.view(-1), outgoing.view(-1), received, sent).wait()
-        shifts = [int(self._shifts[units.start : units.stop].max()) for units in (span(node, num_units) for node in nodes)]
-        return merge({node: Partial(shift, [part]) for node, shift, part in zip(nodes, shifts, arrived, strict=True)}, add, num_units)
+        self._groups[stage].alltoall_base(
+            arrived.view(-1), outgoing.view(-1), received, sent
+        ).wait()
+        shifts = [
+            int(self._shifts[units.start : units.stop].max())
+            for units in (span(node, num_units) for node in nodes)
+        ]
+        return merge(
+            {
+                node: Partial(shift, [part])
+                for node, shift, part in zip(nodes, shifts, arrived, strict=True)
+            },
+            add,
+            num_units,
+        )
 
 
 class PrivateGroup:
-    """A stage's process group for policies under which replicas outlive each other. It has the methods that `ShardSums` calls.
+    """A stage's process group for policies under which replicas outlive each other.
 
-    A failure must not end the backward pass, because the ranks of a replica have to finish FSDP2's own collectives together. It drops
-    all groups of `world` instead, so that the step fails in its reduction.
+    It has the methods that `ShardSums` calls.
+
+    A failure must not end the backward pass, because the ranks of a replica have to finish FSDP2's
+    own collectives together. It drops all groups of `world` instead, so that the step fails in its
+    reduction.
     """
 
     def __init__(self, world: Exchange, stage: Stage) -> None:
@@ -108,9 +154,17 @@ class PrivateGroup:
         self.exchange = world.stage(stage)
         self.exchange.prepare_all_to_all()
 
-    def alltoall_base(self, out: torch.Tensor, values: torch.Tensor, received: list[int], sent: list[int]) -> PrivateGroup:
-        sent, received = ([count * out.element_size() for count in counts] for counts in (sent, received))
-        return self._run(lambda: self.exchange.scatter(values.view(torch.uint8), sent, received, out.view(torch.uint8)))
+    def alltoall_base(
+        self, out: torch.Tensor, values: torch.Tensor, received: list[int], sent: list[int]
+    ) -> PrivateGroup:
+        sent, received = (
+            [count * out.element_size() for count in counts] for counts in (sent, received)
+        )
+        return self._run(
+            lambda: self.exchange.scatter(
+                values.view(torch.uint8), sent, received, out.view(torch.uint8)
+            )
+        )
 
     def _allgather_base(self, out: torch.Tensor, part: torch.Tensor) -> PrivateGroup:
         return self._run(lambda: self.exchange.gather(part, out))
@@ -129,10 +183,13 @@ class PrivateGroup:
 def stage_groups(schedule: Schedule, mesh: Any, degree: int) -> dict[Stage, Any]:
     """Return this rank's process group for each stage. Call on all ranks.
 
-    A stage that spans a dimension of the data-parallel `mesh` uses that dimension's group. `degree` is the tensor-parallel degree.
+    A stage that spans a dimension of the data-parallel `mesh` uses that dimension's group. `degree`
+    is the tensor-parallel degree.
     """
     return {
-        stage: mesh.get_group(dim) if len(stages) == 1 else _subgroup(Stage(stage.stride * degree, stage.size))
+        stage: mesh.get_group(dim)
+        if len(stages) == 1
+        else _subgroup(Stage(stage.stride * degree, stage.size))
         for dim, stages in ((mesh.ndim - 1, schedule.shard_stages), (0, schedule.replica_stages))
         for stage in stages
     }

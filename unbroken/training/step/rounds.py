@@ -1,7 +1,8 @@
 """A name for this launch of the workers that is the same on all nodes.
 
-torchrun keeps one store across restarts, so process groups need a new key prefix each time, or they find the addresses of dead processes.
-The restart count serves on one node only: each node counts its own failures.
+torchrun keeps one store across restarts, so process groups need a new key prefix each time, or they
+find the addresses of dead processes. The restart count serves on one node only: each node counts
+its own failures.
 """
 
 from __future__ import annotations
@@ -20,15 +21,22 @@ _CURRENT = "unbroken/round"
 
 def launch_round(store: Any = None) -> str:
     """Return the name. Call on all ranks. `store` defaults to that of the default process group."""
-    if int(environment("GROUP_WORLD_SIZE", "1")) == 1 or (store is None and not dist.is_initialized()):
+    if int(environment("GROUP_WORLD_SIZE", "1")) == 1 or (
+        store is None and not dist.is_initialized()
+    ):
         return environment("TORCHELASTIC_RESTART_COUNT", "0")
-    return agree(store or dist.distributed_c10d._get_default_store(), int(environment("RANK")), int(environment("WORLD_SIZE")))
+    return agree(
+        store or dist.distributed_c10d._get_default_store(),
+        int(environment("RANK")),
+        int(environment("WORLD_SIZE")),
+    )
 
 
 def agree(store: Any, rank: int, world_size: int) -> str:
     """Agree on a new name through a store that may hold the keys of earlier launches.
 
-    Rank 0 proposes the name. Another rank accepts it only after rank 0 has answered that rank's nonce, which no stale key can do.
+    Rank 0 proposes the name. Another rank accepts it only after rank 0 has answered that rank's
+    nonce, which no stale key can do.
     """
     nonce, clock = SystemNonces().nonce(), SystemClock()
     if rank == 0:
@@ -41,7 +49,8 @@ def agree(store: Any, rank: int, world_size: int) -> str:
     deadline_s = clock.monotonic() + COLLECTIVE_TIMEOUT_S
     while clock.monotonic() < deadline_s:
         proposed = store.get(_CURRENT).decode()
-        if store.check([f"{_CURRENT}/{nonce}"]):  # after the read: rank 0 may already have made its next proposal
+        # After the read: rank 0 may already have made its next proposal.
+        if store.check([f"{_CURRENT}/{nonce}"]):
             return str(store.get(f"{_CURRENT}/{nonce}").decode())
         if proposed != answered:
             store.set(f"{_CURRENT}/{proposed}/{rank}", nonce)

@@ -1,4 +1,6 @@
-"""Complete the tree over units on a matrix whose rows are partial sums, with a number of kernels logarithmic in the number of rows."""
+"""Complete the tree over units on a matrix whose rows are partial sums, with a number of kernels
+logarithmic in the number of rows.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +21,13 @@ Indices = NDArray[np.int64]
 
 
 class RowSum:
-    """The additions that merge `nodes` as far as the tree allows. Independent additions are batched.
+    """The additions that merge `nodes` as far as the tree allows.
+
+    Independent additions are batched.
 
     Attributes:
-        remaining: The rows that hold the merged nodes afterwards, in unit order. If `nodes` cover all units, only the root remains.
+        remaining: The rows that hold the merged nodes afterwards, in unit order. If `nodes` cover
+            all units, only the root remains.
     """
 
     def __init__(self, nodes: Sequence[Node], num_units: int) -> None:
@@ -35,13 +40,23 @@ class RowSum:
             batches[len(batches) if self.is_pairwise else depths[left]].append((left, right))
             return left
 
-        self.remaining = list(merge({node: row for row, node in enumerate(nodes)}, plan, num_units).values())
+        self.remaining = list(
+            merge({node: row for row, node in enumerate(nodes)}, plan, num_units).values()
+        )
         self._batches = [np.array(batches[key]).T for key in sorted(batches)]
 
-    def __call__(self, rows: torch.Tensor | list[torch.Tensor], shifts: Indices, out: torch.Tensor | None = None) -> None:
-        """Add the rows in place, with the bits of `partial.add`. Row i lacks a factor of `2 ** shifts[i]`.
+    def __call__(
+        self,
+        rows: torch.Tensor | list[torch.Tensor],
+        shifts: Indices,
+        out: torch.Tensor | None = None,
+    ) -> None:
+        """Add the rows in place, with the bits of `partial.add`.
 
-        The rows may be a list if `is_pairwise`. If only the root remains, `out` may name where it goes, which can be one of the rows.
+        Row i lacks a factor of `2 ** shifts[i]`.
+
+        The rows may be a list if `is_pairwise`. If only the root remains, `out` may name where it
+        goes, which can be one of the rows.
         """
         shifts = shifts.copy()
         if out is not None and not self._batches:
@@ -51,7 +66,9 @@ class RowSum:
             shifts[batch[0]] -= exponents[0]
             left, right = (_index(side, rows[0].device) for side in batch)
             ours, theirs = _scaled(rows[left], exponents[0]), _scaled(rows[right], exponents[1])
-            torch.add(ours, theirs, out=ours if out is None or batch is not self._batches[-1] else out)
+            torch.add(
+                ours, theirs, out=ours if out is None or batch is not self._batches[-1] else out
+            )
             if isinstance(left, torch.Tensor):
                 rows[left] = ours
 
@@ -73,4 +90,6 @@ def _scaled(rows: torch.Tensor, exponents: Indices) -> torch.Tensor:
         factors = np.ldexp(1.0, exponents)
     if len(factors) == 1:
         return rows.mul_(factors.item())
-    return rows.mul_(torch.from_numpy(factors[:, None]).to(rows.dtype).to(rows.device, non_blocking=True))
+    return rows.mul_(
+        torch.from_numpy(factors[:, None]).to(rows.dtype).to(rows.device, non_blocking=True)
+    )

@@ -1,7 +1,8 @@
 """Who holds which partial sums of an unsharded gradient, and the hops in which they meet.
 
-A flat all-to-all would send every rank's gradient over the network. So the ranks of a host first merge their sums, each on its own slice,
-and only the merged slices cross the network. The hops decide where each addition of the tree happens, and affect no bits (I14).
+A flat all-to-all would send every rank's gradient over the network. So the ranks of a host first
+merge their sums, each on its own slice, and only the merged slices cross the network. The hops
+decide where each addition of the tree happens, and affect no bits (I14).
 """
 
 from __future__ import annotations
@@ -21,14 +22,18 @@ from unbroken.training.step.row_sum import Indices, RowSum
 
 
 class Hop:
-    """One stage of the exchange, as one rank sees it. All members send their first node in one turn, then their second, and so on.
+    """One stage of the exchange, as one rank sees it.
+
+    All members send their first node in one turn, then their second, and so on.
 
     Attributes:
         sends: By turn and member: whether the member has a node to send.
         nodes: The nodes in the order in which they arrive.
     """
 
-    def __init__(self, stage: Stage, rank: int, covers: Sequence[Sequence[Node]], num_units: int) -> None:
+    def __init__(
+        self, stage: Stage, rank: int, covers: Sequence[Sequence[Node]], num_units: int
+    ) -> None:
         self.stage = stage
         firsts = (member - member % stage.stride for member in stage.members(rank))
         sent = [join(chain(*covers[first : first + stage.stride]), num_units) for first in firsts]
@@ -48,7 +53,14 @@ class Shares:
     """
 
     def __init__(
-        self, num_units: int, world_size: int, interleave: int = 1, dealt: Sequence[Sequence[int]] = (), *, rank: int = 0, per_host: int = 0
+        self,
+        num_units: int,
+        world_size: int,
+        interleave: int = 1,
+        dealt: Sequence[Sequence[int]] = (),
+        *,
+        rank: int = 0,
+        per_host: int = 0,
     ) -> None:
         self.num_units = num_units
         self.world_size = world_size
@@ -67,20 +79,35 @@ class Shares:
     @cached_property
     def most_held(self) -> int:
         """The most partial sums that a rank holds while it computes a further unit."""
-        return max(i + (len(span(node, self.num_units)) - 1).bit_length() for nodes in self.covers for i, node in enumerate(nodes))
+        return max(
+            i + (len(span(node, self.num_units)) - 1).bit_length()
+            for nodes in self.covers
+            for i, node in enumerate(nodes)
+        )
 
     def hop_shifts(self, table: Indices) -> list[Indices]:
-        """Return the shift of each node of each hop. `table` has the shifts of the `covers`, by turn and rank."""
+        """Return the shift of each node of each hop.
+
+        `table` has the shifts of the `covers`, by turn and rank.
+        """
         sends, first_units = self._first_units
         by_unit = np.full(self.num_units, NO_SHIFT)
         by_unit[first_units] = table[sends]
         spans = ([span(node, self.num_units) for node in hop.nodes] for hop in self.hops)
-        return [np.array([by_unit[units.start : units.stop].max() for units in found], np.int64) for found in spans]
+        return [
+            np.array([by_unit[units.start : units.stop].max() for units in found], np.int64)
+            for found in spans
+        ]
 
     @cached_property
     def _first_units(self) -> tuple[NDArray[np.bool_], Indices]:
         sends = _sends(self.covers)
-        return sends, np.array([span(self.covers[rank][turn], self.num_units).start for turn, rank in np.argwhere(sends)])
+        return sends, np.array(
+            [
+                span(self.covers[rank][turn], self.num_units).start
+                for turn, rank in np.argwhere(sends)
+            ]
+        )
 
 
 def _sends(nodes: Sequence[Sequence[Node]]) -> NDArray[np.bool_]:
@@ -88,4 +115,8 @@ def _sends(nodes: Sequence[Sequence[Node]]) -> NDArray[np.bool_]:
 
 
 def _cover(units: Sequence[int], num_units: int) -> list[Node]:
-    return cover(units, num_units) if units and isinstance(units, range) else join((Node(0, unit) for unit in units), num_units)
+    return (
+        cover(units, num_units)
+        if units and isinstance(units, range)
+        else join((Node(0, unit) for unit in units), num_units)
+    )

@@ -1,7 +1,10 @@
-"""Find spikes in a loss or a gradient norm. `python -m bench.spikes` scores the rule on recorded curves.
+"""Find spikes in a loss or a gradient norm.
 
-A value is compared with the median of the last few, which follows a falling curve. The noise is a quantile of such differences.
-A noisy curve needs a wider margin even in units of its noise: it comes from small batches, in which one odd sample gives heavy tails.
+`python -m bench.spikes` scores the rule on recorded curves.
+
+A value is compared with the median of the last few, which follows a falling curve. The noise is a
+quantile of such differences. A noisy curve needs a wider margin even in units of its noise: it
+comes from small batches, in which one odd sample gives heavy tails.
 """
 
 from __future__ import annotations
@@ -18,21 +21,31 @@ NOISE_QUANTILE = 0.75
 
 SMOOTH_NOISE = 0.015
 MAX_WIDENING = 4.0
-"""Once the noise exceeds `SMOOTH_NOISE` of the level, the threshold grows in proportion, by at most this factor."""
+"""Once the noise exceeds `SMOOTH_NOISE` of the level, the threshold grows in proportion, by at most
+this factor.
+"""
 
 MIN_LOSS_RISE = 0.04
 MIN_NORM_RISE = 9.0
-"""A spike exceeds the level by at least this share of it. The norm of a healthy run often grows severalfold for a step."""
+"""A spike exceeds the level by at least this share of it.
+
+The norm of a healthy run often grows severalfold for a step.
+"""
 
 HARD_BATCH_RISE = 0.2
 HARD_BATCH_NORM_FACTOR = 2.0
-"""A loss that rises by less than this share, with a gradient norm below this multiple of its level, is only that of a harder batch."""
+"""A loss that rises by less than this share, with a gradient norm below this multiple of its level,
+is only that of a harder batch.
+"""
 
 SEVERE_FACTOR = 10.0
 
 
 class Rise(NamedTuple):
-    """A value far above the `level` of the steps before it. It `is_severe` at `SEVERE_FACTOR` times all that is usual in the window."""
+    """A value far above the `level` of the steps before it.
+
+    It `is_severe` at `SEVERE_FACTOR` times all that is usual in the window.
+    """
 
     value: float
     level: float
@@ -40,7 +53,10 @@ class Rise(NamedTuple):
 
 
 class Curve(Struct):
-    """The recent history of one quantity. Spikes enter it too, so that a lasting change of the level soon stops being one."""
+    """The recent history of one quantity.
+
+    Spikes enter it too, so that a lasting change of the level soon stops being one.
+    """
 
     min_rise: float
     values: list[float] = []
@@ -60,12 +76,14 @@ class Curve(Struct):
         if rise <= self.min_rise * abs(level):
             return None
         noise = _quantile(self.deviations, NOISE_QUANTILE)
-        if not noise or not level:  # a quantity that is mostly constant, such as a sparse reward, has no scale
+        # A quantity that is mostly constant, such as a sparse reward, has no scale.
+        if not noise or not level:
             return None
         widening = min(max(1.0, noise / abs(level) / SMOOTH_NOISE), MAX_WIDENING)
         if rise <= threshold * widening * noise:
             return None
-        second_largest = sorted(map(abs, self.values))[-2]  # one earlier spike must not hide the next
+        # One earlier spike must not hide the next.
+        second_largest = sorted(map(abs, self.values))[-2]
         return Rise(value, level, value > SEVERE_FACTOR * second_largest)
 
     def add(self, value: float) -> None:
@@ -85,7 +103,11 @@ class SpikeDetector(Struct):
     def judge(self, loss: float | None, norm: float | None, threshold: float) -> dict[str, Rise]:
         """Return a step's spikes by the name of their quantity."""
         rises = {}
-        if loss is not None and (rise := self.loss.judge(loss, threshold)) and not self._is_hard_batch(rise, norm):
+        if (
+            loss is not None
+            and (rise := self.loss.judge(loss, threshold))
+            and not self._is_hard_batch(rise, norm)
+        ):
             rises["loss"] = rise
         if norm is not None and (rise := self.norm.judge(norm, threshold)):
             rises["gradient norm"] = rise
@@ -101,7 +123,10 @@ class SpikeDetector(Struct):
     def _is_hard_batch(self, rise: Rise, norm: float | None) -> bool:
         if norm is None or not self.norm.values:
             return False
-        return rise.value - rise.level < HARD_BATCH_RISE * abs(rise.level) and norm < HARD_BATCH_NORM_FACTOR * self.norm.level
+        return (
+            rise.value - rise.level < HARD_BATCH_RISE * abs(rise.level)
+            and norm < HARD_BATCH_NORM_FACTOR * self.norm.level
+        )
 
 
 def _quantile(values: list[float], share: float) -> float:

@@ -1,7 +1,8 @@
 """Undo the loop body's changes to `extras`, so that a failed step can be retried.
 
-Generators and plain values are saved and restored. Modules, such as an EMA model, are too large to copy each step: they are only monitored,
-and a step that changed one cannot be retried. Other objects must change only after `run.step`.
+Generators and plain values are saved and restored. Modules, such as an EMA model, are too large to
+copy each step: they are only monitored, and a step that changed one cannot be retried. Other
+objects must change only after `run.step`.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ MAX_KEPT_BYTES = 64 << 10
 
 
 class Undo:
-    """Rolls extras back to the start of a step. `mark` costs 26 us per generator, 8 us per plain value and 1.3 us per module tensor."""
+    """Rolls extras back to the start of a step.
+
+    `mark` costs 26 us per generator, 8 us per plain value and 1.3 us per module tensor.
+    """
 
     def __init__(self, extras: MutableMapping[str, Any]) -> None:
         self._extras = extras
@@ -41,7 +45,11 @@ class Undo:
 
     def changed(self) -> list[str]:
         """Return the watched extras that have changed since `mark`."""
-        return [name for name, before in self._watched.items() if _versions(self._extras[name]) != before]
+        return [
+            name
+            for name, before in self._watched.items()
+            if _versions(self._extras[name]) != before
+        ]
 
     def back(self) -> None:
         """Restore the state recorded by `mark`."""

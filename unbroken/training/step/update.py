@@ -1,7 +1,9 @@
-"""One step as a transaction: the units' gradients are reduced, and the update is applied by all ranks or by none.
+"""One step as a transaction: the units' gradients are reduced, and the update is applied by all
+ranks or by none.
 
-The order is `begin`, then each unit (reset the buffers, run the user's forward and backward, store the gradient), `reduce` and `apply`.
-Only buffers change before `reduce` returns, so restoring them undoes a failed attempt.
+The order is `begin`, then each unit (reset the buffers, run the user's forward and backward, store
+the gradient), `reduce` and `apply`. Only buffers change before `reduce` returns, so restoring them
+undoes a failed attempt.
 """
 
 from __future__ import annotations
@@ -37,9 +39,13 @@ from unbroken.training.step.reduce import HeldSums, OrderedReduction, Reduced
 
 @dataclass(frozen=True)
 class Applied:
-    """The result of a step. `loss` is the weighted mean over its units in unit order, or NaN if the script did not report it.
+    """The result of a step.
 
-    `status` is "skipped" if the weights were not updated, after a scaler overflow or because of the anomaly in `reason`.
+    `loss` is the weighted mean over its units in unit order, or NaN if the script did not report
+    it.
+
+    `status` is "skipped" if the weights were not updated, after a scaler overflow or because of the
+    anomaly in `reason`.
     """
 
     loss: float
@@ -52,7 +58,9 @@ class Applied:
 
 @dataclass(frozen=True)
 class _Unit:
-    """A finished unit: its metadata, its float64 loss on the device, the buffers that it wrote, and its integer buffers' values."""
+    """A finished unit: its metadata, its float64 loss on the device, the buffers that it wrote, and
+    its integer buffers' values.
+    """
 
     unit: int
     digest: str
@@ -79,8 +87,9 @@ class Finished:
 class Update:
     """Holds one step's gradients until they are applied.
 
-    Float buffers are reduced with the gradients. On accelerators the losses are read once per step, and the clip norm with those of the
-    next step, which saves a synchronization. Integer buffers that were written cost one synchronization per unit, and one more.
+    Float buffers are reduced with the gradients. On accelerators the losses are read once per step,
+    and the clip norm with those of the next step, which saves a synchronization. Integer buffers
+    that were written cost one synchronization per unit, and one more.
 
     Args:
         state: The training state.
@@ -113,7 +122,9 @@ class Update:
         self._mirror: OrderedReduction | None = None
         self._mirrored: list[_Unit] = []
         self.finished: Finished | None = None
-        """After a failed `reduce`: this rank's units, or those that it has mirrored, if they need not be computed again."""
+        """After a failed `reduce`: this rank's units, or those that it has mirrored, if they need
+        not be computed again.
+        """
         self._parameters = list(state.parameters().values())
         self._buffers = LiveBuffers(state.models)
         self._merge = BufferMerge(state.models, self._buffers, warns=exchange.rank == 0)
@@ -135,15 +146,24 @@ class Update:
                 self._silence(model)
 
     def _to_reduce(self, parameters: list[nn.Parameter]) -> list[nn.Parameter]:
-        """Return the parameters whose gradients `reduction` adds up. Frozen integer ones, such as quantized weights, never have any."""
+        """Return the parameters whose gradients `reduction` adds up.
+
+        Frozen integer ones, such as quantized weights, never have any.
+        """
         return [p for p in parameters if p.requires_grad or p.is_floating_point()]
 
     def _refresh_layout(self) -> None:
-        """Rebuild the reduction if a tensor was added, replaced or resized. Call before the first unit of a pass is added."""
+        """Rebuild the reduction if a tensor was added, replaced or resized.
+
+        Call before the first unit of a pass is added.
+        """
         if not self._state.is_sharded:  # FSDP2 swaps a module's parameters as it runs
             self._parameters = self.optimizers.parameters = list(self._state.parameters().values())
         reduced, sparse = self._to_reduce(self._parameters), self.optimizers.sparse_parameters()
-        layout = [[(t.shape, t.dtype) for t in tensors] for tensors in (reduced, self._buffers.floats, sparse)]
+        layout = [
+            [(t.shape, t.dtype) for t in tensors]
+            for tensors in (reduced, self._buffers.floats, sparse)
+        ]
         is_same = layout == self._layout and all(map(operator.is_, reduced, self._reduced))
         self._reduced = reduced
         self._sparse = sparse
@@ -164,21 +184,28 @@ class Update:
                 full_weight=self._full_weight,
                 interleave=self._interleave,
                 dealt=self._dealt,
-                per_host=self._per_host if reduced else 0,  # a few buffers are not worth more process groups
+                # A few buffers are not worth more process groups.
+                per_host=self._per_host if reduced else 0,
             )
         self._early: EarlyStart = EarlyStart(reduced, self.reduction)
         if sparse or self._state.is_sharded:
             self._early.close()
 
     def redeal(self, deal: Deal) -> None:
-        """Reduce over this deal's units from now on. Call on all ranks, before `begin`. After a change, one step overlaps nothing."""
+        """Reduce over this deal's units from now on.
+
+        Call on all ranks, before `begin`. After a change, one step overlaps nothing.
+        """
         self._dealt = deal.units
         if deal.units != tuple(self.reduction.shares.blocks):
             self._layout = []
             self._refresh_layout()
 
     def resume(self, finished: Finished) -> None:
-        """Take over the units of a failed attempt. Call after `begin`, in the first attempt of this object."""
+        """Take over the units of a failed attempt.
+
+        Call after `begin`, in the first attempt of this object.
+        """
         self.reduction.resume(finished.sums)
         self.collected += finished.units
 
@@ -202,8 +229,13 @@ class Update:
         self.reduction.close()
 
     def _silence(self, model: DistributedDataParallel) -> None:
-        """Disable DDP's gradient reduction and buffer broadcast, which the ordered reduction replaces."""
-        before = {name: getattr(model, name) for name in ("require_backward_grad_sync", "broadcast_buffers")}
+        """Disable DDP's gradient reduction and buffer broadcast, which the ordered reduction
+        replaces.
+        """
+        before = {
+            name: getattr(model, name)
+            for name in ("require_backward_grad_sync", "broadcast_buffers")
+        }
         self._undone.append(lambda: model.__dict__.update(before))
         model.require_backward_grad_sync = False
         model.broadcast_buffers = False
@@ -212,7 +244,8 @@ class Update:
         """Start an attempt: copy the buffers, and discard any gradients that the user left."""
         if self._epochs not in (None, self._scheduler_epochs()):
             raise RuntimeError(
-                "a scheduler was stepped by the loop, but run.step() already does that: remove scheduler.step(), or pass "
+                "a scheduler was stepped by the loop, but run.step() already does that: remove "
+                "scheduler.step(), or pass "
                 'scheduler_interval="manual" to Run'
             )
         self.optimizers.permit("no")
@@ -221,7 +254,9 @@ class Update:
         self.begin_pass()
 
     def begin_pass(self) -> None:
-        """Discard the finished units, and copy the buffers as the starting point of the next ones."""
+        """Discard the finished units, and copy the buffers as the starting point of the
+        next ones.
+        """
         self._turn += 1
         self._early.was_late = False
         self.reduction.reset()
@@ -244,11 +279,19 @@ class Update:
         self._refresh_layout_once()
         self._clear_gradients()
 
-    def backward(self, loss: torch.Tensor, weight: int, samples: int | None = None, *, last_unit: int | None = None) -> None:
-        """Run backward on a unit's mean loss, scaled to its share of a full step, so that the sum over units needs no division.
+    def backward(
+        self,
+        loss: torch.Tensor,
+        weight: int,
+        samples: int | None = None,
+        *,
+        last_unit: int | None = None,
+    ) -> None:
+        """Run backward on a unit's mean loss, scaled to its share of a full step, so that the sum
+        over units needs no division.
 
-        `samples` defaults to `weight`. `last_unit` is the unit's number if it is this rank's last, whose gradients may be sent as soon as
-        they are computed.
+        `samples` defaults to `weight`. `last_unit` is the unit's number if it is this rank's last,
+        whose gradients may be sent as soon as they are computed.
         """
         share = self._share(weight, samples)
         loss = scaled(self._state.parts.scaler, loss if share == 1.0 else loss * share)
@@ -260,7 +303,10 @@ class Update:
 
     @torch.no_grad()
     def take_over(self, weight: int, samples: int) -> None:
-        """Scale gradients from the loop's own backward calls as `backward` would. Costs one pass over them."""
+        """Scale gradients from the loop's own backward calls as `backward` would.
+
+        Costs one pass over them.
+        """
         share = self._share(weight, samples)
         gradients = [p.grad for p in self._with_pending() if p.grad is not None]
         if share != 1.0 and gradients:
@@ -270,13 +316,24 @@ class Update:
         return math.ldexp(weight / self._full_weight, -_shift(weight, samples))
 
     @torch.no_grad()
-    def finish_unit(self, unit: int, digest: str, weight: int, loss: torch.Tensor | None, samples: int | None = None) -> None:
-        """Store the unit's gradients and buffers, and clear `.grad`. The results of a unit of weight 0 are discarded."""
+    def finish_unit(
+        self,
+        unit: int,
+        digest: str,
+        weight: int,
+        loss: torch.Tensor | None,
+        samples: int | None = None,
+    ) -> None:
+        """Store the unit's gradients and buffers, and clear `.grad`.
+
+        The results of a unit of weight 0 are discarded.
+        """
         self._buffers.settle()
         if not self._lazy.pending:
             self._refresh_layout_once()
             return self._add_unit(unit, digest, weight, loss, samples)
-        # The layout of the reduction is not known until the ranks have compared which lazy modules they reached.
+        # The layout of the reduction is not known until the ranks have compared which lazy modules
+        # they reached.
         gradients = [(p, p.grad) for p in self._with_pending()]
         written = [(b, b.clone()) for b in self._buffers.all if not self._buffers.is_resized(b)]
 
@@ -292,27 +349,47 @@ class Update:
         self._clear_gradients()
         return self.keep(unit, digest, weight, loss, samples)
 
-    def _add_unit(self, unit: int, digest: str, weight: int, loss: torch.Tensor | None, samples: int | None) -> None:
+    def _add_unit(
+        self, unit: int, digest: str, weight: int, loss: torch.Tensor | None, samples: int | None
+    ) -> None:
         shift, buffers = _shift(weight, samples), self._buffers
         gradients = [dense(p.grad) if weight else None for p in self._reduced]
         if self._num_units > 1 and outputs_are_reused(self._exchange.device):
-            gradients = [None if g is None else g.to(sum_type(g.dtype), copy=True) for g in gradients]
+            gradients = [
+                None if g is None else g.to(sum_type(g.dtype), copy=True) for g in gradients
+            ]
         rows = [_touched_rows(p.grad) if weight else None for p in self._sparse]
         self._clear_gradients()
         scale = math.ldexp(weight, -shift)
-        floats = [b.to(sum_type(b.dtype)) * scale if weight and not buffers.is_resized(b) else None for b in buffers.floats]
+        floats = [
+            b.to(sum_type(b.dtype)) * scale if weight and not buffers.is_resized(b) else None
+            for b in buffers.floats
+        ]
         self._reduction_for(unit).add(unit, [*gradients, *floats, *rows], shift, weight)
         integers = [b.detach().clone() for b in self._buffers.integers] if weight else None
-        self.keep(unit, digest, weight, loss, samples, changed=self._buffers.changed() if weight else (), integers=integers)
+        self.keep(
+            unit,
+            digest,
+            weight,
+            loss,
+            samples,
+            changed=self._buffers.changed() if weight else (),
+            integers=integers,
+        )
 
     def _is_own(self, unit: int) -> bool:
         return not self._dealt or unit in self._dealt[self._exchange.rank]
 
     def _reduction_for(self, unit: int) -> OrderedReduction:
-        """Return where a unit's values go. Mirrored units are summed apart, in case this rank must take over from their owner."""
+        """Return where a unit's values go.
+
+        Mirrored units are summed apart, in case this rank must take over from their owner.
+        """
         if self._is_own(unit):
             return self.reduction
-        self._mirror = self._mirror or OrderedReduction(self.reduction.forms, self._num_units, self._exchange.part([self._exchange.rank]))
+        self._mirror = self._mirror or OrderedReduction(
+            self.reduction.forms, self._num_units, self._exchange.part([self._exchange.rank])
+        )
         return self._mirror
 
     def keep(
@@ -334,9 +411,12 @@ class Update:
         )
 
     def reduce(self, flags: Flags, waiting: Callable[[], None] = lambda: None) -> Reduced:
-        """Run the collectives. If they raise ExchangeFailed, the state is still that of the step's start.
+        """Run the collectives.
 
-        `waiting` is called once this rank's own work, including the device's, is done and it only waits for others.
+        If they raise ExchangeFailed, the state is still that of the step's start.
+
+        `waiting` is called once this rank's own work, including the device's, is done and it only
+        waits for others.
         """
         replaced = self._buffers.undo()
         can_keep = not (replaced or self._lazy.pending or self._turn or self._state.is_sharded)
@@ -347,15 +427,26 @@ class Update:
         units, writes = [], []
         first, num_floats = len(self._reduced), len(self._buffers.floats)
         present = bytearray(self.reduction.present)
-        present[first : first + num_floats] = bytes(num_floats)  # a buffer counts only if a unit has written it
+        # A buffer counts only if a unit has written it.
+        present[first : first + num_floats] = bytes(num_floats)
         for u, (loss, changed) in zip(self.collected, self._read_facts(), strict=True):
             for j, flag in enumerate(changed[:num_floats]):
                 present[first + j] |= flag
-            writes.append({j: value for j, value in enumerate(u.integers or ()) if changed[num_floats + j]})
-            units.append(UnitFacts(u.unit, u.digest, u.weight, "" if loss is None else bits(loss), u.samples))
+            writes.append(
+                {j: value for j, value in enumerate(u.integers or ()) if changed[num_floats + j]}
+            )
+            units.append(
+                UnitFacts(u.unit, u.digest, u.weight, "" if loss is None else bits(loss), u.samples)
+            )
         report = self._merge.report(writes, replaced)
         late = self._early.was_late
-        facts = RankFacts(units=tuple(units), flags=self._with_norm(flags), present=bytes(present), buffers=report, late=late)
+        facts = RankFacts(
+            units=tuple(units),
+            flags=self._with_norm(flags),
+            present=bytes(present),
+            buffers=report,
+            late=late,
+        )
         waiting()
         try:
             return self.reduction.reduce(facts)
@@ -385,11 +476,20 @@ class Update:
         return msgspec.structs.replace(flags, bad_norm=True) if self.has_bad_norm() else flags
 
     def _read_facts(self) -> list[tuple[float | None, list[bool]]]:
-        """Return each unit's loss and the buffers that it wrote. One copy from the device, which waits for the step's forward passes."""
-        by_unit = [[*(() if u.loss is None else [u.loss.reshape(())]), *u.changed] for u in self.collected]
+        """Return each unit's loss and the buffers that it wrote.
+
+        One copy from the device, which waits for the step's forward passes.
+        """
+        by_unit = [
+            [*(() if u.loss is None else [u.loss.reshape(())]), *u.changed] for u in self.collected
+        ]
         unread = self.optimizers.unread
         flat = [value for unit in by_unit for value in unit] + ([] if unread is None else [unread])
-        read = iter(torch.stack([value.to(flat[0].device, torch.float64) for value in flat]).tolist() if flat else ())
+        read = iter(
+            torch.stack([value.to(flat[0].device, torch.float64) for value in flat]).tolist()
+            if flat
+            else ()
+        )
         facts: list[tuple[float | None, list[bool]]] = []
         for u in self.collected:
             loss = None if u.loss is None else next(read)
@@ -409,18 +509,27 @@ class Update:
     ) -> Applied:
         """Unscale, clip, optimizers, schedulers, zero_grad. All ranks do the same on the same bits.
 
-        skip: why the step must not be applied. check_norm: skip it, too, where the clip norm is not finite. careful: where any gradient
-        is not, which costs a pass over them. Buffers of a skipped step are those of its beginning. lost_share: see `extrapolate`.
+        skip: why the step must not be applied. check_norm: skip it, too, where the clip norm is not
+        finite. careful: where any gradient is not, which costs a pass over them. Buffers of a
+        skipped step are those of its beginning. lost_share: see `extrapolate`.
         """
         applied, reason = False, skip
         self.optimizers.unread = None
         if not skip:
             self._deliver(reduced)
             if lost_share:
-                extrapolate(self._state.parts.optimizers.values(), lost_share, self._state.parts.scaler)
+                extrapolate(
+                    self._state.parts.optimizers.values(), lost_share, self._state.parts.scaler
+                )
             failpoint("step.optimizer")
-            applied, reason = self.optimizers.run(clip_grad_norm, check_norm=check_norm, careful=careful)
-        elif self._state.parts.scaler is not None and reduced.loss is not None and not math.isfinite(reduced.loss):
+            applied, reason = self.optimizers.run(
+                clip_grad_norm, check_norm=check_norm, careful=careful
+            )
+        elif (
+            self._state.parts.scaler is not None
+            and reduced.loss is not None
+            and not math.isfinite(reduced.loss)
+        ):
             self._deliver(reduced)
             self.optimizers.show_scaler()
         if reason:
@@ -436,7 +545,9 @@ class Update:
         self.optimizers.permit(applying)
 
     def deliver(self, reduced: Reduced) -> None:
-        """Put the reduced gradients into `.grad`, and the buffers' new values into place: the loop applies them by itself."""
+        """Put the reduced gradients into `.grad`, and the buffers' new values into place: the loop
+        applies them by itself.
+        """
         self.optimizers.unread = None
         self._deliver(reduced)
 
@@ -449,14 +560,19 @@ class Update:
         return _applied(reduced.facts, "applied" if applied else "skipped", reason)
 
     def _scheduler_epochs(self) -> list[Any]:
-        return [getattr(scheduler, "last_epoch", None) for scheduler in self._state.parts.schedulers_per("step")]
+        return [
+            getattr(scheduler, "last_epoch", None)
+            for scheduler in self._state.parts.schedulers_per("step")
+        ]
 
     def _clear_gradients(self) -> None:
         for parameter in self._with_pending():
             parameter.grad = None
 
     def _with_pending(self) -> list[nn.Parameter]:
-        """Return all parameters, including those that a lazy module has initialized in this step."""
+        """Return all parameters, including those that a lazy module has initialized in
+        this step.
+        """
         return list(self._state.parameters().values()) if self._lazy.pending else self._parameters
 
     @torch.no_grad()
@@ -468,7 +584,9 @@ class Update:
         num_weighted = int((reduced.facts.units["weight"] > 0).sum())
         self._merge.apply(reduced.facts.buffers, num_weighted)
         sums = iter(reduced.sums[num_parameters:])
-        written = [(buffer, value) for buffer in self._buffers.floats if (value := next(sums)) is not None]
+        written = [
+            (buffer, value) for buffer in self._buffers.floats if (value := next(sums)) is not None
+        ]
         for buffer, value in written:
             buffer.copy_(value / math.ldexp(total, -reduced.shift))
         if num_weighted > 1:
@@ -483,7 +601,14 @@ def passed_over(facts: StepFacts, reason: str) -> Applied:
 
 def _applied(facts: StepFacts, status: Literal["applied", "skipped"], reason: str) -> Applied:
     loss = facts.loss
-    return Applied(math.nan if loss is None else loss, loss_bits(loss), status, facts.num_samples, facts.digests, reason)
+    return Applied(
+        math.nan if loss is None else loss,
+        loss_bits(loss),
+        status,
+        facts.num_samples,
+        facts.digests,
+        reason,
+    )
 
 
 def check_clip(norm: float | None) -> None:
@@ -501,7 +626,9 @@ def _shift(weight: int, samples: int | None) -> int:
 
 
 def _as_gradient(value: torch.Tensor, parameter: torch.Tensor) -> torch.Tensor:
-    """Give a gradient its parameter's strides, which fused optimizers assume, and an aligned address (see `flat.ALIGN`)."""
+    """Give a gradient its parameter's strides, which fused optimizers assume, and an aligned
+    address (see `flat.ALIGN`).
+    """
     own = local(parameter)
     if value.stride() == own.stride() and value.storage_offset() % ALIGN == 0:
         return alike(parameter, value)
@@ -511,16 +638,23 @@ def _as_gradient(value: torch.Tensor, parameter: torch.Tensor) -> torch.Tensor:
 def _touched_rows(gradient: torch.Tensor | None) -> torch.Tensor | None:
     if gradient is None or not gradient.is_sparse:
         return None
-    return torch.zeros(len(gradient), dtype=torch.float32, device=gradient.device).index_fill_(0, gradient._indices()[0], 1.0)
+    return torch.zeros(len(gradient), dtype=torch.float32, device=gradient.device).index_fill_(
+        0, gradient._indices()[0], 1.0
+    )
 
 
 def refuse_scaled(scaler: Any, loss: torch.Tensor) -> None:
-    """RuntimeError for what comes from `scaler.scale(...)`: it would be scaled twice, and the gradient be too large by the scale."""
+    """RuntimeError for what comes from `scaler.scale(...)`: it would be scaled twice, and the
+    gradient be too large by the scale.
+    """
     if scaler is None or loss.grad_fn is None or loss.grad_fn.name() != "MulBackward0":
         return  # reading a saved tensor of an activation checkpoint would recompute it
     factor = getattr(loss.grad_fn, "_saved_other", None)
     if factor is not None and factor is getattr(scaler, "_scale", None):
-        raise RuntimeError("micro.backward(scaler.scale(loss)): remove scaler.scale, because Run scales the loss with its scaler=")
+        raise RuntimeError(
+            "micro.backward(scaler.scale(loss)): remove scaler.scale, because Run scales the loss "
+            "with its scaler="
+        )
 
 
 def scaled(scaler: Any, loss: torch.Tensor) -> torch.Tensor:

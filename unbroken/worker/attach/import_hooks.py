@@ -1,7 +1,8 @@
 """Patch a library when the job imports it.
 
-This file imports only what Python has loaded at its start. The bootstrap also runs it outside the package, in interpreters that may not
-have unbroken. A patch changes nothing by itself: it looks for the attachment each time that it is called.
+This file imports only what Python has loaded at its start. The bootstrap also runs it outside the
+package, in interpreters that may not have unbroken. A patch changes nothing by itself: it looks for
+the attachment each time that it is called.
 """
 
 from __future__ import annotations
@@ -37,10 +38,16 @@ PATCHES = {
     "wandb": ".trackers:patch_wandb",
     "mlflow.tracking.client": ".trackers:patch_mlflow",
 }
-"""For each module, the function that gets it after its import, written like an entry point. A leading dot means this package."""
+"""For each module, the function that gets it after its import, written like an entry point.
+
+A leading dot means this package.
+"""
 
 PLUGINS = "UNBROKEN_ATTACH_PLUGINS"
-"""More such entries, as "module=package:function,...". The launcher reads them from the entry points, which is too slow for here."""
+"""More such entries, as "module=package:function,...".
+
+The launcher reads them from the entry points, which is too slow for here.
+"""
 
 PROGRAMS = ("torch.distributed.run", "deepspeed.launcher.launch")
 """Modules that are also started with `python -m`, which would run a second, unpatched copy."""
@@ -55,10 +62,13 @@ class PatchingFinder:
 
     is_unbroken = True
 
-    def find_spec(self, name: str, path: list[str] | None = None, target: ModuleType | None = None) -> ModuleSpec | None:
+    def find_spec(
+        self, name: str, path: list[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
         if name not in PATCHES and name not in _plugins:
             return None
-        # Only the later finders are asked. An earlier one has declined, or is a hook like this one that is asking us.
+        # Only the later finders are asked. An earlier one has declined, or is a hook like this one
+        # that is asking us.
         later = sys.meta_path[sys.meta_path.index(self) + 1 :]  # type: ignore[arg-type]
         for finder in later:
             spec = finder.find_spec(name, path, target) if hasattr(finder, "find_spec") else None
@@ -70,31 +80,51 @@ class PatchingFinder:
 
 
 def install() -> None:
-    """Patch the modules that are loaded, and the others when they are imported. A second call does nothing."""
+    """Patch the modules that are loaded, and the others when they are imported.
+
+    A second call does nothing.
+    """
     if any(getattr(finder, "is_unbroken", False) for finder in sys.meta_path):
         return
     sys.meta_path.insert(0, PatchingFinder())  # type: ignore[arg-type]
     for entry in filter(None, os.environ.get(PLUGINS, "").split(",")):
         name, _, function = entry.partition("=")
         _plugins.setdefault(name, []).append(function)
-    if '"loops":true' in os.environ.get("UNBROKEN_ATTACHMENT", ""):  # a JSON parser is too slow to import here
-        _apply("unbroken.integrations.loops.importer:patch_interpreter", "the training loops", sys, is_needed=True)
+    # A JSON parser is too slow to import here.
+    if '"loops":true' in os.environ.get("UNBROKEN_ATTACHMENT", ""):
+        _apply(
+            "unbroken.integrations.loops.importer:patch_interpreter",
+            "the training loops",
+            sys,
+            is_needed=True,
+        )
     loaded = [name for name in {**PATCHES, **_plugins} if name in sys.modules]
     for name in loaded:
         _patch(name, sys.modules[name])
 
 
 def begin_launch_record() -> None:
-    """Call while an interpreter starts. A script or a module may turn out to train, and so may a child of `multiprocessing`."""
+    """Call while an interpreter starts.
+
+    A script or a module may turn out to train, and so may a child of `multiprocessing`.
+    """
     words = getattr(sys, "orig_argv", [])
     is_program = sys.argv[0] not in ("", "-", "-c") or "--multiprocessing-fork" in words
     is_ours = sys.argv[0] == "-m" and any(word.partition(".")[0] == "unbroken" for word in words)
     if is_program and not is_ours and "UNBROKEN_ATTACHMENT" in os.environ:
-        _apply("unbroken.worker.recording:begin_in_interpreter", "the launch record", sys, is_needed=False)
+        _apply(
+            "unbroken.worker.recording:begin_in_interpreter",
+            "the launch record",
+            sys,
+            is_needed=False,
+        )
 
 
 def _patch_on_load(name: str, loader: SourceFileLoader) -> None:
-    """Override two methods of a loader, which belongs to one module. The loader keeps its type, which tools look at."""
+    """Override two methods of a loader, which belongs to one module.
+
+    The loader keeps its type, which tools look at.
+    """
 
     def exec_module(module: ModuleType) -> None:
         vars(loader).clear()
@@ -106,13 +136,18 @@ def _patch_on_load(name: str, loader: SourceFileLoader) -> None:
         return compile(f"from {name} import main; main()", loader.path, "exec")
 
     before = dict(vars(loader))
-    overrides = {"exec_module": exec_module, "get_code": get_code} if name in PROGRAMS else {"exec_module": exec_module}
+    overrides = (
+        {"exec_module": exec_module, "get_code": get_code}
+        if name in PROGRAMS
+        else {"exec_module": exec_module}
+    )
     vars(loader).update(overrides)
 
 
 def _patch(name: str, module: ModuleType) -> None:
     if name in PATCHES:
-        # A tool of the command may import most of these modules without training, and without having unbroken.
+        # A tool of the command may import most of these modules without training, and without
+        # having unbroken.
         _apply(PATCHES[name], name, module, is_needed=name.endswith(_NEEDED))
     for target in _plugins.get(name, ()):
         _apply(target, name, module, is_needed=True)
@@ -121,19 +156,29 @@ def _patch(name: str, module: ModuleType) -> None:
 def module_of(target: str) -> ModuleType:
     """Import the module that a value of `PATCHES` names."""
     where = target.partition(":")[0]
-    return importlib.import_module("unbroken.worker.attach" + where if where.startswith(".") else where)
+    return importlib.import_module(
+        "unbroken.worker.attach" + where if where.startswith(".") else where
+    )
 
 
 def _apply(target: str, name: str, module: ModuleType, *, is_needed: bool) -> None:
     where, _, function = target.partition(":")
     try:
         patches = module_of(target)
-    except (Exception, SystemExit) as error:  # noqa: BLE001  a broken plug-in, or a Python that is too old
+    except (Exception, SystemExit) as error:  # noqa: BLE001
+        # A broken plug-in, or a Python that is too old.
         if is_needed:
             package = where.partition(".")[0] or "unbroken"
-            print(f"unbroken: WARNING: not attached to {name} ({error}). Install {package} for {sys.executable}", file=sys.stderr)
+            print(
+                f"unbroken: WARNING: not attached to {name} ({error}). Install {package} for "
+                f"{sys.executable}",
+                file=sys.stderr,
+            )
         return
     try:
         getattr(patches, function)(module)
-    except Exception as error:  # noqa: BLE001  a version that we do not know must still be able to train
-        print(f"unbroken: WARNING: not attached to this version of {name} ({error})", file=sys.stderr)
+    except Exception as error:  # noqa: BLE001
+        # A version that we do not know must still be able to train.
+        print(
+            f"unbroken: WARNING: not attached to this version of {name} ({error})", file=sys.stderr
+        )

@@ -1,7 +1,9 @@
-"""Keep each step once in the logs that cannot be cut like text: Lightning's CSV files and TensorBoard's events.
+"""Keep each step once in the logs that cannot be cut like text: Lightning's CSV files and
+TensorBoard's events.
 
-A restart keeps what the earlier starts have logged, and leaves out the values that are there already. A repeated step has the same values.
-A log is identified without the time in its path, because a restart may reach its folder through a link with a later one.
+A restart keeps what the earlier starts have logged, and leaves out the values that are there
+already. A repeated step has the same values. A log is identified without the time in its path,
+because a restart may reach its folder through a link with a later one.
 """
 
 from __future__ import annotations
@@ -30,13 +32,20 @@ _LOGGED = "_unbroken_logged"
 
 
 def patch_csv_logger(module: ModuleType) -> None:
-    """Patch Lightning's CSV logger. It writes its whole file again for each new column, so the launch record cannot cut it by length."""
+    """Patch Lightning's CSV logger.
+
+    It writes its whole file again for each new column, so the launch record cannot cut it by
+    length.
+    """
     _patch_csv_writer(module._ExperimentWriter)
     patch_logger_version(module)
 
 
 def patch_logger_version(module: ModuleType) -> None:
-    """Keep a logger in its first `version_N`. Fabric's loggers choose it at their first row, when the earlier folders are visible again."""
+    """Keep a logger in its first `version_N`.
+
+    Fabric's loggers choose it at their first row, when the earlier folders are visible again.
+    """
     kind = getattr(module, "CSVLogger", None) or module.TensorBoardLogger
     next_version = kind._get_next_version
 
@@ -67,11 +76,14 @@ def _patch_csv_writer(writer_class: Any) -> None:
             delete_file(writer)
 
     @functools.wraps(log_metrics)
-    def log_new_metrics(writer: Any, metrics_dict: Mapping[str, Any], step: int | None = None) -> None:
+    def log_new_metrics(
+        writer: Any, metrics_dict: Mapping[str, Any], step: int | None = None
+    ) -> None:
         logged = getattr(writer, _LOGGED, None)
         if not (logged and _logs.call(lambda: _row_key({**metrics_dict, "step": step}) in logged)):
             log_metrics(writer, metrics_dict, step)
-            if logged is not None:  # a kill would lose the rows in memory, and their steps are not repeated
+            # A kill would lose the rows in memory, and their steps are not repeated.
+            if logged is not None:
                 save(writer)
 
     Patch(writer_class, _check_log_dir_exists=_check_log_dir_exists, log_metrics=log_new_metrics)
@@ -94,7 +106,11 @@ def _continue_csv(writer: Any) -> bool:
     if whole != content:
         files.pipe_file(path, whole)
     rows = csv.DictReader(io.StringIO(whole.decode(), newline=""))
-    setattr(writer, _LOGGED, {_row_key({name: value for name, value in row.items() if value != ""}) for row in rows})
+    setattr(
+        writer,
+        _LOGGED,
+        {_row_key({name: value for name, value in row.items() if value != ""}) for row in rows},
+    )
     show_output(path)
     writer.metrics_keys = list(rows.fieldnames or ())
     return True
@@ -109,7 +125,9 @@ def patch_tensorboard(module: ModuleType) -> None:
     add_summary = module.FileWriter.add_summary
 
     @functools.wraps(add_summary)
-    def add_new_summary(writer: Any, summary: Any, global_step: Any = None, *args: Any, **kwargs: Any) -> None:
+    def add_new_summary(
+        writer: Any, summary: Any, global_step: Any = None, *args: Any, **kwargs: Any
+    ) -> None:
         if REPEATING.is_set():
             return
         if not _logs.call(lambda: _is_logged(writer, module.event_pb2.Event, summary, global_step)):
@@ -128,7 +146,10 @@ def _is_logged(writer: Any, event_class: Any, summary: Any, step: Any) -> bool:
 
 
 def _earlier_events(folder: str, event_class: Any) -> set[tuple[str, int]]:
-    """Return the tags and steps that earlier starts have logged. The folder may also hold the files of other jobs."""
+    """Return the tags and steps that earlier starts have logged.
+
+    The folder may also hold the files of other jobs.
+    """
     if (made := choice("events", without_time(folder), own_rank())) is None:
         return set()
     paths = [path for path in Path(folder).glob("*tfevents*") if path.is_file()]
@@ -136,9 +157,13 @@ def _earlier_events(folder: str, event_class: Any) -> set[tuple[str, int]]:
         made.keep([path.name for path in paths if _has_summaries(path, event_class)])
         return set()
     ours = [path for path in paths if path.name not in made.earlier]
-    events = (event_class.FromString(data) for path in ours for data, _ in tf_records(str(path), None))
+    events = (
+        event_class.FromString(data) for path in ours for data, _ in tf_records(str(path), None)
+    )
     return {(value.tag, event.step) for event in events for value in event.summary.value}
 
 
 def _has_summaries(path: Path, event_class: Any) -> bool:
-    return any(event_class.FromString(data).HasField("summary") for data, _ in tf_records(str(path), None))
+    return any(
+        event_class.FromString(data).HasField("summary") for data, _ in tf_records(str(path), None)
+    )

@@ -18,7 +18,8 @@ def give_way_to(kind: type | ModuleType, *names: str) -> None:
     def pausing(save: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(save)
         def save_first(*args: Any, **kwargs: Any) -> Any:
-            gate = sys.modules.get("unbroken.agent.write_gate")  # a process that has opened no run need not import it
+            # A process that has opened no run need not import it.
+            gate = sys.modules.get("unbroken.agent.write_gate")
             with contextlib.nullcontext() if gate is None else gate.own_save():
                 return save(*args, **kwargs)
 

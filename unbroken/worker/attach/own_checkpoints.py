@@ -1,7 +1,9 @@
-"""Keep a restart of an unprotected loop from overwriting the checkpoints that its earlier attempt saved.
+"""Keep a restart of an unprotected loop from overwriting the checkpoints that its earlier attempt
+saved.
 
-From its first backward pass on, such a loop lists what it saves in the launcher's folder. A restart that has read one of those files has
-resumed by itself. One that has read none by its first step, or by the time that it would overwrite one, begins at step 0 and is stopped.
+From its first backward pass on, such a loop lists what it saves in the launcher's folder. A restart
+that has read one of those files has resumed by itself. One that has read none by its first step, or
+by the time that it would overwrite one, begins at step 0 and is stopped.
 """
 
 from __future__ import annotations
@@ -23,30 +25,55 @@ from unbroken.core.ports import SystemClock, environment, unix_time
 from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE, Ask, tell
 from unbroken.worker.record.current import before_native_write
 
-SUFFIXES = (".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".distcp", ".pkl", ".pickle", ".npz", ".keras", ".h5", ".msgpack", ".tar")
+SUFFIXES = (
+    ".pt",
+    ".pth",
+    ".ckpt",
+    ".bin",
+    ".safetensors",
+    ".distcp",
+    ".pkl",
+    ".pickle",
+    ".npz",
+    ".keras",
+    ".h5",
+    ".msgpack",
+    ".tar",
+)
 """The files that count as checkpoints, besides whatever `torch.save` and safetensors write."""
 
 STOPPED = """\
-stopping: this restart begins at step 0, and would overwrite {path}, which the attempt before it has saved. The loop is not protected, \
-and has not loaded that file. Make the script resume from it, or follow the warning at the job's first step"""
+stopping: this restart begins at step 0, and would overwrite {path}, which the attempt before it \
+has saved. The loop is not protected, and has not loaded that file. Make the script resume from \
+it, or follow the warning at the job's first step"""
 
 _part = OptionalPart("the guard of the script's own checkpoints")
 
 
 class SavedFiles:
-    """The list of one node's launch, as one attempt sees it. All processes of the node append to it."""
+    """The list of one node's launch, as one attempt sees it.
+
+    All processes of the node append to it.
+    """
 
     def __init__(self, path: Path, attempt: int) -> None:
         self.is_training = False
         self.expects_run = False
-        """Whether an earlier attempt has opened a run. The unprotected loop may then have been only its prelude."""
+        """Whether an earlier attempt has opened a run.
+
+        The unprotected loop may then have been only its prelude.
+        """
         self._path = path
         self._attempt = attempt
         self._resumed = path.with_suffix(f".resumed-{attempt}")
         lines = path.read_bytes().split(b"\n")[:-1] if path.exists() else []
         entries = [entry for entry in map(json.loads, lines) if entry["attempt"] < attempt]
-        self.earlier = {entry["path"]: entry["since"] for entry in entries if os.path.exists(entry["path"])}
-        """The files of earlier attempts, each with the time at which that attempt began to train."""
+        self.earlier = {
+            entry["path"]: entry["since"] for entry in entries if os.path.exists(entry["path"])
+        }
+        """The files of earlier attempts, each with the time at which that attempt began
+        to train.
+        """
         self._folders = {os.path.dirname(path): since for path, since in self.earlier.items()}
         self._listed: set[str] = set()
         self._since = 0.0
@@ -59,24 +86,38 @@ class SavedFiles:
         self._since = unix_time(SystemClock())
 
     def saving(self, path: str) -> None:
-        """Record that the script is about to write a checkpoint. Raises SystemExit instead of letting step 0 replace an earlier one."""
+        """Record that the script is about to write a checkpoint.
+
+        Raises SystemExit instead of letting step 0 replace an earlier one.
+        """
         if path in self.earlier and not self.expects_run:
             self._require_resumed(path)
         if self.is_training and path not in self._listed:
             self._listed.add(path)
             with open(self._path, "a") as file:
-                file.write(json.dumps({"attempt": self._attempt, "path": path, "since": self._since}) + "\n")
+                file.write(
+                    json.dumps({"attempt": self._attempt, "path": path, "since": self._since})
+                    + "\n"
+                )
 
     def renaming(self, old: str, new: str) -> None:
         """Follow a checkpoint that was written under a temporary name, or in a temporary folder."""
-        moved = [new + path[len(old) :] for path in self._listed if path == old or path.startswith(old + os.sep)]
+        moved = [
+            new + path[len(old) :]
+            for path in self._listed
+            if path == old or path.startswith(old + os.sep)
+        ]
         if not moved and new.endswith(SUFFIXES):
             moved = [new]
         for path in moved:
             self.saving(path)
 
     def reading(self, path: str) -> None:
-        """Record a read. Libraries load some formats without Python, but then read an index or a configuration next to them."""
+        """Record a read.
+
+        Libraries load some formats without Python, but then read an index or a configuration next
+        to them.
+        """
         if not self.earlier or self.is_training:
             return
         since = self._folders.get(os.path.dirname(path))
@@ -88,7 +129,8 @@ class SavedFiles:
         if self.is_training or self._resumed.exists() or not os.path.exists(path):
             return
         logger.error(STOPPED.format(path=path))
-        raise SystemExit(Refused.exit_code)  # the launcher does not restart after it, and `except Exception` does not catch it
+        # The launcher does not restart after it, and `except Exception` does not catch it.
+        raise SystemExit(Refused.exit_code)
 
 
 def _modified(path: str) -> float:
@@ -100,7 +142,10 @@ _is_turned_off = False
 
 
 def train_without_run() -> None:
-    """Note that a bug of unbroken has left the coming training without a run. The user has been told, and only the guard is missing."""
+    """Note that a bug of unbroken has left the coming training without a run.
+
+    The user has been told, and only the guard is missing.
+    """
     global _is_turned_off
     _is_turned_off = True
 
@@ -111,9 +156,17 @@ def is_turned_off() -> bool:
 
 
 def watch_restart() -> None:
-    """Call when a process starts. A job that has never stepped without protection is not watched."""
+    """Call when a process starts.
+
+    A job that has never stepped without protection is not watched.
+    """
     path = _list_path()
-    if _files is not None or environment(ATTEMPT_VARIABLE, "0") == "0" or path is None or not path.exists():
+    if (
+        _files is not None
+        or environment(ATTEMPT_VARIABLE, "0") == "0"
+        or path is None
+        or not path.exists()
+    ):
         return
     launch = tell(Ask())
     if launch is not None:
@@ -156,7 +209,9 @@ def _tell(method: Callable[..., None], *paths: Any) -> None:
         _part.call(lambda: method(files, *(os.path.abspath(os.fsdecode(path)) for path in paths)))
 
 
-def _report_calls(module: ModuleType, name: str, method: Callable[..., None], position: int) -> None:
+def _report_calls(
+    module: ModuleType, name: str, method: Callable[..., None], position: int
+) -> None:
     """Wrap a function that opens its file outside Python, where no audit event is raised."""
     theirs = getattr(module, name)
 

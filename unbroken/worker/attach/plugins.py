@@ -7,13 +7,22 @@ import os
 from unbroken.worker.attach.import_hooks import PLUGINS
 
 GROUP = "unbroken.attach"
-"""An entry point's name is a module of the stack. Its function gets that module after its import."""
+"""An entry point's name is a module of the stack.
+
+Its function gets that module after its import.
+"""
 
 
 def export_plugins() -> None:
-    """Tell the processes that this one starts about the installed plug-ins. None of them is imported."""
+    """Tell the processes that this one starts about the installed plug-ins.
+
+    None of them is imported.
+    """
     from importlib import metadata
 
-    entries = {f"{point.name}={point.value.replace(' ', '')}" for point in metadata.entry_points(group=GROUP)}
+    entries = {
+        f"{point.name}={point.value.replace(' ', '')}"
+        for point in metadata.entry_points(group=GROUP)
+    }
     if entries:
         os.environ[PLUGINS] = ",".join(sorted(entries))

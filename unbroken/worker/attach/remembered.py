@@ -1,4 +1,6 @@
-"""Remember, across the restarts of a run, what the script's start-up code chooses anew each time: log folders and the ids of trackers."""
+"""Remember, across the restarts of a run, what the script's start-up code chooses anew each time:
+log folders and the ids of trackers.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +17,18 @@ from unbroken.store.tiers.choose import local_folder
 from unbroken.worker.attach.trainings import Training, is_resumed, nearest_training
 
 FOLDER = ".trackers"
-"""In the run folder of the command's first training. Deleting the run therefore also starts new logs."""
+"""In the run folder of the command's first training.
+
+Deleting the run therefore also starts new logs.
+"""
 
 _times_asked: Counter[tuple[int, str]] = Counter()
 
 
 class Choice:
-    """One choice of the script. The n-th with a given name in a training is the same choice at each start.
+    """One choice of the script.
+
+    The n-th with a given name in a training is the same choice at each start.
 
     Attributes:
         earlier: The value that an earlier start of the run has kept, or None.
@@ -43,7 +50,10 @@ class Choice:
 
 
 def choice(*names: object) -> Choice | None:
-    """Return the next choice with these names, or None unless this process is attached. `unbroken check` remembers nothing."""
+    """Return the next choice with these names, or None unless this process is attached.
+
+    `unbroken check` remembers nothing.
+    """
     training = nearest_training()
     if training is None or trial_in_force() is not None:
         return None

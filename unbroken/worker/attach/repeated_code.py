@@ -1,7 +1,8 @@
-"""Tell the trackers when a restart repeats the start of an outer loop's iteration, on its way to the saved step.
+"""Tell the trackers when a restart repeats the start of an outer loop's iteration, on its way to
+the saved step.
 
-The earlier start has logged that code already. It now runs with the snapshot's weights, so its values are wrong and may even come at other
-steps, as the episodes of a rollout do.
+The earlier start has logged that code already. It now runs with the snapshot's weights, so its
+values are wrong and may even come at other steps, as the episodes of a rollout do.
 """
 
 import threading

@@ -15,7 +15,10 @@ POLL_S = 3600.0
 
 
 def join(attachment: Attachment, joined: Joined) -> int:
-    """Ask for the supervisor's stop signals, and arrange to die with it. Returns how many trainings the command has finished."""
+    """Ask for the supervisor's stop signals, and arrange to die with it.
+
+    Returns how many trainings the command has finished.
+    """
     if (launch := tell(joined, attachment.link)) is None:
         return 0
     _die_with(attachment.supervisor, os.getpid())
@@ -24,7 +27,9 @@ def join(attachment: Attachment, joined: Joined) -> int:
 
 @functools.cache
 def _die_with(supervisor: int, pid: int) -> None:
-    """The kernel's parent-death signal cannot do this, because a shell or another wrapper may be the parent."""
+    """The kernel's parent-death signal cannot do this, because a shell or another wrapper may be
+    the parent.
+    """
 
     def watch() -> None:
         while not wait_any([fd], POLL_S):

@@ -32,7 +32,8 @@ def patch_wandb(module: ModuleType) -> None:
         wait_for_promotion("before it starts a W&B run")
         made = _wandb.call(lambda: _wandb_choice(kwargs))
         if made is not None and made.earlier is not None:
-            # A script may derive its id from the time, so the earlier one counts even if it gives one.
+            # A script may derive its id from the time, so the earlier one counts even if it gives
+            # one.
             kwargs |= {"id": made.earlier, "resume": "allow"}
         run = init(*args, **kwargs)
         if made is not None and made.earlier is not None:
@@ -46,7 +47,10 @@ def patch_wandb(module: ModuleType) -> None:
 
 
 def _leave_out_logged_rows(run: Any) -> None:
-    """The summary of a resumed run has the last values that reached the server. Offline it is empty."""
+    """The summary of a resumed run has the last values that reached the server.
+
+    Offline it is empty.
+    """
     summary = dict(run.summary)
     log = run._log
     last_step = _step_of(summary)
@@ -59,7 +63,10 @@ def _leave_out_logged_rows(run: Any) -> None:
         if step > last_step:  # a later training in this run counts from 0 again
             last_step = None
             return False
-        return step < last_step or all(isinstance(value, int | float) and summary.get(name) == value for name, value in row.items())
+        return step < last_step or all(
+            isinstance(value, int | float) and summary.get(name) == value
+            for name, value in row.items()
+        )
 
     def log_new(data: Any, **others: Any) -> None:
         if not REPEATING.is_set() and not _wandb.call(lambda: is_logged(data)):
@@ -73,13 +80,21 @@ def _step_of(row: Mapping[str, Any]) -> int | None:
 
 
 def _allow_changes(config: Any) -> None:
-    """A resumed run has its old configuration, and would refuse a value such as the start time that the script sets again."""
+    """A resumed run has its old configuration, and would refuse a value such as the start time that
+    the script sets again.
+    """
     sanitize = config._sanitize
-    object.__setattr__(config, "_sanitize", lambda key, value, *_, **__: sanitize(key, value, allow_val_change=True))
+    object.__setattr__(
+        config,
+        "_sanitize",
+        lambda key, value, *_, **__: sanitize(key, value, allow_val_change=True),
+    )
 
 
 def _wandb_choice(given: dict[str, Any]) -> Choice | None:
-    is_our_sink = given.get("reinit") == "create_new" and given.get("id") and given.get("resume") == "allow"
+    is_our_sink = (
+        given.get("reinit") == "create_new" and given.get("id") and given.get("resume") == "allow"
+    )
     if is_our_sink or environment("WANDB_SWEEP_ID") or any(given.get(name) for name in _OWN_RESUME):
         return None
     return choice("wandb", given.get("project"), own_rank())
@@ -100,7 +115,9 @@ class _ContinuedRun:
         if key not in self._metrics or not step:
             return False
         if key not in self._steps:
-            self._steps[key] = {metric.step for metric in self._client.get_metric_history(self._id, key)}
+            self._steps[key] = {
+                metric.step for metric in self._client.get_metric_history(self._id, key)
+            }
         return step in self._steps[key]
 
 
@@ -117,7 +134,11 @@ def patch_mlflow(module: ModuleType) -> None:
         wait_for_promotion("before it starts an MLflow run")
         is_our_sink = any(str(tag).startswith("unbroken") for tag in kwargs.get("tags") or ())
         made = None if is_our_sink else _mlflow.call(lambda: choice("mlflow", own_rank()))
-        if made is not None and made.earlier is not None and (run := _mlflow.call(lambda: _reopen(client, made.earlier))):
+        if (
+            made is not None
+            and made.earlier is not None
+            and (run := _mlflow.call(lambda: _reopen(client, made.earlier)))
+        ):
             return run
         run = create_run(client, *args, **kwargs)
         if made is not None:
@@ -125,7 +146,11 @@ def patch_mlflow(module: ModuleType) -> None:
         return run
 
     Patch(kind, create_run=continue_run)
-    for name, is_left in (("log_metric", _is_new_metric), ("log_param", _is_new_parameter), ("log_batch", _trim_batch)):
+    for name, is_left in (
+        ("log_metric", _is_new_metric),
+        ("log_param", _is_new_parameter),
+        ("log_batch", _trim_batch),
+    ):
         Patch(kind, **{name: _without_repeats(getattr(kind, name), is_left)})
 
 
@@ -138,8 +163,12 @@ def _reopen(client: Any, run_id: str) -> Any:
     return run
 
 
-def _without_repeats(log: Callable[..., Any], is_left: Callable[[_ContinuedRun, dict[str, Any]], bool]) -> Callable[..., Any]:
-    """`is_left` removes from the arguments what is logged already, and returns False if nothing is left."""
+def _without_repeats(
+    log: Callable[..., Any], is_left: Callable[[_ContinuedRun, dict[str, Any]], bool]
+) -> Callable[..., Any]:
+    """`is_left` removes from the arguments what is logged already, and returns False if nothing is
+    left.
+    """
     signature = inspect.signature(log)
 
     @functools.wraps(log)
@@ -168,6 +197,10 @@ def _is_new_parameter(run: _ContinuedRun, given: dict[str, Any]) -> bool:
 
 
 def _trim_batch(run: _ContinuedRun, given: dict[str, Any]) -> bool:
-    given["metrics"] = [metric for metric in given.get("metrics", ()) if not run.has_metric(metric.key, metric.step)]
-    given["params"] = [parameter for parameter in given.get("params", ()) if parameter.key not in run.parameters]
+    given["metrics"] = [
+        metric for metric in given.get("metrics", ()) if not run.has_metric(metric.key, metric.step)
+    ]
+    given["params"] = [
+        parameter for parameter in given.get("params", ()) if parameter.key not in run.parameters
+    ]
     return True

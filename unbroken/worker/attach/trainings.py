@@ -1,6 +1,7 @@
 """Give each training of a command a run folder of its own.
 
-Trainings are numbered in the order in which the command starts them, across its processes. A restart repeats that order.
+Trainings are numbered in the order in which the command starts them, across its processes. A
+restart repeats that order.
 """
 
 from __future__ import annotations
@@ -38,7 +39,10 @@ def has_trained() -> bool:
 
 
 def nearest_training() -> Training | None:
-    """Return the training in progress, or else the one that this process starts next. None if it is not attached."""
+    """Return the training in progress, or else the one that this process starts next.
+
+    None if it is not attached.
+    """
     attachment = attachment_in_force()
     if attachment is None:
         return _current
@@ -52,7 +56,9 @@ def next_directory(attachment: Attachment) -> str:
 
 
 def is_resumed(directory: str) -> bool:
-    """Return True if an earlier start, in this launch or another, has opened a run here or in a folder of the script's own."""
+    """Return True if an earlier start, in this launch or another, has opened a run here or in a
+    folder of the script's own.
+    """
     launch = tell(Ask()) if _is_restart() else None
     return (launch is not None and bool(launch.runs)) or has_run(directory)
 
@@ -68,7 +74,8 @@ def has_run(directory: str) -> bool:
 
     try:
         tier_at(directory).size(RUN)
-    except (OSError, UnbrokenError):  # opening the run will report it, unless the file is merely absent
+    except (OSError, UnbrokenError):
+        # Opening the run will report it, unless the file is merely absent.
         return False
     return True
 
@@ -76,14 +83,17 @@ def has_run(directory: str) -> bool:
 def _next_number(attachment: Attachment) -> int:
     if _last_number is not None:
         return _last_number + 1
-    # A training is recorded at its end. By then all of its ranks have begun it, so they have read the same number.
+    # A training is recorded at its end. By then all of its ranks have begun it, so they have read
+    # the same number.
     launch = None if attachment.is_rank else tell(Ask(), attachment.link)
     return 1 + (attachment.trainings_before if launch is None else launch.num_trained)
 
 
 @contextlib.contextmanager
 def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[str]:
-    """Yield the run folder of a new training. Whatever the block starts, such as an evaluation in another process, is not attached.
+    """Yield the run folder of a new training.
+
+    Whatever the block starts, such as an evaluation in another process, is not attached.
 
     Args:
         trainer: The trainer's name, for the start-up line.
@@ -123,6 +133,7 @@ def _require_one_process(attachment: Attachment) -> None:
         flag = attachment.flags.get(name, "=1")
         if not flag.endswith("=1"):
             raise Refused(
-                f"{flag} is for the launcher inside the command, but the command trains without one. "
-                "Make it use torchrun (LLaMA-Factory: FORCE_TORCHRUN=1, ms-swift: NPROC_PER_NODE), or give the Python script itself"
+                f"{flag} is for the launcher inside the command, but the command trains without "
+                "one. Make it use torchrun (LLaMA-Factory: FORCE_TORCHRUN=1, ms-swift: "
+                "NPROC_PER_NODE), or give the Python script itself"
             )

@@ -15,13 +15,20 @@ from unbroken.core.ports import environment
 from unbroken.worker.attach.trainings import training
 
 
-def attach(trainer_class: type[Any], method: str, adapter: Callable[[Any, str], AbstractContextManager[Any]]) -> None:
-    """Make a method run inside an adapter whenever the job has `--attach`. Otherwise the method behaves as before.
+def attach(
+    trainer_class: type[Any],
+    method: str,
+    adapter: Callable[[Any, str], AbstractContextManager[Any]],
+) -> None:
+    """Make a method run inside an adapter whenever the job has `--attach`.
+
+    Otherwise the method behaves as before.
 
     Args:
         trainer_class: The stack's class.
         method: The name of the method that does one whole training.
-        adapter: A subclass of `Adapter`. Each call of the method creates one, from the trainer and that training's run folder.
+        adapter: A subclass of `Adapter`. Each call of the method creates one, from the trainer and
+            that training's run folder.
     """
     train = getattr(trainer_class, method)
 
@@ -29,7 +36,10 @@ def attach(trainer_class: type[Any], method: str, adapter: Callable[[Any, str], 
     def attached_train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
         if attachment_in_force() is None:
             return train(trainer, *args, **kwargs)
-        with training(trainer_name(trainer), process_rank()) as directory, adapter(trainer, directory):
+        with (
+            training(trainer_name(trainer), process_rank()) as directory,
+            adapter(trainer, directory),
+        ):
             return train(trainer, *args, **kwargs)
 
     Patch(trainer_class, **{method: attached_train})
@@ -45,4 +55,8 @@ def process_rank() -> int:
 def trainer_name(trainer: Any) -> str:
     """Return a name for the start-up line, such as "SFTTrainer of trl"."""
     package = type(trainer).__module__.partition(".")[0]
-    return type(trainer).__name__ if package == "__main__" else f"{type(trainer).__name__} of {package}"
+    return (
+        type(trainer).__name__
+        if package == "__main__"
+        else f"{type(trainer).__name__} of {package}"
+    )

@@ -1,1 +1,4 @@
-"""The process that imports the workers' libraries once, and forks the workers. Start reading at `server.py`."""
+"""The process that imports the workers' libraries once, and forks the workers.
+
+Start reading at `server.py`.
+"""

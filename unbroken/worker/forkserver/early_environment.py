@@ -1,7 +1,8 @@
 """Honour environment variables that a script sets before it imports torch.
 
-A forked worker has torch imported already, so a variable that torch reads at import would come too late. When the script reaches that
-import with such a variable changed, the worker restarts itself as a new interpreter.
+A forked worker has torch imported already, so a variable that torch reads at import would come too
+late. When the script reaches that import with such a variable changed, the worker restarts itself
+as a new interpreter.
 """
 
 from __future__ import annotations
@@ -17,8 +18,20 @@ from unbroken.core.log import logger
 from unbroken.core.patches import Patch
 from unbroken.worker.standby.parking import parking
 
-READ_BY_NATIVE_CODE = ("TORCH_", "PYTORCH_", "ATEN_", "C10_", "OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_")
-"""Prefixes of variables that libraries may read when they are loaded, where Python cannot observe it."""
+READ_BY_NATIVE_CODE = (
+    "TORCH_",
+    "PYTORCH_",
+    "ATEN_",
+    "C10_",
+    "OMP_",
+    "GOMP_",
+    "KMP_",
+    "MKL_",
+    "OPENBLAS_",
+)
+"""Prefixes of variables that libraries may read when they are loaded, where Python cannot observe
+it.
+"""
 
 READ_AT_EACH_USE = frozenset({"PYTORCH_NVML_BASED_CUDA_CHECK"})
 """Lightning sets this when it is imported."""
@@ -52,7 +65,10 @@ def variables_read() -> Iterator[set[str]]:
 
 
 def watch(argv: Sequence[str]) -> None:
-    """Check the environment at the script's first import of a preloaded package. `argv` is the worker's command line."""
+    """Check the environment at the script's first import of a preloaded package.
+
+    `argv` is the worker's command line.
+    """
     original = builtins.__import__
     before = dict(os.environ)
     directory = os.getcwd()
@@ -61,16 +77,24 @@ def watch(argv: Sequence[str]) -> None:
         if name.partition(".")[0] in _packages and builtins.__import__ is checked_import:
             patch.undo()
             changed = {key for key, _ in before.items() ^ os.environ.items()} - READ_AT_EACH_USE
-            if late := sorted(key for key in changed if key in _read or key.startswith(READ_BY_NATIVE_CODE)):
+            if late := sorted(
+                key for key in changed if key in _read or key.startswith(READ_BY_NATIVE_CODE)
+            ):
                 if parking() is not None:  # a new interpreter would not wait
-                    sys.exit(f"the script sets {', '.join(late)} before importing {name}: export it before `unbroken run` instead")
+                    sys.exit(
+                        f"the script sets {', '.join(late)} before importing {name}: export it "
+                        "before `unbroken run` instead"
+                    )
                 if before.get("LOCAL_RANK") == "0":
                     logger.warning(
-                        f"the script sets {', '.join(late)} before importing {name}, so workers start without the warm fork server. "
-                        "For faster restarts, export the same value before `unbroken run`"
+                        f"the script sets {', '.join(late)} before importing {name}, so workers "
+                        "start without the warm fork server. For faster restarts, export the same "
+                        "value before `unbroken run`"
                     )
                 os.chdir(directory)
-                os.execve(sys.executable, [sys.executable, "-u", "-m", "unbroken.worker", *argv], before)
+                os.execve(
+                    sys.executable, [sys.executable, "-u", "-m", "unbroken.worker", *argv], before
+                )
         return original(name, *args, **kwargs)
 
     patch = Patch(builtins, __import__=checked_import)

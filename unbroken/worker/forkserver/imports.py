@@ -1,7 +1,9 @@
-"""Record the libraries that a worker imports, so that a fork server can repeat those imports: see `preloading.py`.
+"""Record the libraries that a worker imports, so that a fork server can repeat those imports: see
+`preloading.py`.
 
-Local rank 0 logs each import of an installed library, including lazy ones that no reading of the script would find. The script's own
-modules are never logged. The log says enough about each module to check that it has the same result in the server.
+Local rank 0 logs each import of an installed library, including lazy ones that no reading of the
+script would find. The script's own modules are never logged. The log says enough about each module
+to check that it has the same result in the server.
 """
 
 from __future__ import annotations
@@ -20,10 +22,19 @@ import msgspec
 from msgspec import Struct
 
 from unbroken.core.patches import Patch
-from unbroken.worker.modules import around_each_load, is_installed, namespace_of, next_keys, twister_keys
+from unbroken.worker.modules import (
+    around_each_load,
+    is_installed,
+    namespace_of,
+    next_keys,
+    twister_keys,
+)
 
 _UNSET = -1
-"""In place of the checksum of a variable that the script has deleted. A module that reads it is not preloaded."""
+"""In place of the checksum of a variable that the script has deleted.
+
+A module that reads it is not preloaded.
+"""
 
 
 class Loaded(Struct, kw_only=True):
@@ -47,8 +58,10 @@ class Import(Struct, kw_only=True):
     """One import of a library by the script.
 
     Attributes:
-        modules: The imported module, then those that it loaded in turn, in the order in which they began.
-        environments: A checksum of each environment variable, again after each change. The values may be secret.
+        modules: The imported module, then those that it loaded in turn, in the order in which they
+            began.
+        environments: A checksum of each environment variable, again after each change. The values
+            may be secret.
     """
 
     modules: list[Loaded] = []
@@ -59,23 +72,35 @@ class Import(Struct, kw_only=True):
         return self.modules[0].name
 
     def relative_to(self, inherited: dict[str, int]) -> Import:
-        """Keep only the variables that differ from those that the worker has inherited. The others belong to its node."""
+        """Keep only the variables that differ from those that the worker has inherited.
+
+        The others belong to its node.
+        """
         unset = dict.fromkeys(inherited, _UNSET)
         changes = [dict((unset | found).items() - inherited.items()) for found in self.environments]
         return Import(modules=self.modules, environments=changes)
 
     def applied_to(self, inherited: dict[str, int]) -> Import:
         """Undo `relative_to`, for a worker that inherits other variables."""
-        return Import(modules=self.modules, environments=[inherited | changes for changes in self.environments])
+        return Import(
+            modules=self.modules,
+            environments=[inherited | changes for changes in self.environments],
+        )
 
 
 def record(path: str, argv: Sequence[str]) -> None:
-    """Append this process's library imports to the file at `path` from now on. `argv` is the worker's command line."""
+    """Append this process's library imports to the file at `path` from now on.
+
+    `argv` is the worker's command line.
+    """
     around_each_load(_Recorder(path, argv[1].partition(".")[0] if argv[0] == "-m" else "").load)
 
 
 class _Recorder:
-    """Follows one outermost import at a time. Those that other threads make meanwhile are not logged."""
+    """Follows one outermost import at a time.
+
+    Those that other threads make meanwhile are not logged.
+    """
 
     def __init__(self, path: str, own_package: str) -> None:
         self._path = path
@@ -92,42 +117,59 @@ class _Recorder:
         Patch(os, putenv=self._note_variable)
 
     def _note_variable(self, name: Any, value: Any) -> None:
-        """Notice a script that sets LOCAL_RANK. It may give all ranks the value 0, which this rank has anyway."""
+        """Notice a script that sets LOCAL_RANK.
+
+        It may give all ranks the value 0, which this rank has anyway.
+        """
         if os.fsdecode(name) == "LOCAL_RANK":
             self._has_own_rank = True
             self._environment = {}
         self._putenv(name, value)
 
     def load(self, load: Callable[[ModuleSpec], Any], spec: ModuleSpec) -> Any:
-        is_ours = os.getpid() == self._pid and spec.has_location and self._lock.acquire(blocking=False)
+        is_ours = (
+            os.getpid() == self._pid and spec.has_location and self._lock.acquire(blocking=False)
+        )
         loaded = self._begin(spec) if is_ours else None
         is_complete = False
         try:
             module = load(spec)
             is_complete = True
         except BaseException as error:
-            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next  # hide this frame
+            # Hide this frame.
+            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
             raise
         finally:
             if loaded is not None:
-                with contextlib.suppress(Exception):  # the log only saves time, and must not fail an import
+                # The log only saves time, and must not fail an import.
+                with contextlib.suppress(Exception):
                     self._end(is_complete=is_complete)
                 self._lock.release()
         return module
 
     def _begin(self, spec: ModuleSpec) -> Loaded | None:
-        """Start a library module's record. For a module of the script, give up the lock and return None."""
-        if spec.name.partition(".")[0] == self._own_package or not is_installed(spec) or _gets_loop_hooks(spec):
+        """Start a library module's record.
+
+        For a module of the script, give up the lock and return None.
+        """
+        if (
+            spec.name.partition(".")[0] == self._own_package
+            or not is_installed(spec)
+            or _gets_loop_hooks(spec)
+        ):
             if self._stack:
                 self._stack[-1].own_module = spec.name
             self._lock.release()
             return None
         if not self._stack:
             self._entry = Import()
-        now: dict[bytes, bytes] = os.environ._data  # type: ignore[attr-defined]  # comparing this takes a microsecond
+        # Comparing this takes a microsecond.
+        now: dict[bytes, bytes] = os.environ._data  # type: ignore[attr-defined]
         if not self._stack or now != self._environment:
             self._environment = dict(now)
-            self._entry.environments.append(variables(now | {b"LOCAL_RANK": b"its own"} if self._has_own_rank else now))
+            self._entry.environments.append(
+                variables(now | {b"LOCAL_RANK": b"its own"} if self._has_own_rank else now)
+            )
         loaded = Loaded(name=spec.name, variables=len(self._entry.environments) - 1)
         self._entry.modules.append(loaded)
         self._stack.append(loaded)
@@ -143,7 +185,9 @@ class _Recorder:
                 file.write(msgspec.json.encode(self._entry) + b"\n")
 
     def _unseeded_now(self) -> tuple[str, ...]:
-        """Name the generators whose state follows, by draws alone, from the entropy that they had when first seen."""
+        """Name the generators whose state follows, by draws alone, from the entropy that they had
+        when first seen.
+        """
         keys = twister_keys()
         for name in keys.keys() - self._unseeded.keys():
             self._unseeded[name] = next_keys(keys[name])
@@ -159,19 +203,25 @@ def read(path: str, offset: int) -> tuple[list[Import], int]:
             if not line.endswith(b"\n"):
                 break
             offset += len(line)
-            with contextlib.suppress(msgspec.MsgspecError):  # torn by a kill; the next worker logs it again
+            # Torn by a kill; the next worker logs it again.
+            with contextlib.suppress(msgspec.MsgspecError):
                 entries.append(msgspec.json.decode(line, type=Import))
     return entries, offset
 
 
 def _gets_loop_hooks(spec: ModuleSpec) -> bool:
-    """Return True if `--loops` rewrites this installed module. A fork server does not know the script, and would load it as it is."""
+    """Return True if `--loops` rewrites this installed module.
+
+    A fork server does not know the script, and would load it as it is.
+    """
     importer = sys.modules.get("unbroken.integrations.loops.importer")
     return importer is not None and bool(importer.is_added(spec.name))
 
 
 def fingerprint(name: str) -> int:
-    """Return a checksum of a module's file, and of where each of its functions and classes was defined."""
+    """Return a checksum of a module's file, and of where each of its functions and classes was
+    defined.
+    """
     namespace = dict(namespace_of(name))
     origins = [str(namespace.get("__file__"))]
     for key, value in namespace.items():

@@ -1,11 +1,13 @@
-"""Repeat a worker's imports in a fork server, except those that a restarted worker could tell from its own.
+"""Repeat a worker's imports in a fork server, except those that a restarted worker could tell from
+its own.
 
-Each module is checked when it has loaded, so the innermost one is blamed. An import cannot be undone. To go on past a module that must be
-skipped, the server therefore lets a throw-away fork try the imports first, and repeats only those that were safe. The modules that import
-a skipped one are skipped too. Their other dependencies are still loaded, and those usually take most of the time.
+Each module is checked when it has loaded, so the innermost one is blamed. An import cannot be
+undone. To go on past a module that must be skipped, the server therefore lets a throw-away fork try
+the imports first, and repeats only those that were safe. The modules that import a skipped one are
+skipped too. Their other dependencies are still loaded, and those usually take most of the time.
 
-Some libraries read LOCAL_RANK in their logger, which nearly all their modules import. A standby process that is assigned to one local rank
-imports those in advance.
+Some libraries read LOCAL_RANK in their logger, which nearly all their modules import. A standby
+process that is assigned to one local rank imports those in advance.
 
 The imports are learned from a worker, because lazy imports cannot be found in the source.
 """
@@ -35,10 +37,16 @@ from unbroken.worker.forkserver.imports import Import, Loaded, fingerprint, vari
 from unbroken.worker.modules import around_each_load, twister_states
 
 SERVER_ONLY = ONE_THREAD | {"SPT_NOENV": "1", "PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
-"""Variables that keep a server safe to fork. With the last, `torch.cuda.is_available()` does not initialise the driver."""
+"""Variables that keep a server safe to fork.
+
+With the last, `torch.cuda.is_available()` does not initialise the driver.
+"""
 
 _SET_BY_ATTACHING = {ATTACHMENT, "PYTHONPATH"}
-"""Variables that `--attach` changes in a worker. Libraries read them only when they go through all variables."""
+"""Variables that `--attach` changes in a worker.
+
+Libraries read them only when they go through all variables.
+"""
 
 CUDA_DRIVER = "libcuda.so.1"
 
@@ -47,7 +55,10 @@ MAX_PROBES = 1000
 
 
 class Offence(Struct, frozen=True):
-    """Why the last module of `stack` must not be preloaded. The others were importing it. Without a reason, it was skipped earlier."""
+    """Why the last module of `stack` must not be preloaded.
+
+    The others were importing it. Without a reason, it was skipped earlier.
+    """
 
     stack: list[str]
     reason: str = ""
@@ -65,13 +76,19 @@ class _Seen(NamedTuple):
 _seen: dict[str, _Seen] = {}
 _skipped: set[str] = set()
 _need_rank: list[Import] = []
-"""A server passes these on to its successors. The last holds the imports that were skipped since a module read LOCAL_RANK."""
+"""A server passes these on to its successors.
+
+The last holds the imports that were skipped since a module read LOCAL_RANK.
+"""
 
 _raised_in_worker: set[str] = set()
 """A module in an import cycle may fail at first, and load later."""
 
 _set_by_imports: set[tuple[str, int]] = set()
-"""Variables with the checksums that libraries gave them in the worker. One such as a session id gets another value here."""
+"""Variables with the checksums that libraries gave them in the worker.
+
+One such as a session id gets another value here.
+"""
 
 _device_lists_read: set[str] = set()
 
@@ -85,8 +102,13 @@ def repeat_all(entries: Sequence[Import], on_offence: Callable[[Offence], NoRetu
     _import([entry.name for entry in entries], on_offence)
 
 
-def repeat_safe(entries: Sequence[Import], on_offence: Callable[[Offence], NoReturn]) -> dict[str, str]:
-    """Repeat the imports that are safe. Returns the modules that were skipped for a reason of their own, with that reason."""
+def repeat_safe(
+    entries: Sequence[Import], on_offence: Callable[[Offence], NoReturn]
+) -> dict[str, str]:
+    """Repeat the imports that are safe.
+
+    Returns the modules that were skipped for a reason of their own, with that reason.
+    """
     _remember(entries)
     outermost = {entry.name for entry in entries}
     waiting, reasons = [entry.name for entry in entries], {}
@@ -104,16 +126,28 @@ def repeat_safe(entries: Sequence[Import], on_offence: Callable[[Offence], NoRet
         # Out of its context, a module may raise an error that the worker would never see.
         if offence.reason and (failed in outermost or not offence.has_raised):
             reasons[offence.stack[-1]] = offence.reason
-        rest = [*_dependencies(failed), *names[num_safe + 1 :]] if failed in outermost else names[num_safe + 1 :]
+        rest = (
+            [*_dependencies(failed), *names[num_safe + 1 :]]
+            if failed in outermost
+            else names[num_safe + 1 :]
+        )
         waiting = [name for name in rest if name in outermost or not _is_skipped(name)]
-    by_rank = [name for name, reason in reasons.items() if reason == _reads(["LOCAL_RANK"]) and _is_launchers_rank(name)]
+    by_rank = [
+        name
+        for name, reason in reasons.items()
+        if reason == _reads(["LOCAL_RANK"]) and _is_launchers_rank(name)
+    ]
     if by_rank or _need_rank:
-        _need_rank.extend([entry for entry in entries if entry.name in _skipped and entry not in _need_rank])
+        _need_rank.extend(
+            [entry for entry in entries if entry.name in _skipped and entry not in _need_rank]
+        )
     return {name: reason for name, reason in reasons.items() if name not in by_rank}
 
 
 def knows_devices() -> bool:
-    """Return True if a preloaded module has read which devices are visible, as `torch.cuda.device_count()` does."""
+    """Return True if a preloaded module has read which devices are visible, as
+    `torch.cuda.device_count()` does.
+    """
     return bool(_device_lists_read)
 
 
@@ -123,7 +157,10 @@ def needs_local_rank() -> bool:
 
 
 def repeat_as(local_rank: str, on_offence: Callable[[Offence], NoReturn]) -> None:
-    """Repeat the imports that `needs_local_rank` refers to. This process may then become only the worker with that local rank."""
+    """Repeat the imports that `needs_local_rank` refers to.
+
+    This process may then become only the worker with that local rank.
+    """
     os.environ["LOCAL_RANK"] = local_rank
     _recorded_as[b"LOCAL_RANK"] = b"0"
     _skipped.clear()
@@ -145,12 +182,16 @@ def unsafe() -> str:
 
 
 def _is_driver_initialised() -> bool:
-    """Ask the driver itself, if it is loaded. Triton and others call `cuInit` without torch's knowledge."""
+    """Ask the driver itself, if it is loaded.
+
+    Triton and others call `cuInit` without torch's knowledge.
+    """
     try:
         get_context = ctypes.CDLL(CUDA_DRIVER, os.RTLD_NOLOAD).cuCtxGetCurrent
     except (OSError, AttributeError):
         return False
-    # Any error will do: "not initialised", or that of a stub library or of a machine without a device.
+    # Any error will do: "not initialised", or that of a stub library or of a machine without a
+    # device.
     return bool(get_context(ctypes.byref(ctypes.c_void_p())) == 0)
 
 
@@ -165,12 +206,18 @@ def _remember(entries: Iterable[Import]) -> None:
 
 def _dependencies(name: str) -> list[str]:
     """Return the modules that an outermost import has loaded in the worker."""
-    return [loaded.name for loaded in _seen[name].entry.modules[1:] if loaded.fingerprint is not None]
+    return [
+        loaded.name for loaded in _seen[name].entry.modules[1:] if loaded.fingerprint is not None
+    ]
 
 
 def _is_launchers_rank(name: str) -> bool:
-    """Return True if the recording worker loaded this module with the LOCAL_RANK that its launcher gave it."""
-    return name in _seen and variables({b"LOCAL_RANK": b"0"}).items() <= _seen[name].variables.items()
+    """Return True if the recording worker loaded this module with the LOCAL_RANK that its launcher
+    gave it.
+    """
+    return (
+        name in _seen and variables({b"LOCAL_RANK": b"0"}).items() <= _seen[name].variables.items()
+    )
 
 
 def _differs(name: str, ours: dict[str, int], workers: dict[str, int]) -> bool:
@@ -215,7 +262,11 @@ def _probe(names: Sequence[str]) -> tuple[int, Offence | None]:
     return num_safe, offence
 
 
-def _import(names: Sequence[str], on_offence: Callable[[Offence], NoReturn], on_safe: Callable[[], object] = bool) -> None:
+def _import(
+    names: Sequence[str],
+    on_offence: Callable[[Offence], NoReturn],
+    on_safe: Callable[[], object] = bool,
+) -> None:
     with variables_read() as read:
         checker = _Checker(read, on_offence)
         stop_checking = around_each_load(checker.load)
@@ -229,7 +280,10 @@ def _import(names: Sequence[str], on_offence: Callable[[Offence], NoReturn], on_
 
 
 class _Checker:
-    """Compares each module's load with the worker's. An offence does not raise, because libraries catch the errors of their imports."""
+    """Compares each module's load with the worker's.
+
+    An offence does not raise, because libraries catch the errors of their imports.
+    """
 
     def __init__(self, read: set[str], on_offence: Callable[[Offence], NoReturn]) -> None:
         self._read = read
@@ -242,7 +296,12 @@ class _Checker:
             self._on_offence(Offence(self._stack))
         seen = _seen.get(spec.name)
         if seen is not None and seen.loaded.own_module:
-            self._on_offence(Offence(self._stack, f"imports {seen.loaded.own_module}, which is not an installed library"))
+            self._on_offence(
+                Offence(
+                    self._stack,
+                    f"imports {seen.loaded.own_module}, which is not an installed library",
+                )
+            )
         read_by_importer = set(self._read)
         before = _State.now()
         self._read.clear()
@@ -252,7 +311,9 @@ class _Checker:
             is_complete = True
         finally:
             if reason := self._difference(before, seen, is_complete=is_complete) or unsafe():
-                self._on_offence(Offence(self._stack, reason, has_raised=not is_complete and reason == _raised()))
+                self._on_offence(
+                    Offence(self._stack, reason, has_raised=not is_complete and reason == _raised())
+                )
             self._stack.pop()
             self._read.clear()
             self._read.update(read_by_importer)
@@ -265,13 +326,18 @@ class _Checker:
         context = next((_seen[name] for name in reversed(self._stack) if name in _seen), None)
         if read and context is not None:
             ours = variables(before.environment | _recorded_as)
-            if differing := sorted(name for name in read if _differs(name, ours, context.variables)):
+            if differing := sorted(
+                name for name in read if _differs(name, ours, context.variables)
+            ):
                 return _reads(differing)
         after = _State.now()
         if opened := after.files - before.files:
             return f"keeps {min(opened)} open, which all workers would share"
-        # A draw is harmless while nothing has seeded the generator: each worker's later numbers are random either way.
-        used = {name for name, state in before.generators.items() if after.generators.get(name) != state}
+        # A draw is harmless while nothing has seeded the generator: each worker's later numbers are
+        # random either way.
+        used = {
+            name for name, state in before.generators.items() if after.generators.get(name) != state
+        }
         if used.difference(context.loaded.unseeded if context is not None else ()):
             return "seeds a global random number generator, or draws from a seeded one"
         if seen is None:

@@ -2,12 +2,14 @@
 
     python -u -c 'from unbroken.worker.forkserver.server import main; main([fd, module, ...])'
 
-Threads and an initialised accelerator do not survive a fork, so the server checks for them after each import. An offending module is
-dropped and reported. Workers are double-forked and adopted by the launcher, a subreaper, which can then wait for and signal them as its own
-children. Standby processes are forked in advance, so a restart does not wait for the forks either.
+Threads and an initialised accelerator do not survive a fork, so the server checks for them after
+each import. An offending module is dropped and reported. Workers are double-forked and adopted by
+the launcher, a subreaper, which can then wait for and signal them as its own children. Standby
+processes are forked in advance, so a restart does not wait for the forks either.
 
-An import cannot be undone. To add the libraries that the workers turn out to use, the server therefore forks a successor, which imports
-them while this server stays available. The launcher switches to the successor only if it is still safe to fork.
+An import cannot be undone. To add the libraries that the workers turn out to use, the server
+therefore forks a successor, which imports them while this server stays available. The launcher
+switches to the successor only if it is still safe to fork.
 """
 
 from __future__ import annotations
@@ -44,26 +46,39 @@ from unbroken.worker.last_words import keep_stacks
 from unbroken.worker.standby.parking import Parking, Rules
 
 ADOPTION_TIMEOUT_S = 5.0
-"""How long a worker waits to be reparented to the launcher. It takes microseconds unless the launcher has died."""
+"""How long a worker waits to be reparented to the launcher.
+
+It takes microseconds unless the launcher has died.
+"""
 
 SETTLE_S = 5.0
-"""A new standby waits this long before it imports anything, because the workers that have just started need the CPU."""
+"""A new standby waits this long before it imports anything, because the workers that have just
+started need the CPU.
+"""
 
 GROUP_SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
-"""Job-wide scheduler signals. They are meant for the workers; the server exits with the launcher."""
+"""Job-wide scheduler signals.
+
+They are meant for the workers; the server exits with the launcher.
+"""
 
 THREADS_VARIABLE = "UNBROKEN_WORKER_THREADS"
-"""The thread count of a worker that must not get OMP_NUM_THREADS, because a launcher inside it would pass that on to all ranks."""
+"""The thread count of a worker that must not get OMP_NUM_THREADS, because a launcher inside it
+would pass that on to all ranks.
+"""
 
 _exported: dict[str, str] = {}
-"""Variables that a successor's imports have set. Workers get them, as if they had run the imports themselves."""
+"""Variables that a successor's imports have set.
+
+Workers get them, as if they had run the imports themselves.
+"""
 
 
 class Order(Struct, frozen=True, kw_only=True, tag=True):
     """A request to start one worker. `argv` holds the arguments of `python -m unbroken.worker`.
 
-    An empty `stdout` or `stderr` inherits the server's stream. `appends` preserves a previous worker's output. The worker records its
-    imports in the file `import_log`, if one is given.
+    An empty `stdout` or `stderr` inherits the server's stream. `appends` preserves a previous
+    worker's output. The worker records its imports in the file `import_log`, if one is given.
     """
 
     argv: tuple[str, ...]
@@ -75,11 +90,13 @@ class Order(Struct, frozen=True, kw_only=True, tag=True):
 
 
 class Extend(Struct, frozen=True, kw_only=True, tag=True):
-    """A request to fork a successor that repeats a worker's imports. The descriptor of its connection follows.
+    """A request to fork a successor that repeats a worker's imports.
 
-    `argv` is that worker's command line, and `per_worker` names the variables that the launcher sets for each worker. A
-    careful successor tries each import in a fork first, which takes twice as long. `devices` has the variables that list the
-    visible devices of all workers.
+    The descriptor of its connection follows.
+
+    `argv` is that worker's command line, and `per_worker` names the variables that the launcher
+    sets for each worker. A careful successor tries each import in a fork first, which takes twice
+    as long. `devices` has the variables that list the visible devices of all workers.
     """
 
     entries: tuple[imports.Import, ...]
@@ -90,21 +107,29 @@ class Extend(Struct, frozen=True, kw_only=True, tag=True):
 
 
 class Park(Struct, frozen=True, kw_only=True, tag=True):
-    """A request to start a hot standby; see `Parking`. The descriptor on which it gets its orders follows."""
+    """A request to start a hot standby; see `Parking`.
+
+    The descriptor on which it gets its orders follows.
+    """
 
     order: Order
     rules: Rules
 
 
 class StandBy(Struct, frozen=True, kw_only=True, tag=True):
-    """A request to keep `count` standby processes. With `environments`, each holds a context on one worker's device."""
+    """A request to keep `count` standby processes.
+
+    With `environments`, each holds a context on one worker's device.
+    """
 
     count: int = 0
     environments: tuple[dict[str, str], ...] = ()
 
 
 class Waiting(NamedTuple):
-    """A standby process and the pipe for its order. `place` is the device whose context it holds, or "".
+    """A standby process and the pipe for its order.
+
+    `place` is the device whose context it holds, or "".
 
     With a `local_rank`, it can become only that worker.
     """
@@ -129,38 +154,50 @@ class Started(Struct, frozen=True, kw_only=True):
 
 
 def main(argv: list[str]) -> None:
-    """Serve the launcher at the other end of descriptor `argv[0]` until it closes its end. In a forked worker this does not return."""
+    """Serve the launcher at the other end of descriptor `argv[0]` until it closes its end.
+
+    In a forked worker this does not return.
+    """
     die_with_parent()
-    on_interrupt = signal.signal(signal.SIGINT, signal.SIG_IGN)  # the keyboard's interrupt is the launcher's business
-    signal.pthread_sigmask(signal.SIG_BLOCK, GROUP_SIGNALS)  # they stay pending in a fork until it becomes a worker
+    # The keyboard's interrupt is the launcher's business.
+    on_interrupt = signal.signal(signal.SIGINT, signal.SIG_IGN)
+    # They stay pending in a fork until it becomes a worker.
+    signal.pthread_sigmask(signal.SIG_BLOCK, GROUP_SIGNALS)
     setproctitle(f"unbroken: warm fork server of process {os.getppid()}")
     launcher = os.getppid()
     connection = Connection(int(argv[0]))
     given = dict(os.environ)
-    script.install_hooks()  # the workers' imports are compared with a successor's, so both must be patched
+    # The workers' imports are compared with a successor's, so both must be patched.
+    script.install_hooks()
     with early_environment.recording(argv[1:]):
         connection.send_bytes(msgspec.json.encode(preload(argv[1:])))
-    os.environ.clear()  # workers do not get the variables that these imports set, so a successor must not see them either
+    # Workers do not get the variables that these imports set, so a successor must not see them
+    # either.
+    os.environ.clear()
     os.environ.update(given)
     _serve(connection, launcher, on_interrupt)
 
 
 def _serve(connection: Connection, launcher: int, on_interrupt: Any) -> None:
     gc.collect()
-    gc.freeze()  # otherwise a collection in a worker would touch, and therefore copy, all inherited pages
+    # Otherwise a collection in a worker would touch, and therefore copy, all inherited pages.
+    gc.freeze()
     standby: list[Waiting] = []
 
     def leave() -> None:
         """Detach a forked process from the server's connections and process group."""
         for theirs in (connection, *(one.end for one in standby)):
             theirs.close()
-        # The session stays the same. Linux may schedule each session as a group, and a low priority then counts only inside it.
+        # The session stays the same. Linux may schedule each session as a group, and a low priority
+        # then counts only inside it.
         os.setpgid(0, 0)
         _adopted_by(launcher)
 
     while True:
         try:
-            asked = msgspec.json.decode(connection.recv_bytes(), type=Order | StandBy | Extend | Park)
+            asked = msgspec.json.decode(
+                connection.recv_bytes(), type=Order | StandBy | Extend | Park
+            )
         except EOFError:
             return
         answer: Standing | Started
@@ -176,17 +213,23 @@ def _serve(connection: Connection, launcher: int, on_interrupt: Any) -> None:
             answer = fork_worker(partial(_park, leave, asked, orders, on_interrupt))
             orders.close()
         else:
-            answer = _call(standby, asked) or fork_worker(partial(_work, leave, asked, on_interrupt))
+            answer = _call(standby, asked) or fork_worker(
+                partial(_work, leave, asked, on_interrupt)
+            )
         connection.send_bytes(msgspec.json.encode(answer))
 
 
 def preload(modules: list[str]) -> Warmed:
-    """Import modules, skipping those that fail. Stop at the first that makes this process unsafe to fork."""
+    """Import modules, skipping those that fail.
+
+    Stop at the first that makes this process unsafe to fork.
+    """
     dropped: dict[str, str] = {}
     for name in modules:
         try:
             importlib.import_module(name)
-        except Exception as error:  # noqa: BLE001  (said to the launcher; the worker that needs the module meets it itself)
+        except Exception as error:  # noqa: BLE001
+            # Said to the launcher; the worker that needs the module meets it itself.
             dropped[name] = f"{type(error).__name__}: {error}"[:300]
             continue
         reason = unsafe()
@@ -195,8 +238,13 @@ def preload(modules: list[str]) -> Warmed:
     return Warmed(dropped=dropped)
 
 
-def _succeed(leave: Callable[[], None], request: Extend, connection: Connection, on_interrupt: Any) -> None:
-    """Repeat a worker's imports and report the result. Unless one has spoiled this process, serve the launcher on `connection`."""
+def _succeed(
+    leave: Callable[[], None], request: Extend, connection: Connection, on_interrupt: Any
+) -> None:
+    """Repeat a worker's imports and report the result.
+
+    Unless one has spoiled this process, serve the launcher on `connection`.
+    """
     leave()
     die_with_parent()
     sys.argv = list(request.argv[request.argv[0] == "-m" :])
@@ -206,7 +254,11 @@ def _succeed(leave: Callable[[], None], request: Extend, connection: Connection,
     before, skipped = dict(os.environ), {}
 
     def give_up(offence: preloading.Offence) -> NoReturn:
-        connection.send_bytes(msgspec.json.encode(Warmed(dropped={offence.stack[-1]: offence.reason}, spoiled_by=offence.stack[-1])))
+        connection.send_bytes(
+            msgspec.json.encode(
+                Warmed(dropped={offence.stack[-1]: offence.reason}, spoiled_by=offence.stack[-1])
+            )
+        )
         os._exit(0)
 
     with _silenced():
@@ -216,7 +268,12 @@ def _succeed(leave: Callable[[], None], request: Extend, connection: Connection,
             preloading.repeat_all(request.entries, give_up)
     _exported.update(os.environ.items() - before.items())
     connection.send_bytes(
-        msgspec.json.encode(Warmed(dropped=skipped, knows_devices=preloading.knows_devices() or preloading.needs_local_rank()))
+        msgspec.json.encode(
+            Warmed(
+                dropped=skipped,
+                knows_devices=preloading.knows_devices() or preloading.needs_local_rank(),
+            )
+        )
     )
     _serve(connection, os.getppid(), on_interrupt)
     os._exit(0)
@@ -237,18 +294,24 @@ def _silenced() -> Iterator[None]:
             os.close(fd)
 
 
-def _fill(standby: list[Waiting], asked: StandBy, leave: Callable[[], None], on_interrupt: Any) -> None:
+def _fill(
+    standby: list[Waiting], asked: StandBy, leave: Callable[[], None], on_interrupt: Any
+) -> None:
     """Fork the missing standby processes, and stop those whose device is no longer requested."""
     wanted: dict[str, dict[str, str]] = {place_of(env): env for env in asked.environments}
     for one in [one for one in standby if wanted and one.place not in wanted]:
         standby.remove(one)
         one.end.close()
     there = {one.place for one in standby}
-    lacking = [env for place, env in wanted.items() if place not in there] or [{}] * max(0, asked.count - len(standby))
+    lacking = [env for place, env in wanted.items() if place not in there] or [{}] * max(
+        0, asked.count - len(standby)
+    )
     for env in lacking:
         local_rank = _free_rank(standby, env) if preloading.needs_local_rank() else ""
         theirs, ours = Pipe(duplex=False)
-        started = fork_worker(partial(_stand_by, leave, ours, theirs, on_interrupt, env, local_rank=local_rank))
+        started = fork_worker(
+            partial(_stand_by, leave, ours, theirs, on_interrupt, env, local_rank=local_rank)
+        )
         theirs.close()
         if started.error:
             ours.close()
@@ -258,7 +321,9 @@ def _fill(standby: list[Waiting], asked: StandBy, leave: Callable[[], None], on_
 
 def _free_rank(standby: list[Waiting], env: dict[str, str]) -> str:
     taken = {one.local_rank for one in standby}
-    return env.get("LOCAL_RANK") or next(str(number) for number in itertools.count() if str(number) not in taken)
+    return env.get("LOCAL_RANK") or next(
+        str(number) for number in itertools.count() if str(number) not in taken
+    )
 
 
 def _call(standby: list[Waiting], order: Order) -> Started | None:
@@ -293,7 +358,9 @@ def _park(leave: Callable[[], None], request: Park, orders: Connection, on_inter
     def begin() -> None:
         parking = Parking(request.rules)
         _hook_torch(parking)
-        parking.begin(orders, lambda data: _with_exported(msgspec.json.decode(data, type=Order)), promote)
+        parking.begin(
+            orders, lambda data: _with_exported(msgspec.json.decode(data, type=Order)), promote
+        )
 
     _become_worker(request.order, on_interrupt, begin)
 
@@ -314,14 +381,24 @@ def _with_exported(order: Order) -> Order:
 
 
 def _stand_by(
-    leave: Callable[[], None], ours: Connection, orders: Connection, on_interrupt: Any, env: dict[str, str], *, local_rank: str
+    leave: Callable[[], None],
+    ours: Connection,
+    orders: Connection,
+    on_interrupt: Any,
+    env: dict[str, str],
+    *,
+    local_rank: str,
 ) -> None:
-    """Wait for an order, holding a device context if `env` is given. Exit with the launcher or the server."""
+    """Wait for an order, holding a device context if `env` is given.
+
+    Exit with the launcher or the server.
+    """
     ours.close()
     leave()
     die_with_parent()
     setproctitle("unbroken: standby worker")
-    if local_rank and not orders.poll(SETTLE_S):  # before the device's context, after which this process must not fork
+    # Before the device's context, after which this process must not fork.
+    if local_rank and not orders.poll(SETTLE_S):
         before = os.environ | {"LOCAL_RANK": local_rank}
         with _silenced():
             preloading.repeat_as(local_rank, lambda _: os._exit(1))
@@ -343,7 +420,10 @@ def _stand_by(
 
 
 def fork_worker(become: Callable[[], None]) -> Started:
-    """Fork a grandchild that runs `become`. Its parent exits so that it is adopted. Use no `finally` here: the worker would run it."""
+    """Fork a grandchild that runs `become`.
+
+    Its parent exits so that it is adopted. Use no `finally` here: the worker would run it.
+    """
     try:
         reading, writing = os.pipe2(os.O_CLOEXEC)
         between = os.fork()
@@ -373,7 +453,8 @@ def _take_streams(order: Order) -> None:
             os.dup2(fd, number)
             os.close(fd)
     rank = [f"(rank {order.env['RANK']})"] if "RANK" in order.env else []
-    setproctitle(" ".join([sys.executable, *order.argv, *rank]))  # so that ps and pgrep find the script
+    # So that ps and pgrep find the script.
+    setproctitle(" ".join([sys.executable, *order.argv, *rank]))
 
 
 def _become_worker(order: Order, on_interrupt: Any, park: Callable[[], None] | None = None) -> None:
@@ -389,9 +470,12 @@ def _become_worker(order: Order, on_interrupt: Any, park: Callable[[], None] | N
     if "UNBROKEN_LAUNCHER_PID" in order.env:
         stages.require_mounts()
         early_environment.watch(order.argv)
-    # Before the import log, which must take the seeded generators for unseeded ones. `script.main` tries again, and reports an error.
+    # Before the import log, which must take the seeded generators for unseeded ones. `script.main`
+    # tries again, and reports an error.
     with contextlib.suppress(UnbrokenError):
-        recording.begin(order.argv[1:] if order.argv[0] == "-m" else order.argv, is_standby=park is not None)
+        recording.begin(
+            order.argv[1:] if order.argv[0] == "-m" else order.argv, is_standby=park is not None
+        )
     if order.import_log:
         imports.record(order.import_log, order.argv)
     if park is not None:
@@ -407,7 +491,9 @@ def _adopted_by(launcher: int) -> None:
 
 
 def _draw_anew() -> None:
-    """Reseed the entropy-seeded generators, which would otherwise be identical in all workers and restarts."""
+    """Reseed the entropy-seeded generators, which would otherwise be identical in all workers and
+    restarts.
+    """
     random.seed()
     numpy: Any = sys.modules.get("numpy")
     if numpy is not None:

@@ -1,4 +1,6 @@
-"""Tell the job's own calls from those of unbroken, and of libraries that look after their files and names themselves."""
+"""Tell the job's own calls from those of unbroken, and of libraries that look after their files and
+names themselves.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +12,25 @@ from unbroken.worker.modules import is_installed
 CACHES = tuple(
     f"{name}."
     for name in (
-        *("unbroken", "tempfile", "uuid", "multiprocessing.util", "importlib.metadata", "filelock", "psutil", "coverage"),
+        *(
+            "unbroken",
+            "tempfile",
+            "uuid",
+            "multiprocessing.util",
+            "importlib.metadata",
+            "filelock",
+            "psutil",
+            "coverage",
+        ),
         *("huggingface_hub", "datasets.builder", "datasets.fingerprint", "deepspeed.ops"),
-        *("triton", "torch._dynamo", "torch._inductor", "torch.hub", "torch.utils.cpp_extension", "torch.distributed.elastic"),
+        *(
+            "triton",
+            "torch._dynamo",
+            "torch._inductor",
+            "torch.hub",
+            "torch.utils.cpp_extension",
+            "torch.distributed.elastic",
+        ),
     )
 )
 """Several jobs can use these at once."""
@@ -37,13 +55,18 @@ _WRAPPERS = (
 
 
 def job_caller() -> FrameType | None:
-    """Return the innermost frame outside the standard library, or None if the call is not the job's."""
+    """Return the innermost frame outside the standard library, or None if the call is not the
+    job's.
+    """
     frame, module = _caller(_WRAPPERS)
     return None if module.startswith(_SELF_MANAGED) else frame
 
 
 def calling_module(skipped: tuple[str, ...] = ()) -> str:
-    """Return the name of the module that has made this call, with a final dot. The `skipped` packages do not count."""
+    """Return the name of the module that has made this call, with a final dot.
+
+    The `skipped` packages do not count.
+    """
     return _caller(_WRAPPERS + skipped)[1]
 
 
@@ -59,7 +82,9 @@ def _caller(skipped: tuple[str, ...]) -> tuple[FrameType | None, str]:
 
 
 def is_importing_library() -> bool:
-    """Return True if the innermost module that is being run is an installed library, and not the program."""
+    """Return True if the innermost module that is being run is an installed library, and not the
+    program.
+    """
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and frame.f_code.co_name != "<module>":
         frame = frame.f_back

@@ -1,6 +1,8 @@
-"""Give the generators that a script never seeds the same draws at each start, and different ones on each rank.
+"""Give the generators that a script never seeds the same draws at each start, and different ones on
+each rank.
 
-Only the seeds of pseudo-random generators are replaced. `os.urandom`, and with it `secrets`, `uuid` and `SystemRandom`, is left alone.
+Only the seeds of pseudo-random generators are replaced. `os.urandom`, and with it `secrets`, `uuid`
+and `SystemRandom`, is left alone.
 """
 
 from __future__ import annotations
@@ -24,11 +26,13 @@ from unbroken.worker.record.hook import Hook
 
 
 class Draws(ExitStack):
-    """Seeds the global generators of Python, NumPy and torch, and each new unseeded one, until it is closed.
+    """Seeds the global generators of Python, NumPy and torch, and each new unseeded one, until it
+    is closed.
 
     Args:
-        is_set_up: Tells whether the caller is the set-up. A generator that a step or a loader's worker creates gets real entropy, because
-            a restart would otherwise repeat the draws of the first steps.
+        is_set_up: Tells whether the caller is the set-up. A generator that a step or a loader's
+            worker creates gets real entropy, because a restart would otherwise repeat the draws of
+            the first steps.
     """
 
     def __init__(self, seed: str, rank: int, is_set_up: Callable[[], bool]) -> None:
@@ -39,17 +43,25 @@ class Draws(ExitStack):
         self._num_calls: Counter[str] = Counter()
         self._is_importing = False
         self._own_keys: dict[str, set[int]] = {}
-        self._waiting = {"random": self._seed_python, "numpy.random": self._seed_numpy, "torch": self._seed_torch}
+        self._waiting = {
+            "random": self._seed_python,
+            "numpy.random": self._seed_numpy,
+            "torch": self._seed_torch,
+        }
         for name in [name for name in self._waiting if name in sys.modules]:
             self._waiting.pop(name)(sys.modules[name])
         self.callback(modules.around_each_load(self._load))
 
     def change_rank(self, rank: int) -> None:
-        """Give a hot standby the draws of the rank that it has become, in the generators that the script has not seeded."""
+        """Give a hot standby the draws of the rank that it has become, in the generators that the
+        script has not seeded.
+        """
         if rank == self._rank:
             return
         unseeded = self._unseeded()
-        has_unseeded_torch = "torch" not in self._waiting and sys.modules["torch"].initial_seed() == self._derived("torch", 63)
+        has_unseeded_torch = "torch" not in self._waiting and sys.modules[
+            "torch"
+        ].initial_seed() == self._derived("torch", 63)
         self._rank = rank
         if "python" in unseeded:
             random.seed(self._derived("python", 128))
@@ -61,13 +73,19 @@ class Draws(ExitStack):
             self._remember_keys(name)
 
     def _unseeded(self) -> set[str]:
-        return {name for name, key in modules.twister_keys().items() if hash(key) in self._own_keys.get(name, ())}
+        return {
+            name
+            for name, key in modules.twister_keys().items()
+            if hash(key) in self._own_keys.get(name, ())
+        }
 
     def _derived(self, name: str, bits: int) -> int:
         return xxh3_128_intdigest(f"{self._seed} {self._rank} {name}".encode()) % (1 << bits)
 
     def _next_seed(self, bits: int) -> int | None:
-        """Each call site counts its own calls, so a branch that a restart skips, as for a cache, shifts no other seed."""
+        """Each call site counts its own calls, so a branch that a restart skips, as for a cache,
+        shifts no other seed.
+        """
         caller = job_caller() if self._is_set_up() and not self._is_importing else None
         if caller is None:
             return None
@@ -94,7 +112,9 @@ class Draws(ExitStack):
         module.seed(self._derived("numpy", 32))
         self._remember_keys("numpy")
         if hasattr(module.bit_generator, "randbits"):  # the entropy of every `SeedSequence`
-            self.enter_context(Patch(module.bit_generator, randbits=Hook(module.bit_generator.randbits, randbits)))
+            self.enter_context(
+                Patch(module.bit_generator, randbits=Hook(module.bit_generator.randbits, randbits))
+            )
 
     def _seed_torch(self, module: Any) -> None:
         def seed(original: Callable[[], int]) -> int:
@@ -108,8 +128,12 @@ class Draws(ExitStack):
         self._own_keys[name] = modules.next_keys(modules.twister_keys()[name])
 
     def _load(self, load: Callable[[ModuleSpec], Any], spec: ModuleSpec) -> Any:
-        """Undo the draws of a library's import, because a restart may get that library from the fork server and skip them."""
-        is_outermost = not self._is_importing and threading.current_thread() is threading.main_thread()
+        """Undo the draws of a library's import, because a restart may get that library from the
+        fork server and skip them.
+        """
+        is_outermost = (
+            not self._is_importing and threading.current_thread() is threading.main_thread()
+        )
         is_outermost = is_outermost and self._is_set_up() and modules.is_installed(spec)
         before = _states() if is_outermost else {}
         self._is_importing |= is_outermost
@@ -118,7 +142,8 @@ class Draws(ExitStack):
             if spec.name in self._waiting:
                 self._waiting.pop(spec.name)(module)
         except BaseException as error:
-            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next  # hide this frame
+            # Hide this frame.
+            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
             raise
         finally:
             if is_outermost:
@@ -127,7 +152,10 @@ class Draws(ExitStack):
         return module
 
     def _undo_draws(self, before: dict[str, Any]) -> None:
-        """A generator that the script has seeded keeps them, as under the plain command. Such an import is not preloaded."""
+        """A generator that the script has seeded keeps them, as under the plain command.
+
+        Such an import is not preloaded.
+        """
         unseeded = self._unseeded()
         if "python" in unseeded:
             random.setstate(before["python"])

@@ -1,6 +1,7 @@
 """The entries of a launch record. They are stored: see docs/format.md.
 
-A *phase* counts where a process is: 0 in its first set-up, 1 in its first training, 2 after that, 3 in its second training, and so on.
+A *phase* counts where a process is: 0 in its first set-up, 1 in its first training, 2 after that, 3
+in its second training, and so on.
 """
 
 from __future__ import annotations
@@ -13,7 +14,10 @@ class _Entry(Struct, frozen=True, tag=True, omit_defaults=True):
 
 
 class Started(_Entry, frozen=True):
-    """A process has started. `arguments` has a short digest of each, because one may be a secret."""
+    """A process has started.
+
+    `arguments` has a short digest of each, because one may be a secret.
+    """
 
     launch: str
     time_s: float
@@ -59,7 +63,9 @@ class Input(_Entry, frozen=True):
 
 
 class Polled(_Entry, frozen=True):
-    """The job has read a settings file again: in its loop, or in its set-up and with a new content."""
+    """The job has read a settings file again: in its loop, or in its set-up and with a
+    new content.
+    """
 
     path: str
     phase: int
@@ -88,7 +94,10 @@ class Appended(_Entry, frozen=True):
 
 
 class Rewritten(_Entry, frozen=True):
-    """Training has written a log anew, as for a new column. Its earlier lengths mean nothing then."""
+    """Training has written a log anew, as for a new column.
+
+    Its earlier lengths mean nothing then.
+    """
 
     path: str
     step: int

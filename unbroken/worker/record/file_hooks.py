@@ -1,6 +1,7 @@
 """Route a process's reads and writes of files through its launch record.
 
-An audit hook would need no patch, but it cannot change a call, and it slows every `id()` of the process.
+An audit hook would need no patch, but it cannot change a call, and it slows every `id()` of the
+process.
 """
 
 from __future__ import annotations
@@ -35,7 +36,10 @@ _OPENER_POSITION = 5
 
 
 class FileHooks(ExitStack):
-    """The hooks that stay for the life of the process. `View` has those that only a restart needs."""
+    """The hooks that stay for the life of the process.
+
+    `View` has those that only a restart needs.
+    """
 
     def __init__(self, record: LaunchRecord) -> None:
         super().__init__()
@@ -50,7 +54,14 @@ class FileHooks(ExitStack):
         if record.process.is_standby:
             self.enter_context(record.effects).watch()
         if record.has_outputs or record.process.is_standby:
-            hook_os(self, open=self._open_descriptor, mkdir=self._mkdir, rename=self._rename, replace=self._rename, symlink=self._symlink)
+            hook_os(
+                self,
+                open=self._open_descriptor,
+                mkdir=self._mkdir,
+                rename=self._rename,
+                replace=self._rename,
+                symlink=self._symlink,
+            )
         if record.has_outputs:
             self.enter_context(Patch(time, strftime=Hook(time.strftime, self._strftime)))
         if accessor := getattr(pathlib, "_NormalAccessor", None):  # Python 3.10
@@ -64,7 +75,11 @@ class FileHooks(ExitStack):
         replayed: dict[str, bytes] = {}
 
         def stats_unless_edited(loader: SourceFileLoader, path: str) -> Any:
-            content = self._record.call(self._read_module, loader.name, path) if "-packages/" not in path else None
+            content = (
+                self._record.call(self._read_module, loader.name, path)
+                if "-packages/" not in path
+                else None
+            )
             if content is None:
                 return path_stats(loader, path)
             replayed[path] = content
@@ -89,9 +104,15 @@ class FileHooks(ExitStack):
         return self._record.inputs.read_code(path, name)
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        """As the last finder, find a module whose file has been removed, as by a checkout of another branch."""
+        """As the last finder, find a module whose file has been removed, as by a checkout of
+        another branch.
+        """
         file = self._record.inputs.modules.get(name)
-        if file is None or self._record.process.takes_edits or self._record.call(os.path.exists, file):
+        if (
+            file is None
+            or self._record.process.takes_edits
+            or self._record.call(os.path.exists, file)
+        ):
             return None
         return spec_from_file_location(name, file)
 
@@ -108,13 +129,17 @@ class FileHooks(ExitStack):
 
     # Files
 
-    def _open(self, original: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+    def _open(
+        self, original: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any
+    ) -> Any:
         record = self._record
         has_opener = len(args) > _OPENER_POSITION or kwargs.get("opener") is not None
         if has_opener or not isinstance(file, str | os.PathLike) or record.is_inside:
             return original(file, mode, *args, **kwargs)
         if "r" not in mode:
-            return self.writes.open(functools.partial(original, file, mode, *args, **kwargs), file, mode)
+            return self.writes.open(
+                functools.partial(original, file, mode, *args, **kwargs), file, mode
+            )
         if "+" in mode:
             self.view.before_change(file)
         if record.effects.postponed:
@@ -122,7 +147,9 @@ class FileHooks(ExitStack):
         file = self.view.find(file, for_reading=True)
         if "/site-packages/" in os.fsdecode(file):  # transformers reads thousands of its own files
             return original(file, mode, *args, **kwargs)
-        if (record.is_set_up() and record.inputs.has_room_for(os.fsdecode(file))) or os.path.basename(file) in record.inputs.names:
+        if (
+            record.is_set_up() and record.inputs.has_room_for(os.fsdecode(file))
+        ) or os.path.basename(file) in record.inputs.names:
             content = None if "+" in mode else record.call(self._read, file)
             if content is not None:
                 kwargs["opener"] = lambda *_: _in_memory(content)
@@ -139,7 +166,9 @@ class FileHooks(ExitStack):
             return None
         return record.inputs.read_file(path, record.phase)
 
-    def _open_descriptor(self, original: Callable[..., int], path: Any, flags: int, *args: Any, **kwargs: Any) -> int:
+    def _open_descriptor(
+        self, original: Callable[..., int], path: Any, flags: int, *args: Any, **kwargs: Any
+    ) -> int:
         if flags & os.O_CREAT and kwargs.get("dir_fd") is None:
             target = self.writes.prepare(path, replaces=bool(flags & os.O_TRUNC))
             if target is not None:
@@ -166,7 +195,9 @@ class FileHooks(ExitStack):
             self.writes.prepare(dst, replaces=True)
         original(src, dst, **kwargs)
 
-    def _symlink(self, original: Callable[..., None], src: Any, dst: Any, *args: Any, **kwargs: Any) -> None:
+    def _symlink(
+        self, original: Callable[..., None], src: Any, dst: Any, *args: Any, **kwargs: Any
+    ) -> None:
         target = self.writes.prepare(dst, replaces=False) if kwargs.get("dir_fd") is None else None
         if target is None or not target.was_hidden:
             original(src, dst, *args, **kwargs)

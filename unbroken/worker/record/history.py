@@ -26,7 +26,11 @@ class History:
         self.lines = [line for line in lines if line.round in self._starts]
         self.lines.sort(key=self._order)
 
-        creations = [line for line in self.lines if isinstance(line.entry, Opened) and _creates_run(line.entry)]
+        creations = [
+            line
+            for line in self.lines
+            if isinstance(line.entry, Opened) and _creates_run(line.entry)
+        ]
         if creations:
             launches = [self.launch_of(line) for line in self.lines]
             del self.lines[: launches.index(self.launch_of(creations[-1]))]
@@ -38,10 +42,16 @@ class History:
     def launch_of(self, line: Line) -> str:
         return self._starts[line.round].launch
 
-    def entries(self, kind: type[E], *, launch: str | None = None, rank: int | None = None) -> Iterator[E]:
+    def entries(
+        self, kind: type[E], *, launch: str | None = None, rank: int | None = None
+    ) -> Iterator[E]:
         """Yield the entries of one kind, of all launches and ranks or of the given ones."""
         for line in self.lines:
-            if isinstance(line.entry, kind) and launch in (None, self.launch_of(line)) and rank in (None, line.rank):
+            if (
+                isinstance(line.entry, kind)
+                and launch in (None, self.launch_of(line))
+                and rank in (None, line.rank)
+            ):
                 yield line.entry
 
     @property

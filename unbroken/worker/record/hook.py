@@ -12,7 +12,8 @@ from unbroken.core.errors import UnbrokenError
 class Hook:
     """Calls `handler(original, ...)`.
 
-    Unlike a Python function, it does not become a method when a class stores it, and it is found in sets such as `os.supports_fd`.
+    Unlike a Python function, it does not become a method when a class stores it, and it is found in
+    sets such as `os.supports_fd`.
     """
 
     def __init__(self, original: Callable[..., Any], handler: Callable[..., Any]) -> None:
@@ -24,7 +25,8 @@ class Hook:
         try:
             return self._handler(self._original, *args, **kwargs)
         except (OSError, ValueError, TypeError, UnbrokenError) as error:
-            error.__traceback__ = None  # it is the caller's error, and must not be diagnosed as ours
+            # It is the caller's error, and must not be diagnosed as ours.
+            error.__traceback__ = None
             raise
 
     def __eq__(self, other: object) -> bool:

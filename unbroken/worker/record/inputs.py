@@ -1,4 +1,6 @@
-"""Hold the job's own code and its settings files still, and name the other inputs that have changed."""
+"""Hold the job's own code and its settings files still, and name the other inputs that have
+changed.
+"""
 
 from __future__ import annotations
 
@@ -46,10 +48,14 @@ SETTINGS = (
     ".sh",
 )
 
-NOT_USED = "WARNING: {path} has changed since this launch began. The restart ignores that, unless UNBROKEN_IF_CHANGED=continue"
+NOT_USED = (
+    "WARNING: {path} has changed since this launch began. The restart ignores that, unless "
+    "UNBROKEN_IF_CHANGED=continue"
+)
 NOT_AVAILABLE = (
-    "{path} has changed since this launch began, and its first content cannot be used on this node. Undo the edit and start the command "
-    "again, or start it again as it is to train on with the edit"
+    "{path} has changed since this launch began, and its first content cannot be used on this "
+    "node. Undo the edit and start the command again, or start it again as it is to train on with "
+    "the edit"
 )
 
 
@@ -58,14 +64,17 @@ class Inputs:
 
     Args:
         takes_edits: A restart reads the disk, as a new launch does.
-        started_s: When the launch began. A newer file is only compared, because another program of the command may write it.
+        started_s: When the launch began. A newer file is only compared, because another program of
+            the command may write it.
 
     Attributes:
         names: The base names of the held files. Looking here keeps all other reads in a step cheap.
         modules: The paths of the held modules, by name.
     """
 
-    def __init__(self, storage: Storage, history: History, *, takes_edits: bool, started_s: float) -> None:
+    def __init__(
+        self, storage: Storage, history: History, *, takes_edits: bool, started_s: float
+    ) -> None:
         self._storage = storage
         self._takes_edits = takes_edits
         self._started_s = started_s
@@ -77,11 +86,21 @@ class Inputs:
         self._num_settings = 0
         self._num_compared = 0
         self.is_restart = bool(self._first)
-        self.names = {os.path.basename(path) for path, entry in self._first.items() if entry.is_held}
-        self.modules = {entry.module: path for path, entry in self._first.items() if entry.module and entry.is_held}
+        self.names = {
+            os.path.basename(path) for path, entry in self._first.items() if entry.is_held
+        }
+        self.modules = {
+            entry.module: path
+            for path, entry in self._first.items()
+            if entry.module and entry.is_held
+        }
 
     def read_code(self, path: str, module: str = "") -> bytes | None:
-        """Record a file. Returns the content to use in place of the disk's, or None. Raises Refused if that content is gone."""
+        """Record a file.
+
+        Returns the content to use in place of the disk's, or None. Raises Refused if that content
+        is gone.
+        """
         first = self._first.get(path)
         if first is not None and first.is_held and not self._takes_edits:
             return self._replay(first)
@@ -90,7 +109,10 @@ class Inputs:
         return None
 
     def read_file(self, path: str, phase: int) -> bytes | None:
-        """Like `read_code`, for any file that the job opens. Its loop gets the disk's content, because a person may steer it that way."""
+        """Like `read_code`, for any file that the job opens.
+
+        Its loop gets the disk's content, because a person may steer it that way.
+        """
         seen = self._seen.get(path)
         if is_training(phase):
             if seen is not None:
@@ -112,16 +134,26 @@ class Inputs:
 
     def edited_since_read(self) -> list[str]:
         """Return the held files that this process has read, and that differ on disk now."""
-        return [path for path, entry in list(self._seen.items()) if entry.is_held and path not in self._polled and has_changed(entry)]
+        return [
+            path
+            for path, entry in list(self._seen.items())
+            if entry.is_held and path not in self._polled and has_changed(entry)
+        ]
 
     def has_room_for(self, path: str) -> bool:
         """Return False once a set-up has read so many files that this one would not be recorded."""
-        return self._num_compared < MAX_COMPARED_FILES or (path.endswith(SETTINGS) and self._num_settings < MAX_SETTINGS_FILES)
+        return self._num_compared < MAX_COMPARED_FILES or (
+            path.endswith(SETTINGS) and self._num_settings < MAX_SETTINGS_FILES
+        )
 
     def copy_of_removed(self, path: str) -> Path | None:
         """Return a file that stands in for a held one that is gone."""
         content = self.read_code(path) if self.is_held(path) else None
-        return None if content is None else self._storage.add_content(self._first[path].version, content)
+        return (
+            None
+            if content is None
+            else self._storage.add_content(self._first[path].version, content)
+        )
 
     def is_held(self, path: str) -> bool:
         """Return True if an earlier start of this launch has recorded the content."""
@@ -130,7 +162,8 @@ class Inputs:
     def _replay(self, first: Input) -> bytes | None:
         if first.path not in self._seen:
             self._seen[first.path] = first
-            self._storage.add(first)  # the first start may have failed before it could share the entry
+            # The first start may have failed before it could share the entry.
+            self._storage.add(first)
         on_disk = _read_small(first.path)
         if on_disk is not None and _digest(on_disk) == first.version:
             self._storage.add_content(first.version, on_disk)
@@ -138,7 +171,10 @@ class Inputs:
         content = self._storage.content(first.version)
         if content is None or _digest(content) != first.version:
             raise Refused(NOT_AVAILABLE.format(path=first.path))
-        is_first_on_node = os.environb.get(b"LOCAL_RANK", b"0") == b"0" and "--multiprocessing-fork" not in sys.orig_argv
+        is_first_on_node = (
+            os.environb.get(b"LOCAL_RANK", b"0") == b"0"
+            and "--multiprocessing-fork" not in sys.orig_argv
+        )
         if is_first_on_node and first.path not in self._announced | self._polled:
             self._announced.add(first.path)
             logger.warning(NOT_USED.format(path=first.path))
@@ -164,10 +200,16 @@ class Inputs:
             self._storage.add(Polled(path, phase))
 
     def changes(self, history: History) -> list[str]:
-        """Describe how what this process has read differs from what the run was last trained with."""
+        """Describe how what this process has read differs from what the run was last
+        trained with.
+        """
         before = recorded_inputs(history, history.last_launch, self._storage.rank)
         polled = {entry.path for entry in history.entries(Polled)}
-        changed = [path for path, entry in before.items() if path not in polled and self._differs(entry, history)]
+        changed = [
+            path
+            for path, entry in before.items()
+            if path not in polled and self._differs(entry, history)
+        ]
         return [f"the file {path} has changed" for path in changed] + _package_changes(history)
 
     def _differs(self, entry: Input, history: History) -> bool:
@@ -175,12 +217,22 @@ class Inputs:
         if now is not None:
             return now.is_held == entry.is_held and now.version != entry.version
         comes_from_disk = history.is_new_launch or self._takes_edits
-        return bool(entry.module) and comes_from_disk and os.path.exists(entry.path) and has_changed(entry)  # it is imported later
+        # It is imported later.
+        return (
+            bool(entry.module)
+            and comes_from_disk
+            and os.path.exists(entry.path)
+            and has_changed(entry)
+        )
 
 
 def recorded_inputs(history: History, launch: str, rank: int) -> dict[str, Input]:
     """Return a launch's inputs by path, without the files that the job writes or waits for."""
-    inputs = {entry.path: entry for source in (0, rank) for entry in history.entries(Input, launch=launch, rank=source)}
+    inputs = {
+        entry.path: entry
+        for source in (0, rank)
+        for entry in history.entries(Input, launch=launch, rank=source)
+    }
     excluded = {output.path for output in history.entries(Output)}
     excluded |= {polled.path for polled in history.entries(Polled) if polled.phase == 0}
     return {path: entry for path, entry in inputs.items() if path not in excluded}
@@ -193,11 +245,18 @@ def has_changed(entry: Input) -> bool:
 
 
 def installed_packages() -> list[str]:
-    """Return "name-version" of each distribution. The names of their folders suffice, and reading their metadata would take 0.1 s."""
+    """Return "name-version" of each distribution.
+
+    The names of their folders suffice, and reading their metadata would take 0.1 s.
+    """
     found: list[str] = []
     for folder in sys.path:
         with contextlib.suppress(OSError):
-            found += [name.removesuffix(".dist-info") for name in os.listdir(folder) if name.endswith(".dist-info")]
+            found += [
+                name.removesuffix(".dist-info")
+                for name in os.listdir(folder)
+                if name.endswith(".dist-info")
+            ]
     return found
 
 
@@ -207,7 +266,11 @@ def _package_changes(history: History) -> list[str]:
         return []
     before = _versions(recorded[-1])
     now = _versions(installed_packages())
-    changed = [name for name in before.keys() & now.keys() if before[name] != now[name] and _is_imported(name)]
+    changed = [
+        name
+        for name in before.keys() & now.keys()
+        if before[name] != now[name] and _is_imported(name)
+    ]
     return [f"the package {name}: {before[name]} -> {now[name]}" for name in sorted(changed)]
 
 
@@ -215,7 +278,8 @@ def _versions(packages: Iterable[str]) -> dict[str, str]:
     versions: dict[str, str] = {}
     for package in packages:
         name, _, version = package.partition("-")
-        versions.setdefault(name.lower(), version)  # the first on the path is the one that gets imported
+        # The first on the path is the one that gets imported.
+        versions.setdefault(name.lower(), version)
     return versions
 
 

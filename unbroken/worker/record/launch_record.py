@@ -44,11 +44,14 @@ class Process:
         directory: The folder of an existing run that the process is expected to open, or "".
         must_find: An earlier attempt has opened that run, so its record must be readable.
         is_attached: The program knows nothing of restarts, so its outputs are recorded too.
-        is_standby, is_helper: Neither a hot standby nor a child of `multiprocessing` adds to the record.
+        is_standby, is_helper: Neither a hot standby nor a child of `multiprocessing` adds to the
+            record.
         takes_edits: `if_changed` is "continue".
         launched_s: When this node's launcher began.
-        slurm_job, is_requeued: A job that Slurm has requeued continues its launch, because no person has started it.
-        has_delegated: Returns True once a child of this process has finished the training, whose results it may then read.
+        slurm_job, is_requeued: A job that Slurm has requeued continues its launch, because no
+            person has started it.
+        has_delegated: Returns True once a child of this process has finished the training, whose
+            results it may then read.
     """
 
     private: Path
@@ -72,11 +75,14 @@ class Process:
 
 
 class LaunchRecord:
-    """The hooks feed it, and the session tells it when a run is opened and closed. All of them go through `call`.
+    """The hooks feed it, and the session tells it when a run is opened and closed.
+
+    All of them go through `call`.
 
     Attributes:
         phase: See `entries`.
-        is_replaying: The process is repeating code whose outputs exist already. That ends once the last training's state is restored.
+        is_replaying: The process is repeating code whose outputs exist already. That ends once the
+            last training's state is restored.
         completed: Returns the number of finished steps.
         on_phase: Called after the hidden paths have changed.
         on_rank: Called when a hot standby learns its rank.
@@ -94,7 +100,9 @@ class LaunchRecord:
         self.on_rank: Callable[[int], None] = lambda rank: None
         self.after_replay = ExitStack()
         self.effects = SideEffects()
-        self._part = OptionalPart("the launch record", is_own=lambda error: not isinstance(error, Refused))
+        self._part = OptionalPart(
+            "the launch record", is_own=lambda error: not isinstance(error, Refused)
+        )
         self._inside = threading.local()
         self._directory = ""
         self._is_new = False
@@ -105,12 +113,27 @@ class LaunchRecord:
         self.storage.is_paused = process.is_standby or process.is_helper
         self._load()
         self.seed = [process.seed, *(opened.seed for opened in self.history.entries(Opened))][-1]
-        self.inputs = Inputs(self.storage, self.history, takes_edits=process.takes_edits, started_s=process.launched_s)
+        self.inputs = Inputs(
+            self.storage,
+            self.history,
+            takes_edits=process.takes_edits,
+            started_s=process.launched_s,
+        )
         self.timestamps = Timestamps(self.storage, self.history)
-        self.storage.add(Started(process.launch, now_s, [short_digest(word) for word in process.arguments], process.slurm_job))
+        self.storage.add(
+            Started(
+                process.launch,
+                now_s,
+                [short_digest(word) for word in process.arguments],
+                process.slurm_job,
+            )
+        )
 
     def call(self, action: Callable[..., T], /, *args: Any, **kwargs: Any) -> T | None:
-        """Run our own code, which sees the real files. Returns None if it is running already, or if an error has turned it off."""
+        """Run our own code, which sees the real files.
+
+        Returns None if it is running already, or if an error has turned it off.
+        """
         if self._part.is_off or self.is_inside:
             return None
         self._inside.is_set = True
@@ -134,10 +157,14 @@ class LaunchRecord:
         self._read_history(next(iter(opened_here), process.directory), lines)
         history = self.history
 
-        self.has_outputs = process.is_attached and all(opened.has_outputs for opened in history.entries(Opened))
+        self.has_outputs = process.is_attached and all(
+            opened.has_outputs for opened in history.entries(Opened)
+        )
         self.is_replaying = self.has_outputs and bool(history.last_phase)
         self._is_changed = history.is_new_launch and self._differs_from_last_launch()
-        self.outputs = Outputs(self.storage, history, is_changed=self._is_changed, named=self._named_paths())
+        self.outputs = Outputs(
+            self.storage, history, is_changed=self._is_changed, named=self._named_paths()
+        )
         self.logs = Logs(self.storage, history)
         if self.has_outputs:
             self.outputs.hide(self.phase)
@@ -147,14 +174,25 @@ class LaunchRecord:
         if directory:
             self.storage.use_run(directory)
             self._directory = directory
-            with contextlib.nullcontext() if self.process.must_find and not private else contextlib.suppress(UnbrokenError, OSError):
+            with (
+                contextlib.nullcontext()
+                if self.process.must_find and not private
+                else contextlib.suppress(UnbrokenError, OSError)
+            ):
                 shared = self.storage.read_shared()
         in_private = {(line.round, line.rank) for line in private}
         lines = private + [line for line in shared if (line.round, line.rank) not in in_private]
         if self.process.is_requeued and self.process.is_attached:
-            starts = [line.entry for line in lines if isinstance(line.entry, Started) and line.entry.slurm_job == self.process.slurm_job]
+            starts = [
+                line.entry
+                for line in lines
+                if isinstance(line.entry, Started)
+                and line.entry.slurm_job == self.process.slurm_job
+            ]
             self.process.launch = starts[0].launch if starts else self.process.launch
-        self.history = History(lines, self.process.launch, "" if self.storage.is_paused else self.storage.round)
+        self.history = History(
+            lines, self.process.launch, "" if self.storage.is_paused else self.storage.round
+        )
 
     def _differs_from_last_launch(self) -> bool:
         history = self.history
@@ -165,12 +203,18 @@ class LaunchRecord:
         return any(entry.is_held and has_changed(entry) for entry in inputs.values())
 
     def _named_paths(self) -> set[str]:
-        """Return the paths in the environment, and in the arguments that the run's first launch did not have."""
+        """Return the paths in the environment, and in the arguments that the run's first launch did
+        not have.
+        """
         first = next(self.history.entries(Started), None)
         if first is None or first.launch == self.process.launch:
             return set()
         unused = Counter(first.arguments)
-        words = [os.fsdecode(value) for name, value in os.environb.items() if _RESUME_VARIABLE.search(name)]
+        words = [
+            os.fsdecode(value)
+            for name, value in os.environb.items()
+            if _RESUME_VARIABLE.search(name)
+        ]
         for word in self.process.arguments:
             unused[short_digest(word)] -= 1
             if unused[short_digest(word)] < 0:
@@ -178,7 +222,10 @@ class LaunchRecord:
         return {os.path.abspath(word) for word in words if word}
 
     def promoted(self, round_: str, rank: int) -> None:
-        """Make a hot standby's record that of a worker. The job has written more since the standby began."""
+        """Make a hot standby's record that of a worker.
+
+        The job has written more since the standby began.
+        """
         shown = self.outputs.earlier.keys() - self.outputs.hidden
         self.storage.round = round_
         self.storage.rank = rank
@@ -206,7 +253,9 @@ class LaunchRecord:
         self.has_compared = bool(self.history.last_launch)
         return self.inputs.changes(self.history)
 
-    def opened(self, directory: str, *, is_new: bool, has_outputs: bool, is_branch: bool = False) -> None:
+    def opened(
+        self, directory: str, *, is_new: bool, has_outputs: bool, is_branch: bool = False
+    ) -> None:
         """Begin a training. The first rank waits until other nodes can read its record."""
         if not self._opened:
             self.storage.use_run(directory)
@@ -216,7 +265,18 @@ class LaunchRecord:
         self.has_outputs &= has_outputs
         is_first_rank = self.storage.rank == 0
         packages = installed_packages() if is_first_rank else []
-        self.storage.add(Opened(directory, self.phase, self.seed, is_new, is_branch, self._is_changed, self.has_outputs, packages))
+        self.storage.add(
+            Opened(
+                directory,
+                self.phase,
+                self.seed,
+                is_new,
+                is_branch,
+                self._is_changed,
+                self.has_outputs,
+                packages,
+            )
+        )
         self._is_changed = False
         self._is_new = is_new
         self.on_phase()
@@ -225,15 +285,26 @@ class LaunchRecord:
 
     @property
     def resumes_outputs(self) -> bool:
-        """Whether this is the training that was interrupted. The earlier ones of a script are only restored."""
+        """Whether this is the training that was interrupted.
+
+        The earlier ones of a script are only restored.
+        """
         return self.is_replaying and self.phase >= self.history.last_phase
 
-    def resume_outputs(self, lengths: list[Length], *, is_early: bool, has_lost_steps: bool) -> None:
+    def resume_outputs(
+        self, lengths: list[Length], *, is_early: bool, has_lost_steps: bool
+    ) -> None:
         """End the replay, and put the outputs as they were at the restored step."""
         self.is_replaying = False
         self.after_replay.close()
         repeats_steps = has_lost_steps or is_early or not self.history.is_new_launch
-        self.logs.resume(lengths, self.phase, self.completed(), is_early=is_early, repeats_steps=repeats_steps and not self._is_new)
+        self.logs.resume(
+            lengths,
+            self.phase,
+            self.completed(),
+            is_early=is_early,
+            repeats_steps=repeats_steps and not self._is_new,
+        )
         self.on_phase()
 
     def abandon_replay(self) -> None:

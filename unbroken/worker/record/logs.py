@@ -1,7 +1,8 @@
 """Continue the job's text logs, with each step once.
 
-A snapshot holds the length of each log. A restart's set-up appends to the file instead of emptying it, so its errors stay on record. Once
-the state is restored, the file is cut to that length. The text that is cut goes to the run folder first.
+A snapshot holds the length of each log. A restart's set-up appends to the file instead of emptying
+it, so its errors stay on record. Once the state is restored, the file is cut to that length. The
+text that is cut goes to the run folder first.
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ class Length(Struct, frozen=True, array_like=True):
     """A log in a snapshot.
 
     Attributes:
-        inode: Tells the file from one that has replaced it, or that has the same path on another node.
+        inode: Tells the file from one that has replaced it, or that has the same path on another
+            node.
         has_other_writer: The file has grown while this rank was not writing.
     """
 
@@ -55,10 +57,14 @@ class _Log:
     has_other_writer: bool = False
 
     def flush(self) -> list[int]:
-        """Write what is buffered, which a kill would lose. Returns the position of each open file."""
+        """Write what is buffered, which a kill would lose.
+
+        Returns the position of each open file.
+        """
         positions = []
         for file in list(self.files):
-            with contextlib.suppress(OSError, ValueError, RuntimeError):  # it is closed, or the script will meet this error itself
+            # It is closed, or the script will meet this error itself.
+            with contextlib.suppress(OSError, ValueError, RuntimeError):
                 file.flush()
                 positions.append(os.lseek(file.fileno(), 0, os.SEEK_CUR))
         return positions
@@ -70,7 +76,12 @@ def merged(of_ranks: Iterable[Iterable[Length]]) -> list[Length]:
     for length in (length for of_rank in of_ranks for length in of_rank):
         other = lengths.setdefault((length.path, length.inode), length)
         if other is not length:
-            joined = structs.replace(other, size=max(other.size, length.size), num_ranks=other.num_ranks + 1, has_other_writer=False)
+            joined = structs.replace(
+                other,
+                size=max(other.size, length.size),
+                num_ranks=other.num_ranks + 1,
+                has_other_writer=False,
+            )
             lengths[length.path, length.inode] = joined
     return list(lengths.values())
 
@@ -110,7 +121,9 @@ class Logs:
             return True
         return is_replaying and self.was_log(path)
 
-    def opened(self, path: str, file: IO[Any], phase: int, step: int, *, appends: bool, is_replaying: bool) -> None:
+    def opened(
+        self, path: str, file: IO[Any], phase: int, step: int, *, appends: bool, is_replaying: bool
+    ) -> None:
         """Follow a text file that the job has opened for writing."""
         size = os.fstat(file.fileno()).st_size
         log = self._logs.pop(path, None)
@@ -129,14 +142,17 @@ class Logs:
             self._size_before_set_up.setdefault(path, size)
             log.recorded_phase = 0
         elif appends:
-            # A background thread may write a step's row after its boundary, where the length was taken.
+            # A background thread may write a step's row after its boundary, where the length was
+            # taken.
             in_background = threading.current_thread() is not threading.main_thread()
             if in_background or log.recorded_phase != phase:
                 log.recorded_phase = phase
                 self._storage.add(Appended(path, phase, step, size, in_background))
 
     def _forget_one(self) -> None:
-        closed = [path for path, log in list(self._logs.items()) if all(file.closed for file in log.files)]
+        closed = [
+            path for path, log in list(self._logs.items()) if all(file.closed for file in log.files)
+        ]
         written_whole = [path for path in closed if self._logs[path].recorded_phase < 0]
         del self._logs[next(iter(written_whole or closed or self._logs))]
 
@@ -152,20 +168,29 @@ class Logs:
             if positions and log.recorded_phase != phase:
                 log.recorded_phase = phase
                 self._storage.add(Appended(path, phase, step, found.st_size))
-            if log.size is not None and len(positions) == log.num_open and found.st_size > max([log.size, *positions]):
+            if (
+                log.size is not None
+                and len(positions) == log.num_open
+                and found.st_size > max([log.size, *positions])
+            ):
                 log.has_other_writer = True
             log.size = found.st_size
             log.num_open = len(positions)
-            lengths.append(Length(path, found.st_ino, found.st_size, bool(positions), log.has_other_writer))
+            lengths.append(
+                Length(path, found.st_ino, found.st_size, bool(positions), log.has_other_writer)
+            )
         return lengths
 
-    def resume(self, saved: list[Length], phase: int, step: int, *, is_early: bool, repeats_steps: bool) -> None:
+    def resume(
+        self, saved: list[Length], phase: int, step: int, *, is_early: bool, repeats_steps: bool
+    ) -> None:
         """Cut the logs to where they were at the restored step.
 
         Args:
             saved: The `merged` lengths of the snapshot.
             is_early: The logging of `step` is repeated too.
-            repeats_steps: If False, only the lines of this set-up are cut. Anyone may have added to the file since a stop.
+            repeats_steps: If False, only the lines of this set-up are cut. Anyone may have added to
+                the file since a stop.
         """
         by_file = {(length.path, length.inode): length for length in saved}
         known = {length.path for length in saved}
@@ -176,7 +201,9 @@ class Logs:
                 continue
             length = by_file.get((path, found.st_ino))
             sizes = [self._size_before_set_up.get(path, found.st_size)]
-            is_replaced = (length is None and path in known) or self._rewritten.get(path, -1) >= step
+            is_replaced = (length is None and path in known) or self._rewritten.get(
+                path, -1
+            ) >= step
             if repeats_steps and not is_replaced:
                 sizes += self._repeated_from(path, length, phase, step, is_early=is_early)
             if length is not None:
@@ -189,18 +216,26 @@ class Logs:
             _seek_end(log)
         self._size_before_set_up.clear()
 
-    def _repeated_from(self, path: str, length: Length | None, phase: int, step: int, *, is_early: bool) -> list[int]:
+    def _repeated_from(
+        self, path: str, length: Length | None, phase: int, step: int, *, is_early: bool
+    ) -> list[int]:
         """Return offsets at which rows begin that the restart writes again."""
         entries = [entry for entry in self._earlier[path] if entry.phase >= phase]
         if any(entry.in_background for entry in entries):
             first_repeated = step if is_early else step + 1
-            return [entry.offset for entry in entries if entry.step >= first_repeated or entry.phase > phase]
+            return [
+                entry.offset
+                for entry in entries
+                if entry.step >= first_repeated or entry.phase > phase
+            ]
         if length is not None:
             return [length.size]
-        return [entry.offset for entry in entries if entry.step >= step]  # the log was begun after the snapshot
+        # The log was begun after the snapshot.
+        return [entry.offset for entry in entries if entry.step >= step]
 
     def _cut(self, path: str, size: int, *, may_remove: bool) -> None:
-        with contextlib.suppress(OSError, UnbrokenError), open(path, "rb+") as file:  # then some rows are there twice
+        # Then some rows are there twice.
+        with contextlib.suppress(OSError, UnbrokenError), open(path, "rb+") as file:
             file.seek(size)
             text = file.read(MAX_CUT_BYTES + 1)
             if not 0 < len(text) <= MAX_CUT_BYTES:

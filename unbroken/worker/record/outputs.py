@@ -1,9 +1,11 @@
 """Record the paths that the job creates, and decide which of them a restart's set-up must not see.
 
-A program that refuses an existing folder, numbers a new one or resumes by itself then does what it did at first. The files stay where they
-are, so a kill loses none. Moving them away would need fewer hooks, but a hot standby runs its set-up while the job still uses them.
+A program that refuses an existing folder, numbers a new one or resumes by itself then does what it
+did at first. The files stay where they are, so a kill loses none. Moving them away would need fewer
+hooks, but a hot standby runs its set-up while the job still uses them.
 
-What training has written is hidden. What only the set-up has written stays visible, because it may be a cache, unless it describes the run.
+What training has written is hidden. What only the set-up has written stays visible, because it may
+be a cache, unless it describes the run.
 """
 
 from __future__ import annotations
@@ -24,10 +26,14 @@ MAX_OUTPUTS = 10_000
 """Of one rank in one start. A folder that training creates counts once, whatever it holds."""
 
 MAX_ALIKE = 256
-"""A set-up that creates more files with one suffix, or folders in one parent, unpacks data. The rest must not use up `MAX_OUTPUTS`."""
+"""A set-up that creates more files with one suffix, or folders in one parent, unpacks data.
+
+The rest must not use up `MAX_OUTPUTS`.
+"""
 
 _DESCRIBES_RUN = re.compile(
-    r"(?i)(^|[._-])(logs?|config|cfg|args|h?params|opts?|options|hyp|settings|command|tfevents)([._-]|$)|\.(ya?ml|py|sh)$"
+    r"(?i)(^|[._-])(logs?|config|cfg|args|h?params|opts?|options|hyp|settings|command|"
+    r"tfevents)([._-]|$)|\.(ya?ml|py|sh)$"
 )
 _NUMBER = re.compile(r"\d+")
 
@@ -36,7 +42,8 @@ class Outputs:
     """The outputs of one process, and of the starts before it.
 
     Args:
-        is_changed: This launch has other arguments or files than the last. It may ask for one of the earlier checkpoints.
+        is_changed: This launch has other arguments or files than the last. It may ask for one of
+            the earlier checkpoints.
         named: The paths that its new arguments name.
 
     Attributes:
@@ -45,7 +52,9 @@ class Outputs:
         listed_folders: The folders that contain them.
     """
 
-    def __init__(self, storage: Storage, history: History, *, is_changed: bool, named: set[str]) -> None:
+    def __init__(
+        self, storage: Storage, history: History, *, is_changed: bool, named: set[str]
+    ) -> None:
         self._storage = storage
         self._has_trained = bool(history.last_phase)
         self._named = named
@@ -83,7 +92,9 @@ class Outputs:
         self.hidden.discard(path)
         if (path, phase) in self._recorded or len(self._recorded) >= MAX_OUTPUTS:
             return
-        if is_training(phase) and any((parent, phase) in self._recorded for parent in _parents(path)):
+        if is_training(phase) and any(
+            (parent, phase) in self._recorded for parent in _parents(path)
+        ):
             return
         if not is_training(phase):
             kind = os.path.dirname(path) if is_folder else os.path.splitext(path)[1]
@@ -94,7 +105,10 @@ class Outputs:
         self._own[path] = Output(path, phase, is_folder, existed)
         self._storage.add(self._own[path])
         if len(self._recorded) == MAX_OUTPUTS:
-            logger.warning(f"WARNING: the job has created {MAX_OUTPUTS:,} files and folders. A restart's set-up will see any further ones")
+            logger.warning(
+                f"WARNING: the job has created {MAX_OUTPUTS:,} files and folders. A restart's "
+                "set-up will see any further ones"
+            )
 
     def is_own(self, path: str) -> bool:
         """Return True if the job has written all of this file."""
@@ -105,7 +119,9 @@ class Outputs:
 
     def is_inherited(self, path: str) -> bool:
         """Return True if a launch with another command has written this file, or its folder."""
-        is_inherited_folder = path not in self.earlier and not self._inherited.isdisjoint(_parents(path))
+        is_inherited_folder = path not in self.earlier and not self._inherited.isdisjoint(
+            _parents(path)
+        )
         return is_inherited_folder or path in self._inherited
 
     def is_new_to_process(self, path: str) -> bool:
@@ -113,25 +129,41 @@ class Outputs:
         return path in self.earlier and path not in self._own
 
     def is_from_later(self, path: str, phase: int) -> bool:
-        """Return True if an earlier start has written this path after `phase`. The restart may skip that, so the content must stay."""
+        """Return True if an earlier start has written this path after `phase`.
+
+        The restart may skip that, so the content must stay.
+        """
         if self._last_phase.get(path, 0) > phase:
             return True
-        return any(parent in self.earlier and self.earlier[parent].phase > phase for parent in _parents(path))
+        return any(
+            parent in self.earlier and self.earlier[parent].phase > phase
+            for parent in _parents(path)
+        )
 
     def holds_later(self, folder: str, phase: int) -> bool:
         """Like `is_from_later`, for a path and all below it."""
         inside = folder + os.sep
-        return self.is_from_later(folder, phase) or any(last > phase and path.startswith(inside) for path, last in self._last_phase.items())
+        return self.is_from_later(folder, phase) or any(
+            last > phase and path.startswith(inside) for path, last in self._last_phase.items()
+        )
 
     # Hiding
 
     def hide(self, phase: int) -> None:
         """Hide what did not exist yet when the first start began this set-up."""
-        created = {path: output for path, output in self.earlier.items() if not output.existed and output.phase >= phase}
+        created = {
+            path: output
+            for path, output in self.earlier.items()
+            if not output.existed and output.phase >= phase
+        }
         self.hidden = {path for path in created if self._last_phase[path] > phase}
         with_results = {parent for path in self.hidden for parent in _parents(path)}
         of_set_up = {path: output for path, output in created.items() if path not in self.hidden}
-        descriptions = {path for path, output in of_set_up.items() if not output.is_folder and _describes_run(path)}
+        descriptions = {
+            path
+            for path, output in of_set_up.items()
+            if not output.is_folder and _describes_run(path)
+        }
 
         # Inner folders come first, because an outer one is a cache if it holds one.
         for path in sorted(of_set_up, key=len, reverse=True):
@@ -151,28 +183,51 @@ class Outputs:
 
     def _holds_cache(self, folder: str) -> bool:
         with contextlib.suppress(OSError), os.scandir(folder) as entries:
-            return any(entry.path not in self.hidden and (entry.is_dir() or not _describes_run(entry.path)) for entry in entries)
+            return any(
+                entry.path not in self.hidden and (entry.is_dir() or not _describes_run(entry.path))
+                for entry in entries
+            )
         return False
 
     def is_hidden(self, path: str, phase: int) -> bool:
         """A cache, or a stop file, inside a hidden output folder can still be found by its name."""
         if path in self.hidden:
             return True
-        return any(parent in self.hidden and self.earlier[parent].phase > phase for parent in _parents(path))
+        return any(
+            parent in self.hidden and self.earlier[parent].phase > phase
+            for parent in _parents(path)
+        )
 
     def looked_for(self, path: str, phase: int) -> None:
-        """A set-up that finds its cache does not build it. Show what building would have created: its folders, and the files beside it."""
+        """A set-up that finds its cache does not build it.
+
+        Show what building would have created: its folders, and the files beside it.
+        """
         output = self.earlier.get(path)
-        if output is None or output.phase != phase or output.existed or path in self.hidden or path in self._own:
+        if (
+            output is None
+            or output.phase != phase
+            or output.existed
+            or path in self.hidden
+            or path in self._own
+        ):
             return
         folder = os.path.dirname(path)
         if output.is_folder and folder not in self.hidden:
             return
-        beside = {other for other in self.hidden if os.path.dirname(other) == folder and not self.earlier[other].is_folder}
-        self.hidden -= {other for other in beside if self._last_phase[other] == phase} | set(_parents(path))
+        beside = {
+            other
+            for other in self.hidden
+            if os.path.dirname(other) == folder and not self.earlier[other].is_folder
+        }
+        self.hidden -= {other for other in beside if self._last_phase[other] == phase} | set(
+            _parents(path)
+        )
 
     def is_left_out_of_listing(self, path: str) -> bool:
-        """Higher numbers than a hidden one are newer too: another job's `version_3`, or the checkpoint of a rank that is not read."""
+        """Higher numbers than a hidden one are newer too: another job's `version_3`, or the
+        checkpoint of a rank that is not read.
+        """
         if path in self.hidden:
             return True
         if path in self.earlier or path in self._own:
@@ -181,12 +236,24 @@ class Outputs:
         return family in self._lowest_hidden and numbers > self._lowest_hidden[family]
 
     def named_after_other_time(self, path: str) -> str:
-        """Return the hidden path that differs from a new one only in a time, or "" unless exactly one does."""
+        """Return the hidden path that differs from a new one only in a time, or "" unless exactly
+        one does.
+        """
         folder, name = os.path.split(path)
         if without_time(name) == name:
             return ""
-        beside = [old for old in self.hidden if os.path.dirname(old) == folder and not is_training(self.earlier[old].phase)]
-        alike = [old for old in beside if without_time(old) == without_time(path) and os.path.exists(old) and not os.path.islink(old)]
+        beside = [
+            old
+            for old in self.hidden
+            if os.path.dirname(old) == folder and not is_training(self.earlier[old].phase)
+        ]
+        alike = [
+            old
+            for old in beside
+            if without_time(old) == without_time(path)
+            and os.path.exists(old)
+            and not os.path.islink(old)
+        ]
         return alike[0] if len(alike) == 1 else ""
 
 
@@ -196,7 +263,9 @@ def _describes_run(path: str) -> bool:
 
 def _numbered(path: str) -> tuple[str, list[int]]:
     folder, name = os.path.split(path)
-    return os.path.join(folder, _NUMBER.sub("0", name)), [int(number) for number in _NUMBER.findall(name)]
+    return os.path.join(folder, _NUMBER.sub("0", name)), [
+        int(number) for number in _NUMBER.findall(name)
+    ]
 
 
 def _parents(path: str) -> Iterator[str]:

@@ -1,8 +1,10 @@
-"""Keep a shell script that starts again from clearing, or refusing, the folder that now holds its results.
+"""Keep a shell script that starts again from clearing, or refusing, the folder that now holds its
+results.
 
     python -m unbroken.worker.record.shell_tools RECORD TOOL [args]
 
-It stands in for `rm` and `mkdir` until the run is open again, and passes on all operands that training has not written to.
+It stands in for `rm` and `mkdir` until the run is open again, and passes on all operands that
+training has not written to.
 """
 
 from __future__ import annotations
@@ -22,7 +24,10 @@ TOOLS = ("rm", "mkdir")
 
 
 def put_on_path(record: Path) -> None:
-    """Make the processes that this one starts find the stand-ins first. `record` has the private records of all programs."""
+    """Make the processes that this one starts find the stand-ins first.
+
+    `record` has the private records of all programs.
+    """
     folder = record / "bin"
     folder.mkdir(parents=True, exist_ok=True)
     for tool in TOOLS:
@@ -34,9 +39,19 @@ def put_on_path(record: Path) -> None:
 
 
 def without_results(record: Path, arguments: list[str]) -> list[str]:
-    """Return the arguments without the existing paths that are, or hold, something that was written after the set-up."""
-    entries = [line.entry for program in record.iterdir() for line in Storage(program, "", "", 0).read_private()]
-    results = {entry.path + os.sep for entry in entries if isinstance(entry, Output | Appended) and entry.phase}
+    """Return the arguments without the existing paths that are, or hold, something that was written
+    after the set-up.
+    """
+    entries = [
+        line.entry
+        for program in record.iterdir()
+        for line in Storage(program, "", "", 0).read_private()
+    ]
+    results = {
+        entry.path + os.sep
+        for entry in entries
+        if isinstance(entry, Output | Appended) and entry.phase
+    }
 
     def holds_result(word: str) -> bool:
         inside = os.path.abspath(word) + os.sep

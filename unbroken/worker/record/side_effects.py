@@ -1,6 +1,8 @@
-"""Make a hot standby wait before it changes something that the running job uses: a file, a tracker, a port.
+"""Make a hot standby wait before it changes something that the running job uses: a file, a tracker,
+a port.
 
-Its set-up may still use the caches of libraries and its own temporary files, and run programs that only read. `Writes` also lets it log.
+Its set-up may still use the caches of libraries and its own temporary files, and run programs that
+only read. `Writes` also lets it log.
 """
 
 from __future__ import annotations
@@ -20,15 +22,33 @@ from unbroken.core.patches import Patch
 from unbroken.worker.record.callers import CACHES, calling_module, is_importing_library
 from unbroken.worker.standby.parking import Parking, parking
 
-_CLIENTS = ("requests.", "urllib3.", "httpx.", "httpcore.", "httpx2.", "httpcore2.", "multiprocess.")
+_CLIENTS = (
+    "requests.",
+    "urllib3.",
+    "httpx.",
+    "httpcore.",
+    "httpx2.",
+    "httpcore2.",
+    "multiprocess.",
+)
 """These act for their caller."""
 
-_FRAMEWORKS = ("torch.", "transformers.", "accelerate.", "deepspeed.", "datasets.", "megatron.", "bitsandbytes.", "numpy.", "cpuinfo.")
+_FRAMEWORKS = (
+    "torch.",
+    "transformers.",
+    "accelerate.",
+    "deepspeed.",
+    "datasets.",
+    "megatron.",
+    "bitsandbytes.",
+    "numpy.",
+    "cpuinfo.",
+)
 """The programs that these start only examine the machine, build kernels or load data."""
 
 _READS_ONLY = re.compile(
-    r"(\S*/)?(git( -C \S+)? (rev-parse|status|diff|log|show|describe|version)|nvidia-smi|rocm-smi|nvcc|uname|hostname|lscpu|ldconfig|df)"
-    r"( [^;&|>`$\n]*)?"
+    r"(\S*/)?(git( -C \S+)? (rev-parse|status|diff|log|show|describe|version)|nvidia-smi|rocm-smi|"
+    r"nvcc|uname|hostname|lscpu|ldconfig|df)( [^;&|>`$\n]*)?"
 )
 
 
@@ -85,7 +105,10 @@ class SideEffects(ExitStack):
             self.catch_up()
 
     def catch_up(self) -> None:
-        """Make the postponed writes, if this process has been promoted. Only the script's thread may touch their open files."""
+        """Make the postponed writes, if this process has been promoted.
+
+        Only the script's thread may touch their open files.
+        """
         if self.postponed and parking() is None and threading.get_native_id() == self._main_thread:
             postponed = self.postponed
             self.postponed = []
@@ -94,11 +117,19 @@ class SideEffects(ExitStack):
 
     def watch(self) -> None:
         """Install the hooks. They do nothing after the promotion."""
-        self._guard(subprocess.Popen, "__init__", lambda _, args, *__, **___: _describe_program(args))
+        self._guard(
+            subprocess.Popen, "__init__", lambda _, args, *__, **___: _describe_program(args)
+        )
         self._guard(os, "system", _describe_program)
         self._guard(BaseProcess, "start", lambda _: "starts a process")
-        self._guard(socket.socket, "connect", lambda one, address: _describe_socket("connects to", one, address))
-        self._guard(socket.socket, "bind", lambda one, address: _describe_socket("listens on", one, address))
+        self._guard(
+            socket.socket,
+            "connect",
+            lambda one, address: _describe_socket("connects to", one, address),
+        )
+        self._guard(
+            socket.socket, "bind", lambda one, address: _describe_socket("listens on", one, address)
+        )
 
     def _guard(self, owner: Any, name: str, describe: Callable[..., str]) -> None:
         original = getattr(owner, name)

@@ -1,7 +1,9 @@
-"""Where a launch record is kept: in the launcher's private folder and, once the run exists, also in the run folder.
+"""Where a launch record is kept: in the launcher's private folder and, once the run exists, also in
+the run folder.
 
-The private copy is written at once, and serves the restarts on this node. It never waits for a file server, and creates no folder that
-the program might refuse. The shared copy serves other nodes and later launches. A rank adds to it only what rank 0 does not have.
+The private copy is written at once, and serves the restarts on this node. It never waits for a file
+server, and creates no folder that the program might refuse. The shared copy serves other nodes and
+later launches. A rank adds to it only what rank 0 does not have.
 """
 
 from __future__ import annotations
@@ -24,7 +26,9 @@ from unbroken.worker.record.entries import Entry, Input, Line, Opened, Polled, S
 FOLDER = ".launch"
 
 MAX_RANKS_READ = 64
-"""A rank reads its own entries and those of this many others, so that a start does not grow with the world size."""
+"""A rank reads its own entries and those of this many others, so that a start does not grow with
+the world size.
+"""
 
 _CONTENTS = "contents"
 _JOURNAL = ".jsonl"
@@ -32,7 +36,9 @@ _replace = os.replace
 
 
 class Storage:
-    """One rank's access to the record of one program. A record that cannot be written never ends the job.
+    """One rank's access to the record of one program.
+
+    A record that cannot be written never ends the job.
 
     Attributes:
         is_paused: Entries stay in memory. A hot standby has neither its round nor its rank yet.
@@ -70,9 +76,13 @@ class Storage:
             return []
         paths = [path for path in self._tier.list(self._prefix) if path.endswith(_JOURNAL)]
         own = self._shared_path(self.rank, _JOURNAL)
-        chosen = [path for number, path in enumerate(paths) if number < MAX_RANKS_READ or path == own]
+        chosen = [
+            path for number, path in enumerate(paths) if number < MAX_RANKS_READ or path == own
+        ]
         lines = [line for path in chosen for line in _decoded(self._tier.read(path), Line)]
-        self._shared_contents |= {line.entry.version for line in lines if isinstance(line.entry, Input) and line.rank == 0}
+        self._shared_contents |= {
+            line.entry.version for line in lines if isinstance(line.entry, Input) and line.rank == 0
+        }
         return lines
 
     def content(self, version: str) -> bytes | None:
@@ -80,7 +90,9 @@ class Storage:
         with contextlib.suppress(FileNotFoundError):
             return (self._private / _CONTENTS / version).read_bytes()
         for rank in {0, self.rank}:
-            contents = dict(_decoded(self._read(self._shared_path(rank, f".{_CONTENTS}")), tuple[str, bytes]))
+            contents = dict(
+                _decoded(self._read(self._shared_path(rank, f".{_CONTENTS}")), tuple[str, bytes])
+            )
             if version in contents:
                 return bytes(contents[version])
         return None
@@ -98,7 +110,11 @@ class Storage:
             return
         unwritten = list(self._unwritten)
         with contextlib.suppress(OSError, UnicodeError):  # the next call tries again
-            _write(self._journal, "ab", _encoded(Line(self.round, self.rank, entry) for entry in unwritten))
+            _write(
+                self._journal,
+                "ab",
+                _encoded(Line(self.round, self.rank, entry) for entry in unwritten),
+            )
             del self._unwritten[: len(unwritten)]
         if self._is_sharing:
             self.share_later()
@@ -114,30 +130,49 @@ class Storage:
         return path
 
     def keep_cut_text(self, path: str, text: bytes) -> None:
-        """Store what is about to be cut from a log. Raises UnbrokenError if the run's storage fails."""
+        """Store what is about to be cut from a log.
+
+        Raises UnbrokenError if the run's storage fails.
+        """
         assert self._tier is not None, "logs are cut only once the run is open"
         lines = [line for line in text.splitlines(keepends=True) if not has_credentials(line)]
-        self._tier.append(f"{FOLDER}/cut-{self.rank}.log", b"".join([b"==> %s <==\n" % os.fsencode(path), *lines]))
+        self._tier.append(
+            f"{FOLDER}/cut-{self.rank}.log", b"".join([b"==> %s <==\n" % os.fsencode(path), *lines])
+        )
 
     def share_later(self) -> None:
-        """Share in the background, now and after each new entry. A step must not wait for the run's storage."""
+        """Share in the background, now and after each new entry.
+
+        A step must not wait for the run's storage.
+        """
         self._is_sharing = True
         if not self._is_share_due:
             self._is_share_due = True
             with contextlib.suppress(RuntimeError):  # the interpreter is shutting down
-                threading.Thread(target=self.share, name="unbroken-launch-record", daemon=True).start()
+                threading.Thread(
+                    target=self.share, name="unbroken-launch-record", daemon=True
+                ).start()
 
     def share(self) -> None:
-        """Copy the new entries of this round to the run folder. After a failure, the next call tries again."""
+        """Copy the new entries of this round to the run folder.
+
+        After a failure, the next call tries again.
+        """
         from unbroken.store.paths import RUN
 
-        with self._sharing, contextlib.suppress(OSError, UnbrokenError), open(self._journal, "rb") as file:
+        with (
+            self._sharing,
+            contextlib.suppress(OSError, UnbrokenError),
+            open(self._journal, "rb") as file,
+        ):
             self._is_share_due = False
             if self._tier is None or self.is_paused:
                 return
             file.seek(self._shared_bytes)
             data = file.read()
-            lines = self._worth_sharing([line for line in _decoded(data, Line) if line.round == self.round])
+            lines = self._worth_sharing(
+                [line for line in _decoded(data, Line) if line.round == self.round]
+            )
             if lines:
                 self._tier.size(RUN)  # a folder that was removed or unmounted is not created again
                 self._share_contents(self._tier, lines)
@@ -152,12 +187,25 @@ class Storage:
             return lines
         of_rank_0 = _decoded(self._read(self._shared_path(0, _JOURNAL)), Line)
         known = {line.entry.path for line in of_rank_0 if isinstance(line.entry, Input)}
-        return [line for line in lines if not isinstance(line.entry, Input) or (line.entry.is_held and line.entry.path not in known)]
+        return [
+            line
+            for line in lines
+            if not isinstance(line.entry, Input)
+            or (line.entry.is_held and line.entry.path not in known)
+        ]
 
     def _share_contents(self, tier: Tier, lines: list[Line]) -> None:
-        versions = {line.entry.version for line in lines if isinstance(line.entry, Input) and line.entry.is_held}
+        versions = {
+            line.entry.version
+            for line in lines
+            if isinstance(line.entry, Input) and line.entry.is_held
+        }
         contents = {version: self.content(version) for version in versions - self._shared_contents}
-        public = [(version, content) for version, content in contents.items() if content is not None and not has_credentials(content)]
+        public = [
+            (version, content)
+            for version, content in contents.items()
+            if content is not None and not has_credentials(content)
+        ]
         if public:
             tier.append(self._shared_path(self.rank, f".{_CONTENTS}"), _encoded(public))
         self._shared_contents |= versions
@@ -171,7 +219,10 @@ class Storage:
 
 
 def _write(path: str | Path, mode: str, data: bytes) -> None:
-    """Write past the hooks, and create the folder only if it is missing. A start does this twice for each of the job's modules."""
+    """Write past the hooks, and create the folder only if it is missing.
+
+    A start does this twice for each of the job's modules.
+    """
     try:
         file = io.FileIO(path, mode)
     except FileNotFoundError:
@@ -189,5 +240,6 @@ def _encoded(values: Iterable[Any]) -> bytes:
 def _decoded(data: bytes, kind: Any) -> Iterator[Any]:
     decoder = msgspec.json.Decoder(kind)
     for line in filter(None, data.split(b"\n")):
-        with contextlib.suppress(msgspec.MsgspecError, UnicodeError):  # torn, or from a later version
+        # Torn, or from a later version.
+        with contextlib.suppress(msgspec.MsgspecError, UnicodeError):
             yield decoder.decode(line)

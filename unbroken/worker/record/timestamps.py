@@ -1,6 +1,7 @@
 """Repeat the formatted times from which a set-up has named its outputs, such as Hydra's folder.
 
-The clock itself keeps running, because timeouts and signed requests need it. `datetime` formats through `time.strftime` too.
+The clock itself keeps running, because timeouts and signed requests need it. `datetime` formats
+through `time.strftime` too.
 """
 
 from __future__ import annotations
@@ -23,7 +24,11 @@ class Timestamps:
 
     def __init__(self, storage: Storage, history: History) -> None:
         self._storage = storage
-        entries = [entry for rank in (None, storage.rank) for entry in history.entries(Timestamp, rank=rank)]
+        entries = [
+            entry
+            for rank in (None, storage.rank)
+            for entry in history.entries(Timestamp, rank=rank)
+        ]
         self._first = {entry.call: entry.text for entry in entries}
         self._num_calls: Counter[str] = Counter()
         self._unused: dict[str, str] = {}
@@ -33,7 +38,8 @@ class Timestamps:
         caller = job_caller()
         if caller is None:
             return text
-        site = f"{call_site(caller)} {''.join(filter(str.isalpha, pattern))}"  # `datetime` has filled in the microseconds
+        # `datetime` has filled in the microseconds.
+        site = f"{call_site(caller)} {''.join(filter(str.isalpha, pattern))}"
         self._num_calls[site] += 1
         call = f"{site} {self._num_calls[site]}"
         text = self._first.get(call, text)

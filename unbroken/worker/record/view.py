@@ -1,4 +1,7 @@
-"""Make the hidden outputs appear absent to a restart's set-up, and keep it from deleting them. A first start gets none of these hooks."""
+"""Make the hidden outputs appear absent to a restart's set-up, and keep it from deleting them.
+
+A first start gets none of these hooks.
+"""
 
 from __future__ import annotations
 
@@ -54,10 +57,24 @@ class View(ExitStack):
     def _update_hooks(self) -> None:
         record = self._record
         replays_inputs = record.inputs.is_restart and not record.phase
-        is_needed = bool(record.outputs.hidden or self.aliases) or record.is_replaying or replays_inputs or record.process.is_standby
+        is_needed = (
+            bool(record.outputs.hidden or self.aliases)
+            or record.is_replaying
+            or replays_inputs
+            or record.process.is_standby
+        )
         if is_needed and not self._is_hooked:
-            hook_os(self, stat=self._stat, lstat=self._stat, access=self._access, listdir=self._listdir, scandir=self._scandir)
-            hook_os(self, utime=self._stat, remove=self._remove, unlink=self._remove, rmdir=self._remove)
+            hook_os(
+                self,
+                stat=self._stat,
+                lstat=self._stat,
+                access=self._access,
+                listdir=self._listdir,
+                scandir=self._scandir,
+            )
+            hook_os(
+                self, utime=self._stat, remove=self._remove, unlink=self._remove, rmdir=self._remove
+            )
             self.enter_context(Patch(shutil, rmtree=Hook(shutil.rmtree, self._remove)))
         elif not is_needed:
             self.close()
@@ -78,19 +95,28 @@ class View(ExitStack):
         return path
 
     def find(self, file: Any, *, for_reading: bool = False) -> Any:
-        """Return what to pass to the operating system. Raises FileNotFoundError for a hidden path."""
+        """Return what to pass to the operating system.
+
+        Raises FileNotFoundError for a hidden path.
+        """
         record = self._record
         if not (record.outputs.hidden or self.aliases) or record.is_inside:
             return file
         path = self.path_of(file)
-        # A cache that is visible may need a file beside it that looks like a description of the run.
+        # A cache that is visible may need a file beside it that looks like a description of the
+        # run.
         may_be_cache = for_reading and not record.outputs.is_from_later(path, record.phase)
         if not may_be_cache and record.call(self.is_hidden, path):
             raise absent(file)
         return path if path in self.aliases.values() else file
 
-    def before_change(self, file: Any, dir_fd: int | None = None, *, if_exists: bool | None = None) -> None:
-        """See `SideEffects`. With `if_exists`, the call changes nothing unless the path does, or does not, exist."""
+    def before_change(
+        self, file: Any, dir_fd: int | None = None, *, if_exists: bool | None = None
+    ) -> None:
+        """See `SideEffects`.
+
+        With `if_exists`, the call changes nothing unless the path does, or does not, exist.
+        """
         record = self._record
         if record.is_inside or not (record.process.is_standby or record.effects.postponed):
             return
@@ -101,13 +127,20 @@ class View(ExitStack):
     def is_hidden(self, path: str) -> bool:
         record = self._record
         record.outputs.looked_for(path, record.phase)
-        if not record.outputs.is_hidden(path, record.phase) or not record.is_set_up() or job_caller() is None:
+        if (
+            not record.outputs.is_hidden(path, record.phase)
+            or not record.is_set_up()
+            or job_caller() is None
+        ):
             return False
         self._catch_up()
         return record.outputs.is_hidden(path, record.phase)
 
     def _catch_up(self) -> None:
-        """Show what other ranks have created again in this round. A rank may wait at a barrier for the first one's folder."""
+        """Show what other ranks have created again in this round.
+
+        A rank may wait at a barrier for the first one's folder.
+        """
         record = self._record
         if record.storage.is_paused:
             return
@@ -122,7 +155,10 @@ class View(ExitStack):
         record.outputs.hidden -= {entry.path for entry in of_round if isinstance(entry, Output)}
 
     def pretends_to_remove(self, file: Any, dir_fd: int | None = None) -> bool:
-        """Return True if the set-up clears a path that now holds results. At the first start, there was nothing to lose."""
+        """Return True if the set-up clears a path that now holds results.
+
+        At the first start, there was nothing to lose.
+        """
         record = self._record
         if not record.is_replaying or not record.is_set_up():
             return False
@@ -142,7 +178,11 @@ class View(ExitStack):
         try:
             return original(self.find(path), *args, **kwargs)
         except FileNotFoundError:
-            copy = self._record.call(self._record.inputs.copy_of_removed, self.path_of(path)) if self._record.is_set_up() else None
+            copy = (
+                self._record.call(self._record.inputs.copy_of_removed, self.path_of(path))
+                if self._record.is_set_up()
+                else None
+            )
             if copy is None:
                 raise
         return original(copy, *args, **kwargs)
@@ -171,13 +211,21 @@ class View(ExitStack):
     def _left_out(self, file: Any) -> set[str]:
         record = self._record
         folder = self.path_of("." if file is None else file)
-        if folder not in record.outputs.listed_folders or not record.is_set_up() or job_caller() is None:
+        if (
+            folder not in record.outputs.listed_folders
+            or not record.is_set_up()
+            or job_caller() is None
+        ):
             return set()
         self._catch_up()
         if not record.outputs.hidden:
             return set()
         with suppress(OSError):  # the job's own call reports it
-            return {name for name in os.listdir(folder) if record.outputs.is_left_out_of_listing(os.path.join(folder, name))}
+            return {
+                name
+                for name in os.listdir(folder)
+                if record.outputs.is_left_out_of_listing(os.path.join(folder, name))
+            }
         return set()
 
 

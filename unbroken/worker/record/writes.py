@@ -1,4 +1,6 @@
-"""Record the job's writes, and keep a restart's set-up from overwriting what training has written since."""
+"""Record the job's writes, and keep a restart's set-up from overwriting what training has written
+since.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +21,18 @@ from unbroken.worker.record.side_effects import guarded_standby
 from unbroken.worker.record.view import View
 
 KEPT_SUFFIX = ".unbroken-kept"
-"""Of a result while the set-up's own version has its name, as when a script saves its initial model as the best one."""
+"""Of a result while the set-up's own version has its name, as when a script saves its initial model
+as the best one.
+"""
 
 MAX_POSTPONED = 256
 """A standby waits before it opens more logs than this. Each holds a descriptor."""
 
 _OWN_CONTINUATION = ".loggers.csv_logs."
-"""Lightning's CSV logger writes its file again for each new column. `attach/log_files.py` continues it."""
+"""Lightning's CSV logger writes its file again for each new column.
+
+`attach/log_files.py` continues it.
+"""
 
 
 class Target(NamedTuple):
@@ -79,12 +86,27 @@ class Writes:
         if target.may_be_log:
             appends = target.continues or "a" in mode
             step = record.completed()
-            record.call(record.logs.opened, target.path, opened, record.phase, step, appends=appends, is_replaying=record.is_replaying)
+            record.call(
+                record.logs.opened,
+                target.path,
+                opened,
+                record.phase,
+                step,
+                appends=appends,
+                is_replaying=record.is_replaying,
+            )
 
     def _can_postpone(self, file: Any, mode: str) -> bool:
-        """A standby may log, and write its settings again. Other writes may be large, or be read back by native code."""
+        """A standby may log, and write its settings again.
+
+        Other writes may be large, or be read back by native code.
+        """
         effects = self._record.effects
-        if guarded_standby() is None or mode not in ("a", "at", "ab", "w", "wt") or len(effects.postponed) >= MAX_POSTPONED:
+        if (
+            guarded_standby() is None
+            or mode not in ("a", "at", "ab", "w", "wt")
+            or len(effects.postponed) >= MAX_POSTPONED
+        ):
             return False
         path = self._view.path_of(file)
         is_small_or_log = self._record.call(self._is_small_or_log, path, mode)
@@ -93,10 +115,17 @@ class Writes:
     def _is_small_or_log(self, path: str, mode: str) -> bool:
         if not os.path.isfile(path):
             return False
-        return "a" in mode or self._record.logs.was_log(path) or os.path.getsize(path) <= MAX_FILE_BYTES
+        return (
+            "a" in mode
+            or self._record.logs.was_log(path)
+            or os.path.getsize(path) <= MAX_FILE_BYTES
+        )
 
     def _postpone(self, open_file: Callable[..., Any], path: str, mode: str) -> Any:
-        """Collect what a standby writes. After its promotion, that is added to the real file, which takes over the descriptor."""
+        """Collect what a standby writes.
+
+        After its promotion, that is added to the real file, which takes over the descriptor.
+        """
         record = self._record
         caller = calling_module()
         record.outputs.hidden.discard(path)
@@ -107,9 +136,16 @@ class Writes:
         reference = weakref.ref(opened)
 
         def write() -> None:
-            target = record.call(self._prepare, path, caller, replaces="w" in mode, is_text="b" not in mode)
-            target = target or Target(path, path, was_hidden=False, continues=False, may_be_log=False)
-            with held, open(path, f"{mode[0]}b", opener=lambda _, flags: target.open(flags)) as real:
+            target = record.call(
+                self._prepare, path, caller, replaces="w" in mode, is_text="b" not in mode
+            )
+            target = target or Target(
+                path, path, was_hidden=False, continues=False, may_be_log=False
+            )
+            with (
+                held,
+                open(path, f"{mode[0]}b", opener=lambda _, flags: target.open(flags)) as real,
+            ):
                 file = reference()
                 if file is None or file.closed:
                     file = real
@@ -128,12 +164,21 @@ class Writes:
         return opened
 
     def prepare(self, file: Any, *, replaces: bool, is_text: bool = False) -> Target | None:
-        """Call before a file is created, replaced or appended to. Returns None if that is not recorded."""
+        """Call before a file is created, replaced or appended to.
+
+        Returns None if that is not recorded.
+        """
         self._view.before_change(file)
         caller = job_caller()
         if caller is None:
             return None
-        return self._record.call(self._prepare, file, f"{caller.f_globals.get('__name__')}.", replaces=replaces, is_text=is_text)
+        return self._record.call(
+            self._prepare,
+            file,
+            f"{caller.f_globals.get('__name__')}.",
+            replaces=replaces,
+            is_text=is_text,
+        )
 
     def _prepare(self, file: Any, caller: str, *, replaces: bool, is_text: bool) -> Target | None:
         record = self._record
@@ -146,7 +191,9 @@ class Writes:
             return None
         was_hidden = exists and record.outputs.is_hidden(path, record.phase)
         is_text = is_text and not caller.endswith(_OWN_CONTINUATION)
-        continues = exists and is_text and record.logs.continues(path, is_replaying=record.is_replaying)
+        continues = (
+            exists and is_text and record.logs.continues(path, is_replaying=record.is_replaying)
+        )
         if replaces and not continues and self._is_result(path):
             self._kept.add(path)
             _keep_aside(path)
@@ -158,7 +205,9 @@ class Writes:
         return Target(path, name, was_hidden, continues, may_be_log=is_text and is_own)
 
     def reuse_folder(self, file: Any) -> bool:
-        """Return True if the job creates a folder that only an earlier start has made: in its set-up, or in a repeated step."""
+        """Return True if the job creates a folder that only an earlier start has made: in its
+        set-up, or in a repeated step.
+        """
         record = self._record
         named = self._job_path(file)
         if not named or job_caller() is None:
@@ -166,7 +215,11 @@ class Writes:
         path = self._first_name(named)
         if not os.path.isdir(path):
             return False
-        is_repeated = record.phase and record.outputs.is_new_to_process(path) and record.outputs.earlier[path].phase == record.phase
+        is_repeated = (
+            record.phase
+            and record.outputs.is_new_to_process(path)
+            and record.outputs.earlier[path].phase == record.phase
+        )
         if not (record.outputs.is_hidden(path, record.phase) or (is_repeated and os.listdir(path))):
             return False
         if path != named:  # native code and other processes use the new name too
@@ -184,14 +237,22 @@ class Writes:
         return self._view.path_of(file) if record.has_outputs and os.getpid() == record.pid else ""
 
     def _first_name(self, path: str) -> str:
-        """Follow a name with a time in it that `Timestamps` could not repeat, such as `int(time.time())` or a shell's `date`."""
+        """Follow a name with a time in it that `Timestamps` could not repeat, such as
+        `int(time.time())` or a shell's `date`.
+        """
         outputs = self._record.outputs
-        if outputs.hidden and not os.path.lexists(path) and (first := outputs.named_after_other_time(path)):
+        if (
+            outputs.hidden
+            and not os.path.lexists(path)
+            and (first := outputs.named_after_other_time(path))
+        ):
             self._view.aliases[path] = first
             return first
         return path
 
-    def _written(self, path: str, *, existed: bool, was_hidden: bool, is_folder: bool = False) -> None:
+    def _written(
+        self, path: str, *, existed: bool, was_hidden: bool, is_folder: bool = False
+    ) -> None:
         record = self._record
         record.timestamps.created(path)
         record.outputs.written(path, record.phase, existed=existed, is_folder=is_folder)
@@ -206,7 +267,11 @@ class Writes:
     def _put_results_back(self) -> None:
         """A set-up that was killed may have left some too."""
         outputs = self._record.outputs
-        of_set_up = {path for path, output in outputs.earlier.items() if not output.phase and outputs.is_from_later(path, 0)}
+        of_set_up = {
+            path
+            for path, output in outputs.earlier.items()
+            if not output.phase and outputs.is_from_later(path, 0)
+        }
         for path in self._kept | of_set_up:
             with contextlib.suppress(OSError):  # there is none, or another rank was first
                 os.replace(_kept_name(path), path)
@@ -221,7 +286,9 @@ def _kept_name(path: str) -> str:
 
 
 def _keep_aside(path: str) -> None:
-    """A kept file that exists already is the result: another rank has moved it, or a set-up that was killed."""
+    """A kept file that exists already is the result: another rank has moved it, or a set-up that
+    was killed.
+    """
     kept = _kept_name(path)
     with contextlib.suppress(FileExistsError, FileNotFoundError):
         try:

@@ -1,1 +1,4 @@
-"""A hot standby's own side: where it waits, and how it becomes a worker. `record/side_effects.py` keeps it from the job's files."""
+"""A hot standby's own side: where it waits, and how it becomes a worker.
+
+`record/side_effects.py` keeps it from the job's files.
+"""

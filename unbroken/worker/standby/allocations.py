@@ -1,7 +1,8 @@
-"""Make a standby wait before its first large allocation on a device, whose memory belongs to the job.
+"""Make a standby wait before its first large allocation on a device, whose memory belongs to the
+job.
 
-Only a dispatch mode sees the operators that allocate. A mode also changes how some operators are computed and compiled, so it is removed
-at the first one after the promotion.
+Only a dispatch mode sees the operators that allocate. A mode also changes how some operators are
+computed and compiled, so it is removed at the first one after the promotion.
 """
 
 from __future__ import annotations
@@ -34,7 +35,9 @@ class AllocationLimit:
         submit: Any = ThreadPoolExecutor.submit
 
         @functools.wraps(submit)
-        def submit_limited(executor: ThreadPoolExecutor, task: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        def submit_limited(
+            executor: ThreadPoolExecutor, task: Callable[..., Any], /, *args: Any, **kwargs: Any
+        ) -> Any:
             return submit(executor, self._run, functools.partial(task, *args, **kwargs))
 
         parking.after_set_up.enter_context(Patch(ThreadPoolExecutor, submit=submit_limited))
@@ -64,14 +67,19 @@ class AllocationLimit:
 
 
 class _Mode(TorchDispatchMode):
-    """Is active in the thread that creates it. It bypasses `__enter__`, whose flags are global although modes are not."""
+    """Is active in the thread that creates it.
+
+    It bypasses `__enter__`, whose flags are global although modes are not.
+    """
 
     def __init__(self, limit: AllocationLimit) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self._limit = limit
         torch._C._push_on_torch_dispatch_stack(self)
 
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None) -> Any:
+    def __torch_dispatch__(
+        self, func: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
         kwargs = kwargs or {}
         is_promoted = self._limit.parking.is_promoted
         if not is_promoted.is_set():
@@ -94,11 +102,17 @@ def _new_bytes(operator: Any, args: Any, kwargs: dict[str, Any]) -> int:
         return 0
     results = args  # stands in if the shapes depend on the values
     with contextlib.suppress(Exception):
-        args, kwargs = tree_map_only(torch.Tensor, lambda one: torch.empty_like(one, device="meta"), (args, kwargs))
+        args, kwargs = tree_map_only(
+            torch.Tensor, lambda one: torch.empty_like(one, device="meta"), (args, kwargs)
+        )
         if "device" in kwargs:
             kwargs["device"] = "meta"
         results = operator(*args, **kwargs)
-    return sum(one.numel() * one.element_size() for one in tree_leaves(results) if isinstance(one, torch.Tensor))
+    return sum(
+        one.numel() * one.element_size()
+        for one in tree_leaves(results)
+        if isinstance(one, torch.Tensor)
+    )
 
 
 def _free_share(device: torch.device) -> float:

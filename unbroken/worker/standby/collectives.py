@@ -1,7 +1,7 @@
 """Let a standby enter a collective only once all its peers have arrived there.
 
-A peer may wait for days at an earlier line, as rank 0 does before it starts a tracker. The collective would time out, and NCCL's kernel
-would spin on the job's device until then.
+A peer may wait for days at an earlier line, as rank 0 does before it starts a tracker. The
+collective would time out, and NCCL's kernel would spin on the job's device until then.
 """
 
 from __future__ import annotations
@@ -38,7 +38,9 @@ class CollectiveGate:
         create = c10d._new_process_group_helper
 
         @functools.wraps(create)
-        def create_together(size: int, rank: int | None, ranks: list[int], *args: Any, **kwargs: Any) -> Any:
+        def create_together(
+            size: int, rank: int | None, ranks: list[int], *args: Any, **kwargs: Any
+        ) -> Any:
             if rank is not None:
                 self._meet(f"new-{hash(tuple(ranks))}", size)
             return create(size, rank, ranks, *args, **kwargs)
@@ -47,7 +49,9 @@ class CollectiveGate:
 
     @functools.cached_property
     def _store(self) -> Any:
-        return dist.TCPStore(environment("MASTER_ADDR"), int(environment("MASTER_PORT")), wait_for_workers=False)  # type: ignore[attr-defined]
+        return dist.TCPStore(  # type: ignore[attr-defined]
+            environment("MASTER_ADDR"), int(environment("MASTER_PORT")), wait_for_workers=False
+        )
 
     def _collective(self, name: str, arguments: dict[str, Any], compute: Callable[[], Any]) -> Any:
         if name in _POINT_TO_POINT:

@@ -1,8 +1,10 @@
-"""The process of a hot standby: it runs the script ahead of time, and waits where it needs to be a real worker.
+"""The process of a hot standby: it runs the script ahead of time, and waits where it needs to be a
+real worker.
 
-That is where the script opens its run, or earlier if it looks up a variable that is not known yet. A standby in a group knows its rank and
-its peers. A single one has the variables of one likely rank, without MASTER_ADDR. It can become any rank that has the same value in those
-that the script has read.
+That is where the script opens its run, or earlier if it looks up a variable that is not known yet.
+A standby in a group knows its rank and its peers. A single one has the variables of one likely
+rank, without MASTER_ADDR. It can become any rank that has the same value in those that the script
+has read.
 """
 
 from __future__ import annotations
@@ -29,7 +31,10 @@ from unbroken.worker.link import LAUNCH_FILE, Parked, tell
 TITLE = "unbroken: hot standby"
 
 OOM_SCORE = 1000
-"""The highest `oom_score_adj`. If the node runs out of memory, the kernel would otherwise kill a worker, which is larger."""
+"""The highest `oom_score_adj`.
+
+If the node runs out of memory, the kernel would otherwise kill a worker, which is larger.
+"""
 
 _MAPPING_MODULES = ("os", "collections.abc", "unbroken.core.ports")
 _current: Parking | None = None
@@ -56,7 +61,8 @@ class Rules(Struct, frozen=True, kw_only=True):
 
 
 class Parking:
-    """Observes this process's lookups in `os.environ`, and takes the launcher's order in a background thread.
+    """Observes this process's lookups in `os.environ`, and takes the launcher's order in a
+    background thread.
 
     Attributes:
         is_promoted: Set once this process is a worker.
@@ -80,8 +86,13 @@ class Parking:
         self._kind: Any = type(os.environ)
         self._getitem = self._kind.__getitem__
 
-    def begin(self, orders: Connection, decode: Callable[[bytes], Any], redirect: Callable[[Any], None]) -> None:
-        """Start to observe. `decode` parses an order, and `redirect` sends the output where an accepted order wants it."""
+    def begin(
+        self, orders: Connection, decode: Callable[[bytes], Any], redirect: Callable[[Any], None]
+    ) -> None:
+        """Start to observe.
+
+        `decode` parses an order, and `redirect` sends the output where an accepted order wants it.
+        """
         global _current
         for number in self._streams:
             with open(f"{self._log}.{number}", "wb") as file:
@@ -89,8 +100,17 @@ class Parking:
         setproctitle(TITLE)
         self._usual_oom_score = set_oom_score(self._pid, OOM_SCORE)
         _current = self
-        self._patch = Patch(self._kind, __getitem__=lambda environ, name: self._look_up(environ, name))  # noqa: PLW0108  a method of `environ`
-        threading.Thread(target=self._serve, args=(orders, decode, redirect), name="unbroken-standby", daemon=True).start()
+        # A method of `environ`.
+        self._patch = Patch(
+            self._kind,
+            __getitem__=lambda environ, name: self._look_up(environ, name),  # noqa: PLW0108
+        )
+        threading.Thread(
+            target=self._serve,
+            args=(orders, decode, redirect),
+            name="unbroken-standby",
+            daemon=True,
+        ).start()
 
     def wait(self, where: str) -> None:
         """Name the script's line, and return once this process is a worker."""
@@ -108,7 +128,10 @@ class Parking:
                 tell(parked, self._given.get(LAUNCH_FILE, ""))
 
     def report(self, where: str, more: str = "") -> None:
-        """Like `settle`. The first call also prints the place, with the memory that this process takes."""
+        """Like `settle`.
+
+        The first call also prints the place, with the memory that this process takes.
+        """
         import psutil
 
         self.settle(where)
@@ -119,8 +142,15 @@ class Parking:
         with self._lock:
             if not self.is_promoted.is_set():
                 known = self._given.keys() & ({"RANK"} if self.rules.is_in_group else self._read)
-                bound = ", ".join(f"{name}={self._given[name]}" for name in ("RANK", "LOCAL_RANK") if name in known)
-                text = f"a hot standby for {bound or 'any rank'} waits {where}. It takes {size / 1e6:,.0f} MB of host memory{more}"
+                bound = ", ".join(
+                    f"{name}={self._given[name]}"
+                    for name in ("RANK", "LOCAL_RANK")
+                    if name in known
+                )
+                text = (
+                    f"a hot standby for {bound or 'any rank'} waits {where}. It takes "
+                    f"{size / 1e6:,.0f} MB of host memory{more}"
+                )
                 os.write(self._streams[2], os.fsencode(f"unbroken: {text}\n"))
 
     def _look_up(self, environ: Any, name: str) -> Any:
@@ -136,7 +166,9 @@ class Parking:
     def _names(self) -> set[str]:
         return set(iter(os.environ))
 
-    def _serve(self, orders: Connection, decode: Callable[[bytes], Any], redirect: Callable[[Any], None]) -> None:
+    def _serve(
+        self, orders: Connection, decode: Callable[[bytes], Any], redirect: Callable[[Any], None]
+    ) -> None:
         with orders:
             while not self.is_promoted.is_set():
                 try:
@@ -161,14 +193,23 @@ class Parking:
             os.close(saved)
         redirect(order)
         for number in self._streams:
-            with open(f"{self._log}.{number}", "rb") as held, open(number, "wb", closefd=False) as stream:
+            with (
+                open(f"{self._log}.{number}", "rb") as held,
+                open(number, "wb", closefd=False) as stream,
+            ):
                 shutil.copyfileobj(held, stream)
         self.is_promoted.set()
 
 
 def parking() -> Parking | None:
     """Return this process's parking if it is a hot standby that has not been promoted."""
-    return _current if _current is not None and _current._pid == os.getpid() and not _current.is_promoted.is_set() else None
+    return (
+        _current
+        if _current is not None
+        and _current._pid == os.getpid()
+        and not _current.is_promoted.is_set()
+        else None
+    )
 
 
 def wait_for_promotion(where: str) -> None:
@@ -183,7 +224,10 @@ def was_standby() -> bool:
 
 
 def end_set_up() -> None:
-    """Remove a former standby's hooks. Call in the script's thread, because the promotion may come in the middle of an operator."""
+    """Remove a former standby's hooks.
+
+    Call in the script's thread, because the promotion may come in the middle of an operator.
+    """
     if _current is not None:
         _current.after_set_up.close()
 
@@ -198,7 +242,9 @@ def _update(names: set[str], given: Mapping[str, str], wanted: Mapping[str, str]
 
 
 def _is_own_copy(frame: FrameType | None) -> bool:
-    """Return True if unbroken itself is going through all variables, which does not tie the process to their values."""
+    """Return True if unbroken itself is going through all variables, which does not tie the process
+    to their values.
+    """
     while frame is not None and frame.f_globals.get("__name__") in _MAPPING_MODULES:
         if frame.f_code.co_name == "environment":
             return False

@@ -21,7 +21,9 @@ class Noisy(torch.utils.data.Dataset):
 
 
 def small_model():
-    return torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Dropout(0.2), torch.nn.Tanh(), torch.nn.Linear(16, 8))
+    return torch.nn.Sequential(
+        torch.nn.Linear(8, 16), torch.nn.Dropout(0.2), torch.nn.Tanh(), torch.nn.Linear(16, 8)
+    )
 
 
 def reach(step):
@@ -31,7 +33,9 @@ def reach(step):
 
 def finish(out, *values):
     """Write a hash of this rank's results."""
-    Path(f"{out}-{os.environ.get('RANK', '0')}").write_text(hashlib.sha256(repr(plain(values)).encode()).hexdigest())
+    Path(f"{out}-{os.environ.get('RANK', '0')}").write_text(
+        hashlib.sha256(repr(plain(values)).encode()).hexdigest()
+    )
 
 
 def plain(value):

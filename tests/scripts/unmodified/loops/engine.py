@@ -46,7 +46,9 @@ def train_one_epoch(epoch, model, loader, optimizer, framework, average):
         optimizer.zero_grad()
         losses.update(loss.item())
         num_updates += 1
-        for mean, parameter in zip(average.parameters(), model.parameters(), strict=True) if average else ():
+        for mean, parameter in (
+            zip(average.parameters(), model.parameters(), strict=True) if average else ()
+        ):
             mean.data.lerp_(parameter.data, 1 / num_updates)
         reach(num_updates)
     return losses.total / losses.count

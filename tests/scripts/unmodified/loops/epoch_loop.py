@@ -1,4 +1,7 @@
-"""The shape of timm's and of the Accelerate examples: epochs in `main`, steps in another module. Arguments: OUT STACK WORKERS"""
+"""The shape of timm's and of the Accelerate examples: epochs in `main`, steps in another module.
+
+Arguments: OUT STACK WORKERS
+"""
 
 import copy
 import os
@@ -18,19 +21,26 @@ def main(out, stack, workers):
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.8)
     world_size = int(os.environ.get("WORLD_SIZE", "1"))
-    data, options = Noisy(32 * world_size), {"batch_size": 4, "num_workers": workers, "persistent_workers": bool(workers)}
+    data, options = (
+        Noisy(32 * world_size),
+        {"batch_size": 4, "num_workers": workers, "persistent_workers": bool(workers)},
+    )
     loader, validation = DataLoader(data, shuffle=True, **options), DataLoader(Noisy(8), **options)
     sampler, backward = None, None
     if stack == "accelerate":
         from accelerate import Accelerator
 
         accelerator = Accelerator(cpu=True)
-        model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
+        model, optimizer, loader, scheduler = accelerator.prepare(
+            model, optimizer, loader, scheduler
+        )
         backward = accelerator
     elif stack == "fabric":
         from lightning.fabric import Fabric
 
-        backward = fabric = Fabric(accelerator="cpu", devices=world_size, strategy="ddp" if world_size > 1 else "auto")
+        backward = fabric = Fabric(
+            accelerator="cpu", devices=world_size, strategy="ddp" if world_size > 1 else "auto"
+        )
         fabric.launch()
         model, optimizer = fabric.setup(model, optimizer)
         loader = fabric.setup_dataloaders(loader)
@@ -41,8 +51,13 @@ def main(out, stack, workers):
         if stack.startswith("zero"):
             import deepspeed
 
-            config = {"train_micro_batch_size_per_gpu": 4, "zero_optimization": {"stage": int(stack[-1])}}
-            backward = optimizer = model = deepspeed.initialize(model=model, optimizer=optimizer, config=config)[0]
+            config = {
+                "train_micro_batch_size_per_gpu": 4,
+                "zero_optimization": {"stage": int(stack[-1])},
+            }
+            backward = optimizer = model = deepspeed.initialize(
+                model=model, optimizer=optimizer, config=config
+            )[0]
         else:
             model = torch.nn.parallel.DistributedDataParallel(model)
 
@@ -50,10 +65,17 @@ def main(out, stack, workers):
     for epoch in range(3):
         if sampler is not None:
             sampler.set_epoch(epoch)
-        mean_loss = train_one_epoch(epoch, model, loader, optimizer, backward, None if stack == "zero3" else average)
+        mean_loss = train_one_epoch(
+            epoch, model, loader, optimizer, backward, None if stack == "zero3" else average
+        )
         history.append({"train": mean_loss, "validation": evaluate(model, validation)})
         scheduler.step()
-    finish(out, [getattr(parameter, "ds_tensor", parameter) for parameter in model.parameters()], average.state_dict(), history)
+    finish(
+        out,
+        [getattr(parameter, "ds_tensor", parameter) for parameter in model.parameters()],
+        average.state_dict(),
+        history,
+    )
 
 
 if __name__ == "__main__":

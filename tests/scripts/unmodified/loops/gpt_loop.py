@@ -1,4 +1,6 @@
-"""The shape of nanoGPT: globals, `while True`, a prefetched batch, and an evaluation on the first rank. Arguments: OUT [fsdp2]"""
+"""The shape of nanoGPT: globals, `while True`, a prefetched batch, and an evaluation on the first
+rank. Arguments: OUT [fsdp2]
+"""
 
 import math
 import os

@@ -1,12 +1,16 @@
-"""A user's own `sitecustomize`, which kills workers of a job that knows nothing of tests, and records its steps.
+"""A user's own `sitecustomize`, which kills workers of a job that knows nothing of tests, and
+records its steps.
 
-SABOTAGE is a list such as "step:5:1,evaluate:8:1,save:12:0" of moments, steps and ranks. Each fires once. The action "hold" in a fourth
-field waits for a signal instead. Records go to the folder SABOTAGE_DIR.
+SABOTAGE is a list such as "step:5:1,evaluate:8:1,save:12:0" of moments, steps and ranks. Each fires
+once. The action "hold" in a fourth field waits for a signal instead. Records go to the folder
+SABOTAGE_DIR.
 
-With SABOTAGE_WORKERS, each rank lists its pid and steps. SABOTAGE_PAUSE_S stretches each save and each batch of an evaluation.
-With SABOTAGE_UPDATES, each rank lists its pid and a digest of the weights after each update of any optimizer.
+With SABOTAGE_WORKERS, each rank lists its pid and steps. SABOTAGE_PAUSE_S stretches each save and
+each batch of an evaluation. With SABOTAGE_UPDATES, each rank lists its pid and a digest of the
+weights after each update of any optimizer.
 
-For benchmarks, SABOTAGE_STEP_S stretches each step, and SABOTAGE_OWN_RESUME makes a Trainer resume from its newest checkpoint.
+For benchmarks, SABOTAGE_STEP_S stretches each step, and SABOTAGE_OWN_RESUME makes a Trainer resume
+from its newest checkpoint.
 """
 
 import builtins
@@ -39,7 +43,8 @@ def reach(moment, step):
         show_worker(step)
     if moment == "step" and rank == "0":
         record("step", step)
-    if moment in ("evaluate", "save"):  # a real one outlasts the copy of the early snapshot, and a tiny model's does not
+    # A real one outlasts the copy of the early snapshot, and a tiny model's does not.
+    if moment in ("evaluate", "save"):
         time.sleep(float(os.environ.get("SABOTAGE_PAUSE_S", "0")))
     for plan in os.environ.get("SABOTAGE", "").split(","):
         fired = os.path.join(os.environ["SABOTAGE_DIR"], plan)
@@ -78,13 +83,29 @@ def before(owner, name, moment, step_of):
 
 
 def in_callbacks(module):
-    before(module.CallbackHandler, "on_step_begin", "forward", lambda handler, args, state, *_: state.global_step + 1)
-    before(module.CallbackHandler, "on_step_end", "step", lambda handler, args, state, *_: state.global_step)
-    before(module.CallbackHandler, "on_prediction_step", "evaluate", lambda handler, args, state, *_: state.global_step)
+    before(
+        module.CallbackHandler,
+        "on_step_begin",
+        "forward",
+        lambda handler, args, state, *_: state.global_step + 1,
+    )
+    before(
+        module.CallbackHandler,
+        "on_step_end",
+        "step",
+        lambda handler, args, state, *_: state.global_step,
+    )
+    before(
+        module.CallbackHandler,
+        "on_prediction_step",
+        "evaluate",
+        lambda handler, args, state, *_: state.global_step,
+    )
 
 
 def in_trainer(module):
-    before(module.Trainer, "_save_rng_state", "save", lambda trainer, *_: trainer.state.global_step)  # the folder is half written
+    # The folder is half written.
+    before(module.Trainer, "_save_rng_state", "save", lambda trainer, *_: trainer.state.global_step)
     if "SABOTAGE_OWN_RESUME" in os.environ:
         resume_by_itself(module)
 
@@ -94,7 +115,11 @@ def resume_by_itself(module):
 
     train = module.Trainer.train
     # Some versions load onto the device "cpu:0", which torch does not know.
-    torch.serialization.register_package(0, lambda storage: None, lambda storage, place: storage if place.startswith("cpu:") else None)
+    torch.serialization.register_package(
+        0,
+        lambda storage: None,
+        lambda storage, place: storage if place.startswith("cpu:") else None,
+    )
 
     def resuming(trainer, *args, **kwargs):
         return train(trainer, module.get_last_checkpoint(trainer.args.output_dir))
@@ -103,24 +128,44 @@ def resume_by_itself(module):
 
 
 def in_rendezvous(module):
-    """torchrun keeps its store across restarts, so a new worker may read a dead one's address. Give each attempt its own keys."""
+    """torchrun keeps its store across restarts, so a new worker may read a dead one's address.
+
+    Give each attempt its own keys.
+    """
     if "SABOTAGE_OWN_RESUME" in os.environ:
         from torch._C._distributed_c10d import PrefixStore
 
         create = module._create_c10d_store
-        module._create_c10d_store = lambda *args: PrefixStore(os.environ["TORCHELASTIC_RESTART_COUNT"], create(*args))
+        module._create_c10d_store = lambda *args: PrefixStore(
+            os.environ["TORCHELASTIC_RESTART_COUNT"], create(*args)
+        )
 
 
 def in_lightning(module):
-    before(module._AutomaticOptimization, "_optimizer_step", "step", lambda loop, *_: loop.trainer.global_step + 1)
+    before(
+        module._AutomaticOptimization,
+        "_optimizer_step",
+        "step",
+        lambda loop, *_: loop.trainer.global_step + 1,
+    )
 
 
 def in_lightning_evaluation(module):
-    before(module._EvaluationLoop, "_evaluation_step", "evaluate", lambda loop, *_: loop.trainer.global_step)
+    before(
+        module._EvaluationLoop,
+        "_evaluation_step",
+        "evaluate",
+        lambda loop, *_: loop.trainer.global_step,
+    )
 
 
 def in_lightning_save(module):
-    before(module.TorchCheckpointIO, "save_checkpoint", "save", lambda io, checkpoint, *_: checkpoint["global_step"])
+    before(
+        module.TorchCheckpointIO,
+        "save_checkpoint",
+        "save",
+        lambda io, checkpoint, *_: checkpoint["global_step"],
+    )
 
 
 def in_torchtitan(module):
@@ -130,20 +175,31 @@ def in_torchtitan(module):
     def with_bad_step(trainer, batches):
         if str(trainer.step) == os.environ.get("SABOTAGE_BAD_STEP"):
             raise RuntimeError("this step always fails")
-        return next(batches) if str(trainer.step) == os.environ.get("SABOTAGE_OMITTED_STEP") else train_step(trainer, batches)
+        return (
+            next(batches)
+            if str(trainer.step) == os.environ.get("SABOTAGE_OMITTED_STEP")
+            else train_step(trainer, batches)
+        )
 
     module.Trainer.train_step = with_bad_step
 
 
 def in_torchtitan_save(module):
-    before(module.CheckpointManager, "dcp_save", "save", lambda manager, *_: manager.states["train_state"].step)
+    before(
+        module.CheckpointManager,
+        "dcp_save",
+        "save",
+        lambda manager, *_: manager.states["train_state"].step,
+    )
 
 
 def give_torchtitan_a_device(module):
     """It only knows accelerators."""
     from types import SimpleNamespace
 
-    idle = dict.fromkeys(("set_device", "reset_peak_memory_stats", "empty_cache", "synchronize"), lambda *_: None)
+    idle = dict.fromkeys(
+        ("set_device", "reset_peak_memory_stats", "empty_cache", "synchronize"), lambda *_: None
+    )
     module.device_type, module.device_module = (
         "cpu",
         SimpleNamespace(
@@ -158,7 +214,9 @@ def give_torchtitan_a_device(module):
 
 
 def run_deepspeed_on_cpus(module):
-    """Compile no C++, and set up DeepSpeed's own collectives, which Accelerate does for GPUs only."""
+    """Compile no C++, and set up DeepSpeed's own collectives, which Accelerate does for
+    GPUs only.
+    """
     module.ops.__compatible_ops__ = collections.defaultdict(bool)
     init = module.zero.Init.__init__
 
@@ -172,7 +230,10 @@ def run_deepspeed_on_cpus(module):
 
 
 def gather_in_order(comm):
-    """ZeRO 3 waits only for the last of several gathers. gloo may finish them in any order, so that even two plain runs differ."""
+    """ZeRO 3 waits only for the last of several gathers.
+
+    gloo may finish them in any order, so that even two plain runs differ.
+    """
     gather = comm.all_gather_into_tensor
 
     def all_gather_into_tensor(*args, **kwargs):

@@ -16,12 +16,19 @@ def records(*likenesses, step=7):
 
 
 def test_absent_ranks_are_spread_over_their_own_replicas():
-    found = assign(StepPoint(7), range(6), records(b"a", b"b", b"a", b"b", b"a", b"a"), {0: HOLDS, 1: HOLDS, 2: HOLDS})
+    found = assign(
+        StepPoint(7),
+        range(6),
+        records(b"a", b"b", b"a", b"b", b"a", b"a"),
+        {0: HOLDS, 1: HOLDS, 2: HOLDS},
+    )
     assert found == ({0: [0, 4], 1: [1, 3], 2: [2, 5]}, {})
 
 
 def test_a_replica_stands_in_for_a_live_rank_whose_update_has_begun():
-    assert assign(StepPoint(7), range(2), records(b"a", b"a"), {0: Held(refusal="updating"), 1: HOLDS}) == ({1: [1, 0]}, {})
+    assert assign(
+        StepPoint(7), range(2), records(b"a", b"a"), {0: Held(refusal="updating"), 1: HOLDS}
+    ) == ({1: [1, 0]}, {})
 
 
 @pytest.mark.parametrize(
@@ -30,11 +37,17 @@ def test_a_replica_stands_in_for_a_live_rank_whose_update_has_begun():
         (records(b"a", b"b"), HOLDS, "rank 1 is gone, and no live rank has a replica of its state"),
         (records(b"a", b"a"), Held(refusal="updating"), "rank 0: updating"),
         (records(b"a"), HOLDS, "rank 1 did not reach the end of step 7"),
-        (records(b"a", b"a", step=6) | records(b"a"), HOLDS, "rank 1 did not reach the end of step 7"),
+        (
+            records(b"a", b"a", step=6) | records(b"a"),
+            HOLDS,
+            "rank 1 did not reach the end of step 7",
+        ),
         (records(b"a") | {1: StepPart(0, 7, refusal="too costly")}, HOLDS, "rank 1: too costly"),
     ],
 )
-def test_I18_a_rank_without_a_record_and_a_replica_of_the_same_step_is_left_out(known, answer, reason):
+def test_I18_a_rank_without_a_record_and_a_replica_of_the_same_step_is_left_out(
+    known, answer, reason
+):
     assert assign(StepPoint(7), [1], known, {0: answer}).left_out == {1: reason}
 
 
@@ -47,7 +60,8 @@ def test_I18_a_record_whose_writer_was_killed_is_not_read(monkeypatch):
         file.write(Record(b"", bytes(MAX_RECORD_BYTES + 1)))
     assert file.read() == first
     write = os.pwrite
-    monkeypatch.setattr(os, "pwrite", lambda fd, data, offset: offset and write(fd, data, offset))  # the header comes last
+    # The header comes last.
+    monkeypatch.setattr(os, "pwrite", lambda fd, data, offset: offset and write(fd, data, offset))
     file.write(Record(first.outline, msgspec.msgpack.encode(StepPart(0, 8))))
     assert file.read() is None
     file.close()

@@ -1,4 +1,6 @@
-"""The certificate says yes to a whole story, and no, with the name of the object, to each way in which a story can be wrong."""
+"""The certificate says yes to a whole story, and no, with the name of the object, to each way in
+which a story can be wrong.
+"""
 
 from __future__ import annotations
 
@@ -39,8 +41,16 @@ def test_an_uninterrupted_run_is_certified_as_a_sequence() -> None:
     assert certificate.problems == []
     assert (certificate.certified, certificate.grade) == (True, "sequence")
     assert (certificate.steps, certificate.final_step, certificate.generations) == (12, 12, 1)
-    assert (certificate.losses_equal, certificate.state_root_equal, certificate.superseded_equal) == (None, None, None)
-    assert (certificate.samples_exactly_once, certificate.fell_back, certificate.steps_lost_total) == (True, False, 0)
+    assert (
+        certificate.losses_equal,
+        certificate.state_root_equal,
+        certificate.superseded_equal,
+    ) == (None, None, None)
+    assert (
+        certificate.samples_exactly_once,
+        certificate.fell_back,
+        certificate.steps_lost_total,
+    ) == (True, False, 0)
 
 
 def test_I13_an_interrupted_run_equals_its_reference_exactly() -> None:
@@ -48,7 +58,11 @@ def test_I13_an_interrupted_run_equals_its_reference_exactly() -> None:
     certificate = certify(run.repository.tier, against=uninterrupted(MemoryTier()).repository.tier)
     assert certificate.problems == []
     assert (certificate.certified, certificate.grade) == (True, "exact")
-    assert (certificate.losses_equal, certificate.state_root_equal, certificate.superseded_equal) == (True, True, True)
+    assert (
+        certificate.losses_equal,
+        certificate.state_root_equal,
+        certificate.superseded_equal,
+    ) == (True, True, True)
     assert certificate.steps_lost_total == 3
     assert certificate.world_sizes == [3, 3, 2]
     assert certificate.final_root == run.root(12)
@@ -65,15 +79,25 @@ STEP_4 = r"journal/00000000\.jsonl line 6"
 @pytest.mark.parametrize(
     ("wrong", "said", "samples"),
     [
-        ({"units": ("0" * 32,) * 4}, rf"{STEP_4}: step 4 did not compute the samples of its units \[0, 1, 2, 3\]", False),
-        ({"units": ("0" * 32,)}, rf"{STEP_4}: step 4 did not compute the samples of its units \[0, 1, 2, 3\]", False),
+        (
+            {"units": ("0" * 32,) * 4},
+            rf"{STEP_4}: step 4 did not compute the samples of its units \[0, 1, 2, 3\]",
+            False,
+        ),
+        (
+            {"units": ("0" * 32,)},
+            rf"{STEP_4}: step 4 did not compute the samples of its units \[0, 1, 2, 3\]",
+            False,
+        ),
         ({"skip": 1}, rf"{STEP_4}: step 5 where 4 must follow", True),
         ({"skip": -1}, rf"{STEP_4}: step 3 where 4 must follow", True),
         ({"loss": "not hex"}, rf"{STEP_4}: 'not hex'", True),
         ({"clock_step": 3}, rf"{STEP_4}: the ranks' clock", True),
     ],
 )
-def test_I8_a_step_that_is_not_what_it_should_be_is_named(wrong: dict[str, object], said: str, samples: bool) -> None:
+def test_I8_a_step_that_is_not_what_it_should_be_is_named(
+    wrong: dict[str, object], said: str, samples: bool
+) -> None:
     run = begun()
     run.train(1, **wrong)  # type: ignore[arg-type]
     run.step = 4
@@ -89,7 +113,10 @@ def test_I3_a_state_loaded_that_was_not_saved_is_named() -> None:
     run.begin(3, loaded_root=run.root(2))
     run.train(3)
     run.save()
-    assert_refused(certify(run.repository.tier), "generation 1, continued at step 3 from disk: the root loaded is not the root saved")
+    assert_refused(
+        certify(run.repository.tier),
+        "generation 1, continued at step 3 from disk: the root loaded is not the root saved",
+    )
 
 
 def test_a_base_whose_root_nobody_stored_is_named() -> None:
@@ -99,7 +126,10 @@ def test_a_base_whose_root_nobody_stored_is_named() -> None:
     run.begin(5, source="memory")
     run.train(1)
     run.save()
-    assert_refused(certify(run.repository.tier), "generation 1, continued at step 5 from memory: no root of that step is stored")
+    assert_refused(
+        certify(run.repository.tier),
+        "generation 1, continued at step 5 from memory: no root of that step is stored",
+    )
 
 
 def test_a_generation_that_began_and_did_nothing_is_no_problem() -> None:
@@ -146,7 +176,9 @@ def test_I9_steps_that_another_agent_only_journalled_again_were_not_lost() -> No
     run.save()
     certificate = certify(run.repository.tier, against=uninterrupted(MemoryTier()).repository.tier)
     assert (certificate.problems, certificate.grade) == ([], "exact")
-    assert certificate.steps_lost_total == 4, "7, 8, 9 and 10 were computed twice, although 7 and 8 stand in four journals"
+    assert certificate.steps_lost_total == 4, (
+        "7, 8, 9 and 10 were computed twice, although 7 and 8 stand in four journals"
+    )
 
 
 @pytest.mark.parametrize("steps", ["2", None, -1, 1 << 62])
@@ -165,18 +197,25 @@ def test_a_commit_that_names_another_head_is_named() -> None:
     run = begun()
     run.train(3)
     run.save(head="ab" * 32)
-    assert_refused(certify(run.repository.tier), r"journal/00000000\.jsonl line 8: .*commit of step 6")
+    assert_refused(
+        certify(run.repository.tier), r"journal/00000000\.jsonl line 8: .*commit of step 6"
+    )
 
 
 def test_a_journal_that_lacks_committed_lines_is_named(tmp_path: Path) -> None:
     uninterrupted(DiskTier(str(tmp_path)))
     path = tmp_path / "runs/main/journal/00000000.jsonl"
     path.write_bytes(b"".join(path.read_bytes().splitlines(keepends=True)[:-4]))
-    assert_refused(certify(DiskTier(str(tmp_path))), r"journal/00000000\.jsonl: ends at step 9, but steps up to 12 survive")
+    assert_refused(
+        certify(DiskTier(str(tmp_path))),
+        r"journal/00000000\.jsonl: ends at step 9, but steps up to 12 survive",
+    )
 
 
 def superseded(tier: Tier) -> SyntheticRun:
-    """Generation 1 did steps 4 and 5 and saved neither; generation 2 did them again, with other losses."""
+    """Generation 1 did steps 4 and 5 and saved neither; generation 2 did them again, with other
+    losses.
+    """
     run = SyntheticRun(tier)
     run.begin()
     run.train(3)
@@ -196,7 +235,11 @@ def test_I3_the_journal_of_a_superseded_attempt_cannot_go(tmp_path: Path) -> Non
     path = tmp_path / "runs/main/journal/00000001.jsonl"
     raw = path.read_bytes()
     path.write_bytes(b"".join(raw.splitlines(keepends=True)[:-1]))
-    assert_refused(certify(tier), r"journal/00000001\.jsonl: ends after 2 lines, without the last one that the next generation found")
+    assert_refused(
+        certify(tier),
+        r"journal/00000001\.jsonl: ends after 2 lines, without the last one that the next "
+        r"generation found",
+    )
     path.unlink()
     assert_refused(certify(tier), r"journal/00000001\.jsonl: missing, without")
 
@@ -219,7 +262,10 @@ def test_I3_a_missing_journal_whose_end_nobody_recorded_is_named() -> None:
     as_of_an_older_writer(tier)
     assert certify(tier).certified
     tier.delete("runs/main/journal/00000001.jsonl")
-    assert_refused(certify(tier), r"journal/00000001\.jsonl: missing, though a later generation was opened after it")
+    assert_refused(
+        certify(tier),
+        r"journal/00000001\.jsonl: missing, though a later generation was opened after it",
+    )
 
 
 def test_a_torn_last_line_is_not_tampering(tmp_path: Path) -> None:
@@ -244,7 +290,9 @@ def test_a_condemned_checkpoint_is_listed_and_does_not_fail(tmp_path: Path) -> N
     run.begin(3)
     run.train(9)
     run.save()
-    certificate = certify(DiskTier(str(tmp_path)), against=uninterrupted(MemoryTier()).repository.tier)
+    certificate = certify(
+        DiskTier(str(tmp_path)), against=uninterrupted(MemoryTier()).repository.tier
+    )
     assert certificate.problems == []
     assert certificate.grade == "exact"
     assert certificate.fell_back
@@ -304,13 +352,22 @@ def longer(tier: Tier) -> SyntheticRun:
     ("reference", "losses", "roots", "said"),
     [
         (other_losses, False, True, "step 12: the loss's bits differ"),
-        (other_states, True, False, "step 12: the state root differs .* at step 12 it is in /model/w$"),
+        (
+            other_states,
+            True,
+            False,
+            "step 12: the state root differs .* at step 12 it is in /model/w$",
+        ),
         (shorter, False, False, "reference: holds 9 steps, this run 12"),
         (longer, True, False, "reference: has no state root at step 12"),
     ],
 )
-def test_a_reference_that_differs_is_not_equal(reference: Callable[[Tier], SyntheticRun], losses: bool, roots: bool, said: str) -> None:
-    certificate = certify(interrupted(MemoryTier()).repository.tier, against=reference(MemoryTier()).repository.tier)
+def test_a_reference_that_differs_is_not_equal(
+    reference: Callable[[Tier], SyntheticRun], losses: bool, roots: bool, said: str
+) -> None:
+    certificate = certify(
+        interrupted(MemoryTier()).repository.tier, against=reference(MemoryTier()).repository.tier
+    )
     assert_refused(certificate, said)
     assert certificate.grade == "sequence"
     assert (certificate.losses_equal, certificate.state_root_equal) == (losses, roots)
@@ -325,7 +382,9 @@ def test_a_reference_that_differs_is_not_equal(reference: Callable[[Tier], Synth
         (("torch 2.6 -> 2.7",), "", "sequence"),
     ],
 )
-def test_the_stored_phrase_lowers_the_grade(differences: tuple[str, ...], diverged: str, grade: str) -> None:
+def test_the_stored_phrase_lowers_the_grade(
+    differences: tuple[str, ...], diverged: str, grade: str
+) -> None:
     run = begun()
     run.begin(3, differences=differences)
     if diverged:
@@ -343,7 +402,11 @@ def test_a_superseded_attempt_with_other_bits_lowers_the_grade() -> None:
     run.train(9)
     run.save()
     certificate = certify(run.repository.tier)
-    assert (certificate.certified, certificate.grade, certificate.superseded_equal) == (True, "inexact", False)
+    assert (certificate.certified, certificate.grade, certificate.superseded_equal) == (
+        True,
+        "inexact",
+        False,
+    )
     certificate = certify(run.repository.tier, against=uninterrupted(MemoryTier()).repository.tier)
     assert_refused(certificate, "superseded attempt")
 
@@ -358,11 +421,17 @@ def test_skipped_steps_are_named_and_overflows_counted() -> None:
     assert (certificate.certified, certificate.samples_exactly_once) == (True, True)
     assert (certificate.num_skipped, certificate.num_rollbacks) == (2, 0)
     assert [(one.step, one.reason) for one in certificate.skipped] == [(4, "the loss is nan")]
-    assert_refused(certify(run.repository.tier, against=uninterrupted(MemoryTier()).repository.tier), "step 4: skipped in one of both runs")
+    assert_refused(
+        certify(run.repository.tier, against=uninterrupted(MemoryTier()).repository.tier),
+        "step 4: skipped in one of both runs",
+    )
 
 
 def test_an_attempt_is_compared_up_to_the_step_that_its_replay_skipped() -> None:
-    """It resumed from poisoned weights: its losses cannot be those of the replay. Before that step they must be."""
+    """It resumed from poisoned weights: its losses cannot be those of the replay.
+
+    Before that step they must be.
+    """
 
     def run(first: str | None) -> SyntheticRun:
         made = begun()
@@ -416,7 +485,10 @@ def test_I10_nothing_to_certify_is_an_error_of_its_own(tmp_path: Path) -> None:
         certify(DiskTier(str(tmp_path)))
 
 
-@pytest.mark.parametrize(("steps", "events", "finished"), [(9, ["closed"], True), (5, [], False), (5, ["stopped", "closed"], False)])
+@pytest.mark.parametrize(
+    ("steps", "events", "finished"),
+    [(9, ["closed"], True), (5, [], False), (5, ["stopped", "closed"], False)],
+)
 def test_a_certificate_says_whether_its_run_has_finished(steps, events, finished):
     run = SyntheticRun(tier := MemoryTier())
     run.begin()
@@ -427,4 +499,8 @@ def test_a_certificate_says_whether_its_run_has_finished(steps, events, finished
         run.journal.add(EventRecord(name=name, step=steps))
     run.journal.sync()
     certificate = certify(tier)
-    assert (certificate.certified, certificate.finished, certificate.total_steps) == (True, finished, 9)
+    assert (certificate.certified, certificate.finished, certificate.total_steps) == (
+        True,
+        finished,
+        9,
+    )

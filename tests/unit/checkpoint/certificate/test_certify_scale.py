@@ -34,7 +34,14 @@ def measure(folder: Path, num_steps: int) -> int:
     for _ in range(10):
         run.train(num_steps // 10)
         run.save()
-    done = subprocess.run([sys.executable, "-c", MEASURE, str(folder)], cwd=ROOT, capture_output=True, text=True, check=True, timeout=600)
+    done = subprocess.run(
+        [sys.executable, "-c", MEASURE, str(folder)],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=600,
+    )
     certified, steps, peak_bytes = json.loads(done.stdout)
     assert (certified, steps) == (True, num_steps)
     return peak_bytes

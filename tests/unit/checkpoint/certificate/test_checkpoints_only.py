@@ -1,4 +1,6 @@
-"""A folder that `Store` or DCP wrote has no certificate, and `certify` says that instead of listing faults."""
+"""A folder that `Store` or DCP wrote has no certificate, and `certify` says that instead of listing
+faults.
+"""
 
 import torch
 from typer.testing import CliRunner
@@ -14,9 +16,14 @@ def test_an_intact_folder_has_no_faults_and_damage_is_still_named(tmp_path):
             store.save(step, {"w": torch.randn(9000)})
     result = CliRunner().invoke(app, ["certify", str(tmp_path)])
     assert result.exit_code == 1
-    assert "up to step 6 are intact, but this folder has no certificate" in " ".join(result.output.split())
+    assert "up to step 6 are intact, but this folder has no certificate" in " ".join(
+        result.output.split()
+    )
 
-    pack = max((path for path in tmp_path.rglob("*") if path.is_file()), key=lambda path: path.stat().st_size)
+    pack = max(
+        (path for path in tmp_path.rglob("*") if path.is_file()),
+        key=lambda path: path.stat().st_size,
+    )
     pack.unlink()
     *faults, last = unbroken.open(tmp_path).certify().problems
     assert last == NO_STEPS and faults and all(pack.name in fault for fault in faults)

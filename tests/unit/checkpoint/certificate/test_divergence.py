@@ -1,4 +1,6 @@
-"""Where two histories part: first by samples, by losses, by roots; on surviving steps only, through branches too."""
+"""Where two histories part: first by samples, by losses, by roots; on surviving steps only, through
+branches too.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,13 @@ def test_an_interrupted_run_parts_nowhere_from_an_uninterrupted_one() -> None:
     uninterrupted(one)
     interrupted(two)
     found = part_ways(opened(one), opened(two), (12, 12))
-    assert (found.steps, found.num_steps, found.samples, found.losses, found.roots) == (12, [12, 12], None, None, None)
+    assert (found.steps, found.num_steps, found.samples, found.losses, found.roots) == (
+        12,
+        [12, 12],
+        None,
+        None,
+        None,
+    )
     assert found.is_equal
 
 

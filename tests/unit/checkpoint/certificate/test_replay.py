@@ -1,4 +1,6 @@
-"""What is recorded of surviving steps, told by synthetic runs: superseded attempts do not count, and damage is named."""
+"""What is recorded of surviving steps, told by synthetic runs: superseded attempts do not count,
+and damage is named.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +8,14 @@ import msgspec
 import pytest
 
 from tests.rigs.synthetic_run import SyntheticRun, interrupted, uninterrupted
-from unbroken.checkpoint.certificate.replay import Check, Surviving, parted, prove, recorded, replayable
+from unbroken.checkpoint.certificate.replay import (
+    Check,
+    Surviving,
+    parted,
+    prove,
+    recorded,
+    replayable,
+)
 from unbroken.core.errors import Damaged
 from unbroken.core.records import StepRecord
 from unbroken.store import paths
@@ -40,7 +49,13 @@ def test_the_steps_between_checkpoints_are_what_can_be_made_again() -> None:
 def test_two_tellings_of_the_same_steps_prove_each_other() -> None:
     one, other = uninterrupted(MemoryTier()), interrupted(MemoryTier())
     proof = prove(opened(one), opened(other), 3, opened(other).visible()[-1])
-    assert (proof.parted, proof.steps, proof.roots, proof.by_root, proof.root) == (None, 9, 3, True, one.root(12))
+    assert (proof.parted, proof.steps, proof.roots, proof.by_root, proof.root) == (
+        None,
+        9,
+        3,
+        True,
+        one.root(12),
+    )
 
 
 def test_the_first_step_that_is_another_is_named_with_both_values() -> None:
@@ -52,14 +67,21 @@ def test_the_first_step_that_is_another_is_named_with_both_values() -> None:
     other.save()
     proof = prove(opened(one), opened(other), 0, opened(other).visible()[-1])
     assert proof.parted is not None
-    assert (proof.parted.step, proof.parted.what, proof.parted.replayed) == (5, "loss", "2.0 (bits 4000000000000000)")
+    assert (proof.parted.step, proof.parted.what, proof.parted.replayed) == (
+        5,
+        "loss",
+        "2.0 (bits 4000000000000000)",
+    )
     assert "step 5: the loss is 2.0" in str(proof.parted)
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "words"), [(b'"num_samples":8', b'"num_samples":9', "does not continue the chain"), (b"", b"", "ends")]
+    ("old", "new", "words"),
+    [(b'"num_samples":8', b'"num_samples":9', "does not continue the chain"), (b"", b"", "ends")],
 )
-def test_I3_a_journal_that_is_not_whole_is_named_and_proves_nothing(old: bytes, new: bytes, words: str) -> None:
+def test_I3_a_journal_that_is_not_whole_is_named_and_proves_nothing(
+    old: bytes, new: bytes, words: str
+) -> None:
     run = interrupted(MemoryTier())
     tier, path = run.repository.tier, paths.journal("main", 1)
     raw = tier.read(path)
@@ -80,11 +102,20 @@ def test_what_nobody_told_cannot_be_compared() -> None:
         run.train(3, loss="7ff8000000000000")
         run.save()
     (only,) = replayable(opened(run))
-    assert only.problem == "no loss was given and no state root is recorded: nothing to compare with"
+    assert (
+        only.problem == "no loss was given and no state root is recorded: nothing to compare with"
+    )
 
 
 def test_every_difference_of_a_step_that_counts_is_one() -> None:
-    step = StepRecord(step=5, units=("a", "b"), num_samples=8, loss="3ff0000000000000", clock=((0, 5, 1),), time_s=1.0)
+    step = StepRecord(
+        step=5,
+        units=("a", "b"),
+        num_samples=8,
+        loss="3ff0000000000000",
+        clock=((0, 5, 1),),
+        time_s=1.0,
+    )
 
     def changed(**fields: object) -> str | None:
         found = parted(msgspec.structs.replace(step, **fields), step)
@@ -97,7 +128,9 @@ def test_every_difference_of_a_step_that_counts_is_one() -> None:
     assert changed(status="skipped", reason="x") == "status"
 
 
-def test_a_step_given_up_later_is_in_doubt_until_the_run_goes_back_and_at_the_end_it_is_another() -> None:
+def test_a_step_given_up_later_is_in_doubt_until_the_run_goes_back_and_at_the_end_it_is_another() -> (  # noqa: E501
+    None
+):
     run = SyntheticRun(MemoryTier())
     run.begin()
     run.train(2)
@@ -107,7 +140,11 @@ def test_a_step_given_up_later_is_in_doubt_until_the_run_goes_back_and_at_the_en
     run.save()
     steps = list(Surviving(opened(run), 2, 5))
     check = Check(opened(run), 2, 5)
-    assert check.step(msgspec.structs.replace(steps[0], status="applied", reason=msgspec.UNSET, loss="3ff0000000000000"))
+    assert check.step(
+        msgspec.structs.replace(
+            steps[0], status="applied", reason=msgspec.UNSET, loss="3ff0000000000000"
+        )
+    )
     assert not check.keeps(3) and not check.wants_root(5)
     assert check.step(steps[1]) and check.step(steps[2])
     assert not check.boundary(5, None)

@@ -1,4 +1,6 @@
-"""`unbroken import`: a foreign checkpoint as a folder of ours, whole or not at all; ls, show, verify and Store work on it."""
+"""`unbroken import`: a foreign checkpoint as a folder of ours, whole or not at all; ls, show,
+verify and Store work on it.
+"""
 
 from __future__ import annotations
 
@@ -26,15 +28,30 @@ def command(*args: str | Path, code: int = 0) -> subprocess.CompletedProcess[str
 
 
 def test_the_state_comes_back_as_it_was(tmp_path: Path) -> None:
-    state: dict[Any, Any] = {"model": training()[0].state_dict(), "ms": {25: 1, 50: 2}, 1.5: "y", True: "x", "t": (1, 2), "none": None}
+    state: dict[Any, Any] = {
+        "model": training()[0].state_dict(),
+        "ms": {25: 1, 50: 2},
+        1.5: "y",
+        True: "x",
+        "t": (1, 2),
+        "none": None,
+    }
     torch.save(state | {"by": b"\x00\xff", "big": 2**70, "el": [], "step": 12}, tmp_path / "a.pt")
     made = unbroken.import_checkpoint(tmp_path / "a.pt", tmp_path / "out")
     assert (made.format, made.step, made.num_tensors, made.not_stored) == ("torch", 12, 4, [])
     assert made.taken == ["weights (4 tensors)", "step 12"] and "ms" in made.left_over
     back = unbroken.Store(tmp_path / "out").load(12)
     assert {key: value for key, value in back.items() if key != "model"} == {
-        "ms": {25: 1, 50: 2}, 1.5: "y", True: "x", "t": (1, 2), "none": None, "by": b"\x00\xff", "big": 2**70, "el": [], "step": 12,
-    }  # fmt: skip
+        "ms": {25: 1, 50: 2},
+        1.5: "y",
+        True: "x",
+        "t": (1, 2),
+        "none": None,
+        "by": b"\x00\xff",
+        "big": 2**70,
+        "el": [],
+        "step": 12,
+    }
     assert all(torch.equal(value, state["model"][name]) for name, value in back["model"].items())
     archive = unbroken.open(tmp_path / "out")
     assert archive.verify().ok and archive.facts.options["imported"]["format"] == "torch"
@@ -47,7 +64,9 @@ def test_the_state_comes_back_as_it_was(tmp_path: Path) -> None:
 def test_the_commands_work_on_what_was_imported(tmp_path: Path) -> None:
     trainer_folder(tmp_path / "hf" / "checkpoint-2")
     trainer_folder(tmp_path / "hf" / "checkpoint-4", 4)
-    told = json.loads(command("import", tmp_path / "hf", tmp_path / "out", "--step", "2", "--json").stdout)
+    told = json.loads(
+        command("import", tmp_path / "hf", tmp_path / "out", "--step", "2", "--json").stdout
+    )
     assert (told["format"], told["step"], told["left_over"]) == ("huggingface", 2, [])
     assert told["taken"] == ["weights (4 tensors)", "optimizer state", "scheduler", "step 2"]
     text = command("import", lightning_file(tmp_path / "a.ckpt"), tmp_path / "l").stdout

@@ -1,4 +1,6 @@
-"""DCP folders: read as torch reads them, sharded tensors put together; hostile or torn ones refused, nothing unpickled."""
+"""DCP folders: read as torch reads them, sharded tensors put together; hostile or torn ones
+refused, nothing unpickled.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,13 @@ def state() -> dict[str, Any]:
     optimizer = torch.optim.AdamW(model.parameters())
     model(torch.randn(5, 4)).sum().backward()
     optimizer.step()
-    others = {"step": 3, "name": "x", "list": [1, {"a": torch.ones(2)}, torch.zeros(1)], "plain": [1, 2.5], "half": torch.ones(2).half()}
+    others = {
+        "step": 3,
+        "name": "x",
+        "list": [1, {"a": torch.ones(2)}, torch.zeros(1)],
+        "plain": [1, 2.5],
+        "half": torch.ones(2).half(),
+    }
     return {"model": model.state_dict(), "optim": optimizer.state_dict(), **others}
 
 
@@ -58,11 +66,24 @@ def change(folder: Path, act: Callable[[Metadata], Any]) -> None:
 
 def test_it_is_read_as_it_was_saved(saved: Path) -> None:
     back, expected = read_dcp(str(saved)), state()
-    assert {n: v.tolist() for n, v in back["model"].items()} == {n: v.tolist() for n, v in expected["model"].items()}
+    assert {n: v.tolist() for n, v in back["model"].items()} == {
+        n: v.tolist() for n, v in expected["model"].items()
+    }
     assert back["optim"]["param_groups"] == expected["optim"]["param_groups"]
-    assert torch.equal(back["optim"]["state"]["0"]["exp_avg"], expected["optim"]["state"][0]["exp_avg"])
-    assert (back["step"], back["name"], back["plain"], back["half"].dtype) == (3, "x", [1, 2.5], torch.float16)
-    assert back["list"][0] == 1 and back["list"][1]["a"].tolist() == [1, 1] and back["list"][2].tolist() == [0]
+    assert torch.equal(
+        back["optim"]["state"]["0"]["exp_avg"], expected["optim"]["state"][0]["exp_avg"]
+    )
+    assert (back["step"], back["name"], back["plain"], back["half"].dtype) == (
+        3,
+        "x",
+        [1, 2.5],
+        torch.float16,
+    )
+    assert (
+        back["list"][0] == 1
+        and back["list"][1]["a"].tolist() == [1, 1]
+        and back["list"][2].tolist() == [0]
+    )
 
 
 def sharded(folder: Path, pieces: list[tuple[list[int], torch.Tensor]], size: list[int]) -> None:
@@ -77,7 +98,9 @@ def sharded(folder: Path, pieces: list[tuple[list[int], torch.Tensor]], size: li
         out = io.BytesIO()
         torch.save(part, out)
         (folder / f"__{i}_0.distcp").write_bytes(out.getvalue())
-        places[MetadataIndex("w", offset, i)] = _StorageInfo(f"__{i}_0.distcp", 0, len(out.getvalue()))
+        places[MetadataIndex("w", offset, i)] = _StorageInfo(
+            f"__{i}_0.distcp", 0, len(out.getvalue())
+        )
         chunks.append(ChunkStorageMetadata(torch.Size(offset), part.shape))
     kinds = {"w": TensorStorageMetadata(TensorProperties(), torch.Size(size), chunks)}
     (folder / ".metadata").write_bytes(pickle.dumps(Metadata(kinds, {"w": ("w",)}, places)))
@@ -85,7 +108,11 @@ def sharded(folder: Path, pieces: list[tuple[list[int], torch.Tensor]], size: li
 
 def test_chunks_become_one_tensor(tmp_path: Path) -> None:
     whole = torch.arange(30.0).view(5, 6)
-    pieces = [([0, 0], whole[:3, :2].clone()), ([0, 2], whole[:3, 2:].clone()), ([3, 0], whole[3:].clone())]
+    pieces = [
+        ([0, 0], whole[:3, :2].clone()),
+        ([0, 2], whole[:3, 2:].clone()),
+        ([3, 0], whole[3:].clone()),
+    ]
     sharded(tmp_path / "c", pieces, [5, 6])
     assert torch.equal(read_dcp(str(tmp_path / "c"))["w"], whole)
 
@@ -102,7 +129,9 @@ def test_chunks_become_one_tensor(tmp_path: Path) -> None:
         ([[0], [0]], [6], "overlap"),
     ],
 )
-def test_chunks_that_do_not_tile_their_tensor_are_refused(tmp_path: Path, offsets: list[list[int]], size: list[int], words: str) -> None:
+def test_chunks_that_do_not_tile_their_tensor_are_refused(
+    tmp_path: Path, offsets: list[list[int]], size: list[int], words: str
+) -> None:
     sharded(tmp_path / "c", [(offset, torch.ones(3)) for offset in offsets], size)
     if offsets == [[0], [3]] and size == [6]:
         assert read_dcp(str(tmp_path / "c"))["w"].tolist() == [1] * 6
@@ -130,13 +159,17 @@ def test_a_payload_inside_true_metadata_is_refused_by_name(folder: Path, tmp_pat
 
 def test_a_payload_in_an_item_is_refused_and_not_run(tmp_path: Path) -> None:
     marker = tmp_path / "marker"
-    dcp.save({"a": Strike(marker), "w": torch.ones(2)}, checkpoint_id=str(tmp_path / "c"), no_dist=True)
+    dcp.save(
+        {"a": Strike(marker), "w": torch.ones(2)}, checkpoint_id=str(tmp_path / "c"), no_dist=True
+    )
     with pytest.raises(Refused, match=r"distcp \(at byte \d+\).*posix\.system"):
         read_dcp(str(tmp_path / "c"))
     assert not marker.exists()
 
 
-@pytest.mark.parametrize("name", ["../outside.distcp", "/etc/passwd", "a/../../x", "", "x\0y", "..", "link.distcp"])
+@pytest.mark.parametrize(
+    "name", ["../outside.distcp", "/etc/passwd", "a/../../x", "", "x\0y", "..", "link.distcp"]
+)
 def test_files_outside_the_folder_are_not_read(folder: Path, name: str) -> None:
     (folder.parent / "outside.distcp").write_bytes((folder / "__0_0.distcp").read_bytes())
     (folder / "link.distcp").symlink_to(folder.parent / "outside.distcp")
@@ -163,7 +196,9 @@ def test_items_that_share_their_bytes_or_lie_about_them(folder: Path) -> None:
     for act in (longer, shared):
         (folder / ".metadata").write_bytes(raw)
         change(folder, act)
-        with pytest.raises(Damaged, match=r"is cut short|not what the metadata say|far more than it holds"):
+        with pytest.raises(
+            Damaged, match=r"is cut short|not what the metadata say|far more than it holds"
+        ):
             read_dcp(str(folder))
 
 
@@ -196,5 +231,7 @@ def test_a_flipped_bit_in_the_items_is_an_error_or_changes_nothing(folder: Path)
         except UnbrokenError:
             num_refused += 1
             continue
-        assert all(torch.equal(back["model"][name], value) for name, value in expected["model"].items())
+        assert all(
+            torch.equal(back["model"][name], value) for name, value in expected["model"].items()
+        )
     assert num_refused > 10

@@ -1,4 +1,6 @@
-"""Real files of DeepSpeed (tests/golden/deepspeed): partitions of three ranks become what the live parameters were."""
+"""Real files of DeepSpeed (tests/golden/deepspeed): partitions of three ranks become what the live
+parameters were.
+"""
 
 from __future__ import annotations
 
@@ -35,15 +37,28 @@ def test_a_run_takes_masters_and_moments_by_name(copied: Path) -> None:
     optimizer = optimizer_of(model)
     report = start(copied, stack_of(model, optimizer))
     state = optimizer.state_dict()["state"]
-    named = [name for size in (2, 1) for name, p in model.named_parameters() if p.requires_grad and p.dim() == size]
+    named = [
+        name
+        for size in (2, 1)
+        for name, p in model.named_parameters()
+        if p.requires_grad and p.dim() == size
+    ]
     assert sorted(named) == sorted(WEIGHTS)
     for number, name in enumerate(named):
         assert torch.equal(model.get_parameter(name), TRAINED[name])
         assert state[number]["step"] == 3
-        assert all(torch.equal(state[number][key], TRAINED[f"{name}/{key}"]) for key in ("exp_avg", "exp_avg_sq"))
+        assert all(
+            torch.equal(state[number][key], TRAINED[f"{name}/{key}"])
+            for key in ("exp_avg", "exp_avg_sq")
+        )
     assert torch.equal(model.frozen, (torch.arange(11.0) / 10).bfloat16().float())
     assert model.seen.tolist() == [3, 3, 3] and model.tied.weight is model.out.weight
-    assert (report.format, report.step, report.taken[1], report.left_over) == ("deepspeed", 3, "optimizer state (6 of 6)", ["args"])
+    assert (report.format, report.step, report.taken[1], report.left_over) == (
+        "deepspeed",
+        3,
+        "optimizer state (6 of 6)",
+        ["args"],
+    )
 
 
 def test_without_zero_everything_is_in_one_file() -> None:
@@ -55,7 +70,9 @@ def test_without_zero_everything_is_in_one_file() -> None:
 def test_a_trainers_checkpoint_that_deepspeed_wrote(copied: Path) -> None:
     (copied / "trainer_state.json").write_text(json.dumps({"global_step": 3, "epoch": 0.5}))
     found = open_source(copied)
-    assert found.format == "huggingface" and torch.equal(found.state["model"][WEIGHTS[0]], TRAINED[WEIGHTS[0]])
+    assert found.format == "huggingface" and torch.equal(
+        found.state["model"][WEIGHTS[0]], TRAINED[WEIGHTS[0]]
+    )
     assert len(found.state["optimizer"]["state"]) == len(WEIGHTS)
 
 
@@ -63,7 +80,9 @@ def test_which_tag_is_meant(copied: Path) -> None:
     shutil.copytree(copied / "global_step3", copied / "global_step2")
     assert open_source(copied).path.endswith("global_step3")
     assert open_source(copied / "global_step3").step == 3
-    with pytest.raises(NoCheckpoint, match="there is no 'global_step7'; there are global_step2, global_step3"):
+    with pytest.raises(
+        NoCheckpoint, match="there is no 'global_step7'; there are global_step2, global_step3"
+    ):
         open_source(copied, step=7)
     (copied / "latest").write_text("../elsewhere")
     with pytest.raises(Refused, match="files outside it are not read"):
@@ -84,7 +103,9 @@ def test_lost_and_torn_files_are_named(copied: Path) -> None:
         open_source(copied)
 
 
-@pytest.mark.parametrize("name", ["mp_rank_01_model_states.pt", "layer_00-model_00-model_states.pt"])
+@pytest.mark.parametrize(
+    "name", ["mp_rank_01_model_states.pt", "layer_00-model_00-model_states.pt"]
+)
 def test_models_that_are_cut_are_refused_with_the_remedy(copied: Path, name: str) -> None:
     (copied / "global_step3" / name).touch()
     with pytest.raises(Refused, match="ds_to_universal"):
@@ -108,7 +129,10 @@ def test_nothing_in_it_is_executed(tmp_path: Path, call: Any) -> None:
     before = marker.exists()
     source = tmp_path / "source"
     source.mkdir()
-    torch.save({"module": {"w": torch.ones(2)}, "global_steps": 1, "x": Hostile(str(marker), call)}, source / "mp_rank_00_model_states.pt")
+    torch.save(
+        {"module": {"w": torch.ones(2)}, "global_steps": 1, "x": Hostile(str(marker), call)},
+        source / "mp_rank_00_model_states.pt",
+    )
     try:
         assert open_source(source).state["model"]["w"].tolist() == [1, 1]
     except Damaged:  # torch refuses some names by itself

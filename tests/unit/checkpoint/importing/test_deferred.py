@@ -1,4 +1,6 @@
-"""A rank of a sharded model reads only its own shards of a source, and gets the values that a whole read gives."""
+"""A rank of a sharded model reads only its own shards of a source, and gets the values that a whole
+read gives.
+"""
 
 import math
 
@@ -36,7 +38,12 @@ def save(kind, folder, state):
         with unbroken.Store(folder) as store:
             store.save(1, state)
     else:
-        dcp.save(state, storage_writer=dcp.FileSystemWriter(folder) if kind == "dcp" else StorageWriter(folder, step=1))
+        dcp.save(
+            state,
+            storage_writer=dcp.FileSystemWriter(folder)
+            if kind == "dcp"
+            else StorageWriter(folder, step=1),
+        )
 
 
 @pytest.mark.parametrize("kind", ["store", "dcp", "our dcp"])
@@ -46,7 +53,11 @@ def test_a_rank_reads_only_its_shards(tmp_path, monkeypatch, kind, rank):
     source(torch.ones(1, 200)).sum().backward()
     steps.step()
     ema = source[0].weight.detach() * 2
-    save(kind, tmp_path / "source", {"model": source.state_dict(), "optimizer": steps.state_dict(), "extras": {"ema": ema}})
+    save(
+        kind,
+        tmp_path / "source",
+        {"model": source.state_dict(), "optimizer": steps.state_dict(), "extras": {"ema": ema}},
+    )
     shares, read = [], DeferredTensor.read
 
     def counted(tensor, box=None):
@@ -57,11 +68,25 @@ def test_a_rank_reads_only_its_shards(tmp_path, monkeypatch, kind, rank):
     monkeypatch.setattr(DeferredTensor, "read", counted)
     with fake_world(rank, 3):
         model = fully_shard(net(2)[0])
-        optimizer, extras = torch.optim.AdamW(model.parameters()), {"ema": torch.zeros_like(model[0].weight)}
-        start_from(stack_of(model, optimizer, extras=extras), check_start_from(tmp_path / "source"), rank, lazy=True)
+        optimizer, extras = (
+            torch.optim.AdamW(model.parameters()),
+            {"ema": torch.zeros_like(model[0].weight)},
+        )
+        start_from(
+            stack_of(model, optimizer, extras=extras),
+            check_start_from(tmp_path / "source"),
+            rank,
+            lazy=True,
+        )
         pairs = [] if kind == "dcp" else [(extras["ema"], ema)]
         for live, full in zip(model.parameters(), source.parameters(), strict=True):
-            pairs += [(live, full), *((optimizer.state[live][key], steps.state[full][key]) for key in ("exp_avg", "exp_avg_sq"))]
+            pairs += [
+                (live, full),
+                *(
+                    (optimizer.state[live][key], steps.state[full][key])
+                    for key in ("exp_avg", "exp_avg_sq")
+                ),
+            ]
             assert type(optimizer.state[live]["step"]) is torch.Tensor
         assert all(torch.equal(live.to_local(), full.chunk(3)[rank]) for live, full in pairs)
     assert len(shares) == 6 + (kind != "dcp") and max(shares) < 0.35
@@ -69,7 +94,9 @@ def test_a_rank_reads_only_its_shards(tmp_path, monkeypatch, kind, rank):
 
 @pytest.mark.parametrize("stage", [2, 3])
 def test_boxes_of_deepspeed_partitions(stage):
-    lazy, full = (open_source(REAL / f"zero{stage}", lazy=lazy).state["model"] for lazy in (True, False))
+    lazy, full = (
+        open_source(REAL / f"zero{stage}", lazy=lazy).state["model"] for lazy in (True, False)
+    )
     deferred = [name for name, value in lazy.items() if isinstance(value, DeferredTensor)]
     assert len(deferred) >= 6
     for name in deferred:
@@ -84,7 +111,11 @@ def test_all_ranks_fall_back_if_one_finds_damage_in_its_tensors(tmp_path, tmp_pa
 
     def damage(value):
         for pack in tmp_path.rglob("*.pack"):
-            if (at := (data := bytearray(pack.read_bytes())).find(torch.full((64,), value).numpy().tobytes())) >= 0:
+            if (
+                at := (data := bytearray(pack.read_bytes())).find(
+                    torch.full((64,), value).numpy().tobytes()
+                )
+            ) >= 0:
                 data[at] ^= 1
                 pack.write_bytes(data)
 
@@ -93,18 +124,25 @@ def test_all_ranks_fall_back_if_one_finds_damage_in_its_tensors(tmp_path, tmp_pa
         stack = stack_of(model, torch.optim.SGD(model.parameters()))
         stack.is_sharded = True  # as with pipeline stages
         spec = check_start_from({"source": source, "strict": False, **options})
-        return load_source(exchange, stack, spec, SystemClock()), model[str(exchange.rank)].weight.unique().tolist()
+        return load_source(exchange, stack, spec, SystemClock()), model[
+            str(exchange.rank)
+        ].weight.unique().tolist()
 
     with unbroken.Store(tmp_path) as store:
         for step in (1, 2):
             store.save(step, {"model": weights(step)})
-    with unbroken.Store(behind := tmp_path_factory.mktemp("behind")) as store:  # what a rank saw before step 2 was committed
+    # What a rank saw before step 2 was committed.
+    with unbroken.Store(behind := tmp_path_factory.mktemp("behind")) as store:
         store.save(1, {"model": weights(1)})
-    found = all_ranks(3, lambda exchange: load(exchange, behind if exchange.rank == 1 else tmp_path))
+    found = all_ranks(
+        3, lambda exchange: load(exchange, behind if exchange.rank == 1 else tmp_path)
+    )
     assert [values for _, values in found] == [[10.0], [11.0], [12.0]]
     damage(21.0)
     for rank, (report, values) in enumerate(all_ranks(3, load)):
-        assert (report.step, values) == (1, [10.0 + rank]) and report.notes[-1].startswith("passed over: step 2")
+        assert (report.step, values) == (1, [10.0 + rank]) and report.notes[-1].startswith(
+            "passed over: step 2"
+        )
     with pytest.raises(Damaged):
         all_ranks(3, lambda exchange: load(exchange, step=2))
     damage(12.0)

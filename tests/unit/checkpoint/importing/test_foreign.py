@@ -1,4 +1,7 @@
-"""Which format a source is: told by its content. Folders of a Trainer, Lightning files, our own folders; what is none of these."""
+"""Which format a source is: told by its content.
+
+Folders of a Trainer, Lightning files, our own folders; what is none of these.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,11 @@ def test_a_trainers_checkpoint_and_its_output_folder(tmp_path: Path) -> None:
         found = open_source(source, asked)
         parts = understand(found)
         assert (found.format, found.step, set(found.rng)) == ("huggingface", expected, {0})
-        assert len(parts.model) == 4 and list(parts.optimizers) == [""] == list(parts.schedulers) and not parts.left_over
+        assert (
+            len(parts.model) == 4
+            and list(parts.optimizers) == [""] == list(parts.schedulers)
+            and not parts.left_over
+        )
     with pytest.raises(NoCheckpoint, match="no checkpoint-3; there are 2, 4, 10"):
         open_source(tmp_path, 3)
     with pytest.raises(NoCheckpoint, match="holds step 2 only, not step 3"):
@@ -71,7 +78,10 @@ def test_a_lightning_file(tmp_path: Path) -> None:
     found = open_source(lightning_file(tmp_path / "a.ckpt"))
     parts = understand(found)
     assert (found.format, found.step, parts.progress) == ("lightning", 2, {"step": 2, "epoch": 1})
-    assert list(parts.optimizers) == [""] == list(parts.schedulers) and parts.left_over == ["loops", "callbacks"]
+    assert list(parts.optimizers) == [""] == list(parts.schedulers) and parts.left_over == [
+        "loops",
+        "callbacks",
+    ]
 
 
 def test_the_name_does_not_matter(tmp_path: Path) -> None:
@@ -84,11 +94,21 @@ def test_the_name_does_not_matter(tmp_path: Path) -> None:
 def test_folders_of_ours(tmp_path: Path) -> None:
     with unbroken.Store(tmp_path / "s") as store:
         for step in (1, 2, 3):
-            store.save(step, {"model": {"w": torch.full((2,), float(step))}, "ms": {25: 1}, "none": None})
-    for source, step, expected in ((f"{tmp_path}/s", None, 3), (f"{tmp_path}/s@2", None, 2), (f"{tmp_path}/s", 1, 1)):
+            store.save(
+                step, {"model": {"w": torch.full((2,), float(step))}, "ms": {25: 1}, "none": None}
+            )
+    for source, step, expected in (
+        (f"{tmp_path}/s", None, 3),
+        (f"{tmp_path}/s@2", None, 2),
+        (f"{tmp_path}/s", 1, 1),
+    ):
         found = open_source(source, step)
-        assert (found.format, found.step) == ("unbroken", expected) and found.state["model"]["w"].tolist() == [expected] * 2
-        assert found.state["ms"] == {25: 1} and found.state["none"] is None and len(found.root) == 64
+        assert (found.format, found.step) == ("unbroken", expected) and found.state["model"][
+            "w"
+        ].tolist() == [expected] * 2
+        assert (
+            found.state["ms"] == {25: 1} and found.state["none"] is None and len(found.root) == 64
+        )
     with pytest.raises(NoCheckpoint, match="there are 1, 2, 3"):
         open_source(f"{tmp_path}/s@7")
     with pytest.raises(ValueError, match="names step 2, and step 3 is asked for"):
@@ -107,7 +127,10 @@ def test_what_is_no_checkpoint_is_refused_with_what_would_be(tmp_path: Path) -> 
     (tmp_path / "empty.pt").touch()
     (tmp_path / "folder").mkdir()
     for name in ("text.pt", "empty.pt", "folder"):
-        with pytest.raises(Refused, match=f"{name}: has no known format. The supported sources are a file of torch.save"):
+        with pytest.raises(
+            Refused,
+            match=f"{name}: has no known format. The supported sources are a file of torch.save",
+        ):
             open_source(tmp_path / name)
     with pytest.raises(NoCheckpoint, match="no such file or folder"):
         open_source(tmp_path / "gone")
@@ -129,13 +152,37 @@ def test_parts_under_the_names_that_people_use(tmp_path: Path) -> None:
     weights, state = model.state_dict(), optimizer.state_dict()
     for given, num, rest in (
         (weights, 4, []),
-        ({"model_state_dict": weights, "optimizer_state_dict": state, "epoch": 3, "args": {"a": 1}}, 4, ["args"]),
+        (
+            {
+                "model_state_dict": weights,
+                "optimizer_state_dict": state,
+                "epoch": 3,
+                "args": {"a": 1},
+            },
+            4,
+            ["args"],
+        ),
         ({"app": {"model": weights, "optim": state}}, 4, []),
         ({"model": {"g": weights, "d": weights}, "optimizer": {"g": state, "d": state}}, 8, []),
-        ({"state_dict": weights, "optimizer": state, "lr_scheduler": scheduler.state_dict(), "best": 0.5}, 4, ["best"]),
-        ({"model": "a name", "state_dict": weights, "optimizer": None, "scheduler": {}}, 4, ["model"]),
+        (
+            {
+                "state_dict": weights,
+                "optimizer": state,
+                "lr_scheduler": scheduler.state_dict(),
+                "best": 0.5,
+            },
+            4,
+            ["best"],
+        ),
+        (
+            {"model": "a name", "state_dict": weights, "optimizer": None, "scheduler": {}},
+            4,
+            ["model"],
+        ),
         ([1, 2], 0, ["the whole state, which is a list"]),
     ):
         torch.save(given, tmp_path / "a.pt")
         parts = understand(open_source(tmp_path / "a.pt"))
-        assert (len(parts.model), parts.left_over) == (num, rest), given if isinstance(given, list) else list(given)
+        assert (len(parts.model), parts.left_over) == (num, rest), (
+            given if isinstance(given, list) else list(given)
+        )

@@ -1,4 +1,6 @@
-"""A source into live objects: all is checked before anything is touched, all misfits are one error, what was taken is told."""
+"""A source into live objects: all is checked before anything is touched, all misfits are one error,
+what was taken is told.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +25,13 @@ from unbroken.state.rng import Streams
 from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 
 
-def fresh(seed: int = 9, order: tuple[int, ...] = (0, 1, 2, 3)) -> tuple[nn.Module, torch.optim.Optimizer, Any]:
-    """As `training` makes them, other values, no step taken. `order`: of the optimizer's parameters."""
+def fresh(
+    seed: int = 9, order: tuple[int, ...] = (0, 1, 2, 3)
+) -> tuple[nn.Module, torch.optim.Optimizer, Any]:
+    """As `training` makes them, other values, no step taken.
+
+    `order`: of the optimizer's parameters.
+    """
     torch.manual_seed(seed)
     model = nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 2))
     parameters = list(model.parameters())
@@ -33,7 +40,12 @@ def fresh(seed: int = 9, order: tuple[int, ...] = (0, 1, 2, 3)) -> tuple[nn.Modu
 
 
 def stack_of(model: Any, optimizer: Any, scheduler: Any = None, **others: Any) -> TrainingState:
-    parts = Parts(keyed_parts(model, "model"), keyed_parts(optimizer, "optimizer"), keyed_parts(scheduler, "scheduler"), **others)
+    parts = Parts(
+        keyed_parts(model, "model"),
+        keyed_parts(optimizer, "optimizer"),
+        keyed_parts(scheduler, "scheduler"),
+        **others,
+    )
     return TrainingState(parts, Streams(1, torch.device("cpu")))
 
 
@@ -60,7 +72,11 @@ def save(path: Path, **parts: Any) -> Path:
 @pytest.fixture
 def trained(tmp_path: Path) -> Path:
     model, optimizer, scheduler = training()
-    parts = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "scheduler": scheduler.state_dict()}
+    parts = {
+        "model": model.state_dict(),
+        "optimizer": optimizer.state_dict(),
+        "scheduler": scheduler.state_dict(),
+    }
     return save(tmp_path / "a.pt", **parts, step=2, best=0.5)
 
 
@@ -70,7 +86,12 @@ def test_everything_is_put_and_told(trained: Path) -> None:
     for live, source in zip(objects, training(), strict=True):
         assert same_state(live.state_dict(), source.state_dict())
     assert report.taken == ["weights (4 tensors)", "optimizer state (4 of 4)", "scheduler"]
-    assert (report.format, report.step, report.missing, report.left_over) == ("torch", 2, [], ["best"])
+    assert (report.format, report.step, report.missing, report.left_over) == (
+        "torch",
+        2,
+        [],
+        ["best"],
+    )
     assert any("matched by the order" in note for note in report.notes)
     assert any("counts its own steps from 0" in note for note in report.notes)
 
@@ -85,8 +106,18 @@ def test_a_sharded_model_takes_its_part(trained: Path, rank: int) -> None:
         start(trained, stack_of(model, optimizer))
         source, steps, _ = training()
         for live, whole in zip(model.parameters(), source.parameters(), strict=True):
-            for mine, theirs in ((live, whole), *((optimizer.state[live][k], steps.state[whole][k]) for k in ("exp_avg", "exp_avg_sq"))):
-                assert isinstance(mine, DTensor) and mine.shape == theirs.shape and mine.placements == live.placements
+            for mine, theirs in (
+                (live, whole),
+                *(
+                    (optimizer.state[live][k], steps.state[whole][k])
+                    for k in ("exp_avg", "exp_avg_sq")
+                ),
+            ):
+                assert (
+                    isinstance(mine, DTensor)
+                    and mine.shape == theirs.shape
+                    and mine.placements == live.placements
+                )
                 expected = theirs.detach().chunk(3)[rank : rank + 1] or [theirs[:0]]
                 assert torch.equal(mine.to_local(), expected[0])
             assert optimizer.state[live]["step"] == 2
@@ -94,12 +125,20 @@ def test_a_sharded_model_takes_its_part(trained: Path, rank: int) -> None:
 
 def test_what_the_source_lacks_starts_fresh_and_is_told(tmp_path: Path) -> None:
     model, optimizer, scheduler = fresh()
-    report = start(save(tmp_path / "w.pt", **training()[0].state_dict()), stack_of(model, optimizer, scheduler))
-    assert report.missing == ["optimizer state: not in the source, starts fresh", "scheduler: not in the source, starts fresh"]
+    report = start(
+        save(tmp_path / "w.pt", **training()[0].state_dict()), stack_of(model, optimizer, scheduler)
+    )
+    assert report.missing == [
+        "optimizer state: not in the source, starts fresh",
+        "scheduler: not in the source, starts fresh",
+    ]
     assert same_state(model.state_dict(), training()[0].state_dict()) and not optimizer.state
 
 
-@pytest.mark.parametrize("prefix", ["module.", "_orig_mod.", "model.", "_orig_mod.module.", "module._orig_mod.", "model.module."])
+@pytest.mark.parametrize(
+    "prefix",
+    ["module.", "_orig_mod.", "model.", "_orig_mod.module.", "module._orig_mod.", "model.module."],
+)
 def test_marks_of_wrappers_are_seen_through_and_that_is_said(tmp_path: Path, prefix: str) -> None:
     weights = {prefix + name: value for name, value in training()[0].state_dict().items()}
     model, optimizer, _ = fresh()
@@ -110,7 +149,10 @@ def test_marks_of_wrappers_are_seen_through_and_that_is_said(tmp_path: Path, pre
 
 def test_marks_inside_names_and_live_models_that_have_them(tmp_path: Path) -> None:
     weights = training()[0].state_dict()
-    inner = save(tmp_path / "i.pt", model={name.replace("1.", "1._orig_mod."): value for name, value in weights.items()})
+    inner = save(
+        tmp_path / "i.pt",
+        model={name.replace("1.", "1._orig_mod."): value for name, value in weights.items()},
+    )
     model, optimizer, _ = fresh()
     start(inner, stack_of(model, optimizer))
     assert same_state(model.state_dict(), weights)
@@ -122,7 +164,9 @@ def test_marks_inside_names_and_live_models_that_have_them(tmp_path: Path) -> No
 
     model, optimizer, _ = fresh()
     report = start(save(tmp_path / "w.pt", model=weights), stack_of(Outer(model), optimizer))
-    assert same_state(model.state_dict(), weights) and any("live names lose model." in note for note in report.notes)
+    assert same_state(model.state_dict(), weights) and any(
+        "live names lose model." in note for note in report.notes
+    )
 
 
 def test_a_real_child_called_module_keeps_its_name(tmp_path: Path) -> None:
@@ -132,8 +176,13 @@ def test_a_real_child_called_module_keeps_its_name(tmp_path: Path) -> None:
             self.module = nn.Linear(2, 2)
 
     source, live = WithChild(), WithChild()
-    report = start(save(tmp_path / "w.pt", **source.state_dict()), stack_of(live, torch.optim.SGD(live.parameters(), lr=1)))
-    assert same_state(live.state_dict(), source.state_dict()) and not any("lose" in note for note in report.notes)
+    report = start(
+        save(tmp_path / "w.pt", **source.state_dict()),
+        stack_of(live, torch.optim.SGD(live.parameters(), lr=1)),
+    )
+    assert same_state(live.state_dict(), source.state_dict()) and not any(
+        "lose" in note for note in report.notes
+    )
 
 
 def test_all_misfits_are_one_error_and_nothing_is_touched(trained: Path, tmp_path: Path) -> None:
@@ -162,7 +211,11 @@ def test_all_misfits_are_one_error_and_nothing_is_touched(trained: Path, tmp_pat
         "T_max",
     ):
         assert words in told
-    assert [bits(value) for value in model.state_dict().values()] == before and not optimizer.state and random.getstate() == drawn
+    assert (
+        [bits(value) for value in model.state_dict().values()] == before
+        and not optimizer.state
+        and random.getstate() == drawn
+    )
 
 
 def test_casting_and_partial_loads_on_request_only(tmp_path: Path) -> None:
@@ -172,12 +225,23 @@ def test_casting_and_partial_loads_on_request_only(tmp_path: Path) -> None:
     assert torch.equal(model[0].weight, weights["0.weight"].float())
     model, optimizer, _ = fresh()
     kept = model[0].weight.clone()
-    part = save(tmp_path / "p.pt", model={"0.bias": torch.full((8,), 5.0), "other": torch.ones(1), "1.bias": torch.ones(7)})
+    part = save(
+        tmp_path / "p.pt",
+        model={"0.bias": torch.full((8,), 5.0), "other": torch.ones(1), "1.bias": torch.ones(7)},
+    )
     report = start(part, stack_of(model, optimizer), strict=False)
     assert model[0].bias.tolist() == [5] * 8 and torch.equal(model[0].weight, kept)
-    assert report.left_over == ["other"] and len(report.missing) == 3 and any("1.bias: float32[7]" in note for note in report.notes)
+    assert (
+        report.left_over == ["other"]
+        and len(report.missing) == 3
+        and any("1.bias: float32[7]" in note for note in report.notes)
+    )
     with pytest.raises(LayoutMismatch, match="no name in the source is one of the live model's"):
-        start(save(tmp_path / "n.pt", model={"nothing": torch.ones(1)}), stack_of(model, optimizer), strict=False)
+        start(
+            save(tmp_path / "n.pt", model={"nothing": torch.ones(1)}),
+            stack_of(model, optimizer),
+            strict=False,
+        )
 
 
 def test_tied_weights_need_one_of_their_names_and_may_not_differ(tmp_path: Path) -> None:
@@ -194,11 +258,17 @@ def test_tied_weights_need_one_of_their_names_and_may_not_differ(tmp_path: Path)
         {"a.weight": torch.ones(2, 2), "b.weight": torch.ones(2, 2)},
     ):
         live = Tied()
-        start(save(tmp_path / "t.pt", model=weights), stack_of(live, torch.optim.SGD(live.parameters(), lr=1)))
+        start(
+            save(tmp_path / "t.pt", model=weights),
+            stack_of(live, torch.optim.SGD(live.parameters(), lr=1)),
+        )
         assert live.a.weight.tolist() == [[1, 1], [1, 1]]
     other = {"a.weight": torch.ones(2, 2), "b.weight": torch.zeros(2, 2)}
     with pytest.raises(LayoutMismatch, match=r"b\.weight: is one tensor with a\.weight here"):
-        start(save(tmp_path / "t.pt", model=other), stack_of(live, torch.optim.SGD(live.parameters(), lr=1)))
+        start(
+            save(tmp_path / "t.pt", model=other),
+            stack_of(live, torch.optim.SGD(live.parameters(), lr=1)),
+        )
 
 
 def test_optimizer_state_goes_by_name_where_there_are_names(tmp_path: Path) -> None:
@@ -207,36 +277,67 @@ def test_optimizer_state_goes_by_name_where_there_are_names(tmp_path: Path) -> N
     state = optimizer.state_dict()
     named = {
         "state": {f"module.{names[i]}": one for i, one in state["state"].items()},
-        "param_groups": [state["param_groups"][0] | {"params": [f"module.{name}" for name in names]}],
+        "param_groups": [
+            state["param_groups"][0] | {"params": [f"module.{name}" for name in names]}
+        ],
     }
     listed = {**state, "param_groups": [state["param_groups"][0] | {"param_names": names}]}
     for number, saved in enumerate((named, listed)):
         live, other, _ = fresh(order=(3, 0, 2, 1))
-        report = start(save(tmp_path / f"{number}.pt", model=model.state_dict(), optimizer=saved), stack_of(live, other))
+        report = start(
+            save(tmp_path / f"{number}.pt", model=model.state_dict(), optimizer=saved),
+            stack_of(live, other),
+        )
         for name, parameter in live.named_parameters():
-            assert same_state(other.state[parameter], optimizer.state[dict(model.named_parameters())[name]])
+            assert same_state(
+                other.state[parameter], optimizer.state[dict(model.named_parameters())[name]]
+            )
         assert not any("by the order" in note for note in report.notes)
 
 
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        (lambda s: s["param_groups"][0]["params"].pop(), "groups of [3] parameters in the source, of [4] live"),
+        (
+            lambda s: s["param_groups"][0]["params"].pop(),
+            "groups of [3] parameters in the source, of [4] live",
+        ),
         (lambda s: s["param_groups"].append({"params": []}), "groups of [4, 0] parameters"),
         (lambda s: s["state"].update({77: {}}), "state for 77, which is not a parameter"),
-        (lambda s: s["param_groups"][0].update(momentum=0.9), "an option 'momentum', which the live optimizer does not know"),
-        (lambda s: s["param_groups"][0].update(lr="fast"), "lr is 'fast' in the source, 0.1 live: the types differ"),
-        (lambda s: s["param_groups"][0].update(params=[0, 0, 1, 2]), "parameters without a number or name, or one twice"),
+        (
+            lambda s: s["param_groups"][0].update(momentum=0.9),
+            "an option 'momentum', which the live optimizer does not know",
+        ),
+        (
+            lambda s: s["param_groups"][0].update(lr="fast"),
+            "lr is 'fast' in the source, 0.1 live: the types differ",
+        ),
+        (
+            lambda s: s["param_groups"][0].update(params=[0, 0, 1, 2]),
+            "parameters without a number or name, or one twice",
+        ),
         (lambda s: s["state"].update({0: 5}), "0.weight: its state is not a dict"),
         (lambda s: s.update(state=[]), "its state is not a dict"),
-        (lambda s: s["state"][1].update(exp_avg="x"), "0.bias: exp_avg is 'x' in the source, the parameter [8]"),
-        (lambda s: s["state"][1].update(exp_avg_sq=torch.zeros(8).long()), "0.bias: exp_avg_sq is int64[8] in the source"),
-        (lambda s: s["state"][0].update(exp_avg=torch.zeros(8)), "0.weight: exp_avg is float32[8] in the source, the parameter [8, 4]"),
+        (
+            lambda s: s["state"][1].update(exp_avg="x"),
+            "0.bias: exp_avg is 'x' in the source, the parameter [8]",
+        ),
+        (
+            lambda s: s["state"][1].update(exp_avg_sq=torch.zeros(8).long()),
+            "0.bias: exp_avg_sq is int64[8] in the source",
+        ),
+        (
+            lambda s: s["state"][0].update(exp_avg=torch.zeros(8)),
+            "0.weight: exp_avg is float32[8] in the source, the parameter [8, 4]",
+        ),
         (lambda s: s["state"][1].update(step=None), "0.bias: step is 'None'"),
         (lambda s: s["state"][1].update(other=torch.zeros(7)), "0.bias: other is float32[7]"),
         (lambda s: s["param_groups"][0].update(betas=(0.9,)), "betas is '(0.9,)' in the source"),
         (lambda s: s["param_groups"][0].update(eps=None), "eps is 'None' in the source"),
-        (lambda s: s["param_groups"][0].update(lr=torch.ones(3)), "lr is 'tensor([1., 1., 1.])' in the source"),
+        (
+            lambda s: s["param_groups"][0].update(lr=torch.ones(3)),
+            "lr is 'tensor([1., 1., 1.])' in the source",
+        ),
         (
             lambda s: s["param_groups"][0].update(params=["a", "b", "c", "d"]),
             "has ['a', 'b', 'c', 'd'] in the source where the live one has",
@@ -244,7 +345,9 @@ def test_optimizer_state_goes_by_name_where_there_are_names(tmp_path: Path) -> N
         (lambda s: s.update(param_groups=[5]), "its param_groups are not a list"),
     ],
 )
-def test_optimizer_state_that_does_not_fit_is_refused_in_words(tmp_path: Path, change: Any, words: str) -> None:
+def test_optimizer_state_that_does_not_fit_is_refused_in_words(
+    tmp_path: Path, change: Any, words: str
+) -> None:
     model, optimizer, _ = training()
     state = optimizer.state_dict()
     change(state)
@@ -255,7 +358,10 @@ def test_optimizer_state_that_does_not_fit_is_refused_in_words(tmp_path: Path, c
         start(path, stack_of(live, other))
     assert words in str(error.value) and other.state_dict() == before
     report = start(path, stack_of(live, other), take=["model"])
-    assert report.taken == ["weights (4 tensors)"] and "optimizer state (not asked for)" in report.left_over
+    assert (
+        report.taken == ["weights (4 tensors)"]
+        and "optimizer state (not asked for)" in report.left_over
+    )
 
 
 def test_how_to_compute_stays_the_scripts_and_what_is_overridden_is_told(tmp_path: Path) -> None:
@@ -263,12 +369,18 @@ def test_how_to_compute_stays_the_scripts_and_what_is_overridden_is_told(tmp_pat
     state = optimizer.state_dict()
     state["param_groups"][0] |= {"foreach": True, "lr": 0.5}
     live, other, _ = fresh()
-    report = start(save(tmp_path / "a.pt", model=model.state_dict(), optimizer=state), stack_of(live, other))
+    report = start(
+        save(tmp_path / "a.pt", model=model.state_dict(), optimizer=state), stack_of(live, other)
+    )
     assert (other.param_groups[0]["foreach"], other.param_groups[0]["lr"]) == (None, 0.5)
-    assert "optimizer, group 0: lr=0.1 in the script is not used, the source has 0.5" in report.notes
+    assert (
+        "optimizer, group 0: lr=0.1 in the script is not used, the source has 0.5" in report.notes
+    )
 
 
-def test_a_trainers_folder_brings_its_random_state_to_the_rank_that_it_is_of(tmp_path: Path) -> None:
+def test_a_trainers_folder_brings_its_random_state_to_the_rank_that_it_is_of(
+    tmp_path: Path,
+) -> None:
     random.seed(3)
     np.random.seed(3)
     folder = trainer_folder(tmp_path / "c")
@@ -291,7 +403,9 @@ def test_a_trainers_folder_brings_its_random_state_to_the_rank_that_it_is_of(tmp
         ("cpu", torch.zeros(3, dtype=torch.uint8)),
     ):
         torch.save(state | {part: value}, folder / "rng_state.pth")
-        with pytest.raises(LayoutMismatch, match=f"random state of rank 0: {part}: is not a .*state"):
+        with pytest.raises(
+            LayoutMismatch, match=f"random state of rank 0: {part}: is not a .*state"
+        ):
             start(folder, stack_of(*fresh()))
 
 

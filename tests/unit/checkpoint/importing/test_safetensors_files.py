@@ -13,7 +13,11 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from unbroken.checkpoint.importing.safetensors_files import read_safetensors, read_shards, weights_of
+from unbroken.checkpoint.importing.safetensors_files import (
+    read_safetensors,
+    read_shards,
+    weights_of,
+)
 from unbroken.core.errors import Damaged, MissingExtra, NoCheckpoint, Refused
 
 
@@ -37,7 +41,9 @@ def test_a_file_and_shards_are_read(tmp_path: Path) -> None:
     table = {"a": "one.safetensors", "b": "one.safetensors", "c": "two.safetensors"}
     (tmp_path / "model.safetensors.index.json").write_text(json.dumps({"weight_map": table}))
     assert sorted(read_shards(str(tmp_path))) == ["a", "b", "c"]
-    (tmp_path / "model.safetensors.index.json").write_text(json.dumps({"weight_map": table | {"d": "two.safetensors"}}))
+    (tmp_path / "model.safetensors.index.json").write_text(
+        json.dumps({"weight_map": table | {"d": "two.safetensors"}})
+    )
     with pytest.raises(Damaged, match=r"two\.safetensors: holds other tensors than .* says: d"):
         read_shards(str(tmp_path))
 
@@ -77,7 +83,20 @@ def test_every_cut_is_damage_by_name(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["../../etc/passwd", "/etc/passwd", "..", "a//b", "", 5, None, ["x"], "link.safetensors", "x" * 5000, "a\\..\\b"]
+    "name",
+    [
+        "../../etc/passwd",
+        "/etc/passwd",
+        "..",
+        "a//b",
+        "",
+        5,
+        None,
+        ["x"],
+        "link.safetensors",
+        "x" * 5000,
+        "a\\..\\b",
+    ],
 )
 def test_an_index_that_names_files_outside_is_refused(tmp_path: Path, name: Any) -> None:
     folder = tmp_path / "f"
@@ -85,18 +104,32 @@ def test_an_index_that_names_files_outside_is_refused(tmp_path: Path, name: Any)
     save_file({"a": torch.zeros(1)}, tmp_path / "outside.safetensors")
     os.symlink("../outside.safetensors", folder / "link.safetensors")
     (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": {"a": name}}))
-    with pytest.raises((Refused, NoCheckpoint), match=r"files outside it|outside of the folder|no such file"):
+    with pytest.raises(
+        (Refused, NoCheckpoint), match=r"files outside it|outside of the folder|no such file"
+    ):
         read_shards(str(folder))
 
 
-@pytest.mark.parametrize("text", ["", "[]", "{}", '{"weight_map": []}', "[" * 100_000, '{"weight_map": {"a": "gone.safetensors"}}'])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "[]",
+        "{}",
+        '{"weight_map": []}',
+        "[" * 100_000,
+        '{"weight_map": {"a": "gone.safetensors"}}',
+    ],
+)
 def test_an_index_that_is_none_is_an_error_by_name(tmp_path: Path, text: str) -> None:
     (tmp_path / "model.safetensors.index.json").write_text(text)
     with pytest.raises((Damaged, NoCheckpoint), match=str(tmp_path)):
         read_shards(str(tmp_path))
 
 
-def test_without_the_library_the_error_names_the_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_the_library_the_error_names_the_extra(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     raw_file(tmp_path / "a.safetensors", {"a": entry()})
     monkeypatch.setitem(sys.modules, "safetensors", None)
     with pytest.raises(MissingExtra, match=r"unbroken\[safetensors\]"):

@@ -1,4 +1,6 @@
-"""torch.save files: read with all their types, or refused with the class they want and the lines that re-save them; never executed."""
+"""torch.save files: read with all their types, or refused with the class they want and the lines
+that re-save them; never executed.
+"""
 
 from __future__ import annotations
 
@@ -28,10 +30,27 @@ def saved(path: Path, state: Any) -> Path:
 
 def odd_state() -> dict[Any, Any]:
     return {
-        "ms": {25: 1, 50: 2}, 1.5: "y", True: "x", "t": (1, 2), "none": None, "el": [], "ed": {}, "by": b"\x00\xff", "big": 2**70,
-        "f": 0.1, "inf": float("-inf"), "np": np.int64(3), "set": {1, 2}, "c": 1 + 2j, "ba": bytearray(b"ab"), "od": OrderedDict(a=1),
-        "counter": Counter("aab"), "size": torch.Size([1, 2]), "dtype": torch.float16, "device": torch.device("cpu"),
-    }  # fmt: skip
+        "ms": {25: 1, 50: 2},
+        1.5: "y",
+        True: "x",
+        "t": (1, 2),
+        "none": None,
+        "el": [],
+        "ed": {},
+        "by": b"\x00\xff",
+        "big": 2**70,
+        "f": 0.1,
+        "inf": float("-inf"),
+        "np": np.int64(3),
+        "set": {1, 2},
+        "c": 1 + 2j,
+        "ba": bytearray(b"ab"),
+        "od": OrderedDict(a=1),
+        "counter": Counter("aab"),
+        "size": torch.Size([1, 2]),
+        "dtype": torch.float16,
+        "device": torch.device("cpu"),
+    }
 
 
 def test_types_of_values_and_keys_are_kept(tmp_path: Path) -> None:
@@ -50,31 +69,55 @@ def test_numpy_python_and_torch_random_states_are_read_with_safety_on(tmp_path: 
         "g": np.random.default_rng(1).bit_generator.state,
     }
     back = read_torch_file(str(saved(tmp_path / "a.pt", state)))
-    assert back["py"] == state["py"] and torch.equal(back["t"], state["t"]) and back["g"] == state["g"]
+    assert (
+        back["py"] == state["py"] and torch.equal(back["t"], state["t"]) and back["g"] == state["g"]
+    )
     assert back["np"][1].tolist() == state["np"][1].tolist()
 
 
 @pytest.mark.parametrize(
-    "array", [np.arange(6.0).reshape(2, 3).T, np.array(["a", "bcd"]), np.array(["2020-01-01"], "M8[D]"), np.array([b"ab"])]
+    "array",
+    [
+        np.arange(6.0).reshape(2, 3).T,
+        np.array(["a", "bcd"]),
+        np.array(["2020-01-01"], "M8[D]"),
+        np.array([b"ab"]),
+    ],
 )
 def test_arrays_keep_values_and_types(tmp_path: Path, array: Any) -> None:
     back = read_torch_file(str(saved(tmp_path / "a.pt", {"a": array, "s": array.flat[0]})))
-    assert back["a"].dtype == array.dtype and (back["a"] == array).all() and back["s"] == array.flat[0]
+    assert (
+        back["a"].dtype == array.dtype and (back["a"] == array).all() and back["s"] == array.flat[0]
+    )
 
 
 def test_tensors_keep_bits_types_views_and_ties(tmp_path: Path) -> None:
     base = torch.randn(4, 6)
-    state = {"t": base, "view": base.t()[1:], "tied": base, "bf": torch.randn(3).bfloat16(), "f8": torch.ones(3).to(torch.float8_e4m3fn)}
-    state |= {"p": torch.nn.Parameter(torch.ones(2)), "zero": torch.zeros(0, 3), "scalar": torch.tensor(5)}
+    state = {
+        "t": base,
+        "view": base.t()[1:],
+        "tied": base,
+        "bf": torch.randn(3).bfloat16(),
+        "f8": torch.ones(3).to(torch.float8_e4m3fn),
+    }
+    state |= {
+        "p": torch.nn.Parameter(torch.ones(2)),
+        "zero": torch.zeros(0, 3),
+        "scalar": torch.tensor(5),
+    }
     back = read_torch_file(str(saved(tmp_path / "a.pt", state)))
     for name, value in state.items():
-        assert back[name].dtype is value.dtype and torch.equal(back[name].float(), value.float()), name
+        assert back[name].dtype is value.dtype and torch.equal(back[name].float(), value.float()), (
+            name
+        )
     assert back["t"].data_ptr() == back["tied"].data_ptr()
 
 
 @pytest.mark.parametrize("protocol", [2, 4])
 @pytest.mark.parametrize("depth", [0, 1, 3])
-def test_a_payload_anywhere_in_a_torch_file_is_refused_by_name_and_not_run(tmp_path: Path, depth: int, protocol: int) -> None:
+def test_a_payload_anywhere_in_a_torch_file_is_refused_by_name_and_not_run(
+    tmp_path: Path, depth: int, protocol: int
+) -> None:
     marker, state = tmp_path / "marker", Strike(tmp_path / "marker")
     for _ in range(depth):
         state = {"config": [state], "w": torch.ones(2)}  # type: ignore[assignment]
@@ -84,7 +127,11 @@ def test_a_payload_anywhere_in_a_torch_file_is_refused_by_name_and_not_run(tmp_p
     text = str(error.value)
     assert str(tmp_path / "a.pt") in text and "posix.system" in text
     assert not marker.exists()
-    assert "weights_only=False" in text and "torch.save(" in text and ("'config'" in text) == (depth > 0)
+    assert (
+        "weights_only=False" in text
+        and "torch.save(" in text
+        and ("'config'" in text) == (depth > 0)
+    )
 
 
 @pytest.mark.parametrize("kind", PICKLES)
@@ -99,11 +146,14 @@ def test_hand_made_pickles_in_a_zip_file_and_without_one(tmp_path: Path, kind: s
 
 
 def test_the_lines_of_the_error_re_save_the_file(tmp_path: Path) -> None:
-    path = saved(tmp_path / "a.pt", {"model": {"w": torch.ones(2)}, "pattern": re.compile("x"), "step": 3})
+    path = saved(
+        tmp_path / "a.pt", {"model": {"w": torch.ones(2)}, "pattern": re.compile("x"), "step": 3}
+    )
     with pytest.raises(Refused, match=r"re\._compile") as error:
         read_torch_file(str(path))
     first, second = str(error.value).splitlines()[-2:]
-    exec(f"{first.strip()}\n{second.strip()}", {})  # the user's own decision, here with the test's own file
+    # The user's own decision, here with the test's own file.
+    exec(f"{first.strip()}\n{second.strip()}", {})
     back = read_torch_file(str(tmp_path / "a.plain.pt"))
     assert back.keys() == {"model", "step"} and torch.equal(back["model"]["w"], torch.ones(2))
 
@@ -117,13 +167,17 @@ def test_a_whole_module_is_refused_with_lines_that_save_its_state_dict(tmp_path:
     assert read_torch_file(str(tmp_path / "m.plain.pt")).keys() == {"weight", "bias"}
 
 
-@pytest.mark.parametrize("value", [np.array([{}], dtype=object), torch.ones(2).to_sparse()], ids=["objects", "sparse"])
+@pytest.mark.parametrize(
+    "value", [np.array([{}], dtype=object), torch.ones(2).to_sparse()], ids=["objects", "sparse"]
+)
 def test_what_is_no_plain_data_is_refused_by_name(tmp_path: Path, value: Any) -> None:
     with pytest.raises(UnbrokenError, match=r"a\.pt"):
         read_torch_file(str(saved(tmp_path / "a.pt", {"x": value})))
 
 
-def test_a_file_of_an_older_torch_and_a_torchscript_are_refused_with_the_remedy(tmp_path: Path) -> None:
+def test_a_file_of_an_older_torch_and_a_torchscript_are_refused_with_the_remedy(
+    tmp_path: Path,
+) -> None:
     torch.save({"a": torch.ones(2)}, tmp_path / "old.pt", _use_new_zipfile_serialization=False)
     with pytest.raises(Refused, match=r"torch 1\.6(.|\n)*torch\.save\("):
         read_torch_file(str(tmp_path / "old.pt"))
@@ -154,7 +208,11 @@ def test_a_flipped_bit_is_an_error_or_changes_nothing(tmp_path: Path) -> None:
             num_refused += 1
             assert str(bad) in str(error)
         else:
-            assert back["step"] == 7 and torch.equal(back["a"], state["a"]) and torch.equal(back["b"], state["b"]), at
+            assert (
+                back["step"] == 7
+                and torch.equal(back["a"], state["a"])
+                and torch.equal(back["b"], state["b"])
+            ), at
     assert num_refused > 75
 
 
@@ -165,12 +223,15 @@ def test_cut_or_lengthened_files_are_errors_by_name(tmp_path: Path) -> None:
         bad.write_bytes(raw[:at])
         with pytest.raises(UnbrokenError, match=r"bad\.pt"):
             read_torch_file(str(bad))
-    bad.write_bytes(raw + b"x")  # a comment that the zip's end does not announce: the same bits, or an error
+    # A comment that the zip's end does not announce: the same bits, or an error.
+    bad.write_bytes(raw + b"x")
     with suppress(UnbrokenError):
         assert read_torch_file(str(bad))["a"].tolist() == list(range(256))
 
 
-def tensor_pickle(num: int, shape: tuple[int, ...], stride: tuple[int, ...], copies: int = 1) -> bytes:
+def tensor_pickle(
+    num: int, shape: tuple[int, ...], stride: tuple[int, ...], copies: int = 1
+) -> bytes:
     """What torch.save writes for tensors on one storage that claims `num` floats."""
 
     class Storage:
@@ -181,7 +242,14 @@ def tensor_pickle(num: int, shape: tuple[int, ...], stride: tuple[int, ...], cop
             self.offset = offset
 
         def __reduce__(self) -> Any:
-            return torch._utils._rebuild_tensor_v2, (storage, self.offset, shape, stride, False, OrderedDict())
+            return torch._utils._rebuild_tensor_v2, (
+                storage,
+                self.offset,
+                shape,
+                stride,
+                False,
+                OrderedDict(),
+            )
 
     class Pickler(pickle._Pickler):  # the one in Python asks for every object
         def persistent_id(self, value: Any) -> Any:
@@ -208,13 +276,18 @@ def test_the_hand_made_tensor_is_one(tmp_path: Path) -> None:
         (tensor_pickle(8, (100,), (1,)), "torch cannot read it"),
         (tensor_pickle(8, (8,), (0,), copies=7), None),
         (unfolding(), "implausible for its size"),
-        (b"\x80\x02ctorch\nFloatTensor\n\x8a\x06\x00\x00\x00\x00\x00\x01\x85\x81.", "needs torch.FloatTensor"),
-        (b"\x80\x02c__builtin__\nbytearray\n\x8a\x06\x00\x00\x00\x00\x00\x01\x85R.", "calls builtins.bytearray in a way"),
-        (b"\x80\x02cnumpy.core.multiarray\n_reconstruct\ncnumpy\nndarray\nJ\x00\x00\x00\x40\x85U\x01b\x87R.", "in a way"),
-        (b"\x80\x02ccollections\nOrderedDict\n)R}X\x05\x00\x00\x00itemsc__builtin__\nset\nsb.", "calls collections.OrderedDict in a way"),
+        (b"\x80\x02ctorch\nFloatTensor\n\x8a\x06\x00\x00\x00\x00\x00\x01\x85\x81.", "needs torch.FloatTensor"),  # noqa: E501
+        (b"\x80\x02c__builtin__\nbytearray\n\x8a\x06\x00\x00\x00\x00\x00\x01\x85R.", "calls builtins.bytearray in a way"),  # noqa: E501
+        ((
+            b"\x80\x02cnumpy.core.multiarray\n_reconstruct\ncnumpy\nndarray\n"
+            b"J\x00\x00\x00\x40\x85U\x01b\x87R."
+        ), "in a way"),
+        (b"\x80\x02ccollections\nOrderedDict\n)R}X\x05\x00\x00\x00itemsc__builtin__\nset\nsb.", "calls collections.OrderedDict in a way"),  # noqa: E501
     ],
 )  # fmt: skip
-def test_lying_sizes_are_refused_before_memory_is_taken(tmp_path: Path, data: bytes, words: str | None) -> None:
+def test_lying_sizes_are_refused_before_memory_is_taken(
+    tmp_path: Path, data: bytes, words: str | None
+) -> None:
     path = torch_zip(tmp_path / "a.pt", data, {"a/data/0": bytes(32)})
     tracemalloc.start()
     try:
@@ -237,7 +310,9 @@ def test_many_views_of_one_storage_are_refused_when_they_would_unfold(tmp_path: 
 
 @pytest.mark.long
 def test_a_compressed_member_is_refused_unread(tmp_path: Path) -> None:
-    path = torch_zip(tmp_path / "a.pt", b"\x80\x02}.", {"a/data/0": bytes(100 << 20)}, zipfile.ZIP_DEFLATED)
+    path = torch_zip(
+        tmp_path / "a.pt", b"\x80\x02}.", {"a/data/0": bytes(100 << 20)}, zipfile.ZIP_DEFLATED
+    )
     assert path.stat().st_size < 1 << 20
     with pytest.raises(Refused, match=r"compressed or encrypted, which torch\.save never does"):
         read_torch_file(str(path))
@@ -253,8 +328,13 @@ def test_members_with_bad_names_twice_or_inside_each_other(tmp_path: Path) -> No
     with pytest.raises(Damaged, match="two members of one name"):
         read_torch_file(str(tmp_path / "b.pt"))
     inner = torch_zip(tmp_path / "inner", b"\x80\x02}.", {"a/data/1": bytes(64)}).read_bytes()
-    record = inner[inner.rindex(b"PK\x03\x04") :][: 30 + len("a/data/1") + 64]  # a whole member, as the bytes of another one
-    raw = bytearray(torch_zip(tmp_path / "c.pt", b"\x80\x02}.", {"a/data/0": record, "a/data/1": bytes(64)}).read_bytes())
+    # A whole member, as the bytes of another one.
+    record = inner[inner.rindex(b"PK\x03\x04") :][: 30 + len("a/data/1") + 64]
+    raw = bytearray(
+        torch_zip(
+            tmp_path / "c.pt", b"\x80\x02}.", {"a/data/0": record, "a/data/1": bytes(64)}
+        ).read_bytes()
+    )
     entry = raw.rindex(b"PK\x01\x02")
     raw[entry + 42 : entry + 46] = raw.index(record).to_bytes(4, "little")
     (tmp_path / "c.pt").write_bytes(raw)

@@ -19,7 +19,11 @@ def test_any_seed_strikes_long_after_a_snapshot_and_hits_existing_ranks(ranks):
     plans = [plan_faults(seed, ranks) for seed in range(100)]
     for plan in plans:
         assert plan.kill.step > 2 * INTERVAL_STEPS and (plan.kill.step - 1) % INTERVAL_STEPS >= 2
-        assert 0 <= plan.kill.rank < ranks and 0 < plan.lost_rank < ranks and 0 < plan.failing_rank < ranks
+        assert (
+            0 <= plan.kill.rank < ranks
+            and 0 < plan.lost_rank < ranks
+            and 0 < plan.failing_rank < ranks
+        )
         assert [flip.rank for flip in plan.flips] == list(range(ranks))
     assert {plan.kill.at for plan in plans} == {"step.forward", "step.backward", "step.reduce"}
     assert plan_faults(7, ranks) == plans[7]
@@ -36,7 +40,9 @@ def test_the_trace_turns_only_the_chosen_node_suspect_and_then_failing():
         def verdicts(node):
             predictor = Predictor()
             for second in range(FATAL_SCRAPE + 1):
-                yield worst(predictor.assess(second, read_exporter(exporter_url(exporter.url(node)), 60)))
+                yield worst(
+                    predictor.assess(second, read_exporter(exporter_url(exporter.url(node)), 60))
+                )
                 exporter.failing.add("bad")
 
         assert list(verdicts("bad")) == ["healthy", *["suspect"] * (FATAL_SCRAPE - 1), "failing"]
@@ -46,7 +52,11 @@ def test_the_trace_turns_only_the_chosen_node_suspect_and_then_failing():
 @pytest.mark.long
 def test_a_node_does_not_see_the_users_settings_and_its_failure_is_reported(tmp_path, monkeypatch):
     monkeypatch.setenv("UNBROKEN_HEALTH_CORDON", "slurm")
-    monkeypatch.setattr(jobs, "_DIE_WITH_DEMO", "import os; print(*(n for n in os.environ if 'UNBROKEN' in n)); exit(7)")
+    monkeypatch.setattr(
+        jobs,
+        "_DIE_WITH_DEMO",
+        "import os; print(*(n for n in os.environ if 'UNBROKEN' in n)); exit(7)",
+    )
     with jobs.Job(tmp_path / "run", [], print) as job:
         job.start("node0", [], settings={"health": "false"})
         with pytest.raises(GaveUp, match=r"(?s)exit code 7 .* UNBROKEN_HEALTH\b"):
@@ -57,7 +67,10 @@ def test_a_node_does_not_see_the_users_settings_and_its_failure_is_reported(tmp_
 @pytest.mark.long
 def test_killing_a_node_ends_its_detached_processes_and_spares_other_nodes(tmp_path, monkeypatch):
     # Both processes sleep until the test kills them.
-    detach = "import os, time\nif not os.fork():\n os.setsid(); os.fork() and os._exit(0); print(os.getpid(), flush=True)\ntime.sleep(600)"
+    detach = (
+        "import os, time\nif not os.fork():\n os.setsid(); os.fork() and os._exit(0); "
+        "print(os.getpid(), flush=True)\ntime.sleep(600)"
+    )
     monkeypatch.setattr(jobs, "_DIE_WITH_DEMO", detach)
     with jobs.Job(tmp_path / "run", [], print) as job:
         for count, node in enumerate("ab", 1):

@@ -22,7 +22,9 @@ VOID = {"meta", "br", "img", "input", "link", "hr"}
 
 
 def losses(first: int, last: int) -> list[float]:
-    return [1.5 + 4 * math.exp(-step / 25) + 0.1 * math.sin(step * 7) for step in range(first, last + 1)]
+    return [
+        1.5 + 4 * math.exp(-step / 25) + 0.1 * math.sin(step * 7) for step in range(first, last + 1)
+    ]
 
 
 def curve(first: int, last: int, survives_to: int) -> Curve:
@@ -30,21 +32,47 @@ def curve(first: int, last: int, survives_to: int) -> Curve:
 
 
 def strike(step: int, generation: int, time_s: float) -> Struck:
-    return Struck(at="step.forward", step=step, rank=1, generation=generation, action="kill", time_s=time_s, pid=100)
+    return Struck(
+        at="step.forward",
+        step=step,
+        rank=1,
+        generation=generation,
+        action="kill",
+        time_s=time_s,
+        pid=100,
+    )
 
 
 def incident(at_s: float, step: int, resumed_step: int) -> Incident:
     lost_s = {"restart": 3.0, "recomputed": step - resumed_step}
-    return Incident(time="", at_s=at_s, kind="failure", detail="", step=step, resumed_step=resumed_step, outage_s=3.0, lost_s=lost_s)
+    return Incident(
+        time="",
+        at_s=at_s,
+        kind="failure",
+        detail="",
+        step=step,
+        resumed_step=resumed_step,
+        outage_s=3.0,
+        lost_s=lost_s,
+    )
 
 
 def account(begin: float, source: str, base_step: int, step: int, world_size: int = 3) -> Account:
-    """What the journal says of a recovery that began at `begin`: everything up to `step` was applied again within 3.3 s."""
+    """What the journal says of a recovery that began at `begin`: everything up to `step` was
+    applied again within 3.3 s.
+    """
     made = Account(world_size=world_size, base_step=base_step, source=source)
     made.events = [
         EventRecord(name="recovery", step=1, at={"detect": begin + 0.01, "respawn": begin + 0.06}),
         EventRecord(
-            name="start", step=1, at={"process": begin + 2.0, "rendezvous": begin + 2.3, "rollback": begin + 2.5, "align": begin + 2.51}
+            name="start",
+            step=1,
+            at={
+                "process": begin + 2.0,
+                "rendezvous": begin + 2.3,
+                "rollback": begin + 2.5,
+                "align": begin + 2.51,
+            },
         ),
         EventRecord(name="captured", step=1, facts={"capture_s": 0.01 * begin, "stall_s": 0.02}),
     ]
@@ -52,9 +80,15 @@ def account(begin: float, source: str, base_step: int, step: int, world_size: in
     return made
 
 
-ACCOUNTS = {1: account(10.0, "memory", 10, 14), 2: account(20.0, "memory", 25, 30), 3: account(30.0, "disk", 45, 56)}
+ACCOUNTS = {
+    1: account(10.0, "memory", 10, 14),
+    2: account(20.0, "memory", 25, 30),
+    3: account(30.0, "disk", 45, 56),
+}
 EPISODES = [
-    Episode(title="A worker dies", step=14, time_s=10, lines=["Rank 1 is killed.", "The job resumes."]),
+    Episode(
+        title="A worker dies", step=14, time_s=10, lines=["Rank 1 is killed.", "The job resumes."]
+    ),
     Episode(title="A checkpoint is damaged", step=56, time_s=30),
     Episode(title="A node begins to fail", step=69, time_s=50),
 ]
@@ -90,7 +124,14 @@ def story() -> Pages:
         samples_exactly_once=True,
         superseded_equal=True,
         fell_back=True,
-        condemned=[Condemned(step=54, generation=3, objects=["packs/ab/x.pack"], reason="packs/ab/x.pack: <bad> digest")],
+        condemned=[
+            Condemned(
+                step=54,
+                generation=3,
+                objects=["packs/ab/x.pack"],
+                reason="packs/ab/x.pack: <bad> digest",
+            )
+        ],
         differences=["generation 4: threads & kernels"],
         problems=[],
         num_checkpoints=3,
@@ -121,12 +162,16 @@ class Reader(HTMLParser):
         self.references: list[str] = []
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        self.references += [value or "" for name, value in attrs if name in ("src", "href", "xlink:href", "data")]
+        self.references += [
+            value or "" for name, value in attrs if name in ("src", "href", "xlink:href", "data")
+        ]
         if tag not in VOID:
             self.open.append(tag)
 
     def handle_startendtag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        self.references += [value or "" for name, value in attrs if name in ("src", "href", "xlink:href", "data")]
+        self.references += [
+            value or "" for name, value in attrs if name in ("src", "href", "xlink:href", "data")
+        ]
 
     def handle_endtag(self, tag: str) -> None:
         assert self.open and self.open.pop() == tag, f"</{tag}> closes nothing"
@@ -141,7 +186,12 @@ def test_the_page_is_well_formed_and_fetches_nothing() -> None:
     reader.feed(page)
     assert reader.open == []
     assert reader.references == []
-    assert "http" not in page and "url(" not in page and "<script" not in page and "@import" not in page
+    assert (
+        "http" not in page
+        and "url(" not in page
+        and "<script" not in page
+        and "@import" not in page
+    )
     assert "&lt;bad&gt; digest" in page and "<bad>" not in page
 
 
@@ -161,29 +211,49 @@ def test_every_strike_phase_and_claim_is_on_the_page() -> None:
         assert text in words, text
     for name in PHASES:
         assert words.count(name.replace("_", " ")) >= 2, "in the table and in its legend"
-    assert page.count("<polyline") == 1 + 1 + 2, "the reference, the run, and two stretches done again"
-    assert page[page.index('id="loss"') : page.index('id="faults"')].count('class="marker ') == len(EPISODES)
+    assert page.count("<polyline") == 1 + 1 + 2, (
+        "the reference, the run, and two stretches done again"
+    )
+    assert page[page.index('id="loss"') : page.index('id="faults"')].count('class="marker ') == len(
+        EPISODES
+    )
     assert not re.search(r"\b(nan|inf)\b", page)
 
 
 def test_a_failed_proof_is_the_first_thing_said() -> None:
     pages = story()
-    broken = structs.replace(pages.certificate, certified=False, grade="sequence", losses_equal=False, problems=["step 3: <other> bits"])
+    broken = structs.replace(
+        pages.certificate,
+        certified=False,
+        grade="sequence",
+        losses_equal=False,
+        problems=["step 3: <other> bits"],
+    )
     page = render(structs.replace(pages, certificate=broken))
     assert page.index("not shown to be equal") < page.index('<section class="card')
     assert '<span class="pill act">no</span>' in page and "step 3: &lt;other&gt; bits" in page
     shown = [told.text for told in claim_lines(broken, {}) if told.kind == "bad"]
-    assert shown == ["NOT TRUE: All 80 losses are bit-identical.", "Problem: step 3: <other> bits", "NOT certified."]
+    assert shown == [
+        "NOT TRUE: All 80 losses are bit-identical.",
+        "Problem: step 3: <other> bits",
+        "NOT certified.",
+    ]
 
 
 def test_each_fault_is_charged_with_its_incident_and_the_steps_that_the_journal_lost() -> None:
-    assert [(one.steps_redone, one.lost_s) for one in costs(EPISODES, LEDGER)] == [(3, 6), (10, 10), (0, 3)]
+    assert [(one.steps_redone, one.lost_s) for one in costs(EPISODES, LEDGER)] == [
+        (3, 6),
+        (10, 10),
+        (0, 3),
+    ]
 
 
 def test_phases_are_contiguous_and_end_with_the_interrupted_step() -> None:
     found = recovery_from(strike(56, 2, 30.0), ACCOUNTS, kills=5)
     assert (found.source, found.base_step, found.world_size, found.kills) == ("disk", 45, 3, 5)
-    assert [seconds for _, seconds in found.phases()] == pytest.approx([0.01, 1.99, 0.3, 0.2, 0.01, 0.59, 0.2])
+    assert [seconds for _, seconds in found.phases()] == pytest.approx(
+        [0.01, 1.99, 0.3, 0.2, 0.01, 0.59, 0.2]
+    )
     assert found.total_s == pytest.approx(3.3)
 
 

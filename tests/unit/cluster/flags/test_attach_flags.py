@@ -13,7 +13,9 @@ from unbroken.cluster.flags.command import UsageError, parse
 @pytest.fixture
 def parsed(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(os, "environ", dict(os.environ, PATH=f"{tmp_path}:{os.path.dirname(sys.executable)}"))
+    monkeypatch.setattr(
+        os, "environ", dict(os.environ, PATH=f"{tmp_path}:{os.path.dirname(sys.executable)}")
+    )
     (tmp_path / "train.py").touch()
     for name, interpreter in (("stack-cli", sys.executable), ("job.sh", "/bin/sh")):
         (tmp_path / name).write_text(f"#!{interpreter}\n")
@@ -29,20 +31,36 @@ def parsed(tmp_path, monkeypatch):
         ("--nproc-per-node 2 -m package.train", True, "-m package.train"),
         ("train.py", False, "train.py"),
         ("-- python -m package.train --lr 1", False, "-m package.train --lr 1"),
-        ("--nproc-per-node 2 -- python -m torch.distributed.run train.py", False, "-m torch.distributed.run train.py"),
-        ("--nproc-per-node 2 -- stack-cli train --nnodes 4", False, "{here}/stack-cli train --nnodes 4"),
+        (
+            "--nproc-per-node 2 -- python -m torch.distributed.run train.py",
+            False,
+            "-m torch.distributed.run train.py",
+        ),
+        (
+            "--nproc-per-node 2 -- stack-cli train --nnodes 4",
+            False,
+            "{here}/stack-cli train --nnodes 4",
+        ),
         ("-- job.sh", False, "--exec job.sh"),
     ],
 )
-def test_a_script_with_a_process_count_is_the_ranks_and_anything_else_one_command(parsed, tmp_path, line, is_rank, program):
+def test_a_script_with_a_process_count_is_the_ranks_and_anything_else_one_command(
+    parsed, tmp_path, line, is_rank, program
+):
     command = parsed(f"--attach run {line}")
-    assert (command.attachment.is_rank, command.attachment.directory) == (is_rank, str(tmp_path / "run"))
+    assert (command.attachment.is_rank, command.attachment.directory) == (
+        is_rank,
+        str(tmp_path / "run"),
+    )
     assert " ".join(command.program) == program.format(here=tmp_path)
     assert command.config.nproc_per_node == (2 if is_rank else 1)
 
 
 def test_the_flags_of_a_command_are_kept_for_its_launcher(parsed):
-    command = parsed("--json --attach run --nnodes 2:3 --rdzv-endpoint head:1 --standby 1 --max-restarts 0 --steer -- job.sh")
+    command = parsed(
+        "--json --attach run --nnodes 2:3 --rdzv-endpoint head:1 --standby 1 --max-restarts 0 "
+        "--steer -- job.sh"
+    )
     assert (command.config.max_nodes, command.standby) == (1, "plain")
     assert sorted(command.attachment.flags.values()) == [
         "--max-restarts=0",
@@ -58,9 +76,17 @@ def inner(line):
 
 
 def test_our_flags_override_the_inner_launchers_and_place_the_nodes_alone():
-    theirs = inner("--nnodes 1 --nproc_per_node 8 --master_addr 10.0.0.1 --master_port 4711 --max-restarts 0 -m train")
-    assert not any("restarts" in flag for flag in theirs.values()), "the default of torchrun would turn our restarts off"
-    assert set(combined(theirs, {"nnodes": "--nnodes=2:2"})) == {*theirs.values(), "--nnodes=2:2"} - {"--nnodes=1"}
+    theirs = inner(
+        "--nnodes 1 --nproc_per_node 8 --master_addr 10.0.0.1 --master_port 4711 --max-restarts 0 "
+        "-m train"
+    )
+    assert not any("restarts" in flag for flag in theirs.values()), (
+        "the default of torchrun would turn our restarts off"
+    )
+    assert set(combined(theirs, {"nnodes": "--nnodes=2:2"})) == {
+        *theirs.values(),
+        "--nnodes=2:2",
+    } - {"--nnodes=1"}
     placed = combined(theirs, {"nnodes": "--nnodes=2:2", "rdzv_endpoint": "--rdzv-endpoint=head"})
     assert set(placed) == {"--nproc-per-node=8", "--module", "--nnodes=2:2", "--rdzv-endpoint=head"}
 

@@ -29,9 +29,16 @@ def test_defaults() -> None:
 
 
 def test_flag_before_variable_before_file(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (place / "unbroken.toml").write_text('[launch]\npreload = ""\nmax_restarts = 0\ngrace_s = 1.5\n')
+    (place / "unbroken.toml").write_text(
+        '[launch]\npreload = ""\nmax_restarts = 0\ngrace_s = 1.5\n'
+    )
     made = command()
-    assert (made.preload, made.grace_s, made.options.max_restarts, made.options.same_start) == ((), 1.5, 0, None)
+    assert (made.preload, made.grace_s, made.options.max_restarts, made.options.same_start) == (
+        (),
+        1.5,
+        0,
+        None,
+    )
     for name, text in (("PRELOAD", "json, csv"), ("MAX_RESTARTS", "7"), ("GRACE_S", "2")):
         monkeypatch.setenv(f"UNBROKEN_{name}", text)
     made = command()
@@ -43,10 +50,19 @@ def test_flag_before_variable_before_file(place: Path, monkeypatch: pytest.Monke
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("[launch]\ngrace_s = -1\n", "unbroken.toml:2: grace_s = -1: give a number of seconds, 0 or more"),
+        (
+            "[launch]\ngrace_s = -1\n",
+            "unbroken.toml:2: grace_s = -1: give a number of seconds, 0 or more",
+        ),
         ("[launch]\ngrace_s = true\n", "grace_s = True: give a number of seconds"),
-        ("[launch]\npreload = 3\n", "unbroken.toml:2: preload = 3: give names of modules in one text"),
-        ("[launch]\nmax_restart = 3\n", "[launch] has no 'max_restart': did you mean 'max_restarts'?"),
+        (
+            "[launch]\npreload = 3\n",
+            "unbroken.toml:2: preload = 3: give names of modules in one text",
+        ),
+        (
+            "[launch]\nmax_restart = 3\n",
+            "[launch] has no 'max_restart': did you mean 'max_restarts'?",
+        ),
     ],
 )
 def test_a_wrong_file_is_a_usage_error(place: Path, text: str, words: str) -> None:

@@ -1,4 +1,7 @@
-"""Drain requests from the command, from a risk and from a preemption notice. Launchers, agent, clouds and scontrol are stand-ins."""
+"""Drain requests from the command, from a risk and from a preemption notice.
+
+Launchers, agent, clouds and scontrol are stand-ins.
+"""
 
 import contextlib
 import json
@@ -31,14 +34,27 @@ class Launchers:
     def __init__(self, run, options=None, clock=None, count=4):
         run.mkdir(exist_ok=True)
         (run / "run.json").touch()
-        self.run, self.options, self.clock, self.published, self.drainers = run, options or HealthOptions(), clock or SystemClock(), {}, {}
-        self.places = {n: placement(run, n if n < 3 else -1, 3, node=f"n{n}", launcher=f"id{n}", min_nodes=3) for n in range(count)}
+        self.run, self.options, self.clock, self.published, self.drainers = (
+            run,
+            options or HealthOptions(),
+            clock or SystemClock(),
+            {},
+            {},
+        )
+        self.places = {
+            n: placement(run, n if n < 3 else -1, 3, node=f"n{n}", launcher=f"id{n}", min_nodes=3)
+            for n in range(count)
+        }
         for number in self.places:
             self.start(number)
         self.tick()
 
     def start(self, number, options=None):
-        self.drainers[number] = Drainer(options or self.options, lambda state: self.published.update({number: state}), self.clock)
+        self.drainers[number] = Drainer(
+            options or self.options,
+            lambda state: self.published.update({number: state}),
+            self.clock,
+        )
 
     def tick(self):
         for number in reversed(self.places):
@@ -46,7 +62,10 @@ class Launchers:
 
     def swap(self, one, other):
         places = self.places
-        places[one], places[other] = replace(places[one], index=places[other].index), replace(places[other], index=places[one].index)
+        places[one], places[other] = (
+            replace(places[one], index=places[other].index),
+            replace(places[other], index=places[one].index),
+        )
 
     def drain(self, *args):
         return CliRunner().invoke(app, ["drain", str(self.run), *args])
@@ -67,14 +86,17 @@ def journal(monkeypatch):
 @pytest.fixture
 def scontrol(tmp_path, monkeypatch):
     (tmp_path / "scontrol").write_text(
-        f'#!/bin/sh\ntest -e {tmp_path}/deny && echo Invalid user id && exit 1\necho "$@" >> {tmp_path}/calls\n'
+        f'#!/bin/sh\ntest -e {tmp_path}/deny && echo Invalid user id && exit 1\necho "$@" >> '
+        f"{tmp_path}/calls\n"
     )
     (tmp_path / "scontrol").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     return lambda: (tmp_path / "calls").read_text().splitlines()
 
 
-def test_a_request_reaches_its_launcher_is_journalled_once_and_can_be_undone(tmp_path, journal, scontrol):
+def test_a_request_reaches_its_launcher_is_journalled_once_and_can_be_undone(
+    tmp_path, journal, scontrol
+):
     job = Launchers(tmp_path / "run")
     result = job.drain("1", "--reason", "fan\n$(noise)", "--cordon", "slurm", "--wait", "0")
     assert result.exit_code == 1 and "n1 still has its ranks" in result.stdout
@@ -84,27 +106,49 @@ def test_a_request_reaches_its_launcher_is_journalled_once_and_can_be_undone(tmp
     job.start(0)  # as if node 0 had been replaced
     job.tick()
     job.tick()
-    listed = {node["node"]: (node["index"], node["state"]) for node in json.loads(job.drain("--json").stdout)["nodes"]}
-    assert listed == {"n0": (0, "training"), "n3": (1, "training"), "n2": (2, "training"), "n1": (None, "drained")}
+    listed = {
+        node["node"]: (node["index"], node["state"])
+        for node in json.loads(job.drain("--json").stdout)["nodes"]
+    }
+    assert listed == {
+        "n0": (0, "training"),
+        "n3": (1, "training"),
+        "n2": (2, "training"),
+        "n1": (None, "drained"),
+    }
     assert "no spare and is at its minimum size of 3" in job.drain("n2").stdout
     assert job.drain("n2", "--undo").exit_code == job.drain("n1", "--undo").exit_code == 0
     job.tick()
     assert job.published == {1: ("", 0, 120)}
-    assert [(one["action"], one["snapshot"]) for one in journal] == [("drain", True), ("drained", False), ("undrain", False)]
-    assert scontrol() == ["update NodeName=n1 State=DRAIN Reason=unbroken: fan $(noise)", "update NodeName=n1 State=UNDRAIN"]
+    assert [(one["action"], one["snapshot"]) for one in journal] == [
+        ("drain", True),
+        ("drained", False),
+        ("undrain", False),
+    ]
+    assert scontrol() == [
+        "update NodeName=n1 State=DRAIN Reason=unbroken: fan $(noise)",
+        "update NodeName=n1 State=UNDRAIN",
+    ]
 
 
 @pytest.mark.parametrize("node", ["n9", "7", "../n1", "n[1-2]", "ALL"])
 def test_an_unknown_node_is_refused(tmp_path, node):
     result = Launchers(tmp_path / "run").drain(node)
-    assert result.exit_code == 2 and "Its nodes are n0, n1, n2, n3" in result.stderr and not read_drains(tmp_path / "run")
+    assert (
+        result.exit_code == 2
+        and "Its nodes are n0, n1, n2, n3" in result.stderr
+        and not read_drains(tmp_path / "run")
+    )
 
 
 def test_a_request_waits_for_the_next_launch_and_needs_a_run(tmp_path, journal):
     assert Launchers(tmp_path / "run", count=0).drain("n2").exit_code == 0
     assert Launchers(tmp_path / "run").published == {2: ("requested by the user", 0, 120)}
     assert Launchers(tmp_path / "run", HealthOptions(prepare_s=0)).published[2].prepare_s is None
-    assert "is not a run folder" in CliRunner().invoke(app, ["drain", str(tmp_path / "typo"), "n2"]).stderr
+    assert (
+        "is not a run folder"
+        in CliRunner().invoke(app, ["drain", str(tmp_path / "typo"), "n2"]).stderr
+    )
 
 
 @pytest.mark.matrix(quick=1)
@@ -117,7 +161,9 @@ def test_a_request_waits_for_the_next_launch_and_needs_a_run(tmp_path, journal):
         ({"migrate": True, "cordon": "slurm"}, [None, "cordon_failed", "drain"]),
     ],
 )
-def test_I17_a_risk_moves_or_cordons_a_node_only_on_request(tmp_path, journal, scontrol, options, actions):
+def test_I17_a_risk_moves_or_cordons_a_node_only_on_request(
+    tmp_path, journal, scontrol, options, actions
+):
     job = MonitoredJob(tmp_path, **options)
     launchers = Launchers(job.run, clock=job.clock)
     if "cordon_failed" in actions:
@@ -126,8 +172,13 @@ def test_I17_a_risk_moves_or_cordons_a_node_only_on_request(tmp_path, journal, s
     for _ in range(2):
         job.sample()
         launchers.tick()
-    assert [one.get("action") for one in journal] == actions and all("uncorrected" in one["text"] for one in (journal[0], journal[-1]))
-    assert bool(launchers.published[1].drain) == ("drain" in actions) and launchers.published[1].prepare_s == 10
+    assert [one.get("action") for one in journal] == actions and all(
+        "uncorrected" in one["text"] for one in (journal[0], journal[-1])
+    )
+    assert (
+        bool(launchers.published[1].drain) == ("drain" in actions)
+        and launchers.published[1].prepare_s == 10
+    )
     launchers.drain("n1", "--undo")
     job.sample()
     assert not read_drains(job.run), "the user's undo stands"
@@ -148,9 +199,12 @@ def test_a_reported_fault_counts_at_once_and_a_spare_keeps_its_own_verdict(tmp_p
 
 def decide(states, drained_s=None, has_spare=True, size=20):
     verdicts = [
-        NodeVerdict(f"n{n}", state, since_s, (Finding("gpu0", state, "rule", "hot", ""),)) for n, (state, since_s) in enumerate(states)
+        NodeVerdict(f"n{n}", state, since_s, (Finding("gpu0", state, "rule", "hot", ""),))
+        for n, (state, since_s) in enumerate(states)
     ]
-    return decide_drain(100_000, drained_s or {}, verdicts, num_nodes=size, has_spare=has_spare, confirm_s=60)
+    return decide_drain(
+        100_000, drained_s or {}, verdicts, num_nodes=size, has_spare=has_spare, confirm_s=60
+    )
 
 
 @pytest.mark.parametrize(
@@ -170,7 +224,11 @@ def decide(states, drained_s=None, has_spare=True, size=20):
 )
 def test_I17_automatic_drains_are_limited(states, others, node, held_back):
     decision = decide(states, **others)
-    assert decision.node == node and held_back in decision.held_back and bool(held_back) == bool(decision.held_back)
+    assert (
+        decision.node == node
+        and held_back in decision.held_back
+        and bool(held_back) == bool(decision.held_back)
+    )
 
 
 def test_a_brief_suspicion_and_probation_drain_nothing():
@@ -187,7 +245,10 @@ def metadata_service(answers):
 
         def do_GET(self):
             status, body = answers.get(self.path.partition("?")[0], (404, ""))
-            if self.path.startswith("/latest") and self.headers["X-aws-ec2-metadata-token"] != "T0KEN":
+            if (
+                self.path.startswith("/latest")
+                and self.headers["X-aws-ec2-metadata-token"] != "T0KEN"
+            ):
                 status = 401
             self.wfile.write(f"HTTP/1.0 {status} X\r\nLocation: /notice\r\n\r\n{body}".encode())
 
@@ -198,7 +259,12 @@ def metadata_service(answers):
 
 
 def azure(kind, machine):
-    return json.dumps({"DocumentIncarnation": 1, "Events": [{"EventType": kind, "Resources": [machine], "NotBefore": "noon"}]})
+    return json.dumps(
+        {
+            "DocumentIncarnation": 1,
+            "Events": [{"EventType": kind, "Resources": [machine], "NotBefore": "noon"}],
+        }
+    )
 
 
 @pytest.mark.parametrize(
@@ -218,8 +284,17 @@ def azure(kind, machine):
     ],
 )
 def test_the_notices_of_three_clouds_are_told_from_other_answers(answer, notice):
-    outcome = pytest.raises(OSError, match="no known format") if notice is None else contextlib.nullcontext()
-    with metadata_service({"/latest/notice": answer, "/metadata/instance/compute/name": (200, "vm1")}) as url, outcome:
+    outcome = (
+        pytest.raises(OSError, match="no known format")
+        if notice is None
+        else contextlib.nullcontext()
+    )
+    with (
+        metadata_service(
+            {"/latest/notice": answer, "/metadata/instance/compute/name": (200, "vm1")}
+        ) as url,
+        outcome,
+    ):
         assert NoticeReader(f"{url}/latest/notice").read() == notice
 
 
@@ -251,9 +326,9 @@ def test_a_notice_drains_its_launcher_but_not_a_successor_of_the_same_name(tmp_p
         assert not job.published
         answers["/notice"] = 200, "TRUE"
         job.tick()
-    assert job.published[2][0].startswith("preemption notice") and [(one["cause"], one["snapshot"]) for one in journal] == [
-        ("preemption", True)
-    ]
+    assert job.published[2][0].startswith("preemption notice") and [
+        (one["cause"], one["snapshot"]) for one in journal
+    ] == [("preemption", True)]
     assert job.published[2].prepare_s == 0, "a preemption does not wait for the spare"
     job.published.clear()
     job.start(2)

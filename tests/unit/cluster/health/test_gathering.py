@@ -18,8 +18,12 @@ def test_node_0_reads_one_file_per_group_unless_its_first_node_is_silent(tmp_pat
     for first in (64, 128):
         Gatherer(tmp_path, first, 200).relay(0, is_due=True)
     singly, read = [], reports.read_json
-    monkeypatch.setattr(reports, "read_json", lambda path, *args: singly.append(path.stem) or read(path, *args))
-    assert [report.index for report in Gatherer(tmp_path, 0, 200).others(0, newest_of=[70])] == list(range(1, 200))
+    monkeypatch.setattr(
+        reports, "read_json", lambda path, *args: singly.append(path.stem) or read(path, *args)
+    )
+    assert [
+        report.index for report in Gatherer(tmp_path, 0, 200).others(0, newest_of=[70])
+    ] == list(range(1, 200))
     assert singly == [f"node-{index}" for index in (*range(1, 64), 70, *range(192, 200))]
 
 
@@ -45,9 +49,16 @@ def job(tmp_path, monkeypatch):
 
 def test_a_relayed_node_stores_its_first_verdict_and_is_judged_like_any_other(job, monkeypatch):
     stored, update = [], reviewer.update_verdict
-    monkeypatch.setattr(reviewer, "update_verdict", lambda root, node, *args: stored.append(node) or update(root, node, *args))
+    monkeypatch.setattr(
+        reviewer,
+        "update_verdict",
+        lambda root, node, *args: stored.append(node) or update(root, node, *args),
+    )
     assert job.sample() == {} and stored == ["n0", "n1"]
-    assert len(read_health(str(job.run), "main", 0).nodes) == 3 and (job.run / "health/nodes/n2/verdict.json").exists()
+    assert (
+        len(read_health(str(job.run), "main", 0).nodes) == 3
+        and (job.run / "health/nodes/n2/verdict.json").exists()
+    )
     lost = Failure(at_s=0, codes=((2, -9),), rank=2, error=NODE_LOST)
     assert job.sample(lost, without=2) == job.sample(without=2) == {"n2": "failing"}
 
@@ -55,7 +66,10 @@ def test_a_relayed_node_stores_its_first_verdict_and_is_judged_like_any_other(jo
 def test_the_launchers_of_a_large_job_look_for_drain_requests_less_often(tmp_path):
     (tmp_path / "run.json").touch()
     clock, published = SkippingClock(), []
-    one, place = drainer.Drainer(HealthOptions(), published.append, clock), placement(tmp_path, 1, 12_000)
+    one, place = (
+        drainer.Drainer(HealthOptions(), published.append, clock),
+        placement(tmp_path, 1, 12_000),
+    )
     one.tick(place)
     drains.write(tmp_path, drains.Drain("host1", "repair", "user", 0))
     one.tick(place)

@@ -1,4 +1,6 @@
-"""The monitors of a job in one process, with simulated hardware and a clock that skips the pauses."""
+"""The monitors of a job in one process, with simulated hardware and a clock that skips
+the pauses.
+"""
 
 import json
 import shutil
@@ -49,8 +51,14 @@ def test_a_verdict_survives_restarts_and_reaches_the_planner(job, capsys):
     for index in range(3):
         job.start(index)
     assert job.sample() == {"n1": "probation"}
-    (jobs := job.folder / "jobs.csv").write_text("job,nodes,value,hours\nbig,2,100,1\nsmall,1,1,1\n")
-    plan = json.loads(CliRunner().invoke(app, ["plan", "--jobs", str(jobs), "--node-risks", str(job.run), "--json"]).stdout)
+    (jobs := job.folder / "jobs.csv").write_text(
+        "job,nodes,value,hours\nbig,2,100,1\nsmall,1,1,1\n"
+    )
+    plan = json.loads(
+        CliRunner()
+        .invoke(app, ["plan", "--jobs", str(jobs), "--node-risks", str(job.run), "--json"])
+        .stdout
+    )
     assert [one["nodes"] for one in plan["jobs"]] == [["n0", "n2"], ["n1"]]
 
 
@@ -58,7 +66,9 @@ def test_a_verdict_survives_restarts_and_reaches_the_planner(job, capsys):
 @pytest.mark.parametrize(("successor", "state"), [("n2", "probation"), ("spare", "failing")])
 def test_failures_become_labels_but_errors_of_the_script_do_not(job, successor, state):
     job.sample(Failure(at_s=0, codes=((1, 1),), rank=1, error="exit code 1: KeyError"))
-    assert job.sample(Failure(at_s=1, codes=((2, -9),), rank=2, error=NODE_LOST), without=2) == {"n2": "failing"}
+    assert job.sample(Failure(at_s=1, codes=((2, -9),), rank=2, error=NODE_LOST), without=2) == {
+        "n2": "failing"
+    }
     assert job.sample(without=2) == {"n2": "failing"}
     job.start(2, successor)
     assert job.sample() == {"n2": state}
@@ -112,14 +122,19 @@ def test_a_short_launch_starts_no_monitor(monkeypatch):
 
 @pytest.mark.long
 def test_the_monitor_imports_no_large_library():
-    script = "import sys, unbroken.cluster.health.__main__; print(*{'numpy', 'torch', 'zmq'} & sys.modules.keys())"
+    script = (
+        "import sys, unbroken.cluster.health.__main__; print(*{'numpy', 'torch', 'zmq'} & "
+        "sys.modules.keys())"
+    )
     assert subprocess.check_output([sys.executable, "-c", script], text=True).split() == []
 
 
 def test_a_webhook_gets_json_and_its_token_is_never_shown(capsys, monkeypatch):
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self):
-            received.append((self.path, json.loads(self.rfile.read(int(self.headers["Content-Length"])))))
+            received.append(
+                (self.path, json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+            )
             self.wfile.write(b"HTTP/1.0 503 Busy\r\n\r\n")
 
     received = []
@@ -129,7 +144,11 @@ def test_a_webhook_gets_json_and_its_token_is_never_shown(capsys, monkeypatch):
         notify(url := f"http://127.0.0.1:{server.server_port}/T0KEN", {"text": "$(hot)"})
     assert received == [("/T0KEN", {"text": "$(hot)"})]
     assert capsys.readouterr().err == "unbroken: health_notify failed: HTTP status 503\n"
-    listing = CliRunner().invoke(app, ["doctor", "--config", "--json"], env={"UNBROKEN_HEALTH_NOTIFY": url}).stdout
+    listing = (
+        CliRunner()
+        .invoke(app, ["doctor", "--config", "--json"], env={"UNBROKEN_HEALTH_NOTIFY": url})
+        .stdout
+    )
     assert "<hidden>" in listing and "T0KEN" not in listing
 
 

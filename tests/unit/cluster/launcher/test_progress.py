@@ -1,4 +1,6 @@
-"""The launcher's view of the run, against an agent's end of the socket that says what the test wants, or nothing."""
+"""The launcher's view of the run, against an agent's end of the socket that says what the test
+wants, or nothing.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,16 @@ from tests.rigs.waiting import wait_until
 from unbroken.agent.channel import Channel, accept, address, listen
 from unbroken.cluster.launcher.progress import Progress, ProgressMonitor, _progress
 from unbroken.core.events import RECOVERY
-from unbroken.core.messages import Committed, Error, Hello, Message, Note, Status, StatusReply, Welcome
+from unbroken.core.messages import (
+    Committed,
+    Error,
+    Hello,
+    Message,
+    Note,
+    Status,
+    StatusReply,
+    Welcome,
+)
 from unbroken.core.os import wait_any
 from unbroken.training.recovery.attempts import tell_launcher
 
@@ -30,7 +41,13 @@ def answers(message: Message) -> list[Message]:
     if isinstance(message, Hello):
         return [Welcome(pid=os.getpid(), directory="here")]
     if isinstance(message, Status):
-        return [COMMITTED, StatusReply(phase="idle", facts={"generation": 2, "base": 10, "last_applied": 17, "last_committed": 15})]
+        return [
+            COMMITTED,
+            StatusReply(
+                phase="idle",
+                facts={"generation": 2, "base": 10, "last_applied": 17, "last_committed": 15},
+            ),
+        ]
     return []
 
 
@@ -103,13 +120,19 @@ def monitor(tmp_path: Path, links) -> Iterator[ProgressMonitor]:
 Serve = Callable[[Callable[[Message], list[Message]]], Agent]
 
 
-def test_progress_and_notes_reach_the_agent(serve: Serve, monitor: ProgressMonitor, tmp_path: Path) -> None:
+def test_progress_and_notes_reach_the_agent(
+    serve: Serve, monitor: ProgressMonitor, tmp_path: Path
+) -> None:
     agent = serve(answers)
-    assert monitor.progress() == Progress(run=f"{tmp_path}@main", generation=2, base=10, applied=17, committed=15)
+    assert monitor.progress() == Progress(
+        run=f"{tmp_path}@main", generation=2, base=10, applied=17, committed=15
+    )
     monitor.note(RECOVERY, {"detect": 1.0, "respawn": 1.5}, {"rank": 1})
     wait_until(lambda: len(agent.heard) == 3, "the monitor and the agent have spoken")
     assert agent.heard[0] == Hello(role="launcher", pid=os.getpid())
-    assert agent.heard[2] == Note(name="recovery", at={"detect": 1.0, "respawn": 1.5}, facts={"rank": 1})
+    assert agent.heard[2] == Note(
+        name="recovery", at={"detect": 1.0, "respawn": 1.5}, facts={"rank": 1}
+    )
 
 
 def test_looking_connects_once_and_empties_the_line(serve: Serve, monitor: ProgressMonitor) -> None:
@@ -133,7 +156,9 @@ def test_without_a_run_nothing_is_known(tmp_path: Path, monitor: ProgressMonitor
 
 
 @pytest.mark.long
-def test_I11_an_agent_that_says_nothing_does_not_block_a_restart(serve: Serve, monitor: ProgressMonitor) -> None:
+def test_I11_an_agent_that_says_nothing_does_not_block_a_restart(
+    serve: Serve, monitor: ProgressMonitor
+) -> None:
     serve(lambda message: [])
     assert monitor.progress() == Progress()
 
@@ -143,7 +168,9 @@ def test_I11_an_agent_that_says_nothing_does_not_block_a_restart(serve: Serve, m
     [
         lambda message: [Error(kind="Fenced", text="no", code=4)],
         pytest.param(lambda message: [COMMITTED] * 100, marks=pytest.mark.long),
-        lambda message: answers(message) if isinstance(message, Hello) else [Error(kind="X", text="no", code=1)],
+        lambda message: (
+            answers(message) if isinstance(message, Hello) else [Error(kind="X", text="no", code=1)]
+        ),
     ],
 )
 def test_an_agent_that_refuses_or_babbles_is_no_obstacle(
@@ -153,7 +180,9 @@ def test_an_agent_that_refuses_or_babbles_is_no_obstacle(
     assert monitor.progress() == Progress()
 
 
-def test_an_agent_that_died_is_met_again_when_it_is_back(serve: Serve, monitor: ProgressMonitor) -> None:
+def test_an_agent_that_died_is_met_again_when_it_is_back(
+    serve: Serve, monitor: ProgressMonitor
+) -> None:
     serve(answers).close()
     agent = serve(answers)
     assert monitor.progress().applied == 17
@@ -163,27 +192,46 @@ def test_an_agent_that_died_is_met_again_when_it_is_back(serve: Serve, monitor: 
     assert monitor.progress().applied == 17
 
 
-@pytest.mark.parametrize("facts", [{}, {"generation": None, "last_applied": "17", "last_committed": True}])
+@pytest.mark.parametrize(
+    "facts", [{}, {"generation": None, "last_applied": "17", "last_committed": True}]
+)
 def test_facts_that_are_missing_or_strange_are_not_known(
     serve: Serve, monitor: ProgressMonitor, tmp_path: Path, facts: dict[str, object]
 ) -> None:
-    serve(lambda message: answers(message) if isinstance(message, Hello) else [StatusReply(phase="idle", facts=facts)])
+    serve(
+        lambda message: (
+            answers(message)
+            if isinstance(message, Hello)
+            else [StatusReply(phase="idle", facts=facts)]
+        )
+    )
     assert monitor.progress() == Progress(run=f"{tmp_path}@main")
 
 
 @pytest.mark.parametrize(
-    ("facts", "expected"), [({"base": 4, "last_applied": 4}, False), ({"base": 4, "last_applied": 5}, True), ({}, True)]
+    ("facts", "expected"),
+    [({"base": 4, "last_applied": 4}, False), ({"base": 4, "last_applied": 5}, True), ({}, True)],
 )
-def test_whether_a_run_got_on_since_it_was_opened(serve: Serve, monitor: ProgressMonitor, facts: dict[str, object], expected: bool) -> None:
+def test_whether_a_run_got_on_since_it_was_opened(
+    serve: Serve, monitor: ProgressMonitor, facts: dict[str, object], expected: bool
+) -> None:
     """Only where it surely did not may a mistake be called one that comes again."""
     assert monitor.has_trained(), "named, but its agent is gone: nobody can say"
-    serve(lambda message: answers(message) if isinstance(message, Hello) else [StatusReply(phase="idle", facts=facts)])
+    serve(
+        lambda message: (
+            answers(message)
+            if isinstance(message, Hello)
+            else [StatusReply(phase="idle", facts=facts)]
+        )
+    )
     assert monitor.has_trained() is expected
     assert not ProgressMonitor(NO_RUN).has_trained(), "none was opened"
 
 
 @pytest.mark.parametrize(("lineage", "step"), [("main", 2), ("other", 1), ("missing", None)])
-def test_without_an_agent_the_committed_step_is_that_of_the_runs_lineage(tmp_path, links, lineage, step):
+def test_without_an_agent_the_committed_step_is_that_of_the_runs_lineage(
+    tmp_path, links, lineage, step
+):
     with unbroken.Store(tmp_path / "run") as store:
         for number in (1, 2):
             store.save(number, {"weight": np.full(2, number)})
@@ -198,7 +246,12 @@ def test_the_run_opened_last_is_asked_and_the_agent_of_the_one_before_let_go(
     first = serve(answers)
     assert monitor.progress().applied == 17
     second = Agent(
-        str(tmp_path / "second"), lambda message: answers(message) if isinstance(message, Hello) else [StatusReply(phase="idle", facts={})]
+        str(tmp_path / "second"),
+        lambda message: (
+            answers(message)
+            if isinstance(message, Hello)
+            else [StatusReply(phase="idle", facts={})]
+        ),
     )
     try:
         tell_launcher(str(tmp_path / "second"))
@@ -218,6 +271,8 @@ def test_the_run_opened_last_is_asked_and_the_agent_of_the_one_before_let_go(
         ({"generation": 2, "rank": "x"}, "", -1),
     ],
 )
-def test_what_the_watchdog_said_of_this_generation_is_known(hang: object, text: str, rank: int) -> None:
+def test_what_the_watchdog_said_of_this_generation_is_known(
+    hang: object, text: str, rank: int
+) -> None:
     progress = _progress("here@main", {"generation": 2, "hang": hang})
     assert (progress.hang, progress.hanging) == (text, rank)

@@ -22,7 +22,11 @@ from unbroken.cluster.launcher.root_cause import (
 
 def error_file(folder: Path, text: str, written_ns: int) -> str:
     path = folder / f"{written_ns}.json"
-    path.write_text(json.dumps({"message": {"message": text, "extraInfo": {"timestamp": "7", "py_callstack": ""}}}))
+    path.write_text(
+        json.dumps(
+            {"message": {"message": text, "extraInfo": {"timestamp": "7", "py_callstack": ""}}}
+        )
+    )
     os.utime(path, ns=(written_ns, written_ns))
     return str(path)
 
@@ -33,14 +37,20 @@ def test_a_signal_explains_the_exceptions_of_those_who_lost_their_peer(tmp_path:
 
 
 def test_the_earliest_exception_is_the_cause(tmp_path: Path) -> None:
-    first, later = error_file(tmp_path, "ValueError: bad shard", 10), error_file(tmp_path, "RuntimeError: Connection reset", 11)
+    first, later = (
+        error_file(tmp_path, "ValueError: bad shard", 10),
+        error_file(tmp_path, "RuntimeError: Connection reset", 11),
+    )
     assert root_cause({0: (1, later), 2: (1, first)}) == (2, "exit code 1: ValueError: bad shard")
 
 
 def test_a_long_error_is_quoted_by_the_beginning_of_its_first_line(tmp_path: Path) -> None:
     long = error_file(tmp_path, "ValueError: " + "x" * 1000 + "\nsecond line", 10)
     assert root_cause({0: (1, long)}) == (0, "exit code 1: ValueError: " + "x" * 288)
-    assert root_cause({0: (1, error_file(tmp_path, "KeyError: 'a'\nsecond line", 11))}) == (0, "exit code 1: KeyError: 'a'")
+    assert root_cause({0: (1, error_file(tmp_path, "KeyError: 'a'\nsecond line", 11))}) == (
+        0,
+        "exit code 1: KeyError: 'a'",
+    )
 
 
 def test_a_code_without_a_text() -> None:
@@ -88,7 +98,9 @@ def test_a_huge_error_file_is_not_read(tmp_path: Path) -> None:
         (None, False),
     ],
 )
-def test_a_mistake_is_told_by_the_kinds_of_its_error(tmp_path: Path, extra: object, expected: bool) -> None:
+def test_a_mistake_is_told_by_the_kinds_of_its_error(
+    tmp_path: Path, extra: object, expected: bool
+) -> None:
     path = tmp_path / "error.json"
     path.write_text(json.dumps({"message": {"message": "ValueError: x", "extraInfo": extra}}))
     assert is_mistake(1, str(path)) is expected
@@ -97,7 +109,14 @@ def test_a_mistake_is_told_by_the_kinds_of_its_error(tmp_path: Path, extra: obje
     assert is_mistake(2, str(tmp_path / "none")), "arguments that it does not understand"
 
 
-@pytest.mark.parametrize("found", ["UnboundLocalError NameError Exception", "KeyError LookupError Exception", "ValueError Exception"])
+@pytest.mark.parametrize(
+    "found",
+    [
+        "UnboundLocalError NameError Exception",
+        "KeyError LookupError Exception",
+        "ValueError Exception",
+    ],
+)
 def test_before_the_first_step_more_kinds_are_mistakes(tmp_path: Path, found: str) -> None:
     path = tmp_path / "error.json"
     path.write_text(json.dumps({"message": {"message": "x", "extraInfo": {"kinds": found}}}))
@@ -106,10 +125,15 @@ def test_before_the_first_step_more_kinds_are_mistakes(tmp_path: Path, found: st
 
 def test_a_message_of_several_lines_is_kept_whole_for_the_end(tmp_path: Path) -> None:
     """The remedy often stands in its last line."""
-    text = "unbroken.core.errors.LayoutMismatch: other facts:\n  units: created with 4, now 8\nGive them as they were"
+    text = (
+        "unbroken.core.errors.LayoutMismatch: other facts:\n  units: created with 4, now 8\nGive "
+        "them as they were"
+    )
     assert whole_message(4, error_file(tmp_path, text, 10)) == text
     assert whole_message(1, error_file(tmp_path, "ValueError: one line", 11)) == ""
     long = "ValueError: " + "x" * 400
     assert whole_message(1, error_file(tmp_path, long, 12)) == long
     assert len(whole_message(1, error_file(tmp_path, long * 100, 13))) == MAX_MESSAGE_CHARS
-    assert whole_message(-9, error_file(tmp_path, text, 14)) == "", "a signal leaves none: the file is not its"
+    assert whole_message(-9, error_file(tmp_path, text, 14)) == "", (
+        "a signal leaves none: the file is not its"
+    )

@@ -21,12 +21,14 @@ os.kill(os.getpid(), signal.SIGTERM); os.kill(os.getpid(), signal.SIGUSR1)
 print(wait_any([inbox.fd], 5.0) == [inbox.fd], [s.name for s in inbox.take()], inbox.take(), wait_any([inbox.fd], 0.0))
 threading.Timer(0.2, os.kill, (os.getpid(), signal.SIGTERM)).start()
 print(wait_any([inbox.fd], 600.0) == [inbox.fd])
-"""
+"""  # noqa: E501
 
 
 @pytest.mark.long
 def test_signals_wake_a_wait_and_are_taken_once() -> None:
-    done = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, timeout=60, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", SCRIPT], capture_output=True, text=True, timeout=60, check=True
+    )
     assert done.stdout.splitlines() == ["[] []", "True ['SIGTERM', 'SIGUSR1'] [] []", "True"]
 
 

@@ -1,4 +1,6 @@
-"""The decision whether the tasks of a Slurm step are a sweep or one job, with real stores and threads in place of workers."""
+"""The decision whether the tasks of a Slurm step are a sweep or one job, with real stores and
+threads in place of workers.
+"""
 
 import contextlib
 import os
@@ -23,7 +25,16 @@ PATIENT = Timeouts(600)
 
 
 def step_of(name, number):
-    return Step(name=name, first_node="", tasks=(3,), node=0, local_task=number, variable="", gpus=(), node_gpus=0)
+    return Step(
+        name=name,
+        first_node="",
+        tasks=(3,),
+        node=0,
+        local_task=number,
+        variable="",
+        gpus=(),
+        node_gpus=0,
+    )
 
 
 def name_with_a_free_port():
@@ -39,7 +50,9 @@ def ask_for(vote, run):
 
 
 def refused(*votes):
-    return wait_until(lambda: next((vote for vote in votes if vote._launch.refused), None), "a refusal", 60)
+    return wait_until(
+        lambda: next((vote for vote in votes if vote._launch.refused), None), "a refusal", 60
+    )
 
 
 @pytest.fixture
@@ -49,7 +62,9 @@ def tasks(tmp_path, runtime, monkeypatch):
     name, votes, closing = name_with_a_free_port(), [], contextlib.ExitStack()
 
     def start(number, run=None, argv=("train.py",), timeouts=PATIENT):
-        links = closing.enter_context(contextlib.closing(WorkerLinks(str(tmp_path / f"launch{len(votes)}"))))
+        links = closing.enter_context(
+            contextlib.closing(WorkerLinks(str(tmp_path / f"launch{len(votes)}")))
+        )
         votes.append(vote := TaskVote(step_of(name, number), argv, links, timeouts, SystemClock()))
         vote.path = links.path
         vote.start()
@@ -64,7 +79,9 @@ def tasks(tmp_path, runtime, monkeypatch):
 
 
 def wait_for_store(vote):
-    """A task that ends before the store listens cannot tell the others, which then wait for their timeout."""
+    """A task that ends before the store listens cannot tell the others, which then wait for their
+    timeout.
+    """
 
     def is_listening():
         with socket.socket() as probe:
@@ -74,18 +91,34 @@ def wait_for_store(vote):
 
 
 def results(*votes):
-    wait_until(lambda: all(vote.is_one_job or not vote._launch.is_undecided for vote in votes), "a result", 60)
-    assert all(vote.is_one_job == vote._launch.is_undecided for vote in votes), "workers of one job wait until they are killed"
+    wait_until(
+        lambda: all(vote.is_one_job or not vote._launch.is_undecided for vote in votes),
+        "a result",
+        60,
+    )
+    assert all(vote.is_one_job == vote._launch.is_undecided for vote in votes), (
+        "workers of one job wait until they are killed"
+    )
     return [vote.is_one_job for vote in votes]
 
 
 @pytest.mark.parametrize(
     ("first", "second", "is_one_job"),
-    [("a main", "a main", True), ("a main", "b main", False), ("a main", "a lr3", False), ("s3://b/a main", "s3://b/a main", True)],
+    [
+        ("a main", "a main", True),
+        ("a main", "b main", False),
+        ("a main", "a lr3", False),
+        ("s3://b/a main", "s3://b/a main", True),
+    ],
 )
-def test_the_first_two_runs_decide_for_all_and_nothing_is_left(tasks, tmp_path, first, second, is_one_job):
+def test_the_first_two_runs_decide_for_all_and_nothing_is_left(
+    tasks, tmp_path, first, second, is_one_job
+):
     (folder := tmp_path / "runs").mkdir()
-    runs = [(place if "://" in place else folder / place, lineage) for place, lineage in map(str.split, (first, second))]
+    runs = [
+        (place if "://" in place else folder / place, lineage)
+        for place, lineage in map(str.split, (first, second))
+    ]
     early = tasks(2, runs[0]), tasks(0, runs[1])
     if is_one_job:
         refused(*early).report_failure()
@@ -93,7 +126,11 @@ def test_the_first_two_runs_decide_for_all_and_nothing_is_left(tasks, tmp_path, 
     assert not os.listdir(folder)
 
 
-@pytest.mark.parametrize("reaction", [lambda vote: ask_for(vote, ("/runs/b", "main")), TaskVote.close], ids=["another run", "exit 0"])
+@pytest.mark.parametrize(
+    "reaction",
+    [lambda vote: ask_for(vote, ("/runs/b", "main")), TaskVote.close],
+    ids=["another run", "exit 0"],
+)
 def test_tasks_whose_script_handles_the_refusal_are_a_sweep(tasks, tmp_path, reaction):
     votes = [tasks(number, (tmp_path, "main")) for number in (1, 2)] + [tasks(0)]
     reaction(second := refused(*votes))
@@ -110,8 +147,15 @@ def test_a_failure_without_a_refusal_decides_nothing(tasks, tmp_path):
 
 
 def test_equal_paths_on_different_disks_are_a_sweep(tasks, tmp_path, monkeypatch):
-    monkeypatch.setattr(task_vote, "proof_of_sharing", lambda _: contextlib.nullcontext(str(tmp_path / "on another disk")))
-    assert results(tasks(0, ("/scratch/run", "main")), tasks(1, ("/scratch/run", "main"))) == [False, False]
+    monkeypatch.setattr(
+        task_vote,
+        "proof_of_sharing",
+        lambda _: contextlib.nullcontext(str(tmp_path / "on another disk")),
+    )
+    assert results(tasks(0, ("/scratch/run", "main")), tasks(1, ("/scratch/run", "main"))) == [
+        False,
+        False,
+    ]
 
 
 def test_different_arguments_decide_before_any_run_is_opened(tasks):
@@ -158,7 +202,10 @@ def test_a_worker_names_its_run_and_waits_for_the_result(links):
     links.launch.is_undecided = True
     with ThreadPoolExecutor(1) as pool:
         worker = pool.submit(attempts.wait_for_other_tasks, "/runs/a", "main", SystemClock())
-        assert wait_until(lambda: links.wanted, "the name", 60) == [b"/runs/a\0main"] and not worker.done()
+        assert (
+            wait_until(lambda: links.wanted, "the name", 60) == [b"/runs/a\0main"]
+            and not worker.done()
+        )
         links.launch.refused = b"/runs/c\0main"
         assert attempts.wait_for_other_tasks("/runs/c", "main", SystemClock())
         links.launch.is_undecided = False

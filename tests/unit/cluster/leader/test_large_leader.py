@@ -21,7 +21,9 @@ from unbroken.core.restart_policy import Options
 from unbroken.store.logs.register import TierRegister
 from unbroken.store.tiers.memory import MemoryTier
 
-MEMBERS = tuple(Member(f"n{index}", f"host{index}", 8 if index < 300 else 4, index, 9) for index in range(320))
+MEMBERS = tuple(
+    Member(f"n{index}", f"host{index}", 8 if index < 300 else 4, index, 9) for index in range(320)
+)
 
 
 @pytest.fixture
@@ -35,41 +37,70 @@ def test_most_launchers_of_a_large_job_learn_only_their_own_ranks(store):
     job = JobState(round=0, phase="running", members=MEMBERS)
     announce(store, job)
     seen = [FollowerMailbox(store, member.id).job() for member in MEMBERS]
-    assert [index for index, one in enumerate(seen) if not one.is_abridged] == list(range(1, 320, 10)) and seen[1] == job
+    assert [index for index, one in enumerate(seen) if not one.is_abridged] == list(
+        range(1, 320, 10)
+    ) and seen[1] == job
     for index, one in enumerate(seen[::7]):
-        assert (one.index_of(f"n{7 * index}"), one.ranks_of(7 * index), one.world_size) == (7 * index, job.ranks_of(7 * index), 2480)
+        assert (one.index_of(f"n{7 * index}"), one.ranks_of(7 * index), one.world_size) == (
+            7 * index,
+            job.ranks_of(7 * index),
+            2480,
+        )
         assert one.members[7 * index] == MEMBERS[7 * index]
 
 
 def test_a_launcher_follows_its_seat_through_rounds_and_into_a_small_job(store):
     launcher, previous = FollowerMailbox(store, "n319"), None
-    rounds = [(MEMBERS, 319), ((MEMBERS[-1], *MEMBERS[1:-1]), 0), (MEMBERS[:-1], None), (MEMBERS[-3:], 2), (MEMBERS, 319)]
+    rounds = [
+        (MEMBERS, 319),
+        ((MEMBERS[-1], *MEMBERS[1:-1]), 0),
+        (MEMBERS[:-1], None),
+        (MEMBERS[-3:], 2),
+        (MEMBERS, 319),
+    ]
     for number, (members, index) in enumerate(rounds):
         for phase in ("running", "stopping"):
             job = JobState(round=number, phase=phase, members=members)
             announce(store, job, previous)
             previous, seen = job, launcher.job()
-            assert (seen.phase, seen.index_of("n319"), len(seen.members)) == (phase, index, len(members))
+            assert (seen.phase, seen.index_of("n319"), len(seen.members)) == (
+                phase,
+                index,
+                len(members),
+            )
 
 
-@pytest.mark.parametrize(("before", "after"), [(MEMBERS, MEMBERS[::-1]), (MEMBERS, MEMBERS[:3]), (MEMBERS[2::-1], MEMBERS)])
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [(MEMBERS, MEMBERS[::-1]), (MEMBERS, MEMBERS[:3]), (MEMBERS[2::-1], MEMBERS)],
+)
 def test_a_launcher_never_mixes_two_rounds_while_the_second_is_written(store, before, after):
-    jobs = [JobState(round=number, members=members) for number, members in enumerate((before, after))]
+    jobs = [
+        JobState(round=number, members=members) for number, members in enumerate((before, after))
+    ]
     announce(store, jobs[0])
 
     def set_in_turn(keys, values):
         for number, (key, value) in enumerate(zip(keys, values, strict=True)):
             store.set(key, value)
-            for name in ("n0", "n1") if number < 5 or number > len(keys) - 5 else ():  # n1 is a deputy
+            # n1 is a deputy.
+            for name in ("n0", "n1") if number < 5 or number > len(keys) - 5 else ():
                 if (seen := FollowerMailbox(store, name).job()) is not None:
-                    assert (seen.index_of(name), seen.world_size) == (jobs[seen.round].index_of(name), jobs[seen.round].world_size)
+                    assert (seen.index_of(name), seen.world_size) == (
+                        jobs[seen.round].index_of(name),
+                        jobs[seen.round].world_size,
+                    )
 
     announce(SimpleNamespace(multi_set=set_in_turn, add=store.add), jobs[1], jobs[0])
     assert FollowerMailbox(store, "n0").job().round == 1
 
 
 def test_a_heartbeat_does_not_carry_the_state(store):
-    leader, follower, state = LeaderMailbox(store), FollowerMailbox(store, "a"), NodeState(id="a", host="a", workers=8, beat=1)
+    leader, follower, state = (
+        LeaderMailbox(store),
+        FollowerMailbox(store, "a"),
+        NodeState(id="a", host="a", workers=8, beat=1),
+    )
     for change in ({}, {"beat": 2}, {"beat": 3, "round": 0}, {"beat": 4}):
         follower.send(state := replace(state, **change))
         assert leader.changed_states() == [state] and leader.changed_states() == []
@@ -88,7 +119,9 @@ def test_a_state_that_changes_back_while_the_leader_reads_it_is_read_again(store
         follower.send(state)
         return values
 
-    leader = LeaderMailbox(SimpleNamespace(get=store.get, check=store.check, multi_get=get_too_late))
+    leader = LeaderMailbox(
+        SimpleNamespace(get=store.get, check=store.check, multi_get=get_too_late)
+    )
     assert leader.changed_states()[0].stays
     follower.send(replace(state, beat=1))
     assert not leader.changed_states()[0].stays
@@ -112,21 +145,28 @@ def test_only_a_launcher_that_knows_the_members_takes_over():
 
 
 def test_a_failure_of_all_ranks_names_few_but_keeps_each_exit_code():
-    states = [NodeState(id=f"n{index}", host=f"host{index}", workers=8, index=index, store_port=1) for index in range(100)]
+    states = [
+        NodeState(id=f"n{index}", host=f"host{index}", workers=8, index=index, store_port=1)
+        for index in range(100)
+    ]
     membership = Membership(states[0], Rules(min_nodes=100, max_nodes=100), Options(), 0)
     assert membership.update(0, states).phase == "running"
 
     def failed(state):
         code = {40: -9, 70: 4}.get(state.index, 1)
         codes = tuple((8 * state.index + local, code) for local in range(8))
-        return replace(state, round=0, failure=replace(STOPPED, codes=codes, rank=codes[0][0], error="error"))
+        return replace(
+            state, round=0, failure=replace(STOPPED, codes=codes, rank=codes[0][0], error="error")
+        )
 
     job = membership.update(1, map(failed, states))
     assert job.failure.codes == ((0, 1), *((rank, -9) for rank in range(320, 328)), (560, 4))
     assert (job.failure.node, job.phase, job.exit_code) == ("host40", "ended", 4)
 
 
-@pytest.mark.parametrize(("nodes", "text"), [(20_000, "at most 16,384"), (2000, "needs 6,256 open files")])
+@pytest.mark.parametrize(
+    ("nodes", "text"), [(20_000, "at most 16,384"), (2000, "needs 6,256 open files")]
+)
 def test_a_job_beyond_a_limit_is_refused_by_its_launchers(monkeypatch, tmp_path, nodes, text):
     monkeypatch.setattr(resource, "getrlimit", lambda _: (1024, 4096))
     with pytest.raises(UsageError, match=text):
@@ -143,7 +183,11 @@ def test_a_job_beyond_a_limit_is_refused_by_its_launchers(monkeypatch, tmp_path,
         (["10.0.0.1"], "127.0.0.1", "10.0.0.2", "lo"),
     ],
 )
-def test_gloo_on_node_0_uses_the_interface_towards_another_host(monkeypatch, own, first, peer, expected):
+def test_gloo_on_node_0_uses_the_interface_towards_another_host(
+    monkeypatch, own, first, peer, expected
+):
     monkeypatch.setattr(hosts, "own_addresses", lambda _: own)
-    monkeypatch.setattr(hosts, "interface_towards", lambda host: "eth0" if host.startswith("10.") else "lo")
+    monkeypatch.setattr(
+        hosts, "interface_towards", lambda host: "eth0" if host.startswith("10.") else "lo"
+    )
     assert hosts.gloo_interface(first, peer) == expected

@@ -18,7 +18,9 @@ def test_the_root_cause_is_named_and_all_nodes_keep_their_index():
     job.fail("c", 1, "exit code 1: OutOfMemoryError")
     state = job.run(2)
     assert (state.phase, state.round, job.order) == ("running", 1, ["a", "b", "c"])
-    assert state.reason.startswith("node 2 (host-c): rank 4 ended with exit code 1: OutOfMemoryError")
+    assert state.reason.startswith(
+        "node 2 (host-c): rank 4 ended with exit code 1: OutOfMemoryError"
+    )
 
 
 def test_one_restart_budget_holds_for_all_nodes():
@@ -26,7 +28,10 @@ def test_one_restart_budget_holds_for_all_nodes():
     for name in "abc":
         job.fail(name, 1, "exit code 1: ValueError")
         state = job.run(2)
-    assert (state.phase, state.exit_code) == ("ended", 5) and "step 7 failed 3 times" in state.reason
+    assert (state.phase, state.exit_code) == (
+        "ended",
+        5,
+    ) and "step 7 failed 3 times" in state.reason
 
 
 def test_a_short_silence_restarts_nothing_and_a_long_one_waits_for_the_node():
@@ -34,7 +39,10 @@ def test_a_short_silence_restarts_nothing_and_a_long_one_waits_for_the_node():
     job.frozen = {"b"}
     assert job.run(NODE_TIMEOUT_S - 1).phase == "running"
     state = job.run(3)
-    assert (state.phase, state.absent) == ("gathering", "node 1") and "the loss of its node" in state.reason
+    assert (state.phase, state.absent) == (
+        "gathering",
+        "node 1",
+    ) and "the loss of its node" in state.reason
     assert "node 1 of 3 did not join within 600 s" in job.run(601).reason
 
 
@@ -45,7 +53,10 @@ def test_a_replacement_takes_the_free_index_and_the_node_it_replaced_cannot_retu
     assert job.run(SUSPECT_S + 2).round == 1 and job.order == ["a", "d", "c"]
     job.frozen = set()
     state = job.run(3)
-    assert (state.round, state.phase) == (1, "running") and "already has a live node 1" in state.rejected["b"]
+    assert (state.round, state.phase) == (
+        1,
+        "running",
+    ) and "already has a live node 1" in state.rejected["b"]
 
 
 def test_a_new_node_0_keeps_the_survivors_indexes_and_counts_on():
@@ -54,12 +65,18 @@ def test_a_new_node_0_keeps_the_survivors_indexes_and_counts_on():
     assert job.run(2).round == 7 and job.order == ["a", "b", "d"]
 
 
-@pytest.mark.parametrize("fields", [{}, {"index": 2}, {"config": CONFIG | {"unbroken version": "2"}}])
+@pytest.mark.parametrize(
+    "fields", [{}, {"index": 2}, {"config": CONFIG | {"unbroken version": "2"}}]
+)
 def test_a_stray_launcher_is_rejected_and_training_continues(fields):
     job = Job()
     job.add("x", **fields)
     state = job.run(3)
-    assert (state.phase, state.round, list(state.rejected)) == ("running", 0, ["x"]) and "host-x" in state.rejected["x"]
+    assert (state.phase, state.round, list(state.rejected)) == (
+        "running",
+        0,
+        ["x"],
+    ) and "host-x" in state.rejected["x"]
 
 
 def test_another_version_at_the_first_start_ends_all_launchers():
@@ -67,7 +84,9 @@ def test_another_version_at_the_first_start_ends_all_launchers():
     job.add("c", index=2, config=CONFIG | {"unbroken version": "2"})
     state = job.run(2)
     assert (state.phase, state.exit_code) == ("ended", 4)
-    assert state.reason.startswith("node 2 (host-c) has unbroken version 2, but node 0 (host-a) has 1")
+    assert state.reason.startswith(
+        "node 2 (host-c) has unbroken version 2, but node 0 (host-a) has 1"
+    )
 
 
 def test_a_node_0_that_returns_changed_ends_only_itself():
@@ -91,7 +110,11 @@ def test_after_any_series_of_losses_the_job_runs_again_with_sticky_indexes(seed)
     job, dice = Job(options=Options(same_step=100)), random.Random(seed)
     for number in range(8):
         victim = dice.choice(sorted(job.launchers.keys() - job.frozen - {"a"}))
-        before = {name: one.node.index for name, one in job.launchers.items() if one.node.index is not None}
+        before = {
+            name: one.node.index
+            for name, one in job.launchers.items()
+            if one.node.index is not None
+        }
         job.frozen.add(victim)
         job.run(dice.choice([0, 1, 6, 40]))
         job.add(f"new{number}")
@@ -101,12 +124,18 @@ def test_after_any_series_of_losses_the_job_runs_again_with_sticky_indexes(seed)
 
 
 @pytest.mark.parametrize("victim", "abc")
-@pytest.mark.parametrize(("how", "within_s"), [("exited", 4), ("frozen", NODE_TIMEOUT_S + SUSPECT_S + 3)])
+@pytest.mark.parametrize(
+    ("how", "within_s"), [("exited", 4), ("frozen", NODE_TIMEOUT_S + SUSPECT_S + 3)]
+)
 def test_a_spare_takes_the_index_of_any_lost_node(victim, how, within_s):
     job = Job("abcd", has_spares=True)
     getattr(job, how).add(victim)
     state = job.run(within_s)
-    assert (state.phase, state.round, "".join(job.order)) == ("running", 1, "abc".replace(victim, "d"))
+    assert (state.phase, state.round, "".join(job.order)) == (
+        "running",
+        1,
+        "abc".replace(victim, "d"),
+    )
     assert f"(host-{victim})" in state.reason and "the loss of its node" in state.reason
 
 
@@ -140,7 +169,12 @@ def test_without_a_spare_the_job_shrinks_and_grows_again_without_a_failure():
     job.add("d")
     job.launchers["d"].election.leader = job.state.leader
     state = job.run(3)
-    assert (job.order, state.round, state.failure, state.reason) == (["c", "b", "d"], 2, None, "the job grows from 2 to 3 nodes")
+    assert (job.order, state.round, state.failure, state.reason) == (
+        ["c", "b", "d"],
+        2,
+        None,
+        "the job grows from 2 to 3 nodes",
+    )
 
 
 def test_a_job_starts_below_its_maximum_only_after_the_last_call():
@@ -157,7 +191,12 @@ def test_a_node_that_is_told_to_leave_does_not_end_the_job():
     job.run(1)
     job.exited.add("a")
     state = job.run(4)
-    assert (state.phase, state.round, state.failure, job.order) == ("running", 1, None, ["d", "b", "c"])
+    assert (state.phase, state.round, state.failure, job.order) == (
+        "running",
+        1,
+        None,
+        ["d", "b", "c"],
+    )
 
 
 def test_a_drained_node_is_replaced_but_never_takes_the_job_below_its_minimum():
@@ -176,10 +215,16 @@ def test_a_drain_waits_for_the_spare_that_will_take_over():
     job.exited.add("e")
     assert (job.run(30).round, job.state.preparing) == (0, ("d",))
     job.set("d", is_prepared=True)
-    assert (job.run(3).preparing, job.order) == ((), ["a", "d", "c"]) and "without waiting" not in job.state.reason
+    assert (job.run(3).preparing, job.order) == (
+        (),
+        ["a", "d", "c"],
+    ) and "without waiting" not in job.state.reason
 
 
-@pytest.mark.parametrize(("change", "within_s"), [({}, 23), ({"prepare_s": 0}, 3), ({"signal": 15, "is_leaving": True}, 3)])
+@pytest.mark.parametrize(
+    ("change", "within_s"),
+    [({}, 23), ({"prepare_s": 0}, 3), ({"signal": 15, "is_leaving": True}, 3)],
+)
 def test_a_drain_does_not_wait_beyond_its_limit_or_a_preemption(change, within_s):
     job = Job("abcd", has_spares=True)
     job.set("b", drain="ECC errors", prepare_s=120)
@@ -207,10 +252,17 @@ def test_a_healthy_spare_goes_first_and_a_drained_leader_leaves_at_a_step_bounda
     job.run(1)
     job.exited.add("a")
     state = job.run(4)
-    assert (state.phase, state.round, state.failure, job.order) == ("running", 2, None, ["e", "b", "c"])
+    assert (state.phase, state.round, state.failure, job.order) == (
+        "running",
+        2,
+        None,
+        ["e", "b", "c"],
+    )
 
 
-@pytest.mark.parametrize(("code", "error", "gone"), [(-9, "SIGKILL", (2,)), (1, "exit code 1: ValueError", ())])
+@pytest.mark.parametrize(
+    ("code", "error", "gone"), [(-9, "SIGKILL", (2,)), (1, "exit code 1: ValueError", ())]
+)
 def test_the_nodes_learn_of_a_killed_rank_but_not_of_one_that_could_save_itself(code, error, gone):
     job = Job()
     job.frozen = {"c"}  # for a moment, so that the job stays in this phase

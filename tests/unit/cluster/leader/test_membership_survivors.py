@@ -19,7 +19,11 @@ def job_of(names="abcd", **rules):
 def lose_worker(job, name, error="SIGKILL", code=-9):
     rank = 2 * job.launchers[name].node.index + 1
     kind = "script" if code > 0 else "unknown"
-    job.set(name, lost=(rank,), failure=replace(STOPPED, codes=((rank, code),), rank=rank, error=error, kind=kind))
+    job.set(
+        name,
+        lost=(rank,),
+        failure=replace(STOPPED, codes=((rank, code),), rank=rank, error=error, kind=kind),
+    )
 
 
 def starts(job):
@@ -41,7 +45,11 @@ def test_a_spare_replaces_any_node_and_the_others_stay(victim, how):
     getattr(job, how).add(victim)
     state = job.run(NODE_TIMEOUT_S + 8)
     first = 2 * "abc".index(victim)
-    assert (state.round, state.lost, "".join(job.order)) == (1, (first, first + 1), "abc".replace(victim, "d"))
+    assert (state.round, state.lost, "".join(job.order)) == (
+        1,
+        (first, first + 1),
+        "abc".replace(victim, "d"),
+    )
     assert set(starts(job).values()) == {1} and job.training()
     assert state.survivors_store[0] != victim
 
@@ -81,7 +89,11 @@ def test_one_node_that_cannot_stay_restarts_all_and_counts_once():
     job.set("c", stays=False)
     lose_worker(job, "b")
     state = job.run(3)
-    assert state.lost == () and "restart 1 of" in state.reason and starts(job) == {"a": 2, "b": 2, "c": 2, "d": 0}
+    assert (
+        state.lost == ()
+        and "restart 1 of" in state.reason
+        and starts(job) == {"a": 2, "b": 2, "c": 2, "d": 0}
+    )
 
 
 def test_the_restart_policy_holds_for_replacements():
@@ -89,7 +101,10 @@ def test_the_restart_policy_holds_for_replacements():
     for _ in range(3):
         lose_worker(job, job.order[1], "exit code 1: ValueError", 1)
         state = job.run(3)
-    assert (state.phase, state.exit_code) == ("ended", 5) and "step 7 failed 3 times" in state.reason
+    assert (state.phase, state.exit_code) == (
+        "ended",
+        5,
+    ) and "step 7 failed 3 times" in state.reason
 
 
 def test_a_replacement_does_not_wait_for_a_node_that_has_finished():

@@ -19,18 +19,28 @@ from unbroken.planner.summaries import incident_rows
     ("variables", "flags", "name"),
     [
         ({"UNBROKEN_HEALTH_NODE": "rack3-7"}, "", "rack3-7"),
-        ({"UNBROKEN_HEALTH_NODE": "rack3-7", "UNBROKEN_HEALTH": "false"}, "--nnodes 2 --node-rank 1", "rack3-7"),
+        (
+            {"UNBROKEN_HEALTH_NODE": "rack3-7", "UNBROKEN_HEALTH": "false"},
+            "--nnodes 2 --node-rank 1",
+            "rack3-7",
+        ),
         ({"SLURMD_NODENAME": "gpu-12"}, "--nnodes 2 --node-rank 1", "gpu-12-1"),
         ({}, "--nnodes 2 --node-rank 1", "{host}-1"),
         ({}, "--nnodes 2:3 --node-rank 1", "{host}-{pid}"),
     ],
 )
-def test_the_launcher_names_its_node_as_the_monitor_does(tmp_path, monkeypatch, variables, flags, name):
+def test_the_launcher_names_its_node_as_the_monitor_does(
+    tmp_path, monkeypatch, variables, flags, name
+):
     for variable, value in variables.items():
         monkeypatch.setenv(variable, value)
-    command = parse([*flags.split(), "--master-addr=127.0.0.1", "-m", "train"], str(tmp_path), is_one_job=True)
+    command = parse(
+        [*flags.split(), "--master-addr=127.0.0.1", "-m", "train"], str(tmp_path), is_one_job=True
+    )
     assert command.node_name == name.format(host=hostname(), pid=os.getpid())
-    assert not command.has_rendezvous or str(command.endpoint.node) == f"node 1 ({command.node_name})"
+    assert (
+        not command.has_rendezvous or str(command.endpoint.node) == f"node 1 ({command.node_name})"
+    )
 
 
 def test_a_failure_names_its_node():
@@ -47,7 +57,10 @@ def test_an_incident_names_its_node(tmp_path):
     run.train(5)
     run.start(5)
     run.event("recovery", rank=2, node_lost=True, node="gpu-7")
-    assert incident_rows(read_ledger(run.repository))[1][-1] == "failure, rank 2 on gpu-7: its node was lost"
+    assert (
+        incident_rows(read_ledger(run.repository))[1][-1]
+        == "failure, rank 2 on gpu-7: its node was lost"
+    )
 
 
 def test_a_node_keeps_its_name_when_its_monitor_falls_silent(tmp_path):

@@ -12,8 +12,14 @@ def prepare(job):
     for _ in range(8):
         state = job.run(1)
         for launcher in job.active:
-            indexes = {group.number: group.index_of(launcher.name, state) for group in state.standby_groups}
-            parts = {n: StandbyPart(index=index, store_port=1000 + n, stage="waiting") for n, index in indexes.items() if index is not None}
+            indexes = {
+                group.number: group.index_of(launcher.name, state) for group in state.standby_groups
+            }
+            parts = {
+                n: StandbyPart(index=index, store_port=1000 + n, stage="waiting")
+                for n, index in indexes.items()
+                if index is not None
+            }
             launcher.set(standbys=parts, wants_standbys=True)
     return {(group.spare, group.replaced): group for group in job.run(1).standby_groups}
 
@@ -23,7 +29,11 @@ def test_a_killed_worker_is_followed_by_the_standbys_of_the_same_nodes():
     (group,) = prepare(job).values()
     job.fail("b", -9, "SIGKILL")
     state = job.run(2)
-    assert (state.round, state.promotes, state.store) == (1, group.number, ("a", 1000 + group.number))
+    assert (state.round, state.promotes, state.store) == (
+        1,
+        group.number,
+        ("a", 1000 + group.number),
+    )
 
 
 @pytest.mark.parametrize("lost", "abc")
@@ -43,11 +53,19 @@ def test_a_large_job_prepares_the_spare_only_for_a_node_at_risk():
     assert list(prepare(job)) == [("", -1), ("g", 2)]
 
 
-@pytest.mark.parametrize("change", [{"stage": "ended"}, {"stage": "planned"}, {"devices": ("1",)}, {"index": 0}])
+@pytest.mark.parametrize(
+    "change", [{"stage": "ended"}, {"stage": "planned"}, {"devices": ("1",)}, {"index": 0}]
+)
 def test_a_group_that_does_not_fit_on_one_node_is_used_on_none(change):
     job = VirtualJob()
     prepare(job)
-    job.set("b", standbys={number: replace(part, **change) for number, part in job.launchers["b"].node.standbys.items()})
+    job.set(
+        "b",
+        standbys={
+            number: replace(part, **change)
+            for number, part in job.launchers["b"].node.standbys.items()
+        },
+    )
     job.fail("b", -9, "SIGKILL")
     state = job.run(2)
     assert (state.round, state.promotes) == (1, 0)

@@ -20,7 +20,10 @@ pytestmark = pytest.mark.long
 
 
 MARK = "UNBROKEN_LAUNCH_FILE"
-STUBBORN = "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); print(flush=True); time.sleep(600)"
+STUBBORN = (
+    "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); print(flush=True); "
+    "time.sleep(600)"
+)
 
 
 @pytest.fixture
@@ -34,7 +37,12 @@ def started() -> Iterator[list[subprocess.Popen[bytes]]]:
 
 def start(started: list[subprocess.Popen[bytes]], environment: dict[str, str]) -> int:
     """A process that ignores SIGTERM, in a session of its own."""
-    process = subprocess.Popen([sys.executable, "-c", STUBBORN], env=environment, stdout=subprocess.PIPE, start_new_session=True)
+    process = subprocess.Popen(
+        [sys.executable, "-c", STUBBORN],
+        env=environment,
+        stdout=subprocess.PIPE,
+        start_new_session=True,
+    )
     started.append(process)
     assert process.stdout is not None
     process.stdout.readline()
@@ -51,7 +59,13 @@ def test_what_this_launch_started_is_killed_and_nothing_else(
     longer = start(started, dict(os.environ) | {MARK: other})
     agent = start(started, agent_environment())
     assert end_strays(mine, [spared], SystemClock()) == []
-    assert [is_alive(pid) for pid in (*strays, spared, longer, agent)] == [False, False, True, True, True]
+    assert [is_alive(pid) for pid in (*strays, spared, longer, agent)] == [
+        False,
+        False,
+        True,
+        True,
+        True,
+    ]
     assert end_strays(mine, [spared], SystemClock()) == []
     for process in started[:2]:
         assert process.wait(5) == -signal.SIGKILL

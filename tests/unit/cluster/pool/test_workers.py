@@ -1,4 +1,7 @@
-"""How workers are started. Whole launchers are in tests/sim/test_launcher.py and tests/e2e/launcher."""
+"""How workers are started.
+
+Whole launchers are in tests/sim/test_launcher.py and tests/e2e/launcher.
+"""
 
 import json
 import sys
@@ -35,55 +38,117 @@ THREADS = {"OMP_NUM_THREADS": "1"}
         ({"config": SimpleNamespace(numa_options=object())}, THREADS, False),
     ],
 )
-def test_only_our_own_python_workers_with_a_fixed_number_of_threads_are_forked(change, env, expected):
-    fields = {"config": SimpleNamespace(numa_options=None), "python": sys.executable, "argv": ("script.py",), "server": object()}
+def test_only_our_own_python_workers_with_a_fixed_number_of_threads_are_forked(
+    change, env, expected
+):
+    fields = {
+        "config": SimpleNamespace(numa_options=None),
+        "python": sys.executable,
+        "argv": ("script.py",),
+        "server": object(),
+    }
     assert Setup(links=None, **fields | change).can_fork(env) is expected
 
 
 @pytest.mark.parametrize("is_virtual", [False, True])
-@pytest.mark.parametrize("inherited", [{}, THREADS | {"CUDA_VISIBLE_DEVICES": "4, 7", "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0"}])
-def test_workers_get_the_variables_of_torchruns_own_agent(tmp_path, monkeypatch, inherited, is_virtual):
+@pytest.mark.parametrize(
+    "inherited",
+    [{}, THREADS | {"CUDA_VISIBLE_DEVICES": "4, 7", "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0"}],
+)
+def test_workers_get_the_variables_of_torchruns_own_agent(
+    tmp_path, monkeypatch, inherited, is_virtual
+):
     for name in ("OMP_NUM_THREADS", "CUDA_VISIBLE_DEVICES", "TORCH_NCCL_ASYNC_ERROR_HANDLING"):
-        monkeypatch.setenv(name, inherited[name]) if inherited else monkeypatch.delenv(name, raising=False)
+        monkeypatch.setenv(name, inherited[name]) if inherited else monkeypatch.delenv(
+            name, raising=False
+        )
     theirs = {}
-    monkeypatch.setattr(local_elastic_agent, "start_processes", lambda envs, **_: theirs.update(envs) or SimpleNamespace(pids=dict))
+    monkeypatch.setattr(
+        local_elastic_agent,
+        "start_processes",
+        lambda envs, **_: theirs.update(envs) or SimpleNamespace(pids=dict),
+    )
     handler = SimpleNamespace(get_run_id=lambda: "job", use_agent_store=True)
-    spec = WorkerSpec("trainer", 2, handler, entrypoint="python", max_restarts=9, virtual_local_rank=is_virtual)
+    spec = WorkerSpec(
+        "trainer", 2, handler, entrypoint="python", max_restarts=9, virtual_local_rank=is_virtual
+    )
     group = WorkerGroup(spec)
     group.workers = [Worker(local, 2 + local, local, 6, 4) for local in range(2)]
-    group.store, group.group_rank, group.group_world_size, group.master_addr, group.master_port = object(), 1, 3, "head", 1234
+    group.store, group.group_rank, group.group_world_size, group.master_addr, group.master_port = (
+        object(),
+        1,
+        3,
+        "head",
+        1234,
+    )
     local_elastic_agent.LocalElasticAgent(spec, logs_specs=object())._start_workers(group)
 
     logs = SimpleNamespace(root_log_dir=str(tmp_path))
-    config = LaunchConfig(3, 3, 2, logs, run_id="job", role="trainer", max_restarts=9, virtual_local_rank=is_virtual)
-    assignment = Assignment(index=1, num_nodes=3, ranks=range(2, 4), world_size=6, role_rank=0, role_size=4, store=("head", 1234))
+    config = LaunchConfig(
+        3, 3, 2, logs, run_id="job", role="trainer", max_restarts=9, virtual_local_rank=is_virtual
+    )
+    assignment = Assignment(
+        index=1,
+        num_nodes=3,
+        ranks=range(2, 4),
+        world_size=6,
+        role_rank=0,
+        role_size=4,
+        store=("head", 1234),
+    )
     assert {local: variables(config, assignment, local, inherited) for local in range(2)} == theirs
 
 
 def test_the_local_rank_is_substituted_as_by_torchrun_but_not_in_an_attached_command(tmp_path):
     argv = ("train.py", "--a=${local_rank}", "--b=$local_rank", "$$5", "${other}")
-    setup = Setup(config=parse(["-m", "train"], str(tmp_path)).config, python="", argv=argv, links=None)
-    assert WorkerPool(setup, SystemClock(), print)._argv(3) == ("train.py", "--a=3", "--b=3", "$5", "${other}")
+    setup = Setup(
+        config=parse(["-m", "train"], str(tmp_path)).config, python="", argv=argv, links=None
+    )
+    assert WorkerPool(setup, SystemClock(), print)._argv(3) == (
+        "train.py",
+        "--a=3",
+        "--b=3",
+        "$5",
+        "${other}",
+    )
     assert CommandPool(setup, SystemClock(), print, grace_s=1)._argv(0) == argv
 
 
 def test_a_hot_standby_with_its_local_rank_in_its_arguments_becomes_no_other_rank():
-    parked, accepting = [], SimpleNamespace(send_bytes=len, poll=bool, recv_bytes=lambda: b"accepted", close=bool)
-    server = SimpleNamespace(has_forked=True, park=lambda request: parked.append(request.order.argv) or (123, accepting))
-    standbys = HotStandbys(server, 1, ("train.py", "${local_rank}"), SimpleNamespace(path="launch", parked={}), print)
+    parked, accepting = (
+        [],
+        SimpleNamespace(send_bytes=len, poll=bool, recv_bytes=lambda: b"accepted", close=bool),
+    )
+    server = SimpleNamespace(
+        has_forked=True, park=lambda request: parked.append(request.order.argv) or (123, accepting)
+    )
+    standbys = HotStandbys(
+        server, 1, ("train.py", "${local_rank}"), SimpleNamespace(path="launch", parked={}), print
+    )
     standbys.fill([{"LOCAL_RANK": "0"}, {"LOCAL_RANK": "1"}])
     assert parked == [("train.py", "1")]
-    assert [standbys.promote(Order(argv=("train.py", rank), env={"LOCAL_RANK": rank})) for rank in "01"] == [None, 123]
+    assert [
+        standbys.promote(Order(argv=("train.py", rank), env={"LOCAL_RANK": rank})) for rank in "01"
+    ] == [None, 123]
 
 
 def test_an_expired_file_timer_is_an_event(tmp_path, monkeypatch):
-    recorded, config = [], parse(["--event-log-handler", "console", "-m", "train"], str(tmp_path)).config
+    recorded, config = (
+        [],
+        parse(["--event-log-handler", "console", "-m", "train"], str(tmp_path)).config,
+    )
     monkeypatch.setattr(events, "record", lambda event, handler: recorded.append(event))
     monkeypatch.setenv("TORCHELASTIC_ENABLE_FILE_TIMER", "1")
     with mock.patch.object(torchrun, "FileTimerServer") as server:
-        torchrun.Logs(config, range(1), {0: {}}, events.Events(config, "python", SystemClock()).timer).close()
-    server.call_args.kwargs["log_event"]("kill worker process", FileTimerRequest(12, "step", 3.0, 9))
-    assert [(one.name, json.loads(one.metadata["metadata"])["worker_pid"]) for one in recorded] == [("kill worker process", "12")]
+        torchrun.Logs(
+            config, range(1), {0: {}}, events.Events(config, "python", SystemClock()).timer
+        ).close()
+    server.call_args.kwargs["log_event"](
+        "kill worker process", FileTimerRequest(12, "step", 3.0, 9)
+    )
+    assert [(one.name, json.loads(one.metadata["metadata"])["worker_pid"]) for one in recorded] == [
+        ("kill worker process", "12")
+    ]
 
 
 def test_an_unknown_event_handler_is_a_usage_error(tmp_path):

@@ -1,4 +1,6 @@
-"""Non-finite numbers are found in bytes, for each type of torch, and nothing else is taken for one."""
+"""Non-finite numbers are found in bytes, for each type of torch, and nothing else is taken
+for one.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,9 @@ from unbroken.core.records import Piece
 from unbroken.state.finite import fault_of
 from unbroken.state.tensors import DTYPES
 
-FLOATS = sorted(name for name, dtype in DTYPES.items() if dtype.is_floating_point or dtype.is_complex)
+FLOATS = sorted(
+    name for name, dtype in DTYPES.items() if dtype.is_floating_point or dtype.is_complex
+)
 
 
 def bytes_of(tensor: torch.Tensor) -> bytes:
@@ -36,11 +40,17 @@ def test_every_bit_pattern_of_a_small_type_is_judged_as_torch_judges_it(dtype: s
 @pytest.mark.parametrize("dtype", ["float32", "float64", "complex64", "complex128"])
 @pytest.mark.parametrize("value", [math.nan, -math.nan, math.inf, -math.inf])
 @pytest.mark.parametrize("place", [0, 70_000, -1])
-def test_one_element_among_many_is_found_wherever_it_is(dtype: str, value: float, place: int) -> None:
+def test_one_element_among_many_is_found_wherever_it_is(
+    dtype: str, value: float, place: int
+) -> None:
     tensor = torch.linspace(-1e30, 1e30, 140_001).to(DTYPES[dtype])
     assert fault(dtype, bytes_of(tensor)) == fault_of(tensor) == ""
     tensor[place] = value
-    assert fault(dtype, bytes_of(tensor)) == fault_of(tensor) == ("NaN" if math.isnan(value) else "inf")
+    assert (
+        fault(dtype, bytes_of(tensor))
+        == fault_of(tensor)
+        == ("NaN" if math.isnan(value) else "inf")
+    )
 
 
 @pytest.mark.long
@@ -48,7 +58,9 @@ def test_one_element_among_many_is_found_wherever_it_is(dtype: str, value: float
 @given(st.lists(st.floats(width=32), max_size=40))
 def test_any_numbers_are_judged_as_python_judges_them(values: list[float]) -> None:
     tensor = torch.tensor(values, dtype=torch.float32)
-    expected = "NaN" if any(map(math.isnan, values)) else "inf" if any(map(math.isinf, values)) else ""
+    expected = (
+        "NaN" if any(map(math.isnan, values)) else "inf" if any(map(math.isinf, values)) else ""
+    )
     assert fault("float32", bytes_of(tensor)) == fault_of(tensor) == expected
 
 
@@ -84,7 +96,9 @@ def test_what_is_poison_depends_on_the_piece(kind: str, value: float, is_poison:
     assert found == (f"/there/w holds {'NaN' if math.isnan(value) else 'inf'}" if is_poison else "")
 
 
-@pytest.mark.parametrize("make", [lambda t: t.t(), lambda t: t[::2], lambda t: t.conj(), lambda t: t.requires_grad_()])
+@pytest.mark.parametrize(
+    "make", [lambda t: t.t(), lambda t: t[::2], lambda t: t.conj(), lambda t: t.requires_grad_()]
+)
 def test_live_tensors_of_any_layout_are_looked_at(make: object) -> None:
     tensor = torch.ones(4, 6, dtype=torch.complex64)
     assert fault_of(make(tensor.clone())) == ""  # type: ignore[operator]

@@ -1,4 +1,6 @@
-"""Half-precision copies: to the bit what torch makes of the same numbers, and no other bit passes for one."""
+"""Half-precision copies: to the bit what torch makes of the same numbers, and no other bit passes
+for one.
+"""
 
 from __future__ import annotations
 
@@ -6,21 +8,58 @@ import numpy as np
 import pytest
 import torch
 
-from unbroken.core.codec.halves import BLOCK, MASTER, RULE_FOR, RULES, halve, is_copy, sample, sample_of
+from unbroken.core.codec.halves import (
+    BLOCK,
+    MASTER,
+    RULE_FOR,
+    RULES,
+    halve,
+    is_copy,
+    sample,
+    sample_of,
+)
 
 DTYPES = {"bfloat16": torch.bfloat16, "float16": torch.float16}
-LOWS = [0, 1, 2, 0x0FFF, 0x1000, 0x1001, 0x1FFF, 0x2000, 0x2001, 0x3000, 0x7FFE, 0x7FFF, 0x8000, 0x8001, 0xBFFF, 0xFFFE, 0xFFFF]
+LOWS = [
+    0,
+    1,
+    2,
+    0x0FFF,
+    0x1000,
+    0x1001,
+    0x1FFF,
+    0x2000,
+    0x2001,
+    0x3000,
+    0x7FFE,
+    0x7FFF,
+    0x8000,
+    0x8001,
+    0xBFFF,
+    0xFFFE,
+    0xFFFF,
+]
 HALF = pytest.mark.parametrize("dtype", sorted(RULE_FOR))
 
 
 def every_upper_half() -> np.ndarray:
-    """All sign, exponent and high mantissa bits, each with low bits around every place where rounding turns; the NaNs are left out."""
-    bits = (np.arange(1 << 16, dtype=np.uint32)[:, None] << np.uint32(16) | np.array(LOWS, np.uint32)).ravel()
+    """All sign, exponent and high mantissa bits, each with low bits around every place where
+    rounding turns; the NaNs are left out.
+    """
+    bits = (
+        np.arange(1 << 16, dtype=np.uint32)[:, None] << np.uint32(16) | np.array(LOWS, np.uint32)
+    ).ravel()
     return bits[(bits & 0x7FFFFFFF) <= 0x7F800000]
 
 
 def by_torch(bits: np.ndarray, dtype: str) -> bytes:
-    return torch.from_numpy(bits.view(np.float32)).to(DTYPES[dtype]).view(torch.uint8).numpy().tobytes()
+    return (
+        torch.from_numpy(bits.view(np.float32))
+        .to(DTYPES[dtype])
+        .view(torch.uint8)
+        .numpy()
+        .tobytes()
+    )
 
 
 def ours(bits: np.ndarray, dtype: str) -> bytes:
@@ -50,7 +89,19 @@ def test_I13_random_numbers_and_ones_just_between_two(dtype: str) -> None:
         assert ours(bits, dtype) == by_torch(bits, dtype)
 
 
-NANS = np.array([0x7F800001, 0xFF800001, 0x7FC00000, 0xFFC00000, 0x7FFFFFFF, 0xFFFFFFFF, 0x7F812345, 0xFFA54321], np.uint32)
+NANS = np.array(
+    [
+        0x7F800001,
+        0xFF800001,
+        0x7FC00000,
+        0xFFC00000,
+        0x7FFFFFFF,
+        0xFFFFFFFF,
+        0x7F812345,
+        0xFFA54321,
+    ],
+    np.uint32,
+)
 
 
 def test_a_nan_becomes_the_one_that_the_format_names() -> None:
@@ -59,7 +110,10 @@ def test_a_nan_becomes_the_one_that_the_format_names() -> None:
     assert np.frombuffer(ours(NANS, "float16"), "<u2").tolist() == expected
 
 
-@pytest.mark.skipif(not torch.backends.cpu.get_cpu_capability().startswith("AVX"), reason="another CPU makes other NaNs")
+@pytest.mark.skipif(
+    not torch.backends.cpu.get_cpu_capability().startswith("AVX"),
+    reason="another CPU makes other NaNs",
+)
 @HALF
 def test_a_nan_becomes_what_torch_makes_of_it_here(dtype: str) -> None:
     bits = np.concatenate([NANS] * 9 + [np.float32([1.5]).view(np.uint32)])
@@ -92,7 +146,10 @@ def test_samples_of_a_copy_and_of_its_master_are_equal(dtype: str, count: int) -
 
 
 def test_the_rules_are_those_of_the_format() -> None:
-    assert {rule: dtype for rule, (dtype, _) in RULES.items()} == {"float32 to bfloat16": "bfloat16", "float32 to float16": "float16"}
+    assert {rule: dtype for rule, (dtype, _) in RULES.items()} == {
+        "float32 to bfloat16": "bfloat16",
+        "float32 to float16": "float16",
+    }
     assert MASTER == "float32"
 
 

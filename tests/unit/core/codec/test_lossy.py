@@ -1,4 +1,6 @@
-"""Chunks of quantised tensors: what is read is what was promised when they were made, and hostile ones are refused."""
+"""Chunks of quantised tensors: what is read is what was promised when they were made, and hostile
+ones are refused.
+"""
 
 from __future__ import annotations
 
@@ -30,13 +32,26 @@ BASE = (np.frombuffer(WEIGHTS, "<f4") + np.float32(1e-3)).tobytes()
     has_base=st.booleans(),
 )
 def test_what_is_read_is_what_was_made(
-    raw: bytes, other: bytes, repeat: int, dtype: str, scheme: Scheme, domain: Domain, has_base: bool
+    raw: bytes,
+    other: bytes,
+    repeat: int,
+    dtype: str,
+    scheme: Scheme,
+    domain: Domain,
+    has_base: bool,
 ) -> None:
     data = (raw * repeat)[: len(raw) * repeat // 8 * 8]
     base = (other * repeat)[: len(data)] if has_base else None
     made = encode(data, dtype, scheme, domain, base)
-    assert made.codec in ({QUANTISED, QUANTISED_DIFFERENCE} if "difference" in domain and has_base else {QUANTISED})
-    assert decode(made.codec, made.data, len(data), base if made.codec == QUANTISED_DIFFERENCE else None) == made.restored
+    assert made.codec in (
+        {QUANTISED, QUANTISED_DIFFERENCE} if "difference" in domain and has_base else {QUANTISED}
+    )
+    assert (
+        decode(
+            made.codec, made.data, len(data), base if made.codec == QUANTISED_DIFFERENCE else None
+        )
+        == made.restored
+    )
     meter = Meter(scheme)
     meter.add("x", dtype, data, made.restored)
     found = meter.measured()
@@ -67,7 +82,9 @@ def test_a_difference_is_read_with_its_base_only() -> None:
         (QUANTISED, 12, 0x7F, 12_000, "elements"),
     ],
 )
-def test_I3_a_chunk_that_lies_is_refused_before_anything_is_allocated(codec: int, at: int, value: int, size: int, words: str) -> None:
+def test_I3_a_chunk_that_lies_is_refused_before_anything_is_allocated(
+    codec: int, at: int, value: int, size: int, words: str
+) -> None:
     lying = bytearray(encode(WEIGHTS, "float32", "int8", "plain").data)
     lying[at] = value
     with at_most(4 << 20), pytest.raises(ValueError, match=words):
@@ -75,7 +92,11 @@ def test_I3_a_chunk_that_lies_is_refused_before_anything_is_allocated(codec: int
 
 
 @settings(max_examples=150, deadline=None)
-@given(stored=st.binary(max_size=300), size=st.integers(0, 5000), codec=st.sampled_from([QUANTISED, QUANTISED_DIFFERENCE]))
+@given(
+    stored=st.binary(max_size=300),
+    size=st.integers(0, 5000),
+    codec=st.sampled_from([QUANTISED, QUANTISED_DIFFERENCE]),
+)
 def test_I3_hostile_bytes_are_refused(stored: bytes, size: int, codec: int) -> None:
     with pytest.raises(ValueError):
         decode(codec, stored, size, bytes(size))
@@ -94,7 +115,12 @@ def test_errors_are_measured_per_tensor_and_over_all() -> None:
     exact, near = np.array([3.0, -4.0, np.nan], "<f4"), np.array([3.0, -4.5, np.nan], "<f4")
     meter.add("a", "float32", exact[:1].tobytes(), near[:1].tobytes())
     meter.add("a", "float32", exact[1:].tobytes(), near[1:].tobytes())
-    meter.add("b", "float32", np.array([10.0, 0.5], "<f4").tobytes(), np.array([10.0, 0.75], "<f4").tobytes())
+    meter.add(
+        "b",
+        "float32",
+        np.array([10.0, 0.5], "<f4").tobytes(),
+        np.array([10.0, 0.75], "<f4").tobytes(),
+    )
     found = meter.measured()
     assert (found.scheme, found.num) == ("int8", 4)
     assert found.largest == 0.125, "half of the largest element of its tensor, 4"

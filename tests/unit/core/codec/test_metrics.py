@@ -1,4 +1,6 @@
-"""Metrics in the journal: every float comes back with its bits, what no sink can show is refused by name."""
+"""Metrics in the journal: every float comes back with its bits, what no sink can show is refused by
+name.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,13 @@ from unbroken.core.codec.metrics import check_name, check_value, decode, encode,
 from unbroken.core.limits import MAX_METRIC_NAME_CHARS, MAX_METRIC_TEXT_CHARS
 from unbroken.core.records import EventRecord, Record
 
-VALUES = st.one_of(st.floats(), st.integers(-(2**63), 2**63 - 1), st.booleans(), st.text('aé字 "\\', max_size=20), st.sampled_from(["nan"]))
+VALUES = st.one_of(
+    st.floats(),
+    st.integers(-(2**63), 2**63 - 1),
+    st.booleans(),
+    st.text('aé字 "\\', max_size=20),
+    st.sampled_from(["nan"]),
+)
 
 
 def through_the_journal(values: dict[str, Any]) -> dict[str, Any]:
@@ -45,7 +53,16 @@ def test_a_size_estimate_is_never_too_small(values: dict[str, Any]) -> None:
 
 
 def test_what_a_later_version_writes_is_passed_over() -> None:
-    assert decode({"a": 1, "b": {"float": "huge"}, "c": [1], "d": None, "e": {"image": "x"}, "f": {"float": "-inf"}}) == {
+    assert decode(
+        {
+            "a": 1,
+            "b": {"float": "huge"},
+            "c": [1],
+            "d": None,
+            "e": {"image": "x"},
+            "f": {"float": "-inf"},
+        }
+    ) == {
         "a": 1,
         "f": -math.inf,
     }
@@ -73,7 +90,22 @@ def test_a_name_that_every_sink_takes(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["", "/a", "a/", "a//b", "a/../b", "./a", "_step", ".a", "a.", "a ", "a\n", "a\x1b[0m", "x" * (MAX_METRIC_NAME_CHARS + 1)]
+    "name",
+    [
+        "",
+        "/a",
+        "a/",
+        "a//b",
+        "a/../b",
+        "./a",
+        "_step",
+        ".a",
+        "a.",
+        "a ",
+        "a\n",
+        "a\x1b[0m",
+        "x" * (MAX_METRIC_NAME_CHARS + 1),
+    ],
 )
 def test_a_name_that_some_sink_refuses(name: str) -> None:
     with pytest.raises(ValueError, match=r"a name has 1 to .* printable characters"):
@@ -81,7 +113,9 @@ def test_a_name_that_some_sink_refuses(name: str) -> None:
 
 
 def test_the_number_of_the_step_is_no_metric() -> None:
-    with pytest.raises(ValueError, match="metric 'step': this name is reserved for the step number"):
+    with pytest.raises(
+        ValueError, match="metric 'step': this name is reserved for the step number"
+    ):
         check_name("step")
 
 
@@ -93,7 +127,11 @@ def test_the_number_of_the_step_is_no_metric() -> None:
         ("a", 1j, "got a complex"),
         ("a", 2**63, "metric 'a': an integer of 64 bits does not fit int64"),
         ("a", -(2**64), "does not fit int64"),
-        ("a", "x" * (MAX_METRIC_TEXT_CHARS + 1), "at most 1000 printable characters, this one has 1001"),
+        (
+            "a",
+            "x" * (MAX_METRIC_TEXT_CHARS + 1),
+            "at most 1000 printable characters, this one has 1001",
+        ),
         ("a", "two\nlines", "printable"),
         ("loss", "high", "metric 'loss': got a str"),
         ("samples", "many", "metric 'samples': got a str"),

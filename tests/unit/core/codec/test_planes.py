@@ -1,4 +1,6 @@
-"""Byte planes and differences: every bit comes back, the size is near what entropy allows, and hostile bytes end in a ValueError."""
+"""Byte planes and differences: every bit comes back, the size is near what entropy allows, and
+hostile bytes end in a ValueError.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,19 @@ from hypothesis import strategies as st
 
 from tests.rigs.memory import at_most
 from unbroken.core.codec import planes
-from unbroken.core.codec.planes import DIFFERENCE, IDENTITY, PLANES, XOR, Encoded, Room, decode, encode, encode_as, entropy_bytes, unpack
+from unbroken.core.codec.planes import (
+    DIFFERENCE,
+    IDENTITY,
+    PLANES,
+    XOR,
+    Encoded,
+    Room,
+    decode,
+    encode,
+    encode_as,
+    entropy_bytes,
+    unpack,
+)
 
 RNG = np.random.default_rng(3)
 
@@ -31,7 +45,17 @@ def moved(data: bytes, by: float = 1e-4) -> bytes:
 def back(data: bytes, width: int, base: bytes | None = None) -> int:
     """Encode and decode; the codec."""
     encoded = encode(data, width, base)
-    assert bytes(decode(encoded.codec, encoded.data, len(data), base if encoded.codec in planes.NEEDS_BASE else None)) == data
+    assert (
+        bytes(
+            decode(
+                encoded.codec,
+                encoded.data,
+                len(data),
+                base if encoded.codec in planes.NEEDS_BASE else None,
+            )
+        )
+        == data
+    )
     assert len(encoded.data) <= len(data)
     return encoded.codec
 
@@ -45,7 +69,9 @@ def back(data: bytes, width: int, base: bytes | None = None) -> int:
     repeat=st.integers(1, 9),
     change=st.integers(0, 255),
 )
-def test_every_bit_comes_back(data: bytes, other: bytes, width: int, repeat: int, change: int) -> None:
+def test_every_bit_comes_back(
+    data: bytes, other: bytes, width: int, repeat: int, change: int
+) -> None:
     whole = data * repeat
     near = bytes(b ^ change if i % 97 == 0 else b for i, b in enumerate(whole))
     for base in (None, other, near):
@@ -54,7 +80,9 @@ def test_every_bit_comes_back(data: bytes, other: bytes, width: int, repeat: int
 
 @pytest.mark.parametrize("way", [PLANES, DIFFERENCE, XOR])
 @pytest.mark.parametrize("width", [1, 2, 4, 8])
-def test_every_way_comes_back_for_every_width(monkeypatch: pytest.MonkeyPatch, way: int, width: int) -> None:
+def test_every_way_comes_back_for_every_width(
+    monkeypatch: pytest.MonkeyPatch, way: int, width: int
+) -> None:
     """Extreme bit patterns among them: differences wrap around."""
     monkeypatch.setattr(planes, "_choose", lambda sample, base, width: (way, 0.5))
     edge = struct.pack("<4Q", 0, 2**64 - 1, 1 << 63, 0x7FC0_0000_7F80_0000)
@@ -96,11 +124,18 @@ def test_the_bound_is_the_entropy_of_the_best_way() -> None:
     data = bytes(range(256)) * 64
     assert entropy_bytes(data, 1) == pytest.approx(len(data))
     assert entropy_bytes(data, 1, data) == 0
-    assert entropy_bytes(data + b"x", 2) == pytest.approx(1 + 128 / 256 * len(data) * 7 / 8 + 128 / 256 * len(data) * 7 / 8)
+    assert entropy_bytes(data + b"x", 2) == pytest.approx(
+        1 + 128 / 256 * len(data) * 7 / 8 + 128 / 256 * len(data) * 7 / 8
+    )
 
 
 @settings(max_examples=200, deadline=None)
-@given(stored=st.binary(max_size=400), size=st.integers(0, 5000), codec=st.integers(0, 9), with_base=st.booleans())
+@given(
+    stored=st.binary(max_size=400),
+    size=st.integers(0, 5000),
+    codec=st.integers(0, 9),
+    with_base=st.booleans(),
+)
 def test_hostile_bytes_are_refused(stored: bytes, size: int, codec: int, with_base: bool) -> None:
     with contextlib.suppress(ValueError):
         assert len(decode(codec, stored, size, bytes(size) if with_base else None)) == size
@@ -127,14 +162,28 @@ def test_one_changed_byte_is_refused_or_gives_as_many_bytes(at: int, to: int, cu
         (PLANES, b"\x03", 3, None, "width"),
         (PLANES, b"\x01", 3, None, "cut short"),
         (PLANES, b"\x01\x00\x00\x00\x00\x09abc", 3, None, "cut short"),
-        (PLANES, b"\x01" + struct.pack("<BI", 0, 3) + b"abcd", 3, None, "1 bytes after its planes, expected 0"),
+        (
+            PLANES,
+            b"\x01" + struct.pack("<BI", 0, 3) + b"abcd",
+            3,
+            None,
+            "1 bytes after its planes, expected 0",
+        ),
         (PLANES, b"\x01" + struct.pack("<BI", 9, 3) + b"abc", 3, None, "mode 9"),
         (PLANES, b"\x01" + struct.pack("<BI", 1, 3) + b"abc", 3, None, "cannot be decompressed"),
-        (XOR, b"\x01" + struct.pack("<BI", 0, 3) + b"abc", 3, None, "a difference from a chunk of 3 bytes, but that has 0"),
+        (
+            XOR,
+            b"\x01" + struct.pack("<BI", 0, 3) + b"abc",
+            3,
+            None,
+            "a difference from a chunk of 3 bytes, but that has 0",
+        ),
         (XOR, b"\x01" + struct.pack("<BI", 0, 3) + b"abc", 3, b"ab", "but that has 2"),
     ],
 )
-def test_what_is_wrong_is_said(codec: int, stored: bytes, size: int, base: bytes | None, words: str) -> None:
+def test_what_is_wrong_is_said(
+    codec: int, stored: bytes, size: int, base: bytes | None, words: str
+) -> None:
     with pytest.raises(ValueError, match=words):
         decode(codec, stored, size, base)
 
@@ -144,12 +193,20 @@ def test_a_frame_that_claims_gigabytes_allocates_nothing() -> None:
     lying = zstandard.ZstdCompressor().compress(bytes(1000))
     head = lying[:4] + bytes([0b1110_0000]) + struct.pack("<Q", 8 << 30) + lying[6:]
     stored = b"\x01" + struct.pack("<BI", 1, len(head)) + head
-    with at_most(4 << 20), pytest.raises(ValueError, match=r"claims other than|cannot be decompressed"):
+    with (
+        at_most(4 << 20),
+        pytest.raises(ValueError, match=r"claims other than|cannot be decompressed"),
+    ):
         decode(PLANES, stored, 1000)
 
 
 @settings(max_examples=60, deadline=None)
-@given(data=st.binary(max_size=3000), change=st.binary(max_size=3000), width=st.sampled_from([1, 2, 4, 8]), way=st.sampled_from([1, 2, 3]))
+@given(
+    data=st.binary(max_size=3000),
+    change=st.binary(max_size=3000),
+    width=st.sampled_from([1, 2, 4, 8]),
+    way=st.sampled_from([1, 2, 3]),
+)
 def test_a_chain_is_decoded_in_place(data: bytes, change: bytes, width: int, way: int) -> None:
     """One after the other, of any size, in the same memory and with the same room."""
     room, old = Room(), (data * 9)[: len(change * 9)].ljust(len(change * 9), b"\x7f")
@@ -184,7 +241,11 @@ def test_planes_with_repetitions_are_made_as_small_as_by_zstd_itself() -> None:
     """As of a text: its single bytes carry much, and still it is made of words."""
     words = [bytes(RNG.integers(0, 100, 12, dtype=np.uint8)) for _ in range(50)]
     data = b"".join(words[i] for i in RNG.integers(0, 50, 100_000))
-    assert len(encode(data, 1).data) < 1.01 * len(zstandard.ZstdCompressor(level=1).compress(data)) < 0.5 * entropy_bytes(data, 1)
+    assert (
+        len(encode(data, 1).data)
+        < 1.01 * len(zstandard.ZstdCompressor(level=1).compress(data))
+        < 0.5 * entropy_bytes(data, 1)
+    )
 
 
 def test_planes_without_repetitions_come_near_to_their_entropy() -> None:

@@ -16,7 +16,9 @@ from unbroken.core.order.skips import NO_SKIPS, Skips
 
 
 def walk(num: int, *skipped: int, shuffle: bool = True) -> Epochs:
-    return Epochs(num, seed=3, shuffle=shuffle, skips=Skips(np.array(sorted(skipped), dtype=np.int64)))
+    return Epochs(
+        num, seed=3, shuffle=shuffle, skips=Skips(np.array(sorted(skipped), dtype=np.int64))
+    )
 
 
 @pytest.mark.long
@@ -29,8 +31,12 @@ def test_the_others_keep_order_and_places(num: int, data: st.DataObject, shuffle
         kept = [(place, sample) for place, sample in enumerate(ids) if sample not in skipped]
         span = Span(epoch, 0, one.length)
         assert list(zip(one.places(span).tolist(), one.ids(span).tolist(), strict=True)) == kept
-        first, last = sorted(data.draw(st.tuples(st.integers(0, len(kept)), st.integers(0, len(kept)))))
-        assert one.ids(Span(epoch, first, last)).tolist() == [sample for _, sample in kept[first:last]]
+        first, last = sorted(
+            data.draw(st.tuples(st.integers(0, len(kept)), st.integers(0, len(kept))))
+        )
+        assert one.ids(Span(epoch, first, last)).tolist() == [
+            sample for _, sample in kept[first:last]
+        ]
 
 
 def test_epochs_are_shorter_by_what_is_skipped_and_follow_each_other() -> None:
@@ -64,7 +70,9 @@ def test_a_million_skipped_of_a_trillion_cost_bounded_memory() -> None:
 
 @given(st.sets(st.integers(0, 2**62 - 1), max_size=30))
 @example({0, 1, 2, 845, 2**62 - 1})
-@example({0, 1, 2, 3938, 33860, 33859, 58947, 588, 589, 846, 847, 845, 2185551, 2**62 - 429, 284, 285})
+@example(
+    {0, 1, 2, 3938, 33860, 33859, 58947, 588, 589, 846, 847, 845, 2185551, 2**62 - 429, 284, 285}
+)
 def test_a_list_survives_its_stored_form(ids: set[int]) -> None:
     skips = Skips(np.array(sorted(ids), dtype=np.int64))
     again = Skips.from_gaps(skips.gaps())
@@ -78,7 +86,9 @@ def test_narrow_gaps_are_stored_narrow() -> None:
     assert NO_SKIPS.gaps().nbytes == 0
 
 
-@pytest.mark.parametrize("gaps", [[2**63, 2**63], [5, 0], [0], [2**64 - 1, 1], [2**62, 1], [2**62 + 1], [2**62, 2**62]])
+@pytest.mark.parametrize(
+    "gaps", [[2**63, 2**63], [5, 0], [0], [2**64 - 1, 1], [2**62, 1], [2**62 + 1], [2**62, 2**62]]
+)
 def test_gaps_of_no_list_are_refused(gaps: list[int]) -> None:
     with pytest.raises(ValueError):
         Skips.from_gaps(np.array(gaps, dtype=np.uint64))

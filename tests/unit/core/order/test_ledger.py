@@ -13,10 +13,25 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from unbroken.core.errors import Damaged, LayoutMismatch, NewerFormat
-from unbroken.core.order.ledger import ORDER_VERSION, check_same, describe, digests, parse, unit_digest
+from unbroken.core.order.ledger import (
+    ORDER_VERSION,
+    check_same,
+    describe,
+    digests,
+    parse,
+    unit_digest,
+)
 from unbroken.core.order.units import SampleOrder
 
-DATA = {"kind": "batches", "num_samples": 100, "global_batch": 8, "seed": 7, "shuffle": True, "epochs": None, "order": 1}
+DATA = {
+    "kind": "batches",
+    "num_samples": 100,
+    "global_batch": 8,
+    "seed": 7,
+    "shuffle": True,
+    "epochs": None,
+    "order": 1,
+}
 OPTIONS: dict[str, Any] = {"units": 4, "data": DATA}
 
 
@@ -31,7 +46,10 @@ def expected(options, step):
 
 def test_golden_digests_never_change() -> None:
     assert unit_digest(np.array([3, 1, 2])) == "b627dbc99f1a3664d5ae5b945e9e6e60"
-    assert unit_digest(np.array([3, 1, 2])) == blake3(b"".join(i.to_bytes(8, "little") for i in (3, 1, 2))).hexdigest()[:32]
+    assert (
+        unit_digest(np.array([3, 1, 2]))
+        == blake3(b"".join(i.to_bytes(8, "little") for i in (3, 1, 2))).hexdigest()[:32]
+    )
     assert expected(OPTIONS, 13) == (
         "9922d1e0b1fdffc8a9bcee2b45f99a50",
         "1e377099c5fc92c1cd6ea7267ea6861d",
@@ -51,7 +69,9 @@ def test_facts_describe_the_order_they_came_from() -> None:
     facts = describe("batches", order)
     assert facts == DATA and json.loads(json.dumps(facts)) == facts
     for step in (1, 13, 2**50):
-        assert expected(OPTIONS, step) == tuple(unit_digest(order.unit_ids(step, unit)) for unit in range(4))
+        assert expected(OPTIONS, step) == tuple(
+            unit_digest(order.unit_ids(step, unit)) for unit in range(4)
+        )
 
 
 def test_nobody_may_have_computed_a_step_beyond_the_end() -> None:
@@ -59,7 +79,10 @@ def test_nobody_may_have_computed_a_step_beyond_the_end() -> None:
     assert expected(changed(epochs=1), 14) == ()
 
 
-@pytest.mark.parametrize("options", [{}, {"data": None}, {"units": 4, "data": {"kind": "foreign", "loader": "X", "world_size": 2}}])
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"data": None}, {"units": 4, "data": {"kind": "foreign", "loader": "X", "world_size": 2}}],
+)
 def test_an_order_of_others_is_not_recomputed(options: dict[str, Any]) -> None:
     assert expected(options, 1) is None
 
@@ -96,11 +119,16 @@ def test_an_order_of_a_newer_version_is_refused() -> None:
 @pytest.mark.long
 @given(
     st.recursive(
-        st.none() | st.booleans() | st.integers() | st.text(max_size=5), lambda x: st.lists(x) | st.dictionaries(st.text(max_size=8), x)
+        st.none() | st.booleans() | st.integers() | st.text(max_size=5),
+        lambda x: st.lists(x) | st.dictionaries(st.text(max_size=8), x),
     )
 )
 def test_no_facts_whatever_raise_anything_else(value: Any) -> None:
-    for options in ({"units": 4, "data": value}, {"units": value, "data": DATA}, *(changed(**{name: value}) for name in DATA)):
+    for options in (
+        {"units": 4, "data": value},
+        {"units": value, "data": DATA},
+        *(changed(**{name: value}) for name in DATA),
+    ):
         with suppress(Damaged, NewerFormat):
             parse(options)
 
@@ -108,7 +136,8 @@ def test_no_facts_whatever_raise_anything_else(value: Any) -> None:
 def test_other_data_at_resume_is_named_with_both_values() -> None:
     check_same(DATA, dict(DATA))
     with pytest.raises(
-        LayoutMismatch, match=r"global_batch: the run was created with 8, now it is 16\n  seed: .* 7, now it is 8"
+        LayoutMismatch,
+        match=r"global_batch: the run was created with 8, now it is 16\n  seed: .* 7, now it is 8",
     ) as caught:
         check_same(DATA, DATA | {"global_batch": 16, "seed": 8})
     assert caught.value.mismatched == ("global_batch", "seed")
@@ -116,7 +145,10 @@ def test_other_data_at_resume_is_named_with_both_values() -> None:
 
 def test_another_world_size_names_both_and_the_remedy() -> None:
     facts = {"kind": "foreign", "world_size": 4}
-    with pytest.raises(LayoutMismatch, match=r"created with 4, now it is 3\n.*start that many ranks.*unbroken\.Batches"):
+    with pytest.raises(
+        LayoutMismatch,
+        match=r"created with 4, now it is 3\n.*start that many ranks.*unbroken\.Batches",
+    ):
         check_same(facts, facts | {"world_size": 3})
 
 

@@ -1,4 +1,6 @@
-"""Several data sets in one stream: exact shares in every stretch, each data set walked through by itself, nothing remembered."""
+"""Several data sets in one stream: exact shares in every stretch, each data set walked through by
+itself, nothing remembered.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,9 @@ starts = st.integers(0, 200) | st.integers(2**53 - 5, 2**53 + 5) | st.integers(0
 
 
 @given(shares=shares, seed=st.integers(0, 2**64 - 1), start=starts, num=st.integers(0, 400))
-def test_any_stretch_has_its_shares_to_within_the_depth_of_the_splits(shares: list[int], seed: int, start: int, num: int) -> None:
+def test_any_stretch_has_its_shares_to_within_the_depth_of_the_splits(
+    shares: list[int], seed: int, start: int, num: int
+) -> None:
     turns = Interleaving(shares, seed).turns(range(start, start + num))
     bound = (len(shares) - 1).bit_length()
     for number, share in enumerate(shares):
@@ -43,11 +47,15 @@ def test_the_bound_is_no_looser_than_it_must_be() -> None:
 
 
 @given(shares=shares, seed=st.integers(0, 99), start=starts, num=st.integers(0, 200))
-def test_counts_and_turns_agree_at_any_width(shares: list[int], seed: int, start: int, num: int) -> None:
+def test_counts_and_turns_agree_at_any_width(
+    shares: list[int], seed: int, start: int, num: int
+) -> None:
     one = Interleaving(shares, seed)
     before, after = one.counts(start), one.counts(start + num)
     turns = one.turns(range(start, start + num)).tolist()
-    assert [b - a for a, b in zip(before, after, strict=True)] == [turns.count(number) for number in range(len(shares))]
+    assert [b - a for a, b in zip(before, after, strict=True)] == [
+        turns.count(number) for number in range(len(shares))
+    ]
     assert sum(before) == start
 
 
@@ -55,7 +63,10 @@ def test_turns_depend_on_the_seed_and_not_on_where_one_begins_to_look() -> None:
     one = Interleaving([5, 3, 2], 7)
     whole = one.turns(range(1000)).tolist()
     assert [one.turns(range(p, p + 1)).item() for p in range(1000)] == whole
-    assert len({tuple(Interleaving([5, 3, 2], seed).turns(range(20)).tolist()) for seed in range(20)}) > 3
+    assert (
+        len({tuple(Interleaving([5, 3, 2], seed).turns(range(20)).tolist()) for seed in range(20)})
+        > 3
+    )
 
 
 @pytest.mark.parametrize("wrong", [[], [0, 1], [-1, 5], [MAX_SHARES, 1], [1] * (MAX_DATASETS + 1)])
@@ -65,7 +76,9 @@ def test_senseless_shares_are_refused(wrong: list[int]) -> None:
 
 
 def mixture(units: int = 4, **options: int) -> SampleOrder:
-    return SampleOrder([Part("code", 30, 3), Part("web", 100, 7)], 10, units, **({"seed": 5} | options))
+    return SampleOrder(
+        [Part("code", 30, 3), Part("web", 100, 7)], 10, units, **({"seed": 5} | options)
+    )
 
 
 def test_each_data_set_is_walked_through_once_per_epoch_of_its_own() -> None:
@@ -82,9 +95,12 @@ def test_each_data_set_is_walked_through_once_per_epoch_of_its_own() -> None:
 @pytest.mark.parametrize("units", [1, 2, 3, 7, 10])
 def test_I7_a_mixture_does_not_depend_on_the_units(units: int) -> None:
     order = mixture(units)
-    assert [i for step in range(1, 31) for unit in range(units) for i in order.unit_ids(step, unit).tolist()] == mixture().ids(
-        range(300)
-    ).tolist()
+    assert [
+        i
+        for step in range(1, 31)
+        for unit in range(units)
+        for i in order.unit_ids(step, unit).tolist()
+    ] == mixture().ids(range(300)).tolist()
 
 
 def test_data_sets_of_one_size_are_not_walked_alike() -> None:
@@ -95,7 +111,9 @@ def test_data_sets_of_one_size_are_not_walked_alike() -> None:
 
 
 def test_what_is_skipped_of_one_moves_nothing_of_the_other() -> None:
-    skipping = SampleOrder([Part("code", 30, 3, Skips(np.array([4, 9]))), Part("web", 100, 7)], 10, 4, seed=5)
+    skipping = SampleOrder(
+        [Part("code", 30, 3, Skips(np.array([4, 9]))), Part("web", 100, 7)], 10, 4, seed=5
+    )
     ids, plain = skipping.ids(range(300)), mixture().ids(range(300))
     assert ids[ids >= 30].tolist() == plain[plain >= 30].tolist()
     assert Counter((ids < 30).tolist()) == Counter((plain < 30).tolist())
@@ -130,7 +148,9 @@ print(num, int(re.search(r"VmHWM:\\s+(\\d+)", open("/proc/self/status").read())[
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["one", "two"])
 def test_a_trillion_samples_cost_no_memory(kind: str) -> None:
-    done = subprocess.run([sys.executable, "-c", FAR, kind], capture_output=True, text=True, check=True, timeout=60)
+    done = subprocess.run(
+        [sys.executable, "-c", FAR, kind], capture_output=True, text=True, check=True, timeout=60
+    )
     num, peak_mib = map(float, done.stdout.split())
     assert num == 409_600
     assert peak_mib < 50, "the whole process, Python and NumPy included"

@@ -1,4 +1,6 @@
-"""The keyed permutation: a bijection for every n, another one per epoch and seed, the same one for ever, without a table."""
+"""The keyed permutation: a bijection for every n, another one per epoch and seed, the same one for
+ever, without a table.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +27,20 @@ FIRST_IDS = {
     (5, 7, 1): [3, 1, 0, 2, 4],
     (100, 7, 0): [32, 67, 73, 37, 51, 84, 30, 46],
     (1_000_003, 0, 3): [231754, 752131, 679287, 200139, 667557, 987863, 339775, 183899],
-    (10**12, 2**64 - 1, 12): [768155879862, 787380873024, 448161810902, 566509760914, 58394783972, 649073362877],
-    (2**62, 7, 0): [944924448799292095, 3558618581206700414, 2916753992806797363, 3260310970543272293],
+    (10**12, 2**64 - 1, 12): [
+        768155879862,
+        787380873024,
+        448161810902,
+        566509760914,
+        58394783972,
+        649073362877,
+    ],
+    (2**62, 7, 0): [
+        944924448799292095,
+        3558618581206700414,
+        2916753992806797363,
+        3260310970543272293,
+    ],
 }
 
 
@@ -63,7 +77,9 @@ def test_golden_orders_never_change(arguments: tuple[int, int, int], first: list
 def test_I7_an_entry_does_not_depend_on_what_it_is_asked_with() -> None:
     permutation = Permutation(1000, 3, 2)
     together = permutation(np.arange(1000))
-    assert [int(permutation(np.array([p]))[0]) for p in range(0, 1000, 37)] == together[::37].tolist()
+    assert [int(permutation(np.array([p]))[0]) for p in range(0, 1000, 37)] == together[
+        ::37
+    ].tolist()
     assert (permutation(np.arange(1000).reshape(10, 100)) == together.reshape(10, 100)).all()
 
 
@@ -77,15 +93,22 @@ def test_every_order_of_four_samples_comes_equally_often() -> None:
     num_orders, epochs = 24, 2400
     seen = Counter(tuple(whole(4, 7, epoch)) for epoch in range(epochs))
     mean = epochs / num_orders
-    chi_square = sum((count - mean) ** 2 / mean for count in seen.values()) + (num_orders - len(seen)) * mean
+    chi_square = (
+        sum((count - mean) ** 2 / mean for count in seen.values()) + (num_orders - len(seen)) * mean
+    )
     assert chi_square / (num_orders - 1) < 2.2
 
 
 def test_tiny_data_sets_are_not_shuffled_by_affine_maps() -> None:
-    """Eight rounds over three bits are affine in an eighth of all epochs, even permutations at random in a fifteenth."""
+    """Eight rounds over three bits are affine in an eighth of all epochs, even permutations at
+    random in a fifteenth.
+    """
 
     def is_affine(order: list[int]) -> bool:
-        return all(order[0] ^ order[a] ^ order[b] ^ order[a ^ b] == 0 for a, b in ((1, 2), (1, 4), (2, 4), (3, 4)))
+        return all(
+            order[0] ^ order[a] ^ order[b] ^ order[a ^ b] == 0
+            for a, b in ((1, 2), (1, 4), (2, 4), (3, 4))
+        )
 
     epochs = 1000
     assert sum(is_affine(whole(8, 7, epoch)) for epoch in range(epochs)) < epochs / 10
@@ -106,7 +129,10 @@ def test_a_position_outside_is_refused(position: int) -> None:
         Permutation(100, 0, 0)(np.array([0, position]))
 
 
-@pytest.mark.parametrize(("n", "seed", "epoch"), [(0, 0, 0), (MAX_SAMPLES + 1, 0, 0), (5, -1, 0), (5, 2**64, 0), (5, 0, -1), (5, True, 0)])
+@pytest.mark.parametrize(
+    ("n", "seed", "epoch"),
+    [(0, 0, 0), (MAX_SAMPLES + 1, 0, 0), (5, -1, 0), (5, 2**64, 0), (5, 0, -1), (5, True, 0)],
+)
 def test_senseless_arguments_are_refused(n: int, seed: int, epoch: int) -> None:
     with pytest.raises(ValueError):
         Permutation(n, seed, epoch)

@@ -9,7 +9,9 @@ from unbroken.core.order.units import SampleOrder
 
 @pytest.mark.parametrize("drop_last", [None, False, True])
 @pytest.mark.parametrize("new_size", [2, 6, 8])
-def test_a_resized_order_continues_at_the_first_unused_sample(drop_last: bool | None, new_size: int) -> None:
+def test_a_resized_order_continues_at_the_first_unused_sample(
+    drop_last: bool | None, new_size: int
+) -> None:
     for after in range(9):
         order, position, step = SampleOrder(23, 6, 1, epochs=3, drop_last=drop_last), 0, 0
         while position < 69:
@@ -20,6 +22,8 @@ def test_a_resized_order_continues_at_the_first_unused_sample(drop_last: bool | 
                 order = order.resized(step, 2, new_size // 2)
             else:
                 step, expected = step + 1, range(position, min(position + order.global_batch, end))
-                assert [at for unit in range(order.units) for at in order.positions(step, unit)] == list(expected)
+                assert [
+                    at for unit in range(order.units) for at in order.positions(step, unit)
+                ] == list(expected)
                 position = expected.stop
         assert order.num_steps == step

@@ -16,16 +16,37 @@ def test_golden_seeds_never_change() -> None:
 
 def test_I7_every_place_has_its_own_seed() -> None:
     names = ("python", "numpy", "torch", "torch:cuda")
-    seeds = [stream_seed(seed, step, unit, name) for seed in (0, 1) for step in (0, 1, 2**40) for unit in range(4) for name in names]
-    seeds += [sample_seed(seed, epoch, position) for seed in (0, 1) for epoch in range(3) for position in (0, 1, 2**53 + 1)]
+    seeds = [
+        stream_seed(seed, step, unit, name)
+        for seed in (0, 1)
+        for step in (0, 1, 2**40)
+        for unit in range(4)
+        for name in names
+    ]
+    seeds += [
+        sample_seed(seed, epoch, position)
+        for seed in (0, 1)
+        for epoch in range(3)
+        for position in (0, 1, 2**53 + 1)
+    ]
     assert len(set(seeds)) == len(seeds)
     assert all(0 <= seed < 2**64 for seed in seeds)
 
 
 def test_new_ranks_get_streams_unlike_any_other() -> None:
-    seeds = {rank_seed(7, generation, rank, name) for generation in range(5) for rank in range(8) for name in ("python", "numpy", "torch")}
+    seeds = {
+        rank_seed(7, generation, rank, name)
+        for generation in range(5)
+        for rank in range(8)
+        for name in ("python", "numpy", "torch")
+    }
     assert len(seeds) == 5 * 8 * 3
-    assert not seeds & {stream_seed(7, step, unit, name) for step in range(5) for unit in range(8) for name in ("python", "numpy", "torch")}
+    assert not seeds & {
+        stream_seed(7, step, unit, name)
+        for step in range(5)
+        for unit in range(8)
+        for name in ("python", "numpy", "torch")
+    }
 
 
 @pytest.mark.parametrize("seed", [-1, 2**64, 1.0, "7", None, True])

@@ -39,7 +39,9 @@ def partitions(draw: st.DrawFn) -> tuple[int, list[range]]:
 
 
 @given(partitions())
-def test_I14_any_contiguous_partition_gives_the_expression_of_one_rank(case: tuple[int, list[range]]) -> None:
+def test_I14_any_contiguous_partition_gives_the_expression_of_one_rank(
+    case: tuple[int, list[range]],
+) -> None:
     num_units, parts = case
     gathered: dict[Node, str] = {}
     for block in parts:
@@ -62,7 +64,9 @@ def test_cover_is_exact_and_maximal(case: tuple[int, list[range]]) -> None:
         for node in nodes:
             if node != root(num_units):
                 above = span(parent(node), num_units)
-                assert not (block.start <= above.start and above.stop <= block.stop), f"{node} could have been its parent"
+                assert not (block.start <= above.start and above.stop <= block.stop), (
+                    f"{node} could have been its parent"
+                )
 
 
 def test_the_trial_of_three_ranks_and_four_units() -> None:
@@ -80,7 +84,11 @@ def test_sums_really_depend_on_the_tree() -> None:
     """Were addition associative, the tests above would prove nothing about bits."""
     numbers = {Node(0, unit): value for unit, value in enumerate([1.0, 2.0**-53, 2.0**-53, -1.0])}
     add = float.__add__
-    assert merge(numbers, add, 4) == merge(dict(reversed(numbers.items())), add, 4) == {root(4): 2.0**-53}
+    assert (
+        merge(numbers, add, 4)
+        == merge(dict(reversed(numbers.items())), add, 4)
+        == {root(4): 2.0**-53}
+    )
     assert ((1.0 + 2.0**-53) + 2.0**-53) + -1.0 == 0.0
 
 

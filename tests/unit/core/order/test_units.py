@@ -1,4 +1,6 @@
-"""Which samples make which unit: any world size, any counter, short last batches, batches across epochs."""
+"""Which samples make which unit: any world size, any counter, short last batches, batches across
+epochs.
+"""
 
 from __future__ import annotations
 
@@ -22,19 +24,30 @@ def test_blocks_are_contiguous_and_differ_by_at_most_one(num_units: int, world_s
 
 
 @pytest.mark.parametrize(
-    ("world_size", "global_batch", "units"), [(1, 7, 1), (2, 8, 2), (3, 8, 4), (4, 4, 4), (5, 64, 8), (8, 64, 8), (9, 64, 16)]
+    ("world_size", "global_batch", "units"),
+    [(1, 7, 1), (2, 8, 2), (3, 8, 4), (4, 4, 4), (5, 64, 8), (8, 64, 8), (9, 64, 16)],
 )
 def test_default_units(world_size: int, global_batch: int, units: int) -> None:
     assert default_units(world_size, global_batch) == units
 
 
 def test_default_units_says_what_to_change() -> None:
-    with pytest.raises(ValueError, match=r"global_batch=6 .* 4 equal units for 3 ranks.*multiple of 4 \(the next is 8\).*units="):
+    with pytest.raises(
+        ValueError,
+        match=(
+            r"global_batch=6 .* 4 equal units for 3 ranks.*multiple of 4 \(the next is 8\).*units="
+        ),
+    ):
         default_units(3, 6)
 
 
 def stream(order: SampleOrder, steps: range) -> list[int]:
-    return [i for step in steps for unit in range(order.units) for i in order.unit_ids(step, unit).tolist()]
+    return [
+        i
+        for step in steps
+        for unit in range(order.units)
+        for i in order.unit_ids(step, unit).tolist()
+    ]
 
 
 @pytest.mark.parametrize("units", [1, 3, 4, 8])
@@ -49,7 +62,11 @@ def test_batches_straddle_epochs_and_each_epoch_is_whole() -> None:
     epochs = [ids[i : i + 10] for i in range(0, 40, 10)]
     assert all(sorted(epoch) == list(range(10)) for epoch in epochs)
     assert len({tuple(epoch) for epoch in epochs}) == 4
-    assert [(span.epoch, span.stop - span.start) for unit in range(4) for span in order.walks[0].spans(order.positions(3, unit))] == [
+    assert [
+        (span.epoch, span.stop - span.start)
+        for unit in range(4)
+        for span in order.walks[0].spans(order.positions(3, unit))
+    ] == [
         (0, 1),
         (0, 1),
         (1, 1),
@@ -106,7 +123,10 @@ def test_steps_of_many_samples_are_exact_too() -> None:
 def test_I7_looking_ahead_never_changes_a_unit(steps: list[tuple[int, int]]) -> None:
     used = SampleOrder(37, 8, 4, seed=5)
     for step, unit in steps:
-        assert used.unit_ids(step, unit).tolist() == SampleOrder(37, 8, 4, seed=5).unit_ids(step, unit).tolist()
+        assert (
+            used.unit_ids(step, unit).tolist()
+            == SampleOrder(37, 8, 4, seed=5).unit_ids(step, unit).tolist()
+        )
 
 
 def test_what_is_handed_out_is_the_callers_own() -> None:
@@ -143,8 +163,12 @@ def test_there_is_no_such_unit(step: int, unit: int) -> None:
 
 
 @given(num_units=st.integers(1, 200), groups=st.integers(1, 9), interleave=st.integers(1, 9))
-def test_interleaved_groups_compute_consecutive_units_in_each_round(num_units: int, groups: int, interleave: int) -> None:
+def test_interleaved_groups_compute_consecutive_units_in_each_round(
+    num_units: int, groups: int, interleave: int
+) -> None:
     world_size = groups * interleave
     found, rounds = blocks(num_units, world_size, interleave), range(-(-num_units // world_size))
     by_group = [found[first : first + interleave] for first in range(0, world_size, interleave)]
-    assert [block[k] for group in by_group for k in rounds for block in group if k < len(block)] == list(range(num_units))
+    assert [
+        block[k] for group in by_group for k in rounds for block in group if k < len(block)
+    ] == list(range(num_units))

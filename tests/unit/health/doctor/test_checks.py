@@ -1,4 +1,7 @@
-"""Each check on what good, doubtful and bad hosts show. A remedy stands exactly where something has to be done."""
+"""Each check on what good, doubtful and bad hosts show.
+
+A remedy stands exactly where something has to be done.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +74,12 @@ CASES: list[tuple[str, tuple[Any, ...], str, str]] = [
     ("timeouts", (Timeouts(), 600.0, "auto"), "ok", "node 30 s"),
     ("timeouts", (Timeouts(), 600.0, 8.0), "warning", "raise hang_timeout"),
     ("fork_safety", ({}, ""), "ok", "can be forked"),
-    ("fork_safety", ({"x": "started 3 threads"}, ""), "warning", "x is left out: started 3 threads"),
+    (
+        "fork_safety",
+        ({"x": "started 3 threads"}, ""),
+        "warning",
+        "x is left out: started 3 threads",
+    ),
     ("fork_safety", ({}, "it ended"), "warning", "without the fork server"),
     ("loopback", (["127.0.0.1", "::1"], ""), "ok", "127.0.0.1"),
     ("loopback", (["10.0.0.1"], ""), "problem", "/etc/hosts"),
@@ -106,7 +114,9 @@ CASES: list[tuple[str, tuple[Any, ...], str, str]] = [
 
 
 @pytest.mark.parametrize(("name", "arguments", "status", "words"), CASES)
-def test_a_check_judges_what_was_seen(name: str, arguments: tuple[Any, ...], status: str, words: str) -> None:
+def test_a_check_judges_what_was_seen(
+    name: str, arguments: tuple[Any, ...], status: str, words: str
+) -> None:
     found = getattr(checks, name)(*arguments)
     assert isinstance(found, Finding)
     assert found.status == status
@@ -115,11 +125,17 @@ def test_a_check_judges_what_was_seen(name: str, arguments: tuple[Any, ...], sta
 
 
 def test_every_check_is_judged_in_each_way_that_it_can_end() -> None:
-    names = {name for name, function in inspect.getmembers(checks, inspect.isfunction) if function.__module__ == checks.__name__}
+    names = {
+        name
+        for name, function in inspect.getmembers(checks, inspect.isfunction)
+        if function.__module__ == checks.__name__
+    }
     judged = {(name, status) for name, _, status, _ in CASES}
     assert {name for name, _ in judged} == names
     assert names - {"writable"} == {name for name, status in judged if status == "ok"}
-    assert names - {"python"} <= {name for name, status in judged if status in ("warning", "problem")}
+    assert names - {"python"} <= {
+        name for name, status in judged if status in ("warning", "problem")
+    }
 
 
 NEEDS = Needs(state_bytes=8 * MIB, keep=3)
@@ -130,7 +146,8 @@ def test_a_run_needs_two_snapshots_and_one_checkpoint_more_than_it_keeps() -> No
 
 
 @pytest.mark.parametrize(
-    ("available", "held", "status"), [(16, 0, "ok"), (15, 0, "warning"), (6, 10, "ok"), (5, 10, "warning"), (0, 0, "warning")]
+    ("available", "held", "status"),
+    [(16, 0, "ok"), (15, 0, "warning"), (6, 10, "ok"), (5, 10, "warning"), (0, 0, "warning")],
 )
 def test_memory_fits_or_not(available: int, held: int, status: str) -> None:
     found = judge_memory(NEEDS, available * MIB, held * MIB)
@@ -139,7 +156,8 @@ def test_memory_fits_or_not(available: int, held: int, status: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("free", "stored", "status"), [(32, 0, "ok"), (31, 0, "warning"), (8, 24, "ok"), (7, 24, "warning"), (0, 1000, "ok")]
+    ("free", "stored", "status"),
+    [(32, 0, "ok"), (31, 0, "warning"), (8, 24, "ok"), (7, 24, "warning"), (0, 1000, "ok")],
 )
 def test_the_disk_fits_or_not(free: int, stored: int, status: str) -> None:
     found = judge_disk(NEEDS, free * MIB, stored * MIB)

@@ -19,8 +19,13 @@ GIB = 1 << 30
 
 @pytest.mark.long
 def test_versions_are_read_without_an_import() -> None:
-    code = "import sys; from unbroken.health.doctor.examine import probes; assert probes.versions()['torch']; print('torch' in sys.modules)"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
+    code = (
+        "import sys; from unbroken.health.doctor.examine import probes; assert "
+        "probes.versions()['torch']; print('torch' in sys.modules)"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60
+    )
     assert done.stdout.strip() == "False"
 
 
@@ -77,8 +82,12 @@ def test_the_file_system_is_that_of_the_nearest_mount() -> None:
 
 
 @pytest.mark.long
-def test_the_fork_server_is_tried_with_modules_that_spoil_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "threaded_module.py").write_text("import threading; threading.Thread(target=threading.Event().wait, daemon=True).start()\n")
+def test_the_fork_server_is_tried_with_modules_that_spoil_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "threaded_module.py").write_text(
+        "import threading; threading.Thread(target=threading.Event().wait, daemon=True).start()\n"
+    )
     (tmp_path / "deadly_module.py").write_text("import os; os._exit(7)\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     assert probes.try_fork_server(["json", "torch"]) == ({}, "")

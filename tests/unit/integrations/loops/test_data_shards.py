@@ -28,7 +28,11 @@ def copies(monkeypatch):
     found, begin = [], Slot.begin
 
     def counted(slot, index, *args):
-        found.extend(placed.piece.kind for placed in index.pieces if placed.is_stored and placed.size_bytes == SHARD_BYTES)
+        found.extend(
+            placed.piece.kind
+            for placed in index.pieces
+            if placed.is_stored and placed.size_bytes == SHARD_BYTES
+        )
         return begin(slot, index, *args)
 
     monkeypatch.setattr(Slot, "begin", counted)
@@ -47,7 +51,9 @@ def test_a_shard_is_named_and_later_snapshots_refer_to_it(tmp_path, capsys, copi
 
 
 def test_a_write_that_the_sample_misses_is_saved(tmp_path, copies):
-    script = Script(tmp_path, SCRIPT.format(load="torch.randn(1 << 20)", edit="reader.tokens.data[1] += 1"))
+    script = Script(
+        tmp_path, SCRIPT.format(load="torch.randn(1 << 20)", edit="reader.tokens.data[1] += 1")
+    )
     assert script.attached(fail_after=8, every=1) is None
     assert copies.count("constant") > 1
     assert script.attached() == script.plain()

@@ -1,4 +1,7 @@
-"""A loop that ends on a clock, a file or a signal is continued by the next launch. One that ends on its numbers is finished (I25)."""
+"""A loop that ends on a clock, a file or a signal is continued by the next launch.
+
+One that ends on its numbers is finished (I25).
+"""
 
 import textwrap
 from unittest import mock
@@ -71,7 +74,9 @@ LOOPS = {
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("case", LOOPS)
-def test_I25_the_next_launch_continues_a_pause_to_the_bits_of_the_plain_script(tmp_path, capsys, monkeypatch, case):
+def test_I25_the_next_launch_continues_a_pause_to_the_bits_of_the_plain_script(
+    tmp_path, capsys, monkeypatch, case
+):
     monkeypatch.setenv("UNBROKEN_RESCUE", "off" if case == "at the end of a step" else "on")
     loop, num_updates = LOOPS[case]
     script = Script(tmp_path, ASKING + textwrap.dedent(loop))
@@ -111,7 +116,12 @@ def main(end):
         if CONDITION:
             break
 """
-PAUSES = ["elapsed > 9", "killer.now", "step % 9 == 0 and is_late()", "torch.tensor(int(is_late())).item()"]
+PAUSES = [
+    "elapsed > 9",
+    "killer.now",
+    "step % 9 == 0 and is_late()",
+    "torch.tensor(int(is_late())).item()",
+]
 ENDS = ["step == end", "step - first > 9", "is_stale", "stats['loss'] < 1", "done"]
 
 

@@ -64,8 +64,12 @@ ENDLESS_LOADER = """
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize(("fail_after", "workers"), [(7, 0), (13, 0), (15, 0), (7, 1), (15, 1)])
-def test_a_loader_begins_an_endless_pass_at_its_first_use_and_later_a_new_one(fail_after, workers, tmp_path, runtime):
-    script = Script(tmp_path, ENDLESS_LOADER.replace("shuffle=True", f"shuffle=True, num_workers={workers}"))
+def test_a_loader_begins_an_endless_pass_at_its_first_use_and_later_a_new_one(
+    fail_after, workers, tmp_path, runtime
+):
+    script = Script(
+        tmp_path, ENDLESS_LOADER.replace("shuffle=True", f"shuffle=True, num_workers={workers}")
+    )
     expected = script.plain()
     assert script.attached(fail_after, every=1) is None
     assert script.attached() == expected
@@ -92,15 +96,23 @@ def test_the_repeated_start_of_an_iteration_logs_nothing(tmp_path, runtime, monk
         def get_logdir(self):
             return tmp_path
 
-    log_files.patch_tensorboard(SimpleNamespace(FileWriter=FileWriter, event_pb2=SimpleNamespace(Event=None)))
+    log_files.patch_tensorboard(
+        SimpleNamespace(FileWriter=FileWriter, event_pb2=SimpleNamespace(Event=None))
+    )
     monkeypatch.setattr("builtins.log", FileWriter().add_summary, raising=False)
-    script = Script(tmp_path, "for rollout in range(3):\n    log(rollout)\n    for epoch in range(4):\n        update(torch.randn(4, 8))")
+    script = Script(
+        tmp_path,
+        "for rollout in range(3):\n    log(rollout)\n    for epoch in range(4):\n        "
+        "update(torch.randn(4, 8))",
+    )
     script.attached(fail_after=8)
     script.attached()
     assert logged == [0, 1, 2]
 
 
-def test_a_logger_that_numbers_its_folder_in_the_loop_keeps_the_first(tmp_path, runtime, monkeypatch):
+def test_a_logger_that_numbers_its_folder_in_the_loop_keeps_the_first(
+    tmp_path, runtime, monkeypatch
+):
     versions = []
 
     class TensorBoardLogger:
@@ -110,14 +122,18 @@ def test_a_logger_that_numbers_its_folder_in_the_loop_keeps_the_first(tmp_path, 
     log_files.patch_logger_version(SimpleNamespace(TensorBoardLogger=TensorBoardLogger))
     script = Script(tmp_path, "for step in range(8):\n    log()\n    update(torch.randn(4, 8))")
     for fail_after in (5, None):
-        first_row = functools.cache(lambda: versions.append(TensorBoardLogger()._get_next_version()))
+        first_row = functools.cache(
+            lambda: versions.append(TensorBoardLogger()._get_next_version())
+        )
         monkeypatch.setattr("builtins.log", first_row, raising=False)
         monkeypatch.setattr("unbroken.worker.attach.remembered._times_asked", Counter())
         script.attached(fail_after)
     assert versions == [0, 0]
 
 
-def test_events_are_not_repeated_through_a_link_that_is_named_after_a_later_time(tmp_path, runtime, monkeypatch):
+def test_events_are_not_repeated_through_a_link_that_is_named_after_a_later_time(
+    tmp_path, runtime, monkeypatch
+):
     first = tmp_path / "ppo__1798585407"
     first.mkdir()
     (tmp_path / "ppo__1798585422").symlink_to(first)
@@ -128,7 +144,11 @@ def test_events_are_not_repeated_through_a_link_that_is_named_after_a_later_time
 
     def open_log():
         monkeypatch.setattr("unbroken.worker.attach.remembered._times_asked", Counter())
-        found.append(log_files._earlier_events(str(next(folders)), SimpleNamespace(FromString=lambda event: event)))
+        found.append(
+            log_files._earlier_events(
+                str(next(folders)), SimpleNamespace(FromString=lambda event: event)
+            )
+        )
         (first / "events.out.tfevents").touch()
 
     monkeypatch.setattr("builtins.open_log", open_log, raising=False)

@@ -8,7 +8,9 @@ LOOP = "def fit():\n    for batch in loader:\n        loss.backward()\n        o
 FILES = {
     "site-packages/fitter/__init__.py": "",
     "site-packages/fitter/deep/engine.py": LOOP,
-    "site-packages/layers/__init__.py": "def update():\n    loss.backward()\n    optimizer.step()\n",
+    "site-packages/layers/__init__.py": (
+        "def update():\n    loss.backward()\n    optimizer.step()\n"
+    ),
     "site-packages/layers/examples/mnist.py": LOOP,
     "helpers/__init__.py": "from . import launch",
     "helpers/launch.py": "import fitter",
@@ -28,7 +30,9 @@ FILES = {
         ("import fitter\nfor", set()),
     ],
 )
-def test_a_package_with_a_loop_joins_only_a_project_without_a_backward_pass(tmp_path, monkeypatch, script, expected):
+def test_a_package_with_a_loop_joins_only_a_project_without_a_backward_pass(
+    tmp_path, monkeypatch, script, expected
+):
     for name, text in (FILES | {"script": script}).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)

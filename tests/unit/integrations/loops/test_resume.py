@@ -1,4 +1,6 @@
-"""Loops of many shapes resume to the bits of the plain script, without repeating more than the steps since the snapshot."""
+"""Loops of many shapes resume to the bits of the plain script, without repeating more than the
+steps since the snapshot.
+"""
 
 import pytest
 
@@ -25,7 +27,7 @@ SHAPES = {
                 history.append({"loss": train(loader, epoch), "validation": sum(model(one).sum().item() for one in loader)})
             return history
         result = main()
-    """,
+    """,  # noqa: E501
     "prefetched batch and averages": """
         average, shadow = copy.deepcopy(model), {name: value.clone() for name, value in model.state_dict().items()}
         batch, step, losses, best = torch.randn(4, 8), 0, [], None
@@ -40,7 +42,7 @@ SHAPES = {
             if step == 15:
                 break
         result = [average.state_dict(), shadow, losses, best.state_dict()]
-    """,
+    """,  # noqa: E501
     "iterator that is made again": """
         loader = DataLoader(Noisy(16), batch_size=4, shuffle=True)
         batches = iter(loader)
@@ -72,7 +74,7 @@ SHAPES = {
         for epoch in range(3):
             for _, batch in zip(range(5), batches):
                 update(batch)
-    """,
+    """,  # noqa: E501
     "generator without a loader": """
         rows = torch.randn(16, 8)
         def endless():
@@ -91,7 +93,7 @@ SHAPES = {
                 update(batch + rng.normal())
             for indices in torch.randperm(8).split(4):
                 update(rows[indices])
-    """,
+    """,  # noqa: E501
     "progress bar and two loaders": """
         from tqdm import tqdm
         one, other = (DataLoader(Noisy(length), batch_size=4, shuffle=True) for length in (20, 24))
@@ -120,7 +122,7 @@ SHAPES = {
                 optimizer.zero_grad(set_to_none=False)
                 tick()
         result = [critic.state_dict(), scaler.get_scale()]
-    """,
+    """,  # noqa: E501
     "trainer class, closures and globals": """
         calls = 0
         def counter():
@@ -151,7 +153,7 @@ SHAPES = {
             rows = torch.randn(40, 8)
             for batch in itertools.islice(itertools.cycle(DataLoader(rows, batch_size=4, shuffle=True)), 15):
                 update(batch * file.read(2)[0])
-    """,
+    """,  # noqa: E501
     "curriculum": """
         data = torch.utils.data.Subset(Noisy(40), list(range(20)))
         loader = DataLoader(data, batch_size=4, shuffle=True)
@@ -203,7 +205,7 @@ SHAPES = {
                     optimizer.zero_grad()
                 if accelerator.sync_gradients:
                     tick()
-    """,
+    """,  # noqa: E501
 }
 
 EPOCHS = """
@@ -251,12 +253,16 @@ OWN_ITERATORS = {
             def __iter__(self):
                 self.epoch += 1
                 return (torch.stack([self.dataset[index] for index in indices]) / self.epoch for indices in self.batch_sampler)
-    """,
+    """,  # noqa: E501
 }
 OWN_ITERATORS["endless pass from the first epoch"] = (
     OWN_ITERATORS["endless pass from the constructor"]
     .replace("super().__iter__()", "None")
-    .replace("for _ in", "self.iterator = super().__iter__() if self.iterator is None else self.iterator\n                for _ in")
+    .replace(
+        "for _ in",
+        "self.iterator = super().__iter__() if self.iterator is None else self.iterator\n         "
+        "       for _ in",
+    )
 )
 
 
@@ -264,12 +270,17 @@ def with_loader(kind, options):
     setup = f"""
         sampler = torch.utils.data.DistributedSampler(range(20), 1, 0)
         loader, validation = Loader(Noisy(20), batch_size=4, {options}), Loader(Noisy(8), batch_size=4, shuffle=True)
-    """
+    """  # noqa: E501
     return OWN_ITERATORS[kind] + setup + EPOCHS
 
 
-SHAPES |= {kind: with_loader(kind, "shuffle=True, generator=torch.Generator().manual_seed(1)") for kind in OWN_ITERATORS}
-SHAPES["endless pass with set_epoch"] = with_loader("endless pass from the constructor", "sampler=sampler")
+SHAPES |= {
+    kind: with_loader(kind, "shuffle=True, generator=torch.Generator().manual_seed(1)")
+    for kind in OWN_ITERATORS
+}
+SHAPES["endless pass with set_epoch"] = with_loader(
+    "endless pass from the constructor", "sampler=sampler"
+)
 SHAPES["sampler that the loop steers"] = """
     class Curriculum:
         reach = 2
@@ -286,10 +297,16 @@ SHAPES["sampler that the loop steers"] = """
 """
 
 WITH_WORKERS = {
-    "steered sampler of workers": SHAPES["sampler that the loop steers"].replace("batch_size=4", "batch_size=4, num_workers=1"),
+    "steered sampler of workers": SHAPES["sampler that the loop steers"].replace(
+        "batch_size=4", "batch_size=4, num_workers=1"
+    ),
     "stateful workers": with_loader("stateful loader", "shuffle=True, num_workers=2"),
-    "stateful persistent workers": with_loader("stateful loader", "sampler=sampler, num_workers=2, persistent_workers=True"),
-    "endless pass of workers": with_loader("endless pass from the constructor", "sampler=sampler, num_workers=2"),
+    "stateful persistent workers": with_loader(
+        "stateful loader", "sampler=sampler, num_workers=2, persistent_workers=True"
+    ),
+    "endless pass of workers": with_loader(
+        "endless pass from the constructor", "sampler=sampler, num_workers=2"
+    ),
     "persistent workers": """
         loader, validation = (DataLoader(Noisy(n), batch_size=4, shuffle=True, num_workers=2, persistent_workers=True) for n in (28, 12))
         result = []
@@ -299,8 +316,10 @@ WITH_WORKERS = {
                 if index == 4:
                     break
             result.append([model(batch).sum().item() for batch in validation])
-    """,
-    "iterator over workers": SHAPES["iterator that is made again"].replace("shuffle=True", "shuffle=True, num_workers=2"),
+    """,  # noqa: E501
+    "iterator over workers": SHAPES["iterator that is made again"].replace(
+        "shuffle=True", "shuffle=True, num_workers=2"
+    ),
 }
 
 
@@ -315,7 +334,9 @@ def test_a_loop_resumes_to_the_bits_of_the_plain_script(tmp_path, capsys, shape)
     assert "WARNING" not in said and "scheduler=" not in said
     assert script.num_updates == 9, "it went on from step 6"
     assert (script.certificate().grade, script.certificate().steps) == ("sequence", 15)
-    assert script.attached() == expected, "a finished run gives its variables to the rest of the script"
+    assert script.attached() == expected, (
+        "a finished run gives its variables to the rest of the script"
+    )
 
 
 @pytest.mark.long
@@ -324,7 +345,8 @@ def test_a_loop_resumes_to_the_bits_of_the_plain_script(tmp_path, capsys, shape)
 def test_a_loop_resumes_from_any_step_and_again_after_that(tmp_path, capsys, shape, every):
     script = Script(tmp_path, (SHAPES | WITH_WORKERS)[shape])
     expected, results = script.plain(), []
-    updates = 10 if shape == "lists and permutations" else every + 2  # a finished step lies beyond the snapshot, and is compared
+    # A finished step lies beyond the snapshot, and is compared.
+    updates = 10 if shape == "lists and permutations" else every + 2
     while not any(results):
         results.append(script.attached(updates, every))
         assert len(results) < 15
@@ -344,15 +366,21 @@ def test_a_stateful_loader_still_gives_the_script_its_position(tmp_path):
                 torch.save(loader.state_dict(), folder / "position.pt")
         other.load_state_dict(torch.load(folder / "position.pt"))
         result = list(other)
-    """
+    """  # noqa: E501
     script = Script(tmp_path, text)
     expected = script.plain()
     script.attached(fail_after=8)
     assert script.attached() == expected and len(expected[1]) == 3
 
 
-@pytest.mark.parametrize(("source", "num_read"), [("(batch for batch in Reader())", 15), ("Reader()", 6)], ids=["generator", "remedy"])
-def test_an_iterator_that_is_read_again_is_named_before_a_failure(tmp_path, capsys, source, num_read):
+@pytest.mark.parametrize(
+    ("source", "num_read"),
+    [("(batch for batch in Reader())", 15), ("Reader()", 6)],
+    ids=["generator", "remedy"],
+)
+def test_an_iterator_that_is_read_again_is_named_before_a_failure(
+    tmp_path, capsys, source, num_read
+):
     text = f"""
         class Reader:
             position = 0

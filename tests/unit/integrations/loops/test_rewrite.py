@@ -1,4 +1,6 @@
-"""Which loops are rewritten, which variables are live in them, and that a rewritten script looks as before."""
+"""Which loops are rewritten, which variables are live in them, and that a rewritten script looks as
+before.
+"""
 
 import ast
 import sys
@@ -44,12 +46,18 @@ def test_only_loops_that_reach_a_backward_pass_and_an_update_train():
         def run_epoch():
             train()
     """
-    texts = {name: textwrap.dedent(text) for name, text in (("main.py", main), ("engine.py", engine))}
+    texts = {
+        name: textwrap.dedent(text) for name, text in (("main.py", main), ("engine.py", engine))
+    }
     for name, text in texts.items():
         assert compile_with_hooks(text.encode(), name) is not None
     for name, text in texts.items():
-        marked = [number for number, line in enumerate(text.splitlines(), 1) if line.endswith("# trains")]
-        assert [line for line, site in sites.SOURCES[name].sites.items() if site.is_training] == marked
+        marked = [
+            number for number, line in enumerate(text.splitlines(), 1) if line.endswith("# trains")
+        ]
+        assert [
+            line for line, site in sites.SOURCES[name].sites.items() if site.is_training
+        ] == marked
 
 
 def test_a_file_with_a_syntax_error_is_left_to_the_interpreter():
@@ -74,7 +82,17 @@ def test_variables_are_live_only_if_they_may_be_read_before_they_are_assigned():
     """
     tree = ast.parse(textwrap.dedent(text))
     live = Liveness(tree).at_head(tree.body[1])
-    assert live == {"best", "model", "batch", "fetch", "total", "print", "fallback", "step", "summary"}
+    assert live == {
+        "best",
+        "model",
+        "batch",
+        "fetch",
+        "total",
+        "print",
+        "fallback",
+        "step",
+        "summary",
+    }
 
 
 def test_a_traceback_and_a_debugger_see_the_lines_of_the_file(tmp_path):
@@ -103,7 +121,15 @@ def test_a_traceback_and_a_debugger_see_the_lines_of_the_file(tmp_path):
         finally:
             sys.settrace(before)
         place = traceback.extract_tb(caught.tb)[-1]
-        seen.append((place.filename, place.lineno, place.line, getattr(place, "colno", 0), list(dict.fromkeys(lines))))
+        seen.append(
+            (
+                place.filename,
+                place.lineno,
+                place.line,
+                getattr(place, "colno", 0),
+                list(dict.fromkeys(lines)),
+            )
+        )
     assert seen[0] == seen[1]
 
 
@@ -149,6 +175,8 @@ def test_the_flag_needs_a_run_folder_and_reaches_the_workers(tmp_path):
     script.touch()
     with pytest.raises(UsageError, match="add --attach DIR"):
         parse(["--loops", str(script)], str(tmp_path))
-    attachment = parse(["--attach", "run", "--loops", str(script), "two words"], str(tmp_path)).attachment
+    attachment = parse(
+        ["--attach", "run", "--loops", str(script), "two words"], str(tmp_path)
+    ).attachment
     assert '"loops":true' in attachment.encoded(), "the import hooks look for this text"
     assert "loops" not in attachment.flags and attachment.arguments.endswith(" 'two words'")

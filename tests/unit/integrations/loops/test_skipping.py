@@ -1,4 +1,6 @@
-"""With `skip_bad_steps`, a loop ends with the weights of the plain script that does not train on the bad batch."""
+"""With `skip_bad_steps`, a loop ends with the weights of the plain script that does not train on
+the bad batch.
+"""
 
 import textwrap
 
@@ -79,7 +81,9 @@ def allowed(monkeypatch):
 
 
 def skipped(script):
-    return sorted({record["step"] for record in journal(script.run) if record.get("status") == "skipped"})
+    return sorted(
+        {record["step"] for record in journal(script.run) if record.get("status") == "skipped"}
+    )
 
 
 @pytest.mark.matrix(quick=1)
@@ -97,7 +101,9 @@ def test_a_bad_step_is_left_out(tmp_path, case):
 @pytest.mark.long
 def test_a_restart_right_after_a_batch_that_cannot_be_loaded_continues(tmp_path):
     data = DATA.format(bad=5, fault=ERROR)
-    expected = Script(tmp_path, f"{data}for row in {{*range(12)}} - {{5}}:\n    update(rows[row])").plain()
+    expected = Script(
+        tmp_path, f"{data}for row in {{*range(12)}} - {{5}}:\n    update(rows[row])"
+    ).plain()
     script = Script(tmp_path, data + textwrap.dedent(EPOCHS))
     for _ in range(2):
         with pytest.raises(ZeroDivisionError):
@@ -108,7 +114,9 @@ def test_a_restart_right_after_a_batch_that_cannot_be_loaded_continues(tmp_path)
 
 @pytest.mark.long
 def test_no_batch_is_skipped_for_an_error_in_the_logging(tmp_path):
-    script = Script(tmp_path, "for step in range(8):\n    update(torch.randn(4, 8))\n    print(1 / (step - 4))")
+    script = Script(
+        tmp_path, "for step in range(8):\n    update(torch.randn(4, 8))\n    print(1 / (step - 4))"
+    )
     with pytest.raises(ZeroDivisionError):
         script.until_done(ZeroDivisionError, most=3)
     assert not skipped(script)

@@ -1,4 +1,6 @@
-"""A loop with state that cannot be seen or saved is refused or reported, and is never resumed in silence (I24)."""
+"""A loop with state that cannot be seen or saved is refused or reported, and is never resumed in
+silence (I24).
+"""
 
 import os
 
@@ -9,31 +11,61 @@ from unbroken.core.errors import Refused
 
 LOOP = "\nfor step in range(15):\n    update(torch.randn(4, 8) + hidden)"
 
-# The set-up, the value that goes into each batch, and the name that the first snapshot must give, if it can know one.
+# The set-up, the value that goes into each batch, and the name that the first snapshot must give,
+# if it can know one.
 HIDDEN = {
-    "counter in a file": ("path = folder / 'count'; path.touch()", "path.write_text(path.read_text() + 'x')", ""),
+    "counter in a file": (
+        "path = folder / 'count'; path.touch()",
+        "path.write_text(path.read_text() + 'x')",
+        "",
+    ),
     "counter in the environment": (
         "import os; os.environ['HIDDEN'] = ''",
         "len(os.environ.__setitem__('HIDDEN', os.environ['HIDDEN'] + 'x') or os.environ['HIDDEN'])",
         "",
     ),
-    "cache in C": ("import functools; cached = functools.cache(lambda key: torch.rand(()).item())", "cached(step % 2)", ""),
-    "entropy": ("import os", "os.urandom(1)[0] + os.urandom(4)[3] / 7 + os.urandom(2)[1] / 999", ""),
-    "running hash": ("import hashlib; running = hashlib.md5()", "(running.update(b'x') or running.digest()[0])", "running"),
+    "cache in C": (
+        "import functools; cached = functools.cache(lambda key: torch.rand(()).item())",
+        "cached(step % 2)",
+        "",
+    ),
+    "entropy": (
+        "import os",
+        "os.urandom(1)[0] + os.urandom(4)[3] / 7 + os.urandom(2)[1] / 999",
+        "",
+    ),
+    "running hash": (
+        "import hashlib; running = hashlib.md5()",
+        "(running.update(b'x') or running.digest()[0])",
+        "running",
+    ),
     "database": (
         "import sqlite3; base = sqlite3.connect(':memory:'); base.execute('create table t (x)')",
         "base.execute('insert into t values (1)').lastrowid",
         "base",
     ),
-    "memory map": ("cells = np.memmap(folder / 'cells', mode='w+', shape=1)", "int(cells.__iadd__(1)[0])", "cells"),
-    "queue of a thread": ("import queue; ready = queue.Queue(); [ready.put(n) for n in range(20)]", "ready.get()", "ready"),
+    "memory map": (
+        "cells = np.memmap(folder / 'cells', mode='w+', shape=1)",
+        "int(cells.__iadd__(1)[0])",
+        "cells",
+    ),
+    "queue of a thread": (
+        "import queue; ready = queue.Queue(); [ready.put(n) for n in range(20)]",
+        "ready.get()",
+        "ready",
+    ),
     "lines of a text file": (
-        "(folder / 'lines').write_text('\\n'.join(map(str, range(20)))); lines = open(folder / 'lines')",
+        "(folder / 'lines').write_text('\\n'.join(map(str, range(20)))); lines = open(folder / "
+        "'lines')",
         "int(next(lines))",
         "lines",
     ),
     "bound iterator": ("advance = itertools.count().__next__", "advance()", "advance.__self__"),
-    "generator that is made in the loop": ("numbers = None", "next(numbers := numbers or (n for n in range(20)))", "numbers"),
+    "generator that is made in the loop": (
+        "numbers = None",
+        "next(numbers := numbers or (n for n in range(20)))",
+        "numbers",
+    ),
 }
 
 
@@ -47,7 +79,9 @@ def clean_environment(monkeypatch):
     monkeypatch.setitem(os.environ, "HIDDEN", "")
 
 
-@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.filterwarnings(
+    "ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning"
+)
 @pytest.mark.matrix(quick=3)
 @pytest.mark.parametrize("fail_after", [8, 7], ids=["a step is repeated", "no step is repeated"])
 @pytest.mark.parametrize("case", HIDDEN)
@@ -55,13 +89,20 @@ def test_hidden_state_is_reported_and_not_certified(tmp_path, capsys, case, fail
     script, name = script_with(tmp_path, case), HIDDEN[case][2]
     script.attached(fail_after)
     at_first_snapshot = capsys.readouterr().err
-    assert (f"WARNING: {name} cannot be saved" in at_first_snapshot) if name else ("WARNING" not in at_first_snapshot)
+    assert (
+        (f"WARNING: {name} cannot be saved" in at_first_snapshot)
+        if name
+        else ("WARNING" not in at_first_snapshot)
+    )
     assert script.attached() is not None
     said = capsys.readouterr().err
     if name or fail_after == 8:
         assert "WARNING" in said and script.certificate().grade == "inexact"
     else:
-        assert "No step is computed again, so state outside the script's Python objects is not checked" in said
+        assert (
+            "No step is computed again, so state outside the script's Python objects is not checked"
+            in said
+        )
 
 
 def test_an_optimizer_that_is_replaced_in_the_loop_is_named(tmp_path, capsys):
@@ -79,7 +120,10 @@ def test_an_optimizer_that_is_replaced_in_the_loop_is_named(tmp_path, capsys):
 
 
 DIFFERENCES = {
-    "batch": "for batch in DataLoader(Noisy(60), 4, collate_fn=lambda rows: torch.stack(rows) + (step == 6) * data()):\n    update(batch)",
+    "batch": (
+        "for batch in DataLoader(Noisy(60), 4, collate_fn=lambda rows: torch.stack(rows) + (step "
+        "== 6) * data()):\n    update(batch)"
+    ),
     "state of the random generators": "while step < 15:\n    update(batch), torch.rand(data())",
     "state of the model or optimizer": "while step < 15:\n    update(batch + data())",
     "value of batch": "while step < 15:\n    update(batch)\n    batch = batch + data()",
@@ -89,7 +133,9 @@ DIFFERENCES = {
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("part", DIFFERENCES)
 def test_a_data_file_that_has_changed_is_reported_by_what_it_changes_first(tmp_path, capsys, part):
-    setup = "step, batch = 0, torch.randn(4, 8)\ndata = lambda: int((folder / 'data').read_text())\n"
+    setup = (
+        "step, batch = 0, torch.randn(4, 8)\ndata = lambda: int((folder / 'data').read_text())\n"
+    )
     script = Script(tmp_path, setup + DIFFERENCES[part] + "\n    step += 1")
     (tmp_path / "data").write_text("1")
     script.attached(fail_after=8)
@@ -105,7 +151,9 @@ def test_an_edited_script_is_refused_until_the_user_accepts_it(tmp_path, monkeyp
     script.write("# A comment is no edit.\n" + LOOP.replace("hidden", "1"))
     assert script.attached(fail_after=2) is None
     script.write(LOOP.replace("hidden", "2"))
-    with pytest.raises(Refused, match=r"train\.py has changed since step 6 .* UNBROKEN_IF_CHANGED=continue"):
+    with pytest.raises(
+        Refused, match=r"train\.py has changed since step 6 .* UNBROKEN_IF_CHANGED=continue"
+    ):
         script.attached()
     monkeypatch.setenv("UNBROKEN_IF_CHANGED", "continue")
     assert script.attached() is not None and script.num_updates == 9

@@ -50,7 +50,13 @@ def test_I4_a_frozen_slot_is_ready_and_holds_what_was_frozen(slot: Slot) -> None
     assert slot.index() == index
     assert (slot.stamp, slot.milestone) == ((2, 5, 1, 3), True)
     data = slot.data()
-    found = rebuild({p.piece.pointer: (p.piece, data[p.offset : p.offset + p.size_bytes]) for p in index.pieces}, "/s")
+    found = rebuild(
+        {
+            p.piece.pointer: (p.piece, data[p.offset : p.offset + p.size_bytes])
+            for p in index.pieces
+        },
+        "/s",
+    )
     data.release()
     assert found.keys() == STATE.keys()
     assert all(torch.equal(found[key], STATE[key]) for key in ("w", "t", "half", "none"))
@@ -68,12 +74,22 @@ items = flatten([torch.zeros(5 << 20), torch.ones(5 << 20)])
 in_threads = fingerprints(items)
 atexit.register(lambda: print(fingerprints(items) == in_threads))
 """
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=120, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, text=True, timeout=120, check=True
+    )
     assert done.stdout == "True\n", done.stderr
 
 
 def test_large_pieces_start_a_page() -> None:
-    assert places([10, 64, SMALL_PIECE_BYTES, SMALL_PIECE_BYTES + 1, 0, 5]) == [0, 64, 128, 69_632, 135_232, 135_232, 135_237]
+    assert places([10, 64, SMALL_PIECE_BYTES, SMALL_PIECE_BYTES + 1, 0, 5]) == [
+        0,
+        64,
+        128,
+        69_632,
+        135_232,
+        135_232,
+        135_237,
+    ]
 
 
 def test_pieces_lie_apart_at_multiples_of_64(slot: Slot) -> None:
@@ -82,7 +98,9 @@ def test_pieces_lie_apart_at_multiples_of_64(slot: Slot) -> None:
     for piece in index.pieces:
         assert piece.offset % 64 == 0 and piece.offset >= ends
         ends = piece.offset + piece.size_bytes
-    assert len({p.offset for p in index.pieces if p.size_bytes}) == sum(bool(p.size_bytes) for p in index.pieces)
+    assert len({p.offset for p in index.pieces if p.size_bytes}) == sum(
+        bool(p.size_bytes) for p in index.pieces
+    )
 
 
 def test_I4_what_changes_after_the_copy_is_not_in_the_snapshot(slot: Slot) -> None:
@@ -91,7 +109,9 @@ def test_I4_what_changes_after_the_copy_is_not_in_the_snapshot(slot: Slot) -> No
     write_slot(slot, index, items)
     state["w"].fill_(9.0)
     (placed,) = [p for p in index.pieces if p.piece.pointer == "/s/w"]
-    assert slot.data()[placed.offset : placed.offset + 16].tobytes() == torch.ones(4).numpy().tobytes()
+    assert (
+        slot.data()[placed.offset : placed.offset + 16].tobytes() == torch.ones(4).numpy().tobytes()
+    )
 
 
 def test_I4_an_interrupted_copy_is_never_ready(slot: Slot) -> None:
@@ -133,7 +153,14 @@ def test_a_slot_that_is_too_small_says_by_how_much(slot: Slot) -> None:
 
 def test_small_tensors_are_read_in_logical_order_and_never_beyond_their_storage():
     base = torch.arange(24, dtype=torch.float32)
-    views = [base[5:9], base.view(4, 6).t(), base[::2], torch.tensor([1 + 2j]).conj(), torch.tensor(7), base[:0]]
+    views = [
+        base[5:9],
+        base.view(4, 6).t(),
+        base[::2],
+        torch.tensor([1 + 2j]).conj(),
+        torch.tensor(7),
+        base[:0],
+    ]
     items = flatten(views)[1:]
     expected = [checksum(view.resolve_conj().clone().numpy().tobytes()) for view in views]
     assert list(fingerprints(items).values()) == expected

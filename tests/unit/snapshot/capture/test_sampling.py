@@ -10,7 +10,14 @@ from unbroken.snapshot.capture.sampling import Sampler
 
 def assorted(dtype=torch.float32):
     values = torch.randn(40, 50, generator=torch.Generator().manual_seed(0)).to(dtype)
-    return [values.clone(), values.clone().t(), values[3:, 7::2], values[0].expand(3, 50), values[1, 1], torch.empty(0, dtype=dtype)]
+    return [
+        values.clone(),
+        values.clone().t(),
+        values[3:, 7::2],
+        values[0].expand(3, 50),
+        values[1, 1],
+        torch.empty(0, dtype=dtype),
+    ]
 
 
 def settled(tensors):
@@ -19,7 +26,9 @@ def settled(tensors):
     return sampler
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.int8, torch.float64, torch.complex64])
+@pytest.mark.parametrize(
+    "dtype", [torch.float32, torch.bfloat16, torch.int8, torch.float64, torch.complex64]
+)
 def test_tensors_that_stay_in_place_are_sampled_without_a_view_of_each(monkeypatch, dtype):
     tensors = assorted(dtype)
     sampler = settled(tensors)
@@ -34,7 +43,9 @@ def test_I18_a_tensor_that_has_moved_is_read_at_its_new_address():
     tensors = assorted()
     sampler, old = settled(tensors), tensors[0].data
     tensors[0].data = old + 1
-    assert {sampler.read_again(), sampler.read(), sampler.read(), sampler.read()} == {Sampler(tensors).read()}
+    assert {sampler.read_again(), sampler.read(), sampler.read(), sampler.read()} == {
+        Sampler(tensors).read()
+    }
 
 
 def test_the_sampler_keeps_no_memory_that_the_script_gives_up():

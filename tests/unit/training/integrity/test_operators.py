@@ -40,7 +40,11 @@ def gradients(call=lambda model, x: model(x)):
 
 @pytest.mark.parametrize(
     "call",
-    [Mixed.__call__, torch.autocast("cpu")(Mixed.__call__), lambda model, x: checkpoint(model, x, use_reentrant=False)],
+    [
+        Mixed.__call__,
+        torch.autocast("cpu")(Mixed.__call__),
+        lambda model, x: checkpoint(model, x, use_reentrant=False),
+    ],
     ids=["plain", "autocast", "checkpoint"],
 )
 def test_a_checked_step_has_the_same_bits_and_no_mismatch(call):
@@ -51,7 +55,16 @@ def test_a_checked_step_has_the_same_bits_and_no_mismatch(call):
     assert (found, mismatched(check), check.seen) == (gradients(call), set(), {})
 
 
-@pytest.mark.parametrize("name", ["mm", "convolution", "_scaled_dot_product_flash_attention_for_cpu_backward", "native_layer_norm", "silu"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "mm",
+        "convolution",
+        "_scaled_dot_product_flash_attention_for_cpu_backward",
+        "native_layer_norm",
+        "silu",
+    ],
+)
 def test_a_low_bit_in_any_kind_of_operator_is_found(name):
     with faulty(name, flip), recomputing() as check:
         gradients()
@@ -80,7 +93,15 @@ def counted(model, x):
         lambda model, x: model(x[:0]).sum().tanh(),
         lambda model, x: torch.view_as_real((x * 1j).conj() @ (x.T + 1j)),
     ],
-    ids=["double backward", "dispatch mode", "inference", "vmap", "forward mode", "empty", "complex"],
+    ids=[
+        "double backward",
+        "dispatch mode",
+        "inference",
+        "vmap",
+        "forward mode",
+        "empty",
+        "complex",
+    ],
 )
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 def test_other_uses_of_the_dispatcher_keep_their_result(call):
@@ -105,7 +126,9 @@ def test_calls_that_cannot_be_repeated_run_once():
 @pytest.mark.parametrize("compiles_in_check", [False, True])
 def test_a_compiled_model_is_checked_without_recompiling(compiles_in_check):
     torch.compiler.reset()
-    layers = torch.nn.Sequential(torch.nn.Linear(8, 8, bias=False), torch.nn.GELU(), torch.nn.Linear(8, 8))
+    layers = torch.nn.Sequential(
+        torch.nn.Linear(8, 8, bias=False), torch.nn.GELU(), torch.nn.Linear(8, 8)
+    )
     model = torch.compile(layers, fullgraph=True)
     x = torch.randn(4, 8)
 
@@ -140,7 +163,9 @@ def findings(rates, steps, seed=0):
     chance = random.Random(seed)
     suspicion = Suspicion()
     for step in range(1, steps + 1):
-        if found := suspicion.add(step, [RankCheck({"mm": int(chance.random() < rate)}) for rate in rates]):
+        if found := suspicion.add(
+            step, [RankCheck({"mm": int(chance.random() < rate)}) for rate in rates]
+        ):
             yield found
 
 
@@ -154,12 +179,17 @@ def test_a_rank_with_all_the_mismatches_is_named(world_size, rate):
 @pytest.mark.parametrize("world_size", [2, 3, 16])
 @pytest.mark.parametrize("rate", [0.005, 0.1, 1.0])
 def test_a_nondeterministic_kernel_names_no_rank(world_size, rate):
-    assert not any(found.ranks for seed in range(10) for found in findings([rate] * world_size, 300, seed))
+    assert not any(
+        found.ranks for seed in range(10) for found in findings([rate] * world_size, 300, seed)
+    )
 
 
 def test_one_mismatch_ends_in_a_rollback_without_a_name():
     suspicion = Suspicion()
-    found = [suspicion.add(step, [RankCheck({"mm": int(step == 10)}), RankCheck({"mm": 0})]) for step in range(10, 11 + QUIET_STEPS)]
+    found = [
+        suspicion.add(step, [RankCheck({"mm": int(step == 10)}), RankCheck({"mm": 0})])
+        for step in range(10, 11 + QUIET_STEPS)
+    ]
     assert (any(found[:-1]), found[-1].ranks, found[-1].first_step) == (False, (), 10)
 
 

@@ -39,7 +39,10 @@ def test_a_gradient_is_hashed_while_backward_continues(model, monkeypatch):
     assert not any(p._post_accumulate_grad_hooks for p in model.parameters())
 
 
-@pytest.mark.parametrize("change", ["second backward", "in place", "replaced", "through .data after the script's own backward"])
+@pytest.mark.parametrize(
+    "change",
+    ["second backward", "in place", "replaced", "through .data after the script's own backward"],
+)
 def test_the_digest_is_that_of_the_final_gradients(model, change):
     watcher, weight = tap.GradientTap(stack_of(model), None), model[1].weight
     watcher.open()
@@ -53,5 +56,9 @@ def test_the_digest_is_that_of_the_final_gradients(model, change):
         weight.grad = weight.grad * 2
     else:
         _, loss = weight.grad.data.mul_(2), None
-    assert before != watcher.read(loss) == combined(tensor_fingerprints(p.grad for p in model.parameters()))
+    assert (
+        before
+        != watcher.read(loss)
+        == combined(tensor_fingerprints(p.grad for p in model.parameters()))
+    )
     watcher.close()

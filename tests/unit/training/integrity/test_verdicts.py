@@ -42,18 +42,28 @@ from unbroken.training.integrity.verifier import NUM_REPLAYS, check_rounds
     ],
 )
 def test_replay_verdicts(first, replays, trusts_steady, expected):
-    assert judge_replay(dict(enumerate(first)), dict(enumerate(replays.split())), trusts_steady=trusts_steady) == expected
+    assert (
+        judge_replay(
+            dict(enumerate(first)), dict(enumerate(replays.split())), trusts_steady=trusts_steady
+        )
+        == expected
+    )
 
 
 @pytest.mark.parametrize("odd", [0.01, 0.1, 0.3, 0.5])
 def test_a_kernel_with_two_outcomes_almost_never_evicts(odd):
-    """The worst case for the rule. The first verdict that is not "transient" ends the comparison of gradients."""
+    """The worst case for the rule.
+
+    The first verdict that is not "transient" ends the comparison of gradients.
+    """
     draw = random.Random(0)
 
     def last_verdict():
         while True:
             replays = {rank: [draw.random() < odd for _ in range(NUM_REPLAYS)] for rank in range(3)}
-            if (kind := judge_replay({0: True, 1: False}, replays, trusts_steady=True).kind) != "transient":
+            if (
+                kind := judge_replay({0: True, 1: False}, replays, trusts_steady=True).kind
+            ) != "transient":
                 return kind
 
     assert sum(last_verdict() == "persistent" for _ in range(200)) <= 2
@@ -71,7 +81,9 @@ def test_terms_cancel_exactly_if_each_group_agrees():
     groups = [(0, 2, 4), (1, 3)]
     for values in itertools.product("ab", repeat=5):
         total = sum(balanced_term(values[rank], rank, group) for group in groups for rank in group)
-        assert (total % MODULUS == 0) == all(len({values[rank] for rank in group}) == 1 for group in groups)
+        assert (total % MODULUS == 0) == all(
+            len({values[rank] for rank in group}) == 1 for group in groups
+        )
 
 
 def test_every_bit_changes_a_gradient_digest():
@@ -79,8 +91,14 @@ def test_every_bit_changes_a_gradient_digest():
         return combined(tensor_fingerprints(tensors))
 
     one = torch.ones(1)
-    flipped = [(one.view(torch.int32) ^ torch.tensor(1 << bit).int()).view(torch.float32) for bit in range(32)]
-    assert len({digest(one, None), digest(None, one), *(digest(tensor, None) for tensor in flipped)}) == 34
+    flipped = [
+        (one.view(torch.int32) ^ torch.tensor(1 << bit).int()).view(torch.float32)
+        for bit in range(32)
+    ]
+    assert (
+        len({digest(one, None), digest(None, one), *(digest(tensor, None) for tensor in flipped)})
+        == 34
+    )
 
 
 def test_checks_keep_the_budget_and_a_bounded_gap():
@@ -100,7 +118,12 @@ class Example:
 
 def test_a_unit_arrives_with_its_types_and_memory_format():
     image = torch.randn(2, 3, 4, 5).bfloat16().contiguous(memory_format=torch.channels_last)
-    data = [Pair(np.arange(3), np.float32(2)), collections.UserDict({1: (None, b"x")}), collections.OrderedDict(a=1.5), Example("é", image)]
+    data = [
+        Pair(np.arange(3), np.float32(2)),
+        collections.UserDict({1: (None, b"x")}),
+        collections.OrderedDict(a=1.5),
+        Example("é", image),
+    ]
     unit = decode_unit(encode_unit(Unit(3, 1, np.array([5, 6]), 2, data)), torch.device("cpu"))
     assert (unit.step, unit.unit, unit.ids.tolist(), unit.weight) == (3, 1, [5, 6], 2)
     assert repr(unit.data) == repr(data) and list(map(type, unit.data)) == list(map(type, data))
@@ -111,7 +134,9 @@ def test_a_unit_arrives_with_its_types_and_memory_format():
 
 
 def test_the_verify_option():
-    assert [configure("1s", "auto", {"verify": text}).verify for text in ("off", "replicas", "2%")] == [None, 0, 0.02]
+    assert [
+        configure("1s", "auto", {"verify": text}).verify for text in ("off", "replicas", "2%")
+    ] == [None, 0, 0.02]
     assert configure("1s", "auto", {"verify": "2%"}).rules.reach_back == 100
     for wrong in ("0%", "101%", "nan%", 0.02, True):
         with pytest.raises(ValueError, match="share of units"):

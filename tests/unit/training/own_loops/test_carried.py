@@ -15,7 +15,12 @@ def test_prefetched_batches_and_iterators_are_named_unless_they_are_saved(tmp_pa
         carried.write()
 
     state = {"x": torch.ones(1)}
-    constant, prefetched, pair, saved = torch.ones(1), torch.ones(1), {"x": torch.ones(1)}, state["x"]
+    constant, prefetched, pair, saved = (
+        torch.ones(1),
+        torch.ones(1),
+        {"x": torch.ones(1)},
+        state["x"],
+    )
     source, loop = itertools.count(), steps()
     for _ in loop:
         loss = constant * prefetched * pair["x"] * saved

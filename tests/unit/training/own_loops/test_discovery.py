@@ -1,4 +1,6 @@
-"""Each type of state, in each kind of holder, comes back after a restart, belongs to the process, or is named (I24)."""
+"""Each type of state, in each kind of holder, comes back after a restart, belongs to the process,
+or is named (I24).
+"""
 
 import copy
 import itertools
@@ -41,14 +43,21 @@ class Slotted:
 
 
 class Process:
-    """One start of an attached job. `build` gets the model and the callback, and returns the holder of the state."""
+    """One start of an attached job.
+
+    `build` gets the model and the callback, and returns the holder of the state.
+    """
 
     def __init__(self, build, snapshot=None):
         torch.manual_seed(0)
         self.model, callback = Model(), Callback()
         self.holder = build(self.model, callback)
-        parts = Parts(models={"": self.model}, optimizers={"": torch.optim.SGD(self.model.parameters())})
-        self.held = held_state.HeldState(parts, lambda: Roots({"Callback": callback}), torch.device("cpu"), SystemClock())
+        parts = Parts(
+            models={"": self.model}, optimizers={"": torch.optim.SGD(self.model.parameters())}
+        )
+        self.held = held_state.HeldState(
+            parts, lambda: Roots({"Callback": callback}), torch.device("cpu"), SystemClock()
+        )
         if snapshot:
             self.held.restore(snapshot[0])
             self.held.resume(snapshot[1], is_resharded=False, is_from_older=False)
@@ -57,7 +66,9 @@ class Process:
     def snapshot(self):
         self.held.scan({})
         self.record = decode_record(self.held.record())
-        return {item.piece.pointer: (item.piece, bytes(view(item))) for item in self.held.items()}, self.held.record()
+        return {
+            item.piece.pointer: (item.piece, bytes(view(item))) for item in self.held.items()
+        }, self.held.record()
 
 
 @pytest.fixture(autouse=True)
@@ -81,8 +92,12 @@ HOLDERS = {
     "callback": lambda model, callback: callback,
     "slots": lambda model, callback: inside(callback, Slotted()),
     "untrained module": lambda model, callback: inside(callback, Model()),
-    "object in a list": lambda model, callback: inside(model, SimpleNamespace(), lambda holder: {"all": [holder]}),
-    "closure": lambda model, callback: inside(callback, SimpleNamespace(), lambda holder: lambda: holder),
+    "object in a list": lambda model, callback: inside(
+        model, SimpleNamespace(), lambda holder: {"all": [holder]}
+    ),
+    "closure": lambda model, callback: inside(
+        callback, SimpleNamespace(), lambda holder: lambda: holder
+    ),
     "global": lambda model, callback: in_global(SimpleNamespace()),
 }
 
@@ -131,7 +146,12 @@ def test_what_describes_a_handle_or_the_launch_is_named_and_the_best_loss_is_res
     build = callback_with(lock=lambda: None, is_open=bool, elapsed=float, best=lambda: math.inf)
     process = Process(build)
     vars(process.holder).update(lock=threading.Lock(), is_open=True, elapsed=3.5, best=0.25)
-    assert vars(Process(build, process.snapshot()).holder) == {"lock": None, "is_open": False, "elapsed": 0, "best": 0.25}
+    assert vars(Process(build, process.snapshot()).holder) == {
+        "lock": None,
+        "is_open": False,
+        "elapsed": 0,
+        "best": 0.25,
+    }
     said = capfd.readouterr().err
     assert "not restored: Callback.is_open, Callback.elapsed." in said and "WARNING" not in said
 
@@ -155,9 +175,14 @@ def test_what_cannot_be_saved_is_named(value, fate):
 
 def test_the_limits_of_the_walk_are_named(monkeypatch):
     monkeypatch.setattr(graph, "MAX_OBJECTS", 50)
-    process = Process(callback_with(rows=lambda: [[] for _ in range(2000)], many=lambda: [[] for _ in range(100)]))
+    process = Process(
+        callback_with(rows=lambda: [[] for _ in range(2000)], many=lambda: [[] for _ in range(100)])
+    )
     process.snapshot()
-    assert "the first 50 objects" in process.record.left[0] and process.record.left[1] == "the items of Callback.rows"
+    assert (
+        "the first 50 objects" in process.record.left[0]
+        and process.record.left[1] == "the items of Callback.rows"
+    )
 
 
 def test_replaced_tensors_and_modules_are_freed():
@@ -184,10 +209,17 @@ def test_a_view_that_has_moved_on_does_not_overwrite_its_data():
 
 def test_aliases_and_keys_that_are_parameters_are_kept():
     process = Process(callback_with())
-    process.holder.sums = process.holder.alias = {parameter: torch.ones(1) for parameter in process.model.parameters()}
+    process.holder.sums = process.holder.alias = {
+        parameter: torch.ones(1) for parameter in process.model.parameters()
+    }
     restarted = Process(callback_with(), process.snapshot())
-    assert restarted.holder.sums is restarted.holder.alias and restarted.holder.sums[restarted.model.layer.bias] == 1
+    assert (
+        restarted.holder.sums is restarted.holder.alias
+        and restarted.holder.sums[restarted.model.layer.bias] == 1
+    )
 
 
 def test_a_job_that_changes_nothing_stores_nothing():
-    assert Process(callback_with(dice=lambda: random.Random(0), names=lambda: ["a"], lock=threading.Lock)).snapshot() == ({}, b"")
+    assert Process(
+        callback_with(dice=lambda: random.Random(0), names=lambda: ["a"], lock=threading.Lock)
+    ).snapshot() == ({}, b"")

@@ -15,7 +15,10 @@ from unbroken.training.own_loops.identity.weights import judge_weights, sketch_w
 
 def tokens(seed=0, num=200):
     dice = random.Random(seed)
-    return [{"ids": [dice.randrange(50) for _ in range(6)], "label": dice.randrange(2)} for _ in range(num)]
+    return [
+        {"ids": [dice.randrange(50) for _ in range(6)], "label": dice.randrange(2)}
+        for _ in range(num)
+    ]
 
 
 def shuffled(data, seed):
@@ -28,7 +31,9 @@ def floats(seed=0):
 
 class Files(Dataset):
     def __init__(self, root, seed=0, flipped=None):
-        self.samples = [(f"{root}/{number}.jpg", (number + (number == flipped)) % 3) for number in range(100)]
+        self.samples = [
+            (f"{root}/{number}.jpg", (number + (number == flipped)) % 3) for number in range(100)
+        ]
         self.order = shuffled(list(range(100)), seed)
 
     def __getitem__(self, index):
@@ -42,7 +47,9 @@ def table(data):
 
 
 def verdict(before, now):
-    return rows.DataSketcher(now, SystemClock()).judge(rows.DataSketcher(before, SystemClock()).sketch)
+    return rows.DataSketcher(now, SystemClock()).judge(
+        rows.DataSketcher(before, SystemClock()).sketch
+    )
 
 
 @pytest.mark.parametrize(
@@ -50,19 +57,41 @@ def verdict(before, now):
     [
         (tokens(), tokens(), "same"),
         (tokens(), tokens(1), "replaced"),
-        (tokens(), [row | {"label": 5} if number == 7 else row for number, row in enumerate(tokens())], "edited"),
+        (
+            tokens(),
+            [row | {"label": 5} if number == 7 else row for number, row in enumerate(tokens())],
+            "edited",
+        ),
         (tokens(), [row | {"label": 1 - row["label"]} for row in tokens()], "replaced"),
         (tokens(), shuffled(tokens(), 1), "shuffled"),
         (shuffled(tokens(), 1)[:160], shuffled(tokens(), 2)[:160], "shuffled"),
-        (Subset(tokens(), shuffled(range(200), 1)[:20]), Subset(tokens(), shuffled(range(200), 2)[:20]), "shuffled"),
+        (
+            Subset(tokens(), shuffled(range(200), 1)[:20]),
+            Subset(tokens(), shuffled(range(200), 2)[:20]),
+            "shuffled",
+        ),
         (TensorDataset(floats()), TensorDataset(floats() * (1 + 1e-3)), "same"),
         (TensorDataset(floats()), TensorDataset(floats(1)), "replaced"),
-        (TensorDataset(floats()), TensorDataset(floats().index_fill(0, torch.tensor([7]), 3)), "edited"),
-        (TensorDataset(floats()), TensorDataset(floats().index_fill(0, torch.arange(8), 3)), "edited"),
+        (
+            TensorDataset(floats()),
+            TensorDataset(floats().index_fill(0, torch.tensor([7]), 3)),
+            "edited",
+        ),
+        (
+            TensorDataset(floats()),
+            TensorDataset(floats().index_fill(0, torch.arange(8), 3)),
+            "edited",
+        ),
         (Files("/scratch/17"), Files("/scratch/18"), "same"),
         (Files("/data"), Files("/data", seed=1), "shuffled"),
         (Files("/data"), Files("/data", flipped=7), "edited"),
-        (*(SimpleNamespace(rows=tokens(), seeds=random.Random(seed).sample(range(10**9), 200)) for seed in (1, 2)), "unclear"),
+        (
+            *(
+                SimpleNamespace(rows=tokens(), seeds=random.Random(seed).sample(range(10**9), 200))
+                for seed in (1, 2)
+            ),
+            "unclear",
+        ),
         (iter(()), None, "same"),
     ],
 )
@@ -75,11 +104,20 @@ def test_a_table_is_compared_with_its_shuffle(tmp_path):
     import datasets
 
     assert verdict(table(tokens()).shuffle(1), table(tokens()).shuffle(2)) == "shuffled"
-    assert verdict(table(tokens()).shuffle(1).flatten_indices(), table(tokens()).shuffle(2).flatten_indices()) == "shuffled"
+    assert (
+        verdict(
+            table(tokens()).shuffle(1).flatten_indices(),
+            table(tokens()).shuffle(2).flatten_indices(),
+        )
+        == "shuffled"
+    )
     assert verdict(table(tokens()), table(tokens(1))) == "replaced"
     table(tokens(num=2000)).to_json(tmp_path / "rows.jsonl")
     source = datasets.Dataset.from_json(str(tmp_path / "rows.jsonl"), cache_dir=str(tmp_path))
-    assert verdict(*(source.shuffle(seed).select(range(50)).flatten_indices() for seed in (1, 2))) == "unclear"
+    assert (
+        verdict(*(source.shuffle(seed).select(range(50)).flatten_indices() for seed in (1, 2)))
+        == "unclear"
+    )
 
 
 def test_data_that_is_too_large_to_read_is_not_blamed_for_another_order(monkeypatch):
@@ -93,12 +131,17 @@ def drawn(seed, scale=1.0):
 
 
 def weights_verdict(created, now, trained, *, has_other_source=False):
-    sketches = (sketch_weights(flatten(list(one), "/model", kind="parameter")) for one in (created, now, trained))
+    sketches = (
+        sketch_weights(flatten(list(one), "/model", kind="parameter"))
+        for one in (created, now, trained)
+    )
     return judge_weights(*sketches, has_other_source=has_other_source)
 
 
 def test_new_draws_are_never_taken_for_another_model():
-    assert {weights_verdict(drawn(0), drawn(seed), drawn(0) + drawn(1, 0.1)) for seed in range(2, 100)} == {"drawn again"}
+    assert {
+        weights_verdict(drawn(0), drawn(seed), drawn(0) + drawn(1, 0.1)) for seed in range(2, 100)
+    } == {"drawn again"}
 
 
 @pytest.mark.parametrize(
@@ -117,5 +160,11 @@ def test_weights_are_compared_with_the_first_start_and_the_training_since(now, e
 
 
 def test_unrelated_weights_from_another_place_are_another_model_unless_the_run_has_trained_them():
-    assert weights_verdict(drawn(0), drawn(2), drawn(0) + drawn(1, 0.1), has_other_source=True) == "other"
-    assert weights_verdict(drawn(0), drawn(2), drawn(2) + drawn(1, 0.5), has_other_source=True) == "same"
+    assert (
+        weights_verdict(drawn(0), drawn(2), drawn(0) + drawn(1, 0.1), has_other_source=True)
+        == "other"
+    )
+    assert (
+        weights_verdict(drawn(0), drawn(2), drawn(2) + drawn(1, 0.5), has_other_source=True)
+        == "same"
+    )

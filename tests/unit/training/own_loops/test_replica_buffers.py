@@ -19,7 +19,13 @@ def test_the_first_ranks_buffers_are_saved_as_they_appear_diverge_and_are_broadc
             model.register_buffer("mean", torch.tensor(10.0 * step + exchange.rank))
             assert buffers.were_written()
             buffers.settle()
-            saved.append([float(item.data) for item in state.items() if item.piece.pointer.endswith("buffers/mean")])
+            saved.append(
+                [
+                    float(item.data)
+                    for item in state.items()
+                    if item.piece.pointer.endswith("buffers/mean")
+                ]
+            )
         return saved
 
     assert all_ranks(3, train) == [[[0, rank], [10, 10 + rank], [20]] for rank in range(3)]

@@ -1,4 +1,7 @@
-"""Spikes, repeats, divergence and `verify` in a followed loop of one rank. A restart is another call in this process."""
+"""Spikes, repeats, divergence and `verify` in a followed loop of one rank.
+
+A restart is another call in this process.
+"""
 
 import json
 import math
@@ -35,13 +38,20 @@ def launcher(monkeypatch):
 
 
 def train(directory=None, *, hard=(), flips=None, omitted=(), clips=False, steps=24, **options):
-    """`hard` has the steps with bad data. `flips` has a wrong gradient for some steps, and loses each that strikes."""
+    """`hard` has the steps with bad data.
+
+    `flips` has a wrong gradient for some steps, and loses each that strikes.
+    """
     torch.manual_seed(0)
     model = torch.nn.Linear(4, 4)
     optimizer = torch.optim.Adam(model.parameters())
-    rows = torch.utils.data.TensorDataset(torch.randn(steps * 16, 4), torch.arange(steps * 16) // 16 + 1)
+    rows = torch.utils.data.TensorDataset(
+        torch.randn(steps * 16, 4), torch.arange(steps * 16) // 16 + 1
+    )
     loader = torch.utils.data.DataLoader(rows, 16)
-    run = directory and unbroken.follow(directory, model=model, optimizer=optimizer, loader=loader, lose_at_most="1h", **options)
+    run = directory and unbroken.follow(
+        directory, model=model, optimizer=optimizer, loader=loader, lose_at_most="1h", **options
+    )
     for x, numbers in run.batches() if run else loader:
         step = int(numbers[0])
         if step in omitted:
@@ -83,8 +93,13 @@ def outcomes(directory):
 def test_without_a_launcher_a_spike_is_only_shown(directory, tmp_path):
     assert train(directory, hard=[20]) == train(hard=[20])
     for command in ("status", "report"):
-        assert "step 20, rank 0, samples 304 to 319: the loss spikes" in CliRunner().invoke(app, [command, str(directory)]).output
-    assert json.loads(CliRunner().invoke(app, ["status", str(directory), "--json"]).output)["spikes"][0]["samples"] == [304, 319]
+        assert (
+            "step 20, rank 0, samples 304 to 319: the loss spikes"
+            in CliRunner().invoke(app, [command, str(directory)]).output
+        )
+    assert json.loads(CliRunner().invoke(app, ["status", str(directory), "--json"]).output)[
+        "spikes"
+    ][0]["samples"] == [304, 319]
     CliRunner().invoke(app, ["report", str(directory), "--html", str(tmp_path / "report.html")])
     assert 'class="marker spike"' in (tmp_path / "report.html").read_text()
     panel = metric_panel(read_history(str(directory), Options(), with_metrics=True), MetricChoice())
@@ -131,7 +146,10 @@ def test_settings_that_forbid_a_repeat(directory, monkeypatch, variable, value, 
 @pytest.mark.usefixtures("launcher")
 @pytest.mark.long
 def test_a_rule_drops_data_only_after_a_repeat(directory):
-    assert restarted(directory, hard=[9], steps=10, anomalies="spike=skip,spike.warmup=4") == (train(omitted=[9], steps=10), 2)
+    assert restarted(directory, hard=[9], steps=10, anomalies="spike=skip,spike.warmup=4") == (
+        train(omitted=[9], steps=10),
+        2,
+    )
 
 
 @pytest.mark.long
@@ -142,7 +160,9 @@ def test_a_divergence_is_reported_by_default(directory):
 
 
 def test_a_divergence_is_rolled_back_on_request(directory):
-    found = restarted(directory, hard=[10, 11, 12, 13, 18, 19, 20], anomalies="divergence=rollback,patience=4")
+    found = restarted(
+        directory, hard=[10, 11, 12, 13, 18, 19, 20], anomalies="divergence=rollback,patience=4"
+    )
     assert found == (train(omitted=range(6, 14), hard=[18, 19, 20]), 1)
 
 
@@ -151,7 +171,14 @@ def test_run_rolls_a_divergence_back_too(directory):
     model = torch.nn.Linear(1, 1)
     data = unbroken.Batches(torch.utils.data.TensorDataset(torch.ones(12, 1)), global_batch=1)
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)
-    run = unbroken.Run(directory, model=model, optimizer=optimizer, data=data, total_steps=12, anomalies="divergence=rollback,patience=2")
+    run = unbroken.Run(
+        directory,
+        model=model,
+        optimizer=optimizer,
+        data=data,
+        total_steps=12,
+        anomalies="divergence=rollback,patience=2",
+    )
     for batch in run:
         for micro in batch:
             micro.backward(model(micro.x).square().mean() + 100 * (batch.step in (7, 8, 11)))
@@ -164,14 +191,21 @@ def test_the_steps_that_steering_distrusts_are_computed_again(directory, monkeyp
     flags = Checkpointer.flags
     requests = {10: 7}
     monkeypatch.setattr(
-        Checkpointer, "flags", lambda self, stop: replace(flags(self, stop), distrusted=requests.pop(self.counters.step, 0))
+        Checkpointer,
+        "flags",
+        lambda self, stop: replace(
+            flags(self, stop), distrusted=requests.pop(self.counters.step, 0)
+        ),
     )
     assert restarted(directory, flips={8: 0.5}) == (train(), 1)
 
 
 def test_verify_goes_back_to_before_a_fault_that_never_varies(directory):
     flips = {12: 0.5}
-    with faulty("mm", stuck, lambda: not flips), pytest.raises(unbroken.StepLost, match="persistent fault on rank 0"):
+    with (
+        faulty("mm", stuck, lambda: not flips),
+        pytest.raises(unbroken.StepLost, match="persistent fault on rank 0"),
+    ):
         train(directory, flips=flips, verify="20%")
     assert train(directory, verify="20%") == train()
     assert [(one.step, one.verified_step) for one in ledger(directory).corruptions] == [(15, 9)]
@@ -203,7 +237,9 @@ def test_the_watch_adds_nothing_to_a_compiled_update(directory):
 
     def followed(name, anomalies):
         return graphs(
-            lambda model, optimizer: unbroken.follow(directory / name, model=model, optimizer=optimizer, anomalies=anomalies).steps(4)
+            lambda model, optimizer: unbroken.follow(
+                directory / name, model=model, optimizer=optimizer, anomalies=anomalies
+            ).steps(4)
         )
 
     assert followed("on", "watch=repeat") == followed("off", "watch=off")
@@ -216,7 +252,12 @@ CALM = StepValues("a", 8, 1.0, 1.0)
 @pytest.mark.parametrize(
     ("values", "before", "losses", "expected"),
     [
-        (replace(FIRST, loss=34.0001), replace(CALM, loss=1.0001), [1.0001, 100.0, 1.0002], ("data", ())),
+        (
+            replace(FIRST, loss=34.0001),
+            replace(CALM, loss=1.0001),
+            [1.0001, 100.0, 1.0002],
+            ("data", ()),
+        ),
         (CALM, CALM, [1.0, 1.0, 1.0], ("hardware", (1,))),
         (CALM, replace(CALM, norm=1.0001), [1.0, 1.0, 1.0], ("inconclusive", ())),
         (CALM, None, [1.1, 0.9, 1.2], ("inconclusive", ())),
@@ -225,7 +266,12 @@ CALM = StepValues("a", 8, 1.0, 1.0)
 )
 def test_only_a_reproducible_replay_blames_a_device(values, before, losses, expected):
     first = Suspect(
-        spike=SpikeRecord(step=1, reason=""), values=FIRST, before=CALM, losses=[1.0, 100.0, 1.0], detector=SpikeDetector(), time_s=0
+        spike=SpikeRecord(step=1, reason=""),
+        values=FIRST,
+        before=CALM,
+        losses=[1.0, 100.0, 1.0],
+        detector=SpikeDetector(),
+        time_s=0,
     )
     assert judge_repeat(first, values, before, losses, has_spike=values.loss > 10) == expected
 
@@ -240,7 +286,10 @@ def rises(values):
 
 def test_a_small_spike_on_a_falling_curve_is_found():
     chance = random.Random(0)
-    curve = [2 + 8 * math.exp(-step / 200) + chance.gauss(0, 0.01) + 0.4 * (step == 500) for step in range(1000)]
+    curve = [
+        2 + 8 * math.exp(-step / 200) + chance.gauss(0, 0.01) + 0.4 * (step == 500)
+        for step in range(1000)
+    ]
     assert [(step, rise.is_severe) for step, rise in rises(curve)] == [(500, False)]
 
 
@@ -248,27 +297,50 @@ def test_a_slightly_harder_batch_with_a_usual_gradient_is_no_spike():
     detector = SpikeDetector()
     for step in range(20):
         detector.add(3 + math.sin(step) / 100, 1.0)
-    assert [list(detector.judge(*values, 4)) for values in [(3.3, 1.1), (3.3, 3.0), (4.0, 1.1)]] == [[], ["loss"], ["loss"]]
+    assert [
+        list(detector.judge(*values, 4)) for values in [(3.3, 1.1), (3.3, 3.0), (4.0, 1.1)]
+    ] == [[], ["loss"], ["loss"]]
 
 
 def test_the_loss_of_a_tiny_batch_has_no_severe_spike():
     chance = random.Random(0)
-    assert not any(rise.is_severe for _ in range(100) for _, rise in rises([chance.expovariate(1) for _ in range(100)]))
+    assert not any(
+        rise.is_severe
+        for _ in range(100)
+        for _, rise in rises([chance.expovariate(1) for _ in range(100)])
+    )
 
 
 def test_the_rules_come_from_the_file_or_the_environment(tmp_path, monkeypatch):
-    expected = unbroken.Anomalies(divergence="rollback", watch_threshold=6.5, spike=unbroken.Spike(action="warn", window=64))
+    expected = unbroken.Anomalies(
+        divergence="rollback", watch_threshold=6.5, spike=unbroken.Spike(action="warn", window=64)
+    )
     (tmp_path / "a.toml").write_text(
-        '[run.anomalies]\ndivergence = "rollback"\nwatch_threshold = 6.5\nspike = {action = "warn", window = 64}'
+        '[run.anomalies]\ndivergence = "rollback"\nwatch_threshold = 6.5\nspike = {action = '
+        '"warn", window = 64}'
     )
     monkeypatch.setenv("UNBROKEN_CONFIG", str(tmp_path / "a.toml"))
     assert configure(None, None, {}).anomalies == expected
     monkeypatch.delenv("UNBROKEN_CONFIG")
-    monkeypatch.setenv("UNBROKEN_ANOMALIES", "divergence=rollback, watch_threshold=6.5, spike=warn, spike.window=64")
+    monkeypatch.setenv(
+        "UNBROKEN_ANOMALIES",
+        "divergence=rollback, watch_threshold=6.5, spike=warn, spike.window=64",
+    )
     assert configure(None, None, {}).anomalies == expected
 
 
-@pytest.mark.parametrize("text", ["wach=off", "watch=maybe", "patience=1.5", "repeat_budget=nan", "spike.size=3", "spike=7", "watch=off,"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "wach=off",
+        "watch=maybe",
+        "patience=1.5",
+        "repeat_budget=nan",
+        "spike.size=3",
+        "spike=7",
+        "watch=off,",
+    ],
+)
 def test_a_bad_rule_names_the_variable_and_the_fix(monkeypatch, text):
     monkeypatch.setenv("UNBROKEN_ANOMALIES", text)
     with pytest.raises(ValueError, match=r"UNBROKEN_ANOMALIES is .*: give "):

@@ -14,7 +14,10 @@ from unbroken.training.step.facts import Flags, bits
 
 
 def combined(reports, combine, losses=None):
-    """Return rank 0's total, and the bytes of its collective. Each rank runs until it has sent its row."""
+    """Return rank 0's total, and the bytes of its collective.
+
+    Each rank runs until it has sent its row.
+    """
     sent = []
 
     def send(row, **_):
@@ -22,7 +25,14 @@ def combined(reports, combine, losses=None):
         raise ExchangeFailed
 
     def run(rank, gather, add_up):
-        exchange = SimpleNamespace(rank=rank, world_size=len(reports), device="cpu", gather=gather, add_up=add_up, require_connected=bool)
+        exchange = SimpleNamespace(
+            rank=rank,
+            world_size=len(reports),
+            device="cpu",
+            gather=gather,
+            add_up=add_up,
+            require_connected=bool,
+        )
         return combine(exchange, reports[rank], losses and torch.tensor(losses[rank]))
 
     for rank in range(len(reports)):
@@ -37,7 +47,9 @@ def added(reports):
 
 def report(rank, loss):
     flags = Flags(stop=rank == 1, snapshot_next=rank == 0, poisoned=7 * (rank == 700))
-    return StepReport((f"{rank:032x}",), rank, "" if loss is None else bits(loss), rank == 9, flags, rank == 2)
+    return StepReport(
+        (f"{rank:032x}",), rank, "" if loss is None else bits(loss), rank == 9, flags, rank == 2
+    )
 
 
 @pytest.mark.parametrize("world_size", [2, 1024])
@@ -46,15 +58,24 @@ def test_one_collective_of_constant_size_gives_what_a_gather_gives(world_size):
     total, sizes = added(reports)
     assert total[1:] == combined(reports, ReportGatherer())[0][1:]
     assert (sizes, len(total.units)) == ([848], 1)
-    assert added(reports[::-1])[0].units != total.units, "the digest covers which rank had which batch"
+    assert added(reports[::-1])[0].units != total.units, (
+        "the digest covers which rank had which batch"
+    )
 
 
 @pytest.mark.parametrize(
     ("losses", "expected"),
-    [((1e300, 1e-300, -1e300, 0.0), "1e-300"), ((1.7e308, 1.7e308), "inf"), ((1.0, -math.inf), "-inf"), ((math.nan, 1.0), "nan")],
+    [
+        ((1e300, 1e-300, -1e300, 0.0), "1e-300"),
+        ((1.7e308, 1.7e308), "inf"),
+        ((1.0, -math.inf), "-inf"),
+        ((math.nan, 1.0), "nan"),
+    ],
 )
 def test_losses_of_any_size_are_added(losses, expected):
-    assert str(added([report(rank, loss) for rank, loss in enumerate(losses)])[0].loss_sum) == expected
+    assert (
+        str(added([report(rank, loss) for rank, loss in enumerate(losses)])[0].loss_sum) == expected
+    )
 
 
 @pytest.mark.parametrize("combine", [add_reports, ReportGatherer()])
@@ -73,7 +94,10 @@ def test_rows_grow_when_one_rank_has_many_micro_batches():
     def gather(exchange):
         gatherer, num = ReportGatherer(), 1 + 100 * (exchange.rank == 1)
         own = StepReport(("f" * 32,) * num, num, "", False, Flags(), False)
-        return [(len(total.units), total.loss_sum) for total in (gatherer(exchange, own, torch.ones(num)) for _ in range(2))]
+        return [
+            (len(total.units), total.loss_sum)
+            for total in (gatherer(exchange, own, torch.ones(num)) for _ in range(2))
+        ]
 
     assert all_ranks(3, gather) == [[(103, 103.0)] * 2] * 3
 
@@ -83,20 +107,37 @@ def test_the_garbage_of_an_aborted_collective_is_not_used(combine):
     def garbage(row, **_):
         return torch.full_like(row, 0x3C)
 
-    exchange = SimpleNamespace(rank=0, world_size=2, device="cpu", gather=garbage, add_up=garbage, require_connected=bool)
+    exchange = SimpleNamespace(
+        rank=0, world_size=2, device="cpu", gather=garbage, add_up=garbage, require_connected=bool
+    )
     with pytest.raises(ExchangeFailed, match="corrupt"):
         combine(exchange, report(0, 1.0))
 
 
 @pytest.mark.parametrize("make", [lambda: add_reports, ReportGatherer])
-@pytest.mark.parametrize("norms", [(3e-7, 1e-7, None), (1.0, 2.0, 3.0), (1.0, 1e15, 1.0), (1.0, math.inf, 1.0), (None, None, None)])
+@pytest.mark.parametrize(
+    "norms",
+    [
+        (3e-7, 1e-7, None),
+        (1.0, 2.0, 3.0),
+        (1.0, 1e15, 1.0),
+        (1.0, math.inf, 1.0),
+        (None, None, None),
+    ],
+)
 def test_the_gradient_norm_and_the_requests_of_steering_reach_all_ranks(make, norms):
     def act(exchange):
         exchange.add_up = lambda row: exchange.gather(row).view(3, -1).sum(0)
         own = norms[exchange.rank]
         flags = Flags(verify_ppm=500, distrusted=7) if exchange.rank == 0 else Flags()
-        return make()(exchange, StepReport((), 0, "", False, flags, False), None, own and torch.tensor(own))
+        return make()(
+            exchange, StepReport((), 0, "", False, flags, False), None, own and torch.tensor(own)
+        )
 
     expected = math.hypot(*filter(None, norms)) / math.sqrt(3) or None
     for total in all_ranks(3, act):
-        assert (total.norm, total.flags.verify_ppm, total.flags.distrusted) == (expected and pytest.approx(expected, rel=1e-5), 500, 7)
+        assert (total.norm, total.flags.verify_ppm, total.flags.distrusted) == (
+            expected and pytest.approx(expected, rel=1e-5),
+            500,
+            7,
+        )

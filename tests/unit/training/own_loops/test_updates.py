@@ -40,11 +40,26 @@ def replay(optimizer):
 
 
 def test_a_replayed_update_is_noticed_also_after_eager_steps():
-    assert iterate(layers(), [accumulate, replay, step, step, replay, accumulate, replay]) == [0, 1, 1, 1, 1, 0, 1]
+    assert iterate(layers(), [accumulate, replay, step, step, replay, accumulate, replay]) == [
+        0,
+        1,
+        1,
+        1,
+        1,
+        0,
+        1,
+    ]
 
 
 def test_weights_that_are_written_while_gradients_accumulate_are_no_update():
-    assert iterate(layers(), [accumulate, accumulate, step, replay, replay, step]) == [0, 0, 1, 0, 0, 1]
+    assert iterate(layers(), [accumulate, accumulate, step, replay, replay, step]) == [
+        0,
+        0,
+        1,
+        0,
+        0,
+        1,
+    ]
 
 
 def test_an_embedding_that_renormalises_itself_is_no_update():

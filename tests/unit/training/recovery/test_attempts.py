@@ -37,7 +37,9 @@ def test_I10_a_restart_must_find_what_was_opened_before(
     assert must_find(directory, now, opened) == answer
 
 
-def test_under_another_launcher_or_a_dead_one_the_earlier_runs_are_unknown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_under_another_launcher_or_a_dead_one_the_earlier_runs_are_unknown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for path in ("", str(tmp_path / "launch"), "/no/such/folder"):
         monkeypatch.setenv("UNBROKEN_LAUNCH_FILE", path)
         tell_launcher("nobody asks")

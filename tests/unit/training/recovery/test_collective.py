@@ -23,14 +23,20 @@ def test_each_rank_gets_its_own_result() -> None:
 @pytest.mark.parametrize(
     ("error", "raised", "words"),
     [
-        (errors.LayoutMismatch("another model", ("/w",)), errors.LayoutMismatch, "^rank 1: another model$"),
+        (
+            errors.LayoutMismatch("another model", ("/w",)),
+            errors.LayoutMismatch,
+            "^rank 1: another model$",
+        ),
         (errors.NoCheckpoint("nothing there"), errors.NoCheckpoint, "^rank 1: nothing there$"),
         (ValueError("seed it"), ValueError, "^rank 1: seed it$"),
         (RuntimeError("boom"), errors.UnbrokenError, "^RuntimeError: rank 1: boom$"),
         (AssertionError("bug"), errors.UnbrokenError, "^AssertionError: rank 1: bug$"),
     ],
 )
-def test_the_failure_of_one_rank_is_raised_on_all_and_named(error: Exception, raised: type[Exception], words: str) -> None:
+def test_the_failure_of_one_rank_is_raised_on_all_and_named(
+    error: Exception, raised: type[Exception], words: str
+) -> None:
     def rank(exchange: Exchange) -> str:
         def act() -> str:
             if exchange.rank == 1:
@@ -55,7 +61,9 @@ def test_of_several_failures_others_hear_of_the_first_rank() -> None:
             if exchange.rank:
                 raise errors.Fenced(f"by {exchange.rank}")
 
-        with pytest.raises(errors.Fenced, match=f"^by {exchange.rank}$" if exchange.rank else "^rank 1: by 1$"):
+        with pytest.raises(
+            errors.Fenced, match=f"^by {exchange.rank}$" if exchange.rank else "^rank 1: by 1$"
+        ):
             together(exchange, act)
 
     all_ranks(3, rank)
@@ -78,7 +86,9 @@ def test_an_exit_code_survives_the_way_to_the_other_ranks() -> None:
 
 
 @pytest.mark.long
-def test_in_turn_nobody_waits_in_a_collective_while_another_works(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_in_turn_nobody_waits_in_a_collective_while_another_works(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """A turn may last longer than any collective: reading a source of 100 GB does."""
     monkeypatch.setattr(thread_exchange, "WAIT_S", 1.0)
     done = []
@@ -112,8 +122,14 @@ def test_after_a_turn_that_failed_nobody_else_begins() -> None:
 
 
 @pytest.mark.parametrize(("hosts", "fit", "at_once"), [(1, 4, 4), (1, 2, 2), (2, 1, 2)])
-def test_all_hosts_work_at_once_on_as_many_ranks_as_fit(monkeypatch: pytest.MonkeyPatch, hosts: int, fit: int, at_once: int) -> None:
-    here, meeting, room = threading.local(), threading.Barrier(at_once, timeout=20), threading.Semaphore(at_once)
+def test_all_hosts_work_at_once_on_as_many_ranks_as_fit(
+    monkeypatch: pytest.MonkeyPatch, hosts: int, fit: int, at_once: int
+) -> None:
+    here, meeting, room = (
+        threading.local(),
+        threading.Barrier(at_once, timeout=20),
+        threading.Semaphore(at_once),
+    )
     monkeypatch.setattr(collective, "boot_id", lambda: here.host)
     monkeypatch.setattr(collective, "available_memory_bytes", lambda: 100 * fit)
 

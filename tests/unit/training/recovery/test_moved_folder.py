@@ -1,4 +1,6 @@
-"""A restart finds a run whose folder is named after the time, and never takes a sweep's other job for it (I10)."""
+"""A restart finds a run whose folder is named after the time, and never takes a sweep's other job
+for it (I10).
+"""
 
 import pytest
 
@@ -45,4 +47,6 @@ def test_I10_another_job_of_a_sweep_is_not_continued(before, now):
 def test_I10_jobs_that_differ_only_in_their_times_are_not_confused():
     first, second, third = (f"/runs/2026-03-01_14-0{minute}-00" for minute in range(3))
     assert earlier_folder(third, 1, [(0, first), (0, second)]) == ""
-    assert earlier_folder(third, 1, [(0, first), (1, first)]) == "", "the first job has been resumed, so this is the next one"
+    assert earlier_folder(third, 1, [(0, first), (1, first)]) == "", (
+        "the first job has been resumed, so this is the next one"
+    )

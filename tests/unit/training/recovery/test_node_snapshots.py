@@ -37,7 +37,9 @@ class Node:
         self.step += 1
         for rank, items in enumerate(states):
             self.agent.rank = rank
-            snapshots = Snapshots(self.agent.link, HandClock(), rank, len(states), 0, directory=self.directory)
+            snapshots = Snapshots(
+                self.agent.link, HandClock(), rank, len(states), 0, directory=self.directory
+            )
             snapshots.replicas = Replicas.among(rank, dict(enumerate(map(layout_of, states))))
             assert snapshots.take(items, self.step, milestone=False, wait_s=0)
             snapshots.close()
@@ -68,7 +70,9 @@ def node(tmp_path: Path) -> Iterator[Node]:
 
 
 def tensors(num: int, kind: str = "parameter", name: str = "") -> list[Item]:
-    return flatten([torch.arange(TENSOR_BYTES / 4) + i for i in range(num)], f"/{kind}{name}", kind=kind)[1:]
+    return flatten(
+        [torch.arange(TENSOR_BYTES / 4) + i for i in range(num)], f"/{kind}{name}", kind=kind
+    )[1:]
 
 
 @pytest.mark.parametrize("replicas", [1, 3, 8])
@@ -82,7 +86,10 @@ def test_pipeline_stages_and_replicated_shards_are_staged_once(node: Node) -> No
     def state(stage: str, half: int) -> list[Item]:
         length = TENSOR_BYTES // 4
         place = {"offsets": (half * length,), "global_shape": (2 * length,)}
-        shards = [Item(structs.replace(item.piece, **place), item.data + half) for item in tensors(2, name=stage)]
+        shards = [
+            Item(structs.replace(item.piece, **place), item.data + half)
+            for item in tensors(2, name=stage)
+        ]
         return shards + tensors(4, "buffer", stage)
 
     node.round_trip([state(stage, half) for _ in range(2) for stage in "ab" for half in (0, 1)])
@@ -91,7 +98,9 @@ def test_pipeline_stages_and_replicated_shards_are_staged_once(node: Node) -> No
 
 @pytest.mark.parametrize("kind", ["parameter", "frozen"])
 @pytest.mark.parametrize("staged_by", range(3))
-def test_a_diverged_replica_is_found_whoever_stages_the_tensor(node: Node, staged_by: int, kind: str) -> None:
+def test_a_diverged_replica_is_found_whoever_stages_the_tensor(
+    node: Node, staged_by: int, kind: str
+) -> None:
     states = [tensors(3, kind) for _ in range(3)]
     node.take(states)
     states[2][staged_by].data.view(torch.int32)[-1] ^= 1
@@ -122,7 +131,12 @@ def test_an_older_snapshot_keeps_the_frozen_tensors_that_it_had(node: Node) -> N
     before = raw(items[0])
     items[0].data.add_(1)
     node.take([items])
-    assert bytes(NodeSnapshot(node.agent.table.find(node.agent.table.cuts()[1].slots)).shared()[0].data) == before
+    assert (
+        bytes(
+            NodeSnapshot(node.agent.table.find(node.agent.table.cuts()[1].slots)).shared()[0].data
+        )
+        == before
+    )
 
 
 def test_a_corrupt_frozen_slot_is_replaced(node: Node) -> None:
@@ -148,8 +162,11 @@ def test_slots_are_reused_after_a_restart_unless_they_are_much_too_large(node: N
 def test_slots_that_do_not_fit_go_to_disk(
     node: Node, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], fitting: int
 ) -> None:
-    monkeypatch.setattr(allocator, "available_memory_bytes", lambda: RESERVE_BYTES + fitting * 6 * TENSOR_BYTES)
-    monkeypatch.setattr(allocator.psutil, "disk_partitions", lambda **_: [])  # the test's folder may be a tmpfs
+    monkeypatch.setattr(
+        allocator, "available_memory_bytes", lambda: RESERVE_BYTES + fitting * 6 * TENSOR_BYTES
+    )
+    # The test's folder may be a tmpfs.
+    monkeypatch.setattr(allocator.psutil, "disk_partitions", lambda **_: [])
     for _ in range(2):
         node.round_trip([tensors(4)])
     assert int(node.copies) == fitting * 4
@@ -163,10 +180,17 @@ def test_a_tmpfs_is_no_substitute_for_memory(node: Node, monkeypatch: pytest.Mon
         node.agent.table.give(0, NeedSlots(size_bytes=8192, num=1, directory="/dev/shm"))
 
 
-def test_memory_that_disappears_before_the_allocation_costs_only_the_snapshot(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_that_disappears_before_the_allocation_costs_only_the_snapshot(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("unbroken.snapshot.slots.available_memory_bytes", lambda: RESERVE_BYTES)
     with pytest.warns(SaveWarning, match="another process took the memory"):
-        assert Snapshots(node.agent.link, HandClock(), 0, 1, 0).take(tensors(4), 1, milestone=False, wait_s=0) is None
+        assert (
+            Snapshots(node.agent.link, HandClock(), 0, 1, 0).take(
+                tensors(4), 1, milestone=False, wait_s=0
+            )
+            is None
+        )
 
 
 def test_a_resume_does_not_wait_for_new_slots_and_a_snapshot_needs_no_background_thread(
@@ -174,7 +198,9 @@ def test_a_resume_does_not_wait_for_new_slots_and_a_snapshot_needs_no_background
 ) -> None:
     proceed, allocate = threading.Event(), Slot.allocate
     is_background = lambda: threading.current_thread() is not threading.main_thread()  # noqa: E731
-    monkeypatch.setattr(Slot, "allocate", lambda slot: (is_background() and proceed.wait(60), allocate(slot)))
+    monkeypatch.setattr(
+        Slot, "allocate", lambda slot: (is_background() and proceed.wait(60), allocate(slot))
+    )
     snapshots = Snapshots(node.agent.link, HandClock(), 0, 1, 0)
     snapshots.reserve(5 * TENSOR_BYTES, wait=False)
     slots = node.agent.table.need(0, 5 * TENSOR_BYTES, 2)

@@ -46,12 +46,19 @@ def test_there_is_no_piece_without_a_key_and_none_that_enters_a_state_root() -> 
     assert once.pieces() == []
     once.first("a")
     assert {item.piece.scope for item in once.pieces()} == {"rank"}
-    assert state_root((piece, "0" * 64) for piece, _ in stored(once.pieces()).values() if piece.scope == "logical") == state_root(())
+    assert state_root(
+        (piece, "0" * 64) for piece, _ in stored(once.pieces()).values() if piece.scope == "logical"
+    ) == state_root(())
 
 
 @pytest.mark.parametrize(
     ("key", "error", "words"),
-    [("", ValueError, "1 to 200"), ("a\nb", ValueError, "printable"), ("x" * 201, ValueError, "1 to 200"), (3, TypeError, "got a int")],
+    [
+        ("", ValueError, "1 to 200"),
+        ("a\nb", ValueError, "printable"),
+        ("x" * 201, ValueError, "1 to 200"),
+        (3, TypeError, "got a int"),
+    ],
 )
 def test_what_is_no_key_is_refused(key: Any, error: type[Exception], words: str) -> None:
     with pytest.raises(error, match=words):

@@ -1,4 +1,6 @@
-"""Ranks that restore the same pieces read each stored byte once, and fall back together when one of them cannot."""
+"""Ranks that restore the same pieces read each stored byte once, and fall back together when one of
+them cannot.
+"""
 
 import numpy as np
 import pytest
@@ -21,7 +23,9 @@ from unbroken.training.recovery.replica_reads import Replicas, broadcast_commit
 from unbroken.training.recovery.sources import InMemory, planned_commit
 from unbroken.training.step.exchange import ExchangeFailed
 
-PARTS = [tensor(f"/w{i}", np.random.default_rng(i).random((256, 512), np.float32)) for i in range(9)]
+PARTS = [
+    tensor(f"/w{i}", np.random.default_rng(i).random((256, 512), np.float32)) for i in range(9)
+]
 PARTS += [tensor(f"/b{i}", np.full(6, i, np.float32)) for i in range(9)]
 STATE_BYTES = sum(part.size_bytes for part in PARTS)
 
@@ -51,7 +55,10 @@ def saved(num_ranks, mesh=(), states=None, **more):
 
 
 def restore(tiers, plan, mesh=(), **options):
-    """Read on one rank per tier as `Restorer` does. Returns each rank's `Loaded`, or its Damaged."""
+    """Read on one rank per tier as `Restorer` does.
+
+    Returns each rank's `Loaded`, or its Damaged.
+    """
 
     def on_rank(exchange):
         tier, own = tiers[exchange.rank], [shard(part, exchange.rank, mesh).piece for part in PARTS]
@@ -60,7 +67,16 @@ def restore(tiers, plan, mesh=(), **options):
         extra = {name: by_rank.get(exchange.rank) for name, by_rank in options.items()}
 
         def read():
-            reader = RankReader(None, tier, exchange.rank, len(tiers), shares=lambda _: boxes, commit=commit, replicas=replicas, **extra)
+            reader = RankReader(
+                None,
+                tier,
+                exchange.rank,
+                len(tiers),
+                shares=lambda _: boxes,
+                commit=commit,
+                replicas=replicas,
+                **extra,
+            )
             try:
                 return reader.read(plan, InMemory())
             except Damaged as error:
@@ -75,7 +91,11 @@ def restore(tiers, plan, mesh=(), **options):
 
 
 def logical(loaded):
-    return {pointer: bytes(data) for pointer, (piece, data) in loaded.pieces.items() if piece.scope == "logical"}
+    return {
+        pointer: bytes(data)
+        for pointer, (piece, data) in loaded.pieces.items()
+        if piece.scope == "logical"
+    }
 
 
 @pytest.mark.parametrize(("num_ranks", "mesh"), [(3, ()), (4, ()), (6, (2,)), (8, (2,))])
@@ -103,7 +123,12 @@ def test_I3_a_damaged_pack_is_named_by_every_rank(num_ranks):
 @pytest.mark.parametrize(("num_ranks", "rank"), [(3, 0), (4, 1)])
 def test_I3_a_rank_that_cannot_read_fails_alone(num_ranks, rank, skip):
     tier, plan = saved(num_ranks)
-    tiers = [FaultTier(tier, [Fault("read", "permanent", "packs/*", count=99, skip=skip)] * (one == rank)) for one in range(num_ranks)]
+    tiers = [
+        FaultTier(
+            tier, [Fault("read", "permanent", "packs/*", count=99, skip=skip)] * (one == rank)
+        )
+        for one in range(num_ranks)
+    ]
     found = restore(tiers, plan)
     assert isinstance(found.pop(rank), Damaged)
     assert [logical(loaded) for loaded in found] == [bytes_of(PARTS)] * (num_ranks - 1)
@@ -112,14 +137,18 @@ def test_I3_a_rank_that_cannot_read_fails_alone(num_ranks, rank, skip):
 def test_a_read_that_fails_once_costs_no_checkpoint():
     tier, plan = saved(3)
     flaky = FaultTier(tier, [Fault("read", "permanent", "packs/*", skip=2)])
-    assert [logical(loaded) for loaded in restore([tier, flaky, tier], plan)] == [bytes_of(PARTS)] * 3
+    assert [logical(loaded) for loaded in restore([tier, flaky, tier], plan)] == [
+        bytes_of(PARTS)
+    ] * 3
     assert flaky.struck
 
 
 def test_I11_other_errors_of_one_rank_end_the_restore_on_all():
     tier, plan = saved(3)
     with pytest.raises(Transient, match="planned"):
-        restore([tier, FaultTier(tier, [Fault("read", "transient", "packs/*", skip=1)]), tier], plan)
+        restore(
+            [tier, FaultTier(tier, [Fault("read", "transient", "packs/*", skip=1)]), tier], plan
+        )
     with pytest.raises(Exception, match="division by zero"):
         restore([tier] * 3, plan, substitute={1: lambda *_: 1 / 0})
 
@@ -127,7 +156,11 @@ def test_I11_other_errors_of_one_rank_end_the_restore_on_all():
 def test_ranks_with_other_needs_read_alone():
     tier, plan = saved(3)
     found = restore([tier] * 3, plan, wants={1: lambda piece: piece.pointer == "/w3"})
-    assert [logical(loaded) for loaded in found] == [bytes_of(PARTS), bytes_of(PARTS[3:4]), bytes_of(PARTS)]
+    assert [logical(loaded) for loaded in found] == [
+        bytes_of(PARTS),
+        bytes_of(PARTS[3:4]),
+        bytes_of(PARTS),
+    ]
     assert ["replica" in loaded.bytes_from for loaded in found] == [True, False, True]
 
 
@@ -146,10 +179,25 @@ def test_I3_received_bytes_are_verified(monkeypatch):
 
 def test_striped_loader_states_are_read_once_and_shared():
     def loader(rank):
-        return [Part(Piece(pointer="/loader", dtype="py:bytes", scope="rank"), memoryview(b"at %d" % rank))]
+        return [
+            Part(
+                Piece(pointer="/loader", dtype="py:bytes", scope="rank"),
+                memoryview(b"at %d" % rank),
+            )
+        ]
 
-    tier, plan = saved(5, states=[NodeState(PARTS[9:], {rank: loader(rank)}) for rank in range(5)], options={"data": {"stripes": 5}})
+    tier, plan = saved(
+        5,
+        states=[NodeState(PARTS[9:], {rank: loader(rank)}) for rank in range(5)],
+        options={"data": {"stripes": 5}},
+    )
     tiers = [Counting(tier) for _ in range(3)]
     for loaded in restore(tiers, plan):
-        assert [bytes(one["/loader"][1]) for one in loaded.loaders] == [b"at %d" % rank for rank in range(5)]
-    assert [any(path.endswith("-4.json") for path in one.paths) for one in tiers] == [False, True, False]
+        assert [bytes(one["/loader"][1]) for one in loaded.loaders] == [
+            b"at %d" % rank for rank in range(5)
+        ]
+    assert [any(path.endswith("-4.json") for path in one.paths) for one in tiers] == [
+        False,
+        True,
+        False,
+    ]

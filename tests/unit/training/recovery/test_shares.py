@@ -1,4 +1,6 @@
-"""Sharded state behind a plan: each rank gets its box, from the memory of all ranks or from few more bytes of the folder than it holds."""
+"""Sharded state behind a plan: each rank gets its box, from the memory of all ranks or from few
+more bytes of the folder than it holds.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,11 @@ from unbroken.training.recovery.sources import Shares
 
 VALUE = torch.randn(5003, 700, generator=torch.Generator().manual_seed(3))
 SMALL = torch.arange(5.0)
-TENSORS = {"/model/parameters/w": VALUE, "/model/parameters/b": SMALL, "/model/parameters/h": VALUE.bfloat16()}
+TENSORS = {
+    "/model/parameters/w": VALUE,
+    "/model/parameters/b": SMALL,
+    "/model/parameters/h": VALUE.bfloat16(),
+}
 """The last is a copy of the first in half precision, which takes no bytes in a checkpoint."""
 
 
@@ -59,7 +65,12 @@ def items(rank: int, world_size: int) -> list[Item]:
         box = rows(tuple(value.shape), rank, world_size)
         shape = tuple(value.shape)
         piece = Piece(
-            pointer=pointer, dtype=name_of(value.dtype), shape=box.shape, kind="parameter", global_shape=shape, offsets=box.offsets
+            pointer=pointer,
+            dtype=name_of(value.dtype),
+            shape=box.shape,
+            kind="parameter",
+            global_shape=shape,
+            offsets=box.offsets,
         )
         found.append(Item(piece, part(value, box)))
     return found
@@ -76,7 +87,7 @@ def raw(tensor: torch.Tensor) -> bytes:
     return tensor.contiguous().view(-1).view(torch.uint8).numpy().tobytes()
 
 
-# -- disk ----------------------------------------------------------------------------------------------------------------------
+# -- disk ------------------------------------------------------------------------------------------
 
 
 class Counting(MemoryTier):
@@ -95,22 +106,34 @@ def stored() -> tuple[Counting, CommitEntry]:
     """A checkpoint as the agent makes it of four ranks' shards."""
     tier = Counting()
     trainer = start(tier, world_size=4)
-    state = NodeState([Part(item.piece, view(item)) for rank in range(4) for item in items(rank, 4)], {rank: () for rank in range(4)})
+    state = NodeState(
+        [Part(item.piece, view(item)) for rank in range(4) for item in items(rank, 4)],
+        {rank: () for rank in range(4)},
+    )
     committer = Committer(trainer.repository, WRITER, StillClock())
     ticket = committer.plan(trainer.generation, 7)
     commit = committer.commit(
-        ticket, [NodeWriter.of(trainer.repository).write(ticket, 0, state)], LiveJournal(tier, "main", trainer.generation)
+        ticket,
+        [NodeWriter.of(trainer.repository).write(ticket, 0, state)],
+        LiveJournal(tier, "main", trainer.generation),
     )
     return tier, commit
 
 
 def test_the_root_is_that_of_whole_tensors(stored: tuple[Counting, CommitEntry]) -> None:
-    pieces = [(Piece(pointer=p, dtype=name_of(v.dtype), shape=tuple(v.shape)), digest(raw(v))) for p, v in TENSORS.items()]
-    assert stored[1].state_root == state_root([*pieces, (Piece(pointer="/counters", dtype="py:int"), digest(b"7"))])
+    pieces = [
+        (Piece(pointer=p, dtype=name_of(v.dtype), shape=tuple(v.shape)), digest(raw(v)))
+        for p, v in TENSORS.items()
+    ]
+    assert stored[1].state_root == state_root(
+        [*pieces, (Piece(pointer="/counters", dtype="py:int"), digest(b"7"))]
+    )
 
 
 @pytest.mark.parametrize("world_size", [1, 2, 3, 4])
-def test_a_rank_reads_its_rows_and_little_else(stored: tuple[Counting, CommitEntry], world_size: int) -> None:
+def test_a_rank_reads_its_rows_and_little_else(
+    stored: tuple[Counting, CommitEntry], world_size: int
+) -> None:
     tier, commit = stored
     for rank in range(world_size):
         tier.num_bytes = 0
@@ -119,12 +142,18 @@ def test_a_rank_reads_its_rows_and_little_else(stored: tuple[Counting, CommitEnt
         for pointer, value in TENSORS.items():
             box = rows(tuple(value.shape), rank, world_size)
             piece, data = loaded.pieces[pointer]
-            assert (piece.shape, piece.offsets, piece.global_shape) == (box.shape, box.offsets, tuple(value.shape))
+            assert (piece.shape, piece.offsets, piece.global_shape) == (
+                box.shape,
+                box.offsets,
+                tuple(value.shape),
+            )
             assert bytes(data) == raw(part(value, box))
             assert loaded.hashes[pointer].checksum == checksum(data)
             share += box.volume * value.itemsize * (value.dtype is torch.float32)
         master = VALUE.nbytes  # which the copy is made of
-        assert share <= tier.num_bytes <= master + share + (2 << 20) + 4096, "at most the rest of two chunks"
+        assert share <= tier.num_bytes <= master + share + (2 << 20) + 4096, (
+            "at most the rest of two chunks"
+        )
         assert not loaded.root, "the ranks must compute the root of shards together"
 
 
@@ -132,11 +161,15 @@ def test_columns_come_out_of_whole_rows(stored: tuple[Counting, CommitEntry]) ->
     tier, commit = stored
     for rank in range(2):
         loaded = from_disk(tier, plan_for(commit), rank, shares=shares(columns, rank, 2))
-        assert bytes(loaded.pieces["/model/parameters/w"][1]) == raw(part(VALUE, columns((5003, 700), rank, 2)))
+        assert bytes(loaded.pieces["/model/parameters/w"][1]) == raw(
+            part(VALUE, columns((5003, 700), rank, 2))
+        )
         assert bytes(loaded.pieces["/model/parameters/b"][1]) == raw(SMALL)
 
 
-def test_I3_damage_in_a_ranks_rows_is_noticed_by_that_rank(stored: tuple[Counting, CommitEntry]) -> None:
+def test_I3_damage_in_a_ranks_rows_is_noticed_by_that_rank(
+    stored: tuple[Counting, CommitEntry],
+) -> None:
     tier, commit = stored
     (pack,) = tier.list(paths.PACKS)
     broken = Counting(tier.snapshot())
@@ -146,11 +179,12 @@ def test_I3_damage_in_a_ranks_rows_is_noticed_by_that_rank(stored: tuple[Countin
     broken.create(pack, [bytes(data)])
     with pytest.raises(Damaged, match="does not match its digest"):
         from_disk(broken, plan_for(commit), 0, shares=shares(rows, 0, 4))
-    with pytest.raises(Damaged, match="does not match its digest"):  # by others, too, as the copy is made of all of it
+    # By others, too, as the copy is made of all of it.
+    with pytest.raises(Damaged, match="does not match its digest"):
         from_disk(broken, plan_for(commit), 3, shares=shares(rows, 3, 4))
 
 
-# -- memory --------------------------------------------------------------------------------------------------------------------
+# -- memory ----------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -167,23 +201,40 @@ def agent() -> Iterator[AgentEnd]:
 
 def plan(agent: AgentEnd) -> Plan:
     (cut,) = agent.table.cuts()
-    return Plan(generation=3, step=7, source="memory", stored_generation=2, slots=cut.slots, stored_world_size=4)
+    return Plan(
+        generation=3,
+        step=7,
+        source="memory",
+        stored_generation=2,
+        slots=cut.slots,
+        stored_world_size=4,
+    )
 
 
-@pytest.mark.parametrize(("cut", "world_size"), [(rows, 4), (rows, 3), (rows, 1), (columns, 2), (rows, 6)])
-def test_a_rank_of_any_mesh_cuts_its_box_out_of_the_memory_of_all(agent: AgentEnd, cut, world_size: int) -> None:
+@pytest.mark.parametrize(
+    ("cut", "world_size"), [(rows, 4), (rows, 3), (rows, 1), (columns, 2), (rows, 6)]
+)
+def test_a_rank_of_any_mesh_cuts_its_box_out_of_the_memory_of_all(
+    agent: AgentEnd, cut, world_size: int
+) -> None:
     for rank in range(world_size):
         loaded = from_memory(agent.link, plan(agent), rank, shares(cut, rank, world_size))
         for pointer, value in TENSORS.items():
             box = cut(tuple(value.shape), rank, world_size)
             piece, data = loaded.pieces[pointer]
-            assert (piece.shape, piece.offsets, piece.global_shape) == (box.shape, box.offsets, tuple(value.shape))
+            assert (piece.shape, piece.offsets, piece.global_shape) == (
+                box.shape,
+                box.offsets,
+                tuple(value.shape),
+            )
             assert bytes(data) == raw(part(value, box))
         loaded.close()
 
 
 def test_a_rank_that_is_not_sharded_gets_whole_tensors(agent: AgentEnd) -> None:
     loaded = from_memory(agent.link, plan(agent), 0)
-    assert {p: bytes(data) for p, (_, data) in loaded.pieces.items() if p in TENSORS} == {p: raw(v) for p, v in TENSORS.items()}
+    assert {p: bytes(data) for p, (_, data) in loaded.pieces.items() if p in TENSORS} == {
+        p: raw(v) for p, v in TENSORS.items()
+    }
     assert np.frombuffer(loaded.pieces["/counters"][1], np.uint8).tobytes() == b"7"
     loaded.close()

@@ -1,4 +1,6 @@
-"""Snapshots into real memory slots: the newest whole one is never given up, and nothing that goes wrong ends training (I4, I9)."""
+"""Snapshots into real memory slots: the newest whole one is never given up, and nothing that goes
+wrong ends training (I4, I9).
+"""
 
 from __future__ import annotations
 
@@ -48,21 +50,40 @@ def value_in(slot: Slot) -> float:
     (placed,) = [p for p in slot.index().pieces if p.piece.pointer == "/s/w"]
     data = slot.data()
     try:
-        return float(torch.frombuffer(bytearray(data[placed.offset : placed.offset + placed.size_bytes]), dtype=torch.float32)[-1])
+        return float(
+            torch.frombuffer(
+                bytearray(data[placed.offset : placed.offset + placed.size_bytes]),
+                dtype=torch.float32,
+            )[-1]
+        )
     finally:
         data.release()
 
 
 def test_I4_a_snapshot_is_announced_when_it_is_whole(agent: AgentEnd, snapshots: Snapshots) -> None:
     taken = snapshots.take(state(3.0), 7, milestone=True, wait_s=0.0)
-    assert taken == Taken(7, 0.0, 0.0, slot_bytes(plan_slot(state(3.0), generation=2, step=7, rank=0, world_size=1, milestone=True)))
+    assert taken == Taken(
+        7,
+        0.0,
+        0.0,
+        slot_bytes(
+            plan_slot(state(3.0), generation=2, step=7, rank=0, world_size=1, milestone=True)
+        ),
+    )
     (ready,) = agent.wait_for(Ready)
     assert (ready.generation, ready.step, ready.rank, ready.milestone) == (2, 7, 0, True)
     slot = slot_of(agent, ready.slot)
-    assert (slot.state, slot.stamp, slot.milestone, value_in(slot)) == ("ready", (2, 7, 0, 1), True, 3.0)
+    assert (slot.state, slot.stamp, slot.milestone, value_in(slot)) == (
+        "ready",
+        (2, 7, 0, 1),
+        True,
+        3.0,
+    )
 
 
-def test_I4_two_slots_take_turns_and_the_older_one_is_overwritten(agent: AgentEnd, snapshots: Snapshots) -> None:
+def test_I4_two_slots_take_turns_and_the_older_one_is_overwritten(
+    agent: AgentEnd, snapshots: Snapshots
+) -> None:
     for step in range(1, 6):
         assert snapshots.has_room()
         assert snapshots.take(state(float(step)), step, milestone=False, wait_s=0.0)
@@ -72,7 +93,9 @@ def test_I4_two_slots_take_turns_and_the_older_one_is_overwritten(agent: AgentEn
     assert len(agent.wait_for(NeedSlots)) == 1, "slots are asked for once"
 
 
-def test_I4_I9_a_slot_that_is_being_written_to_disk_is_waited_for_then_passed_over(agent: AgentEnd, snapshots: Snapshots) -> None:
+def test_I4_I9_a_slot_that_is_being_written_to_disk_is_waited_for_then_passed_over(
+    agent: AgentEnd, snapshots: Snapshots
+) -> None:
     clock = HandClock()
     snapshots._clock = clock
     for step in (1, 2):
@@ -82,7 +105,9 @@ def test_I4_I9_a_slot_that_is_being_written_to_disk_is_waited_for_then_passed_ov
     assert first.hold(2, 1) and second.hold(2, 2)
     assert not snapshots.has_room()
     began = clock.now
-    with pytest.warns(SaveWarning, match="no snapshot at step 3: the one before is still being written") as caught:
+    with pytest.warns(
+        SaveWarning, match="no snapshot at step 3: the one before is still being written"
+    ) as caught:
         assert snapshots.take(state(3.0), 3, milestone=False, wait_s=1.5) is None
     assert len(caught) == 1
     assert 1.5 <= clock.now - began < 1.6, "as long as was said, no longer"
@@ -94,8 +119,12 @@ def test_I4_I9_a_slot_that_is_being_written_to_disk_is_waited_for_then_passed_ov
 
 
 @pytest.mark.parametrize("fate", ["committed", "failed", "overtaken"])
-def test_I9_a_milestone_is_not_overwritten_before_it_is_known_what_became_of_it(agent: AgentEnd, snapshots: Snapshots, fate: str) -> None:
-    """The agent is busy and has not held it yet: newer snapshots take the other slot until it is told."""
+def test_I9_a_milestone_is_not_overwritten_before_it_is_known_what_became_of_it(
+    agent: AgentEnd, snapshots: Snapshots, fate: str
+) -> None:
+    """The agent is busy and has not held it yet: newer snapshots take the other slot until it is
+    told.
+    """
     snapshots.take(state(1.0), 1, milestone=True, wait_s=0.0)
     for step in (2, 3, 4):
         assert snapshots.has_room()
@@ -105,7 +134,9 @@ def test_I9_a_milestone_is_not_overwritten_before_it_is_known_what_became_of_it(
     if fate == "committed":
         agent.tell(Committed(step=1, generation=2, milestone=True, state_root="", seconds=0.0))
     else:
-        agent.tell(Failed(step=1, generation=2, milestone=True, text="no", superseded=fate == "overtaken"))
+        agent.tell(
+            Failed(step=1, generation=2, milestone=True, text="no", superseded=fate == "overtaken")
+        )
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", SaveWarning)
         snapshots._link.poll()
@@ -113,8 +144,12 @@ def test_I9_a_milestone_is_not_overwritten_before_it_is_known_what_became_of_it(
     assert sorted(value_in(slot_of(agent, n)) for n in range(2)) == [4.0, 5.0]
 
 
-def test_a_candidate_for_keep_best_survives_an_agent_that_is_late(agent: AgentEnd, snapshots: Snapshots) -> None:
-    """The agent still holds step 1 and has not seen step 2, whose slot is therefore the only one that step 3 could take."""
+def test_a_candidate_for_keep_best_survives_an_agent_that_is_late(
+    agent: AgentEnd, snapshots: Snapshots
+) -> None:
+    """The agent still holds step 1 and has not seen step 2, whose slot is therefore the only one
+    that step 3 could take.
+    """
     snapshots.persists_all = True
     for step in (1, 2):
         snapshots.take(state(float(step)), step, milestone=False, wait_s=0.0)
@@ -128,8 +163,12 @@ def test_a_candidate_for_keep_best_survives_an_agent_that_is_late(agent: AgentEn
     assert (value_in(first), value_in(second)) == (3.0, 2.0)
 
 
-def test_I11_a_milestone_of_which_nothing_is_told_is_given_up_at_last(agent: AgentEnd, snapshots: Snapshots) -> None:
-    """Another rank has none of it, so there is nothing to be told: this rank must not stand in the way of the next snapshot."""
+def test_I11_a_milestone_of_which_nothing_is_told_is_given_up_at_last(
+    agent: AgentEnd, snapshots: Snapshots
+) -> None:
+    """Another rank has none of it, so there is nothing to be told: this rank must not stand in the
+    way of the next snapshot.
+    """
     clock = HandClock()
     snapshots._clock = clock
     snapshots.take(state(1.0), 1, milestone=False, wait_s=0.0)
@@ -144,7 +183,9 @@ def test_I11_a_milestone_of_which_nothing_is_told_is_given_up_at_last(agent: Age
     assert snapshots.take(state(4.0), 4, milestone=False, wait_s=0.0)
 
 
-def test_I4_the_only_whole_snapshot_is_not_given_up_while_the_other_slot_is_unusable(agent: AgentEnd, snapshots: Snapshots) -> None:
+def test_I4_the_only_whole_snapshot_is_not_given_up_while_the_other_slot_is_unusable(
+    agent: AgentEnd, snapshots: Snapshots
+) -> None:
     snapshots.take(state(1.0), 1, milestone=False, wait_s=0.0)
     agent.wait_for(Ready)
     other = next(slot for slot in (slot_of(agent, 0), slot_of(agent, 1)) if not slot.is_ready)
@@ -154,7 +195,9 @@ def test_I4_the_only_whole_snapshot_is_not_given_up_while_the_other_slot_is_unus
         assert snapshots.take(state(2.0), 2, milestone=False, wait_s=0.0) is None
 
 
-def test_a_state_that_has_grown_gets_larger_slots_with_room_to_spare(agent: AgentEnd, snapshots: Snapshots) -> None:
+def test_a_state_that_has_grown_gets_larger_slots_with_room_to_spare(
+    agent: AgentEnd, snapshots: Snapshots
+) -> None:
     snapshots.take(state(1.0), 1, milestone=False, wait_s=0.0)
     old = slot_of(agent, 0).size_bytes
     assert snapshots.take(state(2.0, 100_000), 2, milestone=False, wait_s=0.0)
@@ -166,12 +209,16 @@ def test_a_state_that_has_grown_gets_larger_slots_with_room_to_spare(agent: Agen
 
 
 @pytest.mark.parametrize("when", ["before", "when it is told"])
-def test_I9_an_agent_that_has_gone_costs_the_snapshot_and_one_warning(agent: AgentEnd, snapshots: Snapshots, when: str) -> None:
+def test_I9_an_agent_that_has_gone_costs_the_snapshot_and_one_warning(
+    agent: AgentEnd, snapshots: Snapshots, when: str
+) -> None:
     if when != "before":
         snapshots.take(state(1.0), 1, milestone=False, wait_s=0.0)
         agent.wait_for(Ready)
     agent.hang_up()
-    with pytest.warns(SaveWarning, match="no snapshot at step 2, training continues: .*gone") as caught:
+    with pytest.warns(
+        SaveWarning, match="no snapshot at step 2, training continues: .*gone"
+    ) as caught:
         assert snapshots.take(state(2.0), 2, milestone=False, wait_s=0.0) is None
     assert len(caught) == 1
 
@@ -179,7 +226,9 @@ def test_I9_an_agent_that_has_gone_costs_the_snapshot_and_one_warning(agent: Age
 @pytest.mark.parametrize("kind", ["UnbrokenError", "OSError", "Fenced"])
 def test_I9_memory_that_cannot_be_had_costs_the_snapshot_and_one_warning(kind: str) -> None:
     refusing = AgentEnd()
-    refusing._slots = lambda message: [Error(kind=kind, text="needs 3 bytes, 2 are available", code=1)]  # type: ignore[method-assign]
+    refusing._slots = lambda message: [
+        Error(kind=kind, text="needs 3 bytes, 2 are available", code=1)
+    ]  # type: ignore[method-assign]
     snapshots = Snapshots(refusing.link, SystemClock(), 0, 1, 0)
     with pytest.warns(SaveWarning, match="no snapshot at step 1.*needs 3 bytes"):
         assert snapshots.take(state(1.0), 1, milestone=False, wait_s=0.0) is None
@@ -222,7 +271,9 @@ CHANGES = {
 @pytest.mark.parametrize("changed", CHANGES.values(), ids=CHANGES)
 def test_a_layout_lasts_until_the_structure_changes(agent, snapshots, monkeypatch, changed):
     planned = []
-    monkeypatch.setattr(copying, "plan_slot", lambda items, **more: planned.append(1) or plan_slot(items, **more))
+    monkeypatch.setattr(
+        copying, "plan_slot", lambda items, **more: planned.append(1) or plan_slot(items, **more)
+    )
     for step in (1, 2, 3):
         snapshots.take(state(float(step)), step, milestone=False, wait_s=0.0)
     assert len(planned) == 1
@@ -244,18 +295,24 @@ def remember(snapshots, step):
     return snapshots.take(state(float(step)), step, milestone=False, wait_s=0.0, memory_only=True)
 
 
-def test_memory_snapshots_share_one_slot_until_the_checkpoint_in_the_other_is_written(agent, snapshots):
+def test_memory_snapshots_share_one_slot_until_the_checkpoint_in_the_other_is_written(
+    agent, snapshots
+):
     snapshots.take(state(1.0), 1, milestone=False, wait_s=0.0)
     assert remember(snapshots, 2)
     first, second = (slot_of(agent, ready.slot) for ready in agent.wait_for(Ready, 2))
-    assert not snapshots.has_spare_slot() and not remember(snapshots, 3), "the agent has not even seen the checkpoint"
+    assert not snapshots.has_spare_slot() and not remember(snapshots, 3), (
+        "the agent has not even seen the checkpoint"
+    )
     first.hold(2, 1)
     assert snapshots.has_spare_slot() and remember(snapshots, 3)
     assert (value_in(first), value_in(second)) == (1.0, 3.0)
     agent.tell(Committed(step=1, generation=2, milestone=False, state_root="", seconds=0.0))
     agent.link.poll()
     assert not snapshots.has_spare_slot(), "step 3 must now get the time to be copied to a peer"
-    assert snapshots.take(state(4.0), 4, milestone=False, wait_s=0.0), "but no checkpoint waits for that"
+    assert snapshots.take(state(4.0), 4, milestone=False, wait_s=0.0), (
+        "but no checkpoint waits for that"
+    )
 
 
 def test_the_agents_cpu_time_is_counted_once(agent, snapshots):

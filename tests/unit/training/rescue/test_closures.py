@@ -32,7 +32,9 @@ def train(directory, kind, call, fails_in=None):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(64, 64), nn.Tanh())
     optimizer = kind(model.parameters(), lr=0.1)
-    run = directory and unbroken.follow(directory, model=model, optimizer=optimizer, snapshot_every="off")
+    run = directory and unbroken.follow(
+        directory, model=model, optimizer=optimizer, snapshot_every="off"
+    )
     with contextlib.suppress(Crash), contextlib.closing(run) if run else contextlib.nullcontext():
         for index in run.steps(5) if run else range(5):
             batch, calls = torch.randn(4, 64), []
@@ -73,7 +75,9 @@ def lbfgs(parameters, lr):
         (Perturbing, by_position, (2, 1), 0),
     ],
 )
-def test_I18_a_step_is_rescued_until_the_closure_first_returns(directory, kind, call, fails_in, resumed):
+def test_I18_a_step_is_rescued_until_the_closure_first_returns(
+    directory, kind, call, fails_in, resumed
+):
     train(directory, kind, call, fails_in)
     assert torch.equal(train(directory, kind, call), train(None, kind, call))
     end_agent(directory)

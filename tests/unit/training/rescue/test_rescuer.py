@@ -1,4 +1,7 @@
-"""One rank fails with an exception, and is rescued by the real agent. The reference is an ordinary snapshot of the same boundary."""
+"""One rank fails with an exception, and is rescued by the real agent.
+
+The reference is an ordinary snapshot of the same boundary.
+"""
 
 import contextlib
 from types import SimpleNamespace
@@ -29,15 +32,36 @@ class Crash(Exception):
 
 def build(directory, **options):
     torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.BatchNorm1d(WIDTH), nn.Dropout(), nn.Linear(WIDTH, WIDTH))
+    model = nn.Sequential(
+        nn.Linear(WIDTH, WIDTH), nn.BatchNorm1d(WIDTH), nn.Dropout(), nn.Linear(WIDTH, WIDTH)
+    )
     model.register_buffer("table", torch.rand(WIDTH, WIDTH))
-    optimizer, extras = torch.optim.AdamW(model.named_parameters()), {"seen": 0, "average": torch.zeros(WIDTH, WIDTH)}
-    run = unbroken.follow(directory, model=model, optimizer=optimizer, extras=extras, snapshot_every="off", **options)
-    return SimpleNamespace(model=model, optimizer=optimizer, extras=extras, run=run, weight=model[0].weight)
+    optimizer, extras = (
+        torch.optim.AdamW(model.named_parameters()),
+        {"seen": 0, "average": torch.zeros(WIDTH, WIDTH)},
+    )
+    run = unbroken.follow(
+        directory, model=model, optimizer=optimizer, extras=extras, snapshot_every="off", **options
+    )
+    return SimpleNamespace(
+        model=model, optimizer=optimizer, extras=extras, run=run, weight=model[0].weight
+    )
 
 
-def train(directory, *, fail_in=0, each_step=None, before_failing=None, after_step=None, steps=5, **options):
-    """Train until the forward pass of step `fail_in`. The hooks get the job, and `after_step` also the step."""
+def train(
+    directory,
+    *,
+    fail_in=0,
+    each_step=None,
+    before_failing=None,
+    after_step=None,
+    steps=5,
+    **options,
+):
+    """Train until the forward pass of step `fail_in`.
+
+    The hooks get the job, and `after_step` also the step.
+    """
     job = build(directory, **options)
     with contextlib.suppress(Crash), contextlib.closing(job.run):
         for index in job.run.steps(steps):
@@ -68,11 +92,20 @@ def resume(directory, **options):
 
 
 def stored(directory):
-    """Return the newest checkpoint's step, and the digests of the pieces that a resume depends on."""
+    """Return the newest checkpoint's step, and the digests of the pieces that a resume
+    depends on.
+    """
     commit = Repository.open(tier := DiskTier(str(directory))).visible()[-1]
     state = StoredState(tier, commit)
-    digests = {pointer: found.digest for pointer, found in state.pieces.items() if found.piece.role != "recorded" or pointer == "/naming"}
-    return commit.step, digests | {found.piece.pointer: found.digest for found, _ in state.read_rank(0, lambda one: one.role == "restored")}
+    digests = {
+        pointer: found.digest
+        for pointer, found in state.pieces.items()
+        if found.piece.role != "recorded" or pointer == "/naming"
+    }
+    return commit.step, digests | {
+        found.piece.pointer: found.digest
+        for found, _ in state.read_rank(0, lambda one: one.role == "restored")
+    }
 
 
 def assert_rescued_exactly(directory, **hooks):
@@ -83,9 +116,15 @@ def assert_rescued_exactly(directory, **hooks):
     assert stored(directory) == stored(reference)
 
 
-def test_a_steps_error_is_recorded_before_the_rescue_in_which_the_process_may_be_ended(directory, monkeypatch):
+def test_a_steps_error_is_recorded_before_the_rescue_in_which_the_process_may_be_ended(
+    directory, monkeypatch
+):
     job, recorded, give = build(directory, skip_bad_steps=1), [], Donor.give
-    monkeypatch.setattr(Donor, "give", lambda *args: (recorded.extend(directory.rglob("*-error-*.json")), give(*args)))
+    monkeypatch.setattr(
+        Donor,
+        "give",
+        lambda *args: (recorded.extend(directory.rglob("*-error-*.json")), give(*args)),
+    )
     with contextlib.suppress(Crash), contextlib.closing(job.run):
         for index in job.run.steps(3):
             loss = job.model(torch.randn(4, WIDTH)).square().mean()
@@ -99,8 +138,12 @@ def test_a_steps_error_is_recorded_before_the_rescue_in_which_the_process_may_be
 
 
 @pytest.mark.parametrize(("gone", "resumed"), [((7,), 0), ((8,), 4)])
-def test_nothing_is_copied_once_a_rank_without_a_replica_is_gone(directory, monkeypatch, gone, resumed):
-    monkeypatch.setattr(rescuer, "pair_nodes", lambda context, address: Pairing(None, frozenset({7})))
+def test_nothing_is_copied_once_a_rank_without_a_replica_is_gone(
+    directory, monkeypatch, gone, resumed
+):
+    monkeypatch.setattr(
+        rescuer, "pair_nodes", lambda context, address: Pairing(None, frozenset({7}))
+    )
 
     def ask_as_the_launcher(job):
         with contextlib.closing(rescuer._connect(job.run._loop._session.context)) as link:
@@ -124,7 +167,9 @@ CHANGES = {
     "a new buffer": lambda job: job.model.register_buffer("late", torch.ones(2)),
     "replaced memory": lambda job: setattr(job.weight, "data", job.weight.data * 2),
     "a new extra": lambda job: job.extras.update(best=torch.ones(3)),
-    "strided state": lambda job: job.optimizer.state[job.weight].update(exp_avg=torch.rand(WIDTH, WIDTH).T),
+    "strided state": lambda job: job.optimizer.state[job.weight].update(
+        exp_avg=torch.rand(WIDTH, WIDTH).T
+    ),
 }
 
 
@@ -139,7 +184,9 @@ def nudge(job):
 
 
 def renormalize_late(job):
-    nn.functional.embedding(torch.tensor([5]), job.weight, max_norm=0.1 if job.run.completed == 4 else 1e9)
+    nn.functional.embedding(
+        torch.tensor([5]), job.weight, max_norm=0.1 if job.run.completed == 4 else 1e9
+    )
 
 
 EACH_STEP = {
@@ -148,7 +195,9 @@ EACH_STEP = {
     "a large buffer": lambda job: job.model.table.mul_(2),
     "a constant with its own value": lambda job: job.model.table.copy_(job.model.table.clone()),
     "a large extra": lambda job: job.extras["average"].add_(1),
-    "the learning rate": lambda job: job.optimizer.param_groups[0].update(lr=job.optimizer.param_groups[0]["lr"] / 2),
+    "the learning rate": lambda job: job.optimizer.param_groups[0].update(
+        lr=job.optimizer.param_groups[0]["lr"] / 2
+    ),
 }
 
 
@@ -163,10 +212,19 @@ def update(job):
 
 
 WRITES = {
-    "in place": (lambda job: job.weight.detach()[5, 7].add_(1), "/model/parameters/0.weight has been written"),
+    "in place": (
+        lambda job: job.weight.detach()[5, 7].add_(1),
+        "/model/parameters/0.weight has been written",
+    ),
     "through .data": (lambda job: job.weight.data.mul_(2), "weights have been written"),
-    "a swap": (lambda job: setattr(job.weight, "data", job.extras["average"]), "weights have been written"),
-    "a moment": (lambda job: job.optimizer.state[job.weight]["exp_avg"].zero_(), "the optimizer's state"),
+    "a swap": (
+        lambda job: setattr(job.weight, "data", job.extras["average"]),
+        "weights have been written",
+    ),
+    "a moment": (
+        lambda job: job.optimizer.state[job.weight]["exp_avg"].zero_(),
+        "the optimizer's state",
+    ),
     "a reset": (lambda job: job.optimizer.state.clear(), "the optimizer's state"),
     "the update": (update, "its optimizer has begun the next update"),
 }
@@ -182,7 +240,9 @@ def test_I18_a_state_that_was_written_after_the_boundary_is_not_used(directory, 
 
 def test_I18_before_the_first_audit_has_ended_every_byte_is_compared(directory):
     train(directory, fail_in=2, each_step=nudge)
-    assert resume(directory).reasons == ["rank 0: /model/parameters/0.weight has been written since the end of step 1"]
+    assert resume(directory).reasons == [
+        "rank 0: /model/parameters/0.weight has been written since the end of step 1"
+    ]
 
 
 def test_I18_optimizer_state_that_every_step_writes_early_rules_out_a_rescue(directory):
@@ -198,11 +258,21 @@ def test_I18_optimizer_state_that_every_step_writes_early_rules_out_a_rescue(dir
 def test_I18_a_write_during_the_copy_leaves_the_newest_snapshot_in_place(directory, monkeypatch):
     def nudge_during_the_copy(job):
         borrow = Donor._borrow
-        monkeypatch.setattr(Donor, "_borrow", lambda *args, **options: nudge(job) or borrow(*args, **options))
+        monkeypatch.setattr(
+            Donor, "_borrow", lambda *args, **options: nudge(job) or borrow(*args, **options)
+        )
 
-    train(directory, fail_in=5, before_failing=nudge_during_the_copy, after_step=in_step_3(lambda job: job.run.save()))
+    train(
+        directory,
+        fail_in=5,
+        before_failing=nudge_during_the_copy,
+        after_step=in_step_3(lambda job: job.run.save()),
+    )
     restart = resume(directory)
-    assert (restart.resumed, restart.reasons) == (3, ["rank 0: /model/parameters/0.weight was written while it was being copied"])
+    assert (restart.resumed, restart.reasons) == (
+        3,
+        ["rank 0: /model/parameters/0.weight was written while it was being copied"],
+    )
 
 
 @pytest.mark.filterwarnings("ignore:.*poisoned")
@@ -221,7 +291,9 @@ def test_a_rescued_state_with_nan_does_not_replace_the_last_sound_one(directory)
 def test_a_rank_that_is_suspected_of_corruption_gives_nothing(directory):
     def blame(job):
         integrity = job.run._loop._session.checkpointer.integrity
-        integrity.record = SimpleNamespace(last=SimpleNamespace(step=1, devices=(integrity.device(),)))
+        integrity.record = SimpleNamespace(
+            last=SimpleNamespace(step=1, devices=(integrity.device(),))
+        )
 
     train(directory, fail_in=5, before_failing=blame)
     assert resume(directory).reasons == ["rank 0: it is suspected of corrupting data"]
@@ -232,11 +304,19 @@ def test_a_milestone_whose_snapshot_was_interrupted_is_still_made(directory, mon
         """Any other error there would count as a bug of ours, and training would continue."""
 
     def crash_in_the_snapshot(job):
-        monkeypatch.setattr(job.run._loop._session.checkpointer, "boundary", lambda *_, **__: (_ for _ in ()).throw(OutOfMemory))
+        monkeypatch.setattr(
+            job.run._loop._session.checkpointer,
+            "boundary",
+            lambda *_, **__: (_ for _ in ()).throw(OutOfMemory),
+        )
 
     train(directory, after_step=in_step_3(crash_in_the_snapshot), milestone_every=3)
     assert resume(directory).resumed == 3
-    assert [commit.step for commit in Repository.open(DiskTier(str(directory))).visible() if commit.milestone] == [3]
+    assert [
+        commit.step
+        for commit in Repository.open(DiskTier(str(directory))).visible()
+        if commit.milestone
+    ] == [3]
 
 
 def test_the_rescue_can_be_turned_off(directory):
@@ -246,7 +326,11 @@ def test_the_rescue_can_be_turned_off(directory):
 
 def test_records_pause_while_they_cost_more_than_their_share():
     clock = SimpleNamespace(now_s=0.0)
-    budget, spent_s, charged_s = recorder.Budget(SimpleNamespace(monotonic=lambda: clock.now_s)), 0.0, 0.0
+    budget, spent_s, charged_s = (
+        recorder.Budget(SimpleNamespace(monotonic=lambda: clock.now_s)),
+        0.0,
+        0.0,
+    )
 
     def step(step_s, record_s):
         nonlocal spent_s, charged_s

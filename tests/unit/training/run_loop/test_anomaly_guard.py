@@ -1,4 +1,6 @@
-"""What the guard says about a step whose loss is bad; what it does is in tests/e2e/run/test_anomalies.py."""
+"""What the guard says about a step whose loss is bad; what it does is in
+tests/e2e/run/test_anomalies.py.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +17,16 @@ def unit(number: int, weight: int, loss: str) -> UnitFacts:
 
 
 def reduced(facts: list[RankFacts]) -> Reduced:
-    return Reduced(all_ranks(len(facts), lambda exchange: share_facts(exchange, facts[exchange.rank], 2))[0])
+    return Reduced(
+        all_ranks(len(facts), lambda exchange: share_facts(exchange, facts[exchange.rank], 2))[0]
+    )
 
 
 def test_the_unit_and_its_rank_are_named_and_losses_that_nobody_told_are_none() -> None:
-    facts = [RankFacts((unit(0, 0, ""), unit(1, 5, bits(1.0)))), RankFacts((unit(2, 3, bits(math.nan)), unit(3, 0, bits(math.nan))))]
+    facts = [
+        RankFacts((unit(0, 0, ""), unit(1, 5, bits(1.0)))),
+        RankFacts((unit(2, 3, bits(math.nan)), unit(3, 0, bits(math.nan)))),
+    ]
     assert _whose(reduced(facts)) == " (that of unit 2 on rank 1 is nan)"
     untold = [RankFacts((unit(0, 4, ""), unit(1, 5, bits(1.0))))]
     assert _whose(reduced(untold)) == "" and reduced(untold).loss is None

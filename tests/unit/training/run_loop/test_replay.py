@@ -1,4 +1,6 @@
-"""Steps made again in this very process: what is held against the record, what is kept, and which Run may open such a lineage."""
+"""Steps made again in this very process: what is held against the record, what is kept, and which
+Run may open such a lineage.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,13 @@ class Again:
         make = {"clock": SystemClock(), "nonces": SystemNonces(), "replay": step}
         make_branch(self.source, DiskTier(str(directory)), self.base, "again", {}, **make)
         self._patch = monkeypatch
-        self._told = Replay(directory=str(directory), source="main", lineage="again", step=step, report=str(self.report))
+        self._told = Replay(
+            directory=str(directory),
+            source="main",
+            lineage="again",
+            step=step,
+            report=str(self.report),
+        )
 
     def run(self, life: Callable[[], Any]) -> None:
         """One life of the script, which must end by itself."""
@@ -59,7 +67,9 @@ class Again:
         """One life of a script that is another; what it parted by."""
         self._patch.setenv(REPLAY, msgspec.json.encode(self._told).decode())
         try:
-            with pytest.raises(Refused, match="this is not the run that was recorded, so the result is discarded"):
+            with pytest.raises(
+                Refused, match="this is not the run that was recorded, so the result is discarded"
+            ):
                 life()
         finally:
             self._patch.delenv(REPLAY)
@@ -84,7 +94,9 @@ def averaged(
     saves: tuple[int, ...] = tuple(range(99)),
     **options: Any,
 ) -> None:
-    """Steps with an average that no loss shows, which is another one from step `change` on; a milestone, and all roots recorded."""
+    """Steps with an average that no loss shows, which is another one from step `change` on; a
+    milestone, and all roots recorded.
+    """
     average = {"mean": torch.zeros(3)}
     run = open_run(directory, total_steps=steps, extras={"average": average}, keep=1, **options)
     for batch in run:
@@ -101,22 +113,36 @@ def averaged(
                 file.write("once\n")
 
 
-def test_the_last_step_alone_is_kept_and_nothing_else_is_told_or_done(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_last_step_alone_is_kept_and_nothing_else_is_told_or_done(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     averaged(directory, 6)
     rows = (directory / "metrics.jsonl").read_bytes()
     again = Again(directory, 4, monkeypatch)
     again.run(lambda: averaged(directory, 99, milestones=(3, 4)))
     assert again.kept() == [4]
-    assert (again.proof().parted, again.proof().steps, again.proof().roots, again.proof().by_root) == (None, 2, 2, True)
-    assert not list(directory.glob("metrics.again*")) and (directory / "metrics.jsonl").read_bytes() == rows
+    assert (
+        again.proof().parted,
+        again.proof().steps,
+        again.proof().roots,
+        again.proof().by_root,
+    ) == (None, 2, 2, True)
+    assert (
+        not list(directory.glob("metrics.again*"))
+        and (directory / "metrics.jsonl").read_bytes() == rows
+    )
     assert (directory.parent / "once").read_text() == "once\n"
     end_agent(directory)
     averaged(directory, 7)
-    assert unbroken.open(directory).steps()[-1].step == 7, "the run itself goes on from where it was"
+    assert unbroken.open(directory).steps()[-1].step == 7, (
+        "the run itself goes on from where it was"
+    )
 
 
 @pytest.mark.long
-def test_I3_what_no_loss_shows_is_found_by_the_root_and_nothing_of_it_is_kept(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_I3_what_no_loss_shows_is_found_by_the_root_and_nothing_of_it_is_kept(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     averaged(directory, 6)
     again = Again(directory, 5, monkeypatch)
     with warnings.catch_warnings():
@@ -131,7 +157,9 @@ def test_I3_what_no_loss_shows_is_found_by_the_root_and_nothing_of_it_is_kept(di
 def test_I3_where_no_root_is_recorded_only_the_last_step_is_kept_and_said_to_be_proven_by_losses(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The script looks at its state all the time; none of what it saves on the way could be shown to be right."""
+    """The script looks at its state all the time; none of what it saves on the way could be shown
+    to be right.
+    """
     averaged(directory, 7, saves=(2,), lose_at_most="50 steps")
     again = Again(directory, 5, monkeypatch)
     again.run(lambda: averaged(directory, 7))
@@ -142,14 +170,18 @@ def test_I3_where_no_root_is_recorded_only_the_last_step_is_kept_and_said_to_be_
 
 
 @pytest.mark.long
-def test_I8_other_samples_are_found_where_they_begin(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_I8_other_samples_are_found_where_they_begin(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Birth facts are compared at the start; this loader says the same and gives others."""
     averaged(directory, 5)
     again = Again(directory, 4, monkeypatch)
     from unbroken.core.order import ledger
 
     real = ledger.unit_digest
-    monkeypatch.setattr("unbroken.training.run_loop.stepper.unit_digest", lambda ids: real(ids)[::-1])
+    monkeypatch.setattr(
+        "unbroken.training.run_loop.stepper.unit_digest", lambda ids: real(ids)[::-1]
+    )
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         found = again.fails(lambda: averaged(directory, 5))
@@ -170,12 +202,18 @@ RULE: dict[str, Any] = {"threshold": 100.0, "window": 6, "warmup": 4, "back": 1,
     ],
     ids=["skipped", "gone back", "overflow", "window"],
 )
-def test_steps_that_were_skipped_are_skipped_again(directory: Path, monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any]) -> None:
+def test_steps_that_were_skipped_are_skipped_again(
+    directory: Path, monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any]
+) -> None:
     case = Case(**{"saves": (10, 14), **fields})
 
     def life() -> None:
         extras: dict[str, Any] = {}
-        anomalous_run.train(anomalous_run.open_run(directory, case, extras, keep=1, milestone_every="10 steps"), case, extras)
+        anomalous_run.train(
+            anomalous_run.open_run(directory, case, extras, keep=1, milestone_every="10 steps"),
+            case,
+            extras,
+        )
 
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
@@ -188,34 +226,47 @@ def test_steps_that_were_skipped_are_skipped_again(directory: Path, monkeypatch:
 
 
 @pytest.mark.long
-def test_I10_a_lineage_of_a_step_made_again_is_not_trained_further(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_I10_a_lineage_of_a_step_made_again_is_not_trained_further(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     averaged(directory, 5)
     again = Again(directory, 4, monkeypatch)
-    with pytest.raises(Refused, match="lineage 'again' holds step 4 as a recomputation and cannot be trained"):
+    with pytest.raises(
+        Refused, match="lineage 'again' holds step 4 as a recomputation and cannot be trained"
+    ):
         averaged(directory, 6, lineage="again")
     again.run(lambda: averaged(directory, 5))
     unbroken.open(directory, "again").branch(4, "on")
     averaged(directory, 7, lineage="on")
     averaged(directory, 7)
     certificate = unbroken.open(directory, "on").certify(directory)
-    assert (certificate.grade, [one.lineage for one in certificate.branches]) == ("exact", ["again", "on"]), certificate.problems
+    assert (certificate.grade, [one.lineage for one in certificate.branches]) == (
+        "exact",
+        ["again", "on"],
+    ), certificate.problems
     lineages = {one.name: one.replay for one in unbroken.open(directory).lineages()}
     assert lineages == {"main": None, "again": 4, "on": None}
 
 
 @pytest.mark.long
-def test_I10_a_run_in_another_folder_is_not_trained(directory: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_I10_a_run_in_another_folder_is_not_trained(
+    directory: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     averaged(directory, 5)
     again = Again(directory, 4, monkeypatch)
     with pytest.raises(Refused, match=r"but the script opens a Run in .*other"):
         again.run(lambda: train(tmp_path / "other", 3))
     assert not (tmp_path / "other").exists()
     monkeypatch.setenv(REPLAY, "hello")
-    with pytest.raises(ValueError, match="UNBROKEN_REPLAY is 'hello', which `unbroken materialize` has not written"):
+    with pytest.raises(
+        ValueError, match="UNBROKEN_REPLAY is 'hello', which `unbroken materialize` has not written"
+    ):
         train(tmp_path / "other", 3)
 
 
-def test_what_cannot_be_made_again_is_said_before_anything_is_done(directory: Path, tmp_path: Path) -> None:
+def test_what_cannot_be_made_again_is_said_before_anything_is_done(
+    directory: Path, tmp_path: Path
+) -> None:
     averaged(directory, 6, milestones=(2, 4))
     unbroken.open(directory).branch(4, "replay-3")
     before = sorted(path for path in directory.rglob("*"))
@@ -224,13 +275,30 @@ def test_what_cannot_be_made_again_is_said_before_anything_is_done(directory: Pa
         return materialize(folder, step, [__file__], lambda line: None, **more)
 
     assert asked(4).outcome == "stored"
-    with pytest.raises(NoCheckpoint, match="step 1 cannot be recomputed: no checkpoint before it is stored, the oldest is of step 2"):
+    with pytest.raises(
+        NoCheckpoint,
+        match=(
+            "step 1 cannot be recomputed: no checkpoint before it is stored, the oldest is of "
+            "step 2"
+        ),
+    ):
         asked(1)
-    with pytest.raises(NoCheckpoint, match="step 9 cannot be recomputed: it is beyond step 6, the newest checkpoint"):
+    with pytest.raises(
+        NoCheckpoint,
+        match="step 9 cannot be recomputed: it is beyond step 6, the newest checkpoint",
+    ):
         asked(9)
-    with pytest.raises(NoCheckpoint, match="the oldest is of step 4; before step 4 it is lineage main"):
+    with pytest.raises(
+        NoCheckpoint, match="the oldest is of step 4; before step 4 it is lineage main"
+    ):
         asked(3, lineage="replay-3", name="x")
-    with pytest.raises(Refused, match="lineage 'replay-3' exists and is not a replay of step 3 of main: choose another name with --as"):
+    with pytest.raises(
+        Refused,
+        match=(
+            "lineage 'replay-3' exists and is not a replay of step 3 of main: choose another name "
+            "with --as"
+        ),
+    ):
         asked(3)
     with pytest.raises(ValueError, match="give the training script of the run after --"):
         materialize(directory, 5, [], lambda line: None)
@@ -258,12 +326,16 @@ def test_ls_tells_what_can_be_made_again(directory: Path) -> None:
     assert (found.base, found.first, found.last, found.roots) == (2, 3, 5, [3, 4, 5])
     told = CliRunner().invoke(app, ["ls", str(directory), "--replayable"]).output
     assert "steps 3-5 can be recomputed from 2; the state roots of 3 of them are recorded" in told
-    rows = json.loads(CliRunner().invoke(app, ["ls", str(directory), "--replayable", "--json"]).output)
+    rows = json.loads(
+        CliRunner().invoke(app, ["ls", str(directory), "--replayable", "--json"]).output
+    )
     assert [row["kind"] for row in rows] == ["full", "full", "replayable"]
 
 
 @pytest.mark.long
-def test_I9_an_agent_that_dies_meanwhile_is_replaced_and_the_step_is_made(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_I9_an_agent_that_dies_meanwhile_is_replaced_and_the_step_is_made(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     averaged(directory, 7)
     again = Again(directory, 6, monkeypatch)
     killed = []
@@ -281,7 +353,10 @@ def test_I9_an_agent_that_dies_meanwhile_is_replaced_and_the_step_is_made(direct
     again.run(life)
     assert killed == [4]
     assert (again.proof().parted, again.proof().steps, again.kept()) == (None, 4, [6])
-    assert len(unbroken.open(directory, "again").certify().world_sizes) > len(unbroken.open(directory).certify().world_sizes) + 1
+    assert (
+        len(unbroken.open(directory, "again").certify().world_sizes)
+        > len(unbroken.open(directory).certify().world_sizes) + 1
+    )
 
 
 def kill_agent(directory: Path) -> None:

@@ -37,7 +37,9 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> dict[str, bytes]:
 
 
 @pytest.mark.long
-def test_wrong_calls_inside_a_step_are_refused_and_leave_no_trace(directory: Path, expected: dict[str, bytes]) -> None:
+def test_wrong_calls_inside_a_step_are_refused_and_leave_no_trace(
+    directory: Path, expected: dict[str, bytes]
+) -> None:
     run = open_run(directory, total_steps=STEPS)
     with pytest.raises(RuntimeError, match="after 0 of 2 units"):
         run.step()
@@ -72,7 +74,9 @@ def test_wrong_calls_inside_a_step_are_refused_and_leave_no_trace(directory: Pat
 
 def test_a_step_that_was_left_out_ends_the_loop_with_the_remedy(directory: Path) -> None:
     run = open_run(directory, total_steps=STEPS)
-    with pytest.raises(RuntimeError, match=r"without run\.step\(\) or run\.update\(\); call one of them"):
+    with pytest.raises(
+        RuntimeError, match=r"without run\.step\(\) or run\.update\(\); call one of them"
+    ):
         for batch in run:
             for micro in batch:
                 micro.backward(loss_of(run.model, micro))
@@ -82,7 +86,9 @@ def test_a_step_that_was_left_out_ends_the_loop_with_the_remedy(directory: Path)
 
 def test_a_unit_that_was_left_out_ends_the_loop_with_its_number(directory: Path) -> None:
     run = open_run(directory, total_steps=STEPS)
-    with pytest.raises(RuntimeError, match=r"unit 0 of step 1 ended without micro\.backward\(loss\)"):
+    with pytest.raises(
+        RuntimeError, match=r"unit 0 of step 1 ended without micro\.backward\(loss\)"
+    ):
         for batch in run:
             for _ in batch:
                 pass
@@ -90,8 +96,12 @@ def test_a_unit_that_was_left_out_ends_the_loop_with_its_number(directory: Path)
 
 
 @pytest.mark.parametrize("units_done", [0, 1])
-def test_a_loop_that_was_left_inside_a_step_begins_that_step_again(directory: Path, expected: dict[str, bytes], units_done: int) -> None:
-    """An interrupt in a notebook: statistics, gradients, data and random numbers are those of the step's beginning."""
+def test_a_loop_that_was_left_inside_a_step_begins_that_step_again(
+    directory: Path, expected: dict[str, bytes], units_done: int
+) -> None:
+    """An interrupt in a notebook: statistics, gradients, data and random numbers are those of the
+    step's beginning.
+    """
     run = open_run(directory, total_steps=STEPS)
     for batch in run:
         for number, micro in enumerate(batch):
@@ -108,7 +118,9 @@ def test_a_loop_that_was_left_inside_a_step_begins_that_step_again(directory: Pa
     assert train(run) == expected
 
 
-def test_leaving_the_loop_after_a_step_loses_nothing(directory: Path, expected: dict[str, bytes]) -> None:
+def test_leaving_the_loop_after_a_step_loses_nothing(
+    directory: Path, expected: dict[str, bytes]
+) -> None:
     run = open_run(directory, total_steps=STEPS)
     for batch in run:
         for micro in batch:
@@ -130,23 +142,39 @@ WRONG: list[tuple[Callable[[], dict[str, Any]], type[Exception], str]] = [
     (lambda: {"steps": 3}, TypeError, r"unknown options \['steps'\]"),
     (lambda: {"seed": -1}, ValueError, "seed must be"),
     (lambda: {"units": 2**20 + 1}, ValueError, "at most 1048576 micro-batches"),
-    (lambda: {"units": 16}, ValueError, "units=16 with global_batch=8: some units would always be empty"),
+    (
+        lambda: {"units": 16},
+        ValueError,
+        "units=16 with global_batch=8: some units would always be empty",
+    ),
     (lambda: {"threads": 100_000}, ValueError, "at most 1024 per rank"),
     (lambda: {"optimizer": None}, TypeError, "optimizer= is empty"),
     (lambda: {"optimizer": []}, TypeError, "optimizer= is empty"),
     (lambda: {"scaler": 3}, TypeError, "pass a torch.amp.GradScaler"),
     (lambda: {"scheduler": "cosine"}, TypeError, "scheduler= got 'cosine'"),
     (lambda: {"scheduler": torch.optim.lr_scheduler.StepLR}, TypeError, "made from the optimizer"),
-    (lambda: {"scheduler": torch.optim.lr_scheduler.StepLR(sgd(Tiny()), 1)}, ValueError, "an optimizer that is not in optimizer="),
+    (
+        lambda: {"scheduler": torch.optim.lr_scheduler.StepLR(sgd(Tiny()), 1)},
+        ValueError,
+        "an optimizer that is not in optimizer=",
+    ),
     (lambda: {"extras": [1, 2]}, TypeError, "extras= got a list"),
     (lambda: {"data": samples()}, TypeError, r"not a loader"),
-    (lambda: {"data": DataLoader(samples(), shuffle=True), "units": 1}, ValueError, "cannot be restored exactly"),
+    (
+        lambda: {"data": DataLoader(samples(), shuffle=True), "units": 1},
+        ValueError,
+        "cannot be restored exactly",
+    ),
     (lambda: {"data": [1, 2]}, TypeError, "data="),
     (lambda: {"model": nn.ReLU(), "optimizer": sgd(Tiny())}, ValueError, "no parameters"),
     (lambda: {"model": print, "optimizer": sgd(Tiny())}, TypeError, r"torch\.nn\.Module"),
     (lambda: {"model": {"a.b": Tiny()}, "optimizer": sgd(Tiny())}, ValueError, "key 'a.b'"),
     (lambda: {"optimizer": sgd(Tiny())}, ValueError, "a parameter that is not in model="),
-    (lambda: {"model": (m := nn.Sequential(nn.SyncBatchNorm(2))), "optimizer": sgd(m)}, Refused, "SyncBatchNorm"),
+    (
+        lambda: {"model": (m := nn.Sequential(nn.SyncBatchNorm(2))), "optimizer": sgd(m)},
+        Refused,
+        "SyncBatchNorm",
+    ),
     (
         lambda: {"scheduler": torch.optim.lr_scheduler.ReduceLROnPlateau(sgd(Tiny()))},
         TypeError,
@@ -170,7 +198,9 @@ def test_a_norm_that_gradients_cannot_have_is_refused(directory: Path, clip: flo
     run.close()
 
 
-def test_a_file_url_is_taken_and_an_unknown_scheme_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_file_url_is_taken_and_an_unknown_scheme_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     with pytest.raises(ValueError, match="file:///path, s3://, gs:// or az://"):
         open_run("nothing://bucket/run")  # type: ignore[arg-type]
@@ -192,7 +222,9 @@ def test_I10_must_finds_nothing_and_says_so(tmp_path: Path) -> None:
     with pytest.raises(unbroken.NoCheckpoint) as caught:
         open_run(tmp_path / "run", resume="must")
     assert caught.value.exit_code == 3
-    assert str(caught.value).startswith(f'{tmp_path / "run"}: resume="must"'), "the folder is named once"
+    assert str(caught.value).startswith(f'{tmp_path / "run"}: resume="must"'), (
+        "the folder is named once"
+    )
     assert not (tmp_path / "run" / "run.json").exists()
     end_agent(tmp_path / "run")
 
@@ -204,5 +236,7 @@ def test_a_run_as_a_context_closes_itself_but_not_over_an_error(directory: Path)
         list(run)
     with pytest.raises(ZeroDivisionError), open_run(directory, total_steps=STEPS) as second:
         raise ZeroDivisionError
-    assert not second._session.is_closed, "its state is in doubt: nothing is saved behind the user's back"
+    assert not second._session.is_closed, (
+        "its state is in doubt: nothing is saved behind the user's back"
+    )
     second.close()

@@ -19,7 +19,18 @@ from unbroken.core.errors import SaveFailed, SaveWarning, StepLost, UnbrokenErro
 from unbroken.core.events import STOPPED
 from unbroken.core.intervals import Interval
 from unbroken.core.limits import MAX_ATTEMPTS
-from unbroken.core.messages import Committed, Failed, Journal, Message, Plan, Ready, Refuse, Status, StatusReply, Verdict
+from unbroken.core.messages import (
+    Committed,
+    Failed,
+    Journal,
+    Message,
+    Plan,
+    Ready,
+    Refuse,
+    Status,
+    StatusReply,
+    Verdict,
+)
 from unbroken.core.ports import position
 from unbroken.core.records import EventRecord, StepRecord
 from unbroken.data.loader import Batches, as_source
@@ -40,7 +51,13 @@ QUIET, LOST, STOP = [Flags()], [Flags(agent_lost=True)], [Flags(stop=True)]
 def committing(message: Message) -> Iterable[Said]:
     """An agent that makes everything durable at once."""
     if isinstance(message, Ready):
-        yield Committed(step=message.step, generation=message.generation, milestone=message.milestone, state_root="00", seconds=0.0)
+        yield Committed(
+            step=message.step,
+            generation=message.generation,
+            milestone=message.milestone,
+            state_root="00",
+            seconds=0.0,
+        )
     if isinstance(message, Status):
         yield StatusReply(phase="idle", facts={})
 
@@ -48,19 +65,35 @@ def committing(message: Message) -> Iterable[Said]:
 class CheckpointerRig:
     """A `Checkpointer` on a small model, with a stand-in for the agent."""
 
-    def __init__(self, answer: Any = committing, interval: str = "1 steps", source: str = "fresh", step: int = 0) -> None:
+    def __init__(
+        self,
+        answer: Any = committing,
+        interval: str = "1 steps",
+        source: str = "fresh",
+        step: int = 0,
+    ) -> None:
         self.agent = AgentEnd(answer)
         self.clock = HandClock()
         self.extras: dict[str, Any] = {"note": "x"}
         self.counters = Counters(step=step)
         stack = stack_of(nn.Linear(2, 2), held=self.extras)
         data = as_source(Batches(TensorDataset(torch.zeros(8, 2)), global_batch=8))
-        self.context = RunContext("run", configure(interval, "auto", {"log_to": None}), stack, data, CPU, self.clock, {"align": 1.0})
+        self.context = RunContext(
+            "run",
+            configure(interval, "auto", {"log_to": None}),
+            stack,
+            data,
+            CPU,
+            self.clock,
+            {"align": 1.0},
+        )
         self.context.link = self.agent.link
         self.second: AgentEnd | None = None
         self.generation = Generation(Plan(generation=2, step=step, source=source), self.counters)
         self.context.record_facts(self.generation.plan)
-        self.checkpointer = Checkpointer(self.context, self.generation, lambda: Generation(self.reattach(), self.counters))
+        self.checkpointer = Checkpointer(
+            self.context, self.generation, lambda: Generation(self.reattach(), self.counters)
+        )
 
     def reattach(self) -> Plan:
         if self.second is None:
@@ -85,7 +118,11 @@ class CheckpointerRig:
         found = []
         for message in self.agent.heard:
             for record in message.records if isinstance(message, Journal) else ():
-                found.append(record.name if isinstance(record, EventRecord) else str(getattr(record, "step", "")))
+                found.append(
+                    record.name
+                    if isinstance(record, EventRecord)
+                    else str(getattr(record, "step", ""))
+                )
         return found
 
 
@@ -106,7 +143,9 @@ def make_rig() -> Iterator[Callable[..., CheckpointerRig]]:
 
 
 def snapshots(clock: HandClock, pace: SnapshotSchedule, length: float, steps: range) -> list[int]:
-    """The steps of a run at whose boundary a snapshot is taken: rank 0's word travels with the step before."""
+    """The steps of a run at whose boundary a snapshot is taken: rank 0's word travels with the step
+    before.
+    """
     taken = []
     for step in steps:
         word = pace.due_after(step + 1)
@@ -122,16 +161,31 @@ def snapshots(clock: HandClock, pace: SnapshotSchedule, length: float, steps: ra
 def test_steps_are_counted_from_the_runs_beginning_not_from_this_start() -> None:
     clock = HandClock()
     assert not SnapshotSchedule(Interval(steps=4), clock, 6).due
-    assert snapshots(clock, SnapshotSchedule(Interval(steps=4), clock, 6), 1.0, range(7, 18)) == [8, 12, 16]
-    assert snapshots(clock, SnapshotSchedule(Interval(steps=4), clock, 7), 1.0, range(8, 18)) == [8, 12, 16], "the very next boundary, too"
-    assert snapshots(clock, SnapshotSchedule(Interval(steps=1), clock, 0), 1.0, range(1, 5)) == [1, 2, 3, 4]
+    assert snapshots(clock, SnapshotSchedule(Interval(steps=4), clock, 6), 1.0, range(7, 18)) == [
+        8,
+        12,
+        16,
+    ]
+    assert snapshots(clock, SnapshotSchedule(Interval(steps=4), clock, 7), 1.0, range(8, 18)) == [
+        8,
+        12,
+        16,
+    ], "the very next boundary, too"
+    assert snapshots(clock, SnapshotSchedule(Interval(steps=1), clock, 0), 1.0, range(1, 5)) == [
+        1,
+        2,
+        3,
+        4,
+    ]
 
 
 @pytest.mark.parametrize("length", [0.1, 0.7, 3.0, 4.9])
 def test_no_more_work_than_was_said_lies_between_snapshots_and_not_much_less(length: float) -> None:
     """In seconds, with steps of equal length."""
     clock = HandClock()
-    taken = snapshots(clock, SnapshotSchedule(Interval(seconds=10), clock, 0), length, range(1, 1000))
+    taken = snapshots(
+        clock, SnapshotSchedule(Interval(seconds=10), clock, 0), length, range(1, 1000)
+    )
     gaps = [(b - a) * length for a, b in pairwise(taken)]
     assert len(gaps) > 7 and max(gaps) <= 10 + 1e-9
     assert min(gaps) >= 10 - 2 * length
@@ -155,11 +209,14 @@ def test_the_boundary_before_a_long_evaluation_is_kept_once_there_is_a_habit() -
     assert habit.expected_after(399), "short ones are never cut"
 
 
-def test_with_two_long_evaluations_ten_steps_apart_the_next_one_finds_a_snapshot(make_rig: Callable[..., CheckpointerRig]) -> None:
+def test_with_two_long_evaluations_ten_steps_apart_the_next_one_finds_a_snapshot(
+    make_rig: Callable[..., CheckpointerRig],
+) -> None:
     one = make_rig(interval="1000 steps")
     asked = []
     for step in range(1, 40):
-        asked.append((step + 1, one.checkpointer.flags(False).snapshot_next))  # said with this step, for the boundary after it
+        # Said with this step, for the boundary after it.
+        asked.append((step + 1, one.checkpointer.flags(False).snapshot_next))
         one.step()
         if step % 10 == 0:
             one.checkpointer.evaluations.took(EVALUATION_S, one.counters.step - 1)
@@ -183,10 +240,12 @@ def test_one_long_step_is_remembered_for_a_while_and_then_forgotten() -> None:
     assert not pace.due_after(22)
 
 
-# -- when ----------------------------------------------------------------------------------------------------------------------
+# -- when ------------------------------------------------------------------------------------------
 
 
-def test_the_initial_state_is_saved_and_a_resumed_step_is_not_saved_again(make_rig: Callable[..., CheckpointerRig]) -> None:
+def test_the_initial_state_is_saved_and_a_resumed_step_is_not_saved_again(
+    make_rig: Callable[..., CheckpointerRig],
+) -> None:
     born = make_rig(interval="100 steps")
     assert not born.checkpointer.boundary(QUIET, last=False)
     assert born.saved(1) == [(0, False)]
@@ -195,7 +254,9 @@ def test_the_initial_state_is_saved_and_a_resumed_step_is_not_saved_again(make_r
     assert resumed.saved(0) == []
 
 
-def test_rank_0s_word_decides_about_the_boundary_after_next(make_rig: Callable[..., CheckpointerRig]) -> None:
+def test_rank_0s_word_decides_about_the_boundary_after_next(
+    make_rig: Callable[..., CheckpointerRig],
+) -> None:
     one = make_rig(interval="3 steps")
     words, taken = [], []
     for step in range(1, 8):
@@ -216,10 +277,15 @@ def test_another_rank_than_0_decides_nothing(make_rig: Callable[..., Checkpointe
     one = make_rig()
     one.context.exchange.rank = 1
     other = Checkpointer(one.context, one.generation, one.reattach)
-    assert other.flags(True) == Flags(stop=True, snapshot_next=False, memory_deferred=True, early_deferred=True)
+    assert other.flags(True) == Flags(
+        stop=True, snapshot_next=False, memory_deferred=True, early_deferred=True
+    )
 
 
-@pytest.mark.parametrize(("told", "last", "stops"), [(STOP, False, True), (QUIET, True, False), ([Flags(), Flags(stop=True)], False, True)])
+@pytest.mark.parametrize(
+    ("told", "last", "stops"),
+    [(STOP, False, True), (QUIET, True, False), ([Flags(), Flags(stop=True)], False, True)],
+)
 def test_a_request_to_stop_and_the_last_step_are_saved_whatever_the_interval(
     make_rig: Callable[..., CheckpointerRig], told: list[Flags], last: bool, stops: bool
 ) -> None:
@@ -229,7 +295,9 @@ def test_a_request_to_stop_and_the_last_step_are_saved_whatever_the_interval(
     assert one.saved(1) == [(1, False)]
 
 
-def test_requests_to_save_are_merged_and_served_at_the_next_boundary(make_rig: Callable[..., CheckpointerRig]) -> None:
+def test_requests_to_save_are_merged_and_served_at_the_next_boundary(
+    make_rig: Callable[..., CheckpointerRig],
+) -> None:
     one = make_rig(interval="100 steps")
     one.step()
     one.checkpointer.want(True, False)
@@ -241,7 +309,9 @@ def test_requests_to_save_are_merged_and_served_at_the_next_boundary(make_rig: C
     assert one.saved(1) == [(1, True)]
 
 
-def test_a_step_is_saved_once_but_a_milestone_of_it_again(make_rig: Callable[..., CheckpointerRig]) -> None:
+def test_a_step_is_saved_once_but_a_milestone_of_it_again(
+    make_rig: Callable[..., CheckpointerRig],
+) -> None:
     one = make_rig()
     one.step()
     for milestone in (False, False, True):
@@ -250,13 +320,17 @@ def test_a_step_is_saved_once_but_a_milestone_of_it_again(make_rig: Callable[...
     assert one.saved(2) == [(1, False), (1, True)]
 
 
-# -- what goes wrong -----------------------------------------------------------------------------------------------------------
+# -- what goes wrong -------------------------------------------------------------------------------
 
 
-def test_I9_each_failure_is_one_warning_and_what_was_overtaken_is_no_failure(make_rig: Callable[..., CheckpointerRig]) -> None:
+def test_I9_each_failure_is_one_warning_and_what_was_overtaken_is_no_failure(
+    make_rig: Callable[..., CheckpointerRig],
+) -> None:
     def answer(message: Message) -> Iterable[Said]:
         if isinstance(message, Ready):
-            yield Failed(step=message.step, generation=2, text="no space", superseded=message.step == 2)
+            yield Failed(
+                step=message.step, generation=2, text="no space", superseded=message.step == 2
+            )
 
     one = make_rig(answer)
     with pytest.warns(SaveWarning) as caught:
@@ -266,11 +340,15 @@ def test_I9_each_failure_is_one_warning_and_what_was_overtaken_is_no_failure(mak
             one.checkpointer.boundary(QUIET, last=False)
             one.agent.wait_for(Ready, number)
         one.checkpointer.boundary(QUIET, last=False)
-    assert [str(w.message) for w in caught] == [f"checkpoint of step {n} not saved, training continues: no space" for n in (1, 3)]
+    assert [str(w.message) for w in caught] == [
+        f"checkpoint of step {n} not saved, training continues: no space" for n in (1, 3)
+    ]
     assert [failed.step for failed in one.agent.link.superseded] == [2]
 
 
-def test_I9_a_save_that_is_waited_for_raises_the_cause(make_rig: Callable[..., CheckpointerRig]) -> None:
+def test_I9_a_save_that_is_waited_for_raises_the_cause(
+    make_rig: Callable[..., CheckpointerRig],
+) -> None:
     def answer(message: Message) -> Iterable[Said]:
         if isinstance(message, Ready):
             yield Failed(step=message.step, generation=2, text="OSError: no space")
@@ -279,12 +357,17 @@ def test_I9_a_save_that_is_waited_for_raises_the_cause(make_rig: Callable[..., C
 
     one = make_rig(answer)
     one.step()
-    with pytest.warns(SaveWarning), pytest.raises(SaveFailed, match="step 1 was not saved: OSError: no space"):
+    with (
+        pytest.warns(SaveWarning),
+        pytest.raises(SaveFailed, match="step 1 was not saved: OSError: no space"),
+    ):
         one.checkpointer.save(False, True)
 
 
 @pytest.mark.filterwarnings("ignore:no agent could be started")
-def test_I9_a_save_that_is_waited_for_and_could_not_even_begin_raises_too(make_rig: Callable[..., CheckpointerRig]) -> None:
+def test_I9_a_save_that_is_waited_for_and_could_not_even_begin_raises_too(
+    make_rig: Callable[..., CheckpointerRig],
+) -> None:
     """An older checkpoint that is durable must not stand in for it."""
     one = make_rig()
     one.step()
@@ -292,7 +375,10 @@ def test_I9_a_save_that_is_waited_for_and_could_not_even_begin_raises_too(make_r
     one.agent.hang_up()
     with pytest.warns(SaveWarning, match="agent has gone"):
         one.step()
-    with pytest.warns(SaveWarning, match="no snapshot at step 2"), pytest.raises(SaveFailed, match=r"step 2"):
+    with (
+        pytest.warns(SaveWarning, match="no snapshot at step 2"),
+        pytest.raises(SaveFailed, match=r"step 2"),
+    ):
         one.checkpointer.save(False, True)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", SaveWarning)
@@ -305,7 +391,9 @@ def test_I9_an_unstorable_value_costs_automatic_snapshots_and_ends_only_a_save_t
     one = make_rig()
     one.step()
     one.extras["note"] = print
-    with pytest.warns(SaveWarning, match=r"no snapshot at step 1, training continues: .*held.*note") as caught:
+    with pytest.warns(
+        SaveWarning, match=r"no snapshot at step 1, training continues: .*held.*note"
+    ) as caught:
         one.checkpointer.boundary(QUIET, last=True)
     assert len(caught) == 1
     with pytest.raises(TypeError, match=r"held.*note"):
@@ -313,11 +401,17 @@ def test_I9_an_unstorable_value_costs_automatic_snapshots_and_ends_only_a_save_t
     one.extras["note"] = "y"
     one.checkpointer.save(False, True)
     assert one.saved(1) == [(1, False)]
-    assert [name for name in one.journalled() if name != "caught_up"] == ["1", "save_failed", "captured"]
+    assert [name for name in one.journalled() if name != "caught_up"] == [
+        "1",
+        "save_failed",
+        "captured",
+    ]
 
 
 @pytest.mark.filterwarnings("ignore:no agent could be started")
-def test_I9_closing_waits_for_the_last_snapshot_and_says_what_was_not_saved(make_rig: Callable[..., CheckpointerRig]) -> None:
+def test_I9_closing_waits_for_the_last_snapshot_and_says_what_was_not_saved(
+    make_rig: Callable[..., CheckpointerRig],
+) -> None:
     one = make_rig()
     one.step()
     one.checkpointer.close()
@@ -329,9 +423,12 @@ def test_I9_closing_waits_for_the_last_snapshot_and_says_what_was_not_saved(make
         lost.checkpointer.close()
 
 
-def test_a_run_resumed_from_memory_is_durable_before_it_closes(make_rig: Callable[..., CheckpointerRig]) -> None:
+def test_a_run_resumed_from_memory_is_durable_before_it_closes(
+    make_rig: Callable[..., CheckpointerRig],
+) -> None:
     """The step it came from may be in memory only: nobody has seen its commit yet."""
-    news = iter([Failed(step=4, generation=1, text="no space")])  # sent once, as an agent does: a repeat could add a later warning
+    # Sent once, as an agent does: a repeat could add a later warning.
+    news = iter([Failed(step=4, generation=1, text="no space")])
 
     def answer(message: Message) -> Iterable[Said]:
         if isinstance(message, Status):
@@ -341,13 +438,18 @@ def test_a_run_resumed_from_memory_is_durable_before_it_closes(make_rig: Callabl
     one = make_rig(answer, source="memory", step=4)
     with pytest.warns(SaveWarning) as caught:
         one.checkpointer.close(5.0)
-    assert str(caught[-1].message) == "the checkpoint of step 4 was not saved: no space; older checkpoints are untouched"
+    assert (
+        str(caught[-1].message)
+        == "the checkpoint of step 4 was not saved: no space; older checkpoints are untouched"
+    )
 
 
-# -- another agent ------------------------------------------------------------------------------------------------------------
+# -- another agent ---------------------------------------------------------------------------------
 
 
-def test_I9_a_lost_agent_is_replaced_when_a_snapshot_is_due_and_hears_what_is_not_covered(make_rig: Callable[..., CheckpointerRig]) -> None:
+def test_I9_a_lost_agent_is_replaced_when_a_snapshot_is_due_and_hears_what_is_not_covered(
+    make_rig: Callable[..., CheckpointerRig],
+) -> None:
     one = make_rig(interval="100 steps")
     one.checkpointer.boundary(QUIET, last=False)
     second = AgentEnd(committing)
@@ -372,7 +474,9 @@ def test_I9_a_lost_agent_is_replaced_when_a_snapshot_is_due_and_hears_what_is_no
     assert (joined, one.checkpointer.generation, position[1]) == ([2], 3, 3)
     (ready,) = second.wait_for(Ready)
     assert (ready.step, ready.generation) == (2, 3)
-    steps = [r.step for m in second.wait_for(Journal) for r in m.records if isinstance(r, StepRecord)]
+    steps = [
+        r.step for m in second.wait_for(Journal) for r in m.records if isinstance(r, StepRecord)
+    ]
     assert steps == [1, 2]
     one.checkpointer.close()
     second.close()
@@ -387,7 +491,9 @@ def dying(message: Message) -> Iterable[Said]:
 @pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
 @pytest.mark.parametrize("moment", ["before", "while it is written"])
 @pytest.mark.parametrize("is_asked", [False, True])
-def test_I9_a_save_that_is_waited_for_outlives_the_agent(make_rig: Callable[..., CheckpointerRig], moment: str, is_asked: bool) -> None:
+def test_I9_a_save_that_is_waited_for_outlives_the_agent(
+    make_rig: Callable[..., CheckpointerRig], moment: str, is_asked: bool
+) -> None:
     """In the loop, where it is asked for and comes at the boundary, and outside."""
     one = make_rig(committing if moment == "before" else dying)
     one.second = AgentEnd(committing)
@@ -408,7 +514,9 @@ def test_I9_a_save_that_is_waited_for_outlives_the_agent(make_rig: Callable[...,
 
 
 @pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
-def test_I9_a_stop_outlives_an_agent_that_dies_after_the_last_look(make_rig: Callable[..., CheckpointerRig]) -> None:
+def test_I9_a_stop_outlives_an_agent_that_dies_after_the_last_look(
+    make_rig: Callable[..., CheckpointerRig],
+) -> None:
     one = make_rig(dying, interval="100 steps")
     one.second = AgentEnd(committing)
     one.step()
@@ -418,13 +526,21 @@ def test_I9_a_stop_outlives_an_agent_that_dies_after_the_last_look(make_rig: Cal
     (ready,) = one.second.wait_for(Ready)
     assert ready.step == 1
     one.checkpointer.close()
-    told = [r for m in one.second.heard if isinstance(m, Journal) for r in m.records if isinstance(r, EventRecord)]
+    told = [
+        r
+        for m in one.second.heard
+        if isinstance(m, Journal)
+        for r in m.records
+        if isinstance(r, EventRecord)
+    ]
     assert [(r.name, r.step) for r in told if r.name == "stopped"] == [("stopped", 1)]
 
 
 @pytest.mark.filterwarnings("ignore::unbroken.SaveWarning")
 @pytest.mark.parametrize("is_taken", [False, True])
-def test_I9_closing_alone_outlives_the_agent(make_rig: Callable[..., CheckpointerRig], is_taken: bool) -> None:
+def test_I9_closing_alone_outlives_the_agent(
+    make_rig: Callable[..., CheckpointerRig], is_taken: bool
+) -> None:
     """After a `break`, or between the last look and closing."""
     one = make_rig(interval="100 steps")
     one.second = AgentEnd(committing)
@@ -437,7 +553,9 @@ def test_I9_closing_alone_outlives_the_agent(make_rig: Callable[..., Checkpointe
     assert [r.step for r in one.second.wait_for(Ready)] == [1]
 
 
-def test_I9_what_is_durable_is_not_saved_again_because_the_agent_has_gone(make_rig: Callable[..., CheckpointerRig]) -> None:
+def test_I9_what_is_durable_is_not_saved_again_because_the_agent_has_gone(
+    make_rig: Callable[..., CheckpointerRig],
+) -> None:
     one = make_rig()
     one.second = AgentEnd(committing)
     one.step()
@@ -447,7 +565,9 @@ def test_I9_what_is_durable_is_not_saved_again_because_the_agent_has_gone(make_r
     assert one.second.heard == []
 
 
-def test_I9_when_no_agent_can_be_started_training_goes_on_and_tries_again(make_rig: Callable[..., CheckpointerRig]) -> None:
+def test_I9_when_no_agent_can_be_started_training_goes_on_and_tries_again(
+    make_rig: Callable[..., CheckpointerRig],
+) -> None:
     one = make_rig()
     tried = []
 
@@ -464,15 +584,24 @@ def test_I9_when_no_agent_can_be_started_training_goes_on_and_tries_again(make_r
             one.checkpointer._schedule.due = True
             assert not one.checkpointer.boundary(LOST, last=False)
         assert len(tried) == number
-        assert any("no agent could be started, nothing is saved for now: no memory" in str(w.message) for w in caught)
+        assert any(
+            "no agent could be started, nothing is saved for now: no memory" in str(w.message)
+            for w in caught
+        )
     assert one.checkpointer.generation == 2
 
 
-# -- retry ---------------------------------------------------------------------------------------------------------------------
+# -- retry -----------------------------------------------------------------------------------------
 
 
-def test_I8_a_refused_step_is_asked_about_and_not_tried_for_ever(make_rig: Callable[..., CheckpointerRig]) -> None:
-    one = make_rig(lambda m: [Verdict(retry=True, attempt=m.attempt + 1, reason="")] if isinstance(m, Refuse) else [])
+def test_I8_a_refused_step_is_asked_about_and_not_tried_for_ever(
+    make_rig: Callable[..., CheckpointerRig],
+) -> None:
+    one = make_rig(
+        lambda m: (
+            [Verdict(retry=True, attempt=m.attempt + 1, reason="")] if isinstance(m, Refuse) else []
+        )
+    )
     attempt = 0
     for expected in range(1, MAX_ATTEMPTS):
         attempt = ask_to_retry(one.context, 2, 5, attempt, RuntimeError("x" * 5000)).attempt
@@ -484,10 +613,12 @@ def test_I8_a_refused_step_is_asked_about_and_not_tried_for_ever(make_rig: Calla
         ask_to_retry(one.context, 2, 5, attempt, RuntimeError("y"))
 
 
-# -- the start -----------------------------------------------------------------------------------------------------------------
+# -- the start -------------------------------------------------------------------------------------
 
 
-def test_the_start_reserves_memory_and_is_the_first_line_of_the_journal(make_rig: Callable[..., CheckpointerRig]) -> None:
+def test_the_start_reserves_memory_and_is_the_first_line_of_the_journal(
+    make_rig: Callable[..., CheckpointerRig],
+) -> None:
     one = make_rig()
     slot_bytes = one.checkpointer.reserve(0).snapshot_bytes // 2
     one.checkpointer.start()
@@ -499,7 +630,9 @@ def test_the_start_reserves_memory_and_is_the_first_line_of_the_journal(make_rig
     assert one.journalled() == ["start", "stopped"]
 
 
-def test_a_snapshot_stays_due_while_no_slot_is_free(make_rig: Callable[..., CheckpointerRig], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_snapshot_stays_due_while_no_slot_is_free(
+    make_rig: Callable[..., CheckpointerRig], monkeypatch: pytest.MonkeyPatch
+) -> None:
     one = make_rig(interval="2 steps")
     monkeypatch.setattr(one.checkpointer._snapshots, "has_room", lambda: False)
     assert one.checkpointer.flags(False).snapshot_next
@@ -517,10 +650,14 @@ def test_a_missed_snapshot_is_taken_as_soon_as_there_is_room() -> None:
     assert not schedule.is_behind
 
 
-def test_auto_lengthens_the_interval_and_journals_why(make_rig: Callable[..., CheckpointerRig], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_auto_lengthens_the_interval_and_journals_why(
+    make_rig: Callable[..., CheckpointerRig], monkeypatch: pytest.MonkeyPatch
+) -> None:
     one = make_rig(interval="Auto", source="disk", step=10_000)  # two restarts in 10,000 s
     pieces = one.checkpointer._saver.pieces
-    monkeypatch.setattr(one.checkpointer._saver, "pieces", lambda **_: one.clock.sleep(0.01) or pieces())
+    monkeypatch.setattr(
+        one.checkpointer._saver, "pieces", lambda **_: one.clock.sleep(0.01) or pieces()
+    )
     taken = []
     for _ in range(40):
         flags = one.checkpointer.flags(False)
@@ -529,8 +666,19 @@ def test_auto_lengthens_the_interval_and_journals_why(make_rig: Callable[..., Ch
         one.checkpointer.boundary([flags], last=False)
         taken += [one.counters.step] * (one.checkpointer.num_unsaved == 0)
     one.saved(len(taken))
-    records = [record for message in one.agent.heard if isinstance(message, Journal) for record in message.records]
-    (change,) = [record.facts for record in records if isinstance(record, EventRecord) and record.name == "retuned"]
+    records = [
+        record
+        for message in one.agent.heard
+        if isinstance(message, Journal)
+        for record in message.records
+    ]
+    (change,) = [
+        record.facts
+        for record in records
+        if isinstance(record, EventRecord) and record.name == "retuned"
+    ]
     assert change["interval_s"] == pytest.approx((2 * 0.01 * 5000) ** 0.5, rel=0.02)
-    assert change["forecast_loss"] == pytest.approx(0.002, rel=0.02) and "measured" in change["reason"]
+    assert (
+        change["forecast_loss"] == pytest.approx(0.002, rel=0.02) and "measured" in change["reason"]
+    )
     assert taken[-1] - taken[-2] in (9, 10)

@@ -21,12 +21,21 @@ def review(items, *, step, seconds):
     timings.stalls_s.append(0.5)
     for end_s in (60, 62, 64, 66, 68, 70):
         timings.ends_s.append(end_s)
-        check.review(Committed(step=step, generation=0, milestone=False, state_root="", seconds=seconds), timings)
+        check.review(
+            Committed(step=step, generation=0, milestone=False, state_root="", seconds=seconds),
+            timings,
+        )
 
 
 @pytest.mark.parametrize(
     ("items", "step", "seconds", "warnings"),
-    [(WEIGHTS, 0, 7.0, 0), (WEIGHTS, 0, 8.0, 1), (WEIGHTS, 9, 8.0, 0), (WEIGHTS, 9, 23.0, 1), (WEIGHTS + FROZEN, 0, 60.0, 0)],
+    [
+        (WEIGHTS, 0, 7.0, 0),
+        (WEIGHTS, 0, 8.0, 1),
+        (WEIGHTS, 9, 8.0, 0),
+        (WEIGHTS, 9, 23.0, 1),
+        (WEIGHTS + FROZEN, 0, 60.0, 0),
+    ],
 )
 def test_the_first_write_is_scaled_to_a_later_checkpoint(capsys, items, step, seconds, warnings):
     review(items, step=step, seconds=seconds)

@@ -1,4 +1,6 @@
-"""Memory snapshots and step records that stay behind are reported, with their cause, until they have caught up."""
+"""Memory snapshots and step records that stay behind are reported, with their cause, until they
+have caught up.
+"""
 
 import json
 from types import SimpleNamespace
@@ -22,14 +24,31 @@ from unbroken.web.watcher import Options, Watcher
 def shown(snapshots, *, step_s=2.0, unrecorded=(), new_agent_at=1000):
     """Return the steps at which the coordinator's view changes, and the number of messages."""
     clock, table, notes, changes = HandClock(), LagTable(), [], [(0, None)]
-    link = SimpleNamespace(lost=None, send=lambda note: notes.append(table.note(note.facts, generation)))
+    link = SimpleNamespace(
+        lost=None, send=lambda note: notes.append(table.note(note.facts, generation))
+    )
     reporter = LagReporter(
-        SimpleNamespace(clock=clock, link=link, exchange=SimpleNamespace(rank=0), nodes=SimpleNamespace(first_rank=0)), 0
+        SimpleNamespace(
+            clock=clock,
+            link=link,
+            exchange=SimpleNamespace(rank=0),
+            nodes=SimpleNamespace(first_rank=0),
+        ),
+        0,
     )
     for step in range(1, 100):
         clock.sleep(step_s)
-        generation, newest = int(step >= new_agent_at), max(one for one in (0, *snapshots) if one < step)
-        reporter.review(step, generation, snapshot_step=newest, obstacle=("cost", "slow"), refusal="paused" if step in unrecorded else "")
+        generation, newest = (
+            int(step >= new_agent_at),
+            max(one for one in (0, *snapshots) if one < step),
+        )
+        reporter.review(
+            step,
+            generation,
+            snapshot_step=newest,
+            obstacle=("cost", "slow"),
+            refusal="paused" if step in unrecorded else "",
+        )
         if (cause := table.facts(generation).get("lag", {}).get("cause")) != changes[-1][1]:
             changes.append((step, cause))
     return changes[1:], len(notes)
@@ -52,22 +71,33 @@ def test_paused_step_records_are_reported_while_snapshots_go_on():
 @pytest.mark.defaults
 def test_the_gaps_that_the_user_has_asked_for_are_no_lag(directory, monkeypatch, capsys):
     monkeypatch.setattr(lag_reporter, "LAG_S", 0)
-    monkeypatch.setattr("unbroken.training.recovery.snapshots.Snapshots.is_pinning", lambda self: True)
+    monkeypatch.setattr(
+        "unbroken.training.recovery.snapshots.Snapshots.is_pinning", lambda self: True
+    )
     train(directory, snapshot_every="100 steps")
     assert "are behind" not in capsys.readouterr().err
 
 
 def causes_with_work_at_risk(directory):
     view = Watcher(str(directory), Options(), SystemClock()).update()
-    (family,) = (one for one in RunCollector(view, view.read_s).collect() if one.name == "unbroken_lag_seconds")
+    (family,) = (
+        one
+        for one in RunCollector(view, view.read_s).collect()
+        if one.name == "unbroken_lag_seconds"
+    )
     return [sample.labels["cause"] for sample in family.samples if sample.value > 0]
 
 
 @pytest.mark.long
 @pytest.mark.defaults
 @pytest.mark.usefixtures("runtime")
-@pytest.mark.parametrize(("cause", "every", "words"), [("cost", "auto", "one costs"), ("step_records", "off", "records are paused")])
-def test_status_and_a_metric_give_the_cause_and_the_work_at_risk(directory, monkeypatch, cause, every, words):
+@pytest.mark.parametrize(
+    ("cause", "every", "words"),
+    [("cost", "auto", "one costs"), ("step_records", "off", "records are paused")],
+)
+def test_status_and_a_metric_give_the_cause_and_the_work_at_risk(
+    directory, monkeypatch, cause, every, words
+):
     monkeypatch.setattr(lag_reporter, "LAG_S", 0)
     monkeypatch.setattr(memory_schedule, "is_affordable", lambda *_: False)
     monkeypatch.setattr(Budget, "allows", lambda self: False)
@@ -77,8 +107,13 @@ def test_status_and_a_metric_give_the_cause_and_the_work_at_risk(directory, monk
 
     def after(job, step):
         if step == 6:
-            wait_until(lambda: words in (text := status()) and "Steps at risk: 6" in text, "the status shows the lag")
+            wait_until(
+                lambda: words in (text := status()) and "Steps at risk: 6" in text,
+                "the status shows the lag",
+            )
             assert json.loads(status("--json"))["lag"]["cause"] == cause
-            wait_until(lambda: causes_with_work_at_risk(directory) == [cause], "the metric shows the lag")
+            wait_until(
+                lambda: causes_with_work_at_risk(directory) == [cause], "the metric shows the lag"
+            )
 
     train(directory, after=after, snapshot_every=every)

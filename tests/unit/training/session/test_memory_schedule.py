@@ -6,11 +6,19 @@ import pytest
 
 from tests.rigs.agent_end import HandClock
 from unbroken.training.config import configure
-from unbroken.training.session.memory_schedule import BUDGET, FIRST_AFTER_S, MemorySchedule, is_affordable
+from unbroken.training.session.memory_schedule import (
+    BUDGET,
+    FIRST_AFTER_S,
+    MemorySchedule,
+    is_affordable,
+)
 
 
 def simulate(stalls_s, *, step_s, steps=2000, hidden_cpu_s=0.0, record_s=0.0, every=None, **job):
-    """Train ranks with these stalls. Returns the steps with a snapshot, and the share of the training time that the stalls took."""
+    """Train ranks with these stalls.
+
+    Returns the steps with a snapshot, and the share of the training time that the stalls took.
+    """
     clock, taken = HandClock(), []
     ranks = [MemorySchedule(every, clock, **job) for _ in stalls_s]
     for step in range(1, steps + 1):
@@ -111,7 +119,9 @@ def test_a_failure_pauses_them_until_a_checkpoint_succeeds():
 
 
 @pytest.mark.defaults
-@pytest.mark.parametrize(("given", "taken"), [(None, [2, 3, 4]), ("Auto", [2, 3, 4]), ("off", []), ("3 steps", [3])])
+@pytest.mark.parametrize(
+    ("given", "taken"), [(None, [2, 3, 4]), ("Auto", [2, 3, 4]), ("off", []), ("3 steps", [3])]
+)
 def test_the_option(given, taken):
     every = configure(None, None, {"snapshot_every": given}).snapshot_every
     assert simulate([0.001], step_s=1.5, steps=4, every=every)[0] == taken
@@ -123,7 +133,10 @@ def test_a_time_is_refused_with_the_choices():
 
 
 def trail_for_an_hour(*, waits_s=(), device_s=0.0, noise_s=0.0, **job):
-    """Return the number of trailing snapshots in 1,800 steps of 2 s, with a checkpoint every 30. `device_s` shows in no timer."""
+    """Return the number of trailing snapshots in 1,800 steps of 2 s, with a checkpoint every 30.
+
+    `device_s` shows in no timer.
+    """
     clock, dice, waits_s = HandClock(), random.Random(0), iter(waits_s)
     schedule, count = MemorySchedule(None, clock, **job), 0
     for step in range(1, 1801):

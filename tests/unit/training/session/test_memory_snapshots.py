@@ -1,4 +1,7 @@
-"""Snapshots that trail a step. A failure after the update allows no rescue, so the run resumes from them."""
+"""Snapshots that trail a step.
+
+A failure after the update allows no rescue, so the run resumes from them.
+"""
 
 import contextlib
 import threading
@@ -34,7 +37,9 @@ def test_a_failure_after_the_update_repeats_only_that_step(directory):
 
 def test_a_snapshot_trails_the_first_step_after_a_restart(directory, monkeypatch):
     train(directory, fail_in=4)
-    monkeypatch.setattr(memory_schedule.MemorySchedule, "can_afford", lambda self, *, trails: trails)
+    monkeypatch.setattr(
+        memory_schedule.MemorySchedule, "can_afford", lambda self, *, trails: trails
+    )
     monkeypatch.setattr(FreeCores, "exist", lambda self: True)
     trailed = {}
 
@@ -48,7 +53,11 @@ def test_a_snapshot_trails_the_first_step_after_a_restart(directory, monkeypatch
 def test_slots_and_scratch_in_huge_pages_hold_the_same_state(directory, monkeypatch):
     enlarged = []
     monkeypatch.setattr(huge_pages, "WORTHWHILE_BYTES", 1)
-    monkeypatch.setattr(huge_pages, "collapse_in_background", lambda *slot: enlarged.append(slot) or huge_pages.collapse(*slot))
+    monkeypatch.setattr(
+        huge_pages,
+        "collapse_in_background",
+        lambda *slot: enlarged.append(slot) or huge_pages.collapse(*slot),
+    )
     train(directory, fail_in=7)
     assert 0 < len(enlarged) == len(set(enlarged))
     assert train(directory) == (6, plain())
@@ -97,7 +106,10 @@ def allocate(job):
 
 WRITES = {
     "one element of a weight": (change_one, None),
-    "one element of a moment": (lambda job: change_one(job, job.optimizer.state[job.weight]["exp_avg"]), None),
+    "one element of a moment": (
+        lambda job: change_one(job, job.optimizer.state[job.weight]["exp_avg"]),
+        None,
+    ),
     "one element of a frozen weight": (lambda job: change_one(job, job.model[4].weight), None),
     "a weight through .data": (swap_in, None),
     "a swap that is undone before the check": (swap_in, swap_out),
@@ -123,7 +135,8 @@ def test_I18_a_snapshot_whose_state_was_written_is_not_used(directory, write):
         arm("trail.copied", None)
         if undo:
             undo(job)
-        for name in vars(job).keys() - attributes:  # a backup would join the state, which then needs larger slots
+        # A backup would join the state, which then needs larger slots.
+        for name in vars(job).keys() - attributes:
             delattr(job, name)
 
     train(directory, before=before)
@@ -140,14 +153,20 @@ def test_a_state_that_outgrows_its_slots_gets_new_ones(directory):
 
 
 @pytest.mark.parametrize("has_room", [True, False])
-def test_a_complete_step_exists_while_a_checkpoint_is_written_and_the_next_step_is_copied(directory, monkeypatch, has_room):
+def test_a_complete_step_exists_while_a_checkpoint_is_written_and_the_next_step_is_copied(
+    directory, monkeypatch, has_room
+):
     release, complete = threading.Event(), {}
     if not has_room:
         monkeypatch.setattr(slot_planning, "with_third_slot", lambda plan: None)
     arm("drain.begin", lambda: release.wait(60))
 
     def before(job, step):
-        complete[step] = max(slot.step for slot in job.run._loop._session.checkpointer._snapshots._slots if slot.is_ready)
+        complete[step] = max(
+            slot.step
+            for slot in job.run._loop._session.checkpointer._snapshots._slots
+            if slot.is_ready
+        )
         if step == 6:
             assert not commits(directory)
             release.set()
@@ -184,8 +203,14 @@ def test_a_frozen_weight_that_a_replica_stores_is_read_once_per_snapshot(directo
         if step == 4:
             snapshots._layouts.clear()
             snapshots._frozen.close()
-            monkeypatch.setattr(copying, "left_to_others", lambda items, *_: {item.piece for item in filter(copying.is_frozen, items)})
-            monkeypatch.setattr(trailing.Reading, "read", lambda self: read.extend(self._items) or original(self))
+            monkeypatch.setattr(
+                copying,
+                "left_to_others",
+                lambda items, *_: {item.piece for item in filter(copying.is_frozen, items)},
+            )
+            monkeypatch.setattr(
+                trailing.Reading, "read", lambda self: read.extend(self._items) or original(self)
+            )
         if step == 5:
             monkeypatch.undo()
             snapshots._layouts.clear()

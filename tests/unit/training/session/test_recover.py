@@ -1,4 +1,6 @@
-"""`Session.recover`: what each cause asks of the agent, in which order, and what it does to the state."""
+"""`Session.recover`: what each cause asks of the agent, in which order, and what it does to the
+state.
+"""
 
 from types import SimpleNamespace
 
@@ -54,7 +56,11 @@ def test_a_cause_attaches_plans_and_opens_the_next_generation(tmp_path, sent, ca
     assert [type(message) for message in sent] == [Hello, Begin, Opened] * 2
     assert (sent[-2].resume, sent[-2].at_most, sent[-2].from_peers) == terms
     assert generation is session.generation
-    assert (before.plan.generation, generation.plan.generation, generation.counters.step) == (0, 1, step)
+    assert (before.plan.generation, generation.plan.generation, generation.counters.step) == (
+        0,
+        1,
+        step,
+    )
     assert torch.equal(run.model.body[0].weight, weights[step])
     session._supersede()
     end_agent(tmp_path / "run")
@@ -84,9 +90,18 @@ def test_a_replacement_leaves_a_divergence_to_the_rollback_as_the_survivors_do(m
     monkeypatch.setattr(Stages, "_require_own_run", lambda stages: None)
 
     def rank(exchange):
-        context = RunContext("run", configure("60s", "auto", {"verify": "2%"}), None, None, exchange.device, SimpleNamespace(monotonic=int))
+        context = RunContext(
+            "run",
+            configure("60s", "auto", {"verify": "2%"}),
+            None,
+            None,
+            exchange.device,
+            SimpleNamespace(monotonic=int),
+        )
         context.exchange = exchange
-        context.nodes = SimpleNamespace(discover=lambda: None, connect=lambda stays: AgentClient(None, None))
+        context.nodes = SimpleNamespace(
+            discover=lambda: None, connect=lambda stays: AgentClient(None, None)
+        )
         Stages(context).attach_agent(Regroup(None, Report(NO_STATE)))
         return context.link.compares_replicas
 

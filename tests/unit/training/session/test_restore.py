@@ -1,4 +1,6 @@
-"""A start: one plan for all ranks, damage planned around, and proof that what lives is what was stored (I3, I5, I10)."""
+"""A start: one plan for all ranks, damage planned around, and proof that what lives is what was
+stored (I3, I5, I10).
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,11 @@ from unbroken.training.own_loops.own_data import OwnLoopData
 from unbroken.training.recovery.sources import InMemory
 from unbroken.training.recovery.watchdog_client import WatchdogClient
 from unbroken.training.session.causes import LostAgent, Start
-from unbroken.training.session.environment_changes import MAX_DIFFERENCE_CHARS, MAX_DIFFERENCES, environment_changes
+from unbroken.training.session.environment_changes import (
+    MAX_DIFFERENCE_CHARS,
+    MAX_DIFFERENCES,
+    environment_changes,
+)
 from unbroken.training.session.generation import Generation
 from unbroken.training.session.options import rules_of
 from unbroken.training.session.restore import Restorer, _Found
@@ -77,24 +83,42 @@ def agents() -> Iterator[Callable[..., AgentEnd]]:
         agent.close()
 
 
-def context_of(exchange: Exchange, stack: TrainingState, directory: Path | str = "nowhere", resume: str = "auto") -> RunContext:
-    context = RunContext(str(directory), configure("60s", resume, {}), stack, OwnLoopData({}, per_step=4), CPU, SystemClock())
+def context_of(
+    exchange: Exchange,
+    stack: TrainingState,
+    directory: Path | str = "nowhere",
+    resume: str = "auto",
+) -> RunContext:
+    context = RunContext(
+        str(directory),
+        configure("60s", resume, {}),
+        stack,
+        OwnLoopData({}, per_step=4),
+        CPU,
+        SystemClock(),
+    )
     context.use_group(exchange)
     return context
 
 
-def starting(exchange: Exchange, stack: TrainingState, directory: Path | str = "nowhere") -> Restorer:
+def starting(
+    exchange: Exchange, stack: TrainingState, directory: Path | str = "nowhere"
+) -> Restorer:
     return Restorer(context_of(exchange, stack, directory))
 
 
-def stages_of(exchange: Exchange, link: AgentClient, stack: TrainingState | None = None, resume: str = "auto") -> Stages:
+def stages_of(
+    exchange: Exchange, link: AgentClient, stack: TrainingState | None = None, resume: str = "auto"
+) -> Stages:
     context = context_of(exchange, stack or stack_of(Job()), resume=resume)
     context.link, context.watchdog = link, WatchdogClient(None, context.clock)
     return Stages(context)
 
 
 class Job(nn.Module):
-    """One layer, statistics and a counter; always born with the same values, which `value` then overwrites."""
+    """One layer, statistics and a counter; always born with the same values, which `value` then
+    overwrites.
+    """
 
     def __init__(self, value: float = 0.5) -> None:
         super().__init__()
@@ -121,7 +145,7 @@ def stored(tmp_path: Path) -> tuple[Path, list[CommitEntry]]:
     return tmp_path / "run", commits
 
 
-# -- connecting and planning ---------------------------------------------------------------------------------------------------
+# -- connecting and planning -----------------------------------------------------------------------
 
 
 def test_ranks_are_grouped_by_host(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -147,7 +171,9 @@ def test_I5_rank_0_asks_and_all_ranks_learn_the_same_plan(agents: Callable[..., 
         return stages_of(exchange, link, resume="must").plan(Start())
 
     assert all_ranks(3, rank) == [plan] * 3
-    assert agent.wait_for(Begin) == [Begin(world_size=3, resume="must", options={}, rules=rules_of(configure("60s", "must", {})))]
+    assert agent.wait_for(Begin) == [
+        Begin(world_size=3, resume="must", options={}, rules=rules_of(configure("60s", "must", {})))
+    ]
     assert silent.heard == []
 
 
@@ -161,9 +187,15 @@ def test_I10_a_refusal_to_start_is_raised_on_all_ranks(agents: Callable[..., Age
     all_ranks(2, rank)
 
 
-@pytest.mark.parametrize(("launcher", "told"), [(None, 2), ("opened", 2), ("empty", 0), ("gone", 2)])
+@pytest.mark.parametrize(
+    ("launcher", "told"), [(None, 2), ("opened", 2), ("empty", 0), ("gone", 2)]
+)
 def test_I10_a_restart_implies_must_once_an_earlier_attempt_has_opened_the_run(
-    agents: Callable[..., AgentEnd], links, monkeypatch: pytest.MonkeyPatch, launcher: str | None, told: int
+    agents: Callable[..., AgentEnd],
+    links,
+    monkeypatch: pytest.MonkeyPatch,
+    launcher: str | None,
+    told: int,
 ) -> None:
     monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", "2")
     if launcher == "opened":
@@ -175,10 +207,12 @@ def test_I10_a_restart_implies_must_once_an_earlier_attempt_has_opened_the_run(
     assert [begin.restart_count for begin in agent.wait_for(Begin)] == [told]
 
 
-# -- loading -------------------------------------------------------------------------------------------------------------------
+# -- loading ---------------------------------------------------------------------------------------
 
 
-def test_I3_a_checkpoint_is_loaded_proved_and_opened(stored: tuple[Path, list[CommitEntry]], agents: Callable[..., AgentEnd]) -> None:
+def test_I3_a_checkpoint_is_loaded_proved_and_opened(
+    stored: tuple[Path, list[CommitEntry]], agents: Callable[..., AgentEnd]
+) -> None:
     directory, commits = stored
     agent, model = agents(), Job()
     stack = stack_of(model)
@@ -190,13 +224,19 @@ def test_I3_a_checkpoint_is_loaded_proved_and_opened(stored: tuple[Path, list[Co
     assert start.counters.as_dict() == {"step": 4, "samples": 32, "applied": 4, "skipped": 0}
     assert start.loader_state == {"at": [0, 4]}
     root = start.verify(plan, items_of(stack, 4))
-    stages_of(Exchange(CPU), agent.link).open(Start(), Generation(plan, root=root, differences=("threads: 1 -> 2",)))
+    stages_of(Exchange(CPU), agent.link).open(
+        Start(), Generation(plan, root=root, differences=("threads: 1 -> 2",))
+    )
     assert root == start.root == commits[1].state_root
     assert same_bits(tensors_of(model), tensors_of(Job(4.0)))
-    assert agent.wait_for(Opened) == [Opened(generation=1, step=4, loaded_root=root, differences=("threads: 1 -> 2",))]
+    assert agent.wait_for(Opened) == [
+        Opened(generation=1, step=4, loaded_root=root, differences=("threads: 1 -> 2",))
+    ]
 
 
-def test_a_fresh_start_touches_nothing_and_asks_for_the_creation_options(agents: Callable[..., AgentEnd]) -> None:
+def test_a_fresh_start_touches_nothing_and_asks_for_the_creation_options(
+    agents: Callable[..., AgentEnd],
+) -> None:
     model, adopted = Job(), list[Plan]()
     start = starting(Exchange(CPU), stack_of(model))
     assert start.load(agents().link, FRESH, adopted.append) == FRESH
@@ -215,7 +255,9 @@ def test_creation_options_that_contradict_are_refused_before_anything_is_loaded(
         raise LayoutMismatch("born with other units")
 
     with pytest.raises(LayoutMismatch, match="born with other units"):
-        starting(Exchange(CPU), stack_of(model), directory).load(agents().link, plan_for(commits[0]), refuse)
+        starting(Exchange(CPU), stack_of(model), directory).load(
+            agents().link, plan_for(commits[0]), refuse
+        )
     assert same_bits(tensors_of(model), tensors_of(Job()))
 
 
@@ -242,7 +284,11 @@ def test_I3_damage_is_told_by_name_and_an_older_checkpoint_taken(
 
     def rank(exchange: Exchange) -> Plan:
         start = starting(exchange, stack_of(models[exchange.rank]), directory)
-        return start.load(agent.link if exchange.rank == 0 else silent.link, plan_for(commits[2], world_size=2), accept)
+        return start.load(
+            agent.link if exchange.rank == 0 else silent.link,
+            plan_for(commits[2], world_size=2),
+            accept,
+        )
 
     assert all_ranks(2, rank) == [older] * 2
     (bad,) = agent.wait_for(Bad)
@@ -264,7 +310,9 @@ def test_I3_damage_that_only_one_rank_meets_moves_all_ranks(
     models = [Job(), Job()]
 
     def rank(exchange: Exchange) -> int:
-        start = starting(exchange, stack_of(models[exchange.rank]), copy if exchange.rank == 1 else directory)
+        start = starting(
+            exchange, stack_of(models[exchange.rank]), copy if exchange.rank == 1 else directory
+        )
         start.load(agent.link, plan_for(commits[2], world_size=2), accept)
         return start.counters.step
 
@@ -276,10 +324,14 @@ def frozen(agent: AgentEnd, run: StackRun, ranks: int = 1) -> Plan:
     """The snapshot that `run` has saved last, in memory too; the plan that takes it from there."""
     for rank in range(ranks):
         items = items_of(run.stack, run.step, rank if ranks > 1 else 0)
-        index = plan_slot(items, generation=0, step=run.step, rank=rank, world_size=ranks, milestone=False)
+        index = plan_slot(
+            items, generation=0, step=run.step, rank=rank, world_size=ranks, milestone=False
+        )
         write_slot(agent.table.need(rank, slot_bytes(index), 1)[0], index, items)
     (cut,) = agent.table.cuts()
-    return Plan(generation=1, step=run.step, source="memory", slots=cut.slots, stored_world_size=ranks)
+    return Plan(
+        generation=1, step=run.step, source="memory", slots=cut.slots, stored_world_size=ranks
+    )
 
 
 def flip(agent: AgentEnd, plan: Plan, rank: int, pointer: str) -> None:
@@ -299,7 +351,9 @@ WEIGHT = "/model/parameters/layer.weight"
 
 
 @pytest.mark.parametrize("fault", ["flipped bit", "another history"])
-def test_I3_a_checkpoint_wins_over_memory_that_differs_from_it(tmp_path: Path, agents: Callable[..., AgentEnd], fault: str) -> None:
+def test_I3_a_checkpoint_wins_over_memory_that_differs_from_it(
+    tmp_path: Path, agents: Callable[..., AgentEnd], fault: str
+) -> None:
     run, commit = saved_run(tmp_path)
     agent, model, disk = agents(), Job(), plan_for(commit)
     if fault == "another history":
@@ -308,19 +362,24 @@ def test_I3_a_checkpoint_wins_over_memory_that_differs_from_it(tmp_path: Path, a
     if fault == "flipped bit":
         flip(agent, memory, 0, WEIGHT)
     start = starting(Exchange(CPU), stack_of(model), tmp_path)
-    start.nodes.locate = lambda link, plan: InMemory(memory.slots)  # as on a node that has outlived the coordinator
+    # As on a node that has outlived the coordinator.
+    start.nodes.locate = lambda link, plan: InMemory(memory.slots)
     assert start.load(agent.link, disk, accept) == disk
     assert start.root == commit.state_root and same_bits(tensors_of(model), tensors_of(Job(3.0)))
 
 
-def test_I3_a_bit_that_flips_in_memory_is_found_and_the_disk_taken(tmp_path: Path, agents: Callable[..., AgentEnd]) -> None:
+def test_I3_a_bit_that_flips_in_memory_is_found_and_the_disk_taken(
+    tmp_path: Path, agents: Callable[..., AgentEnd]
+) -> None:
     run, commit = saved_run(tmp_path)
     disk = plan_for(commit)
     agent = agents(lambda m: [disk] if isinstance(m, Bad) else [])
     memory = replace(frozen(agent, run), state_root=commit.state_root)
     flip(agent, memory, 0, WEIGHT)
     model = Job()
-    assert starting(Exchange(CPU), stack_of(model), tmp_path).load(agent.link, memory, accept) == disk
+    assert (
+        starting(Exchange(CPU), stack_of(model), tmp_path).load(agent.link, memory, accept) == disk
+    )
     (bad,) = agent.wait_for(Bad)
     assert (bad.step, bad.stored_generation) == (3, 0)
     assert f"memory slot of rank 0: {WEIGHT} does not match its checksum" in bad.reason
@@ -336,14 +395,20 @@ def test_I3_a_tensor_that_changes_during_a_memory_restore_is_found(
     plan = replace(frozen(agent, run), state_root=commit.state_root * is_committed)
     model = Job()
     stack = stack_of(model)
-    stack.parts.optimizers[""].register_load_state_dict_post_hook(lambda _: model.layer.weight.data.add_(1))
+    stack.parts.optimizers[""].register_load_state_dict_post_hook(
+        lambda _: model.layer.weight.data.add_(1)
+    )
     start = starting(Exchange(CPU), stack, tmp_path)
     start.load(agent.link, plan, accept)
-    with pytest.raises(CheckFailed, match=rf"1 pieces differ from the checkpoint, first \['{WEIGHT}'"):
+    with pytest.raises(
+        CheckFailed, match=rf"1 pieces differ from the checkpoint, first \['{WEIGHT}'"
+    ):
         start.verify(plan, items_of(stack, 3))
 
 
-def test_I10_weights_from_a_damaged_slot_never_start_a_fresh_run(tmp_path: Path, agents: Callable[..., AgentEnd]) -> None:
+def test_I10_weights_from_a_damaged_slot_never_start_a_fresh_run(
+    tmp_path: Path, agents: Callable[..., AgentEnd]
+) -> None:
     run, commit = saved_run(tmp_path)
     agent = agents(lambda m: [FRESH] if isinstance(m, Bad) else [])
     plan = replace(frozen(agent, run), state_root=commit.state_root)
@@ -352,29 +417,42 @@ def test_I10_weights_from_a_damaged_slot_never_start_a_fresh_run(tmp_path: Path,
         starting(Exchange(CPU), stack_of(Job()), tmp_path).load(agent.link, plan, accept)
 
 
-def test_I3_a_bit_that_flips_in_what_is_the_ranks_own_is_found(tmp_path: Path, agents: Callable[..., AgentEnd]) -> None:
+def test_I3_a_bit_that_flips_in_what_is_the_ranks_own_is_found(
+    tmp_path: Path, agents: Callable[..., AgentEnd]
+) -> None:
     run, commit = saved_run(tmp_path)
     disk = plan_for(commit)
     agent = agents(lambda m: [disk] if isinstance(m, Bad) else [])
     memory = replace(frozen(agent, run), state_root=commit.state_root)
     flip(agent, memory, 0, "/rng/torch/cpu")
-    assert starting(Exchange(CPU), stack_of(Job()), tmp_path).load(agent.link, memory, accept) == disk
+    assert (
+        starting(Exchange(CPU), stack_of(Job()), tmp_path).load(agent.link, memory, accept) == disk
+    )
     assert "/rng/torch/cpu does not match its checksum" in agent.wait_for(Bad)[0].reason
 
 
 @pytest.mark.parametrize("state", ["whole", "manifest gone", "not on disk"])
-def test_a_good_snapshot_in_memory_is_taken_whatever_the_disk_says(tmp_path: Path, agents: Callable[..., AgentEnd], state: str) -> None:
+def test_a_good_snapshot_in_memory_is_taken_whatever_the_disk_says(
+    tmp_path: Path, agents: Callable[..., AgentEnd], state: str
+) -> None:
     run, commit = saved_run(tmp_path)
     agent = agents()
-    memory = replace(frozen(agent, run), state_root="" if state == "not on disk" else commit.state_root)
+    memory = replace(
+        frozen(agent, run), state_root="" if state == "not on disk" else commit.state_root
+    )
     model = Job()  # its birth draws from the random streams, which belong to the snapshot
     if state == "manifest gone":
         (tmp_path / commit.manifests[0].path).unlink()
-    assert starting(Exchange(CPU), stack_of(model), tmp_path).load(agent.link, memory, accept) == memory
+    assert (
+        starting(Exchange(CPU), stack_of(model), tmp_path).load(agent.link, memory, accept)
+        == memory
+    )
     assert same_bits(tensors_of(model), tensors_of(Job(3.0)))
 
 
-def test_I3_an_uncommitted_snapshot_is_verified_too(tmp_path: Path, agents: Callable[..., AgentEnd]) -> None:
+def test_I3_an_uncommitted_snapshot_is_verified_too(
+    tmp_path: Path, agents: Callable[..., AgentEnd]
+) -> None:
     run, commit = saved_run(tmp_path)
     older = plan_for(commit, world_size=1)
     run.train(1)
@@ -391,7 +469,9 @@ def test_I3_an_uncommitted_snapshot_is_verified_too(tmp_path: Path, agents: Call
                 return agent.link.ask(*question)
 
     def rank(exchange: Exchange) -> Plan:
-        return starting(exchange, stack_of(models[exchange.rank]), tmp_path).load(OneAtATime(), memory, accept)  # type: ignore[arg-type]
+        return starting(exchange, stack_of(models[exchange.rank]), tmp_path).load(
+            OneAtATime(), memory, accept
+        )  # type: ignore[arg-type]
 
     assert all_ranks(2, rank) == [older] * 2
     (bad,) = agent.wait_for(Bad)
@@ -399,15 +479,27 @@ def test_I3_an_uncommitted_snapshot_is_verified_too(tmp_path: Path, agents: Call
     assert all(same_bits(tensors_of(model), tensors_of(Job(3.0))) for model in models)
 
 
-def test_I10_when_nothing_is_left_the_refusal_is_raised(stored: tuple[Path, list[CommitEntry]], agents: Callable[..., AgentEnd]) -> None:
+def test_I10_when_nothing_is_left_the_refusal_is_raised(
+    stored: tuple[Path, list[CommitEntry]], agents: Callable[..., AgentEnd]
+) -> None:
     directory, commits = stored
     damage(directory, commits, 2)
-    agent = agents(lambda m: [Error(kind="NoCheckpoint", text="all candidates are damaged", code=3)] if isinstance(m, Bad) else [])
+    agent = agents(
+        lambda m: (
+            [Error(kind="NoCheckpoint", text="all candidates are damaged", code=3)]
+            if isinstance(m, Bad)
+            else []
+        )
+    )
     with pytest.raises(NoCheckpoint, match="all candidates"):
-        starting(Exchange(CPU), stack_of(Job()), directory).load(agent.link, plan_for(commits[2]), accept)
+        starting(Exchange(CPU), stack_of(Job()), directory).load(
+            agent.link, plan_for(commits[2]), accept
+        )
 
 
-def test_a_model_that_does_not_fit_is_refused_on_all_ranks(stored: tuple[Path, list[CommitEntry]], agents: Callable[..., AgentEnd]) -> None:
+def test_a_model_that_does_not_fit_is_refused_on_all_ranks(
+    stored: tuple[Path, list[CommitEntry]], agents: Callable[..., AgentEnd]
+) -> None:
     directory, commits = stored
     agent = agents()
 
@@ -415,13 +507,20 @@ def test_a_model_that_does_not_fit_is_refused_on_all_ranks(stored: tuple[Path, l
         model = Job()
         if exchange.rank == 1:
             model.seen = torch.zeros(4)
-        with pytest.raises(LayoutMismatch, match=r"/model/buffers/seen: stored float32\[3\], live float32\[4\]"):
-            starting(exchange, stack_of(model), directory).load(agent.link, plan_for(commits[0], world_size=2), accept)
+        with pytest.raises(
+            LayoutMismatch, match=r"/model/buffers/seen: stored float32\[3\], live float32\[4\]"
+        ):
+            starting(exchange, stack_of(model), directory).load(
+                agent.link, plan_for(commits[0], world_size=2), accept
+            )
 
     all_ranks(2, rank)
 
 
-@pytest.mark.parametrize(("ranks", "words"), [(1, "random streams of ranks 1..1 of the checkpoint are not continued"), (3, "beyond the 2")])
+@pytest.mark.parametrize(
+    ("ranks", "words"),
+    [(1, "random streams of ranks 1..1 of the checkpoint are not continued"), (3, "beyond the 2")],
+)
 def test_another_number_of_ranks_is_noted(
     stored: tuple[Path, list[CommitEntry]], agents: Callable[..., AgentEnd], ranks: int, words: str
 ) -> None:
@@ -438,7 +537,7 @@ def test_another_number_of_ranks_is_noted(
     assert [state for _, state in found] == [{"at": [0, 2]}, {"at": [1, 2]}, {}][:ranks]
 
 
-# -- proof ---------------------------------------------------------------------------------------------------------------------
+# -- proof -----------------------------------------------------------------------------------------
 
 
 class Counter:
@@ -454,7 +553,9 @@ class Counter:
         self.calls = state["calls"] + 1
 
 
-def test_I3_an_object_that_changes_its_state_while_being_loaded_is_found(tmp_path: Path, agents: Callable[..., AgentEnd]) -> None:
+def test_I3_an_object_that_changes_its_state_while_being_loaded_is_found(
+    tmp_path: Path, agents: Callable[..., AgentEnd]
+) -> None:
     stack = stack_of(Job(), counter=Counter())
     run = StackRun(DiskTier(str(tmp_path)), stack)
     run.begin(world_size=1)
@@ -463,12 +564,16 @@ def test_I3_an_object_that_changes_its_state_while_being_loaded_is_found(tmp_pat
     agent, plan = agents(), plan_for(commit)
     start = starting(Exchange(CPU), stack, tmp_path)
     start.load(agent.link, plan, accept)
-    with pytest.raises(CheckFailed, match=r"1 pieces differ from the checkpoint, first \['/extras/counter/calls'\]"):
+    with pytest.raises(
+        CheckFailed, match=r"1 pieces differ from the checkpoint, first \['/extras/counter/calls'\]"
+    ):
         start.verify(plan, items_of(stack, 1))
     assert not agent.heard, "no generation may have been opened"
 
 
-def test_I3_state_that_no_checkpoint_knows_is_found(stored: tuple[Path, list[CommitEntry]], agents: Callable[..., AgentEnd]) -> None:
+def test_I3_state_that_no_checkpoint_knows_is_found(
+    stored: tuple[Path, list[CommitEntry]], agents: Callable[..., AgentEnd]
+) -> None:
     directory, commits = stored
     agent, model = agents(), Job()
     stack, plan = stack_of(model), plan_for(commits[0], world_size=2)
@@ -488,7 +593,9 @@ def test_I3_a_root_other_than_the_stored_one_ends_the_start(
     start = starting(Exchange(CPU), stack, directory)
     plan = plan_for(commits[0], state_root="ab" * 32)
     start.load(agent.link, plan, accept)
-    with pytest.raises(CheckFailed, match=f"step 2 has root {commits[0].state_root[:16]}, stored was {'ab' * 8}"):
+    with pytest.raises(
+        CheckFailed, match=f"step 2 has root {commits[0].state_root[:16]}, stored was {'ab' * 8}"
+    ):
         start.verify(plan, items_of(stack, 2))
 
 
@@ -496,7 +603,10 @@ def test_I5_ranks_that_start_different_are_refused_by_the_piece() -> None:
     def rank(exchange: Exchange) -> None:
         stack = stack_of(Job(0.5 + (exchange.rank == 2)))
         start = starting(exchange, stack)
-        with pytest.raises(ValueError, match=r"3 pieces differ, first \['/model/buffers/seen', .*torch\.manual_seed"):
+        with pytest.raises(
+            ValueError,
+            match=r"3 pieces differ, first \['/model/buffers/seen', .*torch\.manual_seed",
+        ):
             start.verify(FRESH, [i for i in items_of(stack, 0) if i.piece.scope == "logical"])
 
     all_ranks(3, rank)
@@ -505,8 +615,13 @@ def test_I5_ranks_that_start_different_are_refused_by_the_piece() -> None:
 def test_I5_stages_of_a_pipeline_are_refused_with_the_remedy() -> None:
     def rank(exchange: Exchange) -> None:
         stack = stack_of(nn.Sequential(OrderedDict({str(exchange.rank): nn.Linear(2, 2)})))
-        with pytest.raises(ValueError, match=r"Some ranks lack some of them\. For pipeline stages.*unbroken\.follow"):
-            starting(exchange, stack).verify(FRESH, [i for i in items_of(stack, 0) if i.piece.scope == "logical"])
+        with pytest.raises(
+            ValueError,
+            match=r"Some ranks lack some of them\. For pipeline stages.*unbroken\.follow",
+        ):
+            starting(exchange, stack).verify(
+                FRESH, [i for i in items_of(stack, 0) if i.piece.scope == "logical"]
+            )
 
     all_ranks(2, rank)
 
@@ -524,7 +639,9 @@ def test_what_belongs_to_a_rank_may_differ_between_ranks(agents: Callable[..., A
     assert len(agent.wait_for(Opened)) == 1, "rank 0 alone opens"
 
 
-def test_I6_a_generation_that_cannot_be_opened_ends_all_ranks(agents: Callable[..., AgentEnd]) -> None:
+def test_I6_a_generation_that_cannot_be_opened_ends_all_ranks(
+    agents: Callable[..., AgentEnd],
+) -> None:
     agent = agents(lambda m: [Error(kind="Fenced", text="another writer", code=4)])
 
     def rank(exchange: Exchange) -> None:
@@ -536,7 +653,10 @@ def test_I6_a_generation_that_cannot_be_opened_ends_all_ranks(agents: Callable[.
 
 def test_I9_going_on_with_another_agent_loads_nothing(agents: Callable[..., AgentEnd]) -> None:
     agent, model = agents(), Job(7.0)
-    stages, generation = stages_of(Exchange(CPU), agent.link, stack_of(model)), Generation(FRESH, root="cd" * 32)
+    stages, generation = (
+        stages_of(Exchange(CPU), agent.link, stack_of(model)),
+        Generation(FRESH, root="cd" * 32),
+    )
     for root in ("ef" * 32, ""):
         plan = Plan(generation=2, step=5, source="disk", state_root=root)
         generation = stages.keep(LostAgent(), plan, generation)
@@ -546,7 +666,7 @@ def test_I9_going_on_with_another_agent_loads_nothing(agents: Callable[..., Agen
     assert same_bits(tensors_of(model), tensors_of(Job(7.0)))
 
 
-# -- comparing -----------------------------------------------------------------------------------------------------------------
+# -- comparing -------------------------------------------------------------------------------------
 
 
 def facts(**values: Any) -> Any:
@@ -554,11 +674,17 @@ def facts(**values: Any) -> Any:
 
 
 def test_I13_every_rank_learns_of_every_difference() -> None:
-    before = {i.piece.pointer: (i.piece, raw(i)) for i in facts(threads=1, old="x", list=[1, 2], host="a")}
+    before = {
+        i.piece.pointer: (i.piece, raw(i)) for i in facts(threads=1, old="x", list=[1, 2], host="a")
+    }
 
     def rank(exchange: Exchange) -> tuple[str, ...]:
         start = starting(exchange, stack_of(Job()))
-        return environment_changes(start.exchange, before, facts(threads=1 + exchange.rank, new=None, list=[1, 3, 4], host="a"))
+        return environment_changes(
+            start.exchange,
+            before,
+            facts(threads=1 + exchange.rank, new=None, list=[1, 3, 4], host="a"),
+        )
 
     expected = (
         "environment/list/1: 2 -> 3",
@@ -570,10 +696,17 @@ def test_I13_every_rank_learns_of_every_difference() -> None:
 
 
 def test_a_thousand_differences_still_fit_into_a_message() -> None:
-    """1,500 modules whose options differ, some with very long words: a difference is to be told, not to end the start."""
-    before = {i.piece.pointer: (i.piece, raw(i)) for i in facts(**{f"n{i:04}": "a" * 1000 * (i % 2) for i in range(1500)})}
+    """1,500 modules whose options differ, some with very long words: a difference is to be told,
+    not to end the start.
+    """
+    before = {
+        i.piece.pointer: (i.piece, raw(i))
+        for i in facts(**{f"n{i:04}": "a" * 1000 * (i % 2) for i in range(1500)})
+    }
     start = starting(Exchange(CPU), stack_of(Job()))
-    differences = environment_changes(start.exchange, before, facts(**{f"n{i:04}": "\0" * 1000 for i in range(1500)}))
+    differences = environment_changes(
+        start.exchange, before, facts(**{f"n{i:04}": "\0" * 1000 for i in range(1500)})
+    )
     assert len(differences) == MAX_DIFFERENCES + 1
     assert differences[-1] == f"and {1500 - MAX_DIFFERENCES} more"
     assert all(len(text) <= MAX_DIFFERENCE_CHARS for text in differences)
@@ -582,25 +715,39 @@ def test_a_thousand_differences_still_fit_into_a_message() -> None:
     encode(Opened(generation=0, step=0, loaded_root="", differences=differences))
 
 
-def test_damage_on_many_ranks_fits_into_a_message(agents: Callable[..., AgentEnd], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_damage_on_many_ranks_fits_into_a_message(
+    agents: Callable[..., AgentEnd], monkeypatch: pytest.MonkeyPatch
+) -> None:
     def read(self: Restorer, link: Any, plan: Plan, *_: object) -> Any:
         return None, _Found(path=f"packs/{self.exchange.rank}", reason="x" * 200_000)
 
     agent = agents(lambda m: [FRESH] if isinstance(m, Bad) else [])
     monkeypatch.setattr(Restorer, "_read", read)
-    all_ranks(2, lambda exchange: starting(exchange, stack_of(Job())).load(agent.link, Plan(generation=1, step=1, source="disk"), accept))
+    all_ranks(
+        2,
+        lambda exchange: starting(exchange, stack_of(Job())).load(
+            agent.link, Plan(generation=1, step=1, source="disk"), accept
+        ),
+    )
     assert agent.wait_for(Bad)[0].objects == ("packs/0", "packs/1")
 
 
 def test_facts_that_are_only_recorded_are_not_compared() -> None:
     start = starting(Exchange(CPU), stack_of(Job()))
-    differences = environment_changes(start.exchange, {}, fact_items({"/topology": ({"rank": 1}, "recorded", "rank", "scheduling")}))
+    differences = environment_changes(
+        start.exchange,
+        {},
+        fact_items({"/topology": ({"rank": 1}, "recorded", "rank", "scheduling")}),
+    )
     assert differences == ()
 
 
 def test_facts_carry_the_labels_they_are_given() -> None:
     items = fact_items({"/options": ({"units": 4}, "recorded", "logical", "scheduling")})
-    assert [(i.piece.pointer, i.piece.role, i.piece.scope, i.piece.layer, i.piece.captured) for i in items] == [
+    assert [
+        (i.piece.pointer, i.piece.role, i.piece.scope, i.piece.layer, i.piece.captured)
+        for i in items
+    ] == [
         ("/options", "recorded", "logical", "scheduling", "start"),
         ("/options/units", "recorded", "logical", "scheduling", "start"),
     ]

@@ -1,4 +1,6 @@
-"""Without `lose_at_most`, the speed of the storage sets the interval, and the script never waits for a write."""
+"""Without `lose_at_most`, the speed of the storage sets the interval, and the script never waits
+for a write.
+"""
 
 import logging
 import select
@@ -18,14 +20,20 @@ SEEN = Observed(stall_s=1.0, write_s=1.0, step_s=1.0, restarts=0, trained_s=3600
 
 
 @pytest.mark.parametrize(
-    ("write_s", "restarts", "interval_s"), [(1, 0, 60), (1, 30, 60), (30, 0, 300), (30, 30, 120), (224, 0, 896), (224, 30, 896)]
+    ("write_s", "restarts", "interval_s"),
+    [(1, 0, 60), (1, 30, 60), (30, 0, 300), (30, 30, 120), (224, 0, 896), (224, 30, 896)],
 )
 def test_the_interval_follows_the_write_time_and_the_failure_rate(write_s, restarts, interval_s):
-    assert paced_interval_s(60, replace(SEEN, write_s=write_s, restarts=restarts)) == pytest.approx(interval_s)
+    assert paced_interval_s(60, replace(SEEN, write_s=write_s, restarts=restarts)) == pytest.approx(
+        interval_s
+    )
 
 
 class Job:
-    """A followed loop whose checkpoints are reported to take `write_s`. Writes of the steps in `held` wait at the gate."""
+    """A followed loop whose checkpoints are reported to take `write_s`.
+
+    Writes of the steps in `held` wait at the gate.
+    """
 
     def __init__(self, folder, monkeypatch, write_s, held=(), **options):
         self.folder, self.held, self.is_waiting = folder, set(held), threading.Event()
@@ -37,7 +45,9 @@ class Job:
                 threading.Event().wait(0.005)
             wait(gate, snapshot)
 
-        monkeypatch.setattr(persist.Persister, "_persist", lambda *args: _taking(persist_job(*args), write_s))
+        monkeypatch.setattr(
+            persist.Persister, "_persist", lambda *args: _taking(persist_job(*args), write_s)
+        )
         monkeypatch.setattr(WriteGate, "wait", held_wait)
         self.model = torch.nn.Linear(2, 1)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1)
@@ -66,12 +76,18 @@ def _taking(outcome, seconds):
     return persist.Outcome(**vars(outcome) | {"seconds": seconds})
 
 
-def test_a_slow_first_write_lengthens_the_interval_and_the_user_is_told(tmp_path, monkeypatch, caplog):
+def test_a_slow_first_write_lengthens_the_interval_and_the_user_is_told(
+    tmp_path, monkeypatch, caplog
+):
     caplog.set_level(logging.INFO, "unbroken")
     job = Job(tmp_path / "run", monkeypatch, write_s=200)
     job.train(4)
     job.exit()
-    assert job.session.checkpointer._schedule.interval.seconds >= 4 * job.session.checkpointer._tuner.write_s > 400
+    assert (
+        job.session.checkpointer._schedule.interval.seconds
+        >= 4 * job.session.checkpointer._tuner.write_s
+        > 400
+    )
     assert "Losing the memory snapshots costs up to 60 s" in caplog.text
     assert caplog.text.count("of work is at risk") == 1
 
@@ -111,8 +127,11 @@ def test_a_write_that_ends_during_a_step_is_measured_before_the_next_is_due(tmp_
         if job.run.completed == 3:
             job.session.checkpointer._schedule.saved_s -= 100
             job.held.clear()
-            assert select.select([job.session.context.link._channel], [], [], 30)[0], "the commit is reported"
-            job.session.checkpointer._snapshots.is_writing = lambda: False  # as once the agent has released the slot
+            assert select.select([job.session.context.link._channel], [], [], 30)[0], (
+                "the commit is reported"
+            )
+            # As once the agent has released the slot.
+            job.session.checkpointer._snapshots.is_writing = lambda: False
 
     job.optimizer.register_step_post_hook(end_write_in_step_4)
     saved = set()
@@ -123,14 +142,27 @@ def test_a_write_that_ends_during_a_step_is_measured_before_the_next_is_due(tmp_
 
 def test_the_last_checkpoint_cancels_an_older_write(tmp_path, monkeypatch):
     job = Job(tmp_path / "run", monkeypatch, write_s=200, held=[2])
-    job.train(4, lambda step: job.run._loop.request_save(milestone=False, wait=False) if step == 2 else step < 3 or job.is_waiting.wait(30))
+    job.train(
+        4,
+        lambda step: (
+            job.run._loop.request_save(milestone=False, wait=False)
+            if step == 2
+            else step < 3 or job.is_waiting.wait(30)
+        ),
+    )
     last_write.wait_now(job.session.context.run_key)
     assert job.exit() == [0, 4]
-    assert not any(b"save_failed" in path.read_bytes() for path in job.folder.rglob("journal*/*") if path.is_file())
+    assert not any(
+        b"save_failed" in path.read_bytes()
+        for path in job.folder.rglob("journal*/*")
+        if path.is_file()
+    )
 
 
 @pytest.mark.parametrize(("write_s", "steps"), [(0.1, [0, 3, 5]), (200, [0, 5])])
-def test_the_trainers_own_save_starts_no_checkpoint_on_slow_storage(tmp_path, monkeypatch, write_s, steps):
+def test_the_trainers_own_save_starts_no_checkpoint_on_slow_storage(
+    tmp_path, monkeypatch, write_s, steps
+):
     job = Job(tmp_path / "run", monkeypatch, write_s)
 
     def save_at_3(step):

@@ -50,7 +50,14 @@ def threads() -> Iterator[None]:
 def startup(exchange: Exchange | None = None, *, data_seed: int = 3, **options: Any) -> RunContext:
     """A start that has not begun: data of 40 samples, 8 per step."""
     source = as_source(Batches(TensorDataset(torch.zeros(40, 2)), global_batch=8, seed=data_seed))
-    made = RunContext("runs/x", configure("60s", "auto", options), stack_of(nn.Linear(2, 2), seed=9), source, CPU, SystemClock())  # type: ignore[arg-type]
+    made = RunContext(
+        "runs/x",
+        configure("60s", "auto", options),
+        stack_of(nn.Linear(2, 2), seed=9),
+        source,
+        CPU,
+        SystemClock(),
+    )  # type: ignore[arg-type]
     made.use_group(exchange or Exchange(CPU))
     made.clock, made.moments = SimpleNamespace(monotonic=lambda: 1.4), {"process": 1.0}
     return made
@@ -58,15 +65,27 @@ def startup(exchange: Exchange | None = None, *, data_seed: int = 3, **options: 
 
 def born(**changed: Any) -> Plan:
     """The plan of a run that was born like `startup()`, but for the changes."""
-    return Plan(generation=1, step=4, source="disk", stored_world_size=2, options=new_run_options(startup()) | changed)
+    return Plan(
+        generation=1,
+        step=4,
+        source="disk",
+        stored_world_size=2,
+        options=new_run_options(startup()) | changed,
+    )
 
 
-# -- birth facts ---------------------------------------------------------------------------------------------------------------
+# -- birth facts -----------------------------------------------------------------------------------
 
 
 def test_creation_options_are_the_arguments_or_good_defaults() -> None:
     facts = new_run_options(startup())
-    assert (facts["units"], facts["seed"], facts["threads"], facts["reduce"], facts["grade"]) == (1, 9, 1, "ordered", "exact")
+    assert (facts["units"], facts["seed"], facts["threads"], facts["reduce"], facts["grade"]) == (
+        1,
+        9,
+        1,
+        "ordered",
+        "exact",
+    )
     assert facts["data"]["global_batch"] == 8
     assert msgspec.json.decode(msgspec.json.encode(facts)) == facts, "they travel, and are stored"
     given = new_run_options(startup(units=4, threads=3, keep=7, reduce="ring"))
@@ -90,13 +109,17 @@ def test_a_resumed_run_keeps_what_it_was_created_with() -> None:
         ({"reduce": "ring"}, "reduce: created with 'ordered', now 'ring'"),
     ],
 )
-def test_an_argument_that_contradicts_the_creation_options_is_refused_by_name(given: dict[str, Any], words: str) -> None:
+def test_an_argument_that_contradicts_the_creation_options_is_refused_by_name(
+    given: dict[str, Any], words: str
+) -> None:
     made = startup(**given)
     seed = made.state.streams.seed
     with pytest.raises(LayoutMismatch, match=words) as caught:
         adopt_options(made, born(units=8, seed=77, threads=2))
     assert any(words in text for text in caught.value.mismatched)
-    assert (made.num_units, made.state.streams.seed) == (0, seed), "nothing may have been taken over"
+    assert (made.num_units, made.state.streams.seed) == (0, seed), (
+        "nothing may have been taken over"
+    )
 
 
 def test_all_contradictions_are_listed_at_once() -> None:
@@ -113,7 +136,9 @@ def test_other_data_than_at_creation_are_refused() -> None:
 
 def test_a_folder_of_plain_checkpoints_is_no_run() -> None:
     with pytest.raises(Refused, match=r"checkpoints of a Store, not a run: use another folder"):
-        adopt_options(startup(), Plan(generation=1, step=4, source="disk", options={"writer": "store"}))
+        adopt_options(
+            startup(), Plan(generation=1, step=4, source="disk", options={"writer": "store"})
+        )
 
 
 def test_ring_keeps_its_world_size_and_equal_shares() -> None:
@@ -128,12 +153,15 @@ def test_ring_keeps_its_world_size_and_equal_shares() -> None:
 
     def uneven(exchange: Exchange) -> None:
         with pytest.raises(ValueError, match=r"units=4 .* equally"):
-            adopt_options(startup(exchange, reduce="ring"), Plan(generation=0, step=0, source="fresh", options=ring.options))
+            adopt_options(
+                startup(exchange, reduce="ring"),
+                Plan(generation=0, step=0, source="fresh", options=ring.options),
+            )
 
     all_ranks(3, uneven)
 
 
-# -- what is collected ---------------------------------------------------------------------------------------------------------
+# -- what is collected -----------------------------------------------------------------------------
 
 
 def test_the_position_in_the_data_is_counted_in_samples() -> None:
@@ -159,7 +187,9 @@ def test_the_fact_sheet_says_what_is_compared_and_what_only_recorded() -> None:
         "anomalies": ("compared", "logical"),
     }
     assert all(i.piece.captured == "start" for i in items)
-    assert not {i.piece.pointer for i in items} & {i.piece.pointer for i in startup().pieces(Counters())}
+    assert not {i.piece.pointer for i in items} & {
+        i.piece.pointer for i in startup().pieces(Counters())
+    }
 
 
 def test_each_moment_is_the_last_ranks() -> None:
@@ -171,19 +201,29 @@ def test_each_moment_is_the_last_ranks() -> None:
     assert all_ranks(3, rank) == [{"process": 2.0, "align": 10.0}] * 3
 
 
-# -- what the user is told -----------------------------------------------------------------------------------------------------
+# -- what the user is told -------------------------------------------------------------------------
 
 
 MEMORY = plan_memory([RankMemory(slot_bytes=1 << 20, buffer_bytes=3 << 20)], 1 << 30)
 
 
-def test_the_start_is_told_once_with_everything_that_limits_the_claim(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_start_is_told_once_with_everything_that_limits_the_claim(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     def rank(exchange: Exchange) -> None:
         made = startup(exchange)
         made.num_units = 4
-        plan = Plan(generation=1, step=4, source="memory", options={"threads": 1}, notes=("step 5 was damaged",))
+        plan = Plan(
+            generation=1,
+            step=4,
+            source="memory",
+            options={"threads": 1},
+            notes=("step 5 was damaged",),
+        )
         differences = ("threads: 1 -> 2",) if exchange.rank else ()
-        announce(made, Generation(plan, differences=differences, notes=("streams start anew",)), MEMORY)
+        announce(
+            made, Generation(plan, differences=differences, notes=("streams start anew",)), MEMORY
+        )
 
     all_ranks(3, rank)
     err = capsys.readouterr().err
@@ -191,20 +231,33 @@ def test_the_start_is_told_once_with_everything_that_limits_the_claim(capsys: py
         "unbroken: Resumed from step 4 (memory snapshot) in 0.4 s. The run is in runs/x.",
         "unbroken: generation 1; 4 units per step on 3 ranks, 1 thread each",
     ]
-    assert "adds 5.1 MiB of host memory on this node (2.1 MiB for snapshots, 3.0 MiB for gradients; 1.0 GiB available)" in err
+    assert (
+        "adds 5.1 MiB of host memory on this node (2.1 MiB for snapshots, 3.0 MiB for gradients; "
+        "1.0 GiB available)" in err
+    )
     assert err.endswith("unbroken: step 5 was damaged\nunbroken: streams start anew\n")
 
 
-def test_what_the_host_must_have_is_told_and_a_lack_of_it_before_the_failure(capsys: pytest.CaptureFixture[str]) -> None:
+def test_what_the_host_must_have_is_told_and_a_lack_of_it_before_the_failure(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     made, plan = startup(), Plan(generation=0, step=0, source="fresh", options={"threads": 1})
-    made.room = Capacity(available_bytes=2 << 20, held_bytes=1 << 20, free_bytes=9 << 20, stored_bytes=0)
+    made.room = Capacity(
+        available_bytes=2 << 20, held_bytes=1 << 20, free_bytes=9 << 20, stored_bytes=0
+    )
     announce(made, Generation(plan), MEMORY)
     err = capsys.readouterr().err
     assert "unbroken: needs up to 4.0 MiB on disk for 4 checkpoints" in err
     assert "does not fit" not in err
     made.num_units = 1
-    announce(made, Generation(Plan(generation=1, step=4, source="memory", options={"threads": 1})), MEMORY)
-    assert len(capsys.readouterr().err.splitlines()) == 1, "after a rollback, only the step is logged"
+    announce(
+        made,
+        Generation(Plan(generation=1, step=4, source="memory", options={"threads": 1})),
+        MEMORY,
+    )
+    assert len(capsys.readouterr().err.splitlines()) == 1, (
+        "after a rollback, only the step is logged"
+    )
     made = startup()
     made.room = Capacity(available_bytes=1 << 20, held_bytes=0, free_bytes=3 << 20, stored_bytes=0)
     announce(made, Generation(plan), plan_memory(MEMORY.ranks, 1 << 20))
@@ -214,12 +267,14 @@ def test_what_the_host_must_have_is_told_and_a_lack_of_it_before_the_failure(cap
     assert "unbroken: disk of the run: this does not fit: free space" in err
 
 
-def test_peer_copies_are_part_of_the_memory_that_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
+def test_peer_copies_are_part_of_the_memory_that_is_reported(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     plan = Plan(generation=0, step=0, source="fresh", options={"threads": 1})
     announce(startup(), Generation(plan), plan_memory(MEMORY.ranks, 1 << 30, peer_bytes=2 << 20))
     assert (
-        "adds 7.1 MiB of host memory on this node (2.1 MiB for snapshots, 3.0 MiB for gradients, 2.0 MiB for peer"
-        in capsys.readouterr().err
+        "adds 7.1 MiB of host memory on this node (2.1 MiB for snapshots, 3.0 MiB for gradients, "
+        "2.0 MiB for peer" in capsys.readouterr().err
     )
     announce(startup(), Generation(plan), plan_memory(MEMORY.ranks, 1 << 30, peer_bytes=1 << 30))
     assert "snapshots need 1.0 GiB of host memory, which do not fit" in capsys.readouterr().err
@@ -227,46 +282,73 @@ def test_peer_copies_are_part_of_the_memory_that_is_reported(capsys: pytest.Capt
 
 def test_what_the_script_does_not_show_is_told(capsys: pytest.CaptureFixture[str]) -> None:
     made = startup()
-    made.config = replace(made.config, origins=("keep=5 from UNBROKEN_KEEP", "units=2 from /a/unbroken.toml:3"))
-    announce(made, Generation(Plan(generation=0, step=0, source="fresh", options={"threads": 1})), MEMORY)
-    assert "unbroken: keep=5 from UNBROKEN_KEEP, units=2 from /a/unbroken.toml:3\n" in capsys.readouterr().err
+    made.config = replace(
+        made.config, origins=("keep=5 from UNBROKEN_KEEP", "units=2 from /a/unbroken.toml:3")
+    )
+    announce(
+        made, Generation(Plan(generation=0, step=0, source="fresh", options={"threads": 1})), MEMORY
+    )
+    assert (
+        "unbroken: keep=5 from UNBROKEN_KEEP, units=2 from /a/unbroken.toml:3\n"
+        in capsys.readouterr().err
+    )
 
 
 def test_I10_a_fresh_start_says_that_it_is_one(capsys: pytest.CaptureFixture[str]) -> None:
-    announce(startup(), Generation(Plan(generation=0, step=0, source="fresh", options={"threads": 1})), MEMORY)
+    announce(
+        startup(),
+        Generation(Plan(generation=0, step=0, source="fresh", options={"threads": 1})),
+        MEMORY,
+    )
     assert "Starting a new run in runs/x." in capsys.readouterr().err
 
 
 def test_a_followed_loop_gets_two_plain_lines(capsys):
     made = startup()
-    made.source, made.config = OwnLoopData({}, per_step=1), replace(made.config, origins=("keep=3 from UNBROKEN_KEEP",))
+    made.source, made.config = (
+        OwnLoopData({}, per_step=1),
+        replace(made.config, origins=("keep=3 from UNBROKEN_KEEP",)),
+    )
     made.room = Capacity(available_bytes=2 << 20, held_bytes=0, free_bytes=9 << 20, stored_bytes=0)
     announce(made, Generation(Plan(generation=3, step=12, source="disk")), MEMORY)
     assert capsys.readouterr().err.splitlines() == [
         "unbroken: Resumed from step 12 (checkpoint) in 0.4 s. The run is in runs/x.",
-        "unbroken: Writing a checkpoint every 60 s. This adds 5.1 MiB of host memory on this node and up to 4.0 MiB on disk. "
-        "An exact resume needs the same number of ranks (1). Using keep=3 from UNBROKEN_KEEP.",
+        "unbroken: Writing a checkpoint every 60 s. This adds 5.1 MiB of host memory on this node "
+        "and up to 4.0 MiB on disk. An exact resume needs the same number of ranks (1). Using "
+        "keep=3 from UNBROKEN_KEEP.",
     ]
 
 
 def test_I13_each_difference_is_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
-    generation = Generation(Plan(generation=1, step=4, source="disk", options={"threads": 1}), differences=("a: 1 -> 2", "b: 3 -> 4"))
+    generation = Generation(
+        Plan(generation=1, step=4, source="disk", options={"threads": 1}),
+        differences=("a: 1 -> 2", "b: 3 -> 4"),
+    )
     with pytest.warns(EnvironmentChanged) as caught:
         announce(startup(), generation, MEMORY)
-    assert [str(w.message).rpartition("may differ: ")[2] for w in caught] == ["a: 1 -> 2", "b: 3 -> 4"]
+    assert [str(w.message).rpartition("may differ: ")[2] for w in caught] == [
+        "a: 1 -> 2",
+        "b: 3 -> 4",
+    ]
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        announce(startup(), Generation(Plan(generation=1, step=4, source="disk", options={"threads": 1})), MEMORY)
+        announce(
+            startup(),
+            Generation(Plan(generation=1, step=4, source="disk", options={"threads": 1})),
+            MEMORY,
+        )
 
 
 def test_what_was_never_opened_can_be_closed() -> None:
     source = as_source(Batches(TensorDataset(torch.zeros(8)), global_batch=4))
-    made = RunContext("x", configure("60s", "auto", {}), stack_of(nn.Linear(1, 1)), source, CPU, SystemClock())
+    made = RunContext(
+        "x", configure("60s", "auto", {}), stack_of(nn.Linear(1, 1)), source, CPU, SystemClock()
+    )
     made.close()
     made.close()
 
 
-# -- what is refused -----------------------------------------------------------------------------------------------------------
+# -- what is refused -------------------------------------------------------------------------------
 
 
 def test_the_device_is_that_of_the_parameters() -> None:
@@ -303,7 +385,9 @@ def test_grades_that_limit_the_claim_are_explained(capsys: pytest.CaptureFixture
     made = startup()
     loader = torch.utils.data.DataLoader(TensorDataset(torch.zeros(8)), batch_size=2)
     made.source = as_source(loader, units=2)
-    announce(made, Generation(Plan(generation=0, step=0, source="fresh", options={"threads": 1})), MEMORY)
+    announce(
+        made, Generation(Plan(generation=0, step=0, source="fresh", options={"threads": 1})), MEMORY
+    )
     assert "exact resume is limited: this loader keeps its own order" in capsys.readouterr().err
 
 
@@ -315,7 +399,11 @@ def test_variables_that_nothing_reads_are_told_at_every_start(
     monkeypatch.setenv("UNBROKEN_KEEEP", "5")
     if by_launcher:
         monkeypatch.setenv("UNBROKEN_LAUNCH_FILE", "x")
-    announce(startup(), Generation(Plan(generation=0, step=0, source="fresh", options={"threads": 1})), MEMORY)
+    announce(
+        startup(),
+        Generation(Plan(generation=0, step=0, source="fresh", options={"threads": 1})),
+        MEMORY,
+    )
     told = "unbroken: unknown environment variable UNBROKEN_KEEEP (did you mean UNBROKEN_KEEP?)\n"
     assert (told in capsys.readouterr().err) is not by_launcher
 
@@ -335,5 +423,11 @@ def test_a_restart_says_how_many_steps_it_repeats_and_why(capsys, tmp_path, even
     run.event(event, reason="the update had begun")
     made = startup()
     made.directory = str(tmp_path)
-    announce(made, Generation(Plan(generation=1, step=21, last_step=33, source="disk", options={"threads": 1})), MEMORY)
+    announce(
+        made,
+        Generation(
+            Plan(generation=1, step=21, last_step=33, source="disk", options={"threads": 1})
+        ),
+        MEMORY,
+    )
     assert f"unbroken: Repeating 12 steps, up to step 33: {why}.\n" in capsys.readouterr().err

@@ -7,7 +7,15 @@ from typing import Any
 
 import pytest
 
-from unbroken.training.step.anomalies import Anomalies, Spike, Watch, Window, judge, spike_height, window_of
+from unbroken.training.step.anomalies import (
+    Anomalies,
+    Spike,
+    Watch,
+    Window,
+    judge,
+    spike_height,
+    window_of,
+)
 
 NAN, INF = math.nan, math.inf
 CALM = [1.0, 1.2, 0.8, 1.1, 0.9, 1.0, 1.05, 0.95]
@@ -47,13 +55,17 @@ def test_what_becomes_of_a_loss(loss: float | None, nan: Any, action: str) -> No
         (3e300, [1e300] * 8, True),
     ],
 )
-def test_a_spike_is_judged_by_median_and_deviation(loss: float, losses: list[float], is_spike: bool) -> None:
+def test_a_spike_is_judged_by_median_and_deviation(
+    loss: float, losses: list[float], is_spike: bool
+) -> None:
     assert (spike_height(loss, losses, SPIKE) is not None) == is_spike
     assert judge(loss, losses, Anomalies(spike=SPIKE))[0] == ("warn" if is_spike else "apply")
 
 
 @pytest.mark.parametrize("action", ["warn", "skip", "rollback"])
-def test_a_spike_leads_to_the_action_that_was_asked_for_and_says_how_high_it_was(action: Any) -> None:
+def test_a_spike_leads_to_the_action_that_was_asked_for_and_says_how_high_it_was(
+    action: Any,
+) -> None:
     rules = Anomalies(spike=Spike(action=action, window=8, warmup=8))
     found, reason = judge(3.0, CALM, rules)
     assert found == action
@@ -62,9 +74,18 @@ def test_a_spike_leads_to_the_action_that_was_asked_for_and_says_how_high_it_was
 
 @pytest.mark.parametrize(
     ("step", "windows", "first", "last"),
-    [(10, [], 8, 12), (2, [], 1, 4), (10, [(5, 8)], 9, 12), (10, [(5, 9)], 10, 12), (10, [(1, 2)], 8, 12), (1, [], 1, 3)],
+    [
+        (10, [], 8, 12),
+        (2, [], 1, 4),
+        (10, [(5, 8)], 9, 12),
+        (10, [(5, 9)], 10, 12),
+        (10, [(1, 2)], 8, 12),
+        (1, [], 1, 3),
+    ],
 )
-def test_a_window_reaches_back_and_ahead_and_never_into_an_earlier_one(step: int, windows: Any, first: int, last: int) -> None:
+def test_a_window_reaches_back_and_ahead_and_never_into_an_earlier_one(
+    step: int, windows: Any, first: int, last: int
+) -> None:
     assert window_of(step, SPIKE, windows, "why") == Window(first, last, "why")
 
 
@@ -100,6 +121,8 @@ def test_I13_what_the_rules_remember_comes_back_as_it_was() -> None:
         (lambda: Spike(ahead=-1), ValueError, "ahead=-1.*at least 0"),
     ],
 )
-def test_what_makes_no_sense_is_refused_with_what_does(make: Any, error: type[Exception], words: str) -> None:
+def test_what_makes_no_sense_is_refused_with_what_does(
+    make: Any, error: type[Exception], words: str
+) -> None:
     with pytest.raises(error, match=words):
         make()

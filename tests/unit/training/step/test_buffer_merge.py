@@ -21,14 +21,22 @@ UNITS, STEPS = 4, 3
 
 def on_ranks(make: Make, world_size: int) -> list[Process]:
     scripts, lock = [build(make) for _ in range(world_size)], threading.Lock()
-    for one in scripts:  # ranks are threads here, and share the generator that lazy modules draw from
+    # Ranks are threads here, and share the generator that lazy modules draw from.
+    for one in scripts:
         one.model.register_forward_pre_hook(lambda *_: lock.acquire() and None)
         one.model.register_forward_hook(lambda *_: lock.release(), always_call=True)
-    return all_ranks(world_size, lambda exchange: Process(scripts[exchange.rank], "run", exchange, UNITS).train(STEPS))
+    return all_ranks(
+        world_size,
+        lambda exchange: Process(scripts[exchange.rank], "run", exchange, UNITS).train(STEPS),
+    )
 
 
 def logical(process: Process) -> dict[str, Any]:
-    return {pointer: found for pointer, found in process.snapshot().items() if found[0].scope == "logical"}
+    return {
+        pointer: found
+        for pointer, found in process.snapshot().items()
+        if found[0].scope == "logical"
+    }
 
 
 def accumulated(make: Make) -> Script:
@@ -46,8 +54,13 @@ def mark_seen(layer: Any, x: torch.Tensor) -> torch.Tensor:
     return x
 
 
-LIKE_PLAIN = {name: SCRIPTS[name] for name in ("expert counts", "sparse Adam", "cache grows", "quantized base")} | {
-    "counts larger than the inline room": lambda: script(Layer(torch.zeros(1000, dtype=torch.int64), count_experts)),
+LIKE_PLAIN = {
+    name: SCRIPTS[name]
+    for name in ("expert counts", "sparse Adam", "cache grows", "quantized base")
+} | {
+    "counts larger than the inline room": lambda: script(
+        Layer(torch.zeros(1000, dtype=torch.int64), count_experts)
+    ),
     "flags": lambda: script(Layer(torch.zeros(32, dtype=torch.bool), mark_seen)),
 }
 EXACT = LIKE_PLAIN | {"lazy": lambda: script(nn.LazyLinear(4), nn.LazyBatchNorm1d())}
@@ -60,7 +73,9 @@ def test_same_bits_at_every_world_size(name: str) -> None:
     first, *others = (process for size in (1, 3, 5) for process in on_ranks(EXACT[name], size))
     assert not any(differing(logical(first), logical(other)) for other in others)
     if name in LIKE_PLAIN:
-        torch.testing.assert_close(first.script.model.state_dict(), accumulated(EXACT[name]).model.state_dict())
+        torch.testing.assert_close(
+            first.script.model.state_dict(), accumulated(EXACT[name]).model.state_dict()
+        )
 
 
 @pytest.mark.parametrize("name", ["buffer filled late", "buffer grows", "buffer resized in place"])
@@ -87,8 +102,16 @@ def test_counts_are_still_added_after_a_restart_when_units_agree() -> None:
     assert process.train(STEPS + 1).script.model[1].b.sum() == 8 * UNITS * (STEPS + 1)
 
 
-def test_an_averaged_queue_is_reported_once_and_batch_norm_is_not(capsys: pytest.CaptureFixture[str]) -> None:
-    on_ranks(lambda: script(Layer(torch.zeros(8, 4), lambda layer, x: x + layer.b.copy_(x.detach())), nn.BatchNorm1d(4)), 3)
+def test_an_averaged_queue_is_reported_once_and_batch_norm_is_not(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    on_ranks(
+        lambda: script(
+            Layer(torch.zeros(8, 4), lambda layer, x: x + layer.b.copy_(x.detach())),
+            nn.BatchNorm1d(4),
+        ),
+        3,
+    )
     (line,) = capsys.readouterr().err.splitlines()
     assert "Buffer '1.b' changed" in line and "unbroken.follow()" in line
 

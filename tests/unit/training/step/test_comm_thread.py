@@ -1,4 +1,6 @@
-"""The communication thread must not outlive its work: a daemon thread that frees torch objects while Python exits aborts the process."""
+"""The communication thread must not outlive its work: a daemon thread that frees torch objects
+while Python exits aborts the process.
+"""
 
 import time
 
@@ -18,7 +20,8 @@ def test_finished_work_is_freed_before_abandon_returns():
             return 7
 
         def __del__(self):
-            time.sleep(0.05)  # releases the GIL, as the destructors of tensors and process groups do
+            # Releases the GIL, as the destructors of tensors and process groups do.
+            time.sleep(0.05)
             freed.append(True)
 
     thread = CommThread(torch.device("cpu"))

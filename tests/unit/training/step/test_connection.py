@@ -1,4 +1,6 @@
-"""How unbroken's NCCL groups are created, against look-alikes of torch's two ways to construct one."""
+"""How unbroken's NCCL groups are created, against look-alikes of torch's two ways to
+construct one.
+"""
 
 import os
 from types import SimpleNamespace
@@ -36,4 +38,9 @@ def test_a_group_is_non_blocking_and_on_the_runs_gpu(plugins, monkeypatch):
     assert (group.gpu, group.options.config.blocking) == (2, 0)
     assert os.environ["LOCAL_RANK"] == "0"
     assert not hasattr(group.options.config, "max_ctas")
-    assert new_group(torch.device("cuda", 2), dist.HashStore(), 0, 2, 60, is_small=True).options.config.max_ctas == 1
+    assert (
+        new_group(
+            torch.device("cuda", 2), dist.HashStore(), 0, 2, 60, is_small=True
+        ).options.config.max_ctas
+        == 1
+    )

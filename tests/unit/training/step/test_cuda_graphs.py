@@ -1,4 +1,7 @@
-"""With CUDA graphs from `torch.compile`, the next forward pass overwrites the gradients. A look-alike does that here."""
+"""With CUDA graphs from `torch.compile`, the next forward pass overwrites the gradients.
+
+A look-alike does that here.
+"""
 
 import sys
 from types import SimpleNamespace
@@ -23,7 +26,11 @@ class Graphed(torch.autograd.Function):
 
 
 def test_gradients_of_earlier_units_survive_the_next_forward_pass(monkeypatch):
-    monkeypatch.setitem(sys.modules, "torch._inductor.cudagraph_trees", SimpleNamespace(get_manager=lambda *_, **__: object()))
+    monkeypatch.setitem(
+        sys.modules,
+        "torch._inductor.cudagraph_trees",
+        SimpleNamespace(get_manager=lambda *_, **__: object()),
+    )
     model, pool, exchange = nn.ParameterList([torch.zeros(4)]), torch.empty(4), Exchange(CPU)
     update = Update(stack_of(model, torch.optim.SGD(model.parameters(), lr=4)), 4, exchange)
     step(update, exchange, lambda unit: Graphed.apply(model[0], torch.eye(4)[unit] * unit, pool), 4)

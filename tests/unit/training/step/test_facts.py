@@ -21,10 +21,19 @@ from unbroken.training.step.facts import Flags, RankFacts, UnitFacts, bits, shar
 def test_I14_the_loss_and_digests_follow_the_order_of_units(num_units: int) -> None:
     losses = (10 ** np.random.default_rng(0).uniform(-3, 3, num_units)).tolist()
     units = [UnitFacts(u, f"{u:032x}", 2**32 - u, bits(loss), 3) for u, loss in enumerate(losses)]
-    (total,) = merge({Node(0, u.unit): u.weight * losses[u.unit] for u in units}, float.__add__, num_units).values()
-    for facts in all_ranks(3, lambda exchange: share_facts(exchange, RankFacts(tuple(units[exchange.rank :: 3])), 23)):
-        assert (facts.loss, facts.num_samples) == (total / sum(u.weight for u in units), 3 * num_units)
-        assert facts.digests == fold_digests([u.digest for u in units]) == fold_digests(facts.digests)
+    (total,) = merge(
+        {Node(0, u.unit): u.weight * losses[u.unit] for u in units}, float.__add__, num_units
+    ).values()
+    for facts in all_ranks(
+        3, lambda exchange: share_facts(exchange, RankFacts(tuple(units[exchange.rank :: 3])), 23)
+    ):
+        assert (facts.loss, facts.num_samples) == (
+            total / sum(u.weight for u in units),
+            3 * num_units,
+        )
+        assert (
+            facts.digests == fold_digests([u.digest for u in units]) == fold_digests(facts.digests)
+        )
         assert len(facts.digests) == (num_units if num_units <= 64 else 1)
 
 
@@ -58,7 +67,13 @@ def test_the_python_work_barely_grows_with_the_world_size() -> None:
         exchange = Clones(torch.device("cpu"))
         exchange.world_size = world_size
         with cProfile.Profile() as profile:
-            facts = share_facts(exchange, RankFacts((UnitFacts(0, "f" * 32, 1, bits(2.0)),), present=bytes(700), buffers=bytes(2000)), 1)
+            facts = share_facts(
+                exchange,
+                RankFacts(
+                    (UnitFacts(0, "f" * 32, 1, bits(2.0)),), present=bytes(700), buffers=bytes(2000)
+                ),
+                1,
+            )
             assert (facts.loss, len(facts.digests)) == (2.0, 1)
         assert exchange.sent_bytes <= 160
         return pstats.Stats(profile).total_calls

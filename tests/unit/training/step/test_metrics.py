@@ -1,4 +1,6 @@
-"""Metrics until they are sent: what counts is what a value was when it was logged, and nothing waits for a device."""
+"""Metrics until they are sent: what counts is what a value was when it was logged, and nothing
+waits for a device.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +55,10 @@ def test_numbers_of_all_kinds_become_plain_ones(value: Any, expected: Any) -> No
 @pytest.mark.parametrize(
     ("value", "words"),
     [
-        (torch.ones(1), r"metric 'a': got a torch.float32 tensor of shape \(1,\) on cpu; log a 0-dim tensor"),
+        (
+            torch.ones(1),
+            r"metric 'a': got a torch.float32 tensor of shape \(1,\) on cpu; log a 0-dim tensor",
+        ),
         (torch.ones((), device="meta"), "on meta; log a 0-dim tensor"),
         (torch.tensor(1j), "complex64 tensor"),
         (np.ones(1), "metric 'a': got a ndarray"),
@@ -98,7 +103,9 @@ class OnItsWay:
         return self.value
 
 
-def test_a_value_on_its_way_is_not_waited_for_but_at_a_snapshot_and_one_step_later(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_value_on_its_way_is_not_waited_for_but_at_a_snapshot_and_one_step_later(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(metrics, "_taken", lambda name, value: value)
     late, later, here = OnItsWay(1.0), OnItsWay(2.0), OnItsWay(3.0)
     one = Metrics()
@@ -118,7 +125,10 @@ def test_too_many_metrics_are_an_error_that_says_the_bound_and_the_most_fit_one_
     most = MAX_METRICS_BYTES // (28 + 2 * 5)
     values = {f"{i:05d}": -1.2345678901234567e-300 for i in range(most)}
     one.add(1, values)
-    with pytest.raises(ValueError, match=f"{most + 1} metrics of step 1 take .* at most {MAX_METRICS_BYTES}: log fewer"):
+    with pytest.raises(
+        ValueError,
+        match=f"{most + 1} metrics of step 1 take .* at most {MAX_METRICS_BYTES}: log fewer",
+    ):
         one.add(1, {"more-": 1.0})
     ((_, found),) = one.take(1, wait=True)
     record = EventRecord(name="metrics", step=1, facts=encode(found))

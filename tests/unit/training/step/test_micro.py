@@ -19,7 +19,13 @@ def micro(data: Any, calls: list[torch.Tensor | None] | None = None) -> Micro:
 
 def test_a_unit_says_which_it_is() -> None:
     made = micro(None)
-    assert (made.step, made.unit, made.weight, made.ids.tolist(), made.done) == (3, 1, 2, [4, 5], False)
+    assert (made.step, made.unit, made.weight, made.ids.tolist(), made.done) == (
+        3,
+        1,
+        2,
+        [4, 5],
+        False,
+    )
 
 
 @pytest.mark.parametrize("data", [("a", "b", "c"), ["a", "b", "c"]])

@@ -1,4 +1,6 @@
-"""Gradients that leave during backward: the same bits, whatever the user's model does with its backward (I14)."""
+"""Gradients that leave during backward: the same bits, whatever the user's model does with its
+backward (I14).
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,9 @@ def small_buckets(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Tower(nn.Module):
-    """Four layers, BatchNorm, one parameter without use, one that is frozen, one used at both ends."""
+    """Four layers, BatchNorm, one parameter without use, one that is frozen, one used at
+    both ends.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -49,35 +53,49 @@ class Tower(nn.Module):
 
 
 def loss_of(model: nn.Module) -> Callable[[int], torch.Tensor]:
-    return lambda unit: model(torch.randn(6, 8, generator=torch.Generator().manual_seed(unit))).square().mean()
+    return lambda unit: (
+        model(torch.randn(6, 8, generator=torch.Generator().manual_seed(unit))).square().mean()
+    )
 
 
-def two_steps(world_size: int, make: Callable[[], nn.Module] = Tower, **options: Any) -> list[tuple[dict[str, torch.Tensor], int]]:
-    """Each rank's model after two steps, and how many buckets had left before the second step's collective phase."""
+def two_steps(
+    world_size: int, make: Callable[[], nn.Module] = Tower, **options: Any
+) -> list[tuple[dict[str, torch.Tensor], int]]:
+    """Each rank's model after two steps, and how many buckets had left before the second step's
+    collective phase.
+    """
     born = make()
 
     def rank(exchange: Exchange) -> tuple[dict[str, torch.Tensor], int]:
         model = copy.deepcopy(born)
-        update = Update(stack_of(model, torch.optim.AdamW(model.parameters(), lr=0.1)), NUM_UNITS, exchange)
+        update = Update(
+            stack_of(model, torch.optim.AdamW(model.parameters(), lr=0.1)), NUM_UNITS, exchange
+        )
         step(update, exchange, loss_of(model), NUM_UNITS, **options)
         update.begin()
         run_units(update, loss_of(model), blocks(NUM_UNITS, world_size)[exchange.rank])
         left = update.reduction.num_started
         update.apply(update.reduce(Flags()), 1.0)
         update.close()
-        assert not any(p._post_accumulate_grad_hooks for p in model.parameters()), "the user's parameters are left as they were"
+        assert not any(p._post_accumulate_grad_hooks for p in model.parameters()), (
+            "the user's parameters are left as they were"
+        )
         return tensors_of(model), left
 
     return all_ranks(world_size, rank)
 
 
 @pytest.mark.parametrize("world_size", [2, 3, 4, 7])
-def test_I14_gradients_that_leave_during_backward_have_the_bits_of_those_that_wait(world_size: int) -> None:
+def test_I14_gradients_that_leave_during_backward_have_the_bits_of_those_that_wait(
+    world_size: int,
+) -> None:
     alone = two_steps(1)[0][0]
     found = two_steps(world_size)
     assert all(same_bits(state, alone) for state, _ in found)
     lefts = [left for _, left in found]
-    assert all((left > 0) == (len(blocks(NUM_UNITS, world_size)[r]) > 0) for r, left in enumerate(lefts)), "they did leave"
+    assert all(
+        (left > 0) == (len(blocks(NUM_UNITS, world_size)[r]) > 0) for r, left in enumerate(lefts)
+    ), "they did leave"
 
 
 def test_I14_a_rank_whose_last_unit_has_no_samples_sends_nothing_early() -> None:
@@ -88,8 +106,12 @@ def test_I14_a_rank_whose_last_unit_has_no_samples_sends_nothing_early() -> None
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("world_size", [2, 3, 5, 7])
-def test_I14_every_pass_over_a_batch_sends_early_and_nothing_of_the_pass_before(world_size: int) -> None:
-    """Two passes with an optimizer after each, token weights of many powers of two, one of them 0."""
+def test_I14_every_pass_over_a_batch_sends_early_and_nothing_of_the_pass_before(
+    world_size: int,
+) -> None:
+    """Two passes with an optimizer after each, token weights of many powers of two, one of
+    them 0.
+    """
     born = Tower()
     weights = {0: 1007, 1: 3, 2: 0, 3: 4096, 4: 250}
 
@@ -102,8 +124,16 @@ def test_I14_every_pass_over_a_batch_sends_early_and_nothing_of_the_pass_before(
             update.begin()
             for turn in range(2):
                 update.own("with a closure")
-                loss = loss_of(model) if turn == 0 else lambda unit: loss_of(model)(unit + 100) * 0.3
-                run_units(update, loss, blocks(NUM_UNITS, exchange.world_size)[exchange.rank], weights, samples=2)
+                loss = (
+                    loss_of(model) if turn == 0 else lambda unit: loss_of(model)(unit + 100) * 0.3
+                )
+                run_units(
+                    update,
+                    loss,
+                    blocks(NUM_UNITS, exchange.world_size)[exchange.rank],
+                    weights,
+                    samples=2,
+                )
                 lefts.append(update.reduction.num_started)
                 reduced = update.reduce(Flags())
                 update.deliver(reduced)
@@ -125,7 +155,9 @@ def test_I14_every_pass_over_a_batch_sends_early_and_nothing_of_the_pass_before(
 
 
 class Again(Tower):
-    """A re-entrant activation checkpoint over a layer that is used twice: its gradient is accumulated in two inner backwards."""
+    """A re-entrant activation checkpoint over a layer that is used twice: its gradient is
+    accumulated in two inner backwards.
+    """
 
     begins = 0
     """The first step in which it is so."""
@@ -141,7 +173,9 @@ class Again(Tower):
 
 
 @pytest.mark.parametrize(("begins", "num_refused"), [(0, 0), (1, 1)])
-def test_I8_a_gradient_that_comes_after_its_bucket_has_left_makes_all_ranks_refuse_and_send_later(begins: int, num_refused: int) -> None:
+def test_I8_a_gradient_that_comes_after_its_bucket_has_left_makes_all_ranks_refuse_and_send_later(
+    begins: int, num_refused: int
+) -> None:
     """Who is re-entrant from the first step on has shown it in the rehearsal."""
     born = Again()
     born.begins = begins
@@ -164,7 +198,9 @@ def test_I8_a_gradient_that_comes_after_its_bucket_has_left_makes_all_ranks_refu
     (alone_refused, alone), *_ = all_ranks(1, rank)
     assert alone_refused == []
     for refused, state in all_ranks(3, rank):
-        assert len(refused) == num_refused and all("not this attempt's" in text for text in refused), "once, and never again"
+        assert len(refused) == num_refused and all(
+            "not this attempt's" in text for text in refused
+        ), "once, and never again"
         assert same_bits(state, alone)
 
 
@@ -194,17 +230,27 @@ def test_a_hook_of_the_users_own_holds_its_bucket_back_and_is_obeyed() -> None:
     found = all_ranks(3, rank)
     assert all(same_bits(state, alone) for state, _ in found)
     names = [name for name, _ in Tower().named_parameters()]
-    held = min(number for number, indices in enumerate(buckets) if any("layers.2" in names[i] for i in indices if i < len(names)))
+    held = min(
+        number
+        for number, indices in enumerate(buckets)
+        if any("layers.2" in names[i] for i in indices if i < len(names))
+    )
     assert all(left <= held for _, left in found)
 
 
-def test_I8_an_attempt_given_up_while_gradients_are_on_their_way_is_refused_by_all_and_comes_again() -> None:
-    """One rank of three leaves the step after backward and computes its units again, with other gradients than it has sent."""
+def test_I8_an_attempt_given_up_while_gradients_are_on_their_way_is_refused_by_all_and_comes_again() -> (  # noqa: E501
+    None
+):
+    """One rank of three leaves the step after backward and computes its units again, with other
+    gradients than it has sent.
+    """
     born = Tower()
 
     def rank(exchange: Exchange) -> tuple[list[str], dict[str, torch.Tensor]]:
         model, refused = copy.deepcopy(born), []
-        update = Update(stack_of(model, torch.optim.AdamW(model.parameters(), lr=0.1)), NUM_UNITS, exchange)
+        update = Update(
+            stack_of(model, torch.optim.AdamW(model.parameters(), lr=0.1)), NUM_UNITS, exchange
+        )
         step(update, exchange, loss_of(model), NUM_UNITS)
         for number in range(2):
             update.begin()
@@ -230,8 +276,12 @@ def test_I8_an_attempt_given_up_while_gradients_are_on_their_way_is_refused_by_a
 
 @pytest.mark.matrix(quick=1)
 @pytest.mark.parametrize("world_size", [3, 5, 7])
-def test_I14_parameters_have_buckets_only_while_they_are_trained(world_size: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only unit 1 unfreezes the layer, inside its forward pass, so most ranks never see `requires_grad` change."""
+def test_I14_parameters_have_buckets_only_while_they_are_trained(
+    world_size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only unit 1 unfreezes the layer, inside its forward pass, so most ranks never see
+    `requires_grad` change.
+    """
     monkeypatch.setattr(reduce, "IDLE_PASSES", 2)
     born = Tower()
     names = [name for name, _ in born.named_parameters()]
@@ -239,7 +289,9 @@ def test_I14_parameters_have_buckets_only_while_they_are_trained(world_size: int
     def rank(exchange: Exchange) -> tuple[dict[str, torch.Tensor], list[set[str]]]:
         model, without_bucket = copy.deepcopy(born), []
         model.layers[1].requires_grad_(False)
-        update = Update(stack_of(model, torch.optim.AdamW(model.parameters(), lr=0.1)), NUM_UNITS, exchange)
+        update = Update(
+            stack_of(model, torch.optim.AdamW(model.parameters(), lr=0.1)), NUM_UNITS, exchange
+        )
 
         def loss(unit: int) -> torch.Tensor:
             model.layers[1].requires_grad_(unit == 1 and len(without_bucket) in (2, 3))
@@ -247,7 +299,10 @@ def test_I14_parameters_have_buckets_only_while_they_are_trained(world_size: int
 
         for _ in range(7):
             step(update, exchange, loss, NUM_UNITS, clip=1.0)
-            without_bucket.append(set(names) - {names[index] for bucket in update.reduction.gradient_buckets for index in bucket})
+            without_bucket.append(
+                set(names)
+                - {names[index] for bucket in update.reduction.gradient_buckets for index in bucket}
+            )
         update.close()
         return tensors_of(model), without_bucket
 

@@ -35,33 +35,61 @@ class Group:
 
 
 def check_step(schedule, shard_size):
-    """Assert that each rank gets its shard of the tree sum within the planned memory. Returns the traffic."""
+    """Assert that each rank gets its shard of the tree sum within the planned memory.
+
+    Returns the traffic.
+    """
     torch.manual_seed(0)
     gradients = torch.randn(schedule.num_units, schedule.shards * shard_size)
     shifts, ranks = torch.randint(3, (schedule.num_units,)).numpy(), range(schedule.world_size)
     dropped = sorted(set(range(schedule.num_units)).difference(*schedule.blocks))
     gradients[dropped], shifts[dropped] = 0.0, 0
-    expected = tree_sum([gradient * 2.0 ** (shift - max(shifts)) for gradient, shift in zip(gradients, shifts, strict=True)]) / 3
+    expected = (
+        tree_sum(
+            [
+                gradient * 2.0 ** (shift - max(shifts))
+                for gradient, shift in zip(gradients, shifts, strict=True)
+            ]
+        )
+        / 3
+    )
     queues, traffic, held = {pair: SimpleQueue() for pair in product(ranks, ranks)}, Counter(), []
 
     def work(rank):
-        groups = {stage: Group(rank, stage.members(rank), queues, traffic) for stage in schedule.shard_stages + schedule.replica_stages}
-        sums, block, out = ShardSums(schedule, rank, groups, shifts), schedule.blocks[rank], torch.empty(shard_size)
+        groups = {
+            stage: Group(rank, stage.members(rank), queues, traffic)
+            for stage in schedule.shard_stages + schedule.replica_stages
+        }
+        sums, block, out = (
+            ShardSums(schedule, rank, groups, shifts),
+            schedule.blocks[rank],
+            torch.empty(shard_size),
+        )
         for number in range(schedule.num_rounds):
-            held.append(sum(partial.sums[0].untyped_storage().nbytes() for partial in sums._held.values()))
-            sums.add(number, gradients[block[number]] if number < len(block) else gradients[0] * torch.nan)
+            held.append(
+                sum(partial.sums[0].untyped_storage().nbytes() for partial in sums._held.values())
+            )
+            sums.add(
+                number,
+                gradients[block[number]] if number < len(block) else gradients[0] * torch.nan,
+            )
         sums.finish(out, 3.0)
         return out
 
     with ThreadPoolExecutor(len(ranks)) as pool:
-        assert torch.equal(torch.cat(list(pool.map(work, ranks))), expected.repeat(len(ranks) // schedule.shards))
+        assert torch.equal(
+            torch.cat(list(pool.map(work, ranks))), expected.repeat(len(ranks) // schedule.shards)
+        )
     assert max(held) == schedule.max_held() * shard_size * 4
     return traffic
 
 
 @pytest.mark.matrix(quick=10)
 @pytest.mark.parametrize("num_units", [1, 2, 7, 16, 45])
-@pytest.mark.parametrize(("replicas", "shards", "per_host"), [(1, 3, 3), (1, 7, 1), (1, 6, 3), (3, 4, 2), (6, 2, 4), (1, 20, 1)])
+@pytest.mark.parametrize(
+    ("replicas", "shards", "per_host"),
+    [(1, 3, 3), (1, 7, 1), (1, 6, 3), (3, 4, 2), (6, 2, 4), (1, 20, 1)],
+)
 def test_I14_any_mesh_gives_the_bits_of_one_rank(num_units, replicas, shards, per_host):
     schedule = Schedule(num_units, replicas * shards, shards, per_host)
     check_step(schedule, 11)
@@ -75,7 +103,16 @@ def test_I14_so_does_a_deal_that_was_made_for_another_mesh(interleave):
 
 @pytest.mark.parametrize("num_units", [1, 7, 16])
 def test_I14_so_does_a_deal_with_a_shadow_replica(num_units):
-    check_step(Schedule(num_units, 6, 2, 2, dealt=shadow_deal(1, num_units, 6, primaries=4, replica_size=2).units), 11)
+    check_step(
+        Schedule(
+            num_units,
+            6,
+            2,
+            2,
+            dealt=shadow_deal(1, num_units, 6, primaries=4, replica_size=2).units,
+        ),
+        11,
+    )
 
 
 @pytest.mark.parametrize("dealt", [[(0, 5, 7), (2, 6)], [(0, 2), (1, 3), (6,), (7,)]])
@@ -85,7 +122,10 @@ def test_units_that_no_rank_computes_count_as_zero(dealt):
 
 def test_a_host_sends_one_sum_instead_of_one_for_each_rank():
     staged, flat = (check_step(Schedule(8, 8, 8, per_host), 10) for per_host in (4, 1))
-    assert [sum(n for (source, target), n in traffic.items() if source < 4 <= target) for traffic in (staged, flat)] == [40, 160]
+    assert [
+        sum(n for (source, target), n in traffic.items() if source < 4 <= target)
+        for traffic in (staged, flat)
+    ] == [40, 160]
 
 
 def test_replicas_exchange_the_bytes_of_one_ring_all_reduce_per_step():

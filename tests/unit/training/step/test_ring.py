@@ -1,4 +1,6 @@
-"""A plain loop under the user's own DDP: what is accepted, and that Run leaves gradients and buffers to DDP."""
+"""A plain loop under the user's own DDP: what is accepted, and that Run leaves gradients and
+buffers to DDP.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +36,13 @@ def test_only_ddp_with_fixed_buckets_is_accepted_on_several_ranks(world_of_one: 
     plain = nn.Linear(1, 1)
     require_fixed_buckets({"": fixed}, 3)
     require_fixed_buckets({"": plain}, 1)
-    with pytest.raises(ValueError, match=r"the model would add.*DDP\(model, find_unused_parameters=True\)"):
+    with pytest.raises(
+        ValueError, match=r"the model would add.*DDP\(model, find_unused_parameters=True\)"
+    ):
         require_fixed_buckets({"": loose}, 1)
-    with pytest.raises(ValueError, match=r"model 'b' is not wrapped.*DDP\(model, find_unused_parameters=True\)"):
+    with pytest.raises(
+        ValueError, match=r"model 'b' is not wrapped.*DDP\(model, find_unused_parameters=True\)"
+    ):
         require_fixed_buckets({"a": fixed, "b": plain}, 2)
 
 
@@ -65,13 +71,20 @@ def test_the_gradients_in_grad_are_applied_and_buffers_become_those_of_rank_0() 
 
     def rank(exchange: Exchange) -> tuple[Applied, dict[str, torch.Tensor]]:
         model = copy.deepcopy(born)
-        update = RingUpdate(stack_of(model, torch.optim.SGD(model.parameters(), lr=1.0)), 3, exchange)
+        update = RingUpdate(
+            stack_of(model, torch.optim.SGD(model.parameters(), lr=1.0)), 3, exchange
+        )
         update.begin()
         update.start_unit()
         model.seen.fill_(exchange.rank + 1)
         model.count.fill_(exchange.rank + 10)
         model.w.grad = torch.tensor([0.25, -0.5])
-        update.finish_unit(exchange.rank, f"{exchange.rank:032x}", 2 + exchange.rank, torch.tensor(float(exchange.rank)))
+        update.finish_unit(
+            exchange.rank,
+            f"{exchange.rank:032x}",
+            2 + exchange.rank,
+            torch.tensor(float(exchange.rank)),
+        )
         reduced = update.reduce(Flags(stop=exchange.rank == 1))
         assert reduced.facts.flags.stop
         return update.apply(reduced, None), tensors_of(model)
@@ -82,13 +95,20 @@ def test_the_gradients_in_grad_are_applied_and_buffers_become_those_of_rank_0() 
         assert (applied.loss, applied.num_samples) == ((0 * 2 + 1 * 3 + 2 * 4) / 9, 9)
 
 
-@pytest.mark.parametrize(("told", "weights", "loss"), [(True, (1, 1), 2.0), (False, (1, 1), math.nan), (True, (1, 0), 1.0)])
-def test_a_loss_that_nobody_told_is_nan_but_a_unit_without_samples_has_none(told: bool, weights: tuple[int, int], loss: float) -> None:
+@pytest.mark.parametrize(
+    ("told", "weights", "loss"),
+    [(True, (1, 1), 2.0), (False, (1, 1), math.nan), (True, (1, 0), 1.0)],
+)
+def test_a_loss_that_nobody_told_is_nan_but_a_unit_without_samples_has_none(
+    told: bool, weights: tuple[int, int], loss: float
+) -> None:
     model = Buffered()
     update = RingUpdate(stack_of(model), 2, Exchange(CPU))
     update.begin()
     for unit, weight in enumerate(weights):
-        update.finish_unit(unit, "", weight, torch.tensor(1.0 + 2 * unit) if told and weight else None)
+        update.finish_unit(
+            unit, "", weight, torch.tensor(1.0 + 2 * unit) if told and weight else None
+        )
     applied = update.apply(update.reduce(Flags()), None)
     assert applied.loss == pytest.approx(loss, nan_ok=True)
 

@@ -10,14 +10,23 @@ from unbroken.training.step.routing import route
 @pytest.mark.parametrize("world_size", [1, 3, 18])
 def test_each_message_arrives_and_no_group_is_large(world_size, monkeypatch):
     sizes, scatter = set(), ThreadExchange.scatter
-    monkeypatch.setattr(ThreadExchange, "scatter", lambda self, *args: sizes.add(self.world_size) or scatter(self, *args))
+    monkeypatch.setattr(
+        ThreadExchange,
+        "scatter",
+        lambda self, *args: sizes.add(self.world_size) or scatter(self, *args),
+    )
 
     def receivers(sender):
         return [receiver for receiver in range(world_size) if (sender + 2 * receiver) % 3 == 0]
 
-    found = all_ranks(world_size, lambda e: route(e, {to: f"{e.rank} to {to}" for to in receivers(e.rank)}, str))
+    found = all_ranks(
+        world_size, lambda e: route(e, {to: f"{e.rank} to {to}" for to in receivers(e.rank)}, str)
+    )
     ranks = range(world_size)
-    assert found == [{sender: f"{sender} to {rank}" for sender in ranks if rank in receivers(sender)} for rank in ranks]
+    assert found == [
+        {sender: f"{sender} to {rank}" for sender in ranks if rank in receivers(sender)}
+        for rank in ranks
+    ]
     assert max(sizes, default=0) <= MAX_PEERS
 
 

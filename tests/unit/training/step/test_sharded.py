@@ -1,4 +1,7 @@
-"""Sharded models in a step: who computes what, what is refused and how it is said. The sums are proven in tests/e2e/sharded."""
+"""Sharded models in a step: who computes what, what is refused and how it is said.
+
+The sums are proven in tests/e2e/sharded.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +84,10 @@ def test_who_computes_which_units_follows_from_the_meshes(kind: str, expected: R
 def test_other_orders_of_ranks_are_refused(ranks: list[int]) -> None:
     with fake_world(0, 4):
         model = fully_shard(Two(), mesh=DeviceMesh("cpu", torch.tensor(ranks)))
-        with pytest.raises(Refused, match=r"a.weight lies on the mesh of ranks .*Run takes meshes of all ranks in order"):
+        with pytest.raises(
+            Refused,
+            match=r"a.weight lies on the mesh of ranks .*Run takes meshes of all ranks in order",
+        ):
             roles_of(stack_of(model), Exchange(CPU))
 
 
@@ -104,13 +110,18 @@ def test_a_mesh_with_tensor_parallelism_outermost_is_refused() -> None:
         ),
     ],
 )
-def test_what_would_not_be_exact_is_refused(make: Callable[[nn.Module], nn.Module], options: dict[str, Any], text: str) -> None:
+def test_what_would_not_be_exact_is_refused(
+    make: Callable[[nn.Module], nn.Module], options: dict[str, Any], text: str
+) -> None:
     with fake_world(0, 4), pytest.raises(Refused, match=text):
         require_known_sharding(stack_of(make(Two()), **options))
 
 
-def test_added_memory_follows_the_shard_and_the_largest_module_and_ignores_frozen_parameters() -> None:
-    layers = [[nn.Parameter(torch.empty(8192, 107_000, device="meta"))] for _ in range(80)]  # 70 billion parameters
+def test_added_memory_follows_the_shard_and_the_largest_module_and_ignores_frozen_parameters() -> (
+    None
+):
+    # 70 billion parameters.
+    layers = [[nn.Parameter(torch.empty(8192, 107_000, device="meta"))] for _ in range(80)]
     layer, shard = layers[0][0].nbytes, 80 * layers[0][0].nbytes // 64
     for units, world_size, extra_shards in ((1024, 1024, 0), (1024, 960, 0), (8192, 1024, 2)):
         added = added_device_bytes(layers, Schedule(units, world_size, shards=64, per_host=8))
@@ -118,12 +129,17 @@ def test_added_memory_follows_the_shard_and_the_largest_module_and_ignores_froze
     schedule, adapter = Schedule(32, 8, 8, 8), nn.Parameter(torch.empty(8192, 16, device="meta"))
     frozen = [[weight.requires_grad_(False)] for (weight,) in layers]
     assert added_device_bytes(frozen, schedule) == 0
-    assert added_device_bytes([[*module, adapter] for module in frozen], schedule) == added_device_bytes([[adapter]] * 80, schedule)
+    assert added_device_bytes(
+        [[*module, adapter] for module in frozen], schedule
+    ) == added_device_bytes([[adapter]] * 80, schedule)
 
 
 def test_added_memory_is_the_same_before_and_after_sharding() -> None:
     with fake_world(3, 4):
-        plain, sharded = (added_device_bytes([model.parameters()], Schedule(16, 4, 4)) for model in (Two(), split("fsdp")))
+        plain, sharded = (
+            added_device_bytes([model.parameters()], Schedule(16, 4, 4))
+            for model in (Two(), split("fsdp"))
+        )
     assert plain == sharded > 0
 
 
@@ -144,14 +160,18 @@ class PeakMemory(TorchDispatchMode):
 
 @pytest.mark.long
 def test_accumulated_gradients_stay_sharded_and_within_the_stated_memory() -> None:
-    gather = mock.patch.object(Exchange, "gather_rows", lambda _, row, aside: row[None].repeat(8, 0))
+    gather = mock.patch.object(
+        Exchange, "gather_rows", lambda _, row, aside: row[None].repeat(8, 0)
+    )
     with fake_world(0, 8), gather:
         layers = [nn.Linear(256, 256, bias=False) for _ in range(16)]
         model = fully_shard(nn.Sequential(*map(fully_shard, layers)))
         with PeakMemory() as plain:
             for _ in range(4):
                 model(torch.ones(256)).sum().backward()
-        made = ShardedUpdate(stack_of(model), 32, Exchange(CPU), roles=Roles(0, 8), interleave=8, per_host=4)
+        made = ShardedUpdate(
+            stack_of(model), 32, Exchange(CPU), roles=Roles(0, 8), interleave=8, per_host=4
+        )
         made.begin()
         with PeakMemory() as ordered:
             for unit in range(0, 32, 8):
@@ -160,10 +180,15 @@ def test_accumulated_gradients_stay_sharded_and_within_the_stated_memory() -> No
                 made.finish_unit(unit, "", 1, None)
         made.close()
     unsharded = 16 * 256 * 256 * 4
-    assert 0 < ordered.peak - plain.peak <= made.added_bytes - scratch_bytes(unsharded // 4 // 8) < unsharded / 3
+    assert (
+        0
+        < ordered.peak - plain.peak
+        <= made.added_bytes - scratch_bytes(unsharded // 4 // 8)
+        < unsharded / 3
+    )
 
 
-# -- a step on one of two ranks -------------------------------------------------------------------------------------------------
+# -- a step on one of two ranks --------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -175,7 +200,9 @@ def update() -> Iterator[ShardedUpdate]:
             fully_shard(module)
         fully_shard(model)
         exchange = Exchange(CPU)
-        with mock.patch.object(Exchange, "gather_rows", lambda _, row, aside: row[None].repeat(2, 0)):
+        with mock.patch.object(
+            Exchange, "gather_rows", lambda _, row, aside: row[None].repeat(2, 0)
+        ):
             made = ShardedUpdate(stack_of(model), 4, exchange, roles=Roles(0, 2))
             made.begin()
             yield made
@@ -191,7 +218,10 @@ def run_unit(update: ShardedUpdate, unit: int, *, weight: int = 1, both: bool = 
 
 def test_a_parameter_without_a_gradient_in_some_units_is_named(update: ShardedUpdate) -> None:
     run_unit(update, 0)
-    with pytest.raises(RuntimeError, match=r"sharded parameters b\.weight, b\.bias got gradients in some units of the step only"):
+    with pytest.raises(
+        RuntimeError,
+        match=r"sharded parameters b\.weight, b\.bias got gradients in some units of the step only",
+    ):
         run_unit(update, 1, both=False)
 
 
@@ -212,8 +242,13 @@ def test_so_is_one_of_a_module_that_others_have_gradients_in(rows: int) -> None:
         fully_shard(model)
         made = ShardedUpdate(stack_of(model), 4, Exchange(CPU), roles=Roles(0, 2))
         made.begin()
-        told = mock.patch.object(Exchange, "gather_rows", lambda _, row, aside: row[None].repeat(2, 0))
-        with told, pytest.raises(RuntimeError, match="got gradients in some units of the step only"):
+        told = mock.patch.object(
+            Exchange, "gather_rows", lambda _, row, aside: row[None].repeat(2, 0)
+        )
+        with (
+            told,
+            pytest.raises(RuntimeError, match="got gradients in some units of the step only"),
+        ):
             for unit in range(2):
                 made.start_unit()
                 made.backward(model(not unit), 1)
@@ -228,7 +263,9 @@ def test_a_parameter_that_no_unit_uses_has_no_gradient(update: ShardedUpdate) ->
 
 
 def test_gradients_of_the_loops_own_backward_are_refused(update: ShardedUpdate) -> None:
-    with pytest.raises(RuntimeError, match=r"micro.backward\(None\) with a sharded model is not supported"):
+    with pytest.raises(
+        RuntimeError, match=r"micro.backward\(None\) with a sharded model is not supported"
+    ):
         update.take_over(1, 1)
     (model,) = update._state.parts.models.values()
     with pytest.raises(RuntimeError, match=r"outside of micro.backward\(loss\)"):
@@ -239,7 +276,9 @@ def test_an_optimizer_that_steps_in_backward_is_refused(update: ShardedUpdate) -
     (optimizer,) = update._state.parts.optimizers.values()
     for parameter in update._state.parameters().values():
         parameter.register_post_accumulate_grad_hook(lambda _: optimizer.step())
-    with pytest.raises(RuntimeError, match=r"optimizer.step\(\) was called by the loop: call run.step\(\) instead"):
+    with pytest.raises(
+        RuntimeError, match=r"optimizer.step\(\) was called by the loop: call run.step\(\) instead"
+    ):
         run_unit(update, 0)
 
 
@@ -258,7 +297,10 @@ def test_after_the_run_fsdp_reduces_as_ever(update: ShardedUpdate) -> None:
     update.close()
     model(torch.ones(2, 5)).sum().backward()
     assert all(isinstance(p.grad, DTensor) for p in model.parameters())
-    assert all(m._get_fsdp_state()._fsdp_param_groups[0].gradient_divide_factor is None for m in (model.a, model.b))
+    assert all(
+        m._get_fsdp_state()._fsdp_param_groups[0].gradient_divide_factor is None
+        for m in (model.a, model.b)
+    )
 
 
 def test_sums_are_not_rounded_to_the_type_that_is_computed_in() -> None:
@@ -270,5 +312,11 @@ def test_sums_are_not_rounded_to_the_type_that_is_computed_in() -> None:
 def test_a_module_whose_gradients_come_in_two_parts_is_refused() -> None:
     module = OrderedReduceScatter("a", [], Round(is_running=True), mock.Mock())
     module(torch.ones(2), torch.ones(4), None, None)
-    with pytest.raises(RuntimeError, match=r"module a finished backward twice in one micro-batch: call fully_shard\(\) on a module"):
+    with pytest.raises(
+        RuntimeError,
+        match=(
+            r"module a finished backward twice in one micro-batch: call fully_shard\(\) on a "
+            r"module"
+        ),
+    ):
         module(torch.ones(2), torch.ones(4), None, None)

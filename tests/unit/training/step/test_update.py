@@ -1,4 +1,6 @@
-"""A step as a transaction: what is undone, how buffers follow the units, and what the optimizers get to see (I8, I14)."""
+"""A step as a transaction: what is undone, how buffers follow the units, and what the optimizers
+get to see (I8, I14).
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,9 @@ def inputs(unit: int, *shape: int) -> torch.Tensor:
 
 
 class Normed(nn.Module):
-    """BatchNorm, a mask of -inf, a constant with NaN, an integer and an empty buffer that nothing writes."""
+    """BatchNorm, a mask of -inf, a constant with NaN, an integer and an empty buffer that nothing
+    writes.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -40,7 +44,11 @@ class Normed(nn.Module):
         self.lower = nn.Linear(3, 4)
         self.norm = nn.BatchNorm1d(4)
         self.register_buffer("mask", torch.tensor([0.0, -float("inf"), -0.0]))
-        self.register_buffer("unknown", torch.cat([torch.tensor([float("nan")]), torch.linspace(0.01, 1, 50)]), persistent=False)
+        self.register_buffer(
+            "unknown",
+            torch.cat([torch.tensor([float("nan")]), torch.linspace(0.01, 1, 50)]),
+            persistent=False,
+        )
         self.register_buffer("table", torch.arange(3))
         self.register_buffer("empty", torch.zeros(0))
 
@@ -54,9 +62,14 @@ def square(model: nn.Module) -> Loss:
 
 
 def everywhere(
-    num_units: int, make: Callable[[], nn.Module], loss: Callable[[nn.Module], Loss], weights: dict[int, int] | None = None
+    num_units: int,
+    make: Callable[[], nn.Module],
+    loss: Callable[[nn.Module], Loss],
+    weights: dict[int, int] | None = None,
 ) -> list[tuple[Applied, dict[str, torch.Tensor]]]:
-    """One step at several world sizes; what it did and the model afterwards, which must be the same on all ranks."""
+    """One step at several world sizes; what it did and the model afterwards, which must be the same
+    on all ranks.
+    """
     found, born = [], make()
     for world_size in WORLDS:
 
@@ -71,11 +84,13 @@ def everywhere(
     return found
 
 
-# -- buffers -------------------------------------------------------------------------------------------------------------------
+# -- buffers ---------------------------------------------------------------------------------------
 
 
 def test_I14_running_statistics_are_the_weighted_tree_mean_over_units() -> None:
-    """Every unit starts from the step-begin statistics; three units of unequal weight, so that no plain mean fits."""
+    """Every unit starts from the step-begin statistics; three units of unequal weight, so that no
+    plain mean fits.
+    """
     weights = {0: 3, 1: 1, 2: 2}
     found = everywhere(3, Normed, square, weights)
     ends = []
@@ -113,8 +128,12 @@ class Largest(nn.Module):
 
 
 def test_I14_a_unit_without_samples_adds_nothing_to_a_buffer_whoever_holds_it() -> None:
-    """Its own buffers are those of the step's beginning, or of the unit before on the same rank: neither may count, not even as NaN."""
-    for _, state in everywhere(2, Largest, lambda model: lambda unit: model(torch.tensor([1.0, -0.0])), {1: 0}):
+    """Its own buffers are those of the step's beginning, or of the unit before on the same rank:
+    neither may count, not even as NaN.
+    """
+    for _, state in everywhere(
+        2, Largest, lambda model: lambda unit: model(torch.tensor([1.0, -0.0])), {1: 0}
+    ):
         assert same_bits({"largest": state["largest"]}, {"largest": torch.tensor([1.0, 0.0])})
 
 
@@ -131,7 +150,9 @@ def test_a_gradient_that_lies_about_is_not_that_of_a_unit_without_samples() -> N
 
 
 class Counting(nn.Module):
-    """Integer buffers of several widths, a boolean and a complex one; `by` adds to the counter in unit u."""
+    """Integer buffers of several widths, a boolean and a complex one; `by` adds to the counter in
+    unit u.
+    """
 
     def __init__(self, by: Callable[[int], int]) -> None:
         super().__init__()
@@ -162,13 +183,19 @@ def test_integer_buffers_on_which_all_units_agree_are_taken_over() -> None:
 
 
 def test_integer_buffers_stay_when_only_units_without_samples_are_on_a_rank() -> None:
-    for _, state in everywhere(4, lambda: Counting(lambda unit: 1), lambda model: model, {2: 0, 3: 0}):
+    for _, state in everywhere(
+        4, lambda: Counting(lambda unit: 1), lambda model: model, {2: 0, 3: 0}
+    ):
         assert state["counter"] == 6
 
 
-@pytest.mark.parametrize("by", [lambda unit: -unit, lambda unit: -int(unit == 1)], ids=["each another", "one only"])
+@pytest.mark.parametrize(
+    "by", [lambda unit: -unit, lambda unit: -int(unit == 1)], ids=["each another", "one only"]
+)
 @pytest.mark.parametrize("world_size", [1, 2, 3])
-def test_integer_buffers_that_units_decrease_differently_are_refused_by_name(by: Callable[[int], int], world_size: int) -> None:
+def test_integer_buffers_that_units_decrease_differently_are_refused_by_name(
+    by: Callable[[int], int], world_size: int
+) -> None:
     def rank(exchange: Exchange) -> None:
         model = Counting(by)
         update = Update(stack_of(model), 3, exchange)
@@ -179,7 +206,7 @@ def test_integer_buffers_that_units_decrease_differently_are_refused_by_name(by:
     all_ranks(world_size, rank)
 
 
-# -- undo ----------------------------------------------------------------------------------------------------------------------
+# -- undo ------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("done", [0, 1, 2])
@@ -209,7 +236,11 @@ def test_I8_a_refused_step_repeated_ends_like_one_that_was_not_refused() -> None
         first = step(update, exchange, square(model), 4)
         if refused:
             update.begin()
-            run_units(update, lambda unit: model(inputs(unit + 50, 6, 3)).exp().sum(), range(2 * exchange.rank, 2 * exchange.rank + 2))
+            run_units(
+                update,
+                lambda unit: model(inputs(unit + 50, 6, 3)).exp().sum(),
+                range(2 * exchange.rank, 2 * exchange.rank + 2),
+            )
             exchange.abandon()
             with pytest.raises(ExchangeFailed):
                 update.reduce(Flags())
@@ -241,11 +272,13 @@ def test_I8_reduce_leaves_the_state_of_the_steps_beginning_when_it_fails() -> No
     all_ranks(2, rank)
 
 
-# -- gradients -----------------------------------------------------------------------------------------------------------------
+# -- gradients -------------------------------------------------------------------------------------
 
 
 class Partial(nn.Module):
-    """Parameter a in every unit, b in odd ones, c in none; d is frozen, e an embedding with sparse gradients."""
+    """Parameter a in every unit, b in odd ones, c in none; d is frozen, e an embedding with sparse
+    gradients.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -257,7 +290,11 @@ class Partial(nn.Module):
         self.e = nn.Embedding(6, 2, sparse=True)
 
     def forward(self, unit: int) -> torch.Tensor:
-        out: torch.Tensor = (self.a * inputs(unit, 3)).sum() + self.d.sum() + self.e(torch.tensor([unit, unit, 3])).square().sum()
+        out: torch.Tensor = (
+            (self.a * inputs(unit, 3)).sum()
+            + self.d.sum()
+            + self.e(torch.tensor([unit, unit, 3])).square().sum()
+        )
         return out + (self.b * inputs(unit, 2)).sum() if unit % 2 else out
 
 
@@ -265,7 +302,11 @@ class Watched(torch.optim.SGD):
     """Keeps the gradients that it is given."""
 
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
-        self.seen = [None if p.grad is None else p.grad.detach().clone() for group in self.param_groups for p in group["params"]]
+        self.seen = [
+            None if p.grad is None else p.grad.detach().clone()
+            for group in self.param_groups
+            for p in group["params"]
+        ]
         super().step()
 
 
@@ -288,7 +329,12 @@ def test_I14_gradients_are_the_tree_mean_and_none_stays_none(full: int) -> None:
     for unit in range(3):
         model = copy.deepcopy(born)
         (model(unit) * (weights[unit] / full)).backward()
-        gradients.append([p.grad.to_dense() if p.grad is not None else torch.zeros_like(p) for p in model.parameters()])
+        gradients.append(
+            [
+                p.grad.to_dense() if p.grad is not None else torch.zeros_like(p)
+                for p in model.parameters()
+            ]
+        )
     names = [name for name, _ in Partial().named_parameters()]
     mean = {n: (g0 + g1) + g2 for n, g0, g1, g2 in zip(names, *gradients, strict=True)}
     mean = {n: g if full == 6 else g / (6 / full) for n, g in mean.items()}
@@ -296,7 +342,10 @@ def test_I14_gradients_are_the_tree_mean_and_none_stays_none(full: int) -> None:
         for seen in all_ranks(world_size, rank):
             given = dict(zip(names, seen, strict=True))
             assert given.pop("c") is None and given.pop("d") is None
-            assert same_bits({n: g for n, g in given.items() if g is not None}, {n: mean[n] for n in ("a", "b", "e.weight")})
+            assert same_bits(
+                {n: g for n, g in given.items() if g is not None},
+                {n: mean[n] for n in ("a", "b", "e.weight")},
+            )
 
 
 def test_a_parameter_that_only_the_step_before_used_gets_no_gradient() -> None:
@@ -347,8 +396,12 @@ def test_parameters_with_other_strides_are_updated_as_torch_updates_them(fused: 
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64])
-def test_a_gradient_has_its_parameters_type_and_half_ones_are_summed_in_float32(dtype: torch.dtype) -> None:
-    """256 + 1 is 256 in bfloat16, and 2048 + 1 is 2048 in float16: summed there, the small units would vanish."""
+def test_a_gradient_has_its_parameters_type_and_half_ones_are_summed_in_float32(
+    dtype: torch.dtype,
+) -> None:
+    """256 + 1 is 256 in bfloat16, and 2048 + 1 is 2048 in float16: summed there, the small units
+    would vanish.
+    """
     big = {torch.float16: 2048.0, torch.bfloat16: 256.0, torch.float64: 2.0**53}[dtype]
     model = nn.Linear(1, 1, bias=False, dtype=dtype)
     optimizer = Watched(model.parameters(), lr=0.1)
@@ -358,10 +411,12 @@ def test_a_gradient_has_its_parameters_type_and_half_ones_are_summed_in_float32(
     (seen,) = optimizer.seen
     assert seen is not None and seen.dtype == dtype
     exact = torch.tensor([[(big + 3) / 4]], dtype=torch.float32).to(dtype)
-    assert torch.equal(seen, exact if dtype != torch.float64 else torch.tensor([[(big + 2) / 4]], dtype=dtype))
+    assert torch.equal(
+        seen, exact if dtype != torch.float64 else torch.tensor([[(big + 2) / 4]], dtype=dtype)
+    )
 
 
-# -- applying ------------------------------------------------------------------------------------------------------------------
+# -- applying --------------------------------------------------------------------------------------
 
 
 def test_I14_losses_are_the_weighted_tree_mean_in_float64_with_the_same_bits_everywhere() -> None:
@@ -401,17 +456,30 @@ def test_an_overflow_is_a_skipped_step_and_the_scheduler_stands_still(fused: boo
 
     assert one(math.inf) == "skipped"
     assert same_bits(tensors_of(model), before)
-    assert (scaler.get_scale(), scheduler.last_epoch, optimizer.param_groups[0]["lr"]) == (4.0, 0, 0.1)
+    assert (scaler.get_scale(), scheduler.last_epoch, optimizer.param_groups[0]["lr"]) == (
+        4.0,
+        0,
+        0.1,
+    )
     assert all(p.grad is None for p in model.parameters())
     assert one(1.0) == "applied"
     assert not same_bits(tensors_of(model), before)
     assert (scaler.get_scale(), scheduler.last_epoch) == (4.0, 1)
 
 
-def bad_step(update: Update, exchange: Exchange, model: nn.Module, factor: float, clip: float | None, **how: Any) -> Applied:
+def bad_step(
+    update: Update,
+    exchange: Exchange,
+    model: nn.Module,
+    factor: float,
+    clip: float | None,
+    **how: Any,
+) -> Applied:
     """One step of two units, the second with its gradient multiplied."""
     update.begin()
-    spoiled = lambda unit: Times.apply(model(inputs(unit, 6, 3)), factor if unit else 1.0).square().mean()  # noqa: E731
+    spoiled = lambda unit: (  # noqa: E731
+        Times.apply(model(inputs(unit, 6, 3)), factor if unit else 1.0).square().mean()
+    )
     run_units(update, spoiled, range(2))
     return update.apply(update.reduce(Flags()), clip, **how)
 
@@ -438,7 +506,9 @@ class Times(torch.autograd.Function):
         (math.nan, 1.0, {}, ""),
     ],
 )
-def test_a_step_that_is_skipped_changes_nothing(factor: float, clip: float | None, how: dict[str, Any], reason: str) -> None:
+def test_a_step_that_is_skipped_changes_nothing(
+    factor: float, clip: float | None, how: dict[str, Any], reason: str
+) -> None:
     model = Normed()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
@@ -482,14 +552,22 @@ def test_the_scale_does_not_change_the_update() -> None:
     for scaler in (None, torch.amp.GradScaler("cpu", init_scale=2.0**10)):
         model = Normed()
         exchange = Exchange(CPU)
-        step(Update(stack_of(model, scaler=scaler), 2, exchange), exchange, square(model), 2, clip=0.1)
+        step(
+            Update(stack_of(model, scaler=scaler), 2, exchange),
+            exchange,
+            square(model),
+            2,
+            clip=0.1,
+        )
         ends.append(tensors_of(model))
     assert same_bits(*ends)
 
 
 @pytest.mark.parametrize("scaled", [False, True])
 def test_an_optimizer_whose_parameters_no_unit_used_is_passed_over(scaled: bool) -> None:
-    """As in adversarial training, where one step is the generator's and the next the discriminator's."""
+    """As in adversarial training, where one step is the generator's and the next the
+    discriminator's.
+    """
     models = {"g": nn.Linear(1, 1, bias=False), "d": nn.Linear(1, 1, bias=False)}
     optimizers = {key: torch.optim.SGD(model.parameters(), lr=1.0) for key, model in models.items()}
     before = {key: model.weight.item() for key, model in models.items()}
@@ -499,13 +577,21 @@ def test_an_optimizer_whose_parameters_no_unit_used_is_passed_over(scaled: bool)
     for model in (models["g"], models["d"], models["d"]):
         loss = model(torch.ones(1, 1)).sum()
         assert step(update, exchange, {0: loss}.__getitem__, 1).status == "applied"
-    assert {key: before[key] - model.weight.item() for key, model in models.items()} == pytest.approx({"g": 1.0, "d": 2.0}, abs=1e-6)
-    assert step(update, exchange, lambda unit: torch.zeros((), requires_grad=True) * 1, 1).status == "applied"
+    assert {
+        key: before[key] - model.weight.item() for key, model in models.items()
+    } == pytest.approx({"g": 1.0, "d": 2.0}, abs=1e-6)
+    assert (
+        step(update, exchange, lambda unit: torch.zeros((), requires_grad=True) * 1, 1).status
+        == "applied"
+    )
 
 
 def test_a_loss_that_the_loop_has_scaled_already_is_refused() -> None:
     """It would train with gradients too large by the scale, and say nothing."""
-    scaler, loss = torch.amp.GradScaler("cpu", init_scale=8.0), nn.Linear(2, 1)(torch.ones(1, 2)).sum()
+    scaler, loss = (
+        torch.amp.GradScaler("cpu", init_scale=8.0),
+        nn.Linear(2, 1)(torch.ones(1, 2)).sum(),
+    )
     for fine in (loss, loss * 8.0, loss * torch.tensor(8.0)):
         refuse_scaled(scaler, fine)
     twice = scaler.scale(loss)
@@ -530,12 +616,22 @@ def test_looking_for_a_scaled_loss_computes_no_checkpointed_function_anew() -> N
 def test_several_optimizers_and_schedulers_all_take_the_step() -> None:
     models = {"g": nn.Linear(1, 1), "d": nn.Linear(1, 1)}
     optimizers = {key: torch.optim.SGD(model.parameters(), lr=1.0) for key, model in models.items()}
-    schedulers = {key: torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5) for key, optimizer in optimizers.items()}
+    schedulers = {
+        key: torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
+        for key, optimizer in optimizers.items()
+    }
     before = {key: model.weight.detach().clone() for key, model in models.items()}
     exchange = Exchange(CPU)
     update = Update(stack_of(models, optimizers, scheduler=schedulers), 1, exchange)
-    step(update, exchange, lambda unit: models["g"](torch.ones(1, 1)).sum() + 2 * models["d"](torch.ones(1, 1)).sum(), 1)
-    assert {key: float((before[key] - model.weight).detach()) for key, model in models.items()} == pytest.approx({"g": 1.0, "d": 2.0})
+    step(
+        update,
+        exchange,
+        lambda unit: models["g"](torch.ones(1, 1)).sum() + 2 * models["d"](torch.ones(1, 1)).sum(),
+        1,
+    )
+    assert {
+        key: float((before[key] - model.weight).detach()) for key, model in models.items()
+    } == pytest.approx({"g": 1.0, "d": 2.0})
     assert [optimizer.param_groups[0]["lr"] for optimizer in optimizers.values()] == [0.5, 0.5]
 
 
@@ -546,10 +642,15 @@ def test_where_gradients_are_clipped_an_overflow_of_one_optimizer_keeps_all_back
     exchange, before = Exchange(CPU), [tensors_of(model) for model in models.values()]
     optimizers = {key: torch.optim.SGD(model.parameters(), lr=1.0) for key, model in models.items()}
     update = Update(stack_of(models, optimizers, scaler=scaler), 1, exchange)
-    loss: Loss = lambda unit: models["g"](torch.full((1, 1), math.nan)).sum() + models["d"](torch.ones(1, 1)).sum()  # noqa: E731
+    loss: Loss = lambda unit: (  # noqa: E731
+        models["g"](torch.full((1, 1), math.nan)).sum() + models["d"](torch.ones(1, 1)).sum()
+    )
     assert step(update, exchange, loss, 1, clip=1.0).status == "skipped"
     assert scaler.get_scale() == 4.0
-    assert all(same_bits(tensors_of(model), was) for model, was in zip(models.values(), before, strict=True))
+    assert all(
+        same_bits(tensors_of(model), was)
+        for model, was in zip(models.values(), before, strict=True)
+    )
 
 
 def test_the_bytes_of_a_tensor_are_those_of_its_elements_in_order() -> None:
@@ -559,7 +660,7 @@ def test_the_bytes_of_a_tensor_are_those_of_its_elements_in_order() -> None:
     assert tensor_bytes(torch.zeros(0)) == b""
 
 
-# -- DistributedDataParallel ---------------------------------------------------------------------------------------------------
+# -- DistributedDataParallel -----------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -577,6 +678,8 @@ def test_I14_a_model_in_ddp_ends_like_the_same_model_without(world_of_one: None)
         update = Update(stack_of(model, torch.optim.AdamW(model.parameters())), 3, exchange)
         for _ in range(2):
             step(update, exchange, square(model), 3, {1: 2})
-        ends.append(tensors_of(model.module if isinstance(model, DistributedDataParallel) else model))
+        ends.append(
+            tensors_of(model.module if isinstance(model, DistributedDataParallel) else model)
+        )
     assert same_bits(*ends)
     assert not wrapped.require_backward_grad_sync and not wrapped.broadcast_buffers

@@ -1,4 +1,6 @@
-"""Token weights: the step's gradient is that of one large batch, with the same bits at every number of ranks (I14)."""
+"""Token weights: the step's gradient is that of one large batch, with the same bits at every number
+of ranks (I14).
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,9 @@ SAMPLES = 2
 
 
 class Tokens(nn.Module):
-    """Embedding, BatchNorm and a head in float64 or float32; `rare` has a gradient in one unit only."""
+    """Embedding, BatchNorm and a head in float64 or float32; `rare` has a gradient in one unit
+    only.
+    """
 
     def __init__(self, dtype: torch.dtype) -> None:
         super().__init__()
@@ -49,20 +53,34 @@ class Tokens(nn.Module):
     def losses(self, unit: int, num: int) -> torch.Tensor:
         """The loss of each of `num` tokens of a unit."""
         chance = torch.Generator().manual_seed(unit)
-        x, y = torch.randint(7, (num,), generator=chance), torch.randint(7, (num,), generator=chance)
+        x, y = (
+            torch.randint(7, (num,), generator=chance),
+            torch.randint(7, (num,), generator=chance),
+        )
         hidden = self.head(torch.tanh(self.table(x)))
-        return nn.functional.cross_entropy(hidden, y, reduction="none") + (self.rare.sum() if unit == 4 else 0.0)
+        return nn.functional.cross_entropy(hidden, y, reduction="none") + (
+            self.rare.sum() if unit == 4 else 0.0
+        )
 
 
 class Watched(torch.optim.SGD):
     """Keeps the gradients that it is given."""
 
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
-        self.seen = [None if p.grad is None else p.grad.detach().clone() for group in self.param_groups for p in group["params"]]
+        self.seen = [
+            None if p.grad is None else p.grad.detach().clone()
+            for group in self.param_groups
+            for p in group["params"]
+        ]
 
 
 def run_step(
-    exchange: Exchange, born: Tokens, weights: Mapping[int, int], *, full: int = 0, own_backward: bool = False
+    exchange: Exchange,
+    born: Tokens,
+    weights: Mapping[int, int],
+    *,
+    full: int = 0,
+    own_backward: bool = False,
 ) -> tuple[Applied, list[torch.Tensor | None]]:
     """One step over as many units as there are weights."""
     model = copy.deepcopy(born)
@@ -93,16 +111,29 @@ def exact_bits(gradients: list[torch.Tensor | None]) -> list[bytes | None]:
 @pytest.mark.matrix(quick=2)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("full", [0, 8, 3 * 2**20])
-def test_I14_token_weights_give_the_gradient_of_one_large_batch_at_every_world_size(dtype: torch.dtype, full: int) -> None:
+def test_I14_token_weights_give_the_gradient_of_one_large_batch_at_every_world_size(
+    dtype: torch.dtype, full: int
+) -> None:
     born, weights = Tokens(dtype), dict(enumerate(TOKENS))
-    found = [one for world_size in WORLDS for one in all_ranks(world_size, lambda exchange: run_step(exchange, born, weights, full=full))]
-    assert all(exact_bits(seen) == exact_bits(found[0][1]) and applied == found[0][0] for applied, seen in found)
+    found = [
+        one
+        for world_size in WORLDS
+        for one in all_ranks(
+            world_size, lambda exchange: run_step(exchange, born, weights, full=full)
+        )
+    ]
+    assert all(
+        exact_bits(seen) == exact_bits(found[0][1]) and applied == found[0][0]
+        for applied, seen in found
+    )
     whole = copy.deepcopy(born)
     torch.cat([whole.losses(unit, num) for unit, num in weights.items()]).mean().backward()  # type: ignore[no-untyped-call]
     for mine, parameter in zip(found[0][1], whole.parameters(), strict=True):
         assert (mine is None) == (parameter.grad is None)
         if mine is not None:
-            torch.testing.assert_close(mine, parameter.grad, rtol=1e-4 if dtype == torch.float32 else 1e-11, atol=1e-7)
+            torch.testing.assert_close(
+                mine, parameter.grad, rtol=1e-4 if dtype == torch.float32 else 1e-11, atol=1e-7
+            )
     mean = torch.cat([whole.losses(unit, num) for unit, num in weights.items()]).mean().item()
     assert found[0][0].loss == pytest.approx(mean, rel=1e-5)
     assert found[0][0].num_samples == len(TOKENS) * SAMPLES, "samples are counted, not tokens"
@@ -124,7 +155,9 @@ def test_I14_own_backward_calls_count_like_the_loss_and_leave_no_loss() -> None:
     born, weights = Tokens(torch.float64), {0: 5, 1: 64, 2: 7}
     told, gradients = run_step(Exchange(CPU), born, weights)
     for world_size in WORLDS:
-        for applied, seen in all_ranks(world_size, lambda exchange: run_step(exchange, born, weights, own_backward=True)):
+        for applied, seen in all_ranks(
+            world_size, lambda exchange: run_step(exchange, born, weights, own_backward=True)
+        ):
             assert math.isnan(applied.loss) and applied.loss_bits == NO_LOSS != told.loss_bits
             for mine, other in zip(seen, gradients, strict=True):
                 assert (mine is None) == (other is None)
@@ -136,18 +169,25 @@ def test_equal_powers_of_two_cost_no_rounding_at_all() -> None:
     """Tokens a power of two times the samples: the bits are those of unweighted units."""
     born = Tokens(torch.float32)
     model = copy.deepcopy(born)
-    halves = [torch.autograd.grad(model.losses(unit, 512).mean() * 0.5, model.table.weight)[0] for unit in range(2)]
+    halves = [
+        torch.autograd.grad(model.losses(unit, 512).mean() * 0.5, model.table.weight)[0]
+        for unit in range(2)
+    ]
     _, seen = run_step(Exchange(CPU), born, {0: 512, 1: 512})
     assert seen[1] is not None and torch.equal(seen[1], halves[0] + halves[1])
 
 
 def test_a_loss_scale_is_not_driven_up_by_tokens() -> None:
-    """4096 tokens in one sample: the scaled loss stays within a factor of two of the unweighted one, so that float16 does not overflow."""
+    """4096 tokens in one sample: the scaled loss stays within a factor of two of the unweighted
+    one, so that float16 does not overflow.
+    """
     weights = torch.nn.Parameter(torch.ones(1))
     model = nn.Module()
     model.w = weights
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0**14)
-    update = Update(stack_of(model, torch.optim.SGD([weights], lr=1.0), scaler=scaler), 2, Exchange(CPU), 2)
+    update = Update(
+        stack_of(model, torch.optim.SGD([weights], lr=1.0), scaler=scaler), 2, Exchange(CPU), 2
+    )
     update.begin()
     for unit in range(2):
         update.start_unit()
@@ -188,12 +228,19 @@ def test_buffers_are_the_mean_by_tokens_and_a_unit_that_weighs_nothing_leaves_no
 
 
 def inputs(unit: int) -> torch.Tensor:
-    return torch.randn(4, 3, dtype=torch.float64, generator=torch.Generator().manual_seed(unit)) + unit
+    return (
+        torch.randn(4, 3, dtype=torch.float64, generator=torch.Generator().manual_seed(unit)) + unit
+    )
 
 
 @pytest.mark.parametrize("world_size", [1, 3])
-def test_a_step_in_which_nothing_weighs_anything_changes_nothing_and_has_no_loss(world_size: int) -> None:
-    for applied, seen in all_ranks(world_size, lambda exchange: run_step(exchange, Tokens(torch.float32), dict.fromkeys(range(3), 0))):
+def test_a_step_in_which_nothing_weighs_anything_changes_nothing_and_has_no_loss(
+    world_size: int,
+) -> None:
+    for applied, seen in all_ranks(
+        world_size,
+        lambda exchange: run_step(exchange, Tokens(torch.float32), dict.fromkeys(range(3), 0)),
+    ):
         assert seen == [None] * len(seen)
         assert (applied.loss_bits, applied.status, applied.num_samples) == (NO_LOSS, "applied", 6)
 
@@ -202,7 +249,11 @@ def test_a_step_in_which_nothing_weighs_anything_changes_nothing_and_has_no_loss
 def test_the_shift_is_the_floor_of_the_logarithm(weight: int, samples: int) -> None:
     shift = shift_of(weight, samples)
     assert 1 <= Fraction(weight, samples) / Fraction(2) ** shift < 2
-    assert shift_of(samples, samples) == 0 and shift_of(0, samples) == NO_SHIFT and math.ldexp(1.0, NO_SHIFT) == 0.0
+    assert (
+        shift_of(samples, samples) == 0
+        and shift_of(0, samples) == NO_SHIFT
+        and math.ldexp(1.0, NO_SHIFT) == 0.0
+    )
 
 
 def test_a_told_nan_is_not_a_loss_that_nobody_told() -> None:
@@ -216,14 +267,20 @@ def test_ring_knows_no_weights() -> None:
         update.finish_unit(0, "d", 5, None, 2)
 
 
-# -- as the loop sets them -------------------------------------------------------------------------------------------------------
+# -- as the loop sets them -------------------------------------------------------------------------
 
 
 def micro(calls: list[Any] | None = None) -> Micro:
-    return Micro(Unit(3, 1, np.array([4, 5]), 2, None), lambda unit, loss: None if calls is None else calls.append((unit.weight, loss)))
+    return Micro(
+        Unit(3, 1, np.array([4, 5]), 2, None),
+        lambda unit, loss: None if calls is None else calls.append((unit.weight, loss)),
+    )
 
 
-@pytest.mark.parametrize("given_weight", [7, np.int64(7), torch.tensor(7), torch.tensor([7], dtype=torch.int32), MAX_WEIGHT, 0])
+@pytest.mark.parametrize(
+    "given_weight",
+    [7, np.int64(7), torch.tensor(7), torch.tensor([7], dtype=torch.int32), MAX_WEIGHT, 0],
+)
 def test_a_weight_is_any_whole_number(given_weight: Any) -> None:
     made = micro()
     assert made.weight == 2

@@ -13,7 +13,9 @@ from unbroken.worker.attach.own_checkpoints import SavedFiles
 @pytest.fixture
 def start(tmp_path, monkeypatch):
     def start_process(*, has_run):
-        monkeypatch.setenv(ATTACHMENT, Attachment(directory=str(tmp_path / "run"), is_rank=True).encoded())
+        monkeypatch.setenv(
+            ATTACHMENT, Attachment(directory=str(tmp_path / "run"), is_rank=True).encoded()
+        )
         monkeypatch.setattr(trainings, "_last_number", None)
         monkeypatch.setattr(trainings, "has_run", lambda _: has_run)
         monkeypatch.setattr(remembered, "_times_asked", Counter())
@@ -52,11 +54,21 @@ def test_wandb_gets_no_row_again_that_its_server_has(start):
             summary.update(data)
 
         config = SimpleNamespace(_sanitize=None)
-        return SimpleNamespace(id=given.get("id", "first"), disabled=False, config=config, summary=dict(summary), _log=store)
+        return SimpleNamespace(
+            id=given.get("id", "first"),
+            disabled=False,
+            config=config,
+            summary=dict(summary),
+            _log=store,
+        )
 
     module = SimpleNamespace(init=init)
     trackers.patch_wandb(module)
-    rows = [{name: step / 2, "train/global_step": step} for step in range(1, 5) for name in ("train/loss", "eval/loss")]
+    rows = [
+        {name: step / 2, "train/global_step": step}
+        for step in range(1, 5)
+        for name in ("train/loss", "eval/loss")
+    ]
     for has_run, logged in ((False, rows[:5]), (True, rows[2:] + rows[:1])):
         start(has_run=has_run)
         run = module.init()
@@ -83,7 +95,9 @@ def test_a_restart_that_has_loaded_nothing_is_stopped_before_its_first_save(tmp_
         restarted.saving(str(tmp_path / "checkpoint-8" / "weights"))
 
 
-def test_a_restart_continues_if_any_process_of_the_node_has_loaded_the_checkpoint(tmp_path, restarted):
+def test_a_restart_continues_if_any_process_of_the_node_has_loaded_the_checkpoint(
+    tmp_path, restarted
+):
     SavedFiles(tmp_path / "list", 1).reading(str(tmp_path / "checkpoint-8" / "weights"))
     restarted.stepped()
     assert restarted.is_training

@@ -16,7 +16,10 @@ from unbroken.worker.attach import trainings
 def attach(tmp_path, links, monkeypatch):
     def start_process(**fields):
         monkeypatch.setattr(trainings, "_last_number", None)
-        monkeypatch.setenv(ATTACHMENT, Attachment(directory=str(tmp_path / "run"), link=links.path, **fields).encoded())
+        monkeypatch.setenv(
+            ATTACHMENT,
+            Attachment(directory=str(tmp_path / "run"), link=links.path, **fields).encoded(),
+        )
 
     monkeypatch.setattr("unbroken.worker.attach.supervisor._die_with", lambda *_: None)
     return start_process
@@ -52,11 +55,17 @@ def test_a_trainer_gets_our_callback_for_one_training_unless_it_has_its_own(atta
 
     class Trainer(RealTrainer):
         def __init__(self, *callbacks):
-            super().__init__(torch.nn.Linear(1, 1), TrainingArguments(tmp_path / "out", use_cpu=True, report_to="none"))
+            super().__init__(
+                torch.nn.Linear(1, 1),
+                TrainingArguments(tmp_path / "out", use_cpu=True, report_to="none"),
+            )
             self.callback_handler.callbacks = list(callbacks)
 
         def train(self, resume_from_checkpoint=None, trial=None):
-            return [os.path.basename(callback._directory) for callback in self.callback_handler.callbacks]
+            return [
+                os.path.basename(callback._directory)
+                for callback in self.callback_handler.callbacks
+            ]
 
     attaching.patch_transformers(SimpleNamespace(Trainer=Trainer, TrainerCallback=TrainerCallback))
     assert Trainer().train() == []

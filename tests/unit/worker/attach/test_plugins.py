@@ -14,7 +14,9 @@ from unbroken.worker.attach import import_hooks, plugins
 
 @pytest.fixture
 def install(tmp_path, monkeypatch):
-    """Returns a function that installs a plug-in with this source for the module `some_stack`, as the launcher and a worker would."""
+    """Returns a function that installs a plug-in with this source for the module `some_stack`, as
+    the launcher and a worker would.
+    """
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
     monkeypatch.setattr(import_hooks, "PATCHES", {})
@@ -56,7 +58,17 @@ def test_the_example_is_short_and_uses_only_public_names():
     source = (ROOT / "examples/unbroken-mmengine/unbroken_mmengine.py").read_text()
     assert len(source.splitlines()) <= 120
     nodes = list(ast.walk(ast.parse(source)))
-    (ours,) = [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom) and "unbroken" in ast.unparse(node)]
-    assert ours.module == adapter.__name__ and {alias.name for alias in ours.names} <= set(adapter.__all__)
-    own = {node.attr for node in nodes if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "self"}
+    (ours,) = [
+        node
+        for node in nodes
+        if isinstance(node, ast.Import | ast.ImportFrom) and "unbroken" in ast.unparse(node)
+    ]
+    assert ours.module == adapter.__name__ and {alias.name for alias in ours.names} <= set(
+        adapter.__all__
+    )
+    own = {
+        node.attr
+        for node in nodes
+        if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "self"
+    }
     assert not [name for name in own if name.startswith("_") or name == "own_loop"]

@@ -1,4 +1,6 @@
-"""Workers out of the warm fork server: children of the launcher like any other, with an environment, streams and luck of their own."""
+"""Workers out of the warm fork server: children of the launcher like any other, with an
+environment, streams and luck of their own.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,9 @@ class Ahead(ForkServer):
 
 
 @pytest.fixture(params=[ForkServer, Ahead], ids=["forked", "stood by"])
-def serve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Iterator[Callable[..., ForkServer]]:
+def serve(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> Iterator[Callable[..., ForkServer]]:
     made: list[ForkServer] = []
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
 
@@ -49,8 +53,12 @@ def serve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.Fixtu
         server.close()
 
 
-def run(server: ForkServer, folder: Path, code: str, *args: str, **env: str) -> tuple[ForkedProcess, str, str]:
-    """Run a script in a forked worker to its end: the process, what it printed, what it complained."""
+def run(
+    server: ForkServer, folder: Path, code: str, *args: str, **env: str
+) -> tuple[ForkedProcess, str, str]:
+    """Run a script in a forked worker to its end: the process, what it printed, what
+    it complained.
+    """
     script, out, err = folder / "script.py", folder / "out", folder / "err"
     script.write_text(code)
     environment = {"PATH": os.environ["PATH"], "UNBROKEN_LAUNCHER_PID": str(os.getpid())} | env
@@ -61,17 +69,25 @@ def run(server: ForkServer, folder: Path, code: str, *args: str, **env: str) -> 
 
 
 @pytest.mark.long
-def test_a_worker_is_our_child_with_its_own_arguments_environment_and_group(serve: Callable[..., ForkServer], tmp_path: Path) -> None:
+def test_a_worker_is_our_child_with_its_own_arguments_environment_and_group(
+    serve: Callable[..., ForkServer], tmp_path: Path
+) -> None:
     code = """
 import json, os, sys
 title = open("/proc/self/cmdline").read().rstrip("\\0")
 print(json.dumps([sys.argv, dict(os.environ), os.getppid(), os.getpgid(0) == os.getpid(), sys.path[0], title]))
-"""
+"""  # noqa: E501
     process, out, err = run(serve(), tmp_path, code, "a", "b c", COLOUR="red")
     argv, env, parent, leads, path, title = json.loads(out)
     assert title == f"{sys.executable} {tmp_path / 'script.py'} a b c", "what ps and pgrep show"
     assert argv == [str(tmp_path / "script.py"), "a", "b c"]
-    assert (env["COLOUR"], "PYTHONPATH" in env, parent, leads, path) == ("red", False, os.getpid(), True, str(tmp_path))
+    assert (env["COLOUR"], "PYTHONPATH" in env, parent, leads, path) == (
+        "red",
+        False,
+        os.getpid(),
+        True,
+        str(tmp_path),
+    )
     assert (process.returncode, err) == (0, "")
 
 
@@ -85,9 +101,15 @@ def test_workers_share_a_session_so_that_a_low_priority_counts_among_them(serve,
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("code", "ends"),
-    [("import sys; sys.exit(7)", 7), ("import os, signal; os.kill(os.getpid(), signal.SIGKILL)", -9), ("import os; os._exit(3)", 3)],
+    [
+        ("import sys; sys.exit(7)", 7),
+        ("import os, signal; os.kill(os.getpid(), signal.SIGKILL)", -9),
+        ("import os; os._exit(3)", 3),
+    ],
 )
-def test_the_way_it_ended_is_seen_as_of_any_child(serve: Callable[..., ForkServer], tmp_path: Path, code: str, ends: int) -> None:
+def test_the_way_it_ended_is_seen_as_of_any_child(
+    serve: Callable[..., ForkServer], tmp_path: Path, code: str, ends: int
+) -> None:
     process, _, _ = run(serve(), tmp_path, code)
     assert process.poll() == ends
     with pytest.raises(ChildProcessError):
@@ -95,34 +117,51 @@ def test_the_way_it_ended_is_seen_as_of_any_child(serve: Callable[..., ForkServe
 
 
 @pytest.mark.long
-def test_an_error_shows_the_programs_frames_only(serve: Callable[..., ForkServer], tmp_path: Path) -> None:
+def test_an_error_shows_the_programs_frames_only(
+    serve: Callable[..., ForkServer], tmp_path: Path
+) -> None:
     process, _, err = run(serve(), tmp_path, "def f():\n    raise ValueError('mine')\nf()\n")
     assert process.returncode == 1
     assert err.count("File ") == 2 and "unbroken" not in err and "ValueError: mine" in err
 
 
 @pytest.mark.long
-def test_modules_are_there_already_and_luck_is_not_shared(serve: Callable[..., ForkServer], tmp_path: Path) -> None:
+def test_modules_are_there_already_and_luck_is_not_shared(
+    serve: Callable[..., ForkServer], tmp_path: Path
+) -> None:
     (tmp_path / "heavy.py").write_text("import random\nluck = random.random()\n")
     server = serve("heavy")
-    code = "import sys, random; print('heavy' in sys.modules, sys.modules['heavy'].luck, random.random())"
+    code = (
+        "import sys, random; print('heavy' in sys.modules, sys.modules['heavy'].luck, "
+        "random.random())"
+    )
     first, second = (run(server, tmp_path, code)[1].split() for _ in range(2))
     assert first[:2] == second[:2] and first[0] == "True"
     assert first[2] != second[2]
 
 
 @pytest.mark.long
-def test_temporary_files_lie_where_the_workers_environment_says(serve: Callable[..., ForkServer], tmp_path: Path) -> None:
+def test_temporary_files_lie_where_the_workers_environment_says(
+    serve: Callable[..., ForkServer], tmp_path: Path
+) -> None:
     (tmp_path / "heavy.py").write_text("import tempfile\ntempfile.gettempdir()\n")
     (tmp_path / "own").mkdir()
     code = "import tempfile; print(tempfile.gettempdir())"
-    assert run(serve("heavy"), tmp_path, code, TMPDIR=str(tmp_path / "own"))[1] == f"{tmp_path / 'own'}\n"
+    assert (
+        run(serve("heavy"), tmp_path, code, TMPDIR=str(tmp_path / "own"))[1]
+        == f"{tmp_path / 'own'}\n"
+    )
 
 
 @pytest.mark.long
-def test_what_datasets_and_transformers_import_starts_no_thread(serve: Callable[..., ForkServer], tmp_path: Path) -> None:
+def test_what_datasets_and_transformers_import_starts_no_thread(
+    serve: Callable[..., ForkServer], tmp_path: Path
+) -> None:
     server = serve("pyarrow")
-    code = "import sys; print('pyarrow' in sys.modules); import pyarrow; print(len(pyarrow.array(range(10**6))))"
+    code = (
+        "import sys; print('pyarrow' in sys.modules); import pyarrow; "
+        "print(len(pyarrow.array(range(10**6))))"
+    )
     assert run(server, tmp_path, code)[1] == "True\n1000000\n", server.dropped
 
 
@@ -130,7 +169,11 @@ def test_what_datasets_and_transformers_import_starts_no_thread(serve: Callable[
 @pytest.mark.parametrize(
     ("body", "words"),
     [
-        ("import threading, time\nthreading.Thread(target=time.sleep, args=(600,), daemon=True).start()\n", "started 1 threads"),
+        (
+            "import threading, time\nthreading.Thread(target=time.sleep, args=(600,), "
+            "daemon=True).start()\n",
+            "started 1 threads",
+        ),
         ("raise RuntimeError('no licence')\n", "RuntimeError: no licence"),
         ("raise SystemExit(3)\n", ""),
     ],
@@ -172,12 +215,19 @@ def test_a_signal_to_the_whole_job_spares_the_server_and_ends_a_worker(
     run(server, tmp_path, "")
     assert server.pid is not None
     os.kill(server.pid, sig)
-    process, _, _ = run(server, tmp_path, "import os, sys; os.kill(os.getpid(), int(sys.argv[1])); print('lives')", str(int(sig)))
+    process, _, _ = run(
+        server,
+        tmp_path,
+        "import os, sys; os.kill(os.getpid(), int(sys.argv[1])); print('lives')",
+        str(int(sig)),
+    )
     assert process.returncode == -sig
 
 
 @pytest.mark.long
-def test_a_signal_that_comes_while_a_worker_is_being_made_is_not_lost(serve: Callable[..., ForkServer], tmp_path: Path) -> None:
+def test_a_signal_that_comes_while_a_worker_is_being_made_is_not_lost(
+    serve: Callable[..., ForkServer], tmp_path: Path
+) -> None:
     server = serve()
     (tmp_path / "sleep.py").write_text("import time; time.sleep(600)")
     env = {"PATH": os.environ["PATH"], "UNBROKEN_LAUNCHER_PID": str(os.getpid())}
@@ -188,7 +238,9 @@ def test_a_signal_that_comes_while_a_worker_is_being_made_is_not_lost(serve: Cal
 
 
 @pytest.mark.long
-def test_standby_processes_are_used_in_turn_and_one_that_was_killed_is_passed_over(tmp_path: Path) -> None:
+def test_standby_processes_are_used_in_turn_and_one_that_was_killed_is_passed_over(
+    tmp_path: Path,
+) -> None:
     server = ForkServer(())
     server.open()
     server.stand_by(2)
@@ -196,9 +248,15 @@ def test_standby_processes_are_used_in_turn_and_one_that_was_killed_is_passed_ov
     run(server, tmp_path, "")
     server.stand_by(3)
     first, second, third = server.standby
-    wait_until(lambda: all(os.getpgid(pid) == pid for pid in server.standby), "each to be a group of its own")
+    wait_until(
+        lambda: all(os.getpgid(pid) == pid for pid in server.standby),
+        "each to be a group of its own",
+    )
     os.kill(first, signal.SIGKILL)
-    wait_until(lambda: Path(f"/proc/{first}/stat").read_text().rsplit(")", 1)[1].split()[0] == "Z", "its death")
+    wait_until(
+        lambda: Path(f"/proc/{first}/stat").read_text().rsplit(")", 1)[1].split()[0] == "Z",
+        "its death",
+    )
     assert run(server, tmp_path, "print('here')")[:2][1] == "here\n"
     assert server.standby == (first, third), "the dead one is reaped at the end"
     server.close()
@@ -220,10 +278,17 @@ torch.accelerator.current_accelerator = lambda check_available=False: torch.devi
 
 
 def place(rank: int, visible: str = "0,1", **more: str) -> dict[str, str]:
-    return {"PATH": os.environ["PATH"], "LOCAL_RANK": str(rank), "CUDA_VISIBLE_DEVICES": visible, **more}
+    return {
+        "PATH": os.environ["PATH"],
+        "LOCAL_RANK": str(rank),
+        "CUDA_VISIBLE_DEVICES": visible,
+        **more,
+    }
 
 
-def holders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, environments: list[dict[str, str]]) -> ForkServer:
+def holders(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, environments: list[dict[str, str]]
+) -> ForkServer:
     """A server whose standby processes hold these devices' contexts."""
     (tmp_path / "device.py").write_text(DEVICE)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
@@ -238,7 +303,9 @@ SHOW = "import os; held = os.environ.get('HELD'); print(os.getpid(), os.environ[
 
 
 @pytest.mark.long
-def test_a_worker_gets_the_process_that_holds_its_device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: Any) -> None:
+def test_a_worker_gets_the_process_that_holds_its_device(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: Any
+) -> None:
     server = holders(tmp_path, monkeypatch, [place(0), place(1)])
     zero, one = server.standby
     assert run(server, tmp_path, SHOW, **place(1))[1] == f"{one} 1\n"
@@ -247,11 +314,16 @@ def test_a_worker_gets_the_process_that_holds_its_device(tmp_path: Path, monkeyp
     assert server.standby[0] == zero, "who holds a device still is not started again"
     assert run(server, tmp_path, SHOW, **place(0))[1] == f"{zero} 0\n"
     server.close()
-    assert capfd.readouterr().err.count("holds a context on fake:1, which takes about 400 MiB of it") == 2
+    assert (
+        capfd.readouterr().err.count("holds a context on fake:1, which takes about 400 MiB of it")
+        == 2
+    )
 
 
 @pytest.mark.long
-def test_a_context_on_devices_that_are_not_the_workers_any_more_is_let_go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_context_on_devices_that_are_not_the_workers_any_more_is_let_go(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     server = holders(tmp_path, monkeypatch, [place(0), place(1)])
     before = server.standby
     pid = int(run(server, tmp_path, SHOW, **place(1, visible="0,3"))[1].split()[0])
@@ -265,11 +337,16 @@ def test_a_context_on_devices_that_are_not_the_workers_any_more_is_let_go(tmp_pa
 
 
 @pytest.mark.long
-def test_a_device_that_takes_no_context_costs_nothing_but_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: Any) -> None:
+def test_a_device_that_takes_no_context_costs_nothing_but_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: Any
+) -> None:
     server = holders(tmp_path, monkeypatch, [place(0, BROKEN="0"), place(1, BROKEN="0")])
     zero, one = server.standby
     wait_until(lambda: "in exclusive use" in capfd.readouterr().err, "the complaint")
-    wait_until(lambda: Path(f"/proc/{zero}/stat").read_text().rsplit(")", 1)[1].split()[0] == "Z", "its end")
+    wait_until(
+        lambda: Path(f"/proc/{zero}/stat").read_text().rsplit(")", 1)[1].split()[0] == "Z",
+        "its end",
+    )
     assert run(server, tmp_path, SHOW, **place(0, BROKEN="0"))[1].endswith(" 0\n")
     assert run(server, tmp_path, SHOW, **place(1, BROKEN="0"))[1] == f"{one} 1\n"
     server.close()
@@ -295,10 +372,12 @@ def test_standby_processes_end_with_the_server(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_nothing_of_the_server_outlives_its_launcher(tmp_path: Path) -> None:
     code = (
-        "import time; from unbroken.cluster.pool.forked import ForkServer; from unbroken.worker.forkserver.server import Order; import os\n"
+        "import time; from unbroken.cluster.pool.forked import ForkServer; from "
+        "unbroken.worker.forkserver.server import Order; import os\n"
         "s = ForkServer(()); s.open()\n"
         "env = dict(os.environ, UNBROKEN_LAUNCHER_PID=str(os.getpid()))\n"
-        f"print(s._process.pid, s.fork(Order(argv=({str(tmp_path / 'sleep.py')!r},), env=env)), flush=True); time.sleep(600)"
+        f"print(s._process.pid, s.fork(Order(argv=({str(tmp_path / 'sleep.py')!r},), env=env)), "
+        "flush=True); time.sleep(600)"
     )
     (tmp_path / "sleep.py").write_text("import time; time.sleep(600)")
     launcher = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True)
@@ -322,7 +401,9 @@ def _lives(pid: int) -> bool:
 
 
 @pytest.mark.long
-def test_the_handler_ends_the_workers_whole_session(serve: Callable[..., ForkServer], tmp_path: Path) -> None:
+def test_the_handler_ends_the_workers_whole_session(
+    serve: Callable[..., ForkServer], tmp_path: Path
+) -> None:
     (tmp_path / "two.py").write_text("import os, time\nos.fork()\ntime.sleep(600)\n")
     env = {"PATH": os.environ["PATH"], "UNBROKEN_LAUNCHER_PID": str(os.getpid())}
     process = ForkedProcess(serve().fork(Order(argv=(str(tmp_path / "two.py"),), env=env)))

@@ -1,4 +1,6 @@
-"""The fork server preloads the libraries that a worker imported, unless a restarted worker could tell the difference."""
+"""The fork server preloads the libraries that a worker imported, unless a restarted worker could
+tell the difference.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,9 @@ from unbroken.worker.forkserver.server import Order
 pytestmark = pytest.mark.long
 
 
-WARM = "import sys; print(*(name for name in ('first', 'odd', 'last', 'own') if name in sys.modules))"
+WARM = (
+    "import sys; print(*(name for name in ('first', 'odd', 'last', 'own') if name in sys.modules))"
+)
 
 
 class Job:
@@ -42,13 +46,20 @@ class Job:
         out = self.folder / "out"
         out.write_text("")
         streams = {"stdout": str(out), "stderr": str(out), "appends": True}
-        order = Order(argv=self._argv, env=self._env | {"LOCAL_RANK": str(local_rank)}, import_log=self.server.import_log, **streams)
+        order = Order(
+            argv=self._argv,
+            env=self._env | {"LOCAL_RANK": str(local_rank)},
+            import_log=self.server.import_log,
+            **streams,
+        )
         ForkedProcess(self.server.fork(order)).wait(120)
         return out.read_text().strip()
 
     def tick(self) -> bool:
         """Return True when there is nothing left to learn."""
-        self.server.learn(self._argv, ("RANK", "LOCAL_RANK", "CUDA_VISIBLE_DEVICES"), self.said.append)
+        self.server.learn(
+            self._argv, ("RANK", "LOCAL_RANK", "CUDA_VISIBLE_DEVICES"), self.said.append
+        )
         return not self.server._pending and self.server._successor is None
 
     def learn(self) -> None:
@@ -63,7 +74,10 @@ def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Job]:
     monkeypatch.setenv("RANK", "0")  # as Kubernetes operators do
     made = Job(tmp_path)
     made.install(first="def f(): pass\nclass Base: pass", odd="")
-    made.install(preloaded="import os; os.environ['SET_IN_SERVER'] = '1'", last="import os; os.environ.copy()")
+    made.install(
+        preloaded="import os; os.environ['SET_IN_SERVER'] = '1'",
+        last="import os; os.environ.copy()",
+    )
     made.server.open()
     yield made
     pids = made.server.pids
@@ -72,7 +86,12 @@ def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Job]:
 
 
 def test_libraries_are_preloaded_lazy_ones_too_but_not_the_scripts_modules(job: Job) -> None:
-    job.install(odd="import importlib, os\nos.environ['SET_BY_ODD'] = 'yes'\ndef lazy(): importlib.import_module('last')")
+    job.install(
+        odd=(
+            "import importlib, os\nos.environ['SET_BY_ODD'] = 'yes'\ndef lazy(): "
+            "importlib.import_module('last')"
+        )
+    )
     assert job.run(f"{WARM}; import own, odd") == ""
     first_server = job.server.pid
     job.learn()
@@ -83,30 +102,51 @@ def test_libraries_are_preloaded_lazy_ones_too_but_not_the_scripts_modules(job: 
 
 
 def test_a_module_that_fails_in_an_import_cycle_and_loads_later_is_preloaded(job: Job) -> None:
-    job.install(odd="from last import ready", last="try: import odd\nexcept ImportError: pass\nready = True\nimport odd")
+    job.install(
+        odd="from last import ready",
+        last="try: import odd\nexcept ImportError: pass\nready = True\nimport odd",
+    )
     job.run("import last")
     job.learn()
     assert job.run(WARM) == "odd last" and not job.said
 
 
-@pytest.mark.parametrize(("between", "preloaded"), [("", "first odd last"), ("os.environ['SESSION'] = 'mine'", "first odd")])
-def test_a_variable_that_a_library_draws_does_not_count_as_the_scripts(job: Job, between: str, preloaded: str) -> None:
-    job.install(odd="import os; os.environ['SESSION'] = os.urandom(8).hex(); import first", last="import os; os.getenv('SESSION')")
+@pytest.mark.parametrize(
+    ("between", "preloaded"),
+    [("", "first odd last"), ("os.environ['SESSION'] = 'mine'", "first odd")],
+)
+def test_a_variable_that_a_library_draws_does_not_count_as_the_scripts(
+    job: Job, between: str, preloaded: str
+) -> None:
+    job.install(
+        odd="import os; os.environ['SESSION'] = os.urandom(8).hex(); import first",
+        last="import os; os.getenv('SESSION')",
+    )
     job.run(f"import os, odd\n{between}\nimport last")
     job.learn()
     assert job.run(WARM) == preloaded
 
 
 UNSAFE = {
-    "started 1 threads": ("", "import threading, time; threading.Thread(target=time.sleep, args=(600,), daemon=True).start()"),
+    "started 1 threads": (
+        "",
+        "import threading, time; threading.Thread(target=time.sleep, args=(600,), "
+        "daemon=True).start()",
+    ),
     "reads RANK": ("", "import os; rank = os.getenv('RANK')"),
-    "reads CACHE": ("import os; os.environ['CACHE'] = 'here'", "import os; cache = os.getenv('CACHE')"),
+    "reads CACHE": (
+        "import os; os.environ['CACHE'] = 'here'",
+        "import os; cache = os.getenv('CACHE')",
+    ),
     "odd.py open": ("", "file = open(__file__)"),
     "random number generator": ("", "import random; random.seed(1)"),
     "is defined differently": ("first.f = lambda: 1", "from first import f"),
     "may patch a library": ("first.Base = dict", "import first\nclass Model(first.Base): pass"),
     "imports own": ("", "import own"),
-    "raised SystemExit": ("first.ready = True", "import first, sys; hasattr(first, 'ready') or sys.exit(1)"),
+    "raised SystemExit": (
+        "first.ready = True",
+        "import first, sys; hasattr(first, 'ready') or sys.exit(1)",
+    ),
 }
 
 
@@ -120,17 +160,29 @@ def test_preloading_goes_on_past_an_unsafe_import(job: Job, reason: str) -> None
     assert len(job.said) == 1 and "import odd" in job.said[0] and reason in job.said[0]
 
 
-def test_the_innermost_module_is_blamed_and_its_importers_other_dependencies_are_preloaded(job: Job) -> None:
-    job.install(odd="import os; os.getenv('RANK')", outer="import first\ntry: import odd\nexcept BaseException: pass\nimport last")
+def test_the_innermost_module_is_blamed_and_its_importers_other_dependencies_are_preloaded(
+    job: Job,
+) -> None:
+    job.install(
+        odd="import os; os.getenv('RANK')",
+        outer="import first\ntry: import odd\nexcept BaseException: pass\nimport last",
+    )
     job.install(user="import outer, sibling", sibling="")
     job.run("import outer, user")
     job.learn()
-    assert job.run("import sys; print(*sorted({'outer', 'user', 'sibling'} & set(sys.modules)));" + WARM) == "sibling\nfirst last"
+    assert (
+        job.run(
+            "import sys; print(*sorted({'outer', 'user', 'sibling'} & set(sys.modules)));" + WARM
+        )
+        == "sibling\nfirst last"
+    )
     assert len(job.said) == 1 and "import odd and" in job.said[0]
     server = job.server.pid
     job.run("import outer, user")
     job.learn()
-    assert job.server.pid == server and len(job.said) == 1, "the next worker's log holds nothing new"
+    assert job.server.pid == server and len(job.said) == 1, (
+        "the next worker's log holds nothing new"
+    )
 
 
 def test_standbys_import_a_library_that_reads_the_local_rank_each_for_its_own(job: Job) -> None:
@@ -139,26 +191,39 @@ def test_standbys_import_a_library_that_reads_the_local_rank_each_for_its_own(jo
     job.learn()
     assert job.run(WARM) == "" and not job.said
     job.server.stand_by(3)
-    wait_until(lambda: all("local rank" in " ".join(psutil.Process(pid).cmdline()) for pid in job.server.standby), "their imports", 120)
+    wait_until(
+        lambda: all(
+            "local rank" in " ".join(psutil.Process(pid).cmdline()) for pid in job.server.standby
+        ),
+        "their imports",
+        120,
+    )
     for rank in (2, 0, 1):
         assert job.run(f"{WARM}; import last; print(last.rank)", rank) == f"odd last\n{rank}"
 
 
-def test_a_library_is_left_to_the_workers_if_the_script_sets_the_local_rank_that_it_reads(job: Job) -> None:
+def test_a_library_is_left_to_the_workers_if_the_script_sets_the_local_rank_that_it_reads(
+    job: Job,
+) -> None:
     job.install(odd="import os; rank = os.getenv('LOCAL_RANK')")
     job.run("import os; os.environ['LOCAL_RANK'] = '0'; import odd")
     job.learn()
     assert len(job.said) == 1 and "reads LOCAL_RANK" in job.said[0]
 
 
-def test_a_library_that_looks_at_all_variables_is_preloaded_although_attaching_changes_some(job: Job) -> None:
+def test_a_library_that_looks_at_all_variables_is_preloaded_although_attaching_changes_some(
+    job: Job,
+) -> None:
     job.run("import os; os.environ['PYTHONPATH'] += ':bootstrap'; import last")
     job.learn()
     assert job.run(WARM) == "last" and not job.said
 
 
 def test_a_library_that_depends_on_what_a_skipped_one_did_is_skipped_too(job: Job) -> None:
-    job.install(odd="import first, os; os.getenv('RANK'); first.f = lambda: 'patched'", last="from first import f")
+    job.install(
+        odd="import first, os; os.getenv('RANK'); first.f = lambda: 'patched'",
+        last="from first import f",
+    )
     job.run("import odd, last")
     job.learn()
     assert job.run(f"{WARM}; import odd, last; print(last.f())") == "first\npatched"
@@ -166,9 +231,15 @@ def test_a_library_that_depends_on_what_a_skipped_one_did_is_skipped_too(job: Jo
 
 @pytest.mark.parametrize("generator", ["random", "numpy.random"])
 @pytest.mark.parametrize("is_seeded", [False, True])
-def test_a_draw_at_import_is_harmless_unless_the_generator_was_seeded(job: Job, generator: str, is_seeded: bool) -> None:
+def test_a_draw_at_import_is_harmless_unless_the_generator_was_seeded(
+    job: Job, generator: str, is_seeded: bool
+) -> None:
     job.install(odd=f"import {generator}; number = {generator}.random()")
-    script = f"import {generator}\n" + f"{generator}.seed(1)\n" * is_seeded + f"import odd; print({generator}.random())"
+    script = (
+        f"import {generator}\n"
+        + f"{generator}.seed(1)\n" * is_seeded
+        + f"import odd; print({generator}.random())"
+    )
     first = job.run(script)
     job.learn()
     assert job.run(WARM) == ("" if is_seeded else "odd")
@@ -186,28 +257,50 @@ default_generator = Of(get_state=lambda: Of(numpy=lambda: memoryview(b"")))
 def get_device_module(device): return Of(is_initialized=lambda: bool(used))
 def set_num_threads(number): pass
 """
-    job.install(torch=torch, odd="import torch; torch.used.append(1)", outer="import torch, odd, first")
+    job.install(
+        torch=torch, odd="import torch; torch.used.append(1)", outer="import torch, odd, first"
+    )
     job.run("import outer, last")
     job.learn()
     assert job.run(f"{WARM}; print(sys.modules['torch'].used)") == "first last\n[]"
-    assert len(job.said) == 1 and "import odd" in job.said[0] and "initialised an accelerator" in job.said[0]
+    assert (
+        len(job.said) == 1
+        and "import odd" in job.said[0]
+        and "initialised an accelerator" in job.said[0]
+    )
 
 
 @pytest.mark.skipif(shutil.which("gcc") is None, reason="gcc is not installed")
 def test_a_library_that_initialises_the_driver_without_torch_is_skipped(job: Job) -> None:
     """Loading the driver is harmless, and torch always does it."""
-    source = "static int code = 3; int cuInit(int flags) { return code = 0; } int cuCtxGetCurrent(void** context) { return code; }"
+    source = (
+        "static int code = 3; int cuInit(int flags) { return code = 0; } int "
+        "cuCtxGetCurrent(void** context) { return code; }"
+    )
     driver = job.folder / "libcuda.so.1"
-    subprocess.run(["gcc", "-xc", "-", "-shared", "-fPIC", "-Wl,-soname,libcuda.so.1", "-o", driver], input=source.encode(), check=True)
-    job.install(first=f"import ctypes; driver = ctypes.CDLL({str(driver)!r})", odd="import first; first.driver.cuInit(0)")
+    subprocess.run(
+        ["gcc", "-xc", "-", "-shared", "-fPIC", "-Wl,-soname,libcuda.so.1", "-o", driver],
+        input=source.encode(),
+        check=True,
+    )
+    job.install(
+        first=f"import ctypes; driver = ctypes.CDLL({str(driver)!r})",
+        odd="import first; first.driver.cuInit(0)",
+    )
     job.run("import first, odd, last")
     job.learn()
     assert job.run(WARM) == "first last"
-    assert len(job.said) == 1 and "import odd" in job.said[0] and "initialised the CUDA driver" in job.said[0]
+    assert (
+        len(job.said) == 1
+        and "import odd" in job.said[0]
+        and "initialised the CUDA driver" in job.said[0]
+    )
 
 
 @pytest.mark.parametrize("fault", ["time.sleep(600)", "os._exit(1)"])
-def test_workers_start_although_an_import_hangs_or_crashes_in_the_server(job: Job, fault: str) -> None:
+def test_workers_start_although_an_import_hangs_or_crashes_in_the_server(
+    job: Job, fault: str
+) -> None:
     job.install(odd=f"import os, time\nif 'RANK' not in os.environ: {fault}")
     job.run("import odd")
     wait_until(lambda: job.tick() or len(job.server.pids) == 2, "a successor")
@@ -224,14 +317,25 @@ def test_a_failed_import_shows_only_the_programs_frames(job: Job) -> None:
 
 
 def test_the_lazy_modules_of_transformers_are_preloaded(job: Job) -> None:
-    job.run("import transformers as t; t.Trainer; t.AutoModelForCausalLM.from_config(t.GPT2Config(n_layer=1, n_embd=12))")
+    job.run(
+        "import transformers as t; t.Trainer; "
+        "t.AutoModelForCausalLM.from_config(t.GPT2Config(n_layer=1, n_embd=12))"
+    )
     job.learn()
     assert not job.said
-    assert job.run("import sys; print({'transformers.trainer', 'transformers.models.gpt2.modeling_gpt2'} <= set(sys.modules))") == "True"
+    assert (
+        job.run(
+            "import sys; print({'transformers.trainer', 'transformers.models.gpt2.modeling_gpt2'} "
+            "<= set(sys.modules))"
+        )
+        == "True"
+    )
 
 
 @pytest.mark.parametrize("first_list", ["0,1,2", ""])
-def test_a_library_that_counts_devices_is_preloaded_and_learned_again_after_a_move(job: Job, first_list: str) -> None:
+def test_a_library_that_counts_devices_is_preloaded_and_learned_again_after_a_move(
+    job: Job, first_list: str
+) -> None:
     job.install(odd="import os; devices = os.getenv('CUDA_VISIBLE_DEVICES', '')")
     job._env.pop("CUDA_VISIBLE_DEVICES", None)
     for listed in (first_list, "0,2"):

@@ -26,7 +26,11 @@ def write(value):
 
 def read():
     module = importlib.import_module("recorded_recipe")
-    return {module.value(), int(inspect.getsource(module.value).split()[-1]), int(Path("settings.json").read_text())}
+    return {
+        module.value(),
+        int(inspect.getsource(module.value).split()[-1]),
+        int(Path("settings.json").read_text()),
+    }
 
 
 @pytest.fixture
@@ -38,7 +42,10 @@ def edited(job):
     return job
 
 
-@pytest.mark.parametrize("how", [{}, {"node": "spare", "rank": 5}, {"launch": "second", "slurm_job": "7", "is_requeued": True}])
+@pytest.mark.parametrize(
+    "how",
+    [{}, {"node": "spare", "rank": 5}, {"launch": "second", "slurm_job": "7", "is_requeued": True}],
+)
 def test_I26_a_restart_names_an_edit_and_does_not_use_it(edited, how, capfd):
     with edited.start(**how):
         assert (read(), edited.train()) == ({1}, [])
@@ -50,7 +57,9 @@ def test_a_launch_by_hand_takes_an_edit_and_lists_it_once(edited, how):
     for expected in (["recorded_recipe.py", "settings.json"], []):
         with edited.start(**how):
             assert read() == {22}
-            assert edited.train() == [f"the file {os.path.abspath(name)} has changed" for name in expected]
+            assert edited.train() == [
+                f"the file {os.path.abspath(name)} has changed" for name in expected
+            ]
 
 
 def test_files_that_were_removed_are_still_there(edited):
@@ -122,7 +131,8 @@ def test_credentials_are_recognised(text):
         "max_tokens: 4096\neos_token_id: 50256\ntext_key: content",
         "self.key = nn.Linear(8, 8)\nsorted(rows, key=len)",
         'token = os.environ["HF_TOKEN"]',
-        "from transformers import AutoModelForSequenceClassification, Qwen2VLForConditionalGeneration",
+        "from transformers import AutoModelForSequenceClassification, "
+        "Qwen2VLForConditionalGeneration",
         'for key in ("a", "b"):\n    pass',
     ],
 )
@@ -132,12 +142,24 @@ def test_ordinary_training_code_is_not_taken_for_credentials(text):
 
 def draws():
     of_global = [random.random(), np.random.rand(), torch.rand(()).item()]
-    return [*of_global, random.Random().random(), np.random.default_rng().random(), np.random.RandomState().rand(), torch.seed()]
+    return [
+        *of_global,
+        random.Random().random(),
+        np.random.default_rng().random(),
+        np.random.RandomState().rand(),
+        torch.seed(),
+    ]
 
 
 def test_unseeded_draws_repeat_on_each_rank_and_secrets_do_not(job):
     drawn, unique = [], []
-    for how in ({"rank": 1, "round_": "0"}, {"round_": "0"}, {"node": "spare"}, {"launch": "second"}, {"launch": "second", "rank": 1}):
+    for how in (
+        {"rank": 1, "round_": "0"},
+        {"round_": "0"},
+        {"node": "spare"},
+        {"launch": "second"},
+        {"launch": "second", "rank": 1},
+    ):
         with job.start(**how):
             drawn.append(draws())
             unique += [uuid.uuid4(), secrets.token_hex(), next(tempfile._RandomNameSequence())]
@@ -162,7 +184,9 @@ def test_a_job_without_a_run_draws_anew_and_a_seeded_one_as_it_would_alone(job):
 
 def test_a_library_that_draws_at_its_import_may_be_preloaded_at_a_restart(job, monkeypatch):
     os.mkdir("site-packages")
-    Path("site-packages/recorded_library.py").write_text("import random, numpy; random.random(); numpy.random.rand()")
+    Path("site-packages/recorded_library.py").write_text(
+        "import random, numpy; random.random(); numpy.random.rand()"
+    )
     monkeypatch.syspath_prepend(os.path.abspath("site-packages"))
     with job.start():
         importlib.import_module("recorded_library")

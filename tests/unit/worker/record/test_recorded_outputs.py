@@ -61,8 +61,12 @@ def takes_unix_time():
     return folder
 
 
-@pytest.mark.parametrize("how", [{}, {"node": "spare"}, {"launch": "second"}], ids=["restart", "spare", "by hand"])
-@pytest.mark.parametrize("choose", [refuses, wants_it_empty, numbers, clears, formats_the_time, takes_unix_time])
+@pytest.mark.parametrize(
+    "how", [{}, {"node": "spare"}, {"launch": "second"}], ids=["restart", "spare", "by hand"]
+)
+@pytest.mark.parametrize(
+    "choose", [refuses, wants_it_empty, numbers, clears, formats_the_time, takes_unix_time]
+)
 def test_a_set_up_chooses_its_first_folder_and_finds_no_checkpoint(job, choose, how):
     folders = set()
     for first, last, options in ((0, 3, {}), (2, 4, how), (4, 5, how)):
@@ -76,7 +80,9 @@ def test_a_set_up_chooses_its_first_folder_and_finds_no_checkpoint(job, choose, 
                 Path(folder, f"step-{step}/weights").write_text(str(step))
         folders.add(os.path.realpath(folder))
     assert len(folders) == 1
-    assert sorted(text for name, text in files().items() if name.endswith("weights")) == list("12345")
+    assert sorted(text for name, text in files().items() if name.endswith("weights")) == list(
+        "12345"
+    )
 
 
 def emptied_then_appended(steps):
@@ -120,7 +126,15 @@ def written_whole(steps):
 
 
 @pytest.mark.parametrize(
-    "script", [emptied_then_appended, kept_open, header_if_new, opened_at_first_row, named_after_the_time, written_whole]
+    "script",
+    [
+        emptied_then_appended,
+        kept_open,
+        header_if_new,
+        opened_at_first_row,
+        named_after_the_time,
+        written_whole,
+    ],
 )
 def test_a_log_has_each_step_once(job, script):
     for first, last in ((0, 2), (0, 4), (2, 5), (5, 7)):
@@ -176,7 +190,10 @@ def test_the_best_model_survives_a_set_up_that_saves_the_initial_one_and_is_kill
     assert files() == {"best": "trained"}
 
 
-@pytest.mark.parametrize(("probe", "cache"), [("tokens.json",) * 2, ("data", "data/train/tokens.bin"), ("out/tokens.bin",) * 2])
+@pytest.mark.parametrize(
+    ("probe", "cache"),
+    [("tokens.json",) * 2, ("data", "data/train/tokens.bin"), ("out/tokens.bin",) * 2],
+)
 def test_a_cache_and_a_stop_file_stay_visible(job, probe, cache):
     with job.start():
         os.mkdir("out")
@@ -186,7 +203,9 @@ def test_a_cache_and_a_stop_file_stay_visible(job, probe, cache):
         append("out/rows", 1)
     Path("out/STOP").touch()
     with job.start():
-        assert os.path.exists(probe) and os.path.exists("out/STOP") and not os.path.exists("out/rows")
+        assert (
+            os.path.exists(probe) and os.path.exists("out/STOP") and not os.path.exists("out/rows")
+        )
         assert Path(cache).read_text() == "built"
 
 
@@ -241,7 +260,10 @@ def test_a_cache_that_is_found_brings_its_folder_and_its_configuration(job):
         append("out/rows", 1)
     with job.start():
         assert os.path.exists("out/base.safetensors")
-        assert os.path.isdir("out") and sorted(os.listdir("out")) == ["args.json", "base.safetensors"]
+        assert os.path.isdir("out") and sorted(os.listdir("out")) == [
+            "args.json",
+            "base.safetensors",
+        ]
 
 
 def test_a_log_that_was_written_anew_after_the_snapshot_is_not_cut(job):

@@ -76,7 +76,11 @@ def running(job):
 @pytest.mark.parametrize("effect", EFFECTS)
 def test_a_standby_waits_before_a_side_effect_and_names_the_line(running, effect):
     before = files()
-    with running.start(is_standby=True), standing_by(never_promoted) as standby, pytest.raises(Waits):
+    with (
+        running.start(is_standby=True),
+        standing_by(never_promoted) as standby,
+        pytest.raises(Waits),
+    ):
         EFFECTS[effect]()
     assert files() == before
     assert Path(__file__).name in standby.waited[0]
@@ -97,7 +101,11 @@ def test_a_standbys_log_reaches_the_file_after_the_promotion_and_keeps_each_step
         running.record.call(running.record.promoted, "next", 0)
 
     Path("history.txt").write_text("header\n")
-    with running.start(is_standby=True), standing_by(promote) as standby, open("log.txt", "w") as log:
+    with (
+        running.start(is_standby=True),
+        standing_by(promote) as standby,
+        open("log.txt", "w") as log,
+    ):
         print("set-up", file=log, flush=True)
         with open("history.txt", "a") as history:
             print("again" if history.tell() else "header", file=history)

@@ -24,11 +24,14 @@ with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
     launcher.send_bytes(b"order")
     parking.is_promoted.wait()
     show()
-"""
+"""  # noqa: E501
 
 
 @pytest.mark.long
 def test_the_oom_killer_prefers_a_standby_and_its_children_until_the_promotion(tmp_path):
-    usual = min(1000, int(Path("/proc/self/oom_score_adj").read_text()) + 7)  # lowering it needs a privilege
-    out = subprocess.check_output([sys.executable, "-c", SCRIPT, tmp_path / "log", str(usual)], text=True, timeout=60)
+    # Lowering it needs a privilege.
+    usual = min(1000, int(Path("/proc/self/oom_score_adj").read_text()) + 7)
+    out = subprocess.check_output(
+        [sys.executable, "-c", SCRIPT, tmp_path / "log", str(usual)], text=True, timeout=60
+    )
     assert out.splitlines() == ["1000 1000", f"{usual} {usual}"]

@@ -1,4 +1,7 @@
-"""Encode and decode one change of the held state. Beyond `state.discovery`, this knows the trained modules and further optimizers."""
+"""Encode and decode one change of the held state.
+
+Beyond `state.discovery`, this knows the trained modules and further optimizers.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,10 @@ from unbroken.training.own_loops.held.record import Change
 MAX_NODES = 2048
 NODES_PER_TENSOR = 64
 PLAIN_ITEMS_PER_NODE = 32
-"""A value with more parts is a data set or a log. Encoding it at every step would slow the training down."""
+"""A value with more parts is a data set or a log.
+
+Encoding it at every step would slow the training down.
+"""
 
 _sources: WeakKeyDictionary[nn.Module, str | None] = WeakKeyDictionary()
 
@@ -57,7 +63,8 @@ class HeldEncoder(Encoder):
 
     Attributes:
         shards: The DTensors by the number of their local tensor.
-        has_aliases: A node refers to an earlier one, so no change can be dropped without encoding the others again.
+        has_aliases: A node refers to an earlier one, so no change can be dropped without encoding
+            the others again.
     """
 
     min_shared_array_bytes = 0
@@ -72,7 +79,9 @@ class HeldEncoder(Encoder):
         self._nodes_left = 0
 
     def encode(self, path: str, key: str | None, name: str, value: Any) -> Encoded:
-        """Encode the attribute `key` of the object at `path`, or without a key that object's whole content."""
+        """Encode the attribute `key` of the object at `path`, or without a key that object's whole
+        content.
+        """
         found = Encoded(Change(path, key), name, value)
         self._handles = found.handles
         self._nodes_left = MAX_NODES
@@ -97,7 +106,9 @@ class HeldEncoder(Encoder):
         self._spend(len(value) // PLAIN_ITEMS_PER_NODE)
         return super().items(path, value, depth)
 
-    def pairs(self, path: str, found: Mapping[Any, Any], depth: int = 0, *, is_dict: bool) -> list[Any]:
+    def pairs(
+        self, path: str, found: Mapping[Any, Any], depth: int = 0, *, is_dict: bool
+    ) -> list[Any]:
         self._spend(len(found) // PLAIN_ITEMS_PER_NODE)
         if len(found) > PLAIN_ITEMS_PER_NODE and are_plain([*found, *found.values()]):
             return list(found.items())
@@ -115,7 +126,14 @@ class HeldEncoder(Encoder):
         if kind is Kind.OPTIMIZER and has_counterpart:
             return ["optimizer", self._content(path, value)]
         if kind is Kind.MODULE and (source := self._source_of(value)) is not None:
-            return ["copy", source, [self._layer(f"{path}.{name}".rstrip("."), layer) for name, layer in value.named_modules()]]
+            return [
+                "copy",
+                source,
+                [
+                    self._layer(f"{path}.{name}".rstrip("."), layer)
+                    for name, layer in value.named_modules()
+                ],
+            ]
         node = super().mutable(path, value, depth)
         if node is not None and node[0] == "shard" and has_counterpart:
             self.shards[node[1]] = value
@@ -135,26 +153,47 @@ class HeldEncoder(Encoder):
             case Kind.DICT:
                 return self.pairs(path, entries.read(value) or {}, is_dict=True)
             case Kind.OPTIMIZER:
-                options = [{key: one for key, one in group.items() if key not in ("params", "param_names")} for group in value.param_groups]
+                options = [
+                    {key: one for key, one in group.items() if key not in ("params", "param_names")}
+                    for group in value.param_groups
+                ]
                 try:
-                    return self.value(path, {"state": value.state_dict()["state"], "options": options})
+                    return self.value(
+                        path, {"state": value.state_dict()["state"], "options": options}
+                    )
                 except (RuntimeError, KeyError):  # it is sharded
                     return self.unsavable(path, value)
         return state_of(value)
 
     def _layer(self, path: str, layer: nn.Module) -> list[Any]:
-        """Describe how a layer of a copy may differ from the trained one. Its functions and its configuration come from there."""
+        """Describe how a layer of a copy may differ from the trained one.
+
+        Its functions and its configuration come from there.
+        """
         cls: Any = type(layer)
         attributes = {} if origins.is_library_class(cls) else self.graph.entries_of(layer) or {}
-        own = {name: value for name, value in attributes.items() if kind_of(value) in (Kind.SCALAR, Kind.TENSOR)}
-        return [self.pairs(path, found, is_dict=False) for found in (layer._parameters, layer._buffers, own | {"training": layer.training})]
+        own = {
+            name: value
+            for name, value in attributes.items()
+            if kind_of(value) in (Kind.SCALAR, Kind.TENSOR)
+        }
+        return [
+            self.pairs(path, found, is_dict=False)
+            for found in (layer._parameters, layer._buffers, own | {"training": layer.training})
+        ]
 
     def _source_of(self, module: nn.Module) -> str | None:
         """Return the name of a trained module of the same class and with the same layers."""
         if module not in _sources:
             trained = trained_modules(self._models).items()
-            alike = (name for name, other in trained if type(other) is type(module) and _layout(other) == _layout(module))
-            _sources[module] = next(alike, None) if all(map(tensors.is_plain, module.parameters())) else None
+            alike = (
+                name
+                for name, other in trained
+                if type(other) is type(module) and _layout(other) == _layout(module)
+            )
+            _sources[module] = (
+                next(alike, None) if all(map(tensors.is_plain, module.parameters())) else None
+            )
         return _sources[module]
 
     def _spend(self, num_nodes: int) -> None:
@@ -168,12 +207,20 @@ class HeldDecoder(Decoder):
 
     graph: HeldGraph
 
-    def __init__(self, graph: HeldGraph, stored: Mapping[int, torch.Tensor], device: torch.device, models: Mapping[str, nn.Module]) -> None:
+    def __init__(
+        self,
+        graph: HeldGraph,
+        stored: Mapping[int, torch.Tensor],
+        device: torch.device,
+        models: Mapping[str, nn.Module],
+    ) -> None:
         super().__init__(graph, stored, device)
         self._models = models
 
     def apply(self, change: Change) -> None:
-        """Raises Missing or KeyError if the restarted script has no place for the change, or this rank lacks one of its tensors."""
+        """Raises Missing or KeyError if the restarted script has no place for the change, or this
+        rank lacks one of its tensors.
+        """
         if change.path in self.graph.with_gradients:
             self.graph.with_gradients[change.path].grad = self.value(change.node, ABSENT)
             return
@@ -201,9 +248,13 @@ class HeldDecoder(Decoder):
                 return module
             case ["tensor", index, is_cpu, strides, False, False]:
                 saved = self.tensors[index]
-                if saved.is_cpu == is_cpu and list(saved.stride()) == strides:  # it needs no second copy
+                # It needs no second copy.
+                if saved.is_cpu == is_cpu and list(saved.stride()) == strides:
                     return saved
-            case ["shard", index] if torch.is_tensor(live) and sharded.local(live).data_ptr() == self.tensors[index].data_ptr():
+            case ["shard", index] if (
+                torch.is_tensor(live)
+                and sharded.local(live).data_ptr() == self.tensors[index].data_ptr()
+            ):
                 return live
         return super().new(number, content, live)
 
@@ -223,7 +274,11 @@ class HeldDecoder(Decoder):
 
 def trained_modules(models: Mapping[str, nn.Module]) -> dict[str, nn.Module]:
     """Return the modules that a copy can be made from, by their stored names."""
-    return {f"{key}:{name}": module for key, model in models.items() for name, module in names.modules(model)}
+    return {
+        f"{key}:{name}": module
+        for key, model in models.items()
+        for name, module in names.modules(model)
+    }
 
 
 def restore_optimizer(optimizer: Optimizer, saved: Mapping[str, Any]) -> None:
@@ -231,8 +286,13 @@ def restore_optimizer(optimizer: Optimizer, saved: Mapping[str, Any]) -> None:
     if len(groups) != len(saved["options"]):
         raise Missing
     groups = [group | options for group, options in zip(groups, saved["options"], strict=True)]
-    load_optimizer(optimizer, optimizer.state_dict() | {"state": saved["state"], "param_groups": groups})
+    load_optimizer(
+        optimizer, optimizer.state_dict() | {"state": saved["state"], "param_groups": groups}
+    )
 
 
 def _layout(module: nn.Module) -> list[Any]:
-    return [repr(module), *((name, type(p), p.shape, p.dtype, p.device) for name, p in module.named_parameters())]
+    return [
+        repr(module),
+        *((name, type(p), p.shape, p.dtype, p.device) for name, p in module.named_parameters()),
+    ]

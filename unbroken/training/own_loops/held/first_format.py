@@ -1,4 +1,6 @@
-"""Restore the held state of a snapshot in the first format, where each attribute has a *skeleton* of plain data and a list of tensors."""
+"""Restore the held state of a snapshot in the first format, where each attribute has a *skeleton*
+of plain data and a list of tensors.
+"""
 
 from __future__ import annotations
 
@@ -24,11 +26,20 @@ from unbroken.training.own_loops.held.record import Record, Saved
 
 DICTS = (dict, OrderedDict, defaultdict)
 SEQUENCES = (list, tuple, deque)
-_BUILDERS: dict[str, Any] = {"dict": dict, "OrderedDict": OrderedDict, "defaultdict": dict, "list": list, "tuple": tuple}
+_BUILDERS: dict[str, Any] = {
+    "dict": dict,
+    "OrderedDict": OrderedDict,
+    "defaultdict": dict,
+    "list": list,
+    "tuple": tuple,
+}
 
 
 def create_copies(record: Record, graph: HeldGraph, models: Mapping[str, nn.Module]) -> None:
-    """Create the modules again that were copied from trained ones during training. Their values are restored next."""
+    """Create the modules again that were copied from trained ones during training.
+
+    Their values are restored next.
+    """
     trained = trained_modules(models)
     for name, late in record.copies.items():
         if name in graph.objects or late.parent not in graph.objects or late.source not in trained:
@@ -41,7 +52,15 @@ def create_copies(record: Record, graph: HeldGraph, models: Mapping[str, nn.Modu
         entries.put(graph.objects[late.parent], late.key, module)
 
 
-def put(name: str, saved: Saved, values: list[torch.Tensor], graph: HeldGraph, *, device: torch.device, filled: set[int]) -> None:
+def put(
+    name: str,
+    saved: Saved,
+    values: list[torch.Tensor],
+    graph: HeldGraph,
+    *,
+    device: torch.device,
+    filled: set[int],
+) -> None:
     """Restore one attribute or item. Raises Missing or LookupError if it has no place."""
     parent = saved.parent or ""
     if parent in graph.with_gradients:
@@ -62,8 +81,18 @@ def put(name: str, saved: Saved, values: list[torch.Tensor], graph: HeldGraph, *
         raise Missing
 
 
-def _joined(skeleton: Any, tensors: Sequence[torch.Tensor], live: Any, device: torch.device, filled: set[int]) -> Any:
-    """Build a value. The tensors, containers and generators of `live` are filled in place, because other objects may refer to them."""
+def _joined(
+    skeleton: Any,
+    tensors: Sequence[torch.Tensor],
+    live: Any,
+    device: torch.device,
+    filled: set[int],
+) -> Any:
+    """Build a value.
+
+    The tensors, containers and generators of `live` are filled in place, because other objects may
+    refer to them.
+    """
     if type(skeleton) is not list:
         return skeleton
     kind, content = skeleton[:2]
@@ -80,14 +109,19 @@ def _joined(skeleton: Any, tensors: Sequence[torch.Tensor], live: Any, device: t
         return _generator(content, packing.decode(skeleton[2]), live)
     if kind in ("list", "tuple", "deque"):
         olds = [*live, *[None] * len(content)] if type(live) in SEQUENCES else [None] * len(content)
-        children = [_joined(child, tensors, old, device, filled) for child, old in zip(content, olds, strict=False)]
+        children = [
+            _joined(child, tensors, old, device, filled)
+            for child, old in zip(content, olds, strict=False)
+        ]
         return _sequence(kind, children, skeleton[2], live)
     target = live if type(live) in DICTS else _BUILDERS[kind]()
     entries = {}
     for stored_key, child in content:
         key = _joined(stored_key, tensors, None, device, filled)
         has_default = getattr(target, "default_factory", None) is not None
-        entries[key] = _joined(child, tensors, target[key] if has_default else target.get(key), device, filled)
+        entries[key] = _joined(
+            child, tensors, target[key] if has_default else target.get(key), device, filled
+        )
     target.clear()
     target.update(entries)
     return target

@@ -1,4 +1,6 @@
-"""The objects that a trainer, its callbacks and its models can reach, apart from those that `Parts` saves."""
+"""The objects that a trainer, its callbacks and its models can reach, apart from those that `Parts`
+saves.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,10 @@ MAX_DEPTH = 32
 """Of the recursion. Deeper objects are visited afterwards."""
 
 MAX_BORROWED_BYTES = 1 << 30
-"""A larger variable whose memory is not torch's own is data, perhaps a mapped file. Hashing it would read all of it."""
+"""A larger variable whose memory is not torch's own is data, perhaps a mapped file.
+
+Hashing it would read all of it.
+"""
 
 DATA_CLASSES = (Dataset, DataLoader, Sampler)
 CONTAINERS = (Kind.DICT, Kind.SEQUENCE, Kind.TUPLE)
@@ -45,7 +50,9 @@ _OF_MODULE = frozenset(vars(nn.Module()))
 
 @dataclass(eq=False)
 class Owner:
-    """An object with the containers and closures in its attributes. Their plain values describe each other, so they share one fate.
+    """An object with the containers and closures in its attributes.
+
+    Their plain values describe each other, so they share one fate.
 
     Attributes:
         is_in_model: It is a trained module, or is held by one.
@@ -67,7 +74,9 @@ class Owner:
 
 
 class HeldGraph(ObjectGraph):
-    """Walks the attributes of the roots depth first. Then it follows their methods to the globals and closures that those mention.
+    """Walks the attributes of the roots depth first.
+
+    Then it follows their methods to the globals and closures that those mention.
 
     Args:
         optimized: The parameters that are in an optimizer but in no model.
@@ -76,8 +85,10 @@ class HeldGraph(ObjectGraph):
         owners: By the path of each object.
         tensors: The tensors and arrays, which may be written in place.
         optimizers: Those that are not in `parts`.
-        with_gradients: The parameters outside the models. The Trainer clears only the model's gradients, so theirs add up.
-        registries: The paths of the dicts in which untrained modules keep their parameters, buffers and submodules.
+        with_gradients: The parameters outside the models. The Trainer clears only the model's
+            gradients, so theirs add up.
+        registries: The paths of the dicts in which untrained modules keep their parameters, buffers
+            and submodules.
         classes: The class that each path had.
     """
 
@@ -95,7 +106,10 @@ class HeldGraph(ObjectGraph):
         self._libraries = origins.LIBRARIES | roots.libraries
         self._variables: dict[str, Any] = {}
         self._flat_shards: set[str] = set()
-        self._ignored_names = {id(root): roots.shared.get(name, roots.ignored_names) for name, root in roots.objects.items()}
+        self._ignored_names = {
+            id(root): roots.shared.get(name, roots.ignored_names)
+            for name, root in roots.objects.items()
+        }
         self._only_names: dict[int, set[str]] = {}
         self._depth = 0
         self._code: deque[Any] = deque()
@@ -113,17 +127,23 @@ class HeldGraph(ObjectGraph):
             self.ignored_ids.update(_ids_in([parts.extras, parts.rank_extras]))
             try:
                 self._follow_code(frame_of(roots.loop))
-            except Exception:  # noqa: BLE001  a variable may hold anything, and the job would run without us (I23)
+            except Exception:  # noqa: BLE001
+                # A variable may hold anything, and the job would run without us (I23).
                 self.unexplored.append("the script's variables")
         for path, optimizer in self.optimizers.items():
-            for number, parameter in enumerate(p for group in optimizer.param_groups for p in group["params"]):
+            for number, parameter in enumerate(
+                p for group in optimizer.param_groups for p in group["params"]
+            ):
                 self._add_optimized(f"{path} parameter {number}", parameter, path)
 
     def leaves(self, path: str) -> list[torch.Tensor]:
-        """Return the plain tensors that hold this rank's values of one of `tensors`, or none if they cannot be read now."""
+        """Return the plain tensors that hold this rank's values of one of `tensors`, or none if
+        they cannot be read now.
+        """
         value = self.tensors[path]
         if kind_of(value) is Kind.ARRAY:
-            reversed_axes = [axis for axis, stride in enumerate(value.strides) if stride < 0]  # torch has no negative strides
+            # torch has no negative strides.
+            reversed_axes = [axis for axis, stride in enumerate(value.strides) if stride < 0]
             tensor = tensor_of(np.flip(value, tuple(reversed_axes)) if reversed_axes else value)
             return [] if tensor is None else [tensor]
         found = list(wrappers.leaves(sharded.local(zero3.shard_of(value))).values())
@@ -132,7 +152,9 @@ class HeldGraph(ObjectGraph):
     def is_shard(self, path: str) -> bool:
         """Return True if one of `tensors` is this rank's part of a larger one."""
         value = self.tensors[path]
-        return path in self._flat_shards or (kind_of(value) is Kind.TENSOR and sharded.local(zero3.shard_of(value)) is not value)
+        return path in self._flat_shards or (
+            kind_of(value) is Kind.TENSOR and sharded.local(zero3.shard_of(value)) is not value
+        )
 
     def is_container(self, path: str) -> bool:
         return kind_of(self.objects[path]) in CONTAINERS and path not in self.registries
@@ -144,23 +166,34 @@ class HeldGraph(ObjectGraph):
                 self.forget(path)
 
     def release_assigned_variables(self) -> list[str]:
-        """Return the loop's variables that have been assigned since the last call, and let go of their first values."""
+        """Return the loop's variables that have been assigned since the last call, and let go of
+        their first values.
+        """
         frame = frame_of(self.loop) if self._variables else None
         if frame is None:
             return []
         now = frame.f_locals
-        assigned = [name for name, first in self._variables.items() if not entries.is_same(now.get(name, ABSENT), first)]
+        assigned = [
+            name
+            for name, first in self._variables.items()
+            if not entries.is_same(now.get(name, ABSENT), first)
+        ]
         for name in assigned:
             del self._variables[name]
         self._unlink("", assigned)
-        # Before Python 3.13 this is a copy, which would keep a step's tensors alive during the next step. A debugger writes it back.
-        if type(now) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED and not (sys.gettrace() or sys.getprofile()):
+        # Before Python 3.13 this is a copy, which would keep a step's tensors alive during the next
+        # step. A debugger writes it back.
+        if (
+            type(now) is dict
+            and frame.f_code.co_flags & inspect.CO_OPTIMIZED
+            and not (sys.gettrace() or sys.getprofile())
+        ):
             for name in now.keys() - self._variables.keys():
                 if kind_of(now[name]) is not Kind.SCALAR:
                     del now[name]
         return [name for name in assigned if name not in ("_", "epoch")]
 
-    # -- what the walker asks ---------------------------------------------------------------------------------------------------
+    # -- what the walker asks ----------------------------------------------------------------------
 
     def add(self, path: str, value: Any, parent: str = "", key: Any = None) -> Any:
         kind = kind_of(value)
@@ -186,7 +219,8 @@ class HeldGraph(ObjectGraph):
     def visit(self, path: str, value: Any) -> None:
         try:
             self._visit(path, value)
-        except Exception:  # noqa: BLE001  any object may be here, such as a proxy or a tensor without memory
+        except Exception:  # noqa: BLE001
+            # Any object may be here, such as a proxy or a tensor without memory.
             self.tensors.pop(path, None)
             self.unexplored.append(path)
 
@@ -195,19 +229,30 @@ class HeldGraph(ObjectGraph):
         if found is None:
             return None
         if id(value) in self._only_names:
-            return {name: child for name, child in found.items() if name in self._only_names[id(value)]}
+            return {
+                name: child for name, child in found.items() if name in self._only_names[id(value)]
+            }
         if kind_of(value) in (Kind.DICT, Kind.CODE):
             return found
         cls: Any = type(value)
         theirs = origins.library_attributes(cls, self._libraries)
-        for name in chain(_OF_MODULE if issubclass(cls, nn.Module) else (), self._ignored_names.get(id(value), ())):
+        for name in chain(
+            _OF_MODULE if issubclass(cls, nn.Module) else (), self._ignored_names.get(id(value), ())
+        ):
             found.pop(name, None)
-        return {name: child for name, child in found.items() if name not in theirs or kind_of(child) is Kind.MODULE}
+        return {
+            name: child
+            for name, child in found.items()
+            if name not in theirs or kind_of(child) is Kind.MODULE
+        }
 
     def links(self, value: Any) -> Iterator[tuple[str, Any]]:
         if type(value) is functools.partial:
             yield "func", value.func
-            yield from ((str(key), part) for key, part in chain(enumerate(value.args), value.keywords.items()))
+            yield from (
+                (str(key), part)
+                for key, part in chain(enumerate(value.args), value.keywords.items())
+            )
         elif kind_of(value) is Kind.CODE:
             yield from super().links(value)
         elif self.is_from_project(type(value)):
@@ -223,7 +268,7 @@ class HeldGraph(ObjectGraph):
         self.tensors.pop(path, None)
         self.optimizers.pop(path, None)
 
-    # -- objects ----------------------------------------------------------------------------------------------------------------
+    # -- objects -----------------------------------------------------------------------------------
 
     def _visit(self, path: str, value: Any) -> None:
         match kind_of(value):
@@ -241,7 +286,8 @@ class HeldGraph(ObjectGraph):
                 pass
             case Kind.OBJECT if not self._is_open(value):
                 pass
-            case Kind.DICT | Kind.SEQUENCE if len(value) > MAX_TENSORS:  # comparing it at each step would take too long
+            case Kind.DICT | Kind.SEQUENCE if len(value) > MAX_TENSORS:
+                # Comparing it at each step would take too long.
                 self.unexplored.append(path)
             case _:
                 super().visit(path, value)
@@ -254,29 +300,42 @@ class HeldGraph(ObjectGraph):
             return True
         if not origins.is_open_class(cls, self._libraries) or origins.belongs_to_process(cls):
             return False
-        if not self._is_following_code or origins.is_library_class(cls) or self.is_from_project(cls):
+        if (
+            not self._is_following_code
+            or origins.is_library_class(cls)
+            or self.is_from_project(cls)
+        ):
             return True
-        # A variable may hold any client of any package. An average or the like has its tensors near the surface.
+        # A variable may hold any client of any package. An average or the like has its tensors near
+        # the surface.
         return any(map(_is_or_has_tensor, (entries.read(value) or {}).values()))
 
     def _owner_of(self, path: str, value: Any, parent: str) -> Owner:
         above = self.owners[parent]
         kind = kind_of(value)
-        is_object = kind in (Kind.OBJECT, Kind.MODULE, Kind.OPTIMIZER) and type(value) is not CellType
-        is_in_variable = not parent or (above.is_variable and kind_of(self.objects.get(above.path)) is Kind.CODE)
+        is_object = (
+            kind in (Kind.OBJECT, Kind.MODULE, Kind.OPTIMIZER) and type(value) is not CellType
+        )
+        is_in_variable = not parent or (
+            above.is_variable and kind_of(self.objects.get(above.path)) is Kind.CODE
+        )
         if is_in_variable and (not parent or type(value) is not CellType):
-            owner = Owner(path, is_variable=self._is_following_code, is_container=kind in CONTAINERS)
+            owner = Owner(
+                path, is_variable=self._is_following_code, is_container=kind in CONTAINERS
+            )
         elif is_object:
             owner = Owner(path, above, is_in_model=above.is_in_model, is_variable=above.is_variable)
         else:
             return above
-        owner.has_tensors = issubclass(type(value), LRScheduler)  # its numbers are training state all the same
+        # Its numbers are training state all the same.
+        owner.has_tensors = issubclass(type(value), LRScheduler)
         return owner
 
     def _visit_tensor(self, path: str, value: Any) -> None:
         self.tensors[path] = value
         leaves = self.leaves(path)
-        if any(leaf.untyped_storage().data_ptr() in self._trained_memory for leaf in leaves):  # a view, as in a `state_dict()`
+        # A view, as in a `state_dict()`.
+        if any(leaf.untyped_storage().data_ptr() in self._trained_memory for leaf in leaves):
             del self.tensors[path]
             return
         if self.owners[path].is_variable and any(map(_may_be_mapped, leaves)):
@@ -291,7 +350,8 @@ class HeldGraph(ObjectGraph):
 
     def _visit_optimizer(self, path: str, optimizer: Optimizer) -> None:
         layers = list(members(optimizer).values())
-        if self._optimizer_ids.isdisjoint(map(id, (*layers, *layers_of(optimizer, "optimizer")))):  # DeepSpeed's are no members
+        # DeepSpeed's are no members.
+        if self._optimizer_ids.isdisjoint(map(id, (*layers, *layers_of(optimizer, "optimizer")))):
             self._optimizer_ids.update(map(id, layers))
             self.optimizers[path] = optimizer
 
@@ -300,7 +360,7 @@ class HeldGraph(ObjectGraph):
         if self.path_of(parameter) in self.tensors:
             self.with_gradients[f"{path} gradient"] = parameter
 
-    # -- modules ----------------------------------------------------------------------------------------------------------------
+    # -- modules -----------------------------------------------------------------------------------
 
     def _register_parts(self, parts: Parts) -> None:
         """Name what is saved anyway, because other objects refer to it."""
@@ -314,12 +374,21 @@ class HeldGraph(ObjectGraph):
                 for attribute, parameter in module._parameters.items():
                     if parameter is not None:
                         self.register(f":{path}.{attribute}", parameter)
-            held = map(sharded.local, chain(model.parameters(), nn.Module.buffers(model)))  # Megatron's DDP hides that method
-            self._trained_memory |= {tensor.untyped_storage().data_ptr() for tensor in held if is_dense(tensor)} - {0}
-        self._optimizer_ids = {id(member) for optimizer in parts.optimizers.values() for member in members(optimizer).values()}
+            # Megatron's DDP hides that method.
+            held = map(sharded.local, chain(model.parameters(), nn.Module.buffers(model)))
+            self._trained_memory |= {
+                tensor.untyped_storage().data_ptr() for tensor in held if is_dense(tensor)
+            } - {0}
+        self._optimizer_ids = {
+            id(member)
+            for optimizer in parts.optimizers.values()
+            for member in members(optimizer).values()
+        }
         for key, optimizer in parts.optimizers.items():
             self.register(f":optimizer{key}", optimizer)
-            self.ignored_ids.update(map(id, (optimizer.state, optimizer.param_groups, *optimizer.param_groups)))
+            self.ignored_ids.update(
+                map(id, (optimizer.state, optimizer.param_groups, *optimizer.param_groups))
+            )
         for key, scheduler in parts.schedulers.items():
             self.register(f":scheduler{key}", scheduler)
             inner = [vars(scheduler).get("scheduler", scheduler)]  # Accelerate wraps it
@@ -342,23 +411,36 @@ class HeldGraph(ObjectGraph):
         cls: Any = type(module)
         self.owners[path].has_caches = bool(module._non_persistent_buffers_set)
         if origins.is_library_class(cls, self._libraries) and not origins.is_algorithm_class(cls):
-            # Only what the script has added. Engines and hooks add private attributes, and more of them during training.
-            added = {name for name in self.entries_of(module) or () if not name.startswith(("_", "ds_"))}
-            if not added or (path not in self._trained and self.path_of(module._modules.get("module")) in self._trained):
+            # Only what the script has added. Engines and hooks add private attributes, and more of
+            # them during training.
+            added = {
+                name for name in self.entries_of(module) or () if not name.startswith(("_", "ds_"))
+            }
+            if not added or (
+                path not in self._trained
+                and self.path_of(module._modules.get("module")) in self._trained
+            ):
                 return
             self._only_names[id(module)] = added
         super().visit(path, module)
 
     def _visit_module(self, path: str, module: Any) -> None:
-        # FSDP may have left gathered parameters in the modules. Resharding on some ranks only would make the next forward pass hang.
+        # FSDP may have left gathered parameters in the modules. Resharding on some ranks only would
+        # make the next forward pass hang.
         if hasattr(type(module), "_get_fsdp_state"):
-            for shard in (shard for group in sharded.param_groups(module) for shard in group.fsdp_params):
-                self._fsdp_shards[id(shard._module_info.module), shard._module_info.param_name] = shard.sharded_param
+            for shard in (
+                shard for group in sharded.param_groups(module) for shard in group.fsdp_params
+            ):
+                self._fsdp_shards[id(shard._module_info.module), shard._module_info.param_name] = (
+                    shard.sharded_param
+                )
         flat = getattr(vars(module).get("_handle"), "flat_param", None)
         if flat is not None:
             self._flat_shards.add(f"{path} shard")
             self.add(f"{path} shard", getattr(flat, "_local_shard", flat).detach(), path)
-        is_flat = any(f"{path}.".startswith(f"{shard.removesuffix(' shard')}.") for shard in self._flat_shards)
+        is_flat = any(
+            f"{path}.".startswith(f"{shard.removesuffix(' shard')}.") for shard in self._flat_shards
+        )
         is_swapped = type(module._parameters) not in DICTS.values() or any(
             (id(module), key) in self._fsdp_shards for key in module._parameters
         )
@@ -380,10 +462,13 @@ class HeldGraph(ObjectGraph):
             self.registries.add(f"{path} {name}")
             self.add(f"{path} {name}", registry, path)
 
-    # -- code -------------------------------------------------------------------------------------------------------------------
+    # -- code --------------------------------------------------------------------------------------
 
     def _follow_code(self, frame: FrameType | None) -> None:
-        """Add the globals that reachable code mentions. All globals of a large project would cost much, and hardly any is state."""
+        """Add the globals that reachable code mentions.
+
+        All globals of a large project would cost much, and hardly any is state.
+        """
         self._is_following_code = True
         self._mentioned: dict[ModuleType, set[str]] = defaultdict(set)
         self._of_loop: set[tuple[int, str]] = set()
@@ -399,14 +484,23 @@ class HeldGraph(ObjectGraph):
                 self._visit_code(code)
         for module, mentioned in self._mentioned.items():
             self._only_names[id(module)] = mentioned
-            self.holders[self._add_namespace(module)] = Holder(module, self.entries_of(module) or {})
+            self.holders[self._add_namespace(module)] = Holder(
+                module, self.entries_of(module) or {}
+            )
 
     def _add_variables(self, frame: FrameType) -> None:
-        """Add what the loop's variables hold. The variables themselves are the script's to set: most hold a batch or its logits."""
+        """Add what the loop's variables hold.
+
+        The variables themselves are the script's to set: most hold a batch or its logits.
+        """
         variables = frame.f_locals
         own = top_level_variables(frame.f_code) if variables is frame.f_globals else set(variables)
         self._of_loop = {(id(variables), name) for name in own}
-        self._variables = {name: variables[name] for name in sorted(own) if name in variables and not name.startswith(("__", "@"))}
+        self._variables = {
+            name: variables[name]
+            for name in sorted(own)
+            if name in variables and not name.startswith(("__", "@"))
+        }
         for value in self._variables.values():
             if kind_of(value) is Kind.DATA:
                 self.ignored_ids |= ids_below(value)
@@ -418,13 +512,21 @@ class HeldGraph(ObjectGraph):
             self._add_globals(code.__globals__, code.__code__)
             if vars(code):
                 self._visit_entries(self._add_namespace(code), code)
-        elif issubclass(type(code), type) and self.is_from_project(code) and not issubclass(code, DATA_CLASSES):
+        elif (
+            issubclass(type(code), type)
+            and self.is_from_project(code)
+            and not issubclass(code, DATA_CLASSES)
+        ):
             path = self._add_namespace(code)
             self._visit_entries(path, code)
             self._code += code.__bases__
             for name, member in vars(code).items():
                 if type(member) in (staticmethod, classmethod, property):
-                    self.add(f"{path}.{name}", member.fget if type(member) is property else member.__func__, path)
+                    self.add(
+                        f"{path}.{name}",
+                        member.fget if type(member) is property else member.__func__,
+                        path,
+                    )
                 elif name == "__call__":
                     self.add(f"{path}.{name}", member, path)
 
@@ -437,13 +539,20 @@ class HeldGraph(ObjectGraph):
             for name in mentioned:
                 value: Any = vars(module).get(name)
                 if issubclass(type(value), ModuleType):  # as in `settings.scale`
-                    modules += [value] if value not in modules and self.is_from_project(value) else []
-                elif name not in self._mentioned[module] and (id(vars(module)), name) not in self._of_loop:
+                    modules += (
+                        [value] if value not in modules and self.is_from_project(value) else []
+                    )
+                elif (
+                    name not in self._mentioned[module]
+                    and (id(vars(module)), name) not in self._of_loop
+                ):
                     self._mentioned[module].add(name)
                     self.add(f"{path}.{name}", value, path, name)
 
     def _add_namespace(self, code: Any) -> str:
-        path = self.register(origins.module_name(getattr(code, "__qualname__", code.__name__)), code)
+        path = self.register(
+            origins.module_name(getattr(code, "__qualname__", code.__name__)), code
+        )
         self._num_parents[path] += 1
         if path not in self.owners or self.owners[path].path != path:
             self.owners[path] = Owner(path, is_variable=True)
@@ -451,11 +560,18 @@ class HeldGraph(ObjectGraph):
 
 
 def _is_visited_later(value: Any) -> bool:
-    """The first format did not look into these. They must not give another path to an object that it has named."""
+    """The first format did not look into these.
+
+    They must not give another path to an object that it has named.
+    """
     cls: Any = type(value)
     if kind_of(value) is Kind.OBJECT:
-        return not cls.__dictoffset__ or not (origins.is_open_class(cls) or issubclass(cls, LRScheduler))
-    return cls is FunctionType or (kind_of(value) in CONTAINERS and cls not in (*DICTS.values(), *SEQUENCES.values()))
+        return not cls.__dictoffset__ or not (
+            origins.is_open_class(cls) or issubclass(cls, LRScheduler)
+        )
+    return cls is FunctionType or (
+        kind_of(value) in CONTAINERS and cls not in (*DICTS.values(), *SEQUENCES.values())
+    )
 
 
 def _may_be_mapped(tensor: torch.Tensor) -> bool:
@@ -469,7 +585,10 @@ def _is_or_has_tensor(value: Any) -> bool:
 
 
 def _ids_in(values: Iterable[Any]) -> Iterator[int]:
-    """Yield the ids of the extras, and of the containers around them. Tensors come and go, so they are compared at each snapshot."""
+    """Yield the ids of the extras, and of the containers around them.
+
+    Tensors come and go, so they are compared at each snapshot.
+    """
     for value in values:
         if kind_of(value) not in (Kind.SCALAR, Kind.IMMUTABLE, Kind.TENSOR):
             yield id(value)

@@ -1,11 +1,13 @@
 """Save and restore the held values that training has changed (I24).
 
-    /held        their tensors, by name                                    logical, unless the ranks turn out to differ
+    /held        their tensors, by name
+        logical, unless the ranks turn out to differ
     /rank_held   tensors that are shards without a known place             per rank
     rank state   the plain values,    and what could not be saved          see `Record`
 
-A restore has two parts, because start-up hooks create objects after the run is opened. `restore` fills the tensors that exist, and keeps
-the others in host memory. `settle` follows the hooks, and puts everything in its place.
+A restore has two parts, because start-up hooks create objects after the run is opened. `restore`
+fills the tensors that exist, and keeps the others in host memory. `settle` follows the hooks, and
+puts everything in its place.
 """
 
 from __future__ import annotations
@@ -29,7 +31,13 @@ from unbroken.state.flatten import Item, flatten
 from unbroken.state.rebuild import Builder, Pieces
 from unbroken.state.training_state import HELD, RANK_HELD, Parts
 from unbroken.training.own_loops.held import first_format
-from unbroken.training.own_loops.held.changes import Changes, Constants, can_fill, form_of, hashes_of
+from unbroken.training.own_loops.held.changes import (
+    Changes,
+    Constants,
+    can_fill,
+    form_of,
+    hashes_of,
+)
 from unbroken.training.own_loops.held.codec import HeldDecoder
 from unbroken.training.own_loops.held.graph import HeldGraph
 from unbroken.training.own_loops.held.record import Record, decode_record
@@ -44,15 +52,20 @@ REMEDY = "Create it before training begins, or pass it in extras="
 
 
 class HeldState:
-    """What one process holds besides `parts`. Create it before the run is opened, while all values are still the script's own.
+    """What one process holds besides `parts`.
+
+    Create it before the run is opened, while all values are still the script's own.
 
     Attributes:
-        optimized: The parameters that are in one of the optimizers but in no model, such as those of a loss. They are always saved.
+        optimized: The parameters that are in one of the optimizers but in no model, such as those
+            of a loss. They are always saved.
         mismatch: Why the last restore is incomplete, or "".
         is_thorough: Whether each scan hashes all unchanged tensors.
     """
 
-    def __init__(self, parts: Parts, roots: Callable[[], Roots], device: torch.device, clock: Clock) -> None:
+    def __init__(
+        self, parts: Parts, roots: Callable[[], Roots], device: torch.device, clock: Clock
+    ) -> None:
         self._parts = parts
         self._roots = roots
         self._device = device
@@ -65,10 +78,15 @@ class HeldState:
         graph = self._walk()
         leaves = _leaves(graph)
         self._changes = Changes(leaves, clock)
-        self._placed = {path for path in leaves if _has_place(graph.tensors[path])} if sharded.is_sharded(parts.models) else set()
+        self._placed = (
+            {path for path in leaves if _has_place(graph.tensors[path])}
+            if sharded.is_sharded(parts.models)
+            else set()
+        )
         self._objects: dict[str, list[str]] = defaultdict(list)
         for path in leaves:
-            if not graph.owners[path].is_variable:  # such a constant may be anything, such as the noise for sample images
+            # Such a constant may be anything, such as the noise for sample images.
+            if not graph.owners[path].is_variable:
                 self._objects[_object_of(path)].append(path)
         self._digests = {name: self._changes.digest(paths) for name, paths in self._objects.items()}
 
@@ -89,18 +107,25 @@ class HeldState:
         self._told: set[str] = set()
         self._large = LargeVariables()
 
-    # -- saving -----------------------------------------------------------------------------------------------------------------
+    # -- saving ------------------------------------------------------------------------------------
 
     def begin(self) -> None:
         """Begin to look for changes. Call after the start-up hooks."""
         self.settle()
         if self.mismatch:
-            _warn(f"{self.mismatch}, so the result may differ from that of an uninterrupted run. Seed it, or pass it in extras=")
+            _warn(
+                f"{self.mismatch}, so the result may differ from that of an uninterrupted run. "
+                "Seed it, or pass it in extras="
+            )
         if self._record.left and _is_first_rank():
             left = _listed(self._record.left, MAX_LEFT)
-            logger.info(f"left to the script, and not restored: {left}. If the training depends on one of them, pass it in extras=")
+            logger.info(
+                f"left to the script, and not restored: {left}. If the training depends on one of "
+                "them, pass it in extras="
+            )
         leaves = _leaves(self._select().graph)
-        self._written |= self._with_other_shards(self._changes.written(leaves))  # even if with the same values
+        # Even if with the same values.
+        self._written |= self._with_other_shards(self._changes.written(leaves))
         self._is_scanning = True
 
     def scan(self, rank_state: Mapping[str, Any]) -> None:
@@ -112,11 +137,17 @@ class HeldState:
             return
         try:
             self._scan(rank_state)
-        except Exception as error:  # noqa: BLE001  the objects are arbitrary, and the job would run without us (I23)
+        except Exception as error:  # noqa: BLE001
+            # The objects are arbitrary, and the job would run without us (I23).
             self._is_scanning = False
-            self._tensors = {name: self._tensors[name] for name in self.optimized if name in self._tensors}
+            self._tensors = {
+                name: self._tensors[name] for name in self.optimized if name in self._tensors
+            }
             self._record = Record(written=list(self._tensors), lost=["the state beside the model"])
-            logger.warning(f"WARNING: the state beside the model is no longer saved, so a restart may change the result: {describe(error)}")
+            logger.warning(
+                "WARNING: the state beside the model is no longer saved, so a restart may change "
+                f"the result: {describe(error)}"
+            )
 
     def _scan(self, rank_state: Mapping[str, Any]) -> None:
         selection = self._select()
@@ -124,13 +155,17 @@ class HeldState:
         covered = functools.cache(lambda: self._views_elsewhere(rank_state))
 
         def is_covered(found: Sequence[torch.Tensor]) -> bool:
-            return bool(covered()) and all(tensors.view_key(tensor) in covered() for tensor in found)
+            return bool(covered()) and all(
+                tensors.view_key(tensor) in covered() for tensor in found
+            )
 
         selection.update(is_covered)
         self._find_written(graph)
         written = _leaves(graph, filter(self._written.__contains__, graph.tensors))
         written = {
-            path: found for path, found in written.items() if path in self.optimized or graph.is_shard(path) or not is_covered(found)
+            path: found
+            for path, found in written.items()
+            if path in self.optimized or graph.is_shard(path) or not is_covered(found)
         }
         self._store_written(graph, written)
 
@@ -140,7 +175,11 @@ class HeldState:
             written=list(written),
             tensors=self._store_assigned(selection),
             referenced=sorted(selection.encoder.referenced),
-            digests={name: self._digests[name] for name, paths in self._objects.items() if constant.issuperset(paths)},
+            digests={
+                name: self._digests[name]
+                for name, paths in self._objects.items()
+                if constant.issuperset(paths)
+            },
             left=selection.left[: 8 * MAX_LEFT],
             lost=sorted({*selection.lost, *self._record.lost}),
         )
@@ -154,8 +193,11 @@ class HeldState:
 
     def items(self) -> list[Item]:
         """Return the pieces of the tensors, as of the last `scan` or `restore`."""
-        is_divided = self._parts.divider is not None  # such ranks hold different things under one name, and are not compared
-        own = {name: found for name, found in self._tensors.items() if is_divided or name in self._own}
+        # Such ranks hold different things under one name, and are not compared.
+        is_divided = self._parts.divider is not None
+        own = {
+            name: found for name, found in self._tensors.items() if is_divided or name in self._own
+        }
         shared = {name: found for name, found in self._tensors.items() if name not in own}
         items = flatten(shared, HELD, kind="extra", shards=True) if shared else []
         return items + (flatten(own, RANK_HELD, kind="extra", scope="rank") if own else [])
@@ -169,61 +211,115 @@ class HeldState:
         graph = self._walk()
         leaves = _leaves(graph)
         if self._selection is not None:  # a variable that the loop has set is no state
-            leaves = {path: one for path, one in leaves.items() if not graph.owners[path].is_variable or path in self._written}
-        return {path: (str(form_of(found)), hashes_of(found).hex()) for path, found in leaves.items()}
+            leaves = {
+                path: one
+                for path, one in leaves.items()
+                if not graph.owners[path].is_variable or path in self._written
+            }
+        return {
+            path: (str(form_of(found)), hashes_of(found).hex()) for path, found in leaves.items()
+        }
 
     def _walk(self) -> HeldGraph:
         return HeldGraph(self._parts, self._roots(), self.optimized)
 
     def _select(self) -> Selection:
-        """The first call takes the objects for the script's own. The tensors that start-up hooks have created count as written."""
+        """The first call takes the objects for the script's own.
+
+        The tensors that start-up hooks have created count as written.
+        """
         if self._selection is None:
             graph = self._walk()
-            self._selection = Selection(graph, self._parts.models, is_attached=nearest_training() is not None)
-            if graph.loop is not None:  # the script has made these from the restored state on purpose
-                late = (path for path in graph.tensors if graph.owners[path].is_variable and path not in self._changes)
+            self._selection = Selection(
+                graph, self._parts.models, is_attached=nearest_training() is not None
+            )
+            # The script has made these from the restored state on purpose.
+            if graph.loop is not None:
+                late = (
+                    path
+                    for path in graph.tensors
+                    if graph.owners[path].is_variable and path not in self._changes
+                )
                 self._changes.remember(_leaves(graph, late))
         return self._selection
 
     def _find_written(self, graph: HeldGraph) -> None:
         is_audit = self.is_thorough or self._changes.is_audit_due
         known = self._constants.paths
-        is_current = not is_audit and bool(known) and known <= graph.tensors.keys() and self._constants.are_unchanged()
-        suspects = _leaves(graph, graph.tensors.keys() - self._written - (known if is_current else set()))
-        self._written |= self._with_other_shards(self._changes.find_changed(suspects, is_audit=is_audit))
+        is_current = (
+            not is_audit
+            and bool(known)
+            and known <= graph.tensors.keys()
+            and self._constants.are_unchanged()
+        )
+        suspects = _leaves(
+            graph, graph.tensors.keys() - self._written - (known if is_current else set())
+        )
+        self._written |= self._with_other_shards(
+            self._changes.find_changed(suspects, is_audit=is_audit)
+        )
         if not is_current:
-            plain = {path: found[0] for path, found in suspects.items() if found[0] is graph.tensors[path]}
-            self._constants = Constants({path: tensor for path, tensor in plain.items() if path not in self._written})
+            plain = {
+                path: found[0]
+                for path, found in suspects.items()
+                if found[0] is graph.tensors[path]
+            }
+            self._constants = Constants(
+                {path: tensor for path, tensor in plain.items() if path not in self._written}
+            )
 
     def _views_elsewhere(self, rank_state: Mapping[str, Any]) -> set[tensors.View | None]:
         with contextlib.suppress(TypeError):  # the snapshot reports what cannot be stored
-            items = flatten([self._parts.extras, self._parts.rank_extras, dict(rank_state)], shards=True)
-            return {tensors.view_key(item.data) for item in items if isinstance(item.data, torch.Tensor)} - {None}
+            items = flatten(
+                [self._parts.extras, self._parts.rank_extras, dict(rank_state)], shards=True
+            )
+            return {
+                tensors.view_key(item.data) for item in items if isinstance(item.data, torch.Tensor)
+            } - {None}
         return set()
 
     def _with_other_shards(self, changed: set[str]) -> set[str]:
-        """All ranks must save their shards of a tensor, even one whose own shard is unchanged. So they all save the whole object."""
+        """All ranks must save their shards of a tensor, even one whose own shard is unchanged.
+
+        So they all save the whole object.
+        """
         objects = {_object_of(path) for path in changed & self._placed}
-        return changed | {path for path in self._placed if _object_of(path) in objects} if objects else changed
+        return (
+            changed | {path for path in self._placed if _object_of(path) in objects}
+            if objects
+            else changed
+        )
 
     def _stored_form(self, path: str, value: Any, leaves: list[torch.Tensor]) -> list[torch.Tensor]:
         if path in self._placed and _has_place(value):
             return [value]
-        return [tensor.clone() if tensor.is_inference() else tensor for tensor in leaves]  # those have no version counter
+        # Those have no version counter.
+        return [tensor.clone() if tensor.is_inference() else tensor for tensor in leaves]
 
     def _store_written(self, graph: HeldGraph, leaves: Mapping[str, list[torch.Tensor]]) -> None:
-        self._tensors = {path: self._stored_form(path, graph.tensors[path], found) for path, found in leaves.items()}
-        self._own = {path for path, found in self._tensors.items() if graph.is_shard(path) and not sharded.is_distributed(found[0])}
+        self._tensors = {
+            path: self._stored_form(path, graph.tensors[path], found)
+            for path, found in leaves.items()
+        }
+        self._own = {
+            path
+            for path, found in self._tensors.items()
+            if graph.is_shard(path) and not sharded.is_distributed(found[0])
+        }
 
     def _store_assigned(self, selection: Selection) -> dict[int, tuple[str, int]]:
-        """Add the tensors that training has created, in one list for each changed value. Returns `Record.tensors`."""
+        """Add the tensors that training has created, in one list for each changed value.
+
+        Returns `Record.tensors`.
+        """
         encoder = selection.encoder
         places = {}
         for one in selection.saved:
             for number in one.tensors:
                 tensor = encoder.tensors[number]
                 name = encoder.tensor_paths[number] if number in encoder.shards else one.name
-                if name in selection.graph.tensors:  # the first tensor of this name lives on elsewhere
+                # The first tensor of this name lives on elsewhere.
+                if name in selection.graph.tensors:
                     name += " now"
                 if number in encoder.shards:
                     (tensor,) = self._stored_form(name, encoder.shards[number], [tensor])
@@ -237,31 +333,52 @@ class HeldState:
         new = [name for name in self._record.lost if name not in self._told]
         self._told.update(new)
         if new:
-            _warn(f"{_listed(new)} has changed and cannot be saved, so a restart may change the result. {REMEDY}")
-        self._large.report((_object_of(name), tensor) for name, found in self._tensors.items() for tensor in found)
+            _warn(
+                f"{_listed(new)} has changed and cannot be saved, so a restart may change the "
+                f"result. {REMEDY}"
+            )
+        self._large.report(
+            (_object_of(name), tensor) for name, found in self._tensors.items() for tensor in found
+        )
         if self._is_from_older and self._tensors:
             self._is_from_older = False
             logger.warning(
-                f"WARNING: an earlier version of unbroken did not save {_listed(sorted(set(map(_object_of, self._tensors))))}, so this "
-                "resume has started it from the script's values. It is saved from now on."
+                "WARNING: an earlier version of unbroken did not save "
+                f"{_listed(sorted(set(map(_object_of, self._tensors))))}, so this resume has "
+                "started it from the script's values. It is saved from now on."
             )
 
-    # -- restoring --------------------------------------------------------------------------------------------------------------
+    # -- restoring ---------------------------------------------------------------------------------
 
     def shard_items(self) -> list[Item]:
         """Return the pieces of all DTensors that a checkpoint may hold."""
         found = self._walk().tensors if self._placed else {}
-        return flatten({path: [value] for path, value in found.items() if path in self._placed}, HELD, shards=True)
+        return flatten(
+            {path: [value] for path, value in found.items() if path in self._placed},
+            HELD,
+            shards=True,
+        )
 
     def restore(self, pieces: Pieces) -> None:
         """Load the stored tensors. Until `settle`, `items` returns exactly those."""
         builder = Builder(pieces)
         targets = self._tensors
-        if self._selection is None and not self._is_restored and (HELD in pieces or RANK_HELD in pieces):
+        if (
+            self._selection is None
+            and not self._is_restored
+            and (HELD in pieces or RANK_HELD in pieces)
+        ):
             graph = self._walk()
             # If training has replaced a view, filling it would overwrite the tensor behind it.
-            whole = {path: found for path, found in _leaves(graph).items() if graph.is_shard(path) or _is_whole(graph.tensors[path])}
-            targets = {path: self._stored_form(path, graph.tensors[path], found) for path, found in whole.items()}
+            whole = {
+                path: found
+                for path, found in _leaves(graph).items()
+                if graph.is_shard(path) or _is_whole(graph.tensors[path])
+            }
+            targets = {
+                path: self._stored_form(path, graph.tensors[path], found)
+                for path, found in whole.items()
+            }
         self._tensors = {}
         self._own = set()
         self._is_restored = True
@@ -269,7 +386,10 @@ class HeldState:
         used: set[int] = set()
         for top in (top for top in (HELD, RANK_HELD) if top in pieces):
             for name in builder.keys(top):
-                stored = [builder.target(pointer) for pointer in builder.children(f"{top}/{pointers.token(name)}")]
+                stored = [
+                    builder.target(pointer)
+                    for pointer in builder.children(f"{top}/{pointers.token(name)}")
+                ]
                 if any(piece.dtype not in tensors.DTYPES for _, piece, _ in stored):
                     raise Damaged(f"{top}/{pointers.token(name)}", "is not a list of tensors")
                 forms = [(tensors.DTYPES[piece.dtype], piece.shape) for _, piece, _ in stored]
@@ -279,7 +399,11 @@ class HeldState:
                     if is_in_place:
                         tensors.fill(sharded.local(live[number]), piece.dtype, piece.shape, data)
                     if pointer not in loaded:  # else it is an alias
-                        loaded[pointer] = live[number] if is_in_place else tensors.read(piece.dtype, piece.shape, data)
+                        loaded[pointer] = (
+                            live[number]
+                            if is_in_place
+                            else tensors.read(piece.dtype, piece.shape, data)
+                        )
                 self._tensors[name] = [loaded[pointer] for pointer, _, _ in stored]
                 self._own |= {name} if top == RANK_HELD else set()
 
@@ -299,27 +423,49 @@ class HeldState:
             self._restored = Changes(self._filled(self._walk()), self._clock)
 
     def settle(self) -> None:
-        """Put the restored values in their places, and set `mismatch`. Call after the start-up hooks. Idempotent."""
+        """Put the restored values in their places, and set `mismatch`.
+
+        Call after the start-up hooks. Idempotent.
+        """
         if not self._is_restored:
             return
         self._is_restored = False
         record = self._record
         graph = self._select().graph
         missing = list(record.lost)
-        if (restored := self._restored) is not None:  # a hook's writes have been undone by now, but not those of the script itself
-            missing += restored.find_changed({path: found for path, found in self._filled(graph).items() if path in restored})
+        # A hook's writes have been undone by now, but not those of the script itself.
+        if (restored := self._restored) is not None:
+            missing += restored.find_changed(
+                {path: found for path, found in self._filled(graph).items() if path in restored}
+            )
             self._restored = None
 
-        usable = {name: found for name, found in self._tensors.items() if not (self._is_resharded and name in self._own)}
+        usable = {
+            name: found
+            for name, found in self._tensors.items()
+            if not (self._is_resharded and name in self._own)
+        }
         stored = {name: list(map(sharded.local, found)) for name, found in usable.items()}
         missing += self._apply_first_format(stored) if record.saved else self._apply(stored)
         if not self._is_resharded:
-            missing += [name for name, digest in record.digests.items() if self._digests.get(name, digest) != digest]
+            missing += [
+                name
+                for name, digest in record.digests.items()
+                if self._digests.get(name, digest) != digest
+            ]
         # A start-up hook may have derived a constant from the model, which has been trained since.
-        constants = (path for name in record.digests | record.constants for path in self._objects.get(name, ()) if path in graph.tensors)
+        constants = (
+            path
+            for name in record.digests | record.constants
+            for path in self._objects.get(name, ())
+            if path in graph.tensors
+        )
         missing += self._changes.find_changed(_leaves(graph, constants))
         if missing:
-            self.mismatch = f"{_listed(sorted(set(map(_object_of, missing))))} could not be given its earlier values"
+            self.mismatch = (
+                f"{_listed(sorted(set(map(_object_of, missing))))} could not be given its earlier "
+                "values"
+            )
 
     def _filled(self, graph: HeldGraph) -> dict[str, list[torch.Tensor]]:
         """Return the script's tensors that `restore` has written."""
@@ -327,11 +473,22 @@ class HeldState:
         return {path: found for path, found in _leaves(graph).items() if id(found[0]) in restored}
 
     def _apply(self, stored: Mapping[str, list[torch.Tensor]]) -> list[str]:
-        """Restore the record's values. Returns the names of those that have tensors and no place."""
+        """Restore the record's values.
+
+        Returns the names of those that have tensors and no place.
+        """
         record = self._record
         selection = self._select()
-        missing = [path for path in record.written if not self._fill(selection.graph, path, stored.get(path))]
-        numbered = {number: stored[name][index] for number, (name, index) in record.tensors.items() if index < len(stored.get(name, ()))}
+        missing = [
+            path
+            for path in record.written
+            if not self._fill(selection.graph, path, stored.get(path))
+        ]
+        numbered = {
+            number: stored[name][index]
+            for number, (name, index) in record.tensors.items()
+            if index < len(stored.get(name, ()))
+        }
         decoder = HeldDecoder(selection.graph, numbered, self._device, self._parts.models)
         selection.undo()
         selection.expect(record.changes, set(record.referenced))
@@ -339,7 +496,9 @@ class HeldState:
             try:
                 decoder.apply(change)
             except (Missing, LookupError, TypeError, ValueError):  # the script may have been edited
-                (missing if change.has_tensors else record.left).append(".".join(filter(None, (change.path, change.key))))
+                (missing if change.has_tensors else record.left).append(
+                    ".".join(filter(None, (change.path, change.key)))
+                )
         return missing
 
     def _apply_first_format(self, stored: Mapping[str, list[torch.Tensor]]) -> list[str]:
@@ -352,7 +511,9 @@ class HeldState:
                 missing += [] if self._fill(graph, name, stored.get(name)) else [name]
                 continue
             try:
-                first_format.put(name, saved, stored.get(name, []), graph, device=self._device, filled=filled)
+                first_format.put(
+                    name, saved, stored.get(name, []), graph, device=self._device, filled=filled
+                )
             except (Missing, LookupError):
                 missing += [name] if name in self._tensors else []
         return missing
@@ -381,7 +542,11 @@ class HeldState:
 
 
 def _leaves(graph: HeldGraph, paths: Iterable[str] | None = None) -> dict[str, list[torch.Tensor]]:
-    return {path: found for path in (graph.tensors if paths is None else paths) if (found := graph.leaves(path))}
+    return {
+        path: found
+        for path in (graph.tensors if paths is None else paths)
+        if (found := graph.leaves(path))
+    }
 
 
 def _is_whole(value: Any) -> bool:
@@ -400,14 +565,21 @@ def _warn(text: str) -> None:
 
 
 def _outside_models(parts: Parts) -> dict[str, torch.Tensor]:
-    """Name by position the parameters that only an optimizer knows. DeepSpeed and FSDP1 optimize tensors of their own."""
+    """Name by position the parameters that only an optimizer knows.
+
+    DeepSpeed and FSDP1 optimize tensors of their own.
+    """
     if parts.engines or sharded.fsdp1_handles(parts.models):
         return {}
     sharded.reshard(parts.models)
     known = set(names.parameter_names(parts.models))
     found: dict[str, torch.Tensor] = {}
     for key, optimizer in parts.optimizers.items():
-        for parameter in (parameter for group in getattr(optimizer, "param_groups", ()) for parameter in group["params"]):
+        for parameter in (
+            parameter
+            for group in getattr(optimizer, "param_groups", ())
+            for parameter in group["params"]
+        ):
             if id(parameter) not in known:
                 known.add(id(parameter))
                 found[f"optimizer{key} parameter {len(found)}"] = parameter
@@ -415,7 +587,9 @@ def _outside_models(parts: Parts) -> dict[str, torch.Tensor]:
 
 
 def _has_place(value: Any) -> bool:
-    """Return True for a DTensor that can be stored as a box of the whole tensor, and so be read on another mesh."""
+    """Return True for a DTensor that can be stored as a box of the whole tensor, and so be read on
+    another mesh.
+    """
     is_distributed = torch.is_tensor(value) and sharded.is_distributed(value)
     return is_distributed and not sharded.refusal(value) and tensors.is_plain(sharded.local(value))
 

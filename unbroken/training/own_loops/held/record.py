@@ -10,7 +10,9 @@ from unbroken.core.errors import Damaged
 
 
 class Change(msgspec.Struct, array_like=True):
-    """The new value of the attribute `key` of the object at `path`, or without a key that object's content. See `discovery.encoder`."""
+    """The new value of the attribute `key` of the object at `path`, or without a key that object's
+    content. See `discovery.encoder`.
+    """
 
     path: str
     key: str | None
@@ -19,7 +21,10 @@ class Change(msgspec.Struct, array_like=True):
 
 
 class Saved(msgspec.Struct, array_like=True):
-    """In the first format: a value's place and skeleton. `parent` is None if its tensors are filled in place."""
+    """In the first format: a value's place and skeleton.
+
+    `parent` is None if its tensors are filled in place.
+    """
 
     parent: str | None = None
     key: str | int | None = None
@@ -27,7 +32,9 @@ class Saved(msgspec.Struct, array_like=True):
 
 
 class Copy(msgspec.Struct, array_like=True):
-    """In the first format: a module that was copied from the trained module `source` during training."""
+    """In the first format: a module that was copied from the trained module `source` during
+    training.
+    """
 
     parent: str
     key: str | int
@@ -40,10 +47,13 @@ class Record(msgspec.Struct, omit_defaults=True):
     """A rank's part, stored as MessagePack.
 
     Attributes:
-        written: The paths of the script's tensors that have been written in place. They are stored under these names.
-        tensors: By the number that the nodes of `changes` use, a tensor's stored name and its index in that list.
+        written: The paths of the script's tensors that have been written in place. They are stored
+            under these names.
+        tensors: By the number that the nodes of `changes` use, a tensor's stored name and its index
+            in that list.
         referenced: The paths of the script's objects that the nodes refer to.
-        digests: Of each object's unchanged tensors, which a restart relies on the script to build again.
+        digests: Of each object's unchanged tensors, which a restart relies on the script to build
+            again.
         left, lost: What has changed and is not saved. See `selection`.
         saved, copies, constants: The first format's counterparts of `changes` and `digests`.
     """

@@ -17,12 +17,16 @@ class Roots(NamedTuple):
     Attributes:
         objects: The trainer, its callbacks and the like, by a name that is the same at each start.
         ignored_names: Attributes of those objects that the adapter saves itself.
-        ignored_ids: Objects that are saved in another way, such as the generators of the training loader.
+        ignored_ids: Objects that are saved in another way, such as the generators of the training
+            loader.
         loop: The code that runs the script's own loop, whose variables are roots too.
-        follows_code: Whether to look at the class attributes, closures and globals that the objects' methods use.
+        follows_code: Whether to look at the class attributes, closures and globals that the
+            objects' methods use.
         discarded: Returns those tensors among the objects that the script no longer refers to.
-        libraries: Further packages whose own state the adapter saves. Only what the script adds to their modules is looked at.
-        shared: For an object in which both the script and a library keep state, the library's attributes.
+        libraries: Further packages whose own state the adapter saves. Only what the script adds to
+            their modules is looked at.
+        shared: For an object in which both the script and a library keep state, the library's
+            attributes.
     """
 
     objects: Mapping[str, Any] = {}
@@ -46,13 +50,23 @@ def named_by_class(objects: Iterable[Any]) -> dict[str, Any]:
 
 
 def calling_code() -> CodeType | None:
-    """Return the innermost running function or module outside unbroken. Generators, such as a progress bar, do not count."""
-    outside = (frame.f_code for frame in _stack() if not str(frame.f_globals.get("__name__")).startswith("unbroken."))
+    """Return the innermost running function or module outside unbroken.
+
+    Generators, such as a progress bar, do not count.
+    """
+    outside = (
+        frame.f_code
+        for frame in _stack()
+        if not str(frame.f_globals.get("__name__")).startswith("unbroken.")
+    )
     return next((code for code in outside if not code.co_flags & inspect.CO_GENERATOR), None)
 
 
 def frame_of(code: CodeType | None) -> FrameType | None:
-    """Find running code. A reference to its frame would keep the variables alive after it has returned."""
+    """Find running code.
+
+    A reference to its frame would keep the variables alive after it has returned.
+    """
     return next((frame for frame in _stack() if frame.f_code is code), None)
 
 
@@ -64,5 +78,11 @@ def _stack() -> Iterator[FrameType]:
 
 
 def top_level_variables(code: CodeType) -> set[str]:
-    """Return the names that a module assigns at its top level, and that none of its functions declares `global`."""
-    return {instruction.argval for instruction in dis.get_instructions(code) if instruction.opname == "STORE_NAME"}
+    """Return the names that a module assigns at its top level, and that none of its functions
+    declares `global`.
+    """
+    return {
+        instruction.argval
+        for instruction in dis.get_instructions(code)
+        if instruction.opname == "STORE_NAME"
+    }

@@ -1,4 +1,7 @@
-"""Read a data set's rows where they are stored. Its `__getitem__` is never called, because that may draw random numbers or open files."""
+"""Read a data set's rows where they are stored.
+
+Its `__getitem__` is never called, because that may draw random numbers or open files.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,10 @@ class Column(NamedTuple):
 
 
 def columns_of(data: Any, name: str = "", depth: int = 0) -> Iterator[Column]:
-    """Yield the tensors, arrays, lists and tables that a data set consists of. The indices of a `Subset` or a shuffle are left out."""
+    """Yield the tensors, arrays, lists and tables that a data set consists of.
+
+    The indices of a `Subset` or a shuffle are left out.
+    """
     if depth > MAX_DEPTH:
         return
     if is_table(data):
@@ -43,7 +49,9 @@ def columns_of(data: Any, name: str = "", depth: int = 0) -> Iterator[Column]:
             yield from columns_of(series.to_numpy(), f"{name}/{field}", depth + 1)
     elif isinstance(data, np.ndarray) or type(data) is torch.Tensor:
         if data.ndim and len(data) >= MIN_ROWS:
-            yield Column(name, len(data), data.__getitem__, lambda: map(data.__getitem__, range(len(data))))
+            yield Column(
+                name, len(data), data.__getitem__, lambda: map(data.__getitem__, range(len(data)))
+            )
     elif type(data) in (list, tuple) and len(data) >= MIN_ROWS and not isinstance(data[0], Dataset):
         yield from _fields(data, name)
     else:
@@ -53,11 +61,17 @@ def columns_of(data: Any, name: str = "", depth: int = 0) -> Iterator[Column]:
 
 def is_table(data: Any) -> bool:
     """Return True for a `datasets.Dataset`."""
-    return any(kind.__module__ == "datasets.arrow_dataset" and kind.__name__ == "Dataset" for kind in type(data).__mro__)
+    return any(
+        kind.__module__ == "datasets.arrow_dataset" and kind.__name__ == "Dataset"
+        for kind in type(data).__mro__
+    )
 
 
 def row_hash(value: Any) -> tuple[int, bool]:
-    """Return a row's hash, and whether it has floats. Those are hashed coarsely, because other hardware may compute other last bits."""
+    """Return a row's hash, and whether it has floats.
+
+    Those are hashed coarsely, because other hardware may compute other last bits.
+    """
     parts: list[Any] = []
     has_floats = _add(value, parts, 0)
     return xxh3_64_intdigest(b"".join(parts)), has_floats
@@ -77,7 +91,9 @@ def exact_hash(value: Any) -> int:
 
 
 def indices_of(data: Any, depth: int = 0) -> Iterator[list[int]]:
-    """Yield the first indices of each `Subset` in a data set, and of each table that is shuffled or split."""
+    """Yield the first indices of each `Subset` in a data set, and of each table that is shuffled or
+    split.
+    """
     if is_table(data):
         if getattr(data, "_indices", None) is not None:
             yield data._indices.column(0).slice(0, _NUM_INDICES).to_pylist()
@@ -90,7 +106,9 @@ def indices_of(data: Any, depth: int = 0) -> Iterator[list[int]]:
 
 def _children(data: Any, *, is_outermost: bool) -> list[tuple[Any, Any]]:
     if isinstance(data, Mapping):
-        return sorted(data.items(), key=lambda entry: str(entry[0])) if len(data) <= MAX_FIELDS else []
+        return (
+            sorted(data.items(), key=lambda entry: str(entry[0])) if len(data) <= MAX_FIELDS else []
+        )
     if type(data) in (list, tuple):
         return list(enumerate(data[:MAX_FIELDS]))
     if (is_outermost or isinstance(data, Dataset)) and hasattr(data, "__dict__"):
@@ -106,7 +124,12 @@ def _fields(rows: Any, name: str) -> Iterator[Column]:
         keys = list(range(len(first)))  # type: ignore[arg-type]
     for key in keys[:MAX_FIELDS]:
         row = partial(_field, rows, key)
-        yield Column(name if key is None else f"{name}/{key}", len(rows), row, partial(map, row, range(len(rows))))
+        yield Column(
+            name if key is None else f"{name}/{key}",
+            len(rows),
+            row,
+            partial(map, row, range(len(rows))),
+        )
 
 
 def _field(rows: Any, key: Any, number: int) -> Any:
@@ -117,10 +140,16 @@ def _field(rows: Any, key: Any, number: int) -> Any:
 
 
 def _arrow_column(name: str, array: Any) -> Column:
-    is_numbers = str(getattr(array.type, "value_type", "")).startswith(("int", "uint", "float", "double"))
+    is_numbers = str(getattr(array.type, "value_type", "")).startswith(
+        ("int", "uint", "float", "double")
+    )
 
     def value(scalar: Any) -> Any:
-        return scalar.values.to_numpy(zero_copy_only=False) if is_numbers and scalar.is_valid else scalar.as_py()
+        return (
+            scalar.values.to_numpy(zero_copy_only=False)
+            if is_numbers and scalar.is_valid
+            else scalar.as_py()
+        )
 
     return Column(name, len(array), lambda number: value(array[number]), lambda: map(value, array))
 
@@ -130,7 +159,9 @@ def _add(value: Any, parts: list[Any], depth: int) -> bool:
     if isinstance(value, str):  # a job may stage its files in a folder of its own
         is_path = os.sep in value and value == "".join(value.split())
         parts.append((os.path.basename(value) if is_path else value).encode(errors="replace"))
-    elif isinstance(value, float) or (isinstance(value, np.ndarray | np.generic) and value.dtype.kind == "f"):
+    elif isinstance(value, float) or (
+        isinstance(value, np.ndarray | np.generic) and value.dtype.kind == "f"
+    ):
         parts.append(_coarse(np.asarray(value).reshape(-1)))
         return True
     elif isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biu":

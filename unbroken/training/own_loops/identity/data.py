@@ -1,6 +1,7 @@
 """Compare a script's training data with the data that it had when the run was created.
 
-Other rows at the sampled positions alone prove nothing, because a script may shuffle or split its data without a seed.
+Other rows at the sampled positions alone prove nothing, because a script may shuffle or split its
+data without a seed.
 """
 
 from __future__ import annotations
@@ -12,7 +13,14 @@ import msgspec
 from torch.utils.data import TensorDataset
 
 from unbroken.core.ports import Clock
-from unbroken.training.own_loops.identity.columns import Column, columns_of, exact_hash, indices_of, is_table, row_hash
+from unbroken.training.own_loops.identity.columns import (
+    Column,
+    columns_of,
+    exact_hash,
+    indices_of,
+    is_table,
+    row_hash,
+)
 
 MAX_COLUMNS = 8
 NUM_SAMPLES = 32
@@ -26,9 +34,11 @@ Verdict = Literal["same", "shuffled", "unclear", "replaced", "edited"]
 
 
 class ColumnSketch(msgspec.Struct, array_like=True):
-    """`samples` are the hashes of evenly spaced rows, and `total` is the sum of all hashes, if all rows were read.
+    """`samples` are the hashes of evenly spaced rows, and `total` is the sum of all hashes, if all
+    rows were read.
 
-    Floats are hashed coarsely there. `exact` has the hashes of the same samples with all their bits.
+    Floats are hashed coarsely there. `exact` has the hashes of the same samples with all their
+    bits.
     """
 
     length: int
@@ -39,7 +49,8 @@ class ColumnSketch(msgspec.Struct, array_like=True):
 
 
 class Sketch(msgspec.Struct, array_like=True):
-    """`selected_from` describes a source with another number of rows, which the data is a selection or a repacking of.
+    """`selected_from` describes a source with another number of rows, which the data is a selection
+    or a repacking of.
 
     `indices` is a hash of the first indices of each `Subset`, shuffle or split.
     """
@@ -50,7 +61,10 @@ class Sketch(msgspec.Struct, array_like=True):
 
 
 class DataSketcher:
-    """Reads a data set once. Keeps the hashes of all rows, to find the earlier samples in another order."""
+    """Reads a data set once.
+
+    Keeps the hashes of all rows, to find the earlier samples in another order.
+    """
 
     def __init__(self, dataset: Any, clock: Clock, *, reads_all: bool = True) -> None:
         self._reads_all = reads_all
@@ -58,20 +72,32 @@ class DataSketcher:
         self._deadline_s = clock.monotonic() + READING_S
         self._hashes: dict[str, set[int]] = {}
         self._has_only_rows = is_table(dataset) or type(dataset) in (list, tuple, TensorDataset)
-        columns = {column.name: self._read(column) for column in islice(columns_of(dataset), MAX_COLUMNS) if column.length}
-        self.sketch = Sketch(columns, _source_of(dataset), row_hash(list(indices_of(dataset)))[0] & _MASK)
+        columns = {
+            column.name: self._read(column)
+            for column in islice(columns_of(dataset), MAX_COLUMNS)
+            if column.length
+        }
+        self.sketch = Sketch(
+            columns, _source_of(dataset), row_hash(list(indices_of(dataset)))[0] & _MASK
+        )
 
     def judge(self, created: Sketch) -> Verdict:
         """Compare with the sketch of the run's first start."""
         now = self.sketch.columns
-        before = {name: one for name, one in created.columns.items() if name in now and one.length == now[name].length}
+        before = {
+            name: one
+            for name, one in created.columns.items()
+            if name in now and one.length == now[name].length
+        }
         kept = {name: _share_equal(one.samples, now[name].samples) for name, one in before.items()}
         changed = [name for name, one in before.items() if _differs(one, now[name], kept[name])]
         if not changed:
             return "same" if created.indices in (None, self.sketch.indices) else "shuffled"
 
         # Only a column whose rows differ from each other shows where a row has gone.
-        keys = [name for name, one in before.items() if len(set(one.samples)) >= 0.75 * len(one.samples)]
+        keys = [
+            name for name, one in before.items() if len(set(one.samples)) >= 0.75 * len(one.samples)
+        ]
         moved = [name for name in keys if kept[name] < 0.5]
         if not moved and keys:
             return "edited" if all(kept[name] >= 0.9 for name in changed) else "replaced"
@@ -79,16 +105,27 @@ class DataSketcher:
             return "unclear"
         if any(_share_found(before[name].samples, self._hashes[name]) >= 0.25 for name in moved):
             return "shuffled"
-        is_drawn_from_same = bool(created.selected_from) and created.selected_from == self.sketch.selected_from
-        may_be_seeds = not self._has_only_rows and len(moved) < len(keys)  # a class may draw a seed or an offset for each row
+        is_drawn_from_same = (
+            bool(created.selected_from) and created.selected_from == self.sketch.selected_from
+        )
+        # A class may draw a seed or an offset for each row.
+        may_be_seeds = not self._has_only_rows and len(moved) < len(keys)
         return "unclear" if is_drawn_from_same or may_be_seeds else "replaced"
 
     def _read(self, column: Column) -> ColumnSketch:
         positions = sorted({number * column.length // NUM_SAMPLES for number in range(NUM_SAMPLES)})
-        samples, floats = zip(*(row_hash(column.row(position)) for position in positions), strict=True)
-        exact = [exact_hash(column.row(position)) & _MASK for position in positions] if any(floats) else []
+        samples, floats = zip(
+            *(row_hash(column.row(position)) for position in positions), strict=True
+        )
+        exact = (
+            [exact_hash(column.row(position)) & _MASK for position in positions]
+            if any(floats)
+            else []
+        )
         total = self._read_all(column) if self._reads_all else None
-        return ColumnSketch(column.length, any(floats), [sample & _MASK for sample in samples], total, exact)
+        return ColumnSketch(
+            column.length, any(floats), [sample & _MASK for sample in samples], total, exact
+        )
 
     def _read_all(self, column: Column) -> int | None:
         began_s, hashes = self._clock.monotonic(), []
@@ -103,7 +140,8 @@ class DataSketcher:
 
 
 def _differs(before: ColumnSketch, now: ColumnSketch, kept: float) -> bool:
-    # Other hardware changes the last bits of most rows, and a few then round the other way. An edit leaves the others as they were.
+    # Other hardware changes the last bits of most rows, and a few then round the other way. An edit
+    # leaves the others as they were.
     may_round = before.has_floats and _share_equal(before.exact, now.exact) < kept
     if may_round:
         return kept < 0.25
@@ -121,6 +159,8 @@ def _share_found(samples: list[int], hashes: set[int]) -> float:
 def _source_of(dataset: Any) -> str:
     if not is_table(dataset) or not dataset.info.splits:
         return ""
-    splits = sorted((name, split.num_examples, split.num_bytes) for name, split in dataset.info.splits.items())
+    splits = sorted(
+        (name, split.num_examples, split.num_bytes) for name, split in dataset.info.splits.items()
+    )
     is_whole = any(num_examples == dataset.data.num_rows for _, num_examples, _ in splits)
     return "" if is_whole else f"{dataset.info.dataset_name} {splits}"

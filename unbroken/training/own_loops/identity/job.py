@@ -1,8 +1,9 @@
 """Stop a job that would continue another job's run.
 
-The first rank samples the script's weights and data before the run is opened, and keeps the result in its rank state. A later launch
-compares its own. It stops only on evidence that no unseeded or self-resuming script explains, and never after an automatic restart.
-Otherwise it warns. A restart compares only the sampled rows.
+The first rank samples the script's weights and data before the run is opened, and keeps the result
+in its rank state. A later launch compares its own. It stops only on evidence that no unseeded or
+self-resuming script explains, and never after an automatic restart. Otherwise it warns. A restart
+compares only the sampled rows.
 """
 
 from __future__ import annotations
@@ -23,13 +24,18 @@ from unbroken.training.own_loops.identity import data, weights
 from unbroken.training.recovery.attempts import opened_so_far
 from unbroken.training.step.exchange import Exchange
 
-WAYS_ON = "To train anew, use a new run folder. To continue from step {step} on purpose, set UNBROKEN_IF_CHANGED=continue"
+WAYS_ON = (
+    "To train anew, use a new run folder. To continue from step {step} on purpose, set "
+    "UNBROKEN_IF_CHANGED=continue"
+)
 
 _DATA = {
     "edited": "the training data has changed in some rows",
     "replaced": "the training data differs",
     "unclear": "the training data differs, or is drawn without a seed",
-    "shuffled": "the training data has a different order or split, as if it were shuffled without a seed",
+    "shuffled": (
+        "the training data has a different order or split, as if it were shuffled without a seed"
+    ),
 }
 
 
@@ -40,7 +46,8 @@ class Job(NamedTuple):
         dataset: The training data, or None.
         data_name: A name that selects the data, if the framework has one.
         model_source: Where the model was loaded from, if it says so.
-        may_refuse: Whether another job is stopped. `follow` only warns, because its scripts may change their data on purpose.
+        may_refuse: Whether another job is stopped. `follow` only warns, because its scripts may
+            change their data on purpose.
     """
 
     dataset: Any = None
@@ -74,21 +81,31 @@ class JobCheck:
         read_weights: Returns this rank's parameters.
         clock: Limits the time for reading the data.
         continues: The user has asked to continue in any case.
-        has_loaded: The framework has loaded one of its checkpoints, which it will not do once the run exists.
+        has_loaded: The framework has loaded one of its checkpoints, which it will not do once the
+            run exists.
 
     Attributes:
         stored: What snapshots keep.
     """
 
     def __init__(
-        self, job: Job, directory: str, read_weights: Callable[[], list[Item]], clock: Clock, *, continues: bool, has_loaded: bool
+        self,
+        job: Job,
+        directory: str,
+        read_weights: Callable[[], list[Item]],
+        clock: Clock,
+        *,
+        continues: bool,
+        has_loaded: bool,
     ) -> None:
         self._job = job
         self._directory = directory
         self._read_weights = read_weights
         self._clock = clock
         self.may_refuse = job.may_refuse
-        self._is_restart = any(without_time(folder) == without_time(directory) for _, folder in opened_so_far() or ())
+        self._is_restart = any(
+            without_time(folder) == without_time(directory) for _, folder in opened_so_far() or ()
+        )
         self._now = Identity()
         self._sketcher = None
         self.stored = b""
@@ -99,13 +116,24 @@ class JobCheck:
         try:
             self._sketcher = data.DataSketcher(job.dataset, clock, reads_all=not self._is_restart)
             rows = self._sketcher.sketch
-            self._now = Identity({} if has_loaded else weights.sketch_weights(read_weights()), rows, job.data_name, job.model_source)
-        except Exception as error:  # noqa: BLE001  a data set may be any object, and the job would run without this check
-            logger.warning(f"WARNING: the initial weights and the data cannot be compared with the run's: {describe(error)}")
+            self._now = Identity(
+                {} if has_loaded else weights.sketch_weights(read_weights()),
+                rows,
+                job.data_name,
+                job.model_source,
+            )
+        except Exception as error:  # noqa: BLE001
+            # A data set may be any object, and the job would run without this check.
+            logger.warning(
+                "WARNING: the initial weights and the data cannot be compared with the run's: "
+                f"{describe(error)}"
+            )
         self.stored = msgspec.msgpack.encode(self._now)
 
     def compare(self, stored: bytes, step: int, exchange: Exchange) -> tuple[str, ...]:
-        """Compare with the restored run. Call on all ranks. Returns the differences that the run continues with on purpose.
+        """Compare with the restored run.
+
+        Call on all ranks. Returns the differences that the run continues with on purpose.
 
         Args:
             stored: `stored` of the run, or nothing if an earlier version has created it.
@@ -118,15 +146,27 @@ class JobCheck:
         if self._has_compared:  # a rollback
             return ()
         continues = self._continues
-        is_restart = any(exchange.share(self._is_restart, bool))  # a spare's launcher has not opened the run yet
+        # A spare's launcher has not opened the run yet.
+        is_restart = any(exchange.share(self._is_restart, bool))
         found = Findings()
         if exchange.rank == 0 and stored:
-            found = self._findings_of_restart(_decode(stored)) if is_restart else self._findings(_decode(stored))
+            found = (
+                self._findings_of_restart(_decode(stored))
+                if is_restart
+                else self._findings(_decode(stored))
+            )
         found = exchange.share(found, Findings)[0]
         self.end()
         is_requeue = environment("SLURM_RESTART_COUNT", "0") != "0"
-        if found.certain and self.may_refuse and not (is_restart or continues or any(exchange.share(is_requeue, bool))):
-            raise Refused(f"{self._directory} holds step {step} of another job: {' and '.join(found.certain)}. {WAYS_ON.format(step=step)}")
+        if (
+            found.certain
+            and self.may_refuse
+            and not (is_restart or continues or any(exchange.share(is_requeue, bool)))
+        ):
+            raise Refused(
+                f"{self._directory} holds step {step} of another job: "
+                f"{' and '.join(found.certain)}. {WAYS_ON.format(step=step)}"
+            )
 
         is_accepted = continues and not is_restart and bool(found.certain or found.possible)
         if exchange.rank != 0:
@@ -134,11 +174,19 @@ class JobCheck:
         elif stored and not is_accepted:
             self.stored = stored
         if exchange.rank == 0 and (found.certain or found.possible):
-            advice = "" if continues else " If this is another job, stop it and use a new run folder."
+            advice = (
+                "" if continues else " If this is another job, stop it and use a new run folder."
+            )
             if is_restart:
-                advice = " Give the script's shuffles and splits a fixed seed, and leave its data unchanged."
+                advice = (
+                    " Give the script's shuffles and splits a fixed seed, and leave its data "
+                    "unchanged."
+                )
             differences = " and ".join([*found.certain, *found.possible])
-            logger.warning(f"WARNING: since this run was created, {differences}. It continues from step {step}.{advice}")
+            logger.warning(
+                f"WARNING: since this run was created, {differences}. It continues from step "
+                f"{step}.{advice}"
+            )
         return tuple(found.certain) if self.may_refuse else ()
 
     def end(self) -> None:
@@ -147,26 +195,46 @@ class JobCheck:
         self._has_compared = True
 
     def _findings_of_restart(self, created: Identity) -> Findings:
-        """The weights are restored, but the set-up has built the data again, perhaps with a seed from the clock."""
+        """The weights are restored, but the set-up has built the data again, perhaps with a seed
+        from the clock.
+        """
         is_same = self._sketcher is None or self._sketcher.judge(created.rows) == "same"
-        return Findings() if is_same else Findings(certain=["a restart has built other training data, or another split of it"])
+        return (
+            Findings()
+            if is_same
+            else Findings(
+                certain=["a restart has built other training data, or another split of it"]
+            )
+        )
 
     def _findings(self, created: Identity) -> Findings:
         now, found = self._now, Findings()
         of_weights: weights.Verdict = "same"
         if created.initial_weights and now.initial_weights:
             trained = weights.sketch_weights(self._read_weights())
-            has_other_source = PurePath(now.model_source).name != PurePath(created.model_source).name
-            of_weights = weights.judge_weights(created.initial_weights, now.initial_weights, trained, has_other_source=has_other_source)
+            has_other_source = (
+                PurePath(now.model_source).name != PurePath(created.model_source).name
+            )
+            of_weights = weights.judge_weights(
+                created.initial_weights,
+                now.initial_weights,
+                trained,
+                has_other_source=has_other_source,
+            )
         if of_weights == "other":
             found.certain.append("the initial weights differ")
         elif of_weights == "drawn again" and self.may_refuse:
-            found.possible.append("the initial weights differ, as if they were drawn with another seed or none")
+            found.possible.append(
+                "the initial weights differ, as if they were drawn with another seed or none"
+            )
 
         of_data = "same" if self._sketcher is None else self._sketcher.judge(created.rows)
         if created.data_name and now.data_name and now.data_name != created.data_name:
-            found.certain.append(f"the training data has changed from {created.data_name!r} to {now.data_name!r}")
-        elif of_data == "edited" or (of_data == "replaced" and of_weights != "drawn again"):  # an unseeded script may draw its data too
+            found.certain.append(
+                f"the training data has changed from {created.data_name!r} to {now.data_name!r}"
+            )
+        elif of_data == "edited" or (of_data == "replaced" and of_weights != "drawn again"):
+            # An unseeded script may draw its data too.
             found.certain.append(_DATA[of_data])
         elif of_data != "same":
             found.possible.append(_DATA[of_data])

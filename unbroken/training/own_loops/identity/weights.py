@@ -1,6 +1,8 @@
-"""Compare the weights that a script starts with against those that it started with when the run was created.
+"""Compare the weights that a script starts with against those that it started with when the run was
+created.
 
-Other values alone prove nothing. An unseeded script draws new ones at each start, and one that resumes by itself loads its own checkpoint.
+Other values alone prove nothing. An unseeded script draws new ones at each start, and one that
+resumes by itself loads its own checkpoint.
 """
 
 from __future__ import annotations
@@ -20,26 +22,42 @@ ROUNDING = 2**-8
 """The relative error of bfloat16."""
 
 MIN_PROGRESS = 0.15
-"""The cosine from which a change of the initial weights counts as the run's own training. Unrelated changes give about 0.03."""
+"""The cosine from which a change of the initial weights counts as the run's own training.
+
+Unrelated changes give about 0.03.
+"""
 
 Sketch = dict[str, bytes]
-"""Samples as float32, by the pointer and the box of their tensor. Shards of another mesh therefore have other keys."""
+"""Samples as float32, by the pointer and the box of their tensor.
+
+Shards of another mesh therefore have other keys.
+"""
 
 Verdict = Literal["same", "drawn again", "other"]
 Vector = np.ndarray[Any, np.dtype[np.float64]]
 
 
 def sketch_weights(items: Iterable[Item]) -> Sketch:
-    """Sample tensors in proportion to their size, so that a base model outweighs its adapters and heads."""
-    weights = [(item.piece, item.data) for item in items if item.piece.kind in ("parameter", "frozen") and torch.is_tensor(item.data)]
+    """Sample tensors in proportion to their size, so that a base model outweighs its adapters and
+    heads.
+    """
+    weights = [
+        (item.piece, item.data)
+        for item in items
+        if item.piece.kind in ("parameter", "frozen") and torch.is_tensor(item.data)
+    ]
     ends = np.cumsum([tensor.numel() for _, tensor in weights])
     if not weights or not ends[-1]:
         return {}
-    chosen = np.searchsorted(ends, (np.arange(NUM_TENSORS) + 0.5) * ends[-1] / NUM_TENSORS, side="right")
+    chosen = np.searchsorted(
+        ends, (np.arange(NUM_TENSORS) + 0.5) * ends[-1] / NUM_TENSORS, side="right"
+    )
     sketch = {}
     for piece, tensor in (weights[number] for number in sorted(set(chosen))):
         sample = _sample(tensor.detach()).cpu()
-        sketch[f"{piece.pointer} {piece.shape}"] = (sample.real if sample.is_complex() else sample).float().contiguous().numpy().tobytes()
+        sketch[f"{piece.pointer} {piece.shape}"] = (
+            (sample.real if sample.is_complex() else sample).float().contiguous().numpy().tobytes()
+        )
     return sketch
 
 
@@ -49,45 +67,66 @@ def _sample(tensor: torch.Tensor) -> torch.Tensor:
         return tensor.reshape(-1)[::stride][:NUM_SAMPLES]
     # Flattening would copy the whole tensor, on a device that may be full.
     indices = range(0, tensor.numel(), stride)[:NUM_SAMPLES]
-    return torch.stack([tensor[tuple(map(int, np.unravel_index(index, tensor.shape)))] for index in indices])
+    return torch.stack(
+        [tensor[tuple(map(int, np.unravel_index(index, tensor.shape)))] for index in indices]
+    )
 
 
-def judge_weights(created: Sketch, now: Sketch, trained: Sketch, *, has_other_source: bool) -> Verdict:
+def judge_weights(
+    created: Sketch, now: Sketch, trained: Sketch, *, has_other_source: bool
+) -> Verdict:
     """Compare the script's weights `now` with those of the run's first start.
 
     Args:
         created: The script's weights at the first start.
         now: Its weights at this start.
         trained: The weights of the checkpoint.
-        has_other_source: The model says that it was loaded from another place than at the first start.
+        has_other_source: The model says that it was loaded from another place than at the first
+            start.
     """
-    names = sorted(name for name in created.keys() & now.keys() & trained.keys() if len(created[name]) == len(now[name]))
+    names = sorted(
+        name
+        for name in created.keys() & now.keys() & trained.keys()
+        if len(created[name]) == len(now[name])
+    )
     before, after, reached = (_vectors(sketch, names) for sketch in (created, now, trained))
     changed = [name for name in names if not _is_close(before[name], after[name])]
-    if 2 * len(changed) <= len(names) or all(_is_close(reached[name], after[name]) for name in changed):
+    if 2 * len(changed) <= len(names) or all(
+        _is_close(reached[name], after[name]) for name in changed
+    ):
         return "same"
 
     scales = {name: max(before[name].std(), after[name].std(), 1e-12) for name in changed}
 
     def pooled(vectors: Mapping[str, Vector]) -> Vector:
-        return np.concatenate([(vectors[name] - vectors[name].mean()) / scales[name] for name in changed])
+        return np.concatenate(
+            [(vectors[name] - vectors[name].mean()) / scales[name] for name in changed]
+        )
 
     old, new = pooled(before), pooled(after)
     is_related = len(old) >= NUM_SAMPLES and _cosine(old, new) > 0.6
-    is_rescaled = 2 * sum(_is_rescaled(before[name], after[name]) for name in changed) > len(changed)
+    is_rescaled = 2 * sum(_is_rescaled(before[name], after[name]) for name in changed) > len(
+        changed
+    )
     if not (is_related or is_rescaled or has_other_source):
         return "drawn again"
-    if 2 * sum(_is_rescaled(before[name], after[name]) and not _is_rescaled(before[name], reached[name]) for name in changed) > len(
-        changed
-    ):
+    if 2 * sum(
+        _is_rescaled(before[name], after[name]) and not _is_rescaled(before[name], reached[name])
+        for name in changed
+    ) > len(changed):
         return "other"  # the run's own training has kept the scale
     # Among unrelated weights, both differences would contain `old`, and so always look alike.
-    progress = _cosine(new - old, pooled(reached) - old) if is_related else _cosine(new, pooled(reached))
+    progress = (
+        _cosine(new - old, pooled(reached) - old) if is_related else _cosine(new, pooled(reached))
+    )
     return "same" if progress > MIN_PROGRESS else "other"
 
 
 def _vectors(sketch: Sketch, names: Iterable[str]) -> dict[str, Vector]:
-    return {name: np.nan_to_num(np.frombuffer(sketch[name], np.float32)).astype(np.float64) for name in names}
+    return {
+        name: np.nan_to_num(np.frombuffer(sketch[name], np.float32)).astype(np.float64)
+        for name in names
+    }
 
 
 def _is_close(one: Vector, other: Vector) -> bool:

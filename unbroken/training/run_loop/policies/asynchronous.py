@@ -1,6 +1,8 @@
-"""The async policy: survivors finish the failed step and keep training, and replacements join between two steps.
+"""The async policy: survivors finish the failed step and keep training, and replacements join
+between two steps.
 
-Every change of membership is one `Session.regroup`. This module repeats it until it succeeds, and deals the next step (`core.order.deal`).
+Every change of membership is one `Session.regroup`. This module repeats it until it succeeds, and
+deals the next step (`core.order.deal`).
 """
 
 from __future__ import annotations
@@ -23,7 +25,10 @@ from unbroken.worker.replacement_setup import end_setup
 
 
 class Async(Policy):
-    """Continues with the replicas that are complete. `replica_size` ranks hold one copy of the model."""
+    """Continues with the replicas that are complete.
+
+    `replica_size` ranks hold one copy of the model.
+    """
 
     def __init__(self, session: Session, replica_size: int) -> None:
         super().__init__(session)
@@ -46,7 +51,9 @@ class Async(Policy):
             self._session.open()
             return None
         firsts: list[FirstAttempt] = []
-        self._session.open(join=lambda: firsts.append(self._regroup(Report(NO_STATE), None, admit=False)))
+        self._session.open(
+            join=lambda: firsts.append(self._regroup(Report(NO_STATE), None, admit=False))
+        )
         return firsts[0]
 
     def step_failed(self, step: int, attempt: int, error: Exception) -> None:
@@ -60,7 +67,10 @@ class Async(Policy):
 
     def applied(self, step: int, deal: Deal) -> None:
         if deal.dropped:
-            facts: Approximated = {"compensation": self.options.compensate, "units": list(deal.dropped)}
+            facts: Approximated = {
+                "compensation": self.options.compensate,
+                "units": list(deal.dropped),
+            }
             self._session.checkpointer.record(APPROXIMATED.record(step, facts))
 
     def _regroup(self, report: Report, finished: Finished | None, *, admit: bool) -> FirstAttempt:
@@ -73,13 +83,16 @@ class Async(Policy):
             except ExchangeFailed as error:
                 self._context.exchange.abandon()
                 self._count_failure(report.step + 1, error)
-            if session.has_state and session.counters.step != report.step:  # it has received a newer state
+            # It has received a newer state.
+            if session.has_state and session.counters.step != report.step:
                 report, finished = Report(session.counters.step), None
             admit = False
         if report.step == NO_STATE:  # a replacement's wait to be admitted is no outage
             began_s = self._membership.connected_s
         first = self._deal_first(group.reports, finished)
-        num_kept = sum(len(group.reports[rank].finished) for rank in first.deal.kept) if first.deal else 0
+        num_kept = (
+            sum(len(group.reports[rank].finished) for rank in first.deal.kept) if first.deal else 0
+        )
         self._announce(group.joined, num_kept, began_s)
         self._failed_s = None
         self._context.launcher.report("stays")
@@ -90,13 +103,16 @@ class Async(Policy):
         num_units = self._context.num_units
         replica_size = self._membership.replica_size
         if replica_size > 1:
-            return FirstAttempt(None if replay else approximate_deal(reports, num_units, replica_size))
+            return FirstAttempt(
+                None if replay else approximate_deal(reports, num_units, replica_size)
+            )
         deal = recovery_deal(reports, num_units, replay=replay)
         return FirstAttempt(deal, finished if self._context.exchange.rank in deal.kept else None)
 
     def _count_failure(self, step: int, error: Exception) -> None:
         self._failures = step, self._failures[1] + 1 if self._failures[0] == step else 1
-        if self._failures[1] >= MAX_ATTEMPTS + self._membership.world_size:  # each lost rank may fail it once
+        # Each lost rank may fail it once.
+        if self._failures[1] >= MAX_ATTEMPTS + self._membership.world_size:
             raise StepLost(f"step {step} has failed {self._failures[1]} times: {error}") from error
 
     def _announce(self, joined: list[int], num_kept: int, began_s: float) -> None:
@@ -108,5 +124,10 @@ class Async(Policy):
         facts: Regrouped = {"absent": absent, "joined": joined, "kept_units": num_kept}
         self._session.checkpointer.record(REGROUPED.record(step, facts, at=at))
         if self._context.exchange.rank == 0 and (absent or joined):
-            which = f"rank{'s' * (len(joined or absent) > 1)} {', '.join(map(str, joined or absent))}"
-            logger.info(f"{which} {'joined' if joined else 'lost'}: step {step} continues on {len(ranks)} of {world_size} ranks")
+            which = (
+                f"rank{'s' * (len(joined or absent) > 1)} {', '.join(map(str, joined or absent))}"
+            )
+            logger.info(
+                f"{which} {'joined' if joined else 'lost'}: step {step} continues on {len(ranks)} "
+                f"of {world_size} ranks"
+            )

@@ -1,4 +1,6 @@
-"""The default policy: when a rank is lost, all ranks wait for its replacement and resume from the newest snapshot."""
+"""The default policy: when a rank is lost, all ranks wait for its replacement and resume from the
+newest snapshot.
+"""
 
 from __future__ import annotations
 
@@ -18,19 +20,32 @@ class Barrier(Policy):
         self._session.open()
 
     def step_failed(self, step: int, attempt: int, error: Exception) -> int | None:
-        verdict = ask_to_retry(self._session.context, self._session.checkpointer.generation, step, attempt, error)
+        verdict = ask_to_retry(
+            self._session.context, self._session.checkpointer.generation, step, attempt, error
+        )
         return None if verdict.rejoin else verdict.attempt
 
     def regroup(self, report: Report, finished: Finished | None, *, admit: bool) -> None:
         self._session.rejoin()
 
 
-def ask_to_retry(context: RunContext, generation: int, step: int, attempt: int, why: Exception) -> Verdict:
-    """Report a failed step and return the agent's verdict, or the launcher's. Raises StepLost if this process cannot continue."""
+def ask_to_retry(
+    context: RunContext, generation: int, step: int, attempt: int, why: Exception
+) -> Verdict:
+    """Report a failed step and return the agent's verdict, or the launcher's.
+
+    Raises StepLost if this process cannot continue.
+    """
     if attempt + 1 >= MAX_ATTEMPTS:
         raise StepLost(f"step {step} was refused {attempt + 1} times in place: {why}") from why
     link, launcher = context.link, context.launcher
-    refuse = Refuse(generation=generation, step=step, attempt=attempt, rank=context.exchange.rank, reason=str(why)[:1000])
+    refuse = Refuse(
+        generation=generation,
+        step=step,
+        attempt=attempt,
+        rank=context.exchange.rank,
+        reason=str(why)[:1000],
+    )
     if not context.can_stay():
         launcher.report("leaves")
         return link.retry(refuse, why)

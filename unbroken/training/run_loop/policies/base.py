@@ -11,7 +11,9 @@ from unbroken.training.step.update import Finished
 
 
 class FirstAttempt(NamedTuple):
-    """How the first step of a new process group is dealt, if not as usual, and this rank's units that it keeps from the failed attempt."""
+    """How the first step of a new process group is dealt, if not as usual, and this rank's units
+    that it keeps from the failed attempt.
+    """
 
     deal: Deal | None = None
     finished: Finished | None = None
@@ -30,11 +32,17 @@ class Policy(ABC):
         return False
 
     def has_replacements(self) -> bool:
-        """Return True if replacements are ready to join. The answer is sent with the step, so one rank's is enough."""
+        """Return True if replacements are ready to join.
+
+        The answer is sent with the step, so one rank's is enough.
+        """
         return False
 
     def deal(self, step: int, regular: Deal) -> Deal:
-        """Return the assignment of a step. `regular` divides the units evenly among the current ranks."""
+        """Return the assignment of a step.
+
+        `regular` divides the units evenly among the current ranks.
+        """
         return regular
 
     def applied(self, step: int, deal: Deal) -> None:  # noqa: B027
@@ -42,14 +50,21 @@ class Policy(ABC):
 
     @abstractmethod
     def open(self) -> FirstAttempt | None:
-        """Open the session. Returns the first step's assignment if this process has joined ranks that are training."""
+        """Open the session.
+
+        Returns the first step's assignment if this process has joined ranks that are training.
+        """
 
     @abstractmethod
     def step_failed(self, step: int, attempt: int, error: Exception) -> int | None:
-        """Return the attempt in which the same ranks retry a failed step, or None if they must `regroup`. May raise StepLost."""
+        """Return the attempt in which the same ranks retry a failed step, or None if they must
+        `regroup`. May raise StepLost.
+        """
 
     @abstractmethod
-    def regroup(self, report: Report, finished: Finished | None, *, admit: bool) -> FirstAttempt | None:
+    def regroup(
+        self, report: Report, finished: Finished | None, *, admit: bool
+    ) -> FirstAttempt | None:
         """Continue in a new process group. Call between two steps.
 
         Args:
@@ -58,7 +73,8 @@ class Policy(ABC):
             admit: Wait for the replacements that are starting.
 
         Returns:
-            The next step's assignment if the ranks have kept their state, or None if they have resumed from a snapshot.
+            The next step's assignment if the ranks have kept their state, or None if they have
+            resumed from a snapshot.
 
         Raises:
             StepLost: This process must be restarted.

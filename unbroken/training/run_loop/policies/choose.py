@@ -18,7 +18,10 @@ from unbroken.worker.standby.parking import end_set_up, parking
 
 
 def choose_policy(session: Session) -> Policy:
-    """Return the policy of a run that is about to open. A hot standby waits here. Raises Refused, naming the alternative."""
+    """Return the policy of a run that is about to open.
+
+    A hot standby waits here. Raises Refused, naming the alternative.
+    """
     context = session.context
     if not context.policy.continues:
         return Barrier(session)
@@ -28,7 +31,9 @@ def choose_policy(session: Session) -> Policy:
         context.moments["process"] = context.clock.monotonic()
     end_set_up()
     options, shards = context.policy, max_shards(context.state)
-    if reason := _obstacle(context) or (_sharded_obstacle(context, shards) if context.state.is_sharded else ""):
+    if reason := _obstacle(context) or (
+        _sharded_obstacle(context, shards) if context.state.is_sharded else ""
+    ):
         raise Refused(f"--policy {options.name} {reason}")
     return (Shadow if options.name == "shadow" else Async)(session, shards)
 
@@ -38,26 +43,53 @@ def _obstacle(context: RunContext) -> str:
     if not context.launcher.is_connected:
         return "needs the launcher: start the script with `unbroken run`, or unset UNBROKEN_POLICY"
     if not isinstance(context.source, OrderedSource):
-        return "needs data that any rank can load: use unbroken.Batches or unbroken.Sampler, or --policy barrier"
+        return (
+            "needs data that any rank can load: use unbroken.Batches or unbroken.Sampler, or "
+            "--policy barrier"
+        )
     if config.reduce == "ring":
-        return 'moves units between ranks, which reduce="ring" cannot: remove that option, or use --policy barrier'
+        return (
+            'moves units between ranks, which reduce="ring" cannot: remove that option, or use '
+            "--policy barrier"
+        )
     if config.batch_scaling != "keep":
-        return f"keeps the global batch while ranks are absent: remove batch_scaling={config.batch_scaling!r}, or use --policy barrier"
+        return (
+            "keeps the global batch while ranks are absent: remove "
+            f"batch_scaling={config.batch_scaling!r}, or use --policy barrier"
+        )
     if options.shadows and config.verify:
         return "verifies gradients by itself: remove verify=, or use --policy async"
-    if options.compensate == "extrapolate" and not all(map(has_momentum, context.state.parts.optimizers.values())):
-        return "with --compensate extrapolate needs an optimizer with momentum, such as AdamW: use --compensate reweight or replay"
+    if options.compensate == "extrapolate" and not all(
+        map(has_momentum, context.state.parts.optimizers.values())
+    ):
+        return (
+            "with --compensate extrapolate needs an optimizer with momentum, such as AdamW: use "
+            "--compensate reweight or replay"
+        )
     return ""
 
 
 def _sharded_obstacle(context: RunContext, shards: int) -> str:
     state, world_size = context.state, int(environment("WORLD_SIZE"))
-    owned = {id(p) for _, module in sharded.named_fsdp_modules(state.parts.models) for p in module.parameters()}
+    owned = {
+        id(p)
+        for _, module in sharded.named_fsdp_modules(state.parts.models)
+        for p in module.parameters()
+    }
     meshes = [p.device_mesh for p in state.parameters().values() if sharded.is_distributed(p)]  # type: ignore[attr-defined]
     if shards == world_size:
-        return "needs at least 2 replicas of the model, and FSDP has 1: shard over a (replicas, shards) mesh, or use --policy barrier"
+        return (
+            "needs at least 2 replicas of the model, and FSDP has 1: shard over a (replicas, "
+            "shards) mesh, or use --policy barrier"
+        )
     if not owned or any(tuple(mesh.shape) != (world_size // shards, shards) for mesh in meshes):
-        return "supports sharded models on one (replicas, shards) mesh, without tensor parallelism: use --policy barrier"
+        return (
+            "supports sharded models on one (replicas, shards) mesh, without tensor parallelism: "
+            "use --policy barrier"
+        )
     if (shadows := context.policy.shadows) >= (replicas := world_size // shards):
-        return f"with --shadows {shadows} needs more than the {replicas} replicas of this mesh: use --shadows {replicas - 1} or fewer"
+        return (
+            f"with --shadows {shadows} needs more than the {replicas} replicas of this mesh: use "
+            f"--shadows {replicas - 1} or fewer"
+        )
     return ""

@@ -1,4 +1,6 @@
-"""The shadow policy: redundant replicas recompute the others' units, and take over when one is lost."""
+"""The shadow policy: redundant replicas recompute the others' units, and take over when one is
+lost.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +9,16 @@ from unbroken.training.run_loop.policies.asynchronous import Async
 
 
 class Shadow(Async):
-    """As `Async`, but the last `shadows` replicas contribute no units, so the loss of that many does not slow training down.
+    """As `Async`, but the last `shadows` replicas contribute no units, so the loss of that many
+    does not slow training down.
 
-    A shadow applies every update. If it has mirrored the lost rank in the failed step, its unsharded gradients replace the lost ones.
+    A shadow applies every update. If it has mirrored the lost rank in the failed step, its
+    unsharded gradients replace the lost ones.
     """
 
     def deal(self, step: int, regular: Deal) -> Deal:
         replica_size = self._membership.replica_size
         primaries = self._membership.world_size - self.options.shadows * replica_size
-        return shadow_deal(step, self._context.num_units, len(regular.units), primaries, replica_size)
+        return shadow_deal(
+            step, self._context.num_units, len(regular.units), primaries, replica_size
+        )

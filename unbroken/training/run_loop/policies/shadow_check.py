@@ -1,8 +1,8 @@
 """Compare the gradients of shadows with those of the ranks that they mirror.
 
-Both hash each unit's gradient in the background, during its backward pass. The hashes enter a sum that travels with the step's flags and
-is 0 if they agree, so agreement costs no collective. After a mismatch the step is not applied but repeated a few times, which shows who
-was wrong.
+Both hash each unit's gradient in the background, during its backward pass. The hashes enter a sum
+that travels with the step's flags and is 0 if they agree, so agreement costs no collective. After a
+mismatch the step is not applied but repeated a few times, which shows who was wrong.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ NUM_REPLAYS = 3
 
 
 class ShadowCheck:
-    """Call `begin` for each attempt at a step, `watch` and `computed` for each unit, and `must_repeat` after the reduction."""
+    """Call `begin` for each attempt at a step, `watch` and `computed` for each unit, and
+    `must_repeat` after the reduction.
+    """
 
     def __init__(self, context: RunContext, monitor: IntegrityMonitor, update: Update) -> None:
         self._context = context
@@ -41,7 +43,10 @@ class ShadowCheck:
 
     @property
     def is_due(self) -> bool:
-        """True if this rank's gradients are compared in this attempt. They must then not be sent during backward."""
+        """True if this rank's gradients are compared in this attempt.
+
+        They must then not be sent during backward.
+        """
         return self._weight != 0
 
     @property
@@ -52,10 +57,16 @@ class ShadowCheck:
     def begin(self, deal: Deal) -> None:
         """Start an attempt."""
         rank = self._context.exchange.rank
-        self._owners = {shadow: deal.units.index(units) for shadow, units in deal.mirrored.items()} if self._is_enabled else {}
+        self._owners = (
+            {shadow: deal.units.index(units) for shadow, units in deal.mirrored.items()}
+            if self._is_enabled
+            else {}
+        )
         self._weight = (rank in self._owners) - list(self._owners.values()).count(rank)
         self._digest = 0
-        self._period = math.ceil((len(deal.units) - len(deal.mirrored)) / max(1, len(deal.mirrored)))
+        self._period = math.ceil(
+            (len(deal.units) - len(deal.mirrored)) / max(1, len(deal.mirrored))
+        )
 
     def watch(self, micro: Micro) -> None:
         """Call before a unit's forward pass."""
@@ -74,23 +85,41 @@ class ShadowCheck:
         self._tap.close()
 
     def must_repeat(self, step: int, total: int) -> bool:
-        """Evaluate the sum of the ranks' terms. Call on all ranks. Raises ExchangeFailed if a collective fails."""
+        """Evaluate the sum of the ranks' terms.
+
+        Call on all ranks. Raises ExchangeFailed if a collective fails.
+        """
         if self._pair is None and not total % MODULUS:
             self._has_agreed |= bool(self._owners)
             return False
         if self._pair is None and self._monitor.inspect():  # corrupt weights would also explain it
             return True
         digests = self._context.exchange.share(self._digest, int)
-        self._pair = self._pair or next(pair for pair in self._owners.items() if digests[pair[0]] != digests[pair[1]])
+        self._pair = self._pair or next(
+            pair for pair in self._owners.items() if digests[pair[0]] != digests[pair[1]]
+        )
         self._results.append({rank: digests[rank] for rank in self._pair})
         if len(self._results) <= NUM_REPLAYS:
             return True
-        (shadow, owner), (first, *replays), self._pair, self._results = self._pair, self._results, None, []
-        verdict = judge_replay(first, {rank: [one[rank] for one in replays] for rank in first}, trusts_steady=self._has_agreed)
+        (shadow, owner), (first, *replays), self._pair, self._results = (
+            self._pair,
+            self._results,
+            None,
+            [],
+        )
+        verdict = judge_replay(
+            first,
+            {rank: [one[rank] for one in replays] for rank in first},
+            trusts_steady=self._has_agreed,
+        )
         reason = f"rank {owner} and its shadow, rank {shadow}, computed different gradients"
         if verdict.kind == "irreproducible":
             self._is_enabled = False
-            self._monitor.irreproducible(step, f"{reason}, and replays disagree too. No device is blamed, and shadows stop comparing")
+            self._monitor.irreproducible(
+                step,
+                f"{reason}, and replays disagree too. No device is blamed, and shadows stop "
+                "comparing",
+            )
             return False
         is_persistent = verdict.kind != "transient"
         corruption = Corruption(
