@@ -122,11 +122,8 @@ class Coordinator(NodeAgent):
         )
         self._arbiter.turn()
         facts = self._registry.facts()
-        self._diagnosis.call(
-            lambda: self._judge.look(
-                facts["last_applied"] if facts["last_applied"] != facts["base"] else None
-            )
-        )
+        stepped = facts["last_applied"] if facts["last_applied"] != facts["base"] else None
+        self._diagnosis.call(lambda: self._judge.look(stepped))
         self._watchdog.obey(self._judge.alarm, is_default=True)
         self._followers.publish(self._judge)
         self._review_shortages()

@@ -134,11 +134,8 @@ class NodeTester:
         server = self._pool.setup.server
         if server is not None and self._pool.can_fork:
             with contextlib.suppress(ServerLost):
-                return Process(
-                    ForkedProcess(
-                        server.fork(Order(argv=argv, env=env, stdout=os.devnull, stderr=os.devnull))
-                    )
-                )
+                order = Order(argv=argv, env=env, stdout=os.devnull, stderr=os.devnull)
+                return Process(ForkedProcess(server.fork(order)))
         command = [sys.executable, "-m", "unbroken.worker", *argv]
         return Process(
             subprocess.Popen(

@@ -118,10 +118,8 @@ class ProgressMonitor:
             return committed
         directory, lineage, _ = told
         try:
-            return max(
-                (commit.step for commit in Repository.open(tier_at(directory), lineage).visible()),
-                default=None,
-            )
+            commits = Repository.open(tier_at(directory), lineage).visible()
+            return max((commit.step for commit in commits), default=None)
         except AGENT_ERRORS:
             return None
 

@@ -143,26 +143,26 @@ def endpoint_of(
     )
     last_call_s = min(conf.get_as_int("last_call_timeout", LAST_CALL_S) or 0, join_s / 2)
     node = structs.replace(_node(config), address=config.local_addr or "", index=index, config=same)
+    rules = Rules(
+        min_nodes=least,
+        max_nodes=most,
+        has_spares=has_spares,
+        join_timeout_s=join_s,
+        last_call_s=last_call_s,
+        outage_timeout_s=0 if conf.get("join_timeout") else outage_s,
+        timeouts=timeouts,
+    )
+    usual_connect_s = join_s if is_static else min(join_s, CONNECT_TIMEOUT_S)
+    location = conf.get("lease")
     endpoint = Endpoint(
         host=host,
         port=port,
-        rules=Rules(
-            min_nodes=least,
-            max_nodes=most,
-            has_spares=has_spares,
-            join_timeout_s=join_s,
-            last_call_s=last_call_s,
-            outage_timeout_s=0 if conf.get("join_timeout") else outage_s,
-            timeouts=timeouts,
-        ),
+        rules=rules,
         is_host=conf.get_as_bool("is_host") if index is None else index == 0,
-        connect_timeout_s=conf.get_as_int("read_timeout")
-        or (join_s if is_static else min(join_s, CONNECT_TIMEOUT_S)),
+        connect_timeout_s=conf.get_as_int("read_timeout") or usual_connect_s,
         node=node,
         given_name=name,
-        lease=lease_at(conf.get("lease"), f"{config.run_id}@{host}:{port}", timeouts)
-        if conf.get("lease")
-        else None,
+        lease=lease_at(location, f"{config.run_id}@{host}:{port}", timeouts) if location else None,
         leaves_on_signal=leaves_on_signal(config, default=has_spares or is_pod),
     )
     return replace(endpoint, node=structs.replace(node, host=endpoint.node_name(index)))

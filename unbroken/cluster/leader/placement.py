@@ -74,18 +74,16 @@ def room_for(
         for other in sorted(near, key=lambda other: (other == 0, abs(other - index)))
         if other != index
     ]
+    exchangeable = () if state.has_fixed_order else devices[: state.workers]
+    alike = [
+        other for other in others if (other.workers, other.role) == (state.workers, state.role)
+    ]
     return Room(
         moves=moves,
         spare_devices=tuple(idle_devices),
-        other_devices=()
-        if state.has_fixed_order
-        else tuple(place_of(state, name) for name in devices[: state.workers]),
+        other_devices=tuple(place_of(state, name) for name in exchangeable),
         spare_nodes=tuple(idle_nodes[:MAX_CHOICES]),
-        other_nodes=tuple(
-            place_of(other)
-            for other in others
-            if (other.workers, other.role) == (state.workers, state.role)
-        ),
+        other_nodes=tuple(map(place_of, alike)),
         may_lose_device=bool(devices) and state.workers > state.min_workers,
         may_lose_node=len(members) > min_nodes,
     )

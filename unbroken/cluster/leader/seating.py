@@ -37,13 +37,8 @@ def assign(roster: Roster, waiting: list[Node]) -> None:
             roster.members[index] = node
         elif index is None or rules.has_spares:
             others.append(node)
-    roster.members |= dict(
-        zip(
-            [index for index in range(rules.max_nodes) if index not in roster.members],
-            others,
-            strict=False,
-        )
-    )
+    free = [index for index in range(rules.max_nodes) if index not in roster.members]
+    roster.members |= dict(zip(free, others, strict=False))
 
 
 def usable_spares(roster: Roster, waiting: list[Node]) -> list[Node]:

@@ -84,14 +84,10 @@ def group_for(job: JobState, states: Sequence[NodeState], next_round: int) -> St
             and part.devices == devices_of(state, job.moves)
         )
 
-    return next(
-        (
-            group
-            for group in job.standby_groups
-            if all(fits(group, *seat) for seat in enumerate(states))
-        ),
-        None,
-    )
+    for group in job.standby_groups:
+        if all(fits(group, index, state) for index, state in enumerate(states)):
+            return group
+    return None
 
 
 def _likely_rounds(

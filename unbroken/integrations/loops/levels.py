@@ -86,16 +86,11 @@ class Stack:
             if is_raw_iterator(value)
         }
         if cursors:
-            self.write(
-                [
-                    {
-                        name: cursors[id(value)]
-                        for name, value in variables.items()
-                        if id(value) in cursors
-                    }
-                    for variables in found
-                ]
-            )
+            replaced = [
+                {name: cursors[id(one)] for name, one in variables.items() if id(one) in cursors}
+                for variables in found
+            ]
+            self.write(replaced)
 
 
 def _live_in(frame: FrameType) -> Names | None:

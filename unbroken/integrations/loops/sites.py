@@ -152,7 +152,8 @@ class Source:
     @functools.cached_property
     def digest(self) -> str:
         """Comments and layout do not change it."""
-        return hashlib.sha256("".join(map(_token, ast.walk(self._tree))).encode()).hexdigest()[:16]
+        tokens = "".join(map(_token, ast.walk(self._tree)))
+        return hashlib.sha256(tokens.encode()).hexdigest()[:16]
 
     @property
     def has_backward(self) -> bool:

@@ -92,12 +92,8 @@ class BucketOrder:
 
     def _zero_loss(self, _: None) -> torch.Tensor:
         """Autograd visits the newest operation first, so the parameters are used in reverse."""
-        return (
-            torch.stack(
-                [self._parameters[index].sum().real.float() for index in reversed(self._order)]
-            ).sum()
-            * 0
-        )
+        sums = [self._parameters[index].sum().real.float() for index in reversed(self._order)]
+        return torch.stack(sums).sum() * 0
 
     def _ready(self, index: int, parameter: torch.Tensor) -> None:
         self._order.append(index)

@@ -298,11 +298,8 @@ class OwnAnomalies:
 
     def _may_be_hardware(self, step: int) -> bool:
         exchange = self._context.exchange
-        return bool(
-            exchange.share(
-                on_rank_0(exchange, lambda: self._bad_steps.may_be_hardware(step)), bool | None
-            )[0]
-        )
+        answer = on_rank_0(exchange, lambda: self._bad_steps.may_be_hardware(step))
+        return bool(exchange.share(answer, bool | None)[0])
 
     def _try_elsewhere(self, step: int, reason: str, *, is_suspect: bool) -> NoReturn:
         """Fail as a bad sample would, so that the launcher finds out whether a device has computed

@@ -25,13 +25,9 @@ def track_buffers(
     """Choose how the buffers of these DDP wrappers are kept. Call on all ranks."""
     models, stages = state.models, state.parts.stages
     if stages is not None:
-        replicas = replicas.part(
-            [
-                rank
-                for rank, prefix in enumerate(replicas.share(stages.prefix, str))
-                if prefix == stages.prefix
-            ]
-        )
+        prefixes = replicas.share(stages.prefix, str)
+        same_stage = [rank for rank, prefix in enumerate(prefixes) if prefix == stages.prefix]
+        replicas = replicas.part(same_stage)
     if replicas.world_size > 1 and any(wrapper.broadcast_buffers for wrapper in wrappers):
         return BroadcastBuffers(models, replicas)
     return (

@@ -174,9 +174,8 @@ def add_reports(
         row[: len(_NORM_SCALES)] = (
             (norm * _norm_scales(norm.device)).square().clamp(max=_NORM_LIMIT).nan_to_num()
         )
-    sums = iter(
-        _read(exchange, exchange.add_up(_sealed(row)), len(own), exchange.world_size)[0].tolist()
-    )
+    added = exchange.add_up(_sealed(row))
+    sums = iter(_read(exchange, added, len(own), exchange.world_size)[0].tolist())
     squares, counts, digest, limbs, non_finite, _ = (
         list(islice(sums, len(section))) for section in sections
     )
@@ -192,12 +191,8 @@ def add_reports(
     )
     total_norm = next(norms, math.inf)
     if _has_parts(report.units):
-        return _total(
-            counts,
-            (str(PartedDigest.of(text_digest(str(limb)) for limb in digest)),),
-            loss_sum,
-            total_norm,
-        )
+        parted = PartedDigest.of(text_digest(str(limb)) for limb in digest)
+        return _total(counts, (str(parted),), loss_sum, total_norm)
     return _total(counts, (text_digest(str(digest))[:32],), loss_sum, total_norm)
 
 

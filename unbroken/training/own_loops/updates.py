@@ -105,9 +105,8 @@ class Updates:
             _differs(_sample(tensor), before)
             for tensor, before in zip(self._sampled, samples, strict=True)
         ]
-        num_changed = (
-            int(torch.stack([one.to(changed[0].device) for one in changed]).sum()) if changed else 0
-        )
+        on_one_device = [one.to(changed[0].device) for one in changed]
+        num_changed = int(torch.stack(on_one_device).sum()) if changed else 0
         # One tensor alone proves little: Embedding(max_norm=...) writes its weight in the forward
         # pass.
         self._has_stepped = self._on_any_rank(num_changed >= min(2, max(1, len(changed))))
@@ -171,9 +170,8 @@ def _is_plain(parameter: torch.Tensor) -> bool:
 def _sample(parameter: torch.Tensor) -> torch.Tensor:
     local = _local(parameter)
     per_dimension = SAMPLED_PER_DIMENSION if local.ndim > 1 else SAMPLED_PER_DIMENSION**2
-    return local[
-        tuple(slice(None, None, max(1, size // per_dimension)) for size in local.shape)
-    ].clone()
+    grid = tuple(slice(None, None, max(1, size // per_dimension)) for size in local.shape)
+    return local[grid].clone()
 
 
 def _differs(now: torch.Tensor, before: torch.Tensor) -> torch.Tensor:

@@ -114,12 +114,11 @@ class JobLogs:
 
         It uses no collective, so a log of several ranks stays as it is.
         """
-        self._cut(
-            [
-                msgspec.structs.replace(one, has_other_writer=True) if one.num_ranks > 1 else one
-                for one in self._lengths
-            ]
-        )
+        lengths = [
+            msgspec.structs.replace(one, has_other_writer=True) if one.num_ranks > 1 else one
+            for one in self._lengths
+        ]
+        self._cut(lengths)
 
     def _cut(self, lengths: list[Length]) -> None:
         self._lengths = []

@@ -126,11 +126,8 @@ class Replicas:
         `reader` must read only `stored`. Raises Damaged if this rank cannot read a piece.
         """
         sizes = {pointer: _size(stored, pointer, box) for pointer, box in boxes.items()}
-        key = (
-            digest(msgpack.encode(sorted(boxes.items())))[:32]
-            if sum(sizes.values()) >= LEAST_BYTES
-            else ""
-        )
+        is_worth_sharing = sum(sizes.values()) >= LEAST_BYTES
+        key = digest(msgpack.encode(sorted(boxes.items())))[:32] if is_worth_sharing else ""
         members = self._meet(_Offer(key, loaders))
         if len(members) < 2:
             left = [boxes]

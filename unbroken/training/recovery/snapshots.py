@@ -136,14 +136,8 @@ class Snapshots:
         """
         if self._device is not None:
             return
-        self._device = next(
-            (
-                item.data.device
-                for item in items
-                if not isinstance(item.data, bytes) and not item.data.is_cpu
-            ),
-            None,
-        )
+        live = (item.data for item in items if not isinstance(item.data, bytes))
+        self._device = next((tensor.device for tensor in live if not tensor.is_cpu), None)
         if self._device is not None:
             self._prepare_pages()
 

@@ -91,15 +91,8 @@ class Boundary:
             *_by_value([*self._copied, *(item for item in moving if isinstance(item.data, bytes))]),
             *_by_reference(watched),
         ]
-        self._likeness = checksum(
-            b"".join(
-                [
-                    self.outline.layout.encode(),
-                    *(item.piece.pointer.encode() for item in watched),
-                    self._samples,
-                ]
-            )
-        )
+        watched_names = "".join(item.piece.pointer for item in watched)
+        self._likeness = checksum((self.outline.layout + watched_names).encode() + self._samples)
 
     def record(self, generation: int, *, milestone: bool) -> Record:
         """Return the step record."""

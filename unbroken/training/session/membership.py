@@ -252,12 +252,8 @@ class Membership:
         while total % _ADMIT < size:
             if self.view != view:
                 raise ExchangeFailed("the ranks have changed")
-            clock.sleep(
-                max(
-                    self.world_size / POLLS_PER_S,
-                    min(MIN_POLL_S + (clock.monotonic() - began_s) / 100, MAX_POLL_S),
-                )
-            )
+            backoff_s = min(MIN_POLL_S + (clock.monotonic() - began_s) / 100, MAX_POLL_S)
+            clock.sleep(max(self.world_size / POLLS_PER_S, backoff_s))
             total = store.add("count", 0)
         return store, total
 

@@ -514,13 +514,8 @@ def _hashes_of(items: list[Item]) -> dict[str, Hashes]:
 
 
 def _names(items: list[Item]) -> str:
-    return text_digest(
-        *sorted(
-            item.piece.pointer
-            for item in items
-            if item.piece.scope == "logical" and not item.is_partial
-        )
-    )
+    whole = (item for item in items if item.piece.scope == "logical" and not item.is_partial)
+    return text_digest(*sorted(item.piece.pointer for item in whole))
 
 
 def _form(piece: Piece) -> tuple[str, tuple[int, ...]]:

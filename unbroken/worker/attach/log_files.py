@@ -106,11 +106,8 @@ def _continue_csv(writer: Any) -> bool:
     if whole != content:
         files.pipe_file(path, whole)
     rows = csv.DictReader(io.StringIO(whole.decode(), newline=""))
-    setattr(
-        writer,
-        _LOGGED,
-        {_row_key({name: value for name, value in row.items() if value != ""}) for row in rows},
-    )
+    filled = ({name: value for name, value in row.items() if value != ""} for row in rows)
+    setattr(writer, _LOGGED, set(map(_row_key, filled)))
     show_output(path)
     writer.metrics_keys = list(rows.fieldnames or ())
     return True

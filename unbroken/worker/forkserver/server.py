@@ -267,14 +267,9 @@ def _succeed(
         else:
             preloading.repeat_all(request.entries, give_up)
     _exported.update(os.environ.items() - before.items())
-    connection.send_bytes(
-        msgspec.json.encode(
-            Warmed(
-                dropped=skipped,
-                knows_devices=preloading.knows_devices() or preloading.needs_local_rank(),
-            )
-        )
-    )
+    knows_devices = preloading.knows_devices() or preloading.needs_local_rank()
+    warmed = Warmed(dropped=skipped, knows_devices=knows_devices)
+    connection.send_bytes(msgspec.json.encode(warmed))
     _serve(connection, os.getppid(), on_interrupt)
     os._exit(0)
 

@@ -120,14 +120,8 @@ class LaunchRecord:
             started_s=process.launched_s,
         )
         self.timestamps = Timestamps(self.storage, self.history)
-        self.storage.add(
-            Started(
-                process.launch,
-                now_s,
-                [short_digest(word) for word in process.arguments],
-                process.slurm_job,
-            )
-        )
+        arguments = [short_digest(word) for word in process.arguments]
+        self.storage.add(Started(process.launch, now_s, arguments, process.slurm_job))
 
     def call(self, action: Callable[..., T], /, *args: Any, **kwargs: Any) -> T | None:
         """Run our own code, which sees the real files.

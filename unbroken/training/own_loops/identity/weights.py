@@ -55,9 +55,8 @@ def sketch_weights(items: Iterable[Item]) -> Sketch:
     sketch = {}
     for piece, tensor in (weights[number] for number in sorted(set(chosen))):
         sample = _sample(tensor.detach()).cpu()
-        sketch[f"{piece.pointer} {piece.shape}"] = (
-            (sample.real if sample.is_complex() else sample).float().contiguous().numpy().tobytes()
-        )
+        real = sample.real if sample.is_complex() else sample
+        sketch[f"{piece.pointer} {piece.shape}"] = real.float().contiguous().numpy().tobytes()
     return sketch
 
 
@@ -67,9 +66,8 @@ def _sample(tensor: torch.Tensor) -> torch.Tensor:
         return tensor.reshape(-1)[::stride][:NUM_SAMPLES]
     # Flattening would copy the whole tensor, on a device that may be full.
     indices = range(0, tensor.numel(), stride)[:NUM_SAMPLES]
-    return torch.stack(
-        [tensor[tuple(map(int, np.unravel_index(index, tensor.shape)))] for index in indices]
-    )
+    positions = (np.unravel_index(index, tensor.shape) for index in indices)
+    return torch.stack([tensor[tuple(map(int, position))] for position in positions])
 
 
 def judge_weights(
