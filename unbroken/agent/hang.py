@@ -65,6 +65,7 @@ class Stall(Struct, frozen=True, kw_only=True):
         limit_s: How long a part of a step may take.
         is_given: The user has set that limit.
         pause_s: The longest evaluation or save so far, or None before the first.
+        warm_up_s: The longest part of a step in an earlier start's first steps, or None.
     """
 
     ranks: tuple[RankStall, ...] = ()
@@ -75,6 +76,7 @@ class Stall(Struct, frozen=True, kw_only=True):
     limit_s: float = 0.0
     is_given: bool = False
     pause_s: float | None = None
+    warm_up_s: float | None = None
 
 
 class Timer(NamedTuple):
@@ -185,6 +187,9 @@ def judge(stalls: Sequence[Stall], timer: Timer, patience: float = 1.0) -> Judge
         )
         if all(map(_is_idle_in_pause, _timed(ranks))):
             limit_s = min(limit_s, max(step_s, _pause_limit(stalls, patience)))
+        warm_ups_s = [stall.warm_up_s for stall in stalls if stall.warm_up_s is not None]
+        if warm_ups_s and all(map(_is_idle_in_warm_up, _timed(ranks))):
+            limit_s = min(limit_s, max(step_s, IDLE_FLOOR_S, PAUSE_FACTOR * max(warm_ups_s)))
     if len(ranks) < world_size:  # the launcher is about to deal with a rank that has exited
         limit_s = max(limit_s, HANG_FLOOR_S)
     is_working = any(one.evidence.state == "working" for one in ranks)
@@ -201,6 +206,14 @@ def _is_idle_in_pause(one: RankStall) -> bool:
     if one.phase in (Phase.SAVE, Phase.OUTSIDE) or evidence.is_on_device or evidence.is_on_storage:
         return False
     return evidence.state == "stuck" and evidence.task in ("evaluating", "saving")
+
+
+def _is_idle_in_warm_up(one: RankStall) -> bool:
+    """Loading data does not count, because a resume may have to seek further than any before."""
+    evidence = one.evidence
+    is_computing = one.is_warming_up and one.phase in (Phase.UNIT, Phase.UPDATE)
+    is_excused = bool(evidence.task) or evidence.is_on_storage
+    return is_computing and evidence.state in ("stuck", "waiting") and not is_excused
 
 
 def _pause_limit(stalls: Sequence[Stall], patience: float) -> float:

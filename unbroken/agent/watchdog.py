@@ -90,6 +90,7 @@ class Watchdog:
         self._sounding: Generator[float, None, None] | None = None
         self._obeyed: Alarm | None = None
         self._pause_s: float | None = None
+        self._warm_up_s: float | None = None
         self._times: dict[int, tuple[int, tuple[float, ...]]] = {}
 
     @property
@@ -180,6 +181,8 @@ class Watchdog:
             one.look(min(since_s, LOOK_GAP * interval_s))
             if one.pause_s is not None:
                 self._pause_s = max(one.pause_s, self._pause_s or 0.0)
+            if one.warm_up_s is not None:
+                self._warm_up_s = max(one.warm_up_s, self._warm_up_s or 0.0)
         idle_s = min(one.idle_s for one in ranks)
         late_s = (
             max(late_after(one.reading.times, self._timeout_s) for one in ranks) if idle_s else 0.0
@@ -214,6 +217,7 @@ class Watchdog:
             limit_s=max(limit(one.reading.times, self._timeout_s) for one in ranks),
             is_given=self._timeout_s is not None,
             pause_s=self._pause_s,
+            warm_up_s=self._warm_up_s,
         )
 
     def _sound(self, alarm: Alarm) -> Generator[float, None, None]:

@@ -70,6 +70,7 @@ class WatchedRank:
         stall: What it was doing at the last two samples. None until there are two.
         pause_s: The longest time without a mark after which it has finished a step. None until that
             was an evaluation or save.
+        warm_up_s: The longest time without a mark in its first steps. None until they are over.
     """
 
     def __init__(self, hello: Hello, pid: int, watch: Watch, times: tuple[float, ...]) -> None:
@@ -90,7 +91,9 @@ class WatchedRank:
         self._usage: tuple[float, Usage] | None = None
         self._overhead_s = 0.0
         self.pause_s: float | None = None
+        self.warm_up_s: float | None = None
         self._longest_gap_s = 0.0
+        self._longest_first_gap_s = 0.0
         self._was_seen_pausing = False
         self._transfers = TransferMeter()
         self._is_dumping = False
@@ -103,6 +106,10 @@ class WatchedRank:
         if self.reading.marks != before.marks:
             if before.phase != Phase.OUTSIDE and (before.steps >= FIRST_STEPS or self._is_pausing):
                 self._longest_gap_s = max(self._longest_gap_s, self.idle_s)
+            elif before.phase != Phase.OUTSIDE:
+                self._longest_first_gap_s = max(self._longest_first_gap_s, self.idle_s)
+            if self.reading.steps >= FIRST_STEPS:
+                self.warm_up_s = self._longest_first_gap_s
             self._was_seen_pausing |= self._is_pausing
             self.idle_s = 0.0
             self.forget_samples()

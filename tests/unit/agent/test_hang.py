@@ -266,3 +266,19 @@ def test_an_idle_evaluation_or_save_has_a_limit_from_the_earlier_ones(
     old, spare = job(odd)
     stalls = [replace(old, pause_s=pause_s), spare]
     assert judge(stalls, advance(None, stalls, 0), patience).limit_s == limit_s
+
+
+@pytest.mark.parametrize(
+    ("state", "phase", "earlier_s", "limit_s"),
+    [
+        ("stuck", Phase.UNIT, 1.0, 90),
+        ("stuck", Phase.UNIT, 20.0, 400),
+        ("stuck", Phase.UNIT, None, 3600),
+        ("stuck", Phase.DATA, 1.0, 3600),
+        ("working", Phase.UNIT, 1.0, 3600),
+    ],
+)
+def test_an_idle_first_step_has_a_limit_from_the_earlier_starts(state, phase, earlier_s, limit_s):
+    stalls = job(rank(1, state, phase, is_warming_up=True))
+    stalls[0] = replace(stalls[0], warm_up_s=earlier_s)
+    assert judge(stalls, Timer(0, 0, 0)).limit_s == limit_s
