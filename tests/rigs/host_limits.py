@@ -72,7 +72,7 @@ class MemoryGroup(contextlib.ExitStack):
             for line in Path("/proc/self/cgroup").read_text().split()
             if ":memory:" in line
         )
-        self._group = Path(f"/sys/fs/cgroup/memory{own}", f"unbroken-{os.getpid()}")
+        self._group = Path(f"/sys/fs/cgroup/memory{own}", f"unbroken-{os.urandom(4).hex()}")
         self._group.mkdir()
         (self._group / "cgroup.procs").write_text(str(os.getpid()))
         self.callback(self._remove)

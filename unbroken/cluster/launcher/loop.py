@@ -167,12 +167,11 @@ class Launcher:
         fds = [around.inbox.fd, pool.links.fd, *self.meeting.fds]
         if pool.wait(fds, min(LOOK_INTERVAL_S, max(0.001, self._stop.kill_at_s - self._now()))):
             return
-        if self._may_prepare():
-            pool.prepare_restart()
+        pool.prepare_restart(may_import=self._may_import())
         self._keep_standbys()
         self._offer_imports()
 
-    def _may_prepare(self) -> bool:
+    def _may_import(self) -> bool:
         """The fork server repeats the workers' imports, which must not take a core from a first
         start.
         """

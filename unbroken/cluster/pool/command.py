@@ -202,13 +202,13 @@ class CommandPool(WorkerPool):
                 shutil.rmtree(folder, ignore_errors=True)
         super().end_strays()
 
-    def prepare_restart(self) -> None:
+    def prepare_restart(self, *, may_import: bool = True) -> None:
         """Wait until the command trains.
 
         Before that, it may be about to start a launcher, and its imports are not the workers'.
         """
         if self._known and not self._has_delegated:
-            super().prepare_restart()
+            super().prepare_restart(may_import=may_import)
 
     def _argv(self, local: int) -> tuple[str, ...]:
         """Substitute nothing: `$$` and `${local_rank}` belong to a shell or a launcher inside the

@@ -323,12 +323,13 @@ class WorkerPool:
                 {name: value for name, value in self._inherited().items() if name in VARIABLES}
             )
 
-    def prepare_restart(self) -> None:
+    def prepare_restart(self, *, may_import: bool = True) -> None:
         """Warm up what the next start needs. Call it when nothing is urgent."""
         server = self.setup.server
         if server is None or not self.is_forked:
             return
-        server.learn(self._argv(0), tuple(self._envs[0]), self._say)
+        if may_import:
+            server.learn(self._argv(0), tuple(self._envs[0]), self._say)
         server.stand_by(
             len(self.processes),
             self.environments(self.assignment) if self.setup.holds_context else [],
