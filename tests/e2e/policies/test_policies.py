@@ -291,7 +291,8 @@ def test_an_hsdp_shadow_takes_over(tmp_path, unsharded_reference):
     )
     require_unbroken(job, unsharded_reference, restarted=[0, 1, 4, 5])
     assert computed(job, 3) == Counter([*range(8), *range(4, 8)])
-    assert computed(job, 5) == Counter(range(8))
+    mirrored_again = range(4, 8) if "joined: step 5 " in job.stderr else ()
+    assert computed(job, 5) == Counter([*range(8), *mirrored_again])
     assert "different gradients" not in job.stderr
 
 

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from unbroken.agent.hang import RankStall, Stall, advance, allowed, judge, late_after, limit
+from unbroken.agent.hang import RankStall, Stall, Timer, advance, allowed, judge, late_after, limit
 from unbroken.agent.hang_judge import REMEMBER_S, HangJudge
 from unbroken.agent.heartbeat import Phase
 from unbroken.agent.watched_rank import Usage, is_busy

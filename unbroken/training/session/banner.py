@@ -28,6 +28,7 @@ from unbroken.training.memory_plan import MemoryPlan
 from unbroken.training.recovery.attempts import attempt
 from unbroken.training.schedulers import warn_of_unsaved_plateau
 from unbroken.training.session.generation import Generation
+from unbroken.worker.link import Ask, tell
 
 GRADES = {
     "equal-world-size": (
@@ -51,7 +52,11 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
     """
     plan = generation.plan
     local = local_folder(context.directory, plan.run_id)
-    if memory.disk_bytes and context.exchange.rank == context.nodes.first_rank:
+    # After the job has run out of memory, the launcher has said why, and much may be free now.
+    launch = tell(Ask())
+    is_explained = launch is not None and launch.lacks_memory
+    warns = context.exchange.rank == context.nodes.first_rank and not is_explained
+    if memory.disk_bytes and warns:
         logger.warning(
             f"{own_node_name()}: {size(memory.available_bytes)} of host memory are available, "
             f"which is too little for all snapshots. {NUM_SLOTS - memory.slots_on_disk} of "
@@ -59,7 +64,7 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
             f"in {slot_directory(local, memory.disk_bytes)}. This is slower. To avoid it, raise "
             "the job's memory limit"
         )
-    if not memory.keeps_copies and context.exchange.rank == context.nodes.first_rank:
+    if not memory.keeps_copies and warns:
         logger.warning(
             f"{own_node_name()}: copies of another node's snapshots need "
             f"{size(memory.peer_bytes)} of host memory, which do not fit. If that node is lost, "
@@ -67,7 +72,7 @@ def announce(context: RunContext, generation: Generation, memory: MemoryPlan) ->
         )
     if context.exchange.rank != 0:
         return
-    if memory.num_slots < MAX_SLOTS and context.config.snapshot_every != "off":
+    if memory.num_slots < MAX_SLOTS and context.config.snapshot_every != "off" and not is_explained:
         logger.info(
             "A node has no memory for a third snapshot slot. A failure while a checkpoint is "
             "written may go back to it."
