@@ -20,6 +20,9 @@ LOCAL_DISK_SHARE = 0.5
 too.
 """
 
+RUN_DISK_SHARE = 0.05
+"""With more, slots prefer another disk. The job itself keeps many checkpoints of their size."""
+
 
 def create_slot(
     rank: int,
@@ -74,8 +77,7 @@ def slot_directory(directory: str, size_bytes: int) -> str:
     has room for this much.
     """
     is_short = (
-        os.path.isdir(directory)
-        and size_bytes > LOCAL_DISK_SHARE * shutil.disk_usage(directory).free
+        os.path.isdir(directory) and size_bytes > RUN_DISK_SHARE * shutil.disk_usage(directory).free
     )
     if not is_short and not _file_system(directory).startswith(NETWORK_FILE_SYSTEMS):
         return directory
