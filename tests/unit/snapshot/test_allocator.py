@@ -33,7 +33,18 @@ def test_a_local_disk_with_room_is_preferred_to_a_network_file_system(
     monkeypatch.setattr(allocator.tempfile, "tempdir", str(tmp_path / "scratch"))
     promised = {"promised_bytes": 0, "promised_disk_bytes": promised_bytes}
     slot = allocator.create_slot(
-        0, 1 << 16, directory=str(tmp_path / "run"), on_disk=True, frozen_id=0, **promised
+        0, 1 << 15, directory=str(tmp_path / "run"), on_disk=True, frozen_id=0, **promised
     )
     assert os.readlink(f"/proc/self/fd/{slot.fd}").startswith(str(tmp_path / expected))
     slot.close()
+
+
+@pytest.mark.parametrize(("free_bytes", "stays"), [(400, False), (10_000, True)])
+def test_I23_slots_leave_the_jobs_disk_to_its_checkpoints(tmp_path, monkeypatch, free_bytes, stays):
+    def disk_usage(folder):
+        return SimpleNamespace(free=free_bytes if folder == str(tmp_path) else 10_000)
+
+    monkeypatch.setattr(allocator.shutil, "disk_usage", disk_usage)
+    monkeypatch.setattr(allocator, "_file_system", lambda folder: "ext4")
+    expected = str(tmp_path) if stays else allocator.tempfile.gettempdir()
+    assert allocator.slot_directory(str(tmp_path), 100) == expected

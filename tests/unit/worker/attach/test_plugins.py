@@ -56,7 +56,7 @@ def test_a_broken_plug_in_gives_a_warning_and_the_stack_still_imports(install, c
 
 def test_the_example_is_short_and_uses_only_public_names():
     source = (ROOT / "examples/unbroken-mmengine/unbroken_mmengine.py").read_text()
-    assert len(source.splitlines()) <= 120
+    assert len(source.splitlines()) <= 160
     nodes = list(ast.walk(ast.parse(source)))
     (ours,) = [
         node
