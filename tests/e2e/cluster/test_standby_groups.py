@@ -29,11 +29,17 @@ if mode == "tracker":
     if rank == 0:
         (folder / f"tracker-{os.getpid()}").touch()
     dist.barrier(impatient)
+settings = folder / "out" / "config.json"
+if rank == 0:
+    settings.parent.mkdir()
+    settings.write_text("2")
+dist.barrier()
+scale = int(settings.read_text()) if settings.exists() else 1
 torch.manual_seed(0)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(torch.nn.Linear(9, 9), torch.nn.Dropout()))
 optimizer = torch.optim.AdamW(model.parameters())
 for step in range(12):
-    loss = model(torch.randn(4, 9) + rank).square().mean()
+    loss = model(torch.randn(4, 9) + scale * rank).square().mean()
     while step in (4, 8) and (folder / f"hold-{step}").exists():
         time.sleep(0.1)
     loss.backward()

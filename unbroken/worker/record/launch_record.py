@@ -25,7 +25,7 @@ from unbroken.worker.record.inputs import Inputs, has_changed, installed_package
 from unbroken.worker.record.logs import Length, Logs
 from unbroken.worker.record.outputs import Outputs
 from unbroken.worker.record.side_effects import SideEffects
-from unbroken.worker.record.storage import Storage
+from unbroken.worker.record.storage import MAX_RANKS_READ, Storage
 from unbroken.worker.record.timestamps import Timestamps
 
 T = TypeVar("T")
@@ -227,9 +227,28 @@ class LaunchRecord:
         self.storage.is_paused = False
         self.process.is_standby = False
         self.storage.add()
+        # A peer may have been promoted before it has heard of them.
+        self.effects.recreated += shown
         self._load()
         self.outputs.hidden -= shown
         self.on_phase()
+
+    def before_collective(self) -> list[str]:
+        """Call in the set-up of a present or former standby.
+
+        Returns the outputs that the other standbys must stop hiding. Workers read them from the
+        storage instead.
+        """
+        self.effects.before_collective()
+        paths = self.effects.recreated
+        self.effects.recreated = []
+        if paths and self.process.has_other_nodes:
+            self.call(self.storage.share)
+        return paths if self.storage.rank < MAX_RANKS_READ else []
+
+    def show(self, paths: set[str]) -> None:
+        """Stop hiding the outputs that other standbys have made again."""
+        self.outputs.hidden -= paths
 
     # The run
 

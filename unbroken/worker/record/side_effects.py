@@ -16,7 +16,7 @@ import threading
 from collections.abc import Callable
 from contextlib import ExitStack
 from multiprocessing.process import BaseProcess
-from typing import Any
+from typing import Any, NamedTuple
 
 from unbroken.core.patches import Patch
 from unbroken.worker.record.callers import CACHES, calling_module, is_importing_library
@@ -66,17 +66,31 @@ def guarded_standby() -> Parking | None:
     return standby if standby is not None and standby.rules.is_guarded else None
 
 
+class PostponedWrite(NamedTuple):
+    """A write that a standby makes only after its promotion.
+
+    Attributes:
+        is_stale: Returns True if another rank would read the wrong text from the file until then.
+    """
+
+    path: str
+    write: Callable[[], None]
+    is_stale: Callable[[], bool]
+
+
 class SideEffects(ExitStack):
     """The file hooks call `before_change`. `watch` adds hooks for processes and sockets.
 
     Attributes:
-        postponed: The writes that are made after the promotion, each with its path.
+        recreated: The outputs that the set-up has made again since its last collective. The other
+            ranks still hide them.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self._main_thread = threading.get_native_id()
-        self.postponed: list[tuple[str, Callable[[], None]]] = []
+        self.postponed: list[PostponedWrite] = []
+        self.recreated: list[str] = []
         self._temporary: tuple[str, ...] = ()
 
     def disturbs(self, path: str) -> bool:
@@ -99,10 +113,17 @@ class SideEffects(ExitStack):
 
     def before_read(self, path: str) -> None:
         """Call before a file is read, if any write is postponed."""
-        if any(path == written for written, _ in self.postponed):
+        if any(path == one.path for one in self.postponed):
             if (standby := parking()) is not None:
                 standby.wait(f"before it reads back {path}")
             self.catch_up()
+
+    def before_collective(self) -> None:
+        """Other ranks may read a file once they have met its writer."""
+        for one in self.postponed:
+            if (standby := parking()) is not None and one.is_stale():
+                standby.wait(f"before other ranks may read its new {one.path}")
+        self.catch_up()
 
     def catch_up(self) -> None:
         """Make the postponed writes, if this process has been promoted.
@@ -112,8 +133,9 @@ class SideEffects(ExitStack):
         if self.postponed and parking() is None and threading.get_native_id() == self._main_thread:
             postponed = self.postponed
             self.postponed = []
-            for _, write in postponed:
-                write()
+            for one in postponed:
+                one.write()
+                self.recreated.append(one.path)
 
     def watch(self) -> None:
         """Install the hooks. They do nothing after the promotion."""

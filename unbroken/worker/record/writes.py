@@ -11,13 +11,13 @@ import shutil
 import tempfile
 import weakref
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
 from unbroken.worker.record.callers import calling_module, job_caller
 from unbroken.worker.record.entries import is_training
 from unbroken.worker.record.inputs import MAX_FILE_BYTES
 from unbroken.worker.record.launch_record import LaunchRecord
-from unbroken.worker.record.side_effects import guarded_standby
+from unbroken.worker.record.side_effects import PostponedWrite, guarded_standby
 from unbroken.worker.record.view import View
 
 KEPT_SUFFIX = ".unbroken-kept"
@@ -135,7 +135,19 @@ class Writes:
         opened = open_file(opener=lambda *_: os.dup(held.fileno()))
         reference = weakref.ref(opened)
 
+        def is_complete() -> bool:
+            file = reference()
+            is_closed = file is None or file.closed
+            return is_closed and "w" in mode and not record.logs.was_log(path)
+
+        def is_stale() -> bool:
+            return is_complete() and not record.call(_has_content_of, path, held)
+
         def write() -> None:
+            if is_complete() and not is_stale():  # another rank may be reading it just now
+                record.call(self._written, path, existed=True, was_hidden=False)
+                held.close()
+                return
             target = record.call(
                 self._prepare, path, caller, replaces="w" in mode, is_text="b" not in mode
             )
@@ -157,7 +169,8 @@ class Writes:
                 held.seek(start)
                 shutil.copyfileobj(held, real)
 
-        record.effects.postponed.append((path, write))
+        record.effects.postponed.append(PostponedWrite(path, write, is_stale))
+        record.effects.recreated.append(path)
         if (standby := guarded_standby()) is not None:
             standby.after_set_up.callback(record.effects.catch_up)
         record.effects.catch_up()  # the promotion may have come meanwhile
@@ -256,6 +269,8 @@ class Writes:
         record = self._record
         record.timestamps.created(path)
         record.outputs.written(path, record.phase, existed=existed, is_folder=is_folder)
+        if was_hidden and record.process.is_standby:
+            record.effects.recreated.append(path)
         if was_hidden and record.process.has_other_nodes:
             record.storage.share()
 
@@ -300,3 +315,10 @@ def _keep_aside(path: str) -> None:
                 os.rename(path, kept)
         if os.path.samefile(path, kept):
             os.unlink(path)
+
+
+def _has_content_of(path: str, held: IO[bytes]) -> bool:
+    held.seek(0)
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        return file.read() == held.read()
+    return False

@@ -95,6 +95,27 @@ def test_a_standby_may_read_and_use_temporary_files(running):
     assert not standby.waited
 
 
+def test_a_file_with_the_same_text_is_shown_to_the_other_ranks_and_never_rewritten(running):
+    notes = Path("data/notes.txt")
+    os.utime(notes, (1, 1))
+    with running.start(is_standby=True), standing_by() as standby:
+        notes.write_text("new")
+        assert running.record.before_collective() == [str(notes.absolute())]
+        assert not standby.waited
+        standby.wait("at the run")
+    assert (notes.read_text(), notes.stat().st_mtime) == ("new", 1)
+
+
+def test_a_file_with_another_text_is_written_before_the_next_collective(running):
+    notes = Path("data/notes.txt")
+    with running.start(is_standby=True), standing_by() as standby:
+        notes.write_text("newer")
+        assert not standby.waited
+        running.record.before_collective()
+        assert "notes.txt" in standby.waited[0]
+        assert running.record.call(notes.read_text) == "newer"
+
+
 def test_a_standbys_log_reaches_the_file_after_the_promotion_and_keeps_each_step_once(running):
     def promote():
         assert running.record.call(Path("log.txt").read_text).split() == ["set-up", "1", "2", "3"]
