@@ -19,21 +19,16 @@ from tests.rigs.standin.collectives import BUFFER_BYTES
 pytestmark = [pytest.mark.long, pytest.mark.defaults, pytest.mark.usefixtures("runtime")]
 
 BUDGET_BYTES = 64 * 10**6
+LAUNCHER = ["torchrun", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=3"]
+COMMAND = [*LAUNCHER, SCRIPTS / "device_budget.py"]
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", [kind for kind in ACCELERATORS if kind == "standin"])
 def test_I23_an_attached_job_gets_one_communicator_no_all_to_all_and_at_most_64_mb(kind, tmp_path):
-    command = [
-        "torchrun",
-        "--standalone",
-        "--local-addr=127.0.0.1",
-        "--nproc-per-node=3",
-        SCRIPTS / "device_budget.py",
-    ]
     env = {"UNBROKEN_SNAPSHOT_EVERY": "3 steps", "UNBROKEN_LOSE_AT_MOST": "5 steps"}
     job = Job(
-        tmp_path, command, attach=["--loops"], env=env, path=[os.environ["PYTHONPATH"]]
+        tmp_path, COMMAND, attach=["--loops"], env=env, path=[os.environ["PYTHONPATH"]]
     ).finish()
     lines = [
         json.loads(line.removeprefix("budget"))
@@ -59,3 +54,23 @@ def test_I23_an_attached_job_gets_one_communicator_no_all_to_all_and_at_most_64_
         float(re.search(r"up to ([\d.]+) MiB per device", job.errors)[1]) * 2**20 - 2 * BUFFER_BYTES
     )
     assert max(line["peak_bytes"] for line in lines) <= announced_bytes <= BUDGET_BYTES
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("kind", [kind for kind in ACCELERATORS if kind == "standin"])
+def test_a_hot_standby_leaves_the_device_to_the_job_until_its_promotion(kind, tmp_path):
+    (tmp_path / "hold").touch()
+    job = Job(
+        tmp_path,
+        COMMAND,
+        attach=["--loops", "--standby", "hot"],
+        env={"UNBROKEN_HANG_TIMEOUT": "10m"},
+        path=[os.environ["PYTHONPATH"]],
+    )
+    job.wait_for(lambda: job.errors.count("a hot standby for") == 3, "the standbys wait")
+    standbys = job.standbys()
+    (tmp_path / "hold").unlink()
+    print(job.finish().errors)
+    sizes_mb = re.findall(r"large allocation .* and (\d+) MB on standin", job.errors)
+    assert len(sizes_mb) == 3 and max(map(int, sizes_mb)) * 10**6 <= BUDGET_BYTES
+    assert int(re.findall(r'"step": 12, "pid": (\d+)', job.output)[0]) in standbys

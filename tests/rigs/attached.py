@@ -2,11 +2,14 @@
 `unmodified/saboteur`.
 """
 
+import contextlib
 import json
 import os
 import subprocess
 import sys
 from pathlib import Path
+
+import psutil
 
 from tests.rigs.paths import ROOT, SCRIPTS
 from tests.rigs.waiting import Gate, wait_until
@@ -105,6 +108,15 @@ class Job:
 
     def steps(self):
         return [step for what, step, *_ in self.events() if what == "step"]
+
+    def standbys(self):
+        """Return the pids of the hot standbys."""
+        found = set()
+        for child in psutil.Process(self.process.pid).children(recursive=True):
+            with contextlib.suppress(psutil.Error):
+                if "hot standby" in " ".join(child.cmdline()):
+                    found.add(child.pid)
+        return found
 
     def wait_for(self, condition, what):
         """Wait for a condition that needs the job to be running."""

@@ -80,3 +80,8 @@ class Gate:
 
     def release(self):
         (self._folder / "gate.released").touch()
+
+    def close(self):
+        """Hold the next process too."""
+        (self._folder / "gate.released").unlink()
+        (self._folder / "gate.reached").unlink()

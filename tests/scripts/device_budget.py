@@ -34,6 +34,8 @@ def report(step, own_bytes):
     if dist.get_rank() == 0:
         print("budget", json.dumps(line), flush=True)
     if (step, dist.get_rank(), os.environ["TORCHELASTIC_RESTART_COUNT"]) == (KILLED_IN, 1, "0"):
+        while os.access("hold", os.F_OK):
+            time.sleep(0.1)
         os.kill(os.getpid(), signal.SIGKILL)
     time.sleep(0.5)
 

@@ -20,13 +20,16 @@ pytestmark = [
 
 
 @pytest.mark.parametrize("prepare", [programs.open_clip, programs.litgpt, programs.torchtune])
-def test_weights_logs_and_files_equal_the_plain_commands(prepare, tmp_path_factory, tmp_path):
+@pytest.mark.parametrize("flags", [[], ["--standby", "hot"]], ids=["default", "standbys"])
+def test_weights_logs_and_files_equal_the_plain_commands(
+    prepare, flags, tmp_path_factory, tmp_path
+):
     program = prepare(tmp_path_factory.mktemp("inputs"))
     expected = results(program, program.start(tmp_path / "plain").finish().folder)
     assert all(expected.values())
 
     job = program.start(
-        tmp_path / "killed", attach=["--loops"], env={"SABOTAGE_STEP_S": str(STEP_S)}
+        tmp_path / "killed", attach=["--loops", *flags], env={"SABOTAGE_STEP_S": str(STEP_S)}
     )
     try:
         strike(job, len(expected["weights"][0]))

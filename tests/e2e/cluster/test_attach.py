@@ -17,7 +17,7 @@ import pytest
 import unbroken
 from tests.rigs.attached import ROOT, UNMODIFIED, Job
 from tests.rigs.ports import reserve_port
-from tests.rigs.waiting import wait_for_exit, wait_until
+from tests.rigs.waiting import Gate, wait_for_exit, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("runtime")]
 
@@ -119,14 +119,36 @@ def test_a_trainer_script_restarts_from_hot_standbys_that_hold_its_state(tmp_pat
     job.wait_for(
         lambda: job.errors.count("waits with the state of step") == 3, "the standbys hold the state"
     )
-    standbys = {
-        child.pid
-        for child in psutil.Process(job.process.pid).children()
-        if "hot standby" in " ".join(child.cmdline())
-    }
+    standbys = job.standbys()
     job.release()
     assert weights(job.finish()) == reference
     assert job.steps().count(1) == 1 and job.events()[-1][3] in standbys
+
+
+@pytest.mark.parametrize("script", [[TRAINER, "out"], [LIGHTNING, "out", "3"]], ids=["hf", "pl"])
+def test_a_trainer_restarts_from_standbys_and_again_while_the_next_ones_start(tmp_path, script):
+    command = ["torchrun", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=3", *script]
+    plain = Job(tmp_path / "plain", command).finish()
+    job = Job(
+        tmp_path / "job",
+        command,
+        attach=["--standby", "hot"],
+        kills="step:3:1:hold,step:5:1,step:9:2:hold,step:10:2",
+        env={"UNBROKEN_HANG_TIMEOUT": "10m"},
+    )
+    job.wait_until_held()
+    job.wait_for(lambda: "a hot standby for" in job.errors, "the standbys wait")
+    first = job.standbys()
+    job.release()
+    job.wait_for(lambda: 4 in job.steps(), "the gate is passed")
+    Gate(job.folder).close()
+    job.wait_for(lambda: len(job.standbys() - first) == 3, "the next standbys start")
+    second = job.standbys()
+    job.wait_until_held()
+    job.release()
+    assert weights(job.finish()) == weights(plain)
+    pids = list(dict.fromkeys(pid for what, *_, pid in job.events() if what == "step"))
+    assert len(pids) == 3 and pids[1] in first and pids[2] in second
 
 
 def test_a_command_without_a_launcher_is_restarted_and_each_training_has_a_run(tmp_path):

@@ -19,6 +19,7 @@ from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import tier_at
 from unbroken.training.recovery.heap import prefault_heap
 from unbroken.training.recovery.resident import Resident
+from unbroken.worker.standby.allocations import describe_memory
 from unbroken.worker.standby.parking import Parking
 
 POLL_S = 0.5
@@ -43,7 +44,7 @@ def follow_until_promoted(
     # `Resident` loads whole tensors, and knows no engine's own buffers.
     if state.is_sharded or state.is_staged or state.parts.engines or parking.rules.spares_device:
         parking.report(
-            "with its model built, and loads the state only as a worker", _device_memory(device)
+            "with its model built, and loads the state only as a worker", describe_memory(device)
         )
         parking.is_promoted.wait()
         return None
@@ -67,7 +68,7 @@ def follow_until_promoted(
                     prefault_heap(
                         sum(one.nbytes for one in resident.tensors.values()), 2 * trained_bytes
                     )
-                parking.report(f"with the state of step {newest.step}", _device_memory(device))
+                parking.report(f"with the state of step {newest.step}", describe_memory(device))
         pause_s = max(POLL_S, PAUSE_FACTOR * (clock.monotonic() - began_s))
     # A drain commits just before the promotion, and the rest of that step is little to read.
     if resident.is_mostly_frozen:
@@ -83,14 +84,3 @@ def _newest(tier: Tier, lineage: str) -> CommitEntry | None:
     return max(
         Repository.open(tier, lineage).visible(), key=lambda commit: commit.step, default=None
     )
-
-
-def _device_memory(device: torch.device) -> str:
-    # Not every device type counts its memory.
-    with contextlib.suppress(AttributeError, RuntimeError):
-        if device.type != "cpu":
-            return (
-                f", and {torch.get_device_module(device).memory_reserved(device) / 1e6:,.0f} MB "
-                f"on {device} besides its context"
-            )
-    return ""

@@ -53,7 +53,8 @@ class AllocationLimit:
             return
         self._num_bytes += _new_bytes(operator, args, kwargs)
         if self._num_bytes > BUDGET_BYTES:
-            self.parking.wait(f"before its first large allocation on {device}")
+            where = f"before its first large allocation on {device}"
+            self.parking.wait(where, describe_memory(device))
         self.parking.free_device_share = functools.partial(_free_share, device)
 
     def _run(self, task: Callable[[], Any]) -> Any:
@@ -113,6 +114,15 @@ def _new_bytes(operator: Any, args: Any, kwargs: dict[str, Any]) -> int:
         for one in tree_leaves(results)
         if isinstance(one, torch.Tensor)
     )
+
+
+def describe_memory(device: torch.device) -> str:
+    """Return a clause for `Parking.report`, or "" if the device does not count its memory."""
+    with contextlib.suppress(AttributeError, RuntimeError):
+        if device.type != "cpu":
+            size_bytes = torch.get_device_module(device).memory_reserved(device)
+            return f", and {size_bytes / 1e6:,.0f} MB on {device} besides its context"
+    return ""
 
 
 def _free_share(device: torch.device) -> float:

@@ -112,11 +112,11 @@ class Parking:
             daemon=True,
         ).start()
 
-    def wait(self, where: str) -> None:
+    def wait(self, where: str, more: str = "") -> None:
         """Name the script's line, and return once this process is a worker."""
         if not self.is_promoted.is_set():
             line = script_line(own_stack())
-            self.report(f"{where}, at {line}" if line else where)
+            self.report(f"{where}, at {line}" if line else where, more)
             self.is_promoted.wait()
 
     def settle(self, where: str) -> None:
