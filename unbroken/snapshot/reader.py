@@ -33,6 +33,7 @@ class SnapshotReader:
         pieces: The logical pieces by pointer, with sharded tensors described as a whole.
         world_size: The number of ranks that saved the step.
         bytes_from: The bytes read so far from "memory", "peer" and "storage".
+        checksums: By pointer, those of the logical pieces that were hashed on arrival from a peer.
 
     Raises:
         Damaged: Here and in all methods, if no source has a valid copy.
@@ -42,6 +43,7 @@ class SnapshotReader:
         self._sources = sources
         self._stored = stored
         self.bytes_from: Counter[str] = Counter()
+        self.checksums: dict[str, bytes] = {}
         layouts: dict[int, Layout] = {}
         # Replicas have the same layout, so one of them is asked for it.
         by_id: dict[str, Layout] = {}
@@ -129,7 +131,9 @@ class SnapshotReader:
                 # A batch is one buffer. Frozen weights must not share theirs, because the caller
                 # may drop them as they arrive.
                 entries.sort(key=lambda entry: (entry.piece.kind, entry.size_bytes))
-                for piece, data in self._read_all(source, entries):
+                pieces = self._read_all(source, entries)
+                for entry, (piece, data) in zip(entries, pieces, strict=True):
+                    self.checksums[piece.pointer] = entry.checksum
                     del left[piece.pointer]
                     yield piece.pointer, data
         for pointer, box in left.items():

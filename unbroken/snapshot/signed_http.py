@@ -45,8 +45,7 @@ One more closes the oldest, so idle ones cannot keep peers out.
 Answer = Callable[[bytes], tuple[Sequence[bytes | memoryview], Callable[[], None] | None]]
 """Maps a request to the parts of its reply, and a check that raises if they have changed since.
 
-Without a check, the reply is *bulk*: it has no checksum, because the client knows one, and it
-yields the CPU and the network to others.
+Without a check, the reply is *bulk*: it has no checksum, because the client knows one.
 """
 
 _LOWER_EFFORT, _BULK_PRIORITY = 0x20, 2  # DSCP CS1, and TC_PRIO_BULK
@@ -198,9 +197,9 @@ class _Handler(BaseHTTPRequestHandler):
             try:
                 parts, check = self._answer(request)
                 status, checksum = HTTPStatus.OK, ""
-                if check is None:
+                if self.headers.get("X-Priority") == "low":
                     _step_back(self.connection)
-                else:
+                if check is not None:
                     checksum = _checksum_of(parts)
                     # After the checksum, which then lets the client notice any later change.
                     check()
@@ -278,8 +277,12 @@ class HttpClient:
             else HTTPConnection(host, port, timeout=timeout_s)
         )
 
-    def post(self, request: bytes, into: memoryview | None = None) -> memoryview:
+    def post(
+        self, request: bytes, into: memoryview | None = None, *, is_urgent: bool = True
+    ) -> memoryview:
         """Return the verified reply. A bulk reply must fill `into`, and the caller verifies it.
+
+        After a request that is not urgent, the connection yields the CPU and the network to others.
 
         Raises:
             RemoteError: The server reports an error, or the reply is corrupt.
@@ -289,6 +292,7 @@ class HttpClient:
         headers = {
             "Content-Length": length,
             "X-Checksum": checksum,
+            "X-Priority": "normal" if is_urgent else "low",
             "X-Signature": _sign(self._secret, "request", length, checksum),
         }
         try:

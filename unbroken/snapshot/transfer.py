@@ -1,7 +1,7 @@
 """Read snapshots from the memory of other nodes' agents, over `snapshot.signed_http`.
 
-The server sends a piece straight from the slot. For a restore it checks the piece first. A peer
-copy is made after every step, so it is hashed only on arrival. The training process group is not
+The server sends whole pieces straight from the slot, and they are hashed only on arrival. A part of
+a piece has no checksum, so the server checks the piece first. The training process group is not
 used, because it is broken exactly when recovery needs it.
 """
 
@@ -19,6 +19,7 @@ from functools import partial
 from typing import TypeVar
 
 import msgspec
+import numpy as np
 from msgspec import Struct
 
 from unbroken.core.errors import Damaged, Unreadable
@@ -173,15 +174,14 @@ class PeerSource:
 
     def read_all(self, entries: Sequence[Entry]) -> Iterator[memoryview]:
         def read(stream: PeerSource, batch: Sequence[Entry]) -> list[memoryview]:
-            return _split(memoryview(stream.read_many([entry.key for entry in batch])), batch)
+            # NumPy asks for huge pages and does not clear them.
+            place = np.empty(sum(entry.size_bytes for entry in batch), np.uint8).data
+            return stream._fetch(batch, place, is_urgent=True)
 
         return self._in_streams(_batches(entries), read)
 
     def pull(self, entries: Sequence[Entry], target: memoryview) -> Iterator[memoryview]:
-        """Like `read_all`, but into `target` and with low priority.
-
-        Each piece is hashed once, on arrival.
-        """
+        """Like `read_all`, but into `target` and with low priority."""
         batches = list(_batches(entries))
         ends = itertools.accumulate(
             (sum(entry.size_bytes for entry in batch) for batch in batches), initial=0
@@ -189,11 +189,7 @@ class PeerSource:
         places = [target[start:end] for start, end in itertools.pairwise(ends)]
 
         def pull(stream: PeerSource, task: tuple[Sequence[Entry], memoryview]) -> list[memoryview]:
-            batch, place = task
-            views = _split(stream._ask(_Pull([entry.key for entry in batch]), place), batch)
-            for entry, data in zip(batch, views, strict=True):
-                entry.staged(data).verify()
-            return views
+            return stream._fetch(*task, is_urgent=False)
 
         return self._in_streams(zip(batches, places, strict=True), pull)
 
@@ -201,6 +197,15 @@ class PeerSource:
         """Close the connection."""
         for client in self._clients:
             client.close()
+
+    def _fetch(
+        self, batch: Sequence[Entry], place: memoryview, *, is_urgent: bool
+    ) -> list[memoryview]:
+        self._ask(_Pull([entry.key for entry in batch]), place, is_urgent=is_urgent)
+        views = _split(place, batch)
+        for entry, data in zip(batch, views, strict=True):
+            entry.staged(data).verify()
+        return views
 
     def _in_streams(
         self, tasks: Iterable[T], act: Callable[[PeerSource, T], list[memoryview]]
@@ -224,13 +229,17 @@ class PeerSource:
             ):
                 yield from views
 
-    def _ask(self, question: _Question, into: memoryview | None = None) -> memoryview:
+    def _ask(
+        self, question: _Question, into: memoryview | None = None, *, is_urgent: bool = True
+    ) -> memoryview:
         name = f"{name_of(self.ranks)} at {self._part.host}:{self._part.port}"
         deadline_s = _clock.monotonic() + node_timeout_s()
         while self._clients:
             try:
                 return self._clients[0].post(
-                    msgspec.msgpack.encode((self._snapshot, self.ranks[0], question)), into
+                    msgspec.msgpack.encode((self._snapshot, self.ranks[0], question)),
+                    into,
+                    is_urgent=is_urgent,
                 )
             except RemoteError as error:
                 raise Damaged(name, str(error)) from None

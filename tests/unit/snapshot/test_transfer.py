@@ -235,7 +235,7 @@ def test_each_piece_comes_from_the_nearest_source_that_verifies(server, flip, by
 
 
 def test_pieces_travel_in_batches_on_several_connections(monkeypatch):
-    values = [random.Random(size).randbytes(size) for size in [0, 5000, *range(90, 130)]]
+    values = [bytearray(random.Random(size).randbytes(size)) for size in [0, 5000, *range(90, 130)]]
     pieces = [
         Piece(pointer=f"/{len(value)}", dtype="uint8", shape=(len(value),)) for value in values
     ]
@@ -261,8 +261,8 @@ def test_pieces_travel_in_batches_on_several_connections(monkeypatch):
     ):
         assert list(map(bytes, peer.read_all(source.entries()))) == values
         assert (len(threads), len(set(threads))) == (7, transfer.NUM_STREAMS)
-        source.is_intact = lambda: False
-        with pytest.raises(Damaged, match="was overwritten"):
+        values[1][0] ^= 1
+        with pytest.raises(Damaged, match="/5000 does not match its checksum"):
             list(peer.read_all(source.entries()))
 
 

@@ -2,11 +2,9 @@
 
 Every piece is verified against its hash from the time of capture (I3).
 
-The large tensors of a committed snapshot are read from the slots only once: they are copied first,
-and `check_copied` hashes the result on the target device. That is safe because the checkpoint of
-the same step can overwrite them. Everything else is verified before it is used. On a single node,
-replicas divide that work: each verifies its own slot, and none loads anything until all have
-succeeded.
+Large tensors are copied first, and `check_copied` hashes the result on the target device. That one
+hash finds both a corrupt slot and load code that changes a tensor. After a fault, another source
+overwrites them. Everything else is verified before it is used.
 """
 
 from __future__ import annotations
@@ -56,7 +54,7 @@ def open_snapshot(link: AgentClient, plan: Plan) -> NodeSnapshot:
 
 
 def from_own_slot(
-    snapshot: NodeSnapshot, rank: int, shares: Shares, *, root: str, trusts_replicas: bool
+    snapshot: NodeSnapshot, rank: int, shares: Shares, *, root: str, verifies_first: bool
 ) -> Loaded | None:
     """Return views of the pieces that this rank captured, or None if it was on another node or had
     other shards.
@@ -65,9 +63,9 @@ def from_own_slot(
         snapshot: This node's snapshot.
         rank: This rank.
         shares: The boxes that it needs.
-        root: The state root if the snapshot is committed. The large tensors are then left
-            `unverified`, and the caller must call `check_copied` after loading them.
-        trusts_replicas: Also leave those `unverified` that are in other ranks' slots.
+        root: The state root if the snapshot is committed.
+        verifies_first: Verify the large tensors too. Otherwise they are left `unverified`, and the
+            caller must call `check_copied` after loading them.
 
     Raises:
         Damaged: The snapshot does not verify.
@@ -90,7 +88,7 @@ def from_own_slot(
             and len(one.data) >= LARGE_BYTES
         )
         loaded.pieces[pointer] = one.piece, one.data
-        if is_large and (root or (trusts_replicas and one.rank != rank)):
+        if is_large and not verifies_first:
             loaded.unverified[pointer] = one
         if one.piece.role == "restored":
             loaded.hashes[pointer] = Hashes(one.checksum, one.fingerprint)
@@ -156,13 +154,11 @@ def require_sound(loaded: Loaded, plan: Plan, rank: int) -> None:
     """
     if plan.state_root:
         return
-    # A replica scans the others.
-    own = (stored for pointer, stored in loaded.pieces.items() if pointer not in loaded.unverified)
-    if found := list(
-        filter(
-            None, on_own_cores(own, lambda stored: poison(*stored), lambda stored: len(stored[1]))
-        )
-    ):
+    # Each replica scans its own slot.
+    of_others = {pointer for pointer, one in loaded.unverified.items() if one.rank != rank}
+    own = (stored for pointer, stored in loaded.pieces.items() if pointer not in of_others)
+    scans = on_own_cores(own, lambda stored: poison(*stored), lambda stored: len(stored[1]))
+    if found := list(filter(None, scans)):
         raise Damaged(
             f"memory slot of rank {rank}",
             f"the state of step {plan.step} in it is poisoned: {found[0]}",

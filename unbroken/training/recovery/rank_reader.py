@@ -42,6 +42,7 @@ class RankReader:
         substitute: See `read_state`.
         commit: The planned checkpoint, if it is known without reading the log.
         replicas: The ranks with which the first read from storage is shared.
+        verifies_first: See `from_own_slot`.
     """
 
     link: AgentClient
@@ -54,6 +55,7 @@ class RankReader:
     substitute: Substitute | None = None
     commit: CommitEntry | None = None
     replicas: Replicas | None = None
+    verifies_first: bool = False
 
     def read(self, plan: Plan, memory: InMemory) -> Loaded:
         """Return this rank's state. Only a plan that names a checkpoint reads storage.
@@ -115,7 +117,7 @@ class RankReader:
                 self.rank,
                 self.shares,
                 root=plan.state_root,
-                trusts_replicas=not memory.peers,
+                verifies_first=self.verifies_first,
             )
             if loaded is not None and _has_stripes(plan):
                 loaded.loaders = loaders_in(snapshot)

@@ -156,7 +156,8 @@ def read_state(
     def take(piece: Piece, data: Buffer) -> None:
         loaded.pieces[piece.pointer] = piece, data
         if piece.role == "restored":
-            loaded.hashes[piece.pointer] = Hashes(found := checksum(data), found)
+            found = reader.checksums.get(piece.pointer) or checksum(data)
+            loaded.hashes[piece.pointer] = Hashes(found, found)
             if substitute is not None:
                 loaded.pieces[piece.pointer] = piece, substitute(piece, data, loaded.hashes)
 

@@ -75,6 +75,7 @@ class Restorer:
     def __init__(self, context: RunContext, resident: Resident | None = None) -> None:
         self._context = context
         self._resident = resident
+        self._verifies_first = False
         self.exchange = context.exchange
         self.state = context.state
         self.nodes = context.nodes
@@ -117,6 +118,9 @@ class Restorer:
                 loaded.close()
             if not faults:
                 return plan
+            if self._may_heal_from_peers(plan, memory):
+                self._verifies_first = True
+                continue
             plan = self.nodes.request_plan(link, _report_of(plan, faults))
 
         # A new run must start from the script's own initial state.
@@ -142,6 +146,12 @@ class Restorer:
         if _contradicts(plan, self.root):
             raise CheckFailed(_other_root(plan, self.root))
         return self.root
+
+    def _may_heal_from_peers(self, plan: Plan, memory: InMemory) -> bool:
+        """A rank that verifies its slot before the copy takes a corrupt piece from a peer."""
+        if plan.source != "memory" or self._verifies_first:
+            return False
+        return any(self.exchange.share(bool(memory.peers), bool))
 
     # Reading. No live object changes here.
 
@@ -255,6 +265,7 @@ class Restorer:
                 substitute,
                 commit,
                 replicas,
+                self._verifies_first,
             )
             loaded = (
                 self._resident.read(reader, plan, memory)

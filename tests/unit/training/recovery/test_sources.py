@@ -100,7 +100,7 @@ def test_replicas_divide_the_checks_of_a_snapshot_and_leave_none_out(layer):
     plan, finders = memory_plan(agent), []
     for rank in ranks:
         loaded = from_memory(agent.link, plan, rank)
-        assert len(loaded.unverified) == WORLD - 1
+        assert len(loaded.unverified) == WORLD
         try:
             require_sound(loaded, plan, rank)
         except Damaged:

@@ -8,6 +8,7 @@ import shutil
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -24,17 +25,20 @@ from unbroken.agent.channel import encode
 from unbroken.agent.client import AgentClient
 from unbroken.core import os as host
 from unbroken.core.errors import CheckFailed, LayoutMismatch, NoCheckpoint, UnbrokenError
-from unbroken.core.messages import Bad, Begin, Error, Message, Opened, Plan
+from unbroken.core.messages import Bad, Begin, Error, Message, Opened, Plan, SnapshotPart
 from unbroken.core.ports import SystemClock
 from unbroken.core.records import CommitEntry
 from unbroken.snapshot.capture.copying import plan_slot, write_slot
+from unbroken.snapshot.memory_source import MemorySource
 from unbroken.snapshot.slots import slot_bytes
+from unbroken.snapshot.transfer import SnapshotServer
 from unbroken.state.rng import Streams
 from unbroken.state.training_state import TrainingState
 from unbroken.store.tiers.disk import DiskTier
 from unbroken.training.config import configure
 from unbroken.training.context import RunContext, fact_items
 from unbroken.training.own_loops.own_data import OwnLoopData
+from unbroken.training.recovery.memory import open_snapshot
 from unbroken.training.recovery.sources import InMemory
 from unbroken.training.recovery.watchdog_client import WatchdogClient
 from unbroken.training.session.causes import LostAgent, Start
@@ -368,13 +372,34 @@ def test_I3_a_checkpoint_wins_over_memory_that_differs_from_it(
     assert start.root == commit.state_root and same_bits(tensors_of(model), tensors_of(Job(3.0)))
 
 
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_I3_a_piece_that_is_found_corrupt_after_its_copy_comes_from_a_peer(
+    tmp_path, agents, is_committed
+):
+    run, commit = saved_run(tmp_path)
+    agent, peer, model = agents(), agents(), Job()
+    plan = replace(frozen(agent, run), state_root=commit.state_root * is_committed)
+    flip(agent, plan, 0, WEIGHT)
+    start = starting(Exchange(CPU), stack_of(model), tmp_path)
+    with (
+        closing(open_snapshot(peer.link, frozen(peer, run))) as copy,
+        closing(SnapshotServer("localhost", b"key", lambda *_: MemorySource.of(copy))) as server,
+    ):
+        part = SnapshotPart(ranks=(0,), host=server.host, port=server.port)
+        start.nodes.locate = lambda *_: InMemory(plan.slots, [part], b"key")
+        start.nodes.request_plan = lambda *_: pytest.fail("the step was given up")
+        assert start.load(agent.link, plan, accept) == plan
+    assert start.root == commit.state_root and same_bits(tensors_of(model), tensors_of(Job(3.0)))
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
 def test_I3_a_bit_that_flips_in_memory_is_found_and_the_disk_taken(
-    tmp_path: Path, agents: Callable[..., AgentEnd]
+    tmp_path: Path, agents: Callable[..., AgentEnd], is_committed: bool
 ) -> None:
     run, commit = saved_run(tmp_path)
     disk = plan_for(commit)
     agent = agents(lambda m: [disk] if isinstance(m, Bad) else [])
-    memory = replace(frozen(agent, run), state_root=commit.state_root)
+    memory = replace(frozen(agent, run), state_root=commit.state_root * is_committed)
     flip(agent, memory, 0, WEIGHT)
     model = Job()
     assert (
