@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from unbroken.core.errors import MissingExtra
 from unbroken.core.floors import require_torch
+from unbroken.core.garbage import without_collections
 
 if TYPE_CHECKING:
     from unbroken.cluster.launch import Outcome
@@ -52,7 +53,8 @@ def _importing_torch() -> Iterator[None]:
     is_given = "TORCH_CPP_LOG_LEVEL" in os.environ
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
     try:
-        yield
+        with without_collections():
+            yield
     except ModuleNotFoundError as error:
         if error.name != "torch":
             raise

@@ -216,13 +216,13 @@ class Slot:
         """How much of the file has no pages yet."""
         return max(0, self.size_bytes - os.fstat(self.fd).st_blocks * 512)
 
-    def allocate(self) -> None:
-        """Allocate the file's pages, so that writing cannot crash the process.
+    def allocate(self, size_bytes: int = 0) -> None:
+        """Allocate the file's pages, or its first ones, so that writing cannot crash the process.
 
         Raises UnbrokenError or OSError if space runs out.
         """
         if self.unallocated_bytes:
-            for offset in range(0, self.size_bytes, _FILL_BYTES):
+            for offset in range(0, size_bytes or self.size_bytes, _FILL_BYTES):
                 if (
                     not self.is_on_disk
                     and available_memory_bytes() < self.unallocated_bytes + RESERVE_BYTES
@@ -233,13 +233,13 @@ class Slot:
                     )
                 fill_memory(self.fd, offset, min(_FILL_BYTES, self.size_bytes - offset))
 
-    def populate(self) -> None:
-        """Map all pages at once, which is several times faster than taking a fault on the first
+    def populate(self, size_bytes: int = 0) -> None:
+        """Map those pages at once, which is several times faster than taking a fault on the first
         write to each.
         """
         if not self.is_on_disk:
             with contextlib.suppress(OSError):  # needs Linux 5.14
-                self._map.madvise(_MADV_POPULATE_READ)
+                self._map.madvise(_MADV_POPULATE_READ, 0, size_bytes or self.size_bytes)
 
     def label(self, *, frozen_id: int, is_on_disk: bool) -> None:
         """Agent: set the properties that never change."""

@@ -5,7 +5,6 @@ them.
 from __future__ import annotations
 
 import functools
-import gc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -49,19 +48,3 @@ def walked_once(walk: F) -> F:
         return results[key][0]
 
     return cast(F, wrapper)
-
-
-@contextmanager
-def without_collections() -> Iterator[None]:
-    """Pause the garbage collector.
-
-    A snapshot makes several short-lived objects per piece. They would start a full collection,
-    which takes 0.1 s or more with torch loaded.
-    """
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()

@@ -5,8 +5,9 @@ import gc
 import pytest
 from torch import nn
 
+from unbroken.core.garbage import without_collections
 from unbroken.state import names
-from unbroken.state.walks import unchanging, without_collections
+from unbroken.state.walks import unchanging
 
 
 def test_a_walk_is_reused_for_the_same_model_and_only_inside_the_block():

@@ -43,20 +43,23 @@ class SlotPages:
         self.is_queued = False
         self._lock = threading.Lock()
         self._unpin: Callable[[], object] | None = None
-        self._has_tried_to_pin = self._is_mapped = self._is_closed = False
+        self._has_tried_to_pin = self._is_closed = False
+        self._mapped_bytes = 0
         self._has_tried_to_enlarge = False
 
-    def prepare(self) -> bool:
+    def prepare(self, size_bytes: int = 0) -> bool:
         """Make the slot ready to be written, and return True if it is pinned.
 
-        Raises UnbrokenError or OSError if space runs out.
+        A new run has no optimizer state, so it waits only for the first `size_bytes`. Raises
+        UnbrokenError or OSError if space runs out.
         """
         self.pin()
-        if self._unpin is None and not self._is_mapped:
-            self._slot.allocate()
+        size_bytes = size_bytes or self._slot.size_bytes
+        if self._unpin is None and self._mapped_bytes < size_bytes:
+            self._slot.allocate(size_bytes)
             # Holds the GIL, so it is not done in the background. Pinning maps the pages too.
-            self._slot.populate()
-            self._is_mapped = True
+            self._slot.populate(size_bytes)
+            self._mapped_bytes = size_bytes
         return self._unpin is not None
 
     def enlarge(self) -> None:

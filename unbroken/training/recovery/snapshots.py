@@ -287,7 +287,8 @@ class Snapshots:
                     )
                 return None
             copying = self._clock.monotonic()
-            overlap = self._pages[slot].prepare() and overlap and self._may_overlap
+            is_pinned = self._pages[slot].prepare(0 if step else size)
+            overlap = is_pinned and overlap and self._may_overlap
             prepared = self._clock.monotonic()
             self._fill(slot, index, items, staged, overlap=overlap, memory_only=memory_only)
             copied = self._clock.monotonic()

@@ -7,6 +7,7 @@ from __future__ import annotations
 import math
 
 from unbroken.agent.rescue.record_file import MAX_RECORD_BYTES
+from unbroken.core.garbage import without_collections
 from unbroken.core.ports import Clock
 from unbroken.snapshot.slots import Hashes
 from unbroken.state import walks
@@ -112,7 +113,7 @@ class Recorder:
 
         is_first = self._division is None
         try:
-            with walks.without_collections():
+            with without_collections():
                 boundary = self._read(counters)
         finally:
             marked_s = self._clock.monotonic()

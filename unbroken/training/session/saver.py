@@ -19,12 +19,13 @@ from typing import NamedTuple
 from unbroken.agent.write_gate import announce_saves_to, lock_path
 from unbroken.core.errors import SaveFailed, SaveWarning, UnbrokenError
 from unbroken.core.events import SAVE_FAILED, SNAPSHOT_SKIPPED
+from unbroken.core.garbage import without_collections
 from unbroken.core.log import logger
 from unbroken.core.ports import position
 from unbroken.core.records import EventRecord
 from unbroken.core.unprotected import STORAGE
 from unbroken.state.tree import Item
-from unbroken.state.walks import unchanging, without_collections
+from unbroken.state.walks import unchanging
 from unbroken.store.tiers.choose import absolute, local_folder
 from unbroken.training.context import RunContext
 from unbroken.training.integrity.monitor import IntegrityMonitor

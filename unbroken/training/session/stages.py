@@ -15,6 +15,7 @@ from typing import Any
 from msgspec import structs
 
 from unbroken.core.errors import Fenced, NoCheckpoint, SaveFailed, UnbrokenError, describe
+from unbroken.core.garbage import without_collections
 from unbroken.core.limits import STAY_S
 from unbroken.core.messages import Begin, Failed, Opened, Plan
 from unbroken.core.ports import set_environment
@@ -22,7 +23,6 @@ from unbroken.core.records import MAIN_LINEAGE
 from unbroken.health.doctor.capacity import look_around
 from unbroken.state.environment import nondeterminism
 from unbroken.state.finite import first_poison
-from unbroken.state.walks import without_collections
 from unbroken.store.heads import locate
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.choose import is_object, require_apart, tier_at

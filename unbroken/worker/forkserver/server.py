@@ -35,6 +35,7 @@ from msgspec import Struct
 from setproctitle import setproctitle
 
 from unbroken.core.errors import UnbrokenError
+from unbroken.core.garbage import without_collections
 from unbroken.core.os import die_with_parent
 from unbroken.core.ports import SystemClock
 from unbroken.core.preload import Warmed
@@ -169,7 +170,7 @@ def main(argv: list[str]) -> None:
     given = dict(os.environ)
     # The workers' imports are compared with a successor's, so both must be patched.
     script.install_hooks()
-    with early_environment.recording(argv[1:]):
+    with early_environment.recording(argv[1:]), without_collections():
         connection.send_bytes(msgspec.json.encode(preload(argv[1:])))
     # Workers do not get the variables that these imports set, so a successor must not see them
     # either.

@@ -199,7 +199,7 @@ def test_a_resume_does_not_wait_for_new_slots_and_a_snapshot_needs_no_background
     proceed, allocate = threading.Event(), Slot.allocate
     is_background = lambda: threading.current_thread() is not threading.main_thread()  # noqa: E731
     monkeypatch.setattr(
-        Slot, "allocate", lambda slot: (is_background() and proceed.wait(60), allocate(slot))
+        Slot, "allocate", lambda *args: (is_background() and proceed.wait(60), allocate(*args))
     )
     snapshots = Snapshots(node.agent.link, HandClock(), 0, 1, 0)
     snapshots.reserve(5 * TENSOR_BYTES, wait=False)
