@@ -1,8 +1,7 @@
 """Measure how long a kill stops a fine-tuning job with a real set-up, with and without hot
 standbys, beside the plain command's start.
 
-    python -m bench.real_restart [--arms default hot two_nodes early_wait long_set_up spare]
-        [--kills 6] [--seed 0]
+    python -m bench.real_restart [--arms default hot two_nodes ...] [--kills 6] [--seed 0]
 
 The unchanged Trainer script tokenizes 8 MB of text and loads SmolLM2-135M, which has 1.6 GB of
 state under ZeRO 3 on two CPU ranks. Each step also sleeps for 2 s. A random rank is killed at a
@@ -12,7 +11,8 @@ On a small machine, standbys get the CPUs only while the steps sleep. Only the a
 that, and its time lost runs until the next standbys are ready. It ends with one more kill while
 they start. The other arms pause the job until then, to save time.
 
-The plain command runs last. Every step of every arm must have its weights.
+The plain command runs last. Every step of every arm with its model must have its weights. A restore
+is compared with one thread for each rank that copies its bytes into touched memory and hashes them.
 """
 
 from __future__ import annotations
@@ -27,20 +27,29 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from pathlib import Path
-from statistics import mean
+from statistics import mean, median
 from typing import Any, NamedTuple
 
+import numpy as np
 import psutil
 from huggingface_hub import snapshot_download
 
-from bench.random_kills import ENVIRONMENT, RANKS, Job, attempts_of, usual_step_s
+from bench.random_kills import ENVIRONMENT, RANKS, Job, attempts_of
 from tests.rigs.nodes import Node
 from tests.rigs.paths import ROOT
 from tests.rigs.ports import reserve_port
+from unbroken.core.codec.digest import digest
+from unbroken.planner.ledger import read_ledger
+from unbroken.planner.restarts import STAGES
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.disk import DiskTier
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+EMBEDDING_PARAMETERS = 28_311_552
+LAYER_PARAMETERS = 3_540_096
 # A pause is no hang.
 VARIABLES = ENVIRONMENT | {"TOKENIZERS_PARALLELISM": "false", "UNBROKEN_HANG_TIMEOUT": "10m"}
 
@@ -55,6 +64,12 @@ class Arm(NamedTuple):
     nodes: int = 1
     text_mb: float = 8
     saves_data: bool = False
+    layers: int = 30
+
+    @property
+    def state_bytes(self) -> int:
+        """The weights and two moments, in float32."""
+        return 12 * (EMBEDDING_PARAMETERS + self.layers * LAYER_PARAMETERS)
 
 
 ARMS = {
@@ -62,8 +77,9 @@ ARMS = {
     "hot": Arm(),
     "two_nodes": Arm(nodes=2),
     "early_wait": Arm(saves_data=True),
-    "long_set_up": Arm(text_mb=32),
+    "long_set_up": Arm(text_mb=64),
     "spare": Arm(standbys=3 * RANKS, nodes=3),
+    "twice_the_size": Arm(text_mb=1, layers=68),
 }
 
 
@@ -85,6 +101,7 @@ class FineTuning(Job):
             model,
             str(arm.text_mb),
             str(arm.saves_data),
+            str(arm.layers),
         ]
         self._command = [
             f"{tools}/torchrun",
@@ -178,6 +195,12 @@ class FineTuning(Job):
         ]
         return [float(time_s) for name, time_s, _ in marks if name == "engine and restore"]
 
+    def stages_s(self, kills: int) -> dict[str, float]:
+        """Return the mean time in each stage of `unbroken report`."""
+        incidents = read_ledger(Repository.open(DiskTier(str(self.folder / "run")))).incidents
+        found = [one.stages_s for one in incidents[:kills] if one.stages_s]
+        return {name: round(mean(one[name] for one in found), 2) for name in STAGES if found}
+
     def weights(self) -> set[tuple[int, str]]:
         return {
             (rank, line)
@@ -191,7 +214,7 @@ def running(model: str, arm: Arm, *, is_attached: bool = True) -> Iterator[FineT
     with tempfile.TemporaryDirectory(prefix="real-restart-") as folder:
         job = FineTuning(Path(folder), model, arm, is_attached=is_attached)
         with contextlib.closing(job):
-            job.until(bool)
+            job.until(lambda _: (job.folder / "phases-0").exists() and bool(job.began_s()))
             yield job
 
 
@@ -234,6 +257,7 @@ def kill_while_training(job: FineTuning, kills: int, draw: random.Random) -> dic
 
 
 def measure(job: FineTuning, name: str, kills: int, draw: random.Random) -> dict[str, Any]:
+    job.until(bool)
     more = (kill_while_training if name == "hot" else kill_after_pauses)(job, kills, draw)
     first_s, *later_s = job.began_s()
     stopped_s = [
@@ -247,8 +271,33 @@ def measure(job: FineTuning, name: str, kills: int, draw: random.Random) -> dict
             before[-1].number + 1 - after[0].number
             for before, after in pairwise(attempts_of(job.steps()))
         ],
+        "mean_stages_s": job.stages_s(kills),
         **more,
     }
+
+
+def copy_and_hash_s(size_bytes: int) -> float:
+    def of_rank(_: int) -> float:
+        source, target = np.ones((2, size_bytes // RANKS), np.uint8)
+        seconds = []
+        for _ in range(5):
+            began_s = time.perf_counter()
+            target[:] = source
+            digest(target.data)
+            seconds.append(time.perf_counter() - began_s)
+        return median(seconds)
+
+    with ThreadPoolExecutor(RANKS) as pool:
+        return max(pool.map(of_rank, range(RANKS)))
+
+
+def first_starts_s(model: str) -> dict[str, list[float]]:
+    """Start the plain and the attached command in turn."""
+    found: dict[str, list[float]] = {"plain": [], "attached": []}
+    for name in [*found] * 3:
+        with running(model, ARMS["default"], is_attached=name == "attached") as job:
+            found[name].append(round(job.began_s()[0] - job.launched_s, 1))
+    return found
 
 
 def main() -> None:
@@ -268,18 +317,19 @@ def main() -> None:
             found[name] = measure(job, name, options.kills, draw)
             weights[name] = job.weights()
             last_step = max(last_step, job.steps()[-1].number + 1)
+        found[name]["copy_and_hash_s"] = round(copy_and_hash_s(ARMS[name].state_bytes), 3)
         print(name, found[name], file=sys.stderr)
+    starts_s = first_starts_s(model)
+    print("first starts", starts_s, file=sys.stderr)
     with running(model, Arm(), is_attached=False) as plain:
         for step in range(last_step):
             plain.until(lambda steps, step=step: len(steps) > step)
-        start_s = plain.began_s()[0] - plain.launched_s
+        start_s = median(starts_s["plain"])
         for name, result in found.items():
             result["plain_start_over_stop"] = round(start_s / result["mean_stopped_s"], 1)
-            result["has_plain_bits"] = weights[name] <= plain.weights()
-        found["plain"] = {
-            "first_start_s": round(start_s, 1),
-            "step_s": round(usual_step_s(plain.steps()), 2),
-        }
+            if ARMS[name].layers == plain.arm.layers:
+                result["has_plain_bits"] = weights[name] <= plain.weights()
+    found["first_starts_s"] = starts_s
     print(
         json.dumps(
             {

@@ -1,6 +1,6 @@
 """The fine-tuning script of `bench.real_restart`.
 
-It knows nothing of unbroken. Its arguments are FOLDER MODEL TEXT_MB SAVES_DATA.
+It knows nothing of unbroken. Its arguments are FOLDER MODEL TEXT_MB SAVES_DATA LAYERS.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def tokenized_library(model: str, size_bytes: float) -> torch.Tensor:
     return torch.cat(rows)
 
 
-def main(folder: Path, name: str, text_mb: float, *, saves_data: bool) -> None:
+def main(folder: Path, name: str, text_mb: float, layers: int, *, saves_data: bool) -> None:
     mark(folder, "respawn")
     arguments = transformers.TrainingArguments(
         str(folder / "output"),
@@ -74,7 +74,9 @@ def main(folder: Path, name: str, text_mb: float, *, saves_data: bool) -> None:
     if saves_data:  # a standby waits here, as it would at the next line on a GPU
         torch.save(rows, folder / f"rows-{os.environ['RANK']}.pt")
     mark(folder, "data")
-    model = transformers.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
+    model = transformers.AutoModelForCausalLM.from_pretrained(
+        name, dtype=torch.float32, num_hidden_layers=layers
+    )
     model.register_forward_pre_hook(lambda *_: time.sleep(DEVICE_S))
     mark(folder, "model")
     data = [{"input_ids": row, "labels": row} for row in rows[:4096]]
@@ -84,4 +86,10 @@ def main(folder: Path, name: str, text_mb: float, *, saves_data: bool) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), sys.argv[2], float(sys.argv[3]), saves_data=sys.argv[4] == "True")
+    main(
+        Path(sys.argv[1]),
+        sys.argv[2],
+        float(sys.argv[3]),
+        int(sys.argv[5]),
+        saves_data=sys.argv[4] == "True",
+    )

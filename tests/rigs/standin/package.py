@@ -47,6 +47,9 @@ class Module(ModuleType):
     def memory_allocated(self) -> int:
         return self.counters()["allocated_bytes"]
 
+    def memory_reserved(self, device: Any = None) -> int:
+        return self.memory_allocated() + BUFFER_BYTES * len(connected)
+
     def max_memory_allocated(self) -> int:
         return self.counters()["peak_bytes"]
 
