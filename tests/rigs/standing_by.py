@@ -8,7 +8,7 @@ from unbroken.worker.standby import parking
 
 
 class PromotedAtOnce(parking.Parking):
-    """`waited` lists where it has waited. `on_wait` runs while it does."""
+    """`waited` lists where it has waited. `on_wait` runs then, and raises to stay a standby."""
 
     def __init__(self, on_wait):
         super().__init__(parking.Rules(log="", is_guarded=True))
@@ -20,7 +20,11 @@ class PromotedAtOnce(parking.Parking):
     def report(self, where, more=""):
         self.waited.append(where)
         self.is_promoted.set()
-        self._on_wait()
+        try:
+            self._on_wait()
+        except Exception:
+            self.is_promoted.clear()
+            raise
 
 
 @contextlib.contextmanager

@@ -10,6 +10,7 @@ import pytest
 
 from tests.e2e.cluster.test_elastic import start_in_order
 from tests.rigs.attached import Job
+from tests.rigs.host_limits import MemoryGroup
 from tests.rigs.launched import WARM
 from tests.rigs.nodes import Cluster
 
@@ -129,6 +130,22 @@ def test_the_other_standbys_stay_out_of_a_collective_while_rank_0_waits_before_i
     assert_finished_by(standbys, tmp_path)
     assert logs(tmp_path) == plain
     assert node.stderr.count("This adds") == 1, "a restart does not repeat the banner"
+
+
+@pytest.mark.skipif(not os.access("/sys/fs/cgroup/memory", os.W_OK), reason="needs cgroups v1")
+def test_I23_standbys_give_way_when_memory_runs_short_and_return_afterwards(tmp_path, plain):
+    (tmp_path / "hold-4").touch()
+    with MemoryGroup() as memory, cluster_in(tmp_path, workers=3) as cluster:
+        node = cluster.start(0, *flags(tmp_path), nodes=1)
+        waiting(cluster, [node], 3)
+        workers = titled([node], "(rank ")
+        with memory.limited(300 << 20):
+            cluster.until(lambda: not titled([node], "hot standby"), "the standbys give way")
+        waiting(cluster, [node], 3)
+        (tmp_path / "hold-4").unlink()
+        assert node.wait() == 0
+    assert_finished_by(workers, tmp_path)
+    assert logs(tmp_path) == plain
 
 
 @pytest.mark.parametrize("if_changed", ["", "continue"])

@@ -70,12 +70,14 @@ class PostponedWrite(NamedTuple):
     """A write that a standby makes only after its promotion.
 
     Attributes:
-        is_stale: Returns True if another rank would read the wrong text from the file until then.
+        is_complete: Returns True if the script has closed the file, and it is no log.
+        is_unchanged: Returns True if it is complete, and the job's file has the same text.
     """
 
     path: str
     write: Callable[[], None]
-    is_stale: Callable[[], bool]
+    is_complete: Callable[[], bool]
+    is_unchanged: Callable[[], bool]
 
 
 class SideEffects(ExitStack):
@@ -113,7 +115,7 @@ class SideEffects(ExitStack):
 
     def before_read(self, path: str) -> None:
         """Call before a file is read, if any write is postponed."""
-        if any(path == one.path for one in self.postponed):
+        if any(path == one.path and not one.is_unchanged() for one in self.postponed):
             if (standby := parking()) is not None:
                 standby.wait(f"before it reads back {path}")
             self.catch_up()
@@ -121,7 +123,8 @@ class SideEffects(ExitStack):
     def before_collective(self) -> None:
         """Other ranks may read a file once they have met its writer."""
         for one in self.postponed:
-            if (standby := parking()) is not None and one.is_stale():
+            is_stale = one.is_complete() and not one.is_unchanged()
+            if is_stale and (standby := parking()) is not None:
                 standby.wait(f"before other ranks may read its new {one.path}")
         self.catch_up()
 

@@ -140,11 +140,11 @@ class Writes:
             is_closed = file is None or file.closed
             return is_closed and "w" in mode and not record.logs.was_log(path)
 
-        def is_stale() -> bool:
-            return is_complete() and not record.call(_has_content_of, path, held)
+        def is_unchanged() -> bool:
+            return is_complete() and bool(record.call(_has_content_of, path, held))
 
         def write() -> None:
-            if is_complete() and not is_stale():  # another rank may be reading it just now
+            if is_unchanged():  # another rank may be reading it just now
                 record.call(self._written, path, existed=True, was_hidden=False)
                 held.close()
                 return
@@ -169,7 +169,7 @@ class Writes:
                 held.seek(start)
                 shutil.copyfileobj(held, real)
 
-        record.effects.postponed.append(PostponedWrite(path, write, is_stale))
+        record.effects.postponed.append(PostponedWrite(path, write, is_complete, is_unchanged))
         record.effects.recreated.append(path)
         if (standby := guarded_standby()) is not None:
             standby.after_set_up.callback(record.effects.catch_up)

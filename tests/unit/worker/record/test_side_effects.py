@@ -36,7 +36,7 @@ def listen():
 
 
 def read_back():
-    Path("data/notes.txt").write_text("new")
+    Path("data/notes.txt").write_text("newer")
     Path("data/notes.txt").read_text()
 
 
@@ -101,7 +101,7 @@ def test_a_file_with_the_same_text_is_shown_to_the_other_ranks_and_never_rewritt
     with running.start(is_standby=True), standing_by() as standby:
         notes.write_text("new")
         assert running.record.before_collective() == [str(notes.absolute())]
-        assert not standby.waited
+        assert notes.read_text() == "new" and not standby.waited
         standby.wait("at the run")
     assert (notes.read_text(), notes.stat().st_mtime) == ("new", 1)
 
