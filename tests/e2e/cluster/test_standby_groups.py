@@ -135,16 +135,20 @@ def test_the_other_standbys_stay_out_of_a_collective_while_rank_0_waits_before_i
 @pytest.mark.skipif(not os.access("/sys/fs/cgroup/memory", os.W_OK), reason="needs cgroups v1")
 def test_I23_standbys_give_way_when_memory_runs_short_and_return_afterwards(tmp_path, plain):
     (tmp_path / "hold-4").touch()
-    with MemoryGroup() as memory, cluster_in(tmp_path, workers=3) as cluster:
-        node = cluster.start(0, *flags(tmp_path), nodes=1)
-        waiting(cluster, [node], 3)
-        workers = titled([node], "(rank ")
+    (tmp_path / "train.py").write_text(SCRIPT)
+    with MemoryGroup() as memory:  # a warm launcher would be outside it
+        job = Job(
+            tmp_path,
+            ["train.py", ".", "together"],
+            attach=[*WARM, "--nproc-per-node=3", "--loops", "--standby=hot"],
+            env={"UNBROKEN_HANG_TIMEOUT": "10m"},
+        )
+        job.wait_for(lambda: len(job.standbys()) == 3, "the standbys start")
         with memory.limited(300 << 20):
-            cluster.until(lambda: not titled([node], "hot standby"), "the standbys give way")
-        waiting(cluster, [node], 3)
+            job.wait_for(lambda: not job.standbys(), "the standbys give way")
+        job.wait_for(job.standbys, "the standbys return")
         (tmp_path / "hold-4").unlink()
-        assert node.wait() == 0
-    assert_finished_by(workers, tmp_path)
+        assert job.finish().outcome["restarts"] == 0
     assert logs(tmp_path) == plain
 
 
