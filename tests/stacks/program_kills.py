@@ -7,6 +7,7 @@ import re
 
 import pytest
 
+from tests.rigs.journals import events
 from tests.stacks import programs
 from tests.stacks.comparison import STEP_S, results, strike
 from tests.stacks.kills import assert_certified
@@ -36,6 +37,9 @@ def test_weights_logs_and_files_equal_the_plain_commands(
     finally:
         job.finish()
     assert job.outcome["restarts"] == 3
+    was_standby = [event.facts.get("was_standby") for event in events(job.run, "start")]
+    print(was_standby, *re.findall(".*hot standby.*", job.errors), sep="\n")
+    assert any(was_standby) == bool(flags)
     assert results(program, job.folder) == expected
     assert job.errors.count("Resumed") >= 3 and not re.search(
         "inexact|cannot be saved|was recomputed", job.errors

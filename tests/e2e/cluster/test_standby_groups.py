@@ -143,7 +143,7 @@ def test_I23_standbys_give_way_when_memory_runs_short_and_return_afterwards(tmp_
             attach=[*WARM, "--nproc-per-node=3", "--loops", "--standby=hot"],
             env={"UNBROKEN_HANG_TIMEOUT": "10m"},
         )
-        job.wait_for(lambda: len(job.standbys()) == 3, "the standbys start")
+        job.wait_for(lambda: job.errors.count("a hot standby for") == 3, "the standbys wait")
         with memory.limited(300 << 20):
             job.wait_for(lambda: not job.standbys(), "the standbys give way")
         job.wait_for(job.standbys, "the standbys return")
