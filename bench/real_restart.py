@@ -65,6 +65,8 @@ class Arm(NamedTuple):
     text_mb: float = 8
     saves_data: bool = False
     layers: int = 30
+    cost: int = 1
+    """Divides the number of kills."""
 
     @property
     def state_bytes(self) -> int:
@@ -79,7 +81,7 @@ ARMS = {
     "early_wait": Arm(saves_data=True),
     "long_set_up": Arm(text_mb=64),
     "spare": Arm(standbys=3 * RANKS, nodes=3),
-    "twice_the_size": Arm(text_mb=1, layers=68),
+    "twice_the_size": Arm(text_mb=1, layers=68, cost=2),
 }
 
 
@@ -159,6 +161,12 @@ class FineTuning(Job):
         lost.kill()
         self.process = next(node.process for node in self._nodes if node.process.poll() is None)
 
+    def restart(self, rank: int) -> None:
+        """Kill a rank, and wait until the next attempt's first step begins."""
+        self.killed_s.append(time.time())
+        self._strike(rank)
+        self.until(lambda _: len(self.began_s()) > len(self.killed_s))
+
     def wait_for_standbys(self, *titles: str) -> None:
         while (
             sum(
@@ -182,10 +190,10 @@ class FineTuning(Job):
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
-        """Hold the job at the end of its next step."""
-        os.mkfifo(turn := self.folder / "turn")
-        with turn.open("wb"):
-            turn.unlink()
+        """Hold the job before its next step."""
+        os.mkfifo(pause := self.folder / "pause")
+        with pause.open("wb"):
+            pause.unlink()
             yield
 
     def began_s(self) -> list[float]:
@@ -221,12 +229,14 @@ def running(model: str, arm: Arm, *, is_attached: bool = True) -> Iterator[FineT
 def kill_after_pauses(job: FineTuning, kills: int, draw: random.Random) -> dict[str, Any]:
     for number in range(kills):
         with job.paused():
+            step_s = job.steps()[-1].time_s - job.began_s()[-1]
             job.add_nodes()
             job.wait_for_standbys(" with", " before")
             if not job.arm.standbys and not number:
                 time.sleep(LEARN_S)
-        step_s = min(after.time_s - before.time_s for before, after in pairwise(job.steps()))
-        job.kill(draw.randrange(RANKS), time.time() + draw.random() * step_s)
+        time.sleep(draw.random() * step_s)
+        job.restart(draw.randrange(RANKS))
+    job.until(lambda steps: len(attempts_of(steps)) > kills)
     return {}
 
 
@@ -257,7 +267,6 @@ def kill_while_training(job: FineTuning, kills: int, draw: random.Random) -> dic
 
 
 def measure(job: FineTuning, name: str, kills: int, draw: random.Random) -> dict[str, Any]:
-    job.until(bool)
     more = (kill_while_training if name == "hot" else kill_after_pauses)(job, kills, draw)
     first_s, *later_s = job.began_s()
     stopped_s = [
@@ -314,7 +323,7 @@ def main() -> None:
     found, weights, last_step = {}, {}, 4
     for name in options.arms:
         with running(model, ARMS[name]) as job:
-            found[name] = measure(job, name, options.kills, draw)
+            found[name] = measure(job, name, options.kills // ARMS[name].cost, draw)
             weights[name] = job.weights()
             last_step = max(last_step, job.steps()[-1].number + 1)
         found[name]["copy_and_hash_s"] = round(copy_and_hash_s(ARMS[name].state_bytes), 3)

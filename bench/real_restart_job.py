@@ -25,10 +25,15 @@ ROW_TOKENS, ROW_STRIDE = 8, 256
 
 
 class Weights(transformers.TrainerCallback):
-    """Records a digest of this rank's weights after each step."""
+    """Records a digest of this rank's weights after each step, and pauses on request."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / f"weights-{os.environ['RANK']}"
+        self._pause = folder / "pause"
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if state.is_world_process_zero and self._pause.exists():
+            self._pause.read_bytes()  # a named pipe
 
     def on_step_end(self, args: Any, state: Any, control: Any, model: Any = None, **_: Any) -> None:
         digest = xxh3_64()
