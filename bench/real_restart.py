@@ -79,8 +79,8 @@ ARMS = {
     "hot": Arm(),
     "two_nodes": Arm(nodes=2),
     "early_wait": Arm(saves_data=True),
-    "long_set_up": Arm(text_mb=64),
-    "spare": Arm(standbys=3 * RANKS, nodes=3),
+    "long_set_up": Arm(text_mb=64, cost=2),
+    "spare": Arm(standbys=3 * RANKS, nodes=3, cost=2),
     "twice_the_size": Arm(text_mb=1, layers=68, cost=2),
 }
 
