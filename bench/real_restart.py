@@ -37,7 +37,7 @@ import numpy as np
 import psutil
 from huggingface_hub import snapshot_download
 
-from bench.random_kills import ENVIRONMENT, RANKS, Job, attempts_of
+from bench.random_kills import ENVIRONMENT, RANKS, TIMEOUT_S, Job, attempts_of
 from tests.rigs.nodes import Node
 from tests.rigs.paths import ROOT
 from tests.rigs.ports import reserve_port
@@ -78,17 +78,18 @@ ARMS = {
     "default": Arm(standbys=0),
     "hot": Arm(),
     "two_nodes": Arm(nodes=2),
-    "early_wait": Arm(saves_data=True),
+    "early_wait": Arm(saves_data=True, cost=2),
     "long_set_up": Arm(text_mb=64, cost=2),
-    "spare": Arm(standbys=3 * RANKS, nodes=3, cost=2),
-    "twice_the_size": Arm(text_mb=1, layers=68, cost=2),
+    # Three nodes with the whole model and their standbys would need more than 24 GB.
+    "spare": Arm(standbys=3 * RANKS, nodes=3, text_mb=1, layers=4),
+    "twice_the_size": Arm(standbys=0, text_mb=1, layers=68, cost=2),
 }
 
 
 class FineTuning(Job):
     """The job of one arm, or the plain command.
 
-    With a spare, a kill takes the whole node, which comes back as the next spare.
+    With a spare, every second kill takes the whole node, which comes back as the next spare.
     """
 
     def __init__(self, folder: Path, model: str, arm: Arm, *, is_attached: bool) -> None:
@@ -150,7 +151,7 @@ class FineTuning(Job):
 
     def _strike(self, rank: int) -> None:
         pid = self.steps(rank)[-1].pid
-        if self.arm.nodes <= RANKS:
+        if self.arm.nodes <= RANKS or len(self.killed_s) % 2:
             os.kill(pid, signal.SIGKILL)
             return
         lost = next(
@@ -168,6 +169,7 @@ class FineTuning(Job):
         self.until(lambda _: len(self.began_s()) > len(self.killed_s))
 
     def wait_for_standbys(self, *titles: str) -> None:
+        deadline_s = time.monotonic() + TIMEOUT_S
         while (
             sum(
                 any(f"hot standby{title}" in line for title in titles)
@@ -175,9 +177,7 @@ class FineTuning(Job):
             )
             < self.arm.standbys
         ):
-            assert self.process.poll() is None and "a hot standby ended" not in self.log, self.log[
-                -3000:
-            ]
+            assert self.process.poll() is None and time.monotonic() < deadline_s, self.log[-3000:]
             time.sleep(1)
 
     def _command_lines(self) -> Iterator[str]:

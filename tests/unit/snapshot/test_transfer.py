@@ -179,10 +179,10 @@ def test_a_silent_agent_is_given_up_after_the_node_timeout(monkeypatch):
 def test_a_read_waits_for_a_link_that_is_down(server, monkeypatch):
     errors, post = [OSError(errno.EHOSTUNREACH, "No route to host")], HttpClient.post
 
-    def post_after_errors(client, *request):
+    def post_after_errors(client, *request, **options):
         if errors:
             raise errors.pop()
-        return post(client, *request)
+        return post(client, *request, **options)
 
     monkeypatch.setattr(HttpClient, "post", post_after_errors)
     with peer_of(server) as peer:
