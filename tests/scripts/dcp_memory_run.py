@@ -69,6 +69,8 @@ def main(folder: str, mode: str, kill: str = "") -> None:
             dcp.save(state(step), storage_writer=StorageWriter(folder, step=step))
         else:
             dcp_memory.save(state(step), folder, step=step)
+            if step == 1:  # while the agent holds its slot, step 3 would overwrite step 2
+                dcp_memory.wait(folder)
     weights = b"".join(
         param.full_tensor().detach().numpy().tobytes() for param in model.parameters()
     )
