@@ -25,7 +25,7 @@ from unbroken.worker.record.inputs import Inputs, has_changed, installed_package
 from unbroken.worker.record.logs import Length, Logs
 from unbroken.worker.record.outputs import Outputs
 from unbroken.worker.record.side_effects import SideEffects
-from unbroken.worker.record.storage import MAX_RANKS_READ, Storage
+from unbroken.worker.record.storage import Storage
 from unbroken.worker.record.timestamps import Timestamps
 
 T = TypeVar("T")
@@ -244,7 +244,7 @@ class LaunchRecord:
         self.effects.recreated = []
         if paths and self.process.has_other_nodes:
             self.call(self.storage.share)
-        return paths if self.storage.rank < MAX_RANKS_READ else []
+        return paths
 
     def show(self, paths: set[str]) -> None:
         """Stop hiding the outputs that other standbys have made again."""

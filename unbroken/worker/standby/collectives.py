@@ -4,11 +4,13 @@ A peer may wait for days at an earlier line, as rank 0 does before it starts a t
 collective would time out, and NCCL's kernel would spin on the job's device until then.
 
 A barrier also orders the ranks' files, so the standbys exchange the paths that they have made.
+As a worker does, each learns those of its own node and of the first ranks, whichever group meets.
 """
 
 from __future__ import annotations
 
 import functools
+import os
 from collections import Counter
 from collections.abc import Callable
 from typing import Any, Protocol
@@ -19,15 +21,14 @@ from torch.distributed import distributed_c10d as c10d
 from unbroken.compat.kernels import Interception, operators_of
 from unbroken.core.patches import Patch
 from unbroken.core.ports import environment
+from unbroken.worker.record.storage import MAX_RANKS_READ
 from unbroken.worker.standby.parking import Parking
 
 MIN_POLL_S = 0.001
 MAX_POLL_S = 5.0
 REPORT_AFTER_S = 20.0
 
-_HAS_PATHS = 1 << 32
-"""Is added to the count of arrivals, so that a meeting without paths takes no further request."""
-
+_FIRST_RANKS_KEY = "unbroken/paths/first"
 _POINT_TO_POINT = ("send", "recv_", "recv_any_source_")
 
 
@@ -46,6 +47,10 @@ class CollectiveGate:
         self._find_record = find_record
         self._parking = parking
         self._num_calls: Counter[str] = Counter()
+        node_key = f"unbroken/paths/{environment('GROUP_RANK')}"
+        is_among_first = int(environment("RANK")) < MAX_RANKS_READ
+        self._own_key = _FIRST_RANKS_KEY if is_among_first else node_key
+        self._num_paths_read = {_FIRST_RANKS_KEY: 0, node_key: 0}
         self._kernels = Interception("c10d", operators_of("c10d"))
         self._kernels.switch(self._collective)
         parking.after_set_up.callback(self._kernels.switch, None)
@@ -82,25 +87,36 @@ class CollectiveGate:
         own = [] if record is None else record.before_collective()
         if not self._parking.is_promoted.is_set():
             self._num_calls[group] += 1
-            paths = self._gather(f"unbroken/standbys/{group}/{self._num_calls[group]}", size, own)
+            self._announce(own)
+            self._wait_for_peers(f"unbroken/standbys/{group}/{self._num_calls[group]}", size)
             if record is not None:
-                record.show(paths)
+                record.show(self._announced())
         if record is not None and self._parking.is_promoted.is_set():
             record.before_collective()
 
-    def _gather(self, key: str, size: int, paths: list[str]) -> set[str]:
-        """Wait for all ranks or for the promotion, and return the paths that have arrived."""
+    def _announce(self, paths: list[str]) -> None:
         if paths:
-            self._store.append(f"{key}/paths", "".join(f"{path}\n" for path in paths))
-        count = self._store.add(key, 1 + _HAS_PATHS if paths else 1)
+            self._store.append(self._own_key, os.fsencode("\0".join(paths) + "\0"))
+            self._store.add(f"{self._own_key}/count", len(paths))
+
+    def _announced(self) -> set[str]:
+        """Return the paths under each key that has grown since the last call."""
+        found: set[str] = set()
+        for key, num_read in self._num_paths_read.items():
+            count = self._store.add(f"{key}/count", 0)
+            if count > num_read:
+                found.update(os.fsdecode(self._store.get(key)).split("\0")[:-1])
+                self._num_paths_read[key] = count
+        return found
+
+    def _wait_for_peers(self, key: str, size: int) -> None:
+        """Wait for all ranks or for the promotion."""
+        count = self._store.add(key, 1)
         waited_s = 0.0
-        while count % _HAS_PATHS < size and not self._parking.is_promoted.is_set():
+        while count < size and not self._parking.is_promoted.is_set():
             pause_s = min(max(MIN_POLL_S, waited_s / 10), MAX_POLL_S)
             self._parking.is_promoted.wait(pause_s)
             waited_s += pause_s
             if waited_s > REPORT_AFTER_S:
                 self._parking.settle("for the other standbys")
             count = self._store.add(key, 0)
-        if count < _HAS_PATHS:
-            return set()
-        return set(self._store.get(f"{key}/paths").decode().splitlines())

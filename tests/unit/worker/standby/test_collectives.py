@@ -1,0 +1,49 @@
+"""What hot standbys learn of each other's files when they meet."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from types import SimpleNamespace
+from unittest import mock
+
+import torch.distributed as dist
+
+from unbroken.worker.standby.collectives import CollectiveGate
+
+
+class Standby:
+    """One rank's gate and record. It has made `paths` before its first collective."""
+
+    def __init__(self, store, rank, paths=()):
+        self.paths = list(paths)
+        self.shown = set()
+        self.show = self.shown.update
+        variables = {"RANK": str(rank), "GROUP_RANK": str(rank // 8)}
+        with ExitStack() as hooks, mock.patch.dict("os.environ", variables):
+            parking = SimpleNamespace(after_set_up=hooks, is_promoted=threading.Event())
+            self.gate = CollectiveGate(parking, lambda: self)
+        self.gate._store = store
+
+    def before_collective(self):
+        paths, self.paths = self.paths, []
+        return paths
+
+
+def meet(group, *members):
+    with ThreadPoolExecutor(len(members)) as pool:
+        list(pool.map(lambda member: member.gate._meet(group, len(members)), members))
+
+
+def test_a_file_is_shown_beyond_the_group_of_its_writers_next_collective():
+    store = dist.HashStore()
+    writer, middle, last = Standby(store, 0, ["/index"]), Standby(store, 8), Standby(store, 80)
+    meet("pipeline", writer, middle)
+    meet("data", middle, last)
+    assert middle.shown == last.shown == {"/index"}
+
+
+def test_a_high_ranks_file_is_shown_on_its_own_node_only():
+    store = dist.HashStore()
+    writer, near, far = Standby(store, 80, ["/local"]), Standby(store, 81), Standby(store, 88)
+    meet("world", writer, near, far)
+    assert (near.shown, far.shown) == ({"/local"}, set())
