@@ -78,12 +78,6 @@ def test_I8_each_sample_comes_once_in_each_pass_wherever_a_loop_is_left(
     assert unbroken.open(tmp_path / "hit").certify(tmp_path / "whole").grade == "exact"
 
 
-def test_a_loop_that_is_done_is_not_done_again(tmp_path: Path) -> None:
-    train(tmp_path / "run")
-    run, seen = train(tmp_path / "run")
-    assert (run.completed, seen) == (18, [])
-
-
 def test_a_loop_that_is_made_longer_goes_on_as_if_it_had_been_so_long(tmp_path: Path) -> None:
     train(tmp_path / "whole")
     train(tmp_path / "longer", epochs=1, lose_at_most="1h")

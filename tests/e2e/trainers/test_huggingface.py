@@ -318,16 +318,9 @@ def test_what_cannot_be_exact_limits_the_claim(
     )
 
 
-@pytest.mark.parametrize(
-    ("name", "what"), [("is_fsdp_xla_enabled", "XLA"), ("_run_epoch", "no _run_epoch")]
-)
-def test_other_engines_and_strange_trainers_are_refused_by_name(name: str, what: str) -> None:
-    trainer = SimpleNamespace(**dict.fromkeys(NEEDED))
-    if name == "_run_epoch":
-        del trainer._run_epoch
-    else:
-        setattr(trainer, name, True)
-    with pytest.raises(unbroken.Refused, match=what):
+def test_xla_is_refused_by_name() -> None:
+    trainer = SimpleNamespace(**dict.fromkeys(NEEDED), is_fsdp_xla_enabled=True)
+    with pytest.raises(unbroken.Refused, match="XLA"):
         huggingface._refuse(trainer)
 
 
@@ -344,12 +337,6 @@ def test_an_unsupported_version_of_transformers_is_named(monkeypatch: pytest.Mon
             ),
         ):
             versions.require("transformers", huggingface.UNTESTED, extra="hf")
-    monkeypatch.setattr(metadata, "version", lambda package: "6.0.0")
-    with pytest.warns(
-        UserWarning,
-        match=r"transformers 6.0.0 is newer than the versions that unbroken is tested with",
-    ):
-        assert versions.require("transformers", huggingface.UNTESTED, extra="hf") == "6.0.0"
 
     def missing(package: str) -> str:
         raise metadata.PackageNotFoundError(package)

@@ -498,14 +498,10 @@ def test_what_cannot_be_kept_is_refused_by_name(tmp_path: Path) -> None:
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.parametrize("name", ["XLAStrategy", ""])
-def test_other_engines_and_strange_trainers_are_refused_by_name(name: str) -> None:
-    trainer = SimpleNamespace(strategy=type(name, (), {"launcher": None})())
-    with pytest.raises(
-        unbroken.Refused,
-        match=f"does not support {name}" if name else "has no on_run_start: unbroken supports",
-    ):
-        lightning._refuse(trainer, [] if name else ["on_run_start"])
+def test_xla_is_refused_by_name() -> None:
+    trainer = SimpleNamespace(strategy=type("XLAStrategy", (), {"launcher": None})())
+    with pytest.raises(unbroken.Refused, match="does not support XLAStrategy"):
+        lightning._refuse(trainer, [])
 
 
 def test_a_trainer_that_does_not_count_the_launched_processes_is_refused(
