@@ -65,7 +65,8 @@ class Coordinator(NodeAgent):
         server, clock = self._server, self._clock
         self._registry = SnapshotRegistry(folder, self._drained, self._tell, server.wake)
         self._slots_changed = self._registry.settle
-        self._table, self._memory = self._registry.table, self._registry.table.memory
+        self._table = self._registry.table
+        self._memory = self._registry.table.memory
         self._watchdog = Watchdog(self._registry, folder, clock)
         self._followers = Followers(server, self._registry, clock)
         self._registry.has_workers = lambda: self._num_workers() > 0

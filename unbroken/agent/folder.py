@@ -188,7 +188,9 @@ class RunFolder:
         with self._turn:
             # Nothing is withdrawn until `opened`: it may be what this start loads (I2).
             self._is_starting = True
-        self._start, self._notes, self._news = None, self._news, []
+        self._notes = self._news
+        self._start = None
+        self._news = []
         exists = self._open()
         if not exists:
             # A start that is refused must not create the lease.

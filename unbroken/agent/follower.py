@@ -163,7 +163,8 @@ class Follower(NodeAgent):
         if self._socket is not None:
             self._server.ignore(self._socket.fd)
             self._socket.close()
-        self._socket, self._directive = None, Directive()
+        self._directive = Directive()
+        self._socket = None
         self._outbox.take()
         self._tasks.clear()  # the next coordinator numbers its rounds from the start
 

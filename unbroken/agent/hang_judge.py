@@ -98,7 +98,8 @@ class HangJudge:
         )
         judgement = judge(stalls, timer, HANG_PATIENCE ** max(earlier_alarms, is_behind_hang))
         diagnosis = judgement.diagnosis
-        self._late, self._late_s = Late.of(diagnosis, timer.stalled_s), self._looked_s
+        self._late = Late.of(diagnosis, timer.stalled_s)
+        self._late_s = self._looked_s
         if judgement.is_overdue and self.alarm is None:
             self._num_alarms += 1
             self._slow = step, earlier_alarms + 1

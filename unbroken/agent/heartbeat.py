@@ -121,7 +121,8 @@ class Heartbeat:
             self._page[_PHASE] = Phase.OUTSIDE
             self._page.release()
             self._map.close()
-            self._map, self._page = None, memoryview(bytearray(HEAD_BYTES)).cast("d")
+            self._page = memoryview(bytearray(HEAD_BYTES)).cast("d")
+            self._map = None
 
     def mark(self, phase: Phase, unit: int = 0) -> None:
         """Record a heartbeat on entering `phase`."""

@@ -284,10 +284,8 @@ class SnapshotRegistry:
         since = problem.since if self._last_committed is None else self._last_committed
         if since > problem.step or self._last_committed == problem.step:
             return
-        self._unprotected, self._unprotected_in = (
-            structs.replace(problem, since=since),
-            self.generation,
-        )
+        self._unprotected = structs.replace(problem, since=since)
+        self._unprotected_in = self.generation
         self.write_events(
             [UNPROTECTED.record(problem.step, structs.asdict(self._unprotected))], at_once=True
         )
@@ -364,7 +362,8 @@ class SnapshotRegistry:
         if self._draining is None and waiting is not None:
             if waiting.early:
                 self._stored_early.add(_stamp(waiting)[:2])
-            self._draining, self._submitted_in = waiting, self.generation
+            self._submitted_in = self.generation
+            self._draining = waiting
             journal, parts = self._journals[waiting.generation], self.table.parts(waiting)
             self.persister.submit(
                 PersistJob(

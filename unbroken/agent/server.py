@@ -225,7 +225,8 @@ class Server:
         self._accept()
         self._selector.unregister(self._listener)
         self._listener.close()
-        self._listener, self._name = listener, _identity(path)
+        self._name = _identity(path)
+        self._listener = listener
         self._selector.register(self._listener, selectors.EVENT_READ, self._accept)
 
     def close(self) -> None:

@@ -153,7 +153,8 @@ class Watchdog:
         if self.stall is not None and (
             not self._watched.keys().isdisjoint(named) or (is_default and not named)
         ):
-            self._sounding, self._resume_s = self._sound(alarm), self._clock.monotonic()
+            self._sounding = self._sound(alarm)
+            self._resume_s = self._clock.monotonic()
 
     def look(self) -> None:
         """Check all ranks if a check is due, or advance the alarm in progress."""

@@ -123,7 +123,10 @@ class WatchedRank:
 
     def forget_samples(self) -> None:
         """Start afresh, because training has moved on."""
-        self.stall, self._usage, self._sample, self._is_dumping = None, None, Sample(), False
+        self._sample = Sample()
+        self.stall = None
+        self._usage = None
+        self._is_dumping = False
 
     def ask(self) -> None:
         """Request a sample, for the next call of `examine`."""

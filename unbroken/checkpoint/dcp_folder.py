@@ -156,11 +156,13 @@ class Shared:
 
     def continue_from(self, commit: CommitEntry | None) -> None:
         """Treat a checkpoint of this process's agent as its own."""
-        self._saved, self.loaded = commit, self.loaded._replace(commit=self.loaded.commit or commit)
+        self.loaded = self.loaded._replace(commit=self.loaded.commit or commit)
+        self._saved = commit
 
     def forget(self) -> None:
         """Forget `current`, because the process has since loaded or saved through its agent."""
-        self._saved, self.loaded = None, Loaded()
+        self.loaded = Loaded()
+        self._saved = None
 
     def _open(self) -> CheckpointWriter:
         self.take_from_agent()

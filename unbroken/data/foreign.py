@@ -347,18 +347,14 @@ class StatefulLoader(_Share):
             try:
                 data = next(self._iterator)
             except StopIteration:
-                self._iterator, self._epoch, self._batches_in_epoch = (
-                    None,
-                    self._epoch + bool(self._batches_in_epoch),
-                    0,
-                )
+                self._epoch = self._epoch + bool(self._batches_in_epoch)
+                self._iterator = None
+                self._batches_in_epoch = 0
                 continue
             weight = num_samples(data)
             ids = np.arange(self._samples, self._samples + weight, dtype=np.int64)
-            self._samples, self._batches_in_epoch = (
-                self._samples + weight,
-                self._batches_in_epoch + 1,
-            )
+            self._samples = self._samples + weight
+            self._batches_in_epoch = self._batches_in_epoch + 1
             return Unit(self._step, unit, ids, weight, data)
         raise ValueError(
             f"{type(self._loader).__name__} gave no batch in a whole pass: it is empty, or can be "

@@ -102,7 +102,8 @@ class WorkerStates:
 
     def begin(self, position: int) -> None:
         """Start an epoch whose first batch has this number."""
-        self._position, self.rounds = position, {position: dict(self.latest)}
+        self.rounds = {position: dict(self.latest)}
+        self._position = position
 
     def add(self, worker: int, state: bytes, *, ends_round: bool) -> None:
         """Record a batch."""

@@ -99,7 +99,8 @@ class LaunchRecorder:
         """Record what the job waits for, and which parts it has left out."""
         is_due = board.waiting is not None and self._now_s() - self._saved_s >= RENEW_S
         if board != self._posted or is_due:
-            self._posted, self.launch.board = board, advanced(board, self._now_s())
+            self.launch.board = advanced(board, self._now_s())
+            self._posted = board
             self._save()
 
     def ended(self, exit_code: int, signal: str | None, gave_up: Surrender | None = None) -> None:

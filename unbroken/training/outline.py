@@ -119,7 +119,8 @@ class Outline:
         """
         lasting = [*self.model_tensors, *self.optimizer_state(), *self.fixed]
         if (pieces := [item.piece for item in lasting]) != self._classified:
-            self._classified, self._members = pieces, self.classify(lasting)
+            self._members = self.classify(lasting)
+            self._classified = pieces
         return self._context.differences.as_stored(
             [*lasting, *moving], members=self._members | self.classify(moving)
         )

@@ -76,7 +76,9 @@ class PaceMeter:
         self._closing.set()
 
     def _start(self) -> None:
-        self._is_started, self._since_s, self._num_steps = True, self._clock.monotonic(), -1
+        self._since_s = self._clock.monotonic()
+        self._is_started = True
+        self._num_steps = -1
         if launcher := environment(link.LAUNCH_FILE):
             threading.Thread(
                 target=self._sample,

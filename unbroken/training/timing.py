@@ -105,7 +105,8 @@ class EvaluationTimer:
         spent_s, step_s = self._heartbeat.spent_s, self._heartbeat.step_s
         pause_s = now_s - self._since_s - step_s - (spent_s[Phase.SAVE] - self._spent_s[Phase.SAVE])
         marked_s = spent_s[Phase.EVAL] - self._spent_s[Phase.EVAL]
-        self._since_s, self._spent_s = now_s, spent_s.copy()
+        self._spent_s = spent_s.copy()
+        self._since_s = now_s
         return pause_s if 0 < step_s < pause_s and pause_s > MIN_PAUSE_S else marked_s
 
 

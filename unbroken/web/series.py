@@ -56,10 +56,8 @@ class Series:
     def flush(self) -> None:
         """Move the pending points into `points`."""
         if self._pending:
-            self.points, self._pending = (
-                np.concatenate([self.points, np.reshape(self._pending, (-1, 4))]),
-                array("d"),
-            )
+            self.points = np.concatenate([self.points, np.reshape(self._pending, (-1, 4))])
+            self._pending = array("d")
 
     def thin(self, exact: int) -> None:
         """Keep about half of the old points, or fewer: the minimum, the median and the maximum of

@@ -357,7 +357,8 @@ class LauncherLink:
         with contextlib.suppress(OSError, msgspec.MsgspecError), contextlib.ExitStack() as stack:
             launch, connection, stream = stack.enter_context(_requested(Subscribe(), path))
             if launch.keeps_survivors:
-                self.is_connected, self._attempt = True, int(environment(ATTEMPT_VARIABLE) or 0)
+                self._attempt = int(environment(ATTEMPT_VARIABLE) or 0)
+                self.is_connected = True
                 connection.settimeout(None)
                 threading.Thread(
                     target=self._listen,

@@ -83,7 +83,8 @@ class RecordFile:
             )
         if record.outline is not self._outline:
             os.pwrite(self.fd, record.outline, _HEADER.size)
-            self._outline, self._outline_checksum = record.outline, checksum(record.outline)
+            self._outline_checksum = checksum(record.outline)
+            self._outline = record.outline
         os.pwrite(self.fd, record.step, _HEADER.size + len(record.outline))
         os.pwrite(
             self.fd,

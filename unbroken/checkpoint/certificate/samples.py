@@ -63,7 +63,8 @@ class ExpectedUnits:
                 )
             if last < step:
                 return digests(self._order, step)
-            self._first, self._block = step, self._compute(step, last)
+            self._block = self._compute(step, last)
+            self._first = step
             self._block_steps = min(2 * self._block_steps, self._most_steps)
         return self._block[step - self._first]
 

@@ -87,10 +87,8 @@ class Evidence:
             return False
         progress, was_hung = self._monitor.progress(), self._is_hung
         is_storage = progress.late is not None and progress.late.kind == "storage"
-        self._looked_s, self._is_hung = (
-            now_s,
-            self._is_new(progress) and bool(progress.hang) and not is_storage,
-        )
+        self._is_hung = self._is_new(progress) and bool(progress.hang) and not is_storage
+        self._looked_s = now_s
         return was_hung and self._is_hung
 
     def is_repeat(self, previous: Failure | None) -> bool:

@@ -56,7 +56,8 @@ class LeaderContact:
         """Return the job's state, or None if the leader cannot be reached."""
         job = self._last_heard = self._meeting.job()
         if job is not None:
-            self.has_reached, self._reached_s = True, self._now()
+            self._reached_s = self._now()
+            self.has_reached = True
             if (
                 job.leader.term
                 and job.leader.id == self._meeting.node.id != self._rounds.job.leader.id

@@ -68,7 +68,8 @@ class NodeTester:
             store=test.store,
             env={NAME_VARIABLE: f"{test.name}/{seat.group}"},
         )
-        self.name, self._deadline_s = test.name, self._clock.monotonic() + NODE_TEST_S
+        self._deadline_s = self._clock.monotonic() + NODE_TEST_S
+        self.name = test.name
         for local, env in enumerate(self._pool.environments(assignment)):
             self._path(local).unlink(missing_ok=True)
             env.pop(ATTACHMENT, None)

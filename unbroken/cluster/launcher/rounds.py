@@ -66,7 +66,8 @@ class Rounds:
             start_s=0.0,
             **fresh,
         )
-        self.job, self.started_s = job, self._now()
+        self.started_s = self._now()
+        self.job = job
         self._announcer.begin_round()
         self._pool.links.launch.bad_step = (
             job.failure.step or 0 if job.failure is not None and job.failure.skips else 0

@@ -104,7 +104,9 @@ class Role(ABC):
 
     def _heard(self, job: JobState) -> None:
         is_news = job != self.job or self.is_closed
-        self.job, self.heard_s, self.is_closed = job, self._launcher.clock.monotonic(), False
+        self.heard_s = self._launcher.clock.monotonic()
+        self.job = job
+        self.is_closed = False
         if is_news:
             self._launcher.notify()
 

@@ -265,7 +265,8 @@ class ForkServer:
             self.import_log = ""
             self._pending = []
         else:
-            self._is_careful, self._pending = True, [*successor.entries, *self._pending]
+            self._pending = [*successor.entries, *self._pending]
+            self._is_careful = True
 
     def _report(self, skipped: dict[str, str], say: Callable[[str], None]) -> None:
         """Name the first skipped module of each library."""

@@ -91,7 +91,8 @@ class WorkerReplacer:
             return
         if self.notice is None or self.notice.attempt != notice.attempt:
             self._since_s = self._clock.monotonic()
-        self.notice, self._told = notice, {process.pid for process in self._pool.living.values()}
+        self._told = {process.pid for process in self._pool.living.values()}
+        self.notice = notice
         for pid in self._told:
             self._links.send(pid, notice)
 

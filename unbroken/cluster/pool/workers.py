@@ -174,7 +174,9 @@ class WorkerPool:
         self.logs = Logs(self.setup.config, assignment.ranks, self._envs, self._events.timer)
         self._output = Output(self.logs.files, self.links.path)
         self.logs.callback(self._output.close)
-        self.is_started, self.is_forked, self.has_unkillable = True, self.can_fork, False
+        self.is_forked = self.can_fork
+        self.is_started = True
+        self.has_unkillable = False
         try:
             if assignment.standby_group and self.setup.hot_standbys is not None:
                 self._promote_group(self.setup.hot_standbys)

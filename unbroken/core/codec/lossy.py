@@ -136,10 +136,8 @@ class Meter:
         with np.errstate(over="ignore"):
             self._errors += float((apart**2).sum())
             self._values += float((values**2).sum())
-        self._worst, self._top = (
-            max(self._worst, float(apart.max())),
-            max(self._top, float(np.abs(values).max())),
-        )
+        self._worst = max(self._worst, float(apart.max()))
+        self._top = max(self._top, float(np.abs(values).max()))
 
     def measured(self) -> Deviation:
         """Return the errors measured so far."""

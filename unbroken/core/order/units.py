@@ -128,7 +128,8 @@ class SampleOrder:
                 )
         self.global_batch = global_batch
         self.units = units
-        self._base_step, self._base_batch = 0, (0, 0)  # the last step before `resized`
+        self._base_step = 0  # the last step before `resized`
+        self._base_batch = (0, 0)
         self.seed = check_seed(seed)
         self.shuffle = shuffle
         self.epochs = epochs

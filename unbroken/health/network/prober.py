@@ -94,7 +94,8 @@ class Prober:
             for link in self._links_from(index, peer)
         } | kept
         self._probes = {key: self._probes[key] if key in kept else [] for key in self._links}
-        self._peers, self._ranking = peers, rank(self._ranking, self._links)
+        self._ranking = rank(self._ranking, self._links)
+        self._peers = peers
 
     def probe_next(self, job_rates: Mapping[str, float], source: int | None = None) -> None:
         """Probe one link.

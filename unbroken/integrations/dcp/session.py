@@ -339,7 +339,9 @@ class DcpSession:
             plan = self._plan(base)
         opened = Opened(generation=plan.generation, step=plan.step, loaded_root=plan.state_root)
         self._nodes.open_generation(self._link, plan, opened)
-        self._generation, self._step, exchange = plan.generation, base, self._exchange
+        exchange = self._exchange
+        self._generation = plan.generation
+        self._step = base
         self._snapshots = Snapshots(
             self._link,
             self._clock,

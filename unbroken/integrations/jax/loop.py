@@ -337,11 +337,9 @@ class FollowedRun:
         is_due, must_stop, ahead = processes.decide(
             lambda: self._stop.requested, bool, choose, tuple[bool, bool, int]
         )
-        self._agreed_s, self._agreed_step, self._next_agreement = (
-            now_s,
-            self.completed,
-            self.completed + ahead,
-        )
+        self._agreed_step = self.completed
+        self._next_agreement = self.completed + ahead
+        self._agreed_s = now_s
         return is_due, must_stop
 
     def _save(self) -> None:

@@ -447,7 +447,8 @@ class LoopRun(Adapter):
 
         A snapshot may follow.
         """
-        self._live, self._saved_updates = live, self._updates()
+        self._saved_updates = self._updates()
+        self._live = live
         self._allow_updates()
         self._interval = self._iterations or self._interval
         self._has_dropped_no_data = False
@@ -497,7 +498,8 @@ class LoopRun(Adapter):
             return
         if self._resuming is not None:
             raise self._not_reached(self._resuming)
-        self._is_finished, self._live = True, self._levels[0].live_after
+        self._live = self._levels[0].live_after
+        self._is_finished = True
         if self._updates() > self._saved_updates:
             self._finish_step(self._live)
         self.boundary(last=True)
@@ -544,7 +546,8 @@ class LoopRun(Adapter):
         self._live = live
         REPEATING.clear()
         self.start_epoch()
-        self._has_begun, self._saved_updates = True, self._updates()
+        self._saved_updates = self._updates()
+        self._has_begun = True
         for level in self._levels:
             level.updates_before = self._saved_updates
 

@@ -61,10 +61,8 @@ class DeepSpeedView(Engine):
         self.partitions: list[Partition] = []
         if layout := LAYOUTS.get(type(self._wrapper).__name__):
             try:
-                self.optimizer, self.partitions = (
-                    self._wrapper.optimizer,
-                    list(layout(self._wrapper)),
-                )
+                self.optimizer = self._wrapper.optimizer
+                self.partitions = list(layout(self._wrapper))
             except AttributeError as error:
                 raise Refused(
                     f"this version of DeepSpeed has another layout ({error}): pip install "

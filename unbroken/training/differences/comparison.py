@@ -92,17 +92,17 @@ class Differences:
         """
         stages = self._state.parts.stages
         self._rank = exchange.rank
-        self.separate, self._members, self._ranks = set(), {}, range(exchange.world_size)
+        self.separate = set()
+        self._ranks = range(exchange.world_size)
+        self._members = {}
         if stages is not None:  # only the ranks of one stage are compared
             self._ranks = [
                 rank
                 for rank, prefix in enumerate(exchange.share(stages.prefix, str))
                 if prefix == stages.prefix
             ]
-        self._all, self._peers = (
-            exchange,
-            exchange if stages is None else exchange.part(list(self._ranks)),
-        )
+        self._peers = exchange if stages is None else exchange.part(list(self._ranks))
+        self._all = exchange
         self._reduced = None if wrappers is None else reduced_by(wrappers, len(self._ranks))
         self._distrust = _LEVELS[max(exchange.share(_LEVELS.index(distrust), int))]
 

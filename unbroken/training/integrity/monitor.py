@@ -164,7 +164,8 @@ class IntegrityMonitor:
         if is_complete and step > self._checked_step:
             if flags.replica_sum % MODULUS and self._explain(step, found):
                 return True
-            self._checked_step, self._agreed_step = step, max(step, self._agreed_step)
+            self._agreed_step = max(step, self._agreed_step)
+            self._checked_step = step
         if self._awaits_first_step:  # experts that start equal differ from now on
             self._awaits_first_step = False
             self._compare_live()

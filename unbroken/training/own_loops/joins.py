@@ -67,7 +67,9 @@ class JoinWatcher:
         return self.is_inside
 
     def _enter(self, join: Any) -> None:
-        self.is_inside, self._roll_call, self._num_ranks = True, None, join._process_group.size()
+        self._num_ranks = join._process_group.size()
+        self.is_inside = True
+        self._roll_call = None
 
     def _exit(self, *, has_met: bool) -> None:
         deferred = self._deferred

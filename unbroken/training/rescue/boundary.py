@@ -84,7 +84,8 @@ class Boundary:
         self.watched = [*division.watched, *watched]
         self._tensors = [*division.tensors, *_tensors_of(watched)]
         self._samplers = [division.sampler, Sampler(_tensors_of(watched))]
-        self._versions, self._addresses = self._read_versions(), self._read_addresses()
+        self._versions = self._read_versions()
+        self._addresses = self._read_addresses()
         self._writes = self.outline.writes(optimizer_values)
         self._samples = b"".join(sampler.read() for sampler in self._samplers)
         self._entries = [

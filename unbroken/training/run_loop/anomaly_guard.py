@@ -309,7 +309,9 @@ class AnomalyGuard:
         self._keeps_coverage = True
         if (corruption := self._checkpointer.integrity.corruption) is not None:
             # If it raises, nothing more may be saved.
-            self._back, self._distrusted, self.gave_up = None, 0, True
+            self._back = None
+            self._distrusted = 0
+            self.gave_up = True
             self._session.leave_corruption()
             self.gave_up = False
             self.coverage.full_until = corruption.step

@@ -554,7 +554,8 @@ class Stepper:
         self._count(applied)
         self._checkpointer.stepped(self._attempt, applied, now_s)
         self._policy.applied(self._counters.step, self._deal)
-        self._attempt, self._first = 0, FirstAttempt()
+        self._first = FirstAttempt()
+        self._attempt = 0
 
     def _count(self, applied: Applied) -> None:
         counters = self._counters
@@ -580,7 +581,8 @@ class Stepper:
             attempt = self._policy.step_failed(step, self._attempt, error)
             self._finished = self._update.finished
             self._put_back()
-            self.must_regroup, self._scheduler_steps = attempt is None, self._read_schedulers()
+            self._scheduler_steps = self._read_schedulers()
+            self.must_regroup = attempt is None
             if attempt is not None:
                 self._attempt = attempt
                 self._finished = None

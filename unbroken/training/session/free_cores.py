@@ -33,7 +33,8 @@ class FreeCores:
         self._quota = quota if quota < len(self._cpus) else math.inf
         self._busy_threads = busy_threads
         self._used_s = cgroups.cpu_seconds()
-        self._looked_s, self._idle_s = clock.monotonic(), self._read_idle_s()
+        self._looked_s = clock.monotonic()
+        self._idle_s = self._read_idle_s()
         self._exist = False
 
     def exist(self) -> bool:

@@ -220,7 +220,8 @@ class MemorySnapshots:
             return
 
         self._note_failure(trailing.step, error)
-        self._is_missing, self._needs_slots = True, isinstance(error, NeedsSlots)
+        self._needs_slots = isinstance(error, NeedsSlots)
+        self._is_missing = True
         self._num_discards += 1
         if self._num_discards >= MAX_DISCARDS:
             self._paused_until_s = self._clock.monotonic() + PAUSE_S
@@ -268,7 +269,8 @@ class MemorySnapshots:
             self._paused_until_s = self._clock.monotonic() + PAUSE_S
             return
         if self._trailing is not None:
-            self._is_missing, self._start_s = False, self._clock.monotonic() - began_s
+            self._start_s = self._clock.monotonic() - began_s
+            self._is_missing = False
             self._charge(self._start_s, trails=True)
 
     def _take_now(self, step: int, began_s: float) -> None:

@@ -117,7 +117,9 @@ class MonitoredConnection(Connection):
         with self._lock:
             if self._dropped.is_set():
                 return
-            self.reason, groups, self.groups = reason, self.groups, []
+            groups = self.groups
+            self.reason = reason
+            self.groups = []
             self._dropped.set()
             self._start(partial(self._store.set, _DROPPED, "1"))
             for group in groups:

@@ -123,7 +123,8 @@ class OrderedReduceScatter:
             current.number and input_tensor.numel() != self._size
         ):
             raise uneven_gradients([f"of module {self._name}"])
-        self._rounds_done, self._size = current.number + 1, input_tensor.numel()
+        self._size = input_tensor.numel()
+        self._rounds_done = current.number + 1
         current.claim_gradients()
         current.unclaimed = self.parameters
         if not current.weight:  # the loss may be NaN

@@ -183,7 +183,8 @@ class OrderedReduction:
         self._present = bytearray(len(self.forms))
         self._shifts: dict[int, int] = {}
         self._weights: dict[int, int] = {}
-        self.num_started, self._is_stale = 0, self._num_sent > 0
+        self._is_stale = self._num_sent > 0
+        self.num_started = 0
         self.salvaged: HeldSums | None = None
         """After a failed `reduce`: this rank's sums, unless a collective may have
         overwritten them.

@@ -101,12 +101,10 @@ class ShadowCheck:
         self._results.append({rank: digests[rank] for rank in self._pair})
         if len(self._results) <= NUM_REPLAYS:
             return True
-        (shadow, owner), (first, *replays), self._pair, self._results = (
-            self._pair,
-            self._results,
-            None,
-            [],
-        )
+        (shadow, owner) = self._pair
+        (first, *replays) = self._results
+        self._pair = None
+        self._results = []
         verdict = judge_replay(
             first,
             {rank: [one[rank] for one in replays] for rank in first},
