@@ -76,7 +76,8 @@ def divert(
             and (same_domain or parts[one].domain != parts[order.source].domain)
         ]
         if others:
-            free.remove(holder := min(others, key=lambda one: (one - node) % len(parts)))
+            holder = min(others, key=lambda one: (one - node) % len(parts))
+            free.remove(holder)
             by_node[node] = agent, replace(order, total=0)
             by_node[holder] = by_node[holder][0], replace(by_node[holder][1], total=2)
             extra.append((by_node[holder][0], replace(order, total=2)))

@@ -191,13 +191,8 @@ def _launch(
         tasks.finish(outcome.exit_code)
         failed = outcome.exit_code != 0 and bool(outcome.failures)
         if failed:
-            _write_failures(
-                outcome,
-                os.path.join(
-                    command.log_dir or os.path.join(scratch, "logs"), command.config.run_id
-                ),
-                say,
-            )
+            logs = command.log_dir or os.path.join(scratch, "logs")
+            _write_failures(outcome, os.path.join(logs, command.config.run_id), say)
         keep = command.log_dir is None and failed
         log_dir = command.log_dir or (os.path.join(scratch, "logs") if keep else None)
         return structs.replace(outcome, log_dir=log_dir), command.wants_json

@@ -255,9 +255,8 @@ def _workers(step: Step, per_node: str | None) -> str:
     """
     launchers, gpus = step.launchers[step.node], step.gpus
     if launchers == 1:
-        return per_node or str(
-            (len(gpus) if step.variable else step.node_gpus) or step.tasks[step.node]
-        )
+        num_gpus = len(gpus) if step.variable else step.node_gpus
+        return per_node or str(num_gpus or step.tasks[step.node])
     if gpus and not step.is_bound:
         gpus = gpus[step.local_task :: launchers]
         os.environ[step.variable] = ",".join(gpus)

@@ -337,7 +337,7 @@ class StatefulLoader(_Share):
                 yield self._held[number]
                 if turn != self._turn:
                     return
-            self._step = self._step + 1
+            self._step += 1
             self._held = []
 
     def _pull(self, unit: int) -> Unit:
@@ -347,14 +347,14 @@ class StatefulLoader(_Share):
             try:
                 data = next(self._iterator)
             except StopIteration:
-                self._epoch = self._epoch + bool(self._batches_in_epoch)
+                self._epoch += bool(self._batches_in_epoch)
                 self._iterator = None
                 self._batches_in_epoch = 0
                 continue
             weight = num_samples(data)
             ids = np.arange(self._samples, self._samples + weight, dtype=np.int64)
-            self._samples = self._samples + weight
-            self._batches_in_epoch = self._batches_in_epoch + 1
+            self._samples += weight
+            self._batches_in_epoch += 1
             return Unit(self._step, unit, ids, weight, data)
         raise ValueError(
             f"{type(self._loader).__name__} gave no batch in a whole pass: it is empty, or can be "

@@ -133,9 +133,11 @@ class ExistingRun:
         """Return the split whose steps the run keeps, or None. `given` is the script's."""
         if self._config.batch_scaling != "keep" or self._config.resume == "never":
             return None
-        plan = StepSplit(
-            *self._numbers_of_rank_0(lambda: structs.astuple(self._read_plan(given) or _NO_PLAN), 3)
-        )
+
+        def read() -> tuple[int, ...]:
+            return structs.astuple(self._read_plan(given) or _NO_PLAN)
+
+        plan = StepSplit(*self._numbers_of_rank_0(read, 3))
         return None if plan == _NO_PLAN else plan
 
     def _on_rank_0(self, read: Callable[[], int]) -> int:

@@ -100,11 +100,8 @@ class SnapshotReader:
         """Return pieces that belong to one of the saving ranks alone."""
 
         def read(source: Source) -> list[tuple[Piece, Buffer]]:
-            return list(
-                self._read_all(
-                    source, [entry for entry in source.entries(rank) if wanted(entry.piece)]
-                )
-            )
+            entries = [entry for entry in source.entries(rank) if wanted(entry.piece)]
+            return list(self._read_all(source, entries))
 
         with self._or_storage():
             return _first(read, (source for source in self._sources if rank in source.ranks))

@@ -116,13 +116,10 @@ class OptimizerPieces:
             items = self._arrange(_state_items(self._optimizers))
             self._known = structure, _template_of_ranges(items, entries)
             return items
-        return _filled(
-            template,
-            [
-                value.detach() if torch.is_tensor(value) else flatten(value)[0].data
-                for value in values
-            ],
-        )
+        leaves = [
+            value.detach() if torch.is_tensor(value) else flatten(value)[0].data for value in values
+        ]
+        return _filled(template, leaves)
 
 
 def optimizer_items(optimizers: Mapping[str, OptimizerState], *, extended: bool) -> list[Item]:

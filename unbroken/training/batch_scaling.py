@@ -55,15 +55,9 @@ def scale_learning_rates(
     unscaled: list[list[tuple[dict[str, Any], Any]]] = []
 
     def before(optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        unscaled.append(
-            []
-            if unscaled
-            else [
-                (group, group["lr"])
-                for group in optimizer.param_groups
-                if group.get("lr") is not None
-            ]
-        )
+        is_nested = bool(unscaled)
+        groups = [] if is_nested else optimizer.param_groups
+        unscaled.append([(group, group["lr"]) for group in groups if group.get("lr") is not None])
         for group, lr in unscaled[-1]:
             group["lr"] = lr * factor
 

@@ -183,7 +183,8 @@ class StopRequest:
                 "unfinished"
             )
         if not is_restart:
-            tell(Stopped(self.name or "SIGTERM", int(environment(ATTEMPT_VARIABLE) or 0)))
+            attempt = int(environment(ATTEMPT_VARIABLE) or 0)
+            tell(Stopped(self.name or "SIGTERM", attempt))
         if report is not None and is_restart:
             report(f"step {step} is committed, and the workers restart from it")
         elif report is not None:

@@ -168,14 +168,9 @@ class DcpSession:
             full_steps=full_every.steps,
             full_s=full_every.seconds,
         )
-        if (
-            len(
-                given := sorted(
-                    set(self._exchange.share(f"{step=}, {milestone=}, {keep=}, {full_every}", str))
-                )
-            )
-            > 1
-        ):
+        own = f"{step=}, {milestone=}, {keep=}, {full_every}"
+        given = sorted(set(self._exchange.share(own, str)))
+        if len(given) > 1:
             raise ValueError(
                 f"one rank saves with ({given[0]}) and another with ({given[1]}). Pass the same "
                 "on all ranks"

@@ -54,10 +54,8 @@ class Sampler:
             self._tensors = given
             self._sizes = sizes
         with torch.no_grad():
-            samples = [
-                tensors.host_bytes(torch.cat(list(map(torch.Tensor.as_strided, *group))))
-                for group in self._groups
-            ]
+            windows = (list(map(torch.Tensor.as_strided, *group)) for group in self._groups)
+            samples = [tensors.host_bytes(torch.cat(views)) for views in windows]
         return blake3(b"".join(samples)).hexdigest(length=16)
 
     def _plan(self, given: list[torch.Tensor]) -> None:

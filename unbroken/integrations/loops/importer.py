@@ -42,9 +42,8 @@ def install() -> None:
         return script_code(found.co_filename) or found
 
     def module_details_with_hooks(name: str, *args: Any, **kwargs: Any) -> Any:
-        if not is_added(name) and _searching.call(
-            lambda: project.has_training_loop(name.partition(".")[0])
-        ):
+        package = name.partition(".")[0]
+        if not is_added(name) and _searching.call(lambda: project.has_training_loop(package)):
             add_package(name)
         details = module_details(name, *args, **kwargs)
         path = details[2].co_filename

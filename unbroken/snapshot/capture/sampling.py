@@ -81,11 +81,8 @@ class _Group:
 
     def _read_views(self) -> bytes:
         with torch.no_grad():
-            return bytes(
-                joined_bytes(
-                    list(map(torch.Tensor.as_strided, self._tensors, self._sizes, self._strides))
-                )
-            )
+            windows = map(torch.Tensor.as_strided, self._tensors, self._sizes, self._strides)
+            return bytes(joined_bytes(list(windows)))
 
     def _checked_gather(self, addresses: list[int], samples: bytes) -> _Gather | None:
         """Return a gather that has given the same samples as the views, or None."""

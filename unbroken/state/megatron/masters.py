@@ -54,13 +54,8 @@ def masters_of(wrapper: Any) -> Iterator[tuple[torch.Tensor, Master]]:
         return
     by_master = {}
     if kind == MIXED:
-        by_master = dict(
-            zip(
-                map(id, chain(*wrapper.fp32_from_float16_groups)),
-                chain(*wrapper.float16_groups),
-                strict=True,
-            )
-        )
+        master_ids = map(id, chain(*wrapper.fp32_from_float16_groups))
+        by_master = dict(zip(master_ids, chain(*wrapper.float16_groups), strict=True))
     for master in chain.from_iterable(group["params"] for group in inner.param_groups):
         yield by_master.get(id(master), master), Master(inner, master, range(master.numel()))
 

@@ -205,13 +205,12 @@ class Differences:
             if (member := self._members.get(item.piece.pointer))
         ]
         found = dict.fromkeys((item.piece for item, _ in watched), b"")
-        found |= fingerprints(
-            [
-                item
-                for item, member in watched
-                if not self._is_trusted(member) and member.group not in self.separate
-            ]
-        )
+        untrusted = [
+            item
+            for item, member in watched
+            if not self._is_trusted(member) and member.group not in self.separate
+        ]
+        found |= fingerprints(untrusted)
         total, num_failed = _add(self._all, [self.term(found), items is None])
         return not num_failed and total % MODULUS != 0 and self.compare(found)
 

@@ -73,9 +73,9 @@ def follow_until_promoted(
     # A drain commits just before the promotion, and the rest of that step is little to read.
     if resident.is_mostly_frozen:
         with contextlib.suppress(UnbrokenError, OSError):
-            if (
-                newest := _newest(tier := tier_at(directory), lineage)
-            ) is not None and newest != resident.commit:
+            tier = tier_at(directory)
+            newest = _newest(tier, lineage)
+            if newest is not None and newest != resident.commit:
                 resident.keep_unchanged(StoredState(tier, newest), newest)
     return resident
 

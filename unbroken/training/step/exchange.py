@@ -439,12 +439,8 @@ class Exchange:
             if self.device.type == "cpu"
             else max(_MIN_STAGED_WORDS, STAGING_BYTES // (8 * self.world_size))
         )
-        table = np.hstack(
-            [
-                self._gather_words(words[start : start + width], aside)
-                for start in range(0, len(words), width)
-            ]
-        )
+        chunks = (words[start : start + width] for start in range(0, len(words), width))
+        table = np.hstack([self._gather_words(chunk, aside) for chunk in chunks])
         self.require_connected()
         if (table.sum(axis=1) != -1).any():
             raise ExchangeFailed("a collective returned corrupt data")

@@ -149,12 +149,9 @@ def distinct_modules(models: Mapping[str, torch.nn.Module]) -> list[tuple[str, A
     """Return one named module for each `fully_shard` call, which may have been given a list of
     modules.
     """
-    return list(
-        {
-            id(_group(module)): (name, module)
-            for name, module in sharded.named_fsdp_modules(models)
-        }.values()
-    )
+    named = sharded.named_fsdp_modules(models)
+    by_group = {id(_group(module)): (name, module) for name, module in named}
+    return list(by_group.values())
 
 
 def reducers_of(models: Mapping[str, torch.nn.Module]) -> list[OrderedReduceScatter]:

@@ -485,11 +485,8 @@ class Update:
         ]
         unread = self.optimizers.unread
         flat = [value for unit in by_unit for value in unit] + ([] if unread is None else [unread])
-        read = iter(
-            torch.stack([value.to(flat[0].device, torch.float64) for value in flat]).tolist()
-            if flat
-            else ()
-        )
+        doubles = [value.to(flat[0].device, torch.float64) for value in flat]
+        read = iter(torch.stack(doubles).tolist() if doubles else ())
         facts: list[tuple[float | None, list[bool]]] = []
         for u in self.collected:
             loss = None if u.loss is None else next(read)

@@ -206,7 +206,8 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
 def _tell(method: Callable[..., None], *paths: Any) -> None:
     files = _files
     if files is not None and all(isinstance(path, str | bytes | os.PathLike) for path in paths):
-        _part.call(lambda: method(files, *(os.path.abspath(os.fsdecode(path)) for path in paths)))
+        absolute = (os.path.abspath(os.fsdecode(path)) for path in paths)
+        _part.call(lambda: method(files, *absolute))
 
 
 def _report_calls(

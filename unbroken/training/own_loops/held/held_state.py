@@ -342,10 +342,10 @@ class HeldState:
         )
         if self._is_from_older and self._tensors:
             self._is_from_older = False
+            holders = sorted(set(map(_object_of, self._tensors)))
             logger.warning(
-                "WARNING: an earlier version of unbroken did not save "
-                f"{_listed(sorted(set(map(_object_of, self._tensors))))}, so this resume has "
-                "started it from the script's values. It is saved from now on."
+                f"WARNING: an earlier version of unbroken did not save {_listed(holders)}, so this "
+                "resume has started it from the script's values. It is saved from now on."
             )
 
     # -- restoring ---------------------------------------------------------------------------------

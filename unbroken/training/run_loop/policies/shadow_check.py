@@ -101,8 +101,8 @@ class ShadowCheck:
         self._results.append({rank: digests[rank] for rank in self._pair})
         if len(self._results) <= NUM_REPLAYS:
             return True
-        (shadow, owner) = self._pair
-        (first, *replays) = self._results
+        shadow, owner = self._pair
+        first, *replays = self._results
         self._pair = None
         self._results = []
         verdict = judge_replay(
