@@ -12,6 +12,7 @@ import unbroken
 from tests.rigs import noisy_loaders as scripts
 from tests.rigs.commands import run_command
 from tests.rigs.noisy_loaders import Failure, Loading
+from tests.rigs.recorded import RecordedJob
 from tests.rigs.tiny_run import end_agent, train
 from unbroken.integrations import named_checkpoints
 from unbroken.integrations.existing_run import ExistingRun
@@ -187,3 +188,25 @@ def test_megatrons_tracker_counts_only_if_it_was_written_after_a_later_checkpoin
     os.utime(tracker, (written_s, written_s))
     named = named_checkpoints.of_megatron(SimpleNamespace(load=tmp_path, save=tmp_path))
     assert named == ((str(tmp_path / "iter_0000004"), 4, True, True) if is_edited else None)
+
+
+@pytest.mark.parametrize("trainer", ["hugging_face", "lightning"])
+def test_a_checkpoint_whose_path_the_script_computes_is_not_hidden(tmp_path, trainer):
+    job = RecordedJob(tmp_path)
+    out = tmp_path / "out"
+
+    def run(directory, **options):
+        if trainer == "lightning":
+            saving = ModelCheckpoint(out, filename="{step}", save_top_k=-1)
+            options |= {"callbacks": [saving], "val_check_interval": 1.0}
+        else:
+            options |= {"output_dir": out, "save_strategy": "steps", "save_steps": 5}
+        return getattr(scripts, trainer)(directory, Loading(), **options)
+
+    checkpoint = str(out / ("step=5.ckpt" if trainer == "lightning" else "checkpoint-5"))
+    with job.start():
+        run(job.run)
+    with job.start(launch="second"):
+        gone_back = run(job.run, resume_from=checkpoint)
+    assert branches(job.run) == ["from-5"]
+    assert gone_back == run(tmp_path / "new", resume_from=checkpoint)

@@ -26,6 +26,7 @@ from unbroken.integrations.huggingface.loop import TrainerLoop
 from unbroken.integrations.huggingface.state import NEEDED
 from unbroken.integrations.named_checkpoints import of_trainer
 from unbroken.integrations.versions import require, require_hooks
+from unbroken.worker.record.current import show_output
 
 UNTESTED = TrainerLoop.untested
 """The first version that is not tested."""
@@ -91,6 +92,7 @@ class UnbrokenCallback(CallbackOptions, TrainerCallback):  # type: ignore[misc]
         # A subclass's `train` comes here twice, and has lost its checkpoint the second time if the
         # run takes precedence.
         named = resume_from_checkpoint or (None if self._must_resume else run.start_from)
+        show_output(resume_from_checkpoint)
         run.go_back_to(lambda: of_trainer(named, trainer.args.output_dir))
         if trainer.args.auto_find_batch_size and (found := run.batch_size()):
             trainer._train_batch_size = min(found, trainer._train_batch_size)

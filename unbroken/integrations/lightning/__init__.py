@@ -38,6 +38,7 @@ from unbroken.state.deepspeed.engine import is_engine
 from unbroken.state.rng import Streams
 from unbroken.training.own_loops.held.roots import named_by_class
 from unbroken.training.session.safeguard import guarded
+from unbroken.worker.record.current import show_output
 
 UNTESTED = (3,)
 """The first version that is not tested."""
@@ -453,6 +454,7 @@ class FittedLoop(Adapter):
 
     def _read_own_checkpoint(self, checkpoint_path: Any = None, *args: Any, **given: Any) -> None:
         run = ExistingRun(self.directory, self.run_options, self.trainer.strategy.root_device)
+        show_output(checkpoint_path)
         run.go_back_to(lambda: of_lightning(checkpoint_path, self.trainer))
         if checkpoint_path and run.takes_precedence(checkpoint_path):
             checkpoint_path = None

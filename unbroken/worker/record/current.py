@@ -50,7 +50,10 @@ def before_native_write(file: Any) -> None:
         _files.writes.prepare(file, replaces=True)
 
 
-def show_output(path: str) -> None:
-    """Let the set-up see a file that is continued in another way."""
-    if _record is not None:
-        _record.outputs.hidden.discard(os.path.abspath(path))
+def show_output(path: object) -> None:
+    """Let the set-up see a log that is continued in another way, or a checkpoint that it names.
+
+    Anything but a path is ignored.
+    """
+    if _record is not None and path and isinstance(path, str | os.PathLike):
+        _record.outputs.show(os.path.abspath(path))

@@ -23,7 +23,7 @@ from unbroken.worker.record.entries import Line, Opened, Started, is_training
 from unbroken.worker.record.history import History
 from unbroken.worker.record.inputs import Inputs, has_changed, installed_packages, recorded_inputs
 from unbroken.worker.record.logs import Length, Logs
-from unbroken.worker.record.outputs import Outputs
+from unbroken.worker.record.outputs import Outputs, looks_like_checkpoint
 from unbroken.worker.record.side_effects import SideEffects
 from unbroken.worker.record.storage import Storage
 from unbroken.worker.record.timestamps import Timestamps
@@ -207,7 +207,7 @@ class LaunchRecord:
         words = [
             os.fsdecode(value)
             for name, value in os.environb.items()
-            if _RESUME_VARIABLE.search(name)
+            if _RESUME_VARIABLE.search(name) or looks_like_checkpoint(os.fsdecode(value))
         ]
         for word in self.process.arguments:
             unused[short_digest(word)] -= 1

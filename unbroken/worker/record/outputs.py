@@ -35,6 +35,9 @@ _DESCRIBES_RUN = re.compile(
     r"(?i)(^|[._-])(logs?|config|cfg|args|h?params|opts?|options|hyp|settings|command|"
     r"tfevents)([._-]|$)|\.(ya?ml|py|sh)$"
 )
+_CHECKPOINT = re.compile(
+    r"(?i)(checkpoint|ckpt|step|iter|epoch)[-_=]?\d+$|\.(ckpt|pth?|bin|safetensors)$"
+)
 _NUMBER = re.compile(r"\d+")
 
 
@@ -44,7 +47,7 @@ class Outputs:
     Args:
         is_changed: This launch has other arguments or files than the last. It may ask for one of
             the earlier checkpoints.
-        named: The paths that its new arguments name.
+        named: The paths that its new arguments and its variables name.
 
     Attributes:
         earlier: The first entry of each path that an earlier start has written.
@@ -58,6 +61,7 @@ class Outputs:
         self._storage = storage
         self._has_trained = bool(history.last_phase)
         self._named = named
+        self._shown: set[str] = set()
         self.earlier: dict[str, Output] = {}
         self.hidden: set[str] = set()
         self.listed_folders: set[str] = set()
@@ -174,12 +178,22 @@ class Outputs:
             if folder in self.hidden or (self._has_trained and folder not in created):
                 self.hidden.add(path)
 
-        self.hidden -= self._inherited | self._named
+        self.hidden -= self._inherited
+        for path in self._named:
+            if not looks_like_checkpoint(path):
+                self.hidden.discard(path)
+            elif self.is_from_later(path, phase):  # an output folder may be called `step1` too
+                self.show(path)
         self.listed_folders = {os.path.dirname(path) for path in self.hidden}
         self._lowest_hidden = {}
         for path in self.hidden:
             family, numbers = _numbered(path)
             self._lowest_hidden[family] = min(numbers, self._lowest_hidden.get(family, numbers))
+
+    def show(self, path: str) -> None:
+        """Stop hiding a path and all below it, also inside a hidden folder."""
+        self._shown.add(path)
+        self.hidden -= {path, *(one for one in self.hidden if one.startswith(path + os.sep))}
 
     def _holds_cache(self, folder: str) -> bool:
         with contextlib.suppress(OSError), os.scandir(folder) as entries:
@@ -193,6 +207,8 @@ class Outputs:
         """A cache, or a stop file, inside a hidden output folder can still be found by its name."""
         if path in self.hidden:
             return True
+        if self._shown and not self._shown.isdisjoint((path, *_parents(path))):
+            return False
         return any(
             parent in self.hidden and self.earlier[parent].phase > phase
             for parent in _parents(path)
@@ -255,6 +271,11 @@ class Outputs:
             and not os.path.islink(old)
         ]
         return alike[0] if len(alike) == 1 else ""
+
+
+def looks_like_checkpoint(path: str) -> bool:
+    """Tell one checkpoint from an output folder, by its name."""
+    return _CHECKPOINT.search(path.rstrip(os.sep)) is not None
 
 
 def _describes_run(path: str) -> bool:
