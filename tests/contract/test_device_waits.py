@@ -46,7 +46,7 @@ def test_operators_are_checked_without_a_wait(kind):
     finally:
         check.stop()
     with Waits() as waits:
-        check.run("mm", x.device, lambda: x @ x.T)
+        check._run("mm", {"self": x}, lambda: x @ x.T)
         wrong = wrong_answers({"mm": torch.float32}, x.device, 1)
     assert check.seen.keys() == {"addmm", "mm"}
     assert (waits.num, int(check.mismatches.sum()), int(wrong)) == (0, 0, 0)

@@ -336,3 +336,8 @@ MAX_CHECKS_BACK = 4
 """Outside `Run`, `verify` explains a mismatch within so many steps, and goes back by at most so
 many checks before it.
 """
+
+MAX_RANKS_READ = 64
+"""A rank reads its own entries in the launch record and those of this many others, so that a start
+does not grow with the world size.
+"""

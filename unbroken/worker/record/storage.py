@@ -19,16 +19,12 @@ from typing import Any
 import msgspec
 
 from unbroken.core.errors import UnbrokenError
+from unbroken.core.limits import MAX_RANKS_READ
 from unbroken.core.ports import Tier
 from unbroken.worker.record.credentials import has_credentials
 from unbroken.worker.record.entries import Entry, Input, Line, Opened, Polled, Started
 
 FOLDER = ".launch"
-
-MAX_RANKS_READ = 64
-"""A rank reads its own entries and those of this many others, so that a start does not grow with
-the world size.
-"""
 
 _CONTENTS = "contents"
 _JOURNAL = ".jsonl"

@@ -19,9 +19,9 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from unbroken.compat.kernels import Interception, operators_of
+from unbroken.core.limits import MAX_RANKS_READ
 from unbroken.core.patches import Patch
 from unbroken.core.ports import environment
-from unbroken.worker.record.storage import MAX_RANKS_READ
 from unbroken.worker.standby.parking import Parking
 
 MIN_POLL_S = 0.001
