@@ -38,6 +38,8 @@ _DESCRIBES_RUN = re.compile(
 _CHECKPOINT = re.compile(
     r"(?i)(checkpoint|ckpt|step|iter|epoch)[-_=]?\d+$|\.(ckpt|pth?|bin|safetensors)$"
 )
+_OF_ONE_STEP = re.compile(r"/(checkpoint-|step-|iter_)\d+$|(epoch|step)=\d[^/]*\.ckpt$")
+"""The trainers' names. In others, such as `checkpoint_0.pt`, the number may be a rank."""
 _NUMBER = re.compile(r"\d+")
 
 
@@ -68,6 +70,7 @@ class Outputs:
         self._last_phase: dict[str, int] = {}
         self._inherited: set[str] = set()
         """What the trainings of a different command have written."""
+        self._of_other_launches: set[str] = set()
         self._own: dict[str, Output] = {}
         self._recorded: set[tuple[str, int]] = set()
         self._num_alike: Counter[str] = Counter()
@@ -79,6 +82,8 @@ class Outputs:
             entry = line.entry
             if isinstance(entry, Output):
                 self.earlier.setdefault(entry.path, entry)
+                if history.launch_of(line) != history.launch:
+                    self._of_other_launches.add(entry.path)
             if isinstance(entry, Output | Appended):
                 self._last_phase[entry.path] = max(entry.phase, self._last_phase.get(entry.path, 0))
             if isinstance(entry, Opened) and entry.is_changed:
@@ -215,6 +220,19 @@ class Outputs:
         )
 
     def looked_for(self, path: str, phase: int) -> None:
+        """Show what a set-up must find if it asks by name."""
+        self._show_cache(path, phase)
+        if self._of_other_launches:
+            self._show_checkpoint(path, phase)
+
+    def _show_checkpoint(self, path: str, phase: int) -> None:
+        """A script that knows the step of an earlier launch's checkpoint was told to go there."""
+        for checkpoint in filter(_OF_ONE_STEP.search, (path, *_parents(path))):
+            recorded = [one for one in (checkpoint, *_parents(checkpoint)) if one in self.earlier]
+            if self.is_from_later(checkpoint, phase) and self._of_other_launches >= set(recorded):
+                self.show(checkpoint)
+
+    def _show_cache(self, path: str, phase: int) -> None:
         """A set-up that finds its cache does not build it.
 
         Show what building would have created: its folders, and the files beside it.

@@ -14,12 +14,19 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 from unbroken.core.errors import UnbrokenError
+from unbroken.core.log import logger
 from unbroken.core.patches import Patch
 from unbroken.worker.record.callers import job_caller
 from unbroken.worker.record.entries import Output
 from unbroken.worker.record.hook import Hook
 from unbroken.worker.record.launch_record import LaunchRecord
+from unbroken.worker.record.outputs import looks_like_checkpoint
 from unbroken.worker.record.side_effects import exists
+
+HIDDEN = (
+    "{path} is hidden from the set-up, because the run continues from its own newest step. To go "
+    "back to an older one, set UNBROKEN_START_FROM"
+)
 
 _NOT_FILES = ("/proc/", "/sys/", "/dev/fd/", "/dev/std", "/dev/null", "/dev/tty", "/dev/pts/")
 
@@ -50,6 +57,7 @@ class View(ExitStack):
         super().__init__()
         self._record = record
         self._is_hooked = False
+        self._has_announced = False
         self.aliases: dict[str, str] = {}
         record.on_phase = self._update_hooks
         self._update_hooks()
@@ -107,8 +115,20 @@ class View(ExitStack):
         # run.
         may_be_cache = for_reading and not record.outputs.is_from_later(path, record.phase)
         if not may_be_cache and record.call(self.is_hidden, path):
+            record.call(self._announce, path)
             raise absent(file)
         return path if path in self.aliases.values() else file
+
+    def _announce(self, path: str) -> None:
+        """A script that resumes by itself looks just like a person who wants to go back."""
+        record = self._record
+        if self._has_announced or record.storage.rank or not record.history.is_new_launch:
+            return
+        variables = (os.path.abspath(os.fsdecode(value)) for value in os.environb.values())
+        may_be_checkpoint = looks_like_checkpoint(path) or path in variables
+        if may_be_checkpoint and record.outputs.is_from_later(path, record.phase):
+            self._has_announced = True
+            logger.warning(HIDDEN.format(path=path))
 
     def before_change(
         self, file: Any, dir_fd: int | None = None, *, if_exists: bool | None = None

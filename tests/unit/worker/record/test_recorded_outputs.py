@@ -73,8 +73,13 @@ def test_a_set_up_chooses_its_first_folder_and_finds_no_checkpoint(job, choose, 
         with job.start(**options):
             folder = choose()
             with pytest.raises(FileNotFoundError):
-                Path(folder, "step-1/weights").read_text()
+                Path(folder, "last/state").read_text()
+            assert not list(Path(folder).glob("step-*"))
+            # Only a launch by hand may ask for one by its step.
+            assert Path(folder, "step-1/weights").exists() == ("launch" in options)
             job.train(first)
+            os.makedirs(f"{folder}/last", exist_ok=True)
+            Path(folder, "last/state").write_text(str(first))
             for step in job.steps(last):
                 os.mkdir(f"{folder}/step-{step}")
                 Path(folder, f"step-{step}/weights").write_text(str(step))
