@@ -48,7 +48,7 @@ class CollectiveGate:
         self._parking = parking
         self._num_calls: Counter[str] = Counter()
         node_key = f"unbroken/paths/{environment('GROUP_RANK')}"
-        is_among_first = int(environment("RANK")) < MAX_RANKS_READ
+        is_among_first = int(environment("RANK") or 0) < MAX_RANKS_READ
         self._own_key = _FIRST_RANKS_KEY if is_among_first else node_key
         self._num_paths_read = {_FIRST_RANKS_KEY: 0, node_key: 0}
         self._kernels = Interception("c10d", operators_of("c10d"))
