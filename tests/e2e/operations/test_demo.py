@@ -67,7 +67,10 @@ def run_demo(folder: Path, seed: int, ranks: int) -> dict[str, Any]:
     killed, frozen, node_lost, damaged, drained, flipped, broken = (
         fault["steps_redone"] for fault in result["faults"]
     )
-    assert damaged and flipped and not (killed or frozen or node_lost or drained or broken)
+    assert damaged and flipped and not (killed or node_lost or drained or broken)
+    # The frozen rank is woken for its stack, which may let the others finish the step that hung.
+    after_hang = read_accounts(Repository.open(DiskTier(str(folder / "interrupted"))))[2]
+    assert frozen <= 1 and after_hang.base_step >= plan.hang.step - 1
     assert (
         all(fault["lost_s"] > 0 for fault in result["faults"])
         and 0 < result["ettr"] < 1
