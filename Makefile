@@ -223,8 +223,8 @@ bench-many-runs: $(STAMP) monitoring ## status, report and the dashboard on a fo
 bench-recovery: $(NVRX) ## Time lost to a dead worker, a dead node and a silent node at 706 MB, against torchrun and ft_launcher. 20 minutes.
 	$(call record,recovery,restart_time,PYTHONPATH=$(abspath $(NVRX)))
 
-bench-random-kills: $(STAMP) $(ENGINES) ## Kills at random moments in an unchanged Trainer job with ZeRO 3 and DDP, against torchrun. An hour.
-	$(call record,random_kills,random_kills --span 8)
+bench-random-kills: $(STAMP) $(ENGINES) ## Kills at random moments in an unchanged Trainer job with ZeRO 3, against torchrun. 20 minutes.
+	$(call record,random_kills,random_kills --layouts zero3 --span 8)
 
 bench-real-restart: $(STAMP) $(ENGINES) ## Kills of a fine-tuning job with a real set-up, with and without hot standbys. Downloads a 270 MB model.
 	$(call record,real_restart)

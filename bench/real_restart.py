@@ -65,8 +65,6 @@ class Arm(NamedTuple):
     text_mb: float = 8
     saves_data: bool = False
     layers: int = 30
-    cost: int = 1
-    """Divides the number of kills."""
 
     @property
     def state_bytes(self) -> int:
@@ -78,11 +76,11 @@ ARMS = {
     "default": Arm(standbys=0),
     "hot": Arm(),
     "two_nodes": Arm(nodes=2),
-    "early_wait": Arm(saves_data=True, cost=2),
-    "long_set_up": Arm(text_mb=64, cost=2),
+    "early_wait": Arm(saves_data=True),
+    "long_set_up": Arm(text_mb=64),
     # Three nodes with the whole model and their standbys would need more than 24 GB.
     "spare": Arm(standbys=3 * RANKS, nodes=3, text_mb=1, layers=4),
-    "twice_the_size": Arm(standbys=0, text_mb=1, layers=68, cost=2),
+    "twice_the_size": Arm(standbys=0, text_mb=1, layers=68),
 }
 
 
@@ -323,7 +321,7 @@ def main() -> None:
     found, weights, last_step = {}, {}, 4
     for name in options.arms:
         with running(model, ARMS[name]) as job:
-            found[name] = measure(job, name, options.kills // ARMS[name].cost, draw)
+            found[name] = measure(job, name, options.kills, draw)
             weights[name] = job.weights()
             last_step = max(last_step, job.steps()[-1].number + 1)
         found[name]["copy_and_hash_s"] = round(copy_and_hash_s(ARMS[name].state_bytes), 3)
