@@ -2,6 +2,7 @@
 command leaves.
 """
 
+import contextlib
 import csv
 import hashlib
 import os
@@ -10,6 +11,10 @@ import re
 import signal
 import time
 import zipfile
+
+import psutil
+
+from unbroken.worker.standby.parking import TITLE
 
 STEP_S = 0.1
 """Each backward pass of the killed job waits this long, in place of a device."""
@@ -32,8 +37,11 @@ def weights(folder):
     return [list(dict.fromkeys(digest for _, digest in rank)) for rank in updates(folder)]
 
 
-def strike(job, num_updates, *, kills=3, seed=0):
-    """Kill a random rank at a random moment in each of `kills` equal parts of the training."""
+def strike(job, num_updates, *, kills=3, seed=0, has_standbys=False):
+    """Kill a random rank at a random moment in each of `kills` equal parts of the training.
+
+    These jobs end before a standby is ready, so the last victim is frozen until one is.
+    """
     dice = random.Random(seed)
     part = (num_updates - 3) // kills
 
@@ -45,7 +53,19 @@ def strike(job, num_updates, *, kills=3, seed=0):
         job.wait_for(lambda wanted=wanted: done() >= wanted, f"update {wanted}")
         time.sleep(dice.uniform(0, 2 * STEP_S))
         pid, _ = dice.choice(updates(job.folder))[-1]
+        if has_standbys and number == kills - 1:
+            os.kill(int(pid), signal.SIGSTOP)
+            job.wait_for(lambda: has_waiting_standby(job), "a standby waits")
         os.kill(int(pid), signal.SIGKILL)
+
+
+def has_waiting_standby(job):
+    for process in psutil.Process(job.process.pid).children(recursive=True):
+        with contextlib.suppress(psutil.Error):
+            # The title then goes on with the place where it waits.
+            if " ".join(process.cmdline()).strip().startswith(f"{TITLE} "):
+                return True
+    return False
 
 
 def results(program, folder):

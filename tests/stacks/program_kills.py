@@ -29,17 +29,18 @@ def test_weights_logs_and_files_equal_the_plain_commands(
     expected = results(program, program.start(tmp_path / "plain").finish().folder)
     assert all(expected.values())
 
-    job = program.start(
-        tmp_path / "killed", attach=["--loops", *flags], env={"SABOTAGE_STEP_S": str(STEP_S)}
-    )
+    env = {"SABOTAGE_STEP_S": str(STEP_S)}
+    if flags:
+        env["UNBROKEN_HANG_TIMEOUT"] = "10m"
+    job = program.start(tmp_path / "killed", attach=["--loops", *flags], env=env)
     try:
-        strike(job, len(expected["weights"][0]))
+        strike(job, len(expected["weights"][0]), has_standbys=bool(flags))
     finally:
         job.finish()
     assert job.outcome["restarts"] == 3
     was_standby = [event.facts.get("was_standby") for event in events(job.run, "start")]
     print(was_standby, *re.findall(".*hot standby.*", job.errors), sep="\n")
-    assert any(was_standby) == bool(flags)
+    assert bool(was_standby[-1]) == bool(flags)
     assert results(program, job.folder) == expected
     assert job.errors.count("Resumed") >= 3 and not re.search(
         "inexact|cannot be saved|was recomputed", job.errors
