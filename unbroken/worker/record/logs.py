@@ -48,13 +48,38 @@ class Length(Struct, frozen=True, array_like=True):
 
 @dataclass
 class _Log:
-    size: int | None = None
-    """The size at the last boundary, or None if the file has been opened since."""
+    """Another thread may open or write the file while a boundary measures it.
+
+    A lock could be inherited by a loader's worker, so a measurement names the `version` that it
+    began with.
+    """
+
+    version: int = 0
+    """Counts how often this process has opened or cut the file."""
+    measured_version: int = -1
+    measured_size: int = 0
     files: weakref.WeakSet[IO[Any]] = field(default_factory=weakref.WeakSet)
     num_open: int = 0
     recorded_phase: int = -1
     """-1 until the file is known to be a log."""
     has_other_writer: bool = False
+
+    def add(self, file: IO[Any], size: int) -> None:
+        """Follow a file that had this size when it was opened."""
+        if self.measured_version == self.version and not self.num_open:
+            self.has_other_writer |= size != self.measured_size
+        self.files = weakref.WeakSet([*self.files, file])  # `flush` may be reading the old set
+        self.version += 1
+
+    def measured(self, version: int, size: int, num_open: int) -> None:
+        """Keep the size at a boundary, and check that this process wrote all that was added."""
+        if size > self.measured_size:
+            positions = self.flush()  # after the size, so they include every write in it
+            if self.measured_version == self.version and len(positions) == self.num_open:
+                self.has_other_writer |= size > max(positions, default=0)
+        self.measured_size = size
+        self.num_open = num_open
+        self.measured_version = version
 
     def flush(self) -> list[int]:
         """Write what is buffered, which a kill would lose.
@@ -131,10 +156,7 @@ class Logs:
             self._storage.add(Rewritten(path, step))
         if log is None or not appends:
             log = _Log()
-        if log.size not in (None, size) and not log.num_open:
-            log.has_other_writer = True
-        log.size = None
-        log.files.add(file)
+        log.add(file, size)
         self._logs[path] = log
         if len(self._logs) > MAX_LOGS:
             self._forget_one()
@@ -160,6 +182,7 @@ class Logs:
         """Measure the logs at a boundary."""
         lengths = []
         for path, log in list(self._logs.items()):
+            version = log.version
             positions = log.flush()
             found = _status(path) if positions or log.recorded_phase >= 0 else None
             if found is None:  # written whole, or removed
@@ -168,14 +191,7 @@ class Logs:
             if positions and log.recorded_phase != phase:
                 log.recorded_phase = phase
                 self._storage.add(Appended(path, phase, step, found.st_size))
-            if (
-                log.size is not None
-                and len(positions) == log.num_open
-                and found.st_size > max([log.size, *positions])
-            ):
-                log.has_other_writer = True
-            log.size = found.st_size
-            log.num_open = len(positions)
+            log.measured(version, found.st_size, len(positions))
             lengths.append(
                 Length(path, found.st_ino, found.st_size, bool(positions), log.has_other_writer)
             )
@@ -247,7 +263,7 @@ class Logs:
 
 
 def _seek_end(log: _Log) -> None:
-    log.size = None
+    log.version += 1
     for file in list(log.files):
         with contextlib.suppress(OSError, ValueError):
             file.seek(0, os.SEEK_END)

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from unbroken.worker.record import logs
+
 SECONDS = itertools.count(1_700_000_000)
 
 
@@ -164,6 +166,41 @@ def test_a_row_that_a_thread_writes_after_its_boundary_is_kept(job):
                 thread.join()
     assert files()["rows"].split() == list("12345")
     assert "3\n4\n" in (job.run / ".launch/cut-0.log").read_text()
+
+
+@pytest.mark.parametrize("keeps_open", [False, True])
+@pytest.mark.parametrize("writes_first", [False, True])
+def test_a_thread_that_writes_while_its_log_is_measured_is_no_other_writer(
+    job, monkeypatch, keeps_open, writes_first
+):
+    status = logs._status
+
+    def write(step):
+        def in_thread():
+            if keeps_open:
+                print(step, file=file, flush=True)
+            else:
+                append("rows", step)
+
+        thread = threading.Thread(target=in_thread)
+        thread.start()
+        thread.join()
+
+    def interrupted_status(path):
+        monkeypatch.setattr(logs, "_status", status)
+        before = status(path)
+        write(2)
+        return status(path) if writes_first else before
+
+    for first in (0, 3):
+        with job.start(), open("rows" if keeps_open else os.devnull, "a") as file:
+            job.train(first)
+            for step in job.steps(5):
+                if step == 2:
+                    monkeypatch.setattr(logs, "_status", interrupted_status)
+                else:
+                    write(step)
+    assert files()["rows"].split() == list("12345")
 
 
 def test_the_log_of_two_trainings_is_cut_only_in_the_second(job):
