@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+import sysconfig
 import threading
 from collections.abc import Iterable, Sequence
 from types import FrameType
@@ -20,6 +21,7 @@ BACKWARD = "_engine_run_backward"
 LOADER_WORKER = "_worker_loop"
 
 _OWN_FOLDER = os.path.dirname(os.path.dirname(__file__)) + "/"
+_COMMAND_FOLDERS = {sysconfig.get_path("scripts"), sysconfig.get_path("scripts", "posix_user")}
 _INSTALLED = re.compile(r".*/(?:site|dist)-packages/")
 _STANDARD = re.compile(r"<frozen |.*/lib(?:64)?/python3\.\d+t?/")
 _DUMPED_FRAME = re.compile(r'  File "(.*)", line (\d+) in (.*)')
@@ -78,6 +80,8 @@ def script_line(stack: Sequence[Frame]) -> str:
         for frame in stack
         if frame.module and not frame.module.startswith(("torch/", "unbroken/"))
     ]
+    # An installed command only calls its package.
+    candidates.sort(key=lambda frame: os.path.dirname(frame.file) in _COMMAND_FOLDERS)
     return str(candidates[0]) if candidates else ""
 
 
