@@ -7,6 +7,7 @@ time, and never to a rank or a step. The texts are in the formats of CUDA, NCCL 
 client. This module does not import unbroken.
 """
 
+import atexit
 import errno
 import json
 import os
@@ -35,6 +36,10 @@ INFINIBAND = (
 FILE_VARIABLE = "HARDWARE_FAULTS"
 SLOW_S = 0.1
 """What a slow device adds to each of its operations."""
+
+# A thread of Gloo that frees a tensor during Python's shutdown aborts the process, also in the
+# plain job that gives the expected weights.
+atexit.register(time.sleep, 0.2)
 
 
 def cuda(text):
