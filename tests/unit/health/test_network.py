@@ -1,9 +1,11 @@
 """Probes on loopback, and the judgement and ranking of links."""
 
 import contextlib
+import socket
 
 import pytest
 
+from unbroken.core.os import wait_any
 from unbroken.health.network.links import WINDOW, Link, judge, rank
 from unbroken.health.network.probe import Probe, ProbeListener, measure
 from unbroken.health.network.prober import Contact, Prober, neighbours
@@ -83,3 +85,16 @@ def test_the_link_that_carries_the_copies_gets_every_other_probe(monkeypatch):
 
 def test_the_number_of_peers_is_bounded():
     assert [neighbours(0, nodes) for nodes in (1, 2, 16384)] == [[], [1], [1, 16383]]
+
+
+def test_a_probe_is_answered_only_after_the_previous_one_has_ended(monkeypatch):
+    with contextlib.closing(ProbeListener(loopback=True)) as listener, socket.socket() as second:
+
+        def connect_meanwhile(*_):
+            second.connect(("127.0.0.1", listener.port))
+            assert not wait_any([second.fileno()], 0.2)
+            return 0
+
+        monkeypatch.setattr("unbroken.health.network.probe._count", connect_meanwhile)
+        measure("127.0.0.1", listener.port, listener.secret)
+        assert second.recv(1)

@@ -101,6 +101,10 @@ class ProbeListener:
         _receive(connection, 1)
         connection.sendall(_BLOCK)
         connection.sendall(_SECONDS.pack(_cpu_wait_s() - waited_s))
+        connection.shutdown(socket.SHUT_WR)  # wakes a peer whose rest is below its SO_RCVLOWAT
+        # Wait for the peer to close. A block that is still queued on a slow link would add to the
+        # next probe's latency, and slow start would then seem to explain its low rate.
+        connection.recv(1)
 
 
 def measure(address: str, port: int, secret: bytes) -> Probe:
