@@ -21,14 +21,15 @@ from unbroken.training.own_loops.held.held_state import HeldState
 from unbroken.training.own_loops.held.roots import Roots
 from unbroken.training.own_loops.identity.job import Identity, Job, JobCheck
 
-FORMS = ("held.json", "held2.json")
+FORMS = ("held.json", "held2.json", "held3.json")
 
 
-def script():
+def script(token):
     model, teacher = nn.Linear(2, 1), nn.Linear(2, 1)
     callback = SimpleNamespace(
         teacher=teacher, mask=torch.ones(2), averages=None, count=0, dice=random.Random(0)
     )
+    callback.request = {"token": token, "step": 0}
     parts = Parts(models={"": model}, optimizers={"": torch.optim.SGD(model.parameters())})
     return callback, HeldState(
         parts, lambda: Roots({"Callback": callback}), torch.device("cpu"), SystemClock()
@@ -59,8 +60,9 @@ def identity():
 
 
 def write():
-    callback, held = script()
+    callback, held = script("old")
     held.begin()
+    callback.request["step"] = 7
     callback.teacher.weight.data.fill_(3)
     callback.averages, callback.count = {"a": (torch.tensor([1.5]), 2)}, 7
     held.scan({})
@@ -80,7 +82,7 @@ def stored(name, form=FORMS[0]):
 
 @pytest.mark.parametrize("form", FORMS)
 def test_held_state_that_a_release_has_stored_is_restored(form):
-    callback, held = script()
+    callback, held = script("new")
     pieces = msgspec.msgpack.decode(stored("pieces", form), type=list[tuple[Piece, bytes]])
     held.restore({piece.pointer: (piece, data) for piece, data in pieces})
     held.resume(stored("record", form), is_resharded=False, is_from_older=False)
@@ -90,6 +92,7 @@ def test_held_state_that_a_release_has_stored_is_restored(form):
         {"a": (1.5, 2)},
         7,
     )
+    assert callback.request == {"token": "new", "step": 0 if form in FORMS[:2] else 7}
     assert not held.mismatch
 
 
@@ -102,7 +105,7 @@ def test_the_same_job_has_the_identity_that_a_release_has_stored():
     for column in now.rows.columns.values():
         column.exact = []
     assert now == released
-    assert identity() == stored("job", FORMS[-1])
+    assert identity() == stored("job", FORMS[1])
 
 
 if __name__ == "__main__":

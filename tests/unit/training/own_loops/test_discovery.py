@@ -15,6 +15,7 @@ import pytest
 import torch
 from torch import nn
 
+from tests.scripts import token_holders
 from tests.scripts.state_kinds import KINDS
 from unbroken.core.ports import SystemClock
 from unbroken.state.discovery import graph
@@ -48,7 +49,7 @@ class Process:
     `build` gets the model and the callback, and returns the holder of the state.
     """
 
-    def __init__(self, build, snapshot=None):
+    def __init__(self, build, snapshot=None, start_hook=lambda holder: None):
         torch.manual_seed(0)
         self.model, callback = Model(), Callback()
         self.holder = build(self.model, callback)
@@ -61,6 +62,7 @@ class Process:
         if snapshot:
             self.held.restore(snapshot[0])
             self.held.resume(snapshot[1], is_resharded=False, is_from_older=False)
+        start_hook(self.holder)
         self.held.begin()
 
     def snapshot(self):
@@ -223,3 +225,42 @@ def test_a_job_that_changes_nothing_stores_nothing():
     assert Process(
         callback_with(dice=lambda: random.Random(0), names=lambda: ["a"], lock=threading.Lock)
     ).snapshot() == ({}, b"")
+
+
+@pytest.mark.parametrize("name", token_holders.HOLDERS)
+def test_an_entry_that_training_never_changed_is_neither_stored_nor_restored(name):
+    make, advance = token_holders.HOLDERS[name]
+    snapshot = None
+    for step in range(1, 4):
+        token = "made-up" + "!" * step
+        process = Process(callback_with(state=lambda token=token: make(token)), snapshot)
+        assert process.holder.state == token_holders.after(name, token, step - 1)
+        process.holder.state = advance(process.holder.state, step)
+        snapshot = process.snapshot()
+        assert b"made-up" not in snapshot[1]
+
+
+def test_what_a_start_hook_has_measured_is_restored_and_the_token_that_it_has_read_is_not():
+    def hook(token, loss, step):
+        return lambda holder: holder.state.update(token=token, first_loss=loss, first_step=step)
+
+    build = callback_with(state=lambda: {"first_step": 0})
+    process = Process(build, start_hook=hook("old", 2.5, 0))
+    process.holder.state["step"] = 7
+    state = Process(build, process.snapshot(), hook("new", 0.5, 7)).holder.state
+    assert state == {"token": "new", "first_loss": 2.5, "first_step": 0, "step": 7}
+
+
+@pytest.mark.parametrize("change", [list.reverse, list.pop])
+def test_a_shuffled_or_consumed_list_does_not_depend_on_the_order_of_a_restart(change):
+    process = Process(callback_with(files=lambda: list("abc")))
+    change(process.holder.files)
+    restarted = Process(callback_with(files=lambda: list("bca")), process.snapshot())
+    assert restarted.holder.files == process.holder.files
+
+
+def test_an_unchanged_entry_that_the_script_has_dropped_does_not_cost_the_others():
+    process = Process(callback_with(state=lambda: {"token": "old", "step": 0}))
+    process.holder.state["step"] = 7
+    restarted = Process(callback_with(state=lambda: {"step": 0}), process.snapshot())
+    assert restarted.holder.state == {"step": 7}

@@ -17,11 +17,16 @@ from torch.optim import Optimizer
 
 from unbroken.state import names, sharded, tensors
 from unbroken.state.discovery import entries, origins
-from unbroken.state.discovery.decoder import Decoder, Missing, put_state
-from unbroken.state.discovery.encoder import Encoder, are_plain, state_of
+from unbroken.state.discovery.decoder import Missing, put_state
+from unbroken.state.discovery.encoder import are_plain, state_of
 from unbroken.state.discovery.graph import ABSENT
 from unbroken.state.discovery.kinds import Kind, kind_of
 from unbroken.state.restore import load_optimizer
+from unbroken.training.own_loops.held.first_entries import (
+    FirstEntries,
+    FirstEntriesDecoder,
+    FirstEntriesEncoder,
+)
 from unbroken.training.own_loops.held.graph import DATA_CLASSES, HeldGraph
 from unbroken.training.own_loops.held.record import Change
 
@@ -58,7 +63,7 @@ class Encoded:
     is_too_large: bool = False
 
 
-class HeldEncoder(Encoder):
+class HeldEncoder(FirstEntriesEncoder):
     """Encodes the changes of one snapshot, each within a budget.
 
     Attributes:
@@ -70,8 +75,11 @@ class HeldEncoder(Encoder):
     min_shared_array_bytes = 0
     graph: HeldGraph
 
-    def __init__(self, graph: HeldGraph, models: Mapping[str, nn.Module]) -> None:
+    def __init__(
+        self, graph: HeldGraph, first: FirstEntries, models: Mapping[str, nn.Module]
+    ) -> None:
         super().__init__(graph)
+        self.first = first
         self.shards: dict[int, torch.Tensor] = {}
         self.has_aliases = False
         self._models = models
@@ -106,13 +114,13 @@ class HeldEncoder(Encoder):
         self._spend(len(value) // PLAIN_ITEMS_PER_NODE)
         return super().items(path, value, depth)
 
-    def pairs(
-        self, path: str, found: Mapping[Any, Any], depth: int = 0, *, is_dict: bool
+    def all_pairs(
+        self, path: str, found: Mapping[Any, Any], depth: int, *, is_dict: bool
     ) -> list[Any]:
         self._spend(len(found) // PLAIN_ITEMS_PER_NODE)
         if len(found) > PLAIN_ITEMS_PER_NODE and are_plain([*found, *found.values()]):
             return list(found.items())
-        return super().pairs(path, found, depth, is_dict=is_dict)
+        return super().all_pairs(path, found, depth, is_dict=is_dict)
 
     def add_tensor(self, path: str, tensor: torch.Tensor) -> int:
         self._nodes_left += NODES_PER_TENSOR
@@ -178,7 +186,7 @@ class HeldEncoder(Encoder):
             if kind_of(value) in (Kind.SCALAR, Kind.TENSOR)
         }
         return [
-            self.pairs(path, found, is_dict=False)
+            self.all_pairs(path, found, 0, is_dict=False)
             for found in (layer._parameters, layer._buffers, own | {"training": layer.training})
         ]
 
@@ -202,7 +210,7 @@ class HeldEncoder(Encoder):
             raise _TooLarge
 
 
-class HeldDecoder(Decoder):
+class HeldDecoder(FirstEntriesDecoder):
     """Applies the changes of one snapshot."""
 
     graph: HeldGraph
@@ -210,11 +218,13 @@ class HeldDecoder(Decoder):
     def __init__(
         self,
         graph: HeldGraph,
+        first: FirstEntries,
         stored: Mapping[int, torch.Tensor],
         device: torch.device,
         models: Mapping[str, nn.Module],
     ) -> None:
         super().__init__(graph, stored, device)
+        self.first = first
         self._models = models
 
     def apply(self, change: Change) -> None:

@@ -39,6 +39,7 @@ from unbroken.training.own_loops.held.changes import (
     hashes_of,
 )
 from unbroken.training.own_loops.held.codec import HeldDecoder
+from unbroken.training.own_loops.held.first_entries import FirstEntries
 from unbroken.training.own_loops.held.graph import HeldGraph
 from unbroken.training.own_loops.held.record import Record, decode_record
 from unbroken.training.own_loops.held.roots import Roots
@@ -74,8 +75,9 @@ class HeldState:
         self.mismatch = ""
         self.is_thorough = False
 
-        # The tensors as the script has built them.
+        # The values as the script has built them.
         graph = self._walk()
+        self._before_hooks = FirstEntries(graph)
         leaves = _leaves(graph)
         self._changes = Changes(leaves, clock)
         self._placed = (
@@ -233,6 +235,7 @@ class HeldState:
             self._selection = Selection(
                 graph, self._parts.models, is_attached=nearest_training() is not None
             )
+            self._selection.first.take_numbers(self._before_hooks)
             # The script has made these from the restored state on purpose.
             if graph.loop is not None:
                 late = (
@@ -489,7 +492,9 @@ class HeldState:
             for number, (name, index) in record.tensors.items()
             if index < len(stored.get(name, ()))
         }
-        decoder = HeldDecoder(selection.graph, numbered, self._device, self._parts.models)
+        decoder = HeldDecoder(
+            selection.graph, selection.first, numbered, self._device, self._parts.models
+        )
         selection.undo()
         selection.expect(record.changes, set(record.referenced))
         for change in record.changes:

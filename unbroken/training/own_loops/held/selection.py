@@ -26,6 +26,7 @@ from unbroken.state.discovery.encoder import state_of
 from unbroken.state.discovery.graph import ABSENT
 from unbroken.state.discovery.kinds import Kind, kind_of
 from unbroken.training.own_loops.held.codec import Encoded, HeldEncoder
+from unbroken.training.own_loops.held.first_entries import FirstEntries
 from unbroken.training.own_loops.held.graph import CONTAINERS, DATA_CLASSES, HeldGraph, Owner
 from unbroken.training.own_loops.held.record import Change
 
@@ -56,6 +57,7 @@ class Selection:
         self, graph: HeldGraph, models: Mapping[str, nn.Module], *, is_attached: bool
     ) -> None:
         self.graph = graph
+        self.first = FirstEntries(graph)
         self._models = models
         self._is_attached = is_attached
         self._first_states = {path: state_of(value) for path, value in graph.with_state.items()}
@@ -91,7 +93,7 @@ class Selection:
         incomplete: set[Owner] = set()
         referenced: set[str] = set()
         while True:
-            self.encoder = HeldEncoder(self.graph, self._models)
+            self.encoder = HeldEncoder(self.graph, self.first, self._models)
             found = [self.encoder.encode(*candidate) for candidate in candidates]
             referenced |= self.encoder.referenced
             fates |= self._judge(found, is_covered, incomplete)
