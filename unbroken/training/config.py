@@ -57,7 +57,7 @@ from unbroken.planner.tuning import AutoInterval
 from unbroken.store.commits import retention
 from unbroken.store.paths import check_lineage
 from unbroken.store.tiers.choose import check_place, place_of, shown
-from unbroken.training.step.anomalies import Anomalies, parse_anomalies
+from unbroken.training.step.anomalies import Anomalies, parse_anomalies, sets_watch
 
 Resume = Literal["auto", "must", "never"]
 Reduce = Literal["ordered", "ring"]
@@ -468,6 +468,8 @@ class RunConfig:
     """`lose_at_most` is unset, so the speed of the storage sets the interval, and training never
     waits for a write.
     """
+    is_watch_set: bool = field(default=False, compare=False)
+    """The user has chosen `anomalies.watch`."""
     replay: Replay | None = None
     trial: Trial | None = None
     origins: tuple[str, ...] = field(default=(), compare=False)
@@ -529,6 +531,7 @@ def configure(
     )
     is_special = "replay" in values or "trial" in values
     values["is_paced"] = found["lose_at_most"].origin == "default" and not is_special
+    values["is_watch_set"] = sets_watch(found["anomalies"].given)
     return _config(values, tuple(_told(one) for one in found.values() if one.is_foreign))
 
 

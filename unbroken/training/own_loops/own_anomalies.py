@@ -43,9 +43,12 @@ class OwnAnomalies:
 
     Args:
         abandon: Makes sure that nothing of the live state is saved any more.
+        is_state_guessed: See `OwnLoopData`.
     """
 
-    def __init__(self, session: Session, abandon: Callable[[], None]) -> None:
+    def __init__(
+        self, session: Session, abandon: Callable[[], None], *, is_state_guessed: bool
+    ) -> None:
         self._session = session
         self._context = session.context
         self._abandon = abandon
@@ -55,7 +58,7 @@ class OwnAnomalies:
         self._num_dropped = 0
         self._is_always_own = True
         self.is_watching = self._rules.watch != "off" and self._rules.nan != "ignore"
-        self.spikes = SpikeWatch(session)
+        self.spikes = SpikeWatch(session, is_state_guessed=is_state_guessed)
         self._unsaved_watch = Watch()
         """Finds a divergence that is only reported. That must not change the state root."""
 

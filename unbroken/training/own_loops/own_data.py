@@ -102,6 +102,11 @@ class OwnLoopData(ExternalSource):
     """
 
     @property
+    def is_state_guessed(self) -> bool:
+        """True under `--loops`, where neither a trainer nor the script says what the state is."""
+        return self.given.get("loader") == "loops"
+
+    @property
     def grade(self) -> Grade:
         """The exactness that this data allows."""
         return "order-only" if self.inexact else "equal-world-size"

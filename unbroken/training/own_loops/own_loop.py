@@ -215,7 +215,9 @@ class OwnLoop:
     def _watch_numbers(self) -> None:
         session = self._session
         with _as_lost("at the start,"):
-            self._anomalies = OwnAnomalies(session, self._stop_saving)
+            self._anomalies = OwnAnomalies(
+                session, self._stop_saving, is_state_guessed=self._data.is_state_guessed
+            )
         self._operators = OperatorCheck(session)
         self._operators.suspect_step = self._anomalies.spikes.repeated_step
         self._hooks.callback(self._operators.stop)

@@ -123,7 +123,8 @@ class SpikeWatch:
     Only a step with a spike costs collectives.
     """
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: Session, *, is_state_guessed: bool) -> None:
+        self._is_state_guessed = is_state_guessed
         self._session = session
         self._context = session.context
         self._rules = session.context.config.anomalies
@@ -232,7 +233,7 @@ class SpikeWatch:
             detector=self._detector,
             time_s=now_s,
         )
-        agrees = self._resumes_exactly() and (
+        agrees = self._may_repeat() and (
             exchange.rank != 0 or (self._can_afford(step, is_severe=is_severe) and self._store())
         )
         if all(exchange.share(agrees, bool)):
@@ -265,19 +266,22 @@ class SpikeWatch:
             self._stored.spent_s += min(max(took_s, MIN_REPEAT_S), MAX_REPEAT_S)
         self.report(spike)
 
-    def _resumes_exactly(self) -> bool:
-        """Return True if our launcher would restart this rank, and that would change nothing."""
-        context = self._context
+    def _may_repeat(self) -> bool:
+        """Return True if our launcher would restart this rank, and that would change nothing.
+
+        A loop whose state is guessed, and a command without a rank, are restarted only on request.
+        """
+        config = self._context.config
         if (
             self._rules.watch != "repeat"
-            or context.config.trial is not None
-            or context.source.grade == "order-only"
+            or config.trial is not None
+            or self._context.source.grade == "order-only"
         ):
             return False
-        return (
-            int(environment("TORCHELASTIC_MAX_RESTARTS", "0")) >= MIN_RESTARTS
-            and tell(Ask()) is not None
-        )
+        max_restarts = environment("TORCHELASTIC_MAX_RESTARTS")
+        if (self._is_state_guessed or not max_restarts) and not config.is_watch_set:
+            return False
+        return int(max_restarts or MIN_RESTARTS) >= MIN_RESTARTS and tell(Ask()) is not None
 
     def _can_afford(self, step: int, *, is_severe: bool) -> bool:
         """Return True if a recent state exists to go back to, and the budget allows it.

@@ -95,7 +95,7 @@ class Anomalies:
         max_rollbacks: End the run after more than this many rollbacks without a new checkpoint.
         watch: What a loop outside `Run` does about a spike of the loss or the gradient norm. "warn"
             reports it. "repeat" also computes the step again, to rule out the hardware. "off" does
-            neither, and nor does `nan="ignore"`.
+            neither, and nor does `nan="ignore"`. Under `--loops`, the default is "warn".
         watch_threshold: Such a spike exceeds the recent level by this many times the noise, and by
             more on a noisy curve.
         repeat_budget: The share of the training time for repeats that find no fault.
@@ -176,6 +176,15 @@ def parse_anomalies(given: str | Mapping[str, Any]) -> Anomalies:
     elif "spike" in table:
         table["spike"] = Spike(action=table["spike"])
     return Anomalies(**_known(table, Anomalies))
+
+
+def sets_watch(given: Anomalies | str | Mapping[str, Any]) -> bool:
+    """Return True if a value of the option `anomalies` names the rule `watch`.
+
+    An `Anomalies` does not remember that.
+    """
+    table = _table_of(given) if isinstance(given, str) else given
+    return isinstance(table, Mapping) and "watch" in table
 
 
 def _table_of(text: str) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from typer.testing import CliRunner
 
 import unbroken
 from tests.rigs.faulty_kernels import faulty, stuck
+from tests.rigs.scripts_in_process import Script
 from tests.rigs.thread_exchange import bits_of
 from unbroken.cli.app import app
 from unbroken.core.spikes import SpikeRecord
@@ -345,3 +346,32 @@ def test_a_bad_rule_names_the_variable_and_the_fix(monkeypatch, text):
     monkeypatch.setenv("UNBROKEN_ANOMALIES", text)
     with pytest.raises(ValueError, match=r"UNBROKEN_ANOMALIES is .*: give "):
         configure(None, None, {})
+
+
+ODD_BATCH = """
+for step in range(1, 23):
+    loss = update(torch.randn(64, 8) * (100 if step == 20 else 1))
+"""
+
+
+@pytest.mark.parametrize("rules", ["", "patience=200"])
+def test_I28_under_loops_a_spike_only_warns(tmp_path, launcher, monkeypatch, capfd, rules):
+    monkeypatch.setenv("UNBROKEN_ANOMALIES", rules)
+    script = Script(tmp_path, ODD_BATCH)
+    assert script.attached(every=8) == script.plain()
+    assert "the loss spikes" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("place", ["variable", "file", "command without a rank"])
+def test_under_loops_a_spike_is_repeated_on_request(tmp_path, launcher, monkeypatch, place):
+    monkeypatch.chdir(tmp_path)
+    if place == "file":
+        (tmp_path / "unbroken.toml").write_text('[run.anomalies]\nwatch = "repeat"\n')
+    else:
+        monkeypatch.setenv("UNBROKEN_ANOMALIES", "watch=repeat")
+    if place == "command without a rank":
+        monkeypatch.delenv("TORCHELASTIC_MAX_RESTARTS")
+    script = Script(tmp_path, ODD_BATCH)
+    with pytest.raises(unbroken.StepLost, match="the step is repeated"):
+        script.attached(every=8)
+    assert script.attached(every=8) == script.plain()
