@@ -28,7 +28,7 @@ from unbroken.cluster.leader.meeting import JobOfOne, Meeting
 from unbroken.cluster.pool.links import WorkerLinks
 from unbroken.cluster.pool.workers import Setup, WorkerPool
 from unbroken.planner.launches import LaunchRecorder
-from unbroken.worker import script as worker_script
+from unbroken.worker import exits
 from unbroken.worker.link import Report
 
 _numbers = itertools.count(1 << 23)  # above every real pid
@@ -62,8 +62,8 @@ class Worker:
             except StopIteration as end:
                 self._exit(end.value or 0)
             except Exception as error:
-                worker_script._write_error_file(error, error.__traceback__)
-                self._exit(worker_script._exit_code(error))
+                exits.write_error_file(error, error.__traceback__)
+                self._exit(exits.exit_code_of(error))
 
     def exit_code(self):
         return self.code

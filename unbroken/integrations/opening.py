@@ -24,6 +24,7 @@ from unbroken.training.internal_faults import is_own_fault
 from unbroken.training.session.safeguard import STORE_WAIT_S
 from unbroken.worker.attach.own_checkpoints import train_without_run
 from unbroken.worker.attach.trainings import has_run, has_trained
+from unbroken.worker.exits import uncatchable
 
 
 def try_to_open(directory: str | os.PathLike[str], open_run: Callable[[], None]) -> bool:
@@ -31,7 +32,8 @@ def try_to_open(directory: str | os.PathLike[str], open_run: Callable[[], None])
 
     Returns False on all of them if the training must go on without a run.
     """
-    is_open = _open_unless_faulty(directory, open_run)
+    with uncatchable(has_trained()):
+        is_open = _open_unless_faulty(directory, open_run)
     is_first_rank = not dist.is_initialized() or dist.get_rank() == 0
     if is_open and is_first_rank and trial_in_force() is None:
         start_record(os.fspath(directory))

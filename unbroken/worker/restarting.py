@@ -10,11 +10,15 @@ import ctypes
 import gc
 import io
 import os
+import signal
 import sys
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
+
+EXIT_WAIT_S = 10.0
+"""How long a thread or an exit handler may hold up `exit_without_unwinding`."""
 
 
 class Restarting(SystemExit):
@@ -53,14 +57,73 @@ def exit_without_teardown(code: int = 0) -> NoReturn:
     imported.
     """
     threading._shutdown()  # type: ignore[attr-defined]  # as a child of `multiprocessing` does
+    _run_exit_handlers()
+    _flush_streams()
+    _close_files()
+    os._exit(code)
+
+
+def exit_without_unwinding(code: int) -> NoReturn:
+    """Like `exit_without_teardown`, but for a call from inside the script.
+
+    Its threads and children may wait for a `finally` that never runs, so each wait is cut short.
+    """
+    try:
+        is_main = threading.current_thread() is threading.main_thread()
+        is_fork = _is_forked_child()
+        if is_main:
+            with _interrupted_after(EXIT_WAIT_S):
+                threading._shutdown()  # type: ignore[attr-defined]
+        # A fork has copies of its parent's exit handlers and unwritten buffers.
+        if is_main and not is_fork:
+            with _interrupted_after(EXIT_WAIT_S):
+                _run_exit_handlers()
+        _flush_streams()
+        if not is_fork:
+            _close_files()
+    finally:
+        os._exit(code)
+
+
+def _is_forked_child() -> bool:
+    module = sys.modules.get("multiprocessing")
+    is_child = module is not None and module.parent_process() is not None
+    return is_child and "--multiprocessing-fork" not in sys.orig_argv
+
+
+class _Overdue(BaseException):
+    pass
+
+
+@contextlib.contextmanager
+def _interrupted_after(period_s: float) -> Iterator[None]:
+    """The alarm repeats, because `atexit` goes on with the next handler."""
+
+    def interrupt(*_: object) -> None:
+        raise _Overdue(f"unbroken has waited {period_s:g} s for this process to exit")
+
+    signal.signal(signal.SIGALRM, interrupt)
+    signal.setitimer(signal.ITIMER_REAL, period_s, period_s)
+    with contextlib.suppress(_Overdue):
+        yield
+    signal.setitimer(signal.ITIMER_REAL, 0)
+
+
+def _run_exit_handlers() -> None:
     for finalizer, info in list(weakref.finalize._registry.items()):  # type: ignore[attr-defined]
         # These only unregister operators.
         if getattr(info.func, "__module__", "") == "torch.library":
             finalizer.atexit = False
     atexit._run_exitfuncs()
+
+
+def _flush_streams() -> None:
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(Exception):
             stream.flush()
+
+
+def _close_files() -> None:
     # Checking against the abstract class is slow, and would load lazy modules.
     base: Any = io.IOBase.__base__
     for file in sorted(
@@ -70,7 +133,6 @@ def exit_without_teardown(code: int = 0) -> NoReturn:
             if file.writable():
                 file.close()
     ctypes.CDLL(None).fflush(None)
-    os._exit(code)
 
 
 def _layer(file: object) -> int:

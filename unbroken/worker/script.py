@@ -8,25 +8,27 @@ rank that has only lost a peer, or that repeats a traceback, prints only the mes
 from __future__ import annotations
 
 import io
-import json
 import os
 import runpy
 import sys
-import traceback
-from datetime import datetime, timezone
 from importlib.machinery import SourceFileLoader
-from types import ModuleType, TracebackType
+from types import ModuleType
 from typing import Any, NoReturn
 
 from unbroken.compat.python import HAS_SAFE_PATH
 from unbroken.core.attachment import add_bootstrap, attachment_in_force
-from unbroken.core.errors import BelowFloor, HeldByTask, StepLost, UnbrokenError
+from unbroken.core.errors import UnbrokenError
 from unbroken.core.os import die_with_parent
 from unbroken.core.ports import environment
-from unbroken.diagnosis.batch import describe_batch
 from unbroken.worker import recording, stages
-from unbroken.worker.last_words import has_own_hook, is_first_report, keep_stacks
-from unbroken.worker.link import Staged
+from unbroken.worker.exits import (
+    exit_code_of,
+    programs_frames,
+    report_error,
+    report_exit,
+    write_error_file,
+)
+from unbroken.worker.last_words import keep_stacks
 from unbroken.worker.restarting import Restarting, exit_process, exit_without_teardown
 from unbroken.worker.spawned import support_spawned_ranks
 
@@ -62,15 +64,15 @@ def main(argv: list[str]) -> NoReturn:
             begin_setup()
         _run_module(argv[0]) if how == "-m" else _run_script(argv[0])
     except Restarting:
-        exit_without_teardown(_exiting(0))
+        exit_without_teardown(report_exit(0))
     except SystemExit as end:
-        exit_process(_exiting(_hidden_code(end)))
+        exit_process(report_exit(_hidden_code(end)))
     except BaseException as error:  # noqa: BLE001
         # Reported exactly as the interpreter would, then the process ends.
-        _report(error)
+        report_error(error)
         # The other ranks wait for the restart meanwhile.
-        exit_without_teardown(_exiting(_exit_code(error)))
-    exit_process(_exiting(0))
+        exit_without_teardown(report_exit(exit_code_of(error)))
+    exit_process(report_exit(0))
 
 
 # Since 3.11, Python keeps its frames in chunks of 16 KiB, and unmaps a chunk when its first frame
@@ -90,32 +92,13 @@ def install_hooks() -> None:
         watch_restart()
 
 
-def _exiting(code: Any) -> Any:
-    """Report and return the argument of `sys.exit`.
-
-    A thread or an exit handler may still keep the process alive.
-    """
-    number = int(code or 0) if isinstance(code, int | None) else 1
-    stages.enter(Staged("exit", exit_code=number & 0xFF))
-    return code
-
-
 def _execute(argv: list[str]) -> NoReturn:
     try:
         argv = recording.recorded_command(argv)
     except UnbrokenError as error:
-        _report(error)
+        report_error(error)
         sys.exit(error.exit_code)
     os.execvp(argv[0], argv)
-
-
-def _exit_code(error: BaseException) -> int:
-    """Return the interpreter's usual code, or an UnbrokenError's own so that the launcher does not
-    retry a permanent failure.
-    """
-    if isinstance(error, UnbrokenError):
-        return error.exit_code
-    return 130 if isinstance(error, KeyboardInterrupt) else 1
 
 
 def _hidden_code(end: SystemExit) -> Any:
@@ -123,12 +106,12 @@ def _hidden_code(end: SystemExit) -> Any:
     exits with 1.
     """
     if isinstance(end.code, str):
-        _write_error_file(end, None)
+        write_error_file(end, None)
     hidden = end.__context__
     if end.code != 1 or not isinstance(hidden, Exception):
         return end.code
-    _write_error_file(hidden, _programs_frames(hidden.__traceback__))
-    return _exit_code(hidden)
+    write_error_file(hidden, programs_frames(hidden.__traceback__))
+    return exit_code_of(hidden)
 
 
 def _tie_to_launcher() -> None:
@@ -174,81 +157,3 @@ def _loop_importer() -> ModuleType | None:
     The hooks have imported it if the job has `--loops`.
     """
     return sys.modules.get("unbroken.integrations.loops.importer")
-
-
-def _report(error: BaseException) -> None:
-    """Print the traceback without our frames, and record the error for exit handlers and the
-    launcher.
-    """
-    if isinstance(error, BelowFloor):
-        _write_error_file(error, None)
-        print(f"unbroken: {error}", file=sys.stderr)
-        return
-    frames = _programs_frames(error.__traceback__)
-    _write_error_file(error, frames)
-    says_nothing_new = _is_consequence(error) or not is_first_report(error, frames)
-    if says_nothing_new and not has_own_hook():
-        error.__cause__, frames = None, None  # this also hides its context
-    sys.last_type, sys.last_value, sys.last_traceback = (
-        type(error),
-        error.with_traceback(frames),
-        frames,
-    )
-    sys.excepthook(type(error), error, frames)
-
-
-def _is_consequence(error: BaseException) -> bool:
-    """Return True for an error that another process has caused, and whose text says all."""
-    if isinstance(error, StepLost):
-        return error.__cause__ is not None
-    # A worker that does not fail need not import it.
-    from unbroken.diagnosis.errors import is_consequence
-
-    return isinstance(error, HeldByTask) or is_consequence(error)
-
-
-def warm_file() -> str:
-    """Return the fork server's source file, whose frames are at the bottom of a forked worker's
-    stack.
-    """
-    module = sys.modules.get("unbroken.worker.forkserver.server")
-    return getattr(module, "__file__", None) or ""
-
-
-def _programs_frames(frames: TracebackType | None) -> TracebackType | None:
-    ours = (__file__, runpy.run_path.__code__.co_filename, warm_file())
-    while frames is not None and frames.tb_frame.f_code.co_filename in ours:
-        frames = frames.tb_next
-    return frames
-
-
-def _in_words(error: BaseException) -> str:
-    """Return an exception's message and notes, without the source location that a SyntaxError
-    prints first.
-    """
-    lines = traceback.format_exception_only(error)
-    return "".join(lines[-1:] if isinstance(error, SyntaxError) else lines).strip()
-
-
-def _write_error_file(error: BaseException, frames: TracebackType | None) -> None:
-    """Write the error atomically in TorchElastic's format.
-
-    A failure to write must not hide the error itself.
-    """
-    path = environment("TORCHELASTIC_ERROR_FILE")
-    if not path or os.path.exists(path):
-        return
-    extra = {
-        "py_callstack": "".join(traceback.format_exception(type(error), error, frames)),
-        "timestamp": str(int(datetime.now(timezone.utc).timestamp())),
-        # An extension: tells the launcher whether a retry can help.
-        "kinds": " ".join(kind.__name__ for kind in type(error).__mro__),
-        "batch": describe_batch(frames),
-    }
-    try:
-        text = json.dumps({"message": {"message": _in_words(error), "extraInfo": extra}})
-        with open(f"{path}.part", "w", encoding="utf-8") as file:
-            file.write(text)
-        os.replace(f"{path}.part", path)
-    except OSError as why:
-        print(f"unbroken: could not write {path}: {why}", file=sys.stderr)

@@ -26,6 +26,7 @@ from unbroken.core.attachment import ATTACHMENT
 from unbroken.core.patches import Patch
 from unbroken.core.ports import stop_signals, temporary_environment
 from unbroken.worker import recording
+from unbroken.worker.exits import uncatchable
 
 _USE_AGENT_STORE = "TORCHELASTIC_USE_AGENT_STORE"
 
@@ -113,4 +114,5 @@ def _stop_ranks(ranks: list[BaseProcess], number: int, _: FrameType | None) -> N
     for rank in living:
         rank.join()  # the launcher bounds this wait with its grace period
     has_saved = bool(living) and all(rank.exitcode == 0 for rank in living)
-    sys.exit(0 if has_saved else 128 + number)
+    with uncatchable(ATTACHMENT in os.environ):
+        sys.exit(0 if has_saved else 128 + number)

@@ -10,13 +10,15 @@ from __future__ import annotations
 import contextlib
 import functools
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
 
 from unbroken.core.errors import GaveUp, StepLost
 from unbroken.core.optional_part import REPORT, OptionalPart
 from unbroken.training.internal_faults import is_own_fault
 from unbroken.training.step.exchange import Exchange, ExchangeFailed
+from unbroken.worker.attach.trainings import has_trained
+from unbroken.worker.exits import uncatchable
 from unbroken.worker.restarting import StoreThread
 
 if TYPE_CHECKING:
@@ -65,6 +67,12 @@ class Safeguard(OptionalPart):
         self._session = session
         self._has_given_up = has_given_up
         self._stop_driver = stop_driver
+
+    @contextlib.contextmanager
+    def guard(self) -> Iterator[None]:
+        """Also keep our requests to restart or stop from an attached script."""
+        with uncatchable(has_trained(), self._session.leave), super().guard():
+            yield
 
     def _counts(self, error: Exception) -> bool:
         if self._has_given_up() and not self.is_off:

@@ -1,0 +1,51 @@
+"""Which exceptions end an attached process in place, and what such an exit still does."""
+
+import gzip
+import subprocess
+import sys
+from unittest import mock
+
+import pytest
+
+from tests.rigs.paths import SCRIPTS
+from unbroken.core.errors import SaveFailed, StepLost
+from unbroken.core.ports import SystemClock
+from unbroken.worker import exits, preempt, stages
+from unbroken.worker.link import LAUNCH_FILE
+
+
+class Exited(BaseException):
+    pass
+
+
+@pytest.fixture(autouse=True)
+def launched(tmp_path, monkeypatch):
+    monkeypatch.setenv(LAUNCH_FILE, str(tmp_path / "link"))
+    monkeypatch.setattr(stages, "_stage", "loop")
+    monkeypatch.setattr(exits, "exit_without_unwinding", mock.Mock(side_effect=Exited))
+
+
+@pytest.mark.parametrize("error", [SystemExit, FloatingPointError, RuntimeError, SaveFailed])
+def test_the_scripts_own_exceptions_and_a_failed_save_reach_it(error):
+    with pytest.raises(error), exits.uncatchable():
+        raise error(0)
+
+
+def test_a_script_that_calls_unbroken_may_catch_its_errors():
+    with pytest.raises(StepLost), exits.uncatchable(is_attached=False):
+        raise StepLost
+
+
+def test_a_planned_restart_exits_in_place(monkeypatch):
+    monkeypatch.setattr(preempt, "restart_reason", lambda: "a node is drained")
+    with pytest.raises(Exited), exits.uncatchable():
+        preempt.StopRequest(SystemClock()).exit(None, 1)
+    exits.exit_without_unwinding.assert_called_once_with(0)
+
+
+@pytest.mark.long
+def test_files_are_closed_although_helpers_wait_for_a_finally(tmp_path):
+    command = [sys.executable, SCRIPTS / "waiting_helpers.py"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stdout) == (1, "exit handler\n")
+    assert gzip.decompress((tmp_path / "log.gz").read_bytes()) == b"row"

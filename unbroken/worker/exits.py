@@ -1,0 +1,171 @@
+"""Report the exception that ends a worker, and keep our own from an attached script (I28).
+
+Such a script knows nothing of restarts and stops. Its `except` would take our request for a failed
+training and go on, and its `finally` would save an unfinished model as the final one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import runpy
+import sys
+import traceback
+from collections.abc import Callable, Iterator
+from datetime import datetime, timezone
+from types import TracebackType
+from typing import Any, NoReturn
+
+from unbroken.core.errors import BelowFloor, HeldByTask, SaveFailed, StepLost, UnbrokenError
+from unbroken.core.optional_part import PACKAGE
+from unbroken.core.ports import environment
+from unbroken.diagnosis.batch import describe_batch
+from unbroken.worker import stages
+from unbroken.worker.last_words import has_own_hook, is_first_report
+from unbroken.worker.link import LAUNCH_FILE, Staged
+from unbroken.worker.restarting import exit_without_unwinding
+
+_STARTERS = (
+    runpy.run_path.__code__.co_filename,
+    *(f"{PACKAGE}worker/{name}.py" for name in ("__main__", "script", "forkserver/server")),
+)
+
+
+@contextlib.contextmanager
+def uncatchable(
+    is_attached: bool = True, leave: Callable[[BaseException], None] = lambda error: None
+) -> Iterator[None]:
+    """End the process here if unbroken raises a request to restart, stop or give up in the block.
+
+    The launcher gets the same report and exit code as for an uncaught exception. Other exceptions
+    pass, and so do all in a process without a launcher.
+
+    Args:
+        is_attached: Whether the script is attached. One that calls unbroken may catch its errors.
+        leave: Tells the other ranks of the error.
+    """
+    try:
+        yield
+    except (Exception, SystemExit) as error:
+        if is_attached and _is_own_request(error) and environment(LAUNCH_FILE):
+            _exit_for(error, leave)
+        raise
+
+
+def _is_own_request(error: BaseException) -> bool:
+    if isinstance(error, SystemExit | FloatingPointError):
+        *_, (innermost, _) = traceback.walk_tb(error.__traceback__)
+        return innermost.f_code.co_filename.startswith(PACKAGE)
+    # After a failed save, the script's own copy may be the only one.
+    return isinstance(error, StepLost | UnbrokenError) and not isinstance(error, SaveFailed)
+
+
+def _exit_for(error: BaseException, leave: Callable[[BaseException], None]) -> NoReturn:
+    if isinstance(error, SystemExit) and isinstance(error.code, int):
+        exit_without_unwinding(report_exit(error.code))
+    try:
+        with contextlib.suppress(Exception):  # a second error must not hide this one
+            leave(error)
+        report_error(error.with_traceback(_whole_traceback(error)))
+    finally:  # an exception hook may raise SystemExit
+        exit_without_unwinding(report_exit(exit_code_of(error)))
+
+
+def _whole_traceback(error: BaseException) -> TracebackType | None:
+    """Return the traceback that the error would have at the top of the program."""
+    frames = error.__traceback__
+    known = {frame for frame, _ in traceback.walk_tb(frames)}
+    for frame, line in traceback.walk_stack(sys._getframe()):
+        if frame not in known and frame.f_code.co_filename not in (__file__, contextlib.__file__):
+            frames = TracebackType(frames, frame, frame.f_lasti, line)
+    return frames
+
+
+def report_exit(code: Any) -> Any:
+    """Report and return the argument of `sys.exit`.
+
+    A thread or an exit handler may still keep the process alive.
+    """
+    number = int(code or 0) if isinstance(code, int | None) else 1
+    stages.enter(Staged("exit", exit_code=number & 0xFF))
+    return code
+
+
+def exit_code_of(error: BaseException) -> int:
+    """Return the interpreter's usual code, or an UnbrokenError's own so that the launcher does not
+    retry a permanent failure.
+    """
+    if isinstance(error, UnbrokenError):
+        return error.exit_code
+    return 130 if isinstance(error, KeyboardInterrupt) else 1
+
+
+def report_error(error: BaseException) -> None:
+    """Print the traceback without our frames, and record the error for exit handlers and the
+    launcher.
+    """
+    if isinstance(error, BelowFloor):
+        write_error_file(error, None)
+        print(f"unbroken: {error}", file=sys.stderr)
+        return
+    frames = programs_frames(error.__traceback__)
+    write_error_file(error, frames)
+    says_nothing_new = _is_consequence(error) or not is_first_report(error, frames)
+    if says_nothing_new and not has_own_hook():
+        error.__cause__, frames = None, None  # this also hides its context
+    sys.last_type, sys.last_value, sys.last_traceback = (
+        type(error),
+        error.with_traceback(frames),
+        frames,
+    )
+    sys.excepthook(type(error), error, frames)
+
+
+def _is_consequence(error: BaseException) -> bool:
+    """Return True for an error that another process has caused, and whose text says all."""
+    if isinstance(error, StepLost):
+        return error.__cause__ is not None
+    # A worker that does not fail need not import it.
+    from unbroken.diagnosis.errors import is_consequence
+
+    return isinstance(error, HeldByTask) or is_consequence(error)
+
+
+def programs_frames(frames: TracebackType | None) -> TracebackType | None:
+    """Leave out the frames that only start the program."""
+    while frames is not None and frames.tb_frame.f_code.co_filename.startswith(_STARTERS):
+        frames = frames.tb_next
+    return frames
+
+
+def _in_words(error: BaseException) -> str:
+    """Return an exception's message and notes, without the source location that a SyntaxError
+    prints first.
+    """
+    lines = traceback.format_exception_only(error)
+    return "".join(lines[-1:] if isinstance(error, SyntaxError) else lines).strip()
+
+
+def write_error_file(error: BaseException, frames: TracebackType | None) -> None:
+    """Write the error atomically in TorchElastic's format.
+
+    A failure to write must not hide the error itself.
+    """
+    path = environment("TORCHELASTIC_ERROR_FILE")
+    if not path or os.path.exists(path):
+        return
+    extra = {
+        "py_callstack": "".join(traceback.format_exception(type(error), error, frames)),
+        "timestamp": str(int(datetime.now(timezone.utc).timestamp())),
+        # An extension: tells the launcher whether a retry can help.
+        "kinds": " ".join(kind.__name__ for kind in type(error).__mro__),
+        "batch": describe_batch(frames),
+    }
+    try:
+        text = json.dumps({"message": {"message": _in_words(error), "extraInfo": extra}})
+        with open(f"{path}.part", "w", encoding="utf-8") as file:
+            file.write(text)
+        os.replace(f"{path}.part", path)
+    except OSError as why:
+        print(f"unbroken: could not write {path}: {why}", file=sys.stderr)
