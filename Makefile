@@ -42,7 +42,7 @@ BENCH := $(BIN)/python -W ignore -m bench
 record = $3 $(BENCH).record $1 $2
 
 .DEFAULT_GOAL := help
-.PHONY: setup servers schedulers monitoring demo test test-all stacks test-stacks bench-stacks test-versions bench-bounds check bench docs campaign-exact campaign-crash campaign-corruption campaign-diagnosis campaign-fleet campaign-rescue campaign-sharded campaign-integrations bench-random-kills bench-real-restart bench-lost-time bench-steering campaigns soak bench-nodes fuzz bench-ettr bench-policies bench-planner bench-dashboard bench-many-runs bench-recovery bench-overhead bench-snapshots bench-store bench-scale bench-predict help
+.PHONY: setup servers schedulers monitoring demo test test-all stacks test-stacks bench-stacks test-versions bench-bounds check bench docs campaign-exact campaign-programs campaign-crash campaign-corruption campaign-diagnosis campaign-fleet campaign-rescue campaign-sharded campaign-integrations bench-random-kills bench-real-restart bench-lost-time bench-steering campaigns soak bench-nodes fuzz bench-ettr bench-policies bench-planner bench-dashboard bench-many-runs bench-recovery bench-overhead bench-snapshots bench-store bench-scale bench-predict help
 
 setup: $(STAMP) ## Make .venv and install everything that is needed, pinned.
 
@@ -146,6 +146,10 @@ campaign-exact: $(STAMP) ## The long form of the exactness tests.
 
 campaigns: campaign-exact $(ENGINES) servers schedulers ## Every campaign: 15 demos, 60 kills of the example, 97 stop requests, a million-step journal; about an hour.
 	$(BIN)/python -m pytest $(BY_FILE) $(PYTEST_ARGS) --timeout 3600 -m slow
+
+SEEDS ?= 1000:1300
+campaign-programs: $(STAMP) ## Generated programs with faults, against their plain commands. SEEDS=1000:1300 selects.
+	$(BIN)/python -m tests.generator --seeds $(SEEDS) --jobs $(WORKERS)
 
 campaign-corruption: $(STAMP) ## 200 bit flips on 3 ranks, 2,000 clean snapshots, and the delay until a faulty device is found.
 	$(call record,corruption)

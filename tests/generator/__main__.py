@@ -1,0 +1,104 @@
+"""Compare generated programs under `unbroken run --attach` with their plain commands."""
+
+import argparse
+import itertools
+import os
+import sys
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor, as_completed
+
+from tests.generator.catalogue import complete
+from tests.generator.oracle import Verdict
+from tests.generator.program import Program
+from tests.generator.runner import Runner
+from tests.generator.shrinking import shrink
+from tests.rigs.paths import ROOT
+
+
+def seeds(text):
+    bounds = [[int(number) for number in part.split(":")] for part in text.split(",")]
+    return [seed for part in bounds for seed in (range(*part) if len(part) > 1 else part)]
+
+
+def parse():
+    parser = argparse.ArgumentParser("python -m tests.generator", description=__doc__)
+    add = parser.add_argument
+    add("--seeds", type=seeds, default="0:20", help="such as 1000:1300 or 4,17")
+    add("--jobs", type=int, default=2, help="programs at a time")
+    add("--python", default=sys.executable, help="the interpreter of another checkout's venv")
+    add("--keep", default=ROOT / "build/generator", help="for programs that are not equal")
+    add("--with", dest="wanted", action="append", default=[], metavar="HABIT[,HABIT]")
+    add("--only", action="store_true", help="add only default habits to those of --with")
+    add("--cold", action="store_true", help="import torch in every process")
+    add("--list", action="store_true", help="print the seeds' habits, and run nothing")
+    add("--show", type=int, metavar="SEED", help="print a program, and run nothing")
+    add("--shrink", type=int, metavar="SEED", help="print a smaller program with its verdict")
+    args = parser.parse_args()
+    wanted = [name for names in args.wanted for name in names.split(",")]
+    chosen = [seed for seed in (args.show, args.shrink) if seed is not None] or args.seeds
+    try:
+        programs = [Program.from_seed(seed, wanted) for seed in chosen]
+    except ValueError as error:
+        parser.error(str(error))
+    if args.only:
+        if left_out := set(wanted) - set(complete(wanted)):
+            parser.error(f"add the habits that {', '.join(left_out)} needs to --with")
+        programs = [Program(complete(wanted), seed) for seed in chosen]
+    return args, programs
+
+
+def run_campaign(runner, programs, jobs):
+    pool = ThreadPoolExecutor(jobs)
+    try:
+        for done in as_completed([pool.submit(runner.check, one) for one in programs]):
+            print(done.result(), flush=True)
+            yield done.result()
+    finally:
+        pool.shutdown(cancel_futures=True)
+
+
+def print_shrunk(runner, program):
+    numbers = itertools.count()
+
+    def verdict_of(one):
+        result = runner.check(one, f"seed-{one.seed}-shrink-{next(numbers)}")
+        print(result, flush=True)
+        return result.verdict
+
+    verdict = verdict_of(program)
+    if verdict is not Verdict.EQUAL:
+        print(shrink(program, lambda one: verdict_of(one) is verdict).listing())
+
+
+def print_summary(results):
+    print()
+    for verdict in Verdict:
+        found = sorted(one.program.seed for one in results if one.verdict is verdict)
+        listed = "" if verdict is Verdict.EQUAL else ",".join(map(str, found))
+        print(f"{len(found):4} {len(found) / len(results):6.1%} {verdict.value} {listed}")
+    print("A fault missed:", sorted(one.program.seed for one in results if one.has_missed))
+    habits = [habit for one in results for habit in one.program.habits]
+    for slot in ("loop", "parent", "history"):
+        print(f"{slot}:", dict(Counter(habit.name for habit in habits if habit.slot == slot)))
+    print("ranks:", dict(Counter(one.program.values["ranks"] for one in results)))
+    print(f"CPU: {sum(os.times()[:4]):.0f} s for {len(results)} programs")
+
+
+def main():
+    args, programs = parse()
+    if args.list or args.show is not None:
+        for one in programs:
+            print(f"{one.seed} {','.join(one.names)}" if args.list else one.listing())
+        return 0
+    with Runner(args.keep, args.python, ROOT / "build/generator/plain", args.cold) as runner:
+        if args.shrink is not None:
+            print_shrunk(runner, programs[0])
+            return 0
+        results = list(run_campaign(runner, programs, args.jobs))
+    print_summary(results)
+    print(f"The programs that are not equal are in {args.keep}")
+    return int(any(one.verdict.is_failure for one in results))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,28 @@
+"""What happens to a job, and unbroken's settings. Slurm is simulated by its variables."""
+
+from tests.generator.catalogue import habit
+
+SLURM = {"SLURM_JOB_ID": "7"}
+
+habit("history", "kill", 36, values={"faults": ["kill"]})
+habit("history", "no_fault", 12, tags="healthy")
+habit("history", "kill_twice", 10, values={"faults": ["kill", "kill"]})
+habit("history", "relaunch", 12, values={"faults": ["stop"]})
+habit("history", "relaunch_and_kill", 3, values={"faults": ["stop", "kill"]})
+habit("history", "requeue", 8, env=SLURM, values={"faults": ["stop"]})
+habit("history", "requeue_after_kill", 8, env=SLURM, values={"faults": ["kill_all"]})
+habit("history", "second_launch", 5, tags="healthy", values={"faults": ["second_launch"]})
+for name, faults in {"standby": ["standby"], "standby_and_kill": ["standby", "kill"]}.items():
+    # Other commands get no hot standbys, or only in their first training.
+    habit(
+        "history",
+        name,
+        7,
+        needs="direct",
+        excludes="several spawned",
+        values={"faults": faults, "flags": "--standby hot"},
+    )
+
+habit("settings", "defaults", 55)
+habit("settings", "snapshot_every_3", 25, env={"UNBROKEN_SNAPSHOT_EVERY": "3 steps"})
+habit("settings", "checkpoint_every_5", 20, env={"UNBROKEN_LOSE_AT_MOST": "5 steps"})

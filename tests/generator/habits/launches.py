@@ -1,0 +1,239 @@
+"""How the training is started, and what the shell or a driver does around it."""
+
+from tests.generator.catalogue import habit
+from tests.generator.formats import printed_rows
+from tests.generator.oracle import Compare
+
+habit("launch", "python", 58, "pytorch-cifar, Cutout")
+habit("launch", "module", 10, "DomainBed, nanochat", values={"start": "python -u -m train"})
+habit(
+    "launch",
+    "console_script",
+    6,
+    "BioGPT, lightweight-gan",
+    values={"start": "fit", "script": "../site-packages/fitting/cli.py"},
+    files={
+        "../site-packages/fitting/__init__.py": "",
+        "../bin/fit": "#!python\nimport sys\nfrom fitting.cli import main\nsys.exit(main())",
+    },
+)
+habit(
+    "launch",
+    "nproc_1",
+    15,
+    "nanochat",
+    tags="nproc",
+    values={"attached": "--nproc-per-node 1 train.py 1"},
+)
+for ranks, weight in {2: 4.5, 3: 1}.items():
+    torchrun = {"ranks": ranks, "start": "torchrun --standalone --nproc-per-node <ranks> train.py"}
+    nproc = torchrun | {"attached": "--standalone --nproc-per-node <ranks> train.py 1"}
+    habit("launch", f"torchrun_{ranks}", weight, "FastChat, nanoGPT", tags="ranks", values=torchrun)
+    habit("launch", f"nproc_{ranks}", weight, "OLMo, DiT", tags="ranks nproc", values=nproc)
+
+SHELL = """
+<shell_start>
+for seed in <seeds>; do
+    <shell_before>
+    <start> $seed <redirect>
+    <shell_after>
+done
+<shell_end>
+"""
+DRIVER = """
+import os, subprocess
+
+for seed in "<seeds>".split():
+    <drive>
+"""
+
+habit("parent", "direct", 68, "mae, liif")
+habit(
+    "parent",
+    "shell_script",
+    14,
+    "semseg, deepcluster, CenterNet",
+    tags="shell",
+    excludes="nproc",
+    files={"job.sh": SHELL},
+    values={"command": "bash job.sh"},
+)
+habit(
+    "parent",
+    "shell_sweep",
+    13,
+    "PatchTST, TD3, GCNII, CoOp",
+    tags="shell several",
+    excludes="nproc",
+    files={"job.sh": SHELL},
+    values={"command": "bash job.sh", "seeds": "1 2"},
+)
+DRIVEN = {
+    "tags": "several",
+    "excludes": "nproc",
+    "files": {"sweep.py": DRIVER},
+    "values": {"command": "python sweep.py", "seeds": "1 2"},
+}
+habit(
+    "parent",
+    "driver",
+    2.5,
+    "DomainBed",
+    **DRIVEN,
+    drive="""
+    subprocess.run([*"<start>".split(), seed], check=True)
+    with open("finished.txt", "a") as file:
+        print(seed, file=file)
+    """,
+    compare={"finished.txt": Compare(may_repeat=True)},
+)
+habit(
+    "parent",
+    "driver_skips_done",
+    2.5,
+    "DomainBed",
+    **DRIVEN,
+    drive="""
+    if not os.path.exists(f"out/{seed}/done"):
+        subprocess.call(f"<start> {seed}", shell=True)
+    """,
+    finish='Path(out, "done").write_text("done")',
+)
+
+FUNCTIONS = """
+def train(seed):
+    <training>
+    return score(model)
+
+def main():
+    seed = int(sys.argv[1])
+    <main>
+    <leave>
+
+if __name__ == "__main__":
+    main()
+"""
+habit("layout", "function", 50, "fast_adversarial, dgcnn", layout=FUNCTIONS, main="train(seed)")
+habit(
+    "layout",
+    "top_level",
+    20,
+    "nanoGPT, pyGAT",
+    excludes="console_script",
+    layout="seed = int(sys.argv[1])\n<training>\n<leave>",
+)
+habit(
+    "layout",
+    "catches_errors",
+    12,
+    "ddim",
+    excludes="ranks",
+    layout=FUNCTIONS,
+    main="""
+    try:
+        train(seed)
+    except Exception as error:
+        Path(f"failed-{seed}.txt").write_text(repr(error))
+    """,
+)
+habit(
+    "layout",
+    "folds",
+    18,
+    "GCNII, MatDeepLearn",
+    tags="several other_folder",
+    excludes="several",
+    layout=FUNCTIONS,
+    main="""
+    scores = []
+    for fold in range(3):
+        scores.append(train(seed + fold))
+    if os.environ.get("RANK", "0") == "0":
+        Path("scores.txt").write_text(str(scores))
+    """,
+)
+habit(
+    "layout",
+    "spawn_ranks",
+    3,
+    "moco, vits, semseg",
+    tags="spawned ranks",
+    needs="python direct own_loop",
+    values={"ranks": 2},
+    layout=FUNCTIONS,
+    top="""
+    def worker(rank, seed):
+        os.environ.update(RANK=str(rank), WORLD_SIZE="2")
+        train(seed)
+        <leave>
+    """,
+    main="""
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=os.environ["FREE_PORT"])
+    torch.multiprocessing.spawn(worker, args=(seed,), nprocs=2)
+    """,
+)
+habit(
+    "layout",
+    "spawn_members",
+    4,
+    "MatDeepLearn",
+    tags="spawned several",
+    needs="python direct own_loop",
+    layout=FUNCTIONS,
+    top="def worker(rank, seed):\n    train(seed)",
+    main="""
+    for member in range(2):
+        torch.multiprocessing.spawn(worker, args=(seed + member,), nprocs=1)
+    """,
+)
+
+PRINTS = {
+    "needs": "shell",
+    "step": 'print(f"row {seed} {step} {value};")',
+    "compare": {"*.out": Compare(printed_rows, may_repeat=True)},
+}
+habit("redirect", "terminal", 4, "TD3, GCNII", **PRINTS)
+habit("redirect", "to_file", 3, "PatchTST", **PRINTS, values={"redirect": "> $seed.out"})
+habit("redirect", "appended", 1, **PRINTS, values={"redirect": ">> all.out 2>&1"})
+habit("redirect", "tee", 2, "semseg", **PRINTS, values={"redirect": "2>&1 | tee $seed.out"})
+habit("redirect", "tee_a", 1, "resnet_cifar10", **PRINTS, values={"redirect": "|& tee -a all.out"})
+
+habit("shell", "set_e", 40, needs="shell", shell_start="set -eo pipefail")
+habit("shell", "shell_rm", 20, "nanochat", needs="shell", shell_start="rm -rf out")
+habit(
+    "shell",
+    "shell_skips_existing",
+    8,
+    "CoOp",
+    needs="shell",
+    shell_before="[ -d out/$seed ] && continue",
+)
+habit(
+    "shell",
+    "shell_mkdir_cp",
+    30,
+    "semseg, BioGPT",
+    needs="shell",
+    excludes="refuses_folder",
+    shell_before="mkdir -p out/$seed\ncp job.sh out/$seed/",
+)
+habit(
+    "shell",
+    "shell_evaluates",
+    25,
+    "CenterNet, semseg",
+    needs="shell",
+    excludes="other_folder",
+    shell_after="python test.py out/$seed/model.txt >> tests.txt",
+    files={"test.py": "import sys, zlib\nprint(zlib.crc32(open(sys.argv[1], 'rb').read()))"},
+    compare={"tests.txt": Compare(may_repeat=True)},
+)
+habit(
+    "shell",
+    "shell_mv",
+    15,
+    needs="shell",
+    excludes="other_folder",
+    shell_after="mv out/$seed/model.txt model-$seed.txt",
+)
+habit("shell", "shell_cleans_up", 40, "LM-BFF", needs="shell_mv", shell_after="rm -r out/$seed")

@@ -1,0 +1,264 @@
+"""The training loop, its loader and its state."""
+
+from tests.generator.catalogue import habit
+from tests.generator.formats import matches, nothing, tensors
+from tests.generator.oracle import Compare
+
+OWN_LOOP = {
+    "tags": "own_loop",
+    "build": "<wrap>\noptimizer = torch.optim.AdamW(model.parameters(), lr=0.01)\nstep = 0",
+    "update": """
+    <batch>
+    loss = (net(batch[:, :4]) - batch[:, 4:]).square().mean()
+    mark("step")
+    optimizer.zero_grad()
+    loss.backward()
+    optimizer.step()
+    <updated>
+    step += 1
+    value = loss.item()
+    <step>
+    """,
+    "end_epoch": 'mark("save")\n<epoch>\nmark("save")',
+}
+habit(
+    "loop",
+    "epochs",
+    66,
+    "pytorch-cifar, mae, DiT",
+    **OWN_LOOP,
+    loop="""
+    for epoch in range(EPOCHS):
+        <shuffle>
+        <epoch_start>
+        for batch in loader:
+            <update>
+        <end_epoch>
+    """,
+)
+habit(
+    "loop",
+    "iterations",
+    20,
+    "nanoGPT, TD3, DomainBed",
+    **OWN_LOOP,
+    excludes="loader",
+    loop="""
+    while step < EPOCHS * BATCHES:
+        batch = data[torch.randint(len(data), (world, 8))[rank]]
+        <update>
+        if step % BATCHES == 0:
+            epoch = step // BATCHES - 1
+            <end_epoch>
+    """,
+)
+habit(
+    "loop",
+    "trainer",
+    7,
+    "stanford_alpaca, FastChat, LM-BFF",
+    excludes="loader",
+    values={"loops": "", "preload": "from transformers import Trainer", "resume": ""},
+    imports="from transformers import Trainer, TrainerCallback, TrainingArguments",
+    loop="""
+    class Net(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.layers = model
+
+        def forward(self, batch):
+            step = trainer.state.global_step
+            <batch>
+            mark("step")
+            return {"loss": (self.layers(batch[:, :4]) - batch[:, 4:]).square().mean()}
+
+    class Hooks(TrainerCallback):
+        def on_step_end(self, args, state, control, **kwargs):
+            step, value = state.global_step, score(model)
+            <step>
+
+        def on_epoch_end(self, args, state, control, **kwargs):
+            epoch = math.ceil(state.epoch) - 1
+            mark("save")
+            <epoch>
+            mark("save")
+
+    arguments = TrainingArguments(
+        f"{out}/trainer", num_train_epochs=EPOCHS, learning_rate=0.01, seed=seed, use_cpu=True,
+        save_strategy="epoch", save_total_limit=2, report_to=[], disable_tqdm=True,
+    )
+    rows = [{"batch": row} for row in data]
+    trainer = Trainer(Net(), arguments, train_dataset=rows, callbacks=[Hooks()])
+    trainer.train(<resume>)
+    """,
+    compare={
+        "*/training_args.bin": Compare(nothing),
+        "*/trainer/*.pt*": Compare(tensors),
+        "*/trainer_state.json": Compare(matches(rb'"(?:global_step|epoch)": .*')),
+    },
+)
+habit(
+    "loop",
+    "lightning",
+    7,
+    "ControlNet, PyTorch-VAE, lightning-hydra-template",
+    excludes="own_order",
+    values={"loops": "", "preload": "import lightning"},
+    imports="import lightning",
+    loop="""
+    class Net(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layers = model
+
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.parameters(), lr=0.01)
+
+        def training_step(self, batch):
+            step = self.global_step
+            <batch>
+            mark("step")
+            loss = (self.layers(batch[:, :4]) - batch[:, 4:]).square().mean()
+            self.log("loss", loss)
+            return loss
+
+        def on_train_batch_end(self, *args):
+            step, value = self.global_step, score(model)
+            <step>
+
+        def on_train_epoch_end(self):
+            epoch = self.current_epoch
+            mark("save")
+            <epoch>
+            mark("save")
+
+    lightning.Trainer(
+        max_epochs=EPOCHS, accelerator="cpu", devices=world, log_every_n_steps=2,
+        logger=lightning.pytorch.loggers.CSVLogger(out),
+        enable_progress_bar=False, enable_model_summary=False,
+    ).fit(Net(), loader)
+    """,
+    compare={"*.ckpt": Compare(tensors)},
+)
+
+habit(
+    "loader",
+    "shuffled",
+    6,
+    "ControlNet, liif",
+    tags="loader",
+    excludes="ranks",
+    build="loader = torch.utils.data.DataLoader(data, 8, shuffle=True)",
+)
+habit(
+    "loader",
+    "loader_worker",
+    1,
+    "pytorch-cifar, Pytorch-UNet",
+    tags="loader",
+    excludes="ranks",
+    build="loader = torch.utils.data.DataLoader(data, 8, shuffle=True, num_workers=1)",
+)
+habit(
+    "loader",
+    "sampler",
+    3,
+    "mae, moco, DiT",
+    tags="loader",
+    build="""
+    sampler = torch.utils.data.DistributedSampler(data, world, rank)
+    loader = torch.utils.data.DataLoader(data, 8, sampler=sampler)
+    """,
+    shuffle="sampler.set_epoch(epoch)",
+)
+habit(
+    "loader",
+    "permutation",
+    2,
+    "powerful-gnns",
+    tags="loader own_order",
+    shuffle="loader = data[np.random.permutation(len(data))][rank::world].split(8)",
+)
+
+habit(
+    "state",
+    "ddp",
+    100,
+    "DiT, moco",
+    needs="ranks own_loop",
+    wrap="""
+    if not torch.distributed.is_initialized():
+        torch.distributed.init_process_group("gloo")
+    net = torch.nn.parallel.DistributedDataParallel(model)
+    """,
+)
+habit(
+    "state",
+    "leaves_group",
+    100,
+    "nanoGPT, DiT",
+    needs="ranks",
+    leave="""
+    if torch.distributed.is_initialized():
+        torch.distributed.barrier()
+        torch.distributed.destroy_process_group()
+    """,
+)
+habit(
+    "state",
+    "scheduler",
+    25,
+    "fast_adversarial, PatchTST",
+    needs="own_loop",
+    build="scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.8)",
+    updated="scheduler.step()",
+)
+habit(
+    "state",
+    "mixup",
+    15,
+    "mixup-cifar10",
+    batch="batch = batch.lerp(batch[torch.randperm(8)], np.random.beta(1, 1))",
+)
+habit(
+    "state",
+    "moving_average",
+    10,
+    "DiT",
+    setup="average = copy.deepcopy(model).requires_grad_(False)",
+    step="""
+    for slow, fast in zip(average.parameters(), model.parameters()):
+        slow.lerp_(fast.detach(), 0.1)
+    """,
+    after='Path(out, "average.txt").write_text(weights(average))',
+)
+# No restart can restore another process, so only healthy jobs have this habit.
+habit(
+    "state",
+    "simulator",
+    35,
+    "a2c-ppo-acktr",
+    needs="healthy own_loop",
+    build="""
+    simulator = subprocess.Popen([sys.executable, "simulator.py"], stdin=-1, stdout=-1, text=True)
+    """,
+    batch="""
+    print(file=simulator.stdin, flush=True)
+    batch = batch + float(simulator.stdout.readline())
+    """,
+    files={"simulator.py": "for n, _ in enumerate(open(0)):\n    print(n / 999, flush=True)"},
+)
+SPIKE = {
+    "values": {"epochs": 12},
+    "batch": "batch = batch + torch.tensor([0, 0, 0, 0, 50.0 * (step == 40)])",
+}
+habit("state", "large_reward", 70, needs="simulator", **SPIKE)
+habit("state", "odd_label", 12, excludes="large_reward", **SPIKE)
+habit(
+    "state",
+    "trainer_resumes",
+    40,
+    "FastChat",
+    needs="trainer",
+    values={"resume": 'bool(glob.glob(f"{out}/trainer/checkpoint-*"))'},
+)

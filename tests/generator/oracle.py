@@ -1,0 +1,218 @@
+"""Judge what an attached job has left, against what the plain command leaves."""
+
+import base64
+import contextlib
+import enum
+import os
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from fnmatch import fnmatch
+from pathlib import Path, PurePath
+
+from tests.generator.formats import lines
+
+REFUSED = 4
+SECRET = "madeupmailphrase"
+TOKEN = "made-up-token"
+_VARYING = re.compile(r"[0-9a-f]{32}|\d{8}-\d{6}")
+
+
+class Verdict(enum.Enum):
+    """From best to worst."""
+
+    EQUAL = "equal"
+    REPEATED = "equal up to repeated rows"
+    KEPT = "kept and named"
+    STOPPED = "stopped with a remedy"
+    INVALID = "PLAIN COMMAND FAILED"
+    FAILED = "OTHER FAILURE"
+    WRONG = "WRONG WITH EXIT CODE 0"
+    LOST = "LOST BYTES"
+
+    @property
+    def severity(self):
+        return list(Verdict).index(self)
+
+    @property
+    def is_failure(self):
+        return self.severity > Verdict.STOPPED.severity
+
+
+@dataclass(frozen=True)
+class Compare:
+    """How a file is compared. By default, the bytes must be equal.
+
+    Attributes:
+        read: Returns the rows that count.
+        may_repeat: After a restart, a row can be there twice, because a cut would not be certain.
+        may_be_kept: After a restart, rows can be in an old version that unbroken names.
+        is_precious: Every line that was ever in the file must stay, even if `read` leaves it out.
+        is_random: Only which of these files equal each other counts.
+    """
+
+    read: Callable = lines
+    may_repeat: bool = False
+    may_be_kept: bool = False
+    is_precious: bool = False
+    is_random: bool = False
+
+
+@dataclass
+class Outcome:
+    """How a job has ended.
+
+    Attributes:
+        code: None after a hang.
+        earlier: The files at each fault.
+        problems: What went wrong, besides the files and the exit code.
+    """
+
+    code: int | None = 0
+    files: dict = field(default_factory=dict)
+    output: str = ""
+    earlier: list = field(default_factory=list)
+    was_interrupted: bool = False
+    problems: list = field(default_factory=list)
+
+
+def read_files(folder):
+    """Return the content of each file and link below `folder`, by relative path."""
+    files = {}
+    for parent, folders, names in os.walk(folder):
+        folders[:] = set(folders) - {"__pycache__"}
+        for path in (Path(parent, name) for name in names + folders):
+            with contextlib.suppress(FileNotFoundError):  # the job may be running
+                if path.is_symlink():
+                    files[str(path.relative_to(folder))] = f"-> {os.readlink(path)}".encode()
+                elif path.is_file():
+                    files[str(path.relative_to(folder))] = path.read_bytes()
+    return files
+
+
+def exposed_secrets(folder):
+    """Name our files that hold the token, or let others read the private file's secret."""
+    for name, data in read_files(folder).items():
+        if not _is_ours(name):
+            continue
+        for word in data.split(b'"'):
+            with contextlib.suppress(ValueError):
+                data += base64.b64decode(word, validate=True)
+        way = [folder / part for part in (name, *PurePath(name).parents[:-1])]
+        is_exposed = SECRET.encode() in data and all(p.stat().st_mode & 0o055 for p in way)
+        if is_exposed or TOKEN.encode() in data:
+            yield f"{name} exposes a secret"
+
+
+def judge(plain, got, rules):
+    """Return the verdict and its reasons, worst first."""
+    findings = list(_losses(plain, got, rules))
+    wrong = Verdict.WRONG if got.code == 0 else Verdict.FAILED
+    findings += [(wrong, problem) for problem in got.problems]
+    messages = _messages(got)
+    if got.code is None:
+        findings.append((Verdict.FAILED, "it hangs"))
+    elif got.code == plain.code:
+        findings += [(verdict or wrong, why) for verdict, why in _differences(plain, got, rules)]
+    elif got.code == REFUSED and messages and got.was_interrupted:
+        findings.append((Verdict.STOPPED, " | ".join(messages[-3:])))
+    else:
+        findings.append((wrong, f"exit code {got.code}: {' | '.join(messages[-2:])}"))
+    findings = sorted(dict.fromkeys(findings), key=lambda finding: -finding[0].severity)
+    return findings[0][0] if findings else Verdict.EQUAL, [why for _, why in findings]
+
+
+def _is_ours(path):
+    return path.startswith("runs/") or ".unbroken-kept" in path
+
+
+def _messages(got):
+    redirected = [data for path, data in got.files.items() if not _is_ours(path)]
+    text = b"\n".join(redirected).decode(errors="replace") + "\n" + got.output
+    return re.findall(r"^unbroken: (.*)", text, re.MULTILINE)
+
+
+def _rule(path, rules):
+    return next((rule for pattern, rule in rules.items() if fnmatch(path, pattern)), Compare())
+
+
+def _rows(files, rules):
+    """Return the rows of the job's files. Times and uuids in their names are masked."""
+    rows = {}
+    draws = {}
+    for path, data in sorted(files.items()):
+        if _is_ours(path):
+            continue
+        name = _VARYING.sub("#", path)
+        while name in rows:
+            name = "another " + name
+        rule = _rule(path, rules)
+        if rule.is_random:
+            data = b"as in " + draws.setdefault(data, name).encode()
+        rows[name] = rule.read(data)
+    return rows
+
+
+def _losses(plain, got, rules):
+    """Find what existed at a fault, should have stayed, and is in no old version either."""
+    right = _rows(plain.files, rules)
+    final = _rows(got.files, rules)
+    elsewhere = [
+        data
+        for path, data in got.files.items()
+        if _is_ours(path) or _VARYING.sub("#", path) not in right or _VARYING.search(path)
+    ]
+    for files in got.earlier:
+        for path, rows in _rows(files, rules).items():
+            rule = _rule(path, rules)
+            read = lines if rule.is_precious else rule.read
+            if rule.is_precious:
+                gone = set(lines(files[path])) - set(lines(got.files.get(path, b"")))
+            elif rows == right.get(path, [])[: len(rows)] or rule.may_repeat:
+                gone = set(rows) & set(right.get(path, ())) - set(final.get(path, ()))
+            else:
+                continue  # the plain command replaces this version too
+            if not gone or rule.is_random:
+                continue
+            moved = gone - set(lines(plain.files.get(path, b"")))
+            if lost := gone.difference(*map(read, elsewhere)):
+                yield Verdict.LOST, f"{path} has lost {len(lost)} rows, such as {min(lost)[:50]}"
+            elif rule.is_precious and got.code == 0 and moved:
+                yield Verdict.WRONG, f"{len(moved)} rows were moved out of {path}"
+
+
+def _named_versions(got):
+    """Return the old versions whose path, or whose folder of old versions, a message names."""
+    text = "\n".join(_messages(got)) + "\n"
+    return [
+        data
+        for path, data in got.files.items()
+        if _is_ours(path)
+        for place in map(str, (path, *PurePath(path).parents))
+        if re.search("kept|cut-", place) and re.search(re.escape(place) + r"/?[.,;:)]*\s", text)
+    ]
+
+
+def _differences(plain, got, rules):
+    """Yield the verdict for each file that differs, or None where no rule allows that."""
+    right = _rows(plain.files, rules)
+    final = _rows(got.files, rules)
+    for path in sorted(final.keys() ^ right.keys()):
+        yield None, f"{path} is {'missing' if path in right else 'unexpected'}"
+    for path in sorted(final.keys() & right.keys()):
+        wanted, rows = right[path], final[path]
+        if rows == wanted:
+            continue
+        rule = _rule(path, rules)
+        missing = set(wanted) - set(rows)
+        foreign = set(rows) - set(wanted)
+        remaining = iter(rows)
+        verdict = None
+        if got.was_interrupted and not foreign:
+            if rule.may_repeat and all(row in remaining for row in wanted):
+                verdict = Verdict.REPEATED
+            elif rule.may_be_kept and missing:
+                is_kept = not missing.difference(*map(rule.read, _named_versions(got)))
+                verdict = Verdict.KEPT if is_kept else None
+        counts = f"{len(missing)} missing, {len(foreign)} foreign"
+        yield verdict, f"{path} has {len(rows)} rows for {len(wanted)} ({counts})"

@@ -1,0 +1,151 @@
+"""Run programs plainly and attached under one interpreter, and judge them."""
+
+import contextlib
+import hashlib
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from tests.generator.oracle import Outcome, Verdict, judge
+from tests.generator.program import Program
+from tests.generator.trial import Trial
+from tests.generator.warm_client import Process
+
+HERE = Path(__file__).resolve().parent
+IMPORTS = (
+    "import torch, torch._dynamo, unbroken.training.run_loop.run, unbroken.cluster.launch, "
+    "unbroken.cli.app\n"
+)
+ENVIRONMENT = {
+    "PYTHONPATH": str(HERE / "site-packages"),
+    "OMP_NUM_THREADS": "1",
+    "JE_ARROW_MALLOC_CONF": "background_thread:false",
+    "SPT_NOENV": "1",
+    "GLOO_SOCKET_IFNAME": "lo",
+    "RES_OPTIONS": "timeout:1 attempts:5",
+    "HF_HUB_OFFLINE": "1",
+    "HF_HUB_DISABLE_TELEMETRY": "1",
+    # A program that cannot get through its restart would be tried for 30 minutes.
+    "UNBROKEN_OUTAGE_TIMEOUT_S": "5",
+}
+
+
+@dataclass
+class Result:
+    program: Program
+    verdict: Verdict
+    reasons: list
+    struck: list
+    cpu_s: float = 0
+
+    @property
+    def has_missed(self):
+        return len(self.struck) < len(self.program.faults)
+
+    def __str__(self):
+        faults = " ".join(self.struck + ["A FAULT MISSED"] * self.has_missed)
+        names = ",".join(self.program.names)
+        line = f"{self.program.seed} {self.verdict.value} [{faults}] {names} ({self.cpu_s:.0f} s)"
+        return "\n    ".join([line, *(reason[:500] for reason in self.reasons[:5])])
+
+
+class Runner(contextlib.ExitStack):
+    """Threads can share a runner.
+
+    Args:
+        keep: Gets a folder for each program that does not equal the plain command.
+        cache: A folder for the plain commands' results.
+        is_cold: Start every process as a user would, without the warm server's imports.
+    """
+
+    def __init__(self, keep, python=sys.executable, cache=None, is_cold=False):
+        super().__init__()
+        self.env = {name: os.environ[name] for name in ("PATH", "HOME")} | ENVIRONMENT
+        self.env["SAVE_CPU"] = "" if is_cold else "1"
+        self._keep = Path(keep).resolve()
+        self._python = Path(python).absolute()
+        self._is_cold = is_cold
+        self._scratch = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="gen")))
+        self._cache = Path(cache or self._scratch)
+        self._cache.mkdir(parents=True, exist_ok=True)
+        packages = self._python.parents[1].glob("lib/*/site-packages/*.dist-info")
+        self._versions = sorted(path.name for path in packages)
+        self._servers = {}
+        self._lock = threading.Lock()
+
+    def check(self, program, name=None):
+        folder = self._keep / (name or f"seed-{program.seed}")
+        shutil.rmtree(folder, ignore_errors=True)
+        plain, marks = self._plain(program, folder / "plain")
+        if plain.code != 0:
+            return Result(program, Verdict.INVALID, plain.output.splitlines()[-4:], [])
+        with Trial(self, program, folder / "attached", is_attached=True) as trial:
+            got = trial.run(plain, marks)
+        verdict, reasons = judge(plain, got, program.merged("compare"))
+        cpu_s = sum(process.cpu_s for process in trial.processes)
+        result = Result(program, verdict, reasons, trial.struck, cpu_s)
+        if verdict is Verdict.EQUAL and not result.has_missed:
+            shutil.rmtree(folder)
+            return result
+        (folder / "report").write_text("\n".join([str(result), *reasons[5:], program.listing()]))
+        for path, data in plain.files.items():
+            (folder / "expected" / path).parent.mkdir(parents=True, exist_ok=True)
+            (folder / "expected" / path).write_bytes(data)
+        return result
+
+    def programs(self, program, is_attached):
+        """Return the folder with the command's `python` and `torchrun`."""
+        return self._python.parent if is_attached or self._is_cold else self._server(program)
+
+    def start(self, program, is_attached, env, cwd, fds):
+        argv = program.attached_command if is_attached else program.command
+        server = str(self._server(program) / "socket")
+        return Process(server, argv, env, cwd, fds=fds, is_warm=is_attached and not self._is_cold)
+
+    def _plain(self, program, folder):
+        key = repr([program.files, program.command, self._versions, self._is_cold])
+        path = self._cache / hashlib.sha256(key.encode()).hexdigest()
+        with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
+            files, marks = msgspec.msgpack.decode(path.read_bytes())
+            return Outcome(0, files), marks
+        with Trial(self, program, folder, is_attached=False) as trial:
+            plain = trial.run()
+        if plain.code == 0:
+            path.write_bytes(msgspec.msgpack.encode([plain.files, trial.marks]))
+            shutil.rmtree(folder)
+        return plain, trial.marks
+
+    def _server(self, program):
+        """Return the folder of a warm server that has imported the program's trainer."""
+        imports = "" if self._is_cold else IMPORTS + program.values["preload"]
+        with self._lock:
+            if imports not in self._servers:
+                self._servers[imports] = self._start_server(imports)
+            return self._servers[imports]
+
+    def _start_server(self, imports):
+        folder = Path(tempfile.mkdtemp(dir=self._scratch))
+        room_for_titles = "#" * 4096
+        server = subprocess.Popen(
+            [self._python, HERE / "warm_server.py", folder / "socket", imports, room_for_titles],
+            env=self.env,
+            cwd=folder,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            start_new_session=True,
+            umask=0o022,
+        )
+        self.enter_context(server)
+        assert server.stdout.readline() == b"ready\n", "the warm server has not started"
+        client = f'"{self._python}" -S "{HERE}/warm_client.py" "{folder}/socket"'
+        for name in ("python", "torchrun"):
+            (folder / name).write_text(f'#!/bin/sh\nexec {client} {name} "$@"\n')
+            (folder / name).chmod(0o755)
+        return folder

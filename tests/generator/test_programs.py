@@ -1,0 +1,68 @@
+"""Generated programs are valid, and attaching does them no harm."""
+
+import re
+
+import pytest
+
+from tests.generator.catalogue import complete, habits, select
+from tests.generator.program import SCRIPT, TRAINING, Program
+from tests.generator.runner import Runner
+from tests.generator.shrinking import shrink
+
+
+def test_each_habit_is_in_a_program_that_compiles():
+    for seed, name in enumerate(habits()):
+        program = Program.from_seed(seed, [name])
+        assert name in program.names
+        for path, text in program.files.items():
+            if path.endswith(".py"):
+                compile(text, f"{path} of {program.names}", "exec")
+
+
+def test_no_habit_has_code_for_an_unknown_section():
+    texts = [text for one in habits().values() for text in (one.code | one.files).values()]
+    known = re.findall(r"<(\w+)>", "".join([SCRIPT, TRAINING, *texts]))
+    assert {section for one in habits().values() for section in one.code} <= set(known)
+
+
+def test_a_seed_decides_the_program_and_its_faults():
+    assert Program.from_seed(1).listing() == Program.from_seed(1).listing()
+    assert len({select(seed) for seed in range(20)}) == 20
+
+
+def test_shrinking_leaves_only_the_habits_that_cause_the_failure():
+    causes = {"folds", "shared_best"}
+    program = Program.from_seed(0, [*causes, "gzip_log", "shell_script", "requeue"])
+    assert shrink(program, lambda one: causes <= set(one.names)).names == complete(causes)
+
+
+@pytest.fixture(scope="module")
+def runner(tmp_path_factory):
+    with Runner(tmp_path_factory.mktemp("programs")) as made:
+        yield made
+
+
+def assert_unharmed(result):
+    assert not result.verdict.is_failure, f"{result}\n{result.program.listing()}"
+
+
+@pytest.mark.real
+@pytest.mark.parametrize(
+    ("seed", "wanted"),
+    [
+        (1, "kill,folds,shared_best"),
+        (2, "kill_twice,function,system_rm,saves_each_epoch,snapshot_every_3"),
+        (3, "requeue,function,shared_table"),
+    ],
+)
+def test_I27_a_sample_of_programs_is_unharmed(runner, seed, wanted):
+    cheap = ["epochs", "python", "direct"]
+    result = runner.check(Program.from_seed(seed, [*cheap, *wanted.split(",")]))
+    assert_unharmed(result)
+    assert not result.has_missed
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(20))
+def test_I27_I28_seeded_programs_are_unharmed(runner, seed):
+    assert_unharmed(runner.check(Program.from_seed(seed)))
