@@ -48,7 +48,7 @@ class Compare:
         may_repeat: After a restart, a row can be there twice, because a cut would not be certain.
         may_be_kept: After a restart, rows can be in an old version that unbroken names.
         is_precious: Every line that was ever in the file must stay, even if `read` leaves it out.
-        is_random: Only which of these files equal each other counts.
+        is_random: These files must differ from each other as they do plainly, and never change.
     """
 
     read: Callable = lines
@@ -197,6 +197,11 @@ def _differences(plain, got, rules):
     """Yield the verdict for each file that differs, or None where no rule allows that."""
     right = _rows(plain.files, rules)
     final = _rows(got.files, rules)
+    for files in got.earlier:
+        for path, data in files.items():
+            is_draw = not _is_ours(path) and _rule(path, rules).is_random
+            if is_draw and data and got.files.get(path, data) != data:
+                yield None, f"{path} was drawn again"
     for path in sorted(final.keys() ^ right.keys()):
         yield None, f"{path} is {'missing' if path in right else 'unexpected'}"
     for path in sorted(final.keys() & right.keys()):

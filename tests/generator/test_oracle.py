@@ -67,6 +67,7 @@ def test_draws_that_differed_must_still_differ():
     rules = {"*": Compare(is_random=True)}
     assert judge(plain, Outcome(0, {"a": b"3", "b": b"4"}), rules)[0] is Verdict.EQUAL
     assert judge(plain, Outcome(0, {"a": b"3", "b": b"3"}), rules)[0] is Verdict.WRONG
+    assert judge(plain, Outcome(0, plain.files, earlier=[{"a": b"5"}]), rules)[0] is Verdict.WRONG
 
 
 def test_a_dated_folder_may_have_another_name_but_not_two():

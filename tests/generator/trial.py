@@ -190,7 +190,9 @@ class Trial(contextlib.ExitStack):
     def _strike(self, fault, mark, plain):
         """Return False if the fault has missed."""
         self._note(f"{fault.kind} at a {mark.phase} mark of rank {mark.rank}")
-        self._witness()
+        if fault.kind not in ("stop", "kill_all"):  # the other job then runs between the launches
+            self._add_foreign_row()
+        self._outcome.earlier.append(read_files(self._work))
         with mark.connection:
             if fault.kind == "standby":
                 return self._wait_for_standby()
@@ -212,13 +214,11 @@ class Trial(contextlib.ExitStack):
                 return False
             return True
 
-    def _witness(self):
-        """Add another job's row to the shared table, and remember the files."""
+    def _add_foreign_row(self):
         table = self._work / self._program.values["shared_table"]
         if table.is_file():
             with open(table, "a") as file:
                 print(f"another job,{len(self._outcome.earlier)}", file=file)
-        self._outcome.earlier.append(read_files(self._work))
 
     def _stop(self, mark, plain):
         os.kill(self._job.pid, signal.SIGTERM)
@@ -234,7 +234,8 @@ class Trial(contextlib.ExitStack):
 
     def _relaunch(self):
         self._note(f"exit code {self._job.code}")
-        self._witness()
+        self._add_foreign_row()
+        self._outcome.earlier.append(read_files(self._work))
         self._job = self._launch()
 
     def _launch_twice(self):

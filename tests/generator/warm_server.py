@@ -23,6 +23,9 @@ import psutil
 import unbroken
 from unbroken.core.os import adopt_orphans
 
+LATE_IMPORTS = ("unbroken.integrations.loops.run", "typer._adapters", "numpy.ma")
+"""Each job would import these. Another version may lack one."""
+
 
 def serve(path):
     """Return an order in each new process. The server ends with its standard input."""
@@ -108,6 +111,9 @@ def run(argv, env, cwd, is_warm):
 
 if __name__ == "__main__":
     exec(sys.argv[2])
+    for module in LATE_IMPORTS if sys.argv[2] else ():
+        with contextlib.suppress(ImportError):
+            __import__(module)
     for finalizer in list(weakref.finalize._registry):
         finalizer.atexit = False  # torch unregisters its operators, in each fork
     gc.freeze()

@@ -3,6 +3,8 @@
 from tests.generator.catalogue import habit
 
 SLURM = {"SLURM_JOB_ID": "7"}
+HELD = {"UNBROKEN_HANG_TIMEOUT": "600s"}
+"""The test holds the job in a step, which on a busy machine would look like a hang."""
 
 habit("history", "kill", 36, values={"faults": ["kill"]})
 habit("history", "no_fault", 12, tags="healthy")
@@ -11,7 +13,7 @@ habit("history", "relaunch", 12, values={"faults": ["stop"]})
 habit("history", "relaunch_and_kill", 3, values={"faults": ["stop", "kill"]})
 habit("history", "requeue", 8, env=SLURM, values={"faults": ["stop"]})
 habit("history", "requeue_after_kill", 8, env=SLURM, values={"faults": ["kill_all"]})
-habit("history", "second_launch", 5, tags="healthy", values={"faults": ["second_launch"]})
+habit("history", "second_launch", 5, tags="healthy", env=HELD, values={"faults": ["second_launch"]})
 for name, faults in {"standby": ["standby"], "standby_and_kill": ["standby", "kill"]}.items():
     # Other commands get no hot standbys, or only in their first training.
     habit(
@@ -19,6 +21,7 @@ for name, faults in {"standby": ["standby"], "standby_and_kill": ["standby", "ki
         name,
         7,
         needs="direct",
+        env=HELD,
         excludes="several spawned",
         values={"faults": faults, "flags": "--standby hot"},
     )
