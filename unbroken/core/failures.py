@@ -120,7 +120,8 @@ class Failure(Struct, frozen=True, kw_only=True):
         is_skippable: The script allows `step` to be left out.
         ran_s: How long the attempt has lasted.
         failed_test: How `place` has failed the test that followed.
-        move, culprit, skips: See `restart_policy.Verdict`.
+        way_out: For an error that has appeared only after a restore, how to go on without one.
+        move, culprit, skips, simplifies: See `restart_policy.Verdict`.
     """
 
     at_s: float
@@ -150,6 +151,8 @@ class Failure(Struct, frozen=True, kw_only=True):
     move: Move | None = None
     culprit: Place | None = None
     skips: bool = False
+    way_out: str = ""
+    simplifies: bool = False
 
     @property
     def what(self) -> str:

@@ -67,6 +67,7 @@ class Verdict(Struct, frozen=True):
         move: Changes where ranks run, after the moves in `undone` have been taken back.
         culprit: The part that the failure is known to follow.
         skips: The failure follows the data, so the workers may leave its step out.
+        simplifies: The failure follows the restore, so the workers restore less.
     """
 
     decision: Literal["restart", "stop", "done"]
@@ -76,12 +77,18 @@ class Verdict(Struct, frozen=True):
     culprit: Place | None = None
     skips: bool = False
     outage: Outage | None = None
+    simplifies: bool = False
 
     def applied_to(self, failure: Failure) -> Failure:
         """Return the failure as the history must have it."""
         is_eviction = self.move is not None and self.move.kind != "exchange"
         return replace(
-            failure, move=self.move, evicted=is_eviction, culprit=self.culprit, skips=self.skips
+            failure,
+            move=self.move,
+            evicted=is_eviction,
+            culprit=self.culprit,
+            skips=self.skips,
+            simplifies=self.simplifies,
         )
 
 
@@ -219,6 +226,8 @@ def _judge_repeats(
             f"{found.culprit} is at fault ({found.evidence}), and nothing can take its place: "
             f"{last.what}",
         )
+    if last.way_out and all(failure.way_out for failure in alike):
+        return _judge_restores(alike, is_open=found.is_open)
     if (
         last.is_skippable
         and len(alike) > 1
@@ -243,6 +252,18 @@ def _judge_repeats(
             f"{last.what}",
         )
     return None
+
+
+def _judge_restores(alike: Sequence[Failure], *, is_open: bool) -> Verdict:
+    """Repeat the restore, because the error may be transient. Then simplify it, and then stop."""
+    last = alike[-1]
+    doubt = "this error has appeared only after a restore, so unbroken has probably caused it"
+    if any(failure.simplifies for failure in alike):
+        return Verdict("stop", f"{doubt}, and a simpler restore has not helped: {last.what}")
+    if len(alike) == 1 or is_open:
+        return Verdict("restart", doubt)
+    simpler = "the next one keeps the objects that the set-up and the start of the epoch create"
+    return Verdict("restart", f"{doubt}; {simpler}", simplifies=True)
 
 
 def _alike(history: Sequence[Failure], moves: Sequence[Move]) -> list[Failure]:

@@ -52,6 +52,7 @@ OTHER_VARIABLES = frozenset(
         ),
         *("ATTACHMENT", "ATTACH_PLUGINS", "WORKER_THREADS"),
         *(
+            "OWN_CHECKPOINT",
             "TRIAL",
             "FAULTS",
             "FAULT_LOG",

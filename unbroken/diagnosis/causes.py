@@ -108,6 +108,11 @@ _SPECIFIC_REMEDIES: tuple[tuple[CauseKind, str, str], ...] = (
 )
 """These replace the remedy of their kind if the error contains the pattern."""
 
+AFTER_RESTORE = (
+    "The restore has probably caused this error. If it is about one variable, start the job again "
+    "with UNBROKEN_VARIABLES=-NAME."
+)
+
 SKIP = (
     "To leave out up to N such steps instead, start the job again with UNBROKEN_SKIP_BAD_STEPS=N "
     "(in a script: skip_bad_steps=N)."
@@ -125,6 +130,7 @@ class Cause(Struct, frozen=True, kw_only=True):
         batch: The batch in progress, and the sample if the error came from one.
         part: The device or node that was found to be at fault.
         message: The whole error of a refusal, if `error` lacks its advice.
+        way_out: See `Failure`.
     """
 
     kind: CauseKind = "unknown"
@@ -136,6 +142,7 @@ class Cause(Struct, frozen=True, kw_only=True):
     batch: str = ""
     part: str = ""
     message: str = ""
+    way_out: str = ""
 
     @classmethod
     def of(cls, failure: Failure, own_node: str) -> Cause:
@@ -151,6 +158,7 @@ class Cause(Struct, frozen=True, kw_only=True):
             batch=failure.batch,
             part=str(failure.culprit or ""),
             message=failure.message if failure.kind == "refused" else "",
+            way_out=failure.way_out,
         )
 
     @property
@@ -183,6 +191,8 @@ class Cause(Struct, frozen=True, kw_only=True):
                 return remedy
         if self.part:
             return f"Repair or replace {self.part}, or give the job a spare."
+        if self.way_out:
+            return f"{AFTER_RESTORE} {self.way_out}"
         can_skip = self.kind in SKIPPABLE and self.step is not None and bool(self.line)
         return f"{REMEDIES[self.kind]} {SKIP}" if can_skip else REMEDIES[self.kind]
 

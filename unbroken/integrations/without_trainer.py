@@ -32,6 +32,11 @@ NO_COMMAND = """\
 that reaches backward() and the step() of a torch optimizer by name. Make the script resume from \
 its own checkpoints, or use unbroken.follow. See docs/attach.md"""
 
+NO_OPTIMIZER = """\
+--loops cannot protect it: it has found the loop, which either runs outside the main thread or \
+begins before its torch optimizer exists. Make the script resume from its own checkpoints, or use \
+unbroken.follow. See docs/attach.md"""
+
 KERAS = """\
 WARNING: unbroken cannot attach to Keras. The job gets restarts, health checks and failure \
 reports, but no snapshots: a restart begins at the script's first line. Add \
@@ -85,10 +90,18 @@ def patch_optimizer(module: ModuleType) -> None:
 
     A global step hook could not be removed.
     """
+    probed: set[int] = set()
+
+    def notice(optimizer: Any) -> None:
+        # A set-up may make one step, as torch's `get_state_dict` does to create the state.
+        if id(optimizer) not in probed and len(probed) < MAX_PROBES and _may_open_run():
+            probed.add(id(optimizer))
+            return
+        patch.undo()
+        _warn_if_unprotected()
 
     def after_first_step(optimizer: Any) -> None:
-        patch.undo()
-        _noticing.call(_warn_if_unprotected)
+        _noticing.call(lambda: notice(optimizer))
 
     if hasattr(module.Optimizer, "_optimizer_step_code"):
         patch = Patch(module.Optimizer, _optimizer_step_code=after_first_step)
@@ -146,7 +159,7 @@ def _remedy(attachment: Attachment) -> str:
     flags = [] if attachment.loops else ["--loops"]
     flags += [f"--loops-in {package}" for package in packages]
     if not flags:
-        return NO_COMMAND
+        return NO_OPTIMIZER
     return COMMANDS.format(arguments=" ".join([*flags, attachment.arguments]))
 
 

@@ -156,6 +156,16 @@ class BadSteps:
         with contextlib.suppress(StoreError):  # the script's error matters more
             self._create(step, name, msgspec.json.encode(record))
 
+    def raised(self, step: int, error: BaseException) -> None:
+        """Record an error that no restore has caused, so that it is not doubted after one."""
+        with contextlib.suppress(StoreError):
+            self._create(step, _raised_name(error), b"{}")
+
+    def was_raised(self, step: int, error: BaseException) -> bool:
+        """Return True if `raised` or `suspect` has recorded such an error."""
+        names = (_raised_name(error), "error-")
+        return any(at == step and name.startswith(names) for at, name, _ in self._files())
+
     def may_be_hardware(self, step: int) -> bool:
         """Return True if the launcher has yet to rule out a device or node as the cause of this
         step's failure.
@@ -244,6 +254,10 @@ class BadSteps:
     def _create(self, step: int, name: str, data: bytes) -> None:
         with contextlib.suppress(FileExistsError):
             self._tier.create(f"{self._folder}/{step:012d}-{name}", [data])
+
+
+def _raised_name(error: BaseException) -> str:
+    return f"raised-{text_digest(type(error).__name__)[:8]}.json"
 
 
 def _arrays(batches: Sequence[Any]) -> dict[str, Any]:

@@ -54,6 +54,7 @@ from unbroken.core.trial import Trial, trial_in_force
 from unbroken.core.values import as_choice
 from unbroken.loggers.choose import JSON_LINES, LogTo, Target, targets
 from unbroken.planner.tuning import AutoInterval
+from unbroken.state.discovery.selected import Variables, parse_variables
 from unbroken.store.commits import retention
 from unbroken.store.paths import check_lineage
 from unbroken.store.tiers.choose import check_place, place_of, shown
@@ -113,6 +114,8 @@ class Options(TypedDict, total=False):
             warning, or "stop" with `GaveUp`.
         if_changed: What a trainer integration does if its initial weights or data show that the run
             belongs to another job: "stop" (default) with `Refused`, or "continue".
+        variables: Outside `Run`, further variables to save, and after a "-" those to leave to the
+            script: "trainer.pool,-monitor".
         lineage: Branch to train, created by `unbroken branch`. Default: "main".
         anomalies: How to handle NaN and loss spikes. See `unbroken.Anomalies`.
         skip_bad_steps: Leave out up to this many steps that fail in the same way again after a
@@ -157,6 +160,7 @@ class Options(TypedDict, total=False):
     log_to: LogTo
     if_unprotected: Literal["continue", "stop"]
     if_changed: Literal["stop", "continue"]
+    variables: str | list[str]
     lineage: str
     anomalies: Anomalies | Literal["skip", "stop", "ignore"]
     skip_bad_steps: int
@@ -406,6 +410,11 @@ class RunConfig:
         choice("stop", "continue"),
         "Whether a trainer continues a run that was created with other initial weights or other "
         "data.",
+    )
+    variables: Variables = option(
+        "",
+        parse_variables,
+        'Outside Run, further variables to save, and after a "-" those to leave to the script.',
     )
     anomalies: Anomalies = option(
         "skip",

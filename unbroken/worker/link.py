@@ -93,6 +93,16 @@ class Skippable(Struct, frozen=True, tag=True):
     step: int
 
 
+class Doubted(Struct, frozen=True, tag=True):
+    """A worker is about to exit with an error that its restore has probably caused.
+
+    See `Failure.way_out`.
+    """
+
+    step: int
+    way_out: str
+
+
 class Blamed(Struct, frozen=True, tag=True):
     """A worker has rolled the run back, and is about to exit with an error that belongs to this
     step.
@@ -221,6 +231,7 @@ Request = (
     | Stopped
     | Ended
     | Blamed
+    | Doubted
     | Staged
     | Sampled
     | Fits
@@ -245,6 +256,7 @@ class Launch(Struct, kw_only=True):
         has_spares: A slow part could be replaced.
         moves_ranks: It can tell a bad part from bad data, so the workers skip no step but
             `bad_step` (I22).
+        doubted_step: The step that keeps failing after a restore, if this one is to be simpler.
         notes: Events that it had no agent to leave with. Rank 0 passes them on.
         stop_signal: The name of the signal that it has got itself.
         replaces_signalled: A signal to some workers alone restarts the workers, and does not end
@@ -270,6 +282,7 @@ class Launch(Struct, kw_only=True):
     has_spares: bool = False
     moves_ranks: bool = False
     bad_step: int = 0
+    doubted_step: int = 0
     notes: list[Note] = []
     stop_signal: str = ""
     replaces_signalled: bool = False

@@ -42,7 +42,7 @@ def root_cause(
         cause = replace(cause, node=members[index].host)
     # Node 0's agent keeps the journal, so it knows the exact step.
     progress = reports[0] if reports else cause
-    step = cause.step if cause.is_skippable else progress.step
+    step = cause.step if cause.is_skippable or cause.way_out else progress.step
     return replace(
         cause, index=index or 0, run=progress.run, step=step, committed=progress.committed
     )

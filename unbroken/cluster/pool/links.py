@@ -26,6 +26,7 @@ class Attempt:
     Attributes:
         skippable: The step in which one has failed, if it may be left out.
         blamed: The step in which one has failed, if the run was rolled back since.
+        doubted: The report of one whose restore may have caused its error.
         corrupt: The ranks whose device keeps computing wrong results, each with the evidence.
         paces: By rank.
         fits: What rank 0 has reported, if anything.
@@ -33,6 +34,7 @@ class Attempt:
 
     skippable: int | None = None
     blamed: int | None = None
+    doubted: link.Doubted | None = None
     corrupt: dict[int, str] = field(default_factory=dict)
     has_stepped: bool = False
     paces: dict[int, Pace] = field(default_factory=dict)
@@ -150,6 +152,8 @@ class WorkerLinks:
                 self.attempt.skippable = step
             case link.Blamed(step):
                 self.attempt.blamed = step
+            case link.Doubted():
+                self.attempt.doubted = request
             case link.Staged(stage):
                 self.stages[pid] = request
                 self.has_looped |= stage == "loop"

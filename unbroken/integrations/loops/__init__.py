@@ -21,4 +21,6 @@ In the loop:
                                                                    them
     skipping    leaves out a bad step                  digests     what a repeated step is compared
                                                                    by
+    unbound     warns that no restart can succeed      way_out     handles an error after a restore
+    new_loaders describes a loader that the loop built
 """

@@ -59,6 +59,12 @@ class Cursor:
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_iterator"), name)
 
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        """For `isinstance`."""
+        iterator = vars(self).get("_iterator")
+        return iterator.__class__ if isinstance(iterator, _BaseDataLoaderIter) else Cursor
+
     def __iter__(self) -> Cursor:
         return self
 
@@ -164,7 +170,7 @@ class Cursor:
         found, seen = [self._iterator], set()
         for member in found:
             if (
-                isinstance(member, Pass | _BaseDataLoaderIter | io.IOBase)
+                issubclass(type(member), Pass | _BaseDataLoaderIter | io.IOBase)
                 or len(found) > _MAX_MEMBERS
             ):
                 continue

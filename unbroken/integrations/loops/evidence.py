@@ -25,8 +25,9 @@ from unbroken.worker.attach.wrapping import process_rank
 MAX_NAMED = 50
 
 LOST = (
-    "{} cannot be saved, so a restart may change the result. Create it before the loop or at the "
-    "start of each epoch, keep its state in Python attributes, or use unbroken.follow"
+    "{} cannot be saved, so a restart may change the result. UNBROKEN_VARIABLES=NAME saves all "
+    "attributes of an object from before the loop, and UNBROKEN_VARIABLES=-NAME leaves a variable "
+    "to the script. Otherwise create it at the start of each epoch"
 )
 
 _OF_THE_PROCESS = re.compile(r"time|pid|port|rank|^t\d?$|^tic$")

@@ -8,10 +8,12 @@ import os
 import socket
 import sys
 import threading
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Iterator, Mapping
 from itertools import chain
 from types import CellType, FunctionType, ModuleType
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import nn
@@ -21,8 +23,9 @@ from torch.utils.data import DataLoader, Dataset
 from unbroken.integrations.loops.cursors import Cursor, is_raw_iterator
 from unbroken.integrations.loops.sites import SOURCES
 from unbroken.state.discovery import entries, origins
-from unbroken.state.discovery.graph import ObjectGraph
+from unbroken.state.discovery.graph import MAX_ITEMS, MAX_OBJECTS, ObjectGraph, label_of
 from unbroken.state.discovery.kinds import Kind, kind_of
+from unbroken.state.discovery.selected import NO_VARIABLES, Variables
 from unbroken.state.discovery.sizes import LargeVariables
 
 _SAVED_BY_OTHERS = (nn.Module, Optimizer, torch.amp.GradScaler, lr_scheduler.LRScheduler)
@@ -69,13 +72,23 @@ class LoopGraph(ObjectGraph):
     Args:
         variables: The live variables of the loop's frame.
         namespace: That frame's globals if it is a module's, whose other variables are dead.
+        selected: The user's choice of variables.
 
     Attributes:
         places: The holder and the key of each tensor and array. The holder of a variable is None.
+        savable_loaders: For each loader that the loop has built, whether snapshots can hold it.
     """
 
-    def __init__(self, variables: Mapping[str, Any], namespace: Mapping[str, Any] | None) -> None:
+    def __init__(
+        self,
+        variables: Mapping[str, Any],
+        namespace: Mapping[str, Any] | None,
+        selected: Variables = NO_VARIABLES,
+    ) -> None:
         super().__init__()
+        self.selected = selected
+        self.savable_loaders: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
+        self._iterator_names: dict[int, list[str]] = {}
         self.places: dict[str, tuple[Any, Any]] = {}
         self.large = LargeVariables()
         self._cursors: dict[int, Cursor] = {}
@@ -89,6 +102,39 @@ class LoopGraph(ObjectGraph):
         for name, module in list(sys.modules.items()):
             if issubclass(type(module), ModuleType) and self.is_from_project(module):
                 self.add(origins.module_name(name), module)
+        self._finish_walk()
+
+    def find_enclosed(self) -> dict[str, Any]:
+        """Return, by path, the parts of a training inside the objects that were not looked into,
+        such as the optimizer in an attribute of a module.
+        """
+        found = {}
+        seen = set(map(id, self.objects.values()))
+        todo = deque(item for item in self.of_type(object) if item[0] not in self.holders)
+        seen -= {id(value) for path, value in self.objects.items() if path.startswith(":")}
+        while todo and len(seen) < 4 * MAX_OBJECTS:
+            for path, child in _children(*todo.popleft()):
+                if id(child) not in seen:
+                    seen.add(id(child))
+                    todo.append((path, child))
+                    is_part = issubclass(type(child), (*_SAVED_BY_OTHERS, DataLoader))
+                    if is_part and self.path_of(child) is None:
+                        found[path] = child
+        return found
+
+    def add_enclosed(self, found: Mapping[str, Any]) -> None:
+        """Add the result of `find_enclosed`, and the iterators of a module that is the trainer."""
+        for path, value in found.items():
+            self.add(path, value)
+        for path, module in list(self.of_type(nn.Module)):
+            attributes = vars(module).items()
+            names = [key for key, one in attributes if type(one) is Cursor or is_raw_iterator(one)]
+            if names:
+                self._iterator_names[id(module)] = names
+                self._visit_entries(path, module)
+        self._finish_walk()
+
+    def _finish_walk(self) -> None:
         self.walk()
         # A variable may come to refer to a layer or a parameter.
         for path, module in list(self.of_type(nn.Module)):
@@ -140,7 +186,7 @@ class LoopGraph(ObjectGraph):
                 if self.is_from_project(value) and vars(value) is not self._namespace
                 else None
             )
-        names = self._attribute_names(cls)
+        names = self._iterator_names.get(id(value)) or self._attribute_names(cls)
         attributes = entries.read(value)
         if attributes is None or names == ():
             return None
@@ -184,3 +230,17 @@ class LoopGraph(ObjectGraph):
         if holder is not None:
             entries.put(holder, key, cursor)
         return cursor
+
+
+def _children(path: str, value: Any) -> Iterator[tuple[str, Any]]:
+    kind = kind_of(value)
+    if kind in (Kind.SEQUENCE, Kind.TUPLE, Kind.DICT):
+        if len(value) <= MAX_ITEMS and not isinstance(value, set | frozenset):
+            pairs = dict.items(value) if kind is Kind.DICT else enumerate(value)
+            for position, (key, child) in enumerate(list(pairs)):
+                yield path + label_of(key, position), child
+    elif kind is Kind.MODULE or (
+        kind is Kind.OBJECT and not origins.belongs_to_process(type(value))
+    ):
+        for name, child in (entries.attributes_of(value) or {}).items():
+            yield f"{path}.{name}", child

@@ -28,6 +28,7 @@ class Level:
         top_loaders: By path, `Tracker.own_state` at that moment.
         remade: By id, the unsaved objects that were there when it was entered. A restart runs the
             code that has made them.
+        assigned: The variables that this code assigns, or that were restored before it.
     """
 
     site: Site
@@ -41,6 +42,7 @@ class Level:
     top_streams: dict[str, Any] = field(default_factory=dict)
     top_loaders: dict[str, Any] = field(default_factory=dict)
     remade: dict[int, Any] = field(default_factory=dict)
+    assigned: set[str] = field(default_factory=set)
 
     @property
     def live_at_head(self) -> Names:

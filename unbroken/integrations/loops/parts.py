@@ -36,10 +36,13 @@ class FoundParts:
             scheduler.
         wrappers: The DDP wrappers.
         torch_optimizers: The optimizers, and those inside the engines.
+        is_wide: The loop's variables have no module with its optimizer. So the search has gone
+            into all objects, and tensors count as a model.
     """
 
-    def __init__(self, known: LoopGraph) -> None:
+    def __init__(self, known: LoopGraph, *, is_wide: bool = False) -> None:
         self._known = known
+        self.is_wide = is_wide
         modules = _distinct(
             (path, _without_fabric(module)) for path, module in known.of_type(nn.Module)
         )
@@ -59,6 +62,8 @@ class FoundParts:
             for parameter in group["params"]
         ]
         self.models = _keyed(engines | _covering(modules, set(map(id, self.parameters))))
+        if is_wide and self.parameters and not self.models:
+            self.models = {"": _module_of(self.parameters)}
         self.wrappers = list(_distinct(ddp_wrappers(modules).items()).values())
         self.schedulers = _keyed(self._schedulers(optimizers))
         scalers = [
@@ -210,6 +215,13 @@ class FoundParts:
             ):
                 found[path] = value
         return found
+
+
+def _module_of(tensors: Iterable[Any]) -> nn.Module:
+    """Stand in for the model of a loop that optimizes an image, an embedding or the like."""
+    module = nn.Module()
+    module._parameters.update((str(number), tensor) for number, tensor in enumerate(tensors))
+    return module
 
 
 def _layers_with_state(module: nn.Module) -> list[nn.Module]:

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch.utils.data import DataLoader
+from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter, _SingleProcessDataLoaderIter
 
 from unbroken.core.codec.digest import text_digest
 from unbroken.core.patches import Patch
@@ -179,7 +180,8 @@ class Loaders:
         if tracker is None or self._is_prepared(loader):
             return _plain_iter(loader)
         # An evaluation in the middle of an epoch.
-        if not self.consumers and not self.is_replaying and tracker.open_pass() is not None:
+        is_in_use = tracker.open_pass() is not None and (tracker.owners or not tracker.keeps_pass)
+        if not self.consumers and not self.is_replaying and is_in_use:
             return _plain_iter(loader)
         return Pass(tracker)
 
@@ -265,10 +267,15 @@ class Tracker:
         return self.path or f"a loader of {type(self.loader.dataset).__name__}"
 
     @property
-    def keeps_pass(self) -> bool:
-        """Whether the loader holds the newest pass in an attribute, to serve all epochs from it."""
+    def kept_in(self) -> list[str]:
+        """The loader's attributes that hold the newest pass, from which it may serve all epochs."""
         newest = self.newest_pass()
-        return newest is not None and any(value is newest for value in vars(self.loader).values())
+        attributes = vars(self.loader) if newest is not None else {}
+        return [name for name, value in attributes.items() if value is newest]
+
+    @property
+    def keeps_pass(self) -> bool:
+        return bool(self.kept_in)
 
     @property
     def kept_pass(self) -> Mapping[str, Any] | None:
@@ -276,6 +283,12 @@ class Tracker:
         if self._restored is None or not self._restored.get("is_kept"):
             return None
         return self._restored
+
+    @property
+    def continues_in_next_pass(self) -> bool:
+        """Whether the kept pass is unfinished, and from a release that did not save its place."""
+        saved = self.kept_pass
+        return saved is not None and "kept_in" not in saved and saved["fetched"] != saved["length"]
 
     @property
     def has_own_iter(self) -> bool:
@@ -366,6 +379,7 @@ class Tracker:
             "fetched": self.fetched,
             "length": self.length,
             "is_kept": self.keeps_pass,
+            "kept_in": self.kept_in,
         }
         return {
             "place": self.placed.state(),
@@ -382,6 +396,11 @@ class Tracker:
         self.length = saved["length"]
         # A loader that iterates by itself moves without a pass.
         self._restored = saved if self._number else None
+        if self.kept_pass is not None and "kept_in" in saved:
+            # The loader's own code decides whether it continues this pass or begins another.
+            kept = self.newest_pass() or Pass(self)
+            kept.stand_for(saved)
+            vars(self.loader).update(dict.fromkeys(saved["kept_in"], kept))
 
     def enter(self, saved: Mapping[str, Any], skip: int, streams: Streams) -> Iterator[Any]:
         """Return the saved pass without its first `skip` batches."""
@@ -394,7 +413,24 @@ class Tracker:
             self.placed.tolerate_errors()
         self.placed.restore(saved["place"], is_resplit=self.loaders.is_resplit)
         self.placed.enter(self._number - 1, streams, saved["place"], skip)
-        return islice(_plain_iter(self.loader), self.placed.unskipped, None)
+        return _Rest(_plain_iter(self.loader), self.placed.unskipped)
+
+
+class _Rest:
+    """Like `islice`, with the iterator's attributes."""
+
+    def __init__(self, whole: Iterator[Any], skip: int) -> None:
+        self._whole = whole
+        self._rest = islice(whole, skip, None)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_whole"), name)
+
+    def __iter__(self) -> _Rest:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._rest)
 
 
 class _LateStreams(Streams):
@@ -483,7 +519,7 @@ class Pass:
         # During a restart, only its first fetch shows whether this is the saved pass, an earlier
         # one, or an evaluation.
         self._is_replayed = self._loaders.is_replaying
-        if tracker.kept_pass is not None:
+        if tracker.continues_in_next_pass:
             tracker.adopt(self)
         elif not self._is_replayed:
             self._batches = tracker.begin(self)
@@ -492,7 +528,21 @@ class Pass:
         self._count(0)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(object.__getattribute__(self, "_batches"), name)
+        batches = object.__getattribute__(self, "_batches")
+        if batches is None and not name.startswith("__"):  # torch copies the loader's settings
+            return getattr(self._tracker.loader, name.removeprefix("_"))
+        return getattr(batches, name)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        """For `isinstance`."""
+        has_workers = self._tracker.loader.num_workers
+        return _MultiProcessingDataLoaderIter if has_workers else _SingleProcessDataLoaderIter
+
+    @property
+    def _num_yielded(self) -> int:
+        """The iterator below has not counted the batches that a restart has skipped."""
+        return self._fetched
 
     def __iter__(self) -> Pass:
         return self
@@ -518,6 +568,12 @@ class Pass:
         self._fetched += 1
         self._count(1)
         return batch if loaders.consumers else loaded(batch)
+
+    def stand_for(self, saved: Mapping[str, Any]) -> None:
+        """Become the pass that the loader had kept. The next fetch enters it."""
+        self._fetched = saved["fetched"]
+        self.has_ended = True  # until then, a new pass is no evaluation inside this one
+        self._tracker.adopt(self)
 
     def resume(self, replay: Replay) -> None:
         """Continue as the saved pass."""
@@ -554,6 +610,7 @@ class Pass:
         with self._tracker.placed.entering_late(self._loaders.streams):
             replay = Replay(self._tracker, saved, is_direct=True)
             replay.finish()
+        self.has_ended = False
         self.resume(replay)
 
     def _replayed(self) -> Any:

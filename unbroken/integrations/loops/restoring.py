@@ -11,9 +11,11 @@ from torch.utils.data import Dataset
 
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.graph import LoopGraph
+from unbroken.integrations.loops.new_loaders import COLLATORS, is_data_class
 from unbroken.state.discovery import entries
-from unbroken.state.discovery.decoder import Decoder, Missing, put_state
-from unbroken.state.discovery.graph import ABSENT, Holder
+from unbroken.state.discovery.decoder import Decoder, Missing, class_named, put_state
+from unbroken.state.discovery.graph import ABSENT, Holder, label_of
+from unbroken.state.discovery.kinds import Kind, kind_of
 
 
 class Restorer(Decoder):
@@ -28,6 +30,8 @@ class Restorer(Decoder):
     Attributes:
         kept: The names of variables and attributes that keep this process's value.
         missing: The paths of what could not be restored.
+        is_simple: The objects and texts that repeated code has made stay as they are, and count
+            as missing.
     """
 
     def __init__(
@@ -40,12 +44,15 @@ class Restorer(Decoder):
     ) -> None:
         super().__init__(known, saved["tensors"], device)
         self._first_variables = known.variables
+        self._leaves = known.selected.leaves
         self._saved = saved
         self._goals = goals
         self._aimed = aimed
         self._writes: list[Callable[[], None]] = []
         self.kept: Container[str] = ()
         self.missing: list[str] = []
+        self.is_simple = False
+        self._num_passed_over = 0
 
     def restore(self, frames: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Restore the known objects, and return what to assign in each frame, given its present
@@ -57,15 +64,17 @@ class Restorer(Decoder):
             for nodes, live in zip(data["frames"], frames, strict=False)
         ]
         for path, holder in known.holders.items():
-            self._holder(path, holder, data["changes"].get(path))
+            if not self._leaves(path):
+                self._holder(path, holder, data["changes"].get(path))
         self.missing += [path for path in data["changes"] if path not in known.holders]
 
         # Only now, because the cursors above have run the script's generators, which change these
         # objects.
         for write in self._writes:
             write()
+        self._writes.clear()  # they refer to this object, and would keep its cursors alive
         for path, state in data["states"].items():
-            if state is not None and path in known.with_state:
+            if state is not None and path in known.with_state and not self._leaves(path):
                 put_state(known.with_state[path], state)
         return assigned
 
@@ -84,7 +93,14 @@ class Restorer(Decoder):
         for key_node, node in pairs:
             try:
                 key = self.value(key_node, ABSENT)
+                name = f"{path}.{key_node}" if path else key_node
+                if self._leaves(name) or self._leaves(path + label_of(key, 0)):
+                    found |= {key: live[key]} if key in live else {}
+                    continue
+                num_before = self._num_passed_over
                 found[key] = self.value(node, live.get(key, ABSENT))
+                if self._num_passed_over > num_before:
+                    self.missing.append(name)
                 if key in self.kept and key in live:
                     found[key] = live[key]
                 elif key in self.kept and node is True:
@@ -132,12 +148,33 @@ class Restorer(Decoder):
     def value(self, node: Any, live: Any) -> Any:
         match node:
             case ["cursor", number, count, path, origin]:
+                is_new = type(origin) is list
+                origin = self.value(origin, ABSENT) if is_new else self.graph.objects.get(origin)
+                live = ABSENT if is_new else live
                 return self._cursor(self._saved["cursors"][number], count, path, origin, live)
+            case str() if self.is_simple and type(live) is str and live != node:
+                self._num_passed_over += 1
+                return live
         return super().value(node, live)
 
-    def _cursor(
-        self, number: int, count: int, path: str | None, origin: str | None, live: Any
-    ) -> Cursor:
+    def new(self, number: int, content: list[Any], live: Any) -> Any:
+        match content:
+            case ["collator", name]:
+                return COLLATORS[name]
+            case ["data", name, path, attributes]:
+                cls = self.graph.objects.get(path) or class_named(name, live)
+                if not is_data_class(cls):
+                    raise Missing
+                self._built[number] = value = object.__new__(cls)
+                for key, child in self.pairs(attributes, {}).items():
+                    entries.put(value, key, child)
+                return value
+            case ["object" | "state", *_] if self.is_simple and _may_be_handle(live):
+                self._num_passed_over += 1
+                return live
+        return super().new(number, content, live)
+
+    def _cursor(self, number: int, count: int, path: str | None, origin: Any, live: Any) -> Cursor:
         if number not in self._aimed:
             goal, objects = self._goals[number], self.graph.objects
             cursor: Any = objects.get(path) if path is not None else live
@@ -149,8 +186,8 @@ class Restorer(Decoder):
             )
             if is_remade:
                 cursor.aim(goal)
-            elif origin in objects:
-                cursor = Cursor(objects[origin])
+            elif origin is not None:
+                cursor = Cursor(origin)
                 cursor.aim(goal)
                 cursor.start(cursor.origin)
             else:
@@ -160,6 +197,10 @@ class Restorer(Decoder):
         is_final = count == goal.get("count_before", goal["count"])  # see `resplit`
         self._aimed[number].advance(goal["count"] if is_final else min(count, goal["count"]))
         return self._aimed[number]
+
+
+def _may_be_handle(live: Any) -> bool:
+    return live is not ABSENT and kind_of(live) is Kind.OBJECT
 
 
 def _fill_if_other(sequence: Any, items: list[Any]) -> None:

@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from unbroken.core.codec.digest import text_digest
-from unbroken.core.errors import Refused
+from unbroken.core.errors import Refused, UnbrokenError
 from unbroken.core.log import logger
 from unbroken.core.optional_part import OptionalPart
 from unbroken.data.split import SplitChange
@@ -39,20 +39,28 @@ from unbroken.integrations.loops.pauses import is_pause
 from unbroken.integrations.loops.position import Resume, position_of
 from unbroken.integrations.loops.rereading import RereadNotice
 from unbroken.integrations.loops.resplit import convert_position
-from unbroken.integrations.loops.saving import capture
+from unbroken.integrations.loops.saving import Capture, capture
 from unbroken.integrations.loops.sites import Site
 from unbroken.integrations.loops.skipping import can_drop, suppressed_updates, take_batches
+from unbroken.integrations.loops.unbound import UnboundNotice
+from unbroken.integrations.loops.way_out import may_be_from_restore, way_out
 from unbroken.state import packing
+from unbroken.state.discovery.selected import Variables
+from unbroken.store.repository import Repository
+from unbroken.store.tiers.choose import tier_at
+from unbroken.training.config import Options, configure
 from unbroken.training.recomputed import PartedDigest
 from unbroken.training.session.session import has_open_session
 from unbroken.worker.attach.own_checkpoints import train_without_run
 from unbroken.worker.attach.repeated_code import REPEATING
-from unbroken.worker.attach.trainings import training
+from unbroken.worker.attach.trainings import has_run, nearest_training, training
 from unbroken.worker.attach.wrapping import process_rank
+from unbroken.worker.link import Ask, Doubted, tell
 
 NOT_REACHED = (
     "the restarted script did not reach the loop in which step {step} was saved ({key}). Restore "
-    "the script and its arguments, or use a new run folder with UNBROKEN_START_FROM={directory}"
+    "the script and its arguments, or use a new run folder with UNBROKEN_START_FROM={directory}. "
+    "{way_out}"
 )
 
 DIGEST_PARTS = "batch\nstate of the random generators\nstate of the model or optimizer\nvalue of {}"
@@ -63,9 +71,10 @@ def open_run(site: Site, frame: FrameType) -> LoopRun | None:
     if has_open_session():  # the script uses `follow` or `Run`
         return None
     root = Level(site, frame, 0, 0)
+    selected = configure(None, None, Options()).variables
     # These are the script's arbitrary objects, and the job would run without us (I23).
     found = OptionalPart(f"the protection of the loop at {site.place}").call(
-        lambda: _find_objects(root)
+        lambda: _find_objects(root, selected)
     )
     if found is None:
         train_without_run()
@@ -85,16 +94,35 @@ def open_run(site: Site, frame: FrameType) -> LoopRun | None:
     return run
 
 
-def _find_objects(root: Level) -> tuple[LoopGraph, FoundParts]:
+def _find_objects(root: Level, selected: Variables) -> tuple[LoopGraph, FoundParts]:
     variables = frames.read(root.frame, root.live_around)
     known = LoopGraph(
-        variables, root.frame.f_globals if isinstance(root.site.scope, ast.Module) else None
+        variables,
+        root.frame.f_globals if isinstance(root.site.scope, ast.Module) else None,
+        selected,
     )
     frames.write(
         root.frame,
         {name: value for name, value in known.variables.items() if value is not variables[name]},
     )
-    return known, FoundParts(known)
+    parts = FoundParts(known)
+    if not parts.models:
+        enclosed = known.find_enclosed()
+        has_optimizer = any(issubclass(type(one), Optimizer) for one in enclosed.values())
+        if (has_optimizer or parts.optimizers) and not _has_narrow_run():
+            known.add_enclosed(enclosed)
+            parts = FoundParts(known, is_wide=True)
+    return known, parts
+
+
+def _has_narrow_run() -> bool:
+    """Return True if an earlier release has passed this loop over, and given its folder to the next
+    training.
+    """
+    coming = nearest_training()
+    if coming is None or not has_run(coming.directory):
+        return False
+    return "search" not in Repository.open(tier_at(coming.directory)).facts.options["data"]
 
 
 class LoopRun(Adapter):
@@ -123,6 +151,7 @@ class LoopRun(Adapter):
         self._problem = ""
         self._carried: list[str] = []
         self._rereading = RereadNotice()
+        self._unbound = UnboundNotice()
         self._known_cursors = dict(known.of_type(Cursor))
         self._samplers = [Sampler() for _ in range(parts.num_turns)]
 
@@ -137,6 +166,11 @@ class LoopRun(Adapter):
         """
         self._suppression: contextlib.ExitStack | None = None
 
+        self._doubted_step = 0
+        """After a simpler restore, the step that has failed after the ordinary ones."""
+        self._num_epochs = 0
+        """The iterations of an outermost loop with inner ones that have ended in this process."""
+
         self._paused_by = ""
         self._updates_at_pause = -1
 
@@ -144,6 +178,7 @@ class LoopRun(Adapter):
 
     def describe(self) -> TrainingSetup:
         found, world_size = self._found, dist.get_world_size() if dist.is_initialized() else 1
+        search = {"search": "wide"} if found.is_wide else {}
         return TrainingSetup(
             model=found.models,
             optimizer=found.optimizers,
@@ -151,7 +186,7 @@ class LoopRun(Adapter):
             scaler=found.scaler,
             wrapper=found.wrappers or None,
             extras=dict(found.other_scalers),
-            settings={"loader": "loops", "world_size": world_size},
+            settings={"loader": "loops", "world_size": world_size} | search,
             on_rewind=self._after_hooks,
             resplit=self._resplit,
             mismatch=self._mismatch,
@@ -167,19 +202,25 @@ class LoopRun(Adapter):
         """Leave out what the loop's position holds."""
         known = self._known
         in_position = {id(known.objects[path]) for path in (*known.holders, *known.with_state)}
+        in_position -= {id(module) for _, module in known.of_type(torch.nn.Module)}
         return Roots(
             ignored_ids=in_position,
             follows_code=False,
             discarded=lambda: self._found.discarded(self._referenced),
+            named=lambda: known.objects,
         )
 
     def rank_state(self) -> dict[str, Any]:
         if self._live is None:  # the run is being opened
             return {}
-        now = capture(self._known, Stack(self._levels, self._live).read())
+        now = self._capture(self._live)
         self._referenced = now.referenced
         levels = self._levels if self._has_begun and not self._is_finished else []
         position, tensors = position_of(self._known, levels, now, is_finished=self._is_finished)
+        if levels:
+            self._unbound.check(now, self._known.variables, levels, self.own_loop.completed)
+        unbound = [path for path in position.lost if path in self._unbound.names]
+        self._evidence.report_lost(unbound, is_silent=True)
         self._evidence.report_lost(position.lost)
         gradients = gradient_state(self._found.optimizers.values(), self._stepped)
         state: dict[str, Any] = {
@@ -195,6 +236,10 @@ class LoopRun(Adapter):
             " or ".join(self._carried) or "a tensor variable"
         )
         return state | self._evidence.state(now)
+
+    def _capture(self, live: Names) -> Capture:
+        remade = {identity for level in self._levels for identity in level.remade}
+        return capture(self._known, Stack(self._levels, live).read(), remade)
 
     def _resplit(self, saved: dict[str, Any], change: SplitChange) -> int | None:
         LOADERS.is_resplit = True
@@ -230,7 +275,8 @@ class LoopRun(Adapter):
             if self._resuming is None or not self._resuming.position.levels:
                 self._begin_training(root.live_after if self._is_finished else root.live_around)
             self._enter(root)
-        except BaseException:
+        except BaseException as error:
+            self._judge(error)
             self.abandon()
             raise
         self.exits.callback(register_optimizer_step_post_hook(self._optimizer_stepped).remove)
@@ -256,8 +302,14 @@ class LoopRun(Adapter):
         with self.own_loop.safeguard.guard():
             stack = Stack(self._levels, level.live_around)
             stack.count_iterators()
-            level.remade = {
-                id(value): value for value in capture(self._known, stack.read()).unsaved.values()
+            variables = stack.read()
+            unsaved = capture(self._known, variables).unsaved
+            level.remade = {id(value): value for value in unsaved.values()}
+            level.assigned = {
+                name
+                for one in variables
+                for name, value in one.items()
+                if outer.top.needs_live.get(name) != id(value)
             }
         self._enter(level)
 
@@ -296,6 +348,8 @@ class LoopRun(Adapter):
             while self.skips_step and self._skip(level):
                 self._begin_step()
             self._iterations += 1
+        if level.num_entered and level is self._levels[0]:
+            self._num_epochs += 1
         level.num_entered = 0
         if level.site.has_inner:
             self.own_loop.safeguard.call(lambda: self._remember_top(level))
@@ -363,6 +417,7 @@ class LoopRun(Adapter):
                 # An error after the update is from the logging or the evaluation, so no batch is
                 # skipped for it.
                 self.boundary()
+            self._judge(error)
             self.leave(error)
             self.own_loop.interrupt()
         # The script may catch it, and train again.
@@ -370,6 +425,27 @@ class LoopRun(Adapter):
             self.abandon()
         # So that the training does not count as finished.
         self.exits.__exit__(RuntimeError, RuntimeError(), None)
+
+    def _judge(self, error: BaseException) -> None:
+        """Tell the launcher if the restore is the likely cause, and blame no batch then."""
+        if not isinstance(error, Exception) or isinstance(error, UnbrokenError):
+            return
+        loop = self.own_loop
+        step = loop.completed + 1
+        # After one whole epoch, all code has probably met the restored values.
+        is_on_trial = self.is_resumed and loop.plan.step > 0 and self._num_epochs < 2
+        with OptionalPart("the search for the cause of this error").guard():
+            is_doubted = is_on_trial and may_be_from_restore(
+                error,
+                has_passed_before=self._resuming is not None or step <= loop.plan.last_step,
+                has_stepped=loop.completed > loop.plan.step,
+                is_computing=bool(loop.bad_steps.computing),
+            )
+            if is_doubted and not loop.bad_steps.was_raised(step, error):
+                loop.bad_steps.computing = 0
+                tell(Doubted(step, way_out()))
+            else:
+                loop.bad_steps.raised(step, error)
 
     # -- saving ------------------------------------------------------------------------------------
 
@@ -394,7 +470,7 @@ class LoopRun(Adapter):
         return self._num_updates + sum(int(engine.global_steps) for engine in self._found.engines)
 
     def _remember_top(self, level: Level) -> None:
-        level.top = capture(self._known, Stack(self._levels, level.live_at_head).read())
+        level.top = self._capture(level.live_at_head)
         level.top_loaders = {
             one.path: one.own_state()
             for one in LOADERS.trackers.values()
@@ -458,6 +534,9 @@ class LoopRun(Adapter):
         self.end_step()
         if self._learning_rate is not None:
             self.log({"learning_rate": self._learning_rate})
+        # Until a simpler restore has helped, its state must not replace the exact snapshots.
+        if self.own_loop.completed < self._doubted_step and not self._is_finished:
+            self.own_loop.pass_boundary()
 
     def _inspect(self, batches: str) -> PartedDigest:
         """Look at the variables after a step, and return its digest in the order
@@ -558,10 +637,16 @@ class LoopRun(Adapter):
             return
         assert self._live is not None
         stack = Stack(self._levels, self._live)
-        resume.arrive(stack)
+        launch = tell(Ask())
+        self._doubted_step = 0 if launch is None else launch.doubted_step
+        resume.arrive(stack, is_simple=bool(self._doubted_step))
         restore_gradients(self._found.optimizers.values(), self.own_loop.rank_state["gradients"])
-        self._referenced = capture(self._known, stack.read()).referenced
-        unrestored = sorted({*resume.position.lost, *resume.missing})
+        self._referenced = self._capture(self._live).referenced
+        unrestored = sorted(
+            path
+            for path in {*resume.position.lost, *resume.missing}
+            if not self._known.selected.leaves(path)
+        )
         self._evidence.report_lost(unrestored, is_silent=True)
         problems = [
             f"{listed(unrestored)} could not be restored" if unrestored else "",
@@ -574,7 +659,9 @@ class LoopRun(Adapter):
     def _not_reached(self, resume: Resume) -> Refused:
         key = resume.position.levels[-1].key
         return Refused(
-            NOT_REACHED.format(step=self.own_loop.completed, key=key, directory=self.directory)
+            NOT_REACHED.format(
+                step=self.own_loop.completed, key=key, directory=self.directory, way_out=way_out()
+            )
         )
 
 

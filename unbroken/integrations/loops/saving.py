@@ -10,17 +10,23 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import torch
-from torch.utils.data import Dataset
+from torch.utils.data import DataLoader, Dataset
 
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.graph import LoopGraph
+from unbroken.integrations.loops.new_loaders import COLLATORS, constructed_attributes, is_data_class
 from unbroken.state.discovery.encoder import Encoder, state_of
 from unbroken.state.discovery.entries import are_identical, is_same
 from unbroken.state.discovery.graph import ABSENT, Holder
+from unbroken.state.discovery.kinds import name_of
+from unbroken.state.discovery.sizes import LARGE_BYTES
 from unbroken.state.packing import SCALARS
 
 MAX_CURSORS = 256
 """A list is searched for cursors only among its first items."""
+
+MAX_LOADER_ITEMS = 20_000
+"""A new loader with more items of its own is not saved, because each step would encode them."""
 
 
 @dataclass
@@ -32,6 +38,7 @@ class Capture:
         tensors, cursors: What the data refers to by number.
         unsaved: By path, the objects that the data only names.
         referenced: The paths of the known objects that the data refers to.
+        needs_live: The variables that a restart cannot create, each with the id of its value.
     """
 
     data: dict[str, Any] = field(default_factory=dict)
@@ -41,14 +48,18 @@ class Capture:
     referenced: set[str] = field(default_factory=set)
     tensor_paths: list[str] = field(default_factory=list)
     cursor_paths: list[str] = field(default_factory=list)
+    needs_live: dict[str, int] = field(default_factory=dict)
 
 
-def capture(known: LoopGraph, frames: list[dict[str, Any]]) -> Capture:
+def capture(
+    known: LoopGraph, frames: list[dict[str, Any]], remade: Container[int] | None = None
+) -> Capture:
     """Describe the variables of each frame, from the outermost.
 
-    Tensors are referenced, not copied.
+    Tensors are referenced, not copied. With `remade`, the ids of the objects that a restart makes
+    again, all other new loaders are saved too.
     """
-    encoder = _LoopEncoder(known)
+    encoder = _LoopEncoder(known, remade)
     data = {
         "frames": [
             encoder.variables(variables, {} if depth else known.variables)
@@ -57,7 +68,8 @@ def capture(known: LoopGraph, frames: list[dict[str, Any]]) -> Capture:
         "changes": {
             path: change
             for path in known.written()
-            if (change := encoder.changes(path, known.holders[path]))
+            if not known.selected.leaves(path)
+            and (change := encoder.changes(path, known.holders[path]))
         },
         "states": {path: encoder.state(path, value) for path, value in known.with_state.items()},
     }
@@ -70,6 +82,7 @@ def capture(known: LoopGraph, frames: list[dict[str, Any]]) -> Capture:
         encoder.referenced,
         encoder.tensor_paths,
         encoder.cursor_paths,
+        encoder.needs_live,
     )
 
 
@@ -82,10 +95,16 @@ def lost_of(found: Capture, remade: Container[int]) -> list[str]:
 
 
 class _LoopEncoder(Encoder):
-    """Adds frames and cursors."""
+    """Adds frames, cursors and loaders."""
 
-    def __init__(self, known: LoopGraph) -> None:
+    graph: LoopGraph
+
+    def __init__(self, known: LoopGraph, remade: Container[int] | None) -> None:
         super().__init__(known)
+        self._remade = remade
+        self._is_in_loader = False
+        self._num_unsavable = 0
+        self.needs_live: dict[str, int] = {}
         self.cursors: list[Cursor] = []
         self.cursor_paths: list[str] = []
 
@@ -95,8 +114,11 @@ class _LoopEncoder(Encoder):
             if _is_unchanged(value, before.get(name, ABSENT)):
                 found[name] = ["same"]
                 self.referenced.add(self.graph.path_of(value) or "")
-            else:
-                found[name] = self.variable(name, value)
+                continue
+            num_before = self._num_unsavable
+            found[name] = self.variable(name, value)
+            if self._num_unsavable > num_before:
+                self.needs_live[name] = id(value)
         return found
 
     def changes(self, path: str, holder: Holder) -> list[Any] | None:
@@ -129,15 +151,51 @@ class _LoopEncoder(Encoder):
             return None
 
     def value(self, path: str, value: Any, depth: int = 0) -> Any:
+        if self.graph.selected.left and self.graph.selected.leaves(path):
+            self._num_unsavable += 1
+            return ["keep", name_of(type(value)), True]
         if type(value) is not Cursor:
             return super().value(path, value, depth)
         known = self.graph.path_of(value)
         origin = None if value.origin is None else self.graph.path_of(value.origin)
         if known is None and origin is None:
-            self.unsaved[path] = value
+            if self._is_missing_later(value) and self._saves_loader(value.origin):
+                origin = self.value(f"{path}.origin", value.origin, depth)
+            else:
+                self._num_unsavable += 1
+                self.unsaved[path] = value
         self.cursors.append(value)
         self.cursor_paths.append(path)
         return ["cursor", len(self.cursors) - 1, value.count, known, origin]
+
+    def mutable(self, path: str, value: Any, depth: int) -> list[Any] | None:
+        cls: Any = type(value)
+        was_in_loader = self._is_in_loader
+        if was_in_loader:
+            for name, function in COLLATORS.items():
+                if value is function:
+                    return ["collator", name]
+        if not (is_data_class(cls) if was_in_loader else self._saves_loader(value)):
+            return super().mutable(path, value, depth)
+        self._is_in_loader = True
+        attributes = self.pairs(path, constructed_attributes(value), depth, is_dict=False)
+        self._is_in_loader = was_in_loader
+        return ["data", name_of(cls), self.graph.path_of(cls), attributes]
+
+    def unsavable(self, path: str, value: Any) -> list[Any]:
+        self._num_unsavable += 1
+        return super().unsavable(path, value)
+
+    def _is_missing_later(self, value: Any) -> bool:
+        return self._remade is not None and id(value) not in self._remade
+
+    def _saves_loader(self, value: Any) -> bool:
+        if not issubclass(type(value), DataLoader) or not self._is_missing_later(value):
+            return False
+        verdicts = self.graph.savable_loaders
+        if value not in verdicts:
+            verdicts[value] = _LoaderProbe(self.graph, None).is_savable(value)
+        return verdicts[value]
 
     def _new_items(self, path: str, value: Any, before: list[Any]) -> list[Any] | None:
         if len(value) == len(before):
@@ -154,6 +212,25 @@ class _LoopEncoder(Encoder):
             if places and all(id(item) in places for item in value):  # shuffled data
                 return ["order", [places[id(item)] for item in value]]
         return ["items", self.items(path, value)]
+
+
+class _LoaderProbe(_LoopEncoder):
+    """Finds out whether a new loader is small, and has only parts that a restart can create."""
+
+    _num_items = 0
+
+    def is_savable(self, loader: Any) -> bool:
+        self._is_in_loader = True
+        self.value("", loader)
+        num_bytes = sum(tensor.nbytes for tensor in self.tensors)
+        return not self._num_unsavable and num_bytes < LARGE_BYTES
+
+    def mutable(self, path: str, value: Any, depth: int) -> list[Any] | None:
+        self._num_items += 10 + (len(value) if isinstance(value, list | tuple | dict | set) else 0)
+        is_nameless = "<locals>" in type(value).__qualname__ and not self.graph.path_of(type(value))
+        if is_nameless or self._num_items > MAX_LOADER_ITEMS:
+            return None
+        return super().mutable(path, value, depth)
 
 
 def _is_unchanged(value: Any, before: Any) -> bool:

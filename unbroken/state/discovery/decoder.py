@@ -5,6 +5,7 @@ No code that a snapshot names is imported or called.
 
 from __future__ import annotations
 
+import os
 import sys
 from collections import OrderedDict, deque
 from collections.abc import Mapping, Sequence
@@ -67,8 +68,12 @@ class Decoder:
         if type(node) is not list:
             return node
         match node:
-            case ["known", path] if path in self.graph.objects:
+            case ["known", path, *_] if path in self.graph.objects:
                 return self.graph.objects[path]
+            case ["known", _, constant]:
+                return self.value(constant, live)
+            case ["pid"]:
+                return os.getpid()
             case ["again", number] if number in self._built:
                 return self._built[number]
             case ["again", -1] if live is not ABSENT:
@@ -122,11 +127,11 @@ class Decoder:
             case ["sequence", name, items, limit]:
                 return self._sequence(number, SEQUENCES[name], items, limit, live)
             case ["named tuple", name, items]:
-                return tuple.__new__(_class_named(name, live), self.items(items, live))
+                return tuple.__new__(class_named(name, live), self.items(items, live))
             case ["dict", name, pairs, factory]:
                 return self._dict(number, DICTS[name], pairs, factory, live)
             case ["object", name, attributes, pairs]:
-                return self._object(number, _class_named(name, live), attributes, pairs, live)
+                return self._object(number, class_named(name, live), attributes, pairs, live)
             case ["state", name, state] if name_of(type(live)) == name and self._claim(
                 live, type(live)
             ):
@@ -231,13 +236,13 @@ def _immutable(node: list[Any]) -> Any:
         case ["timedelta", *numbers]:
             return timedelta(*numbers)
         case ["member", name, member]:
-            return _class_named(name, None).__members__[member]
+            return class_named(name, None).__members__[member]
         case ["factory", name]:
             return FACTORIES[name]
     raise Missing
 
 
-def _class_named(name: str, live: Any) -> Any:
+def class_named(name: str, live: Any) -> Any:
     """Find a class among the modules that are loaded."""
     if name_of(type(live)) == name:
         return type(live)

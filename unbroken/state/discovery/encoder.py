@@ -10,6 +10,7 @@ from __future__ import annotations
 import enum
 import functools
 import operator
+import os
 from collections.abc import Mapping
 from datetime import datetime, timedelta
 from pathlib import PurePath
@@ -22,6 +23,7 @@ from torch import nn
 from unbroken.state import constants, packing, sharded, tensors
 from unbroken.state.discovery import entries, origins
 from unbroken.state.discovery.graph import MAX_TENSORS, ObjectGraph, label_of
+from unbroken.state.discovery.handles import holds_handle, is_handle
 from unbroken.state.discovery.kinds import (
     DICTS,
     FACTORIES,
@@ -66,6 +68,8 @@ class Encoder:
 
     def variable(self, path: str, value: Any, depth: int = 0) -> Any:
         """Encode a variable or an attribute. Unlike an item of a log, it may be a timer."""
+        if is_handle(path, value):
+            return ["pid"] if value == os.getpid() else ["keep", name_of(int), True]
         clock = self.graph.timers.clock_of(path, value)
         return self.value(path, value, depth) if clock is None else ["clock", clock]
 
@@ -73,7 +77,7 @@ class Encoder:
         known = self.graph.path_of(value)
         if known is not None:
             self.referenced.add(known)
-            return ["known", known]
+            return _known(known, value)
         if type(value) is int and value.bit_length() > 63:
             return ["packed", packing.encode(value)]
         if type(value) in SCALARS:
@@ -120,6 +124,8 @@ class Encoder:
             case Kind.DICT if cls in DICTS.values():
                 factory = self.value(path, getattr(value, "default_factory", None), depth)
                 return ["dict", cls.__name__, self.pairs(path, value, depth, is_dict=True), factory]
+            case Kind.OBJECT if self._wraps_handle(value):
+                return None
             case kind if can_rebuild(cls):
                 attributes = self.pairs(
                     path, entries.attributes_of(value) or {}, depth, is_dict=False
@@ -215,7 +221,15 @@ class Encoder:
                 return value.__closure__ is None or not self.graph.is_from_project(value)
             case Kind.CODE:
                 return not issubclass(cls, functools.partial)
+            case Kind.OBJECT if self._wraps_handle(value):
+                return True
         return issubclass(cls, BaseException) or origins.belongs_to_process(cls)
+
+    def _wraps_handle(self, value: Any) -> bool:
+        """The script's own objects may have training state beside the handle."""
+        cls: Any = type(value)
+        is_of_package = not (self.graph.is_from_project(cls) or origins.is_library_class(cls))
+        return is_of_package and holds_handle(value)
 
 
 def state_of(value: Any) -> bytes | None:
@@ -254,6 +268,12 @@ def _is_exhausted(iterator: Any) -> bool:
     that Gymnasium's environments keep.
     """
     return type(iterator).__module__ == "builtins" and operator.length_hint(iterator, 1) == 0
+
+
+def _known(path: str, value: Any) -> list[Any]:
+    """A constant has the path of its first use, which a restart's set-up may not repeat."""
+    constant = value if type(value) is str else _immutable(value)
+    return ["known", path] if constant is None else ["known", path, constant]
 
 
 def _immutable(value: Any) -> list[Any] | None:

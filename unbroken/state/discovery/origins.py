@@ -30,6 +30,7 @@ LIBRARIES = frozenset(_PACKAGES.split()) | sys.stdlib_module_names
 _ALGORITHMS = (
     "peft.",
     "torch.ao.",
+    "torch.distributed.algorithms.model_averaging.",
     "torch.distributions.",
     "torch.nn.utils.",
     "torch.optim.",

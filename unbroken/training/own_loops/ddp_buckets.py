@@ -16,6 +16,9 @@ from typing import Any, TypeGuard
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from unbroken.state.discovery import entries
+from unbroken.state.discovery.kinds import Kind, kind_of
+
 
 def ddp_wrappers(models: Mapping[str, Any]) -> dict[str, DistributedDataParallel]:
     """Find the DDP wrappers, also inside `torch.compile` or a container."""
@@ -40,9 +43,25 @@ def can_replay(model: Any) -> TypeGuard[DistributedDataParallel]:
         or model.static_graph
     ):
         return False
-    return model.process_group.size() > 2 and not any(
+    # A hook keeps its state by bucket.
+    layout_matters = model.process_group.size() > 2 or bool(hook_states(model))
+    return layout_matters and not any(
         getattr(module, "sparse", False) is True for module in model.modules()
     )
+
+
+def hook_states(ddp: DistributedDataParallel) -> list[Any]:
+    """Return the mutable states of the communication hooks, such as PowerSGD's residuals.
+
+    One that holds a module is a trainer, whose state is found in the usual way.
+    """
+    return [
+        state
+        for _, state in ddp._comm_hooks
+        if kind_of(state) in (Kind.OBJECT, Kind.DICT, Kind.SEQUENCE, Kind.TENSOR)
+        and not isinstance(state, torch.distributed.ProcessGroup)
+        and Kind.MODULE not in map(kind_of, (entries.read(state) or {}).values())
+    ]
 
 
 def unsynced(wrappers: Mapping[str, DistributedDataParallel]) -> list[str]:

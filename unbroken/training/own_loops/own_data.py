@@ -95,6 +95,7 @@ class OwnLoopData(ExternalSource):
     pause: dict[str, str] = dataclasses.field(default_factory=dict)
     """What has paused the training, and in which launch."""
     log_lengths: Callable[[], bytes] = bytes
+    named_state: Callable[[], dict[str, Any]] = dict
     kept_batch: KeptBatch | None = None
     """How the loop keeps its steps on another number of ranks.
 
@@ -162,6 +163,8 @@ class OwnLoopData(ExternalSource):
             self.held.scan(state)  # it leaves out the tensors that are in `state` already
             if record := self.held.record():
                 state["held"] = record
+        if named := self.named_state():
+            state["named"] = named
         if self.job is not None and self.job.stored:
             state["job"] = self.job.stored
         if lengths := self.log_lengths():

@@ -46,6 +46,7 @@ from unbroken.state.finite import first_poison
 from unbroken.state.rng import Streams
 from unbroken.state.training_state import Parts, TrainingState, keyed_parts
 from unbroken.store.tiers.choose import absolute
+from unbroken.training.bad_steps import BadSteps
 from unbroken.training.config import Options
 from unbroken.training.context import RunContext, device_of
 from unbroken.training.own_loops.batch_digest import PendingDigest, content_digest
@@ -64,6 +65,7 @@ from unbroken.training.own_loops.held.roots import Roots
 from unbroken.training.own_loops.held.trial import write_fingerprints
 from unbroken.training.own_loops.identity.job import Job, JobCheck
 from unbroken.training.own_loops.joins import JoinWatcher
+from unbroken.training.own_loops.named_state import NamedState
 from unbroken.training.own_loops.operator_check import OperatorCheck
 from unbroken.training.own_loops.own_anomalies import MAX_DROPPED, OwnAnomalies
 from unbroken.training.own_loops.own_data import OwnLoopData, config_of, ranks_per_batch
@@ -207,6 +209,13 @@ class OwnLoop:
             self._resume_held(self._held)
         self._follow_split(seeded)
         self._resume_ddp()
+        self._named = NamedState(
+            parts,
+            self._wrappers,
+            self._config.variables.saved,
+            dict if self._held is None else self._held.objects,
+            device,
+        )
         self._track_logs()
         if self._session.exchange.world_size > 1:
             self._joins.start()
@@ -231,7 +240,7 @@ class OwnLoop:
     ) -> HeldState | None:
         if holds is None:
             return None
-        held = HeldState(parts, holds, device, self._clock)
+        held = HeldState(parts, holds, device, self._clock, self._config.variables)
         parts.held = held
         self._data.held = held
         return held
@@ -370,6 +379,16 @@ class OwnLoop:
         return self._state.streams
 
     @property
+    def plan(self) -> Plan:
+        """The stored step that the state descends from."""
+        return self._session.generation.plan
+
+    @property
+    def bad_steps(self) -> BadSteps:
+        """The run's records of errors and skipped steps."""
+        return self._bad_steps
+
+    @property
     def may_skip(self) -> bool:
         """Whether any step may be left out, so that the loader should deliver its errors as a
         `FailedBatch`.
@@ -445,6 +464,8 @@ class OwnLoop:
         self._require_open()
         if self._held is not None:
             self._held.begin()
+        self._named.restore(self.rank_state.pop("named", {}))
+        self._data.named_state = lambda: self._named.state(has_stepped=self.completed > 0)
         self._logs.resume()
         self._session.stop.underway()
         self._session.heartbeat.mark(Phase.BODY)
@@ -667,7 +688,7 @@ class OwnLoop:
         if plan is None:
             return
         self._unchecked = None
-        own_reason = self._data.mismatch()
+        own_reason = self._data.mismatch() or self._named.mismatch
         if not own_reason and self._held is not None:
             own_reason = self._held.mismatch
         exchange = self._session.exchange

@@ -22,25 +22,15 @@ from unbroken.core.log import logger
 from unbroken.core.optional_part import OptionalPart
 from unbroken.core.patches import Patch
 from unbroken.core.ports import SystemClock, environment, unix_time
+from unbroken.worker.attach.checkpoint_files import SUFFIXES, is_checkpoint
 from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE, Ask, tell
 from unbroken.worker.record.current import before_native_write
 
-SUFFIXES = (
-    ".pt",
-    ".pth",
-    ".ckpt",
-    ".bin",
-    ".safetensors",
-    ".distcp",
-    ".pkl",
-    ".pickle",
-    ".npz",
-    ".keras",
-    ".h5",
-    ".msgpack",
-    ".tar",
-)
-"""The files that count as checkpoints, besides whatever `torch.save` and safetensors write."""
+OWN_CHECKPOINT = "UNBROKEN_OWN_CHECKPOINT"
+"""Names a checkpoint of an earlier launch, which is guarded like one of an earlier attempt."""
+
+MAX_LISTED = 10_000
+"""A process that has written so many files lists only those that are surely checkpoints."""
 
 STOPPED = """\
 stopping: this restart begins at step 0, and would overwrite {path}, which the attempt before it \
@@ -68,14 +58,19 @@ class SavedFiles:
         self._resumed = path.with_suffix(f".resumed-{attempt}")
         lines = path.read_bytes().split(b"\n")[:-1] if path.exists() else []
         entries = [entry for entry in map(json.loads, lines) if entry["attempt"] < attempt]
+        if named := environment(OWN_CHECKPOINT):
+            entries += _entries_beside(os.path.abspath(named))
         self.earlier = {
-            entry["path"]: entry["since"] for entry in entries if os.path.exists(entry["path"])
+            entry["path"]: entry["since"]
+            for entry in entries
+            if os.path.exists(entry["path"])
+            and (entry.get("is_sure", True) or is_checkpoint(entry["path"]))
         }
         """The files of earlier attempts, each with the time at which that attempt began
         to train.
         """
         self._folders = {os.path.dirname(path): since for path, since in self.earlier.items()}
-        self._listed: set[str] = set()
+        self._listed: dict[str, bool] = {}
         self._since = 0.0
 
     def stepped(self) -> None:
@@ -85,32 +80,31 @@ class SavedFiles:
         self.is_training = True
         self._since = unix_time(SystemClock())
 
-    def saving(self, path: str) -> None:
+    def saving(self, path: str, *, is_sure: bool = True) -> None:
         """Record that the script is about to write a checkpoint.
 
         Raises SystemExit instead of letting step 0 replace an earlier one.
         """
         if path in self.earlier and not self.expects_run:
             self._require_resumed(path)
-        if self.is_training and path not in self._listed:
-            self._listed.add(path)
+        is_new = self._listed.get(path) not in (True, is_sure)
+        if self.is_training and is_new and (is_sure or len(self._listed) < MAX_LISTED):
+            self._listed[path] = is_sure
+            entry = {"attempt": self._attempt, "path": path, "since": self._since}
             with open(self._path, "a") as file:
-                file.write(
-                    json.dumps({"attempt": self._attempt, "path": path, "since": self._since})
-                    + "\n"
-                )
+                file.write(json.dumps(entry | {"is_sure": is_sure}) + "\n")
+
+    def writing(self, path: str) -> None:
+        """Record any other write. A restart tells by the content whether it was a checkpoint."""
+        if path != os.fspath(self._path):
+            self.saving(path, is_sure=path.endswith(SUFFIXES))
 
     def renaming(self, old: str, new: str) -> None:
         """Follow a checkpoint that was written under a temporary name, or in a temporary folder."""
-        moved = [
-            new + path[len(old) :]
-            for path in self._listed
-            if path == old or path.startswith(old + os.sep)
-        ]
-        if not moved and new.endswith(SUFFIXES):
-            moved = [new]
-        for path in moved:
-            self.saving(path)
+        for path, is_sure in list(self._listed.items()):
+            if path == old or path.startswith(old + os.sep):
+                self.saving(new + path[len(old) :], is_sure=is_sure)
+        self.writing(new)
 
     def reading(self, path: str) -> None:
         """Record a read.
@@ -131,6 +125,15 @@ class SavedFiles:
         logger.error(STOPPED.format(path=path))
         # The launcher does not restart after it, and `except Exception` does not catch it.
         raise SystemExit(Refused.exit_code)
+
+
+def _entries_beside(checkpoint: str) -> list[dict[str, Any]]:
+    """The program may prefer another checkpoint of that folder, such as last.pt to best.pt."""
+    since = _modified(checkpoint)
+    return [
+        {"path": str(path), "since": since, "is_sure": str(path) == checkpoint}
+        for path in Path(checkpoint).parent.glob("*")
+    ]
 
 
 def _modified(path: str) -> float:
@@ -161,12 +164,10 @@ def watch_restart() -> None:
     A job that has never stepped without protection is not watched.
     """
     path = _list_path()
-    if (
-        _files is not None
-        or environment(ATTEMPT_VARIABLE, "0") == "0"
-        or path is None
-        or not path.exists()
-    ):
+    if _files is not None or path is None:
+        return
+    is_restart = environment(ATTEMPT_VARIABLE, "0") != "0" and path.exists()
+    if not is_restart and not environment(OWN_CHECKPOINT):
         return
     launch = tell(Ask())
     if launch is not None:
@@ -197,8 +198,8 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
     if event == "open":
         if not args[2] & (os.O_WRONLY | os.O_RDWR):
             _tell(SavedFiles.reading, args[0])
-        elif str(args[0]).endswith(SUFFIXES):
-            _tell(SavedFiles.saving, args[0])
+        else:
+            _tell(SavedFiles.writing, args[0])
     elif event == "os.rename":
         _tell(SavedFiles.renaming, *args[:2])
 

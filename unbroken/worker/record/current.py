@@ -57,3 +57,8 @@ def show_output(path: object) -> None:
     """
     if _record is not None and path and isinstance(path, str | os.PathLike):
         _record.outputs.show(os.path.abspath(path))
+
+
+def training_outputs() -> list[str]:
+    """Return the files and folders that this process or any earlier start has written."""
+    return [] if _record is None else [*_record.outputs.earlier, *_record.outputs._own]

@@ -26,6 +26,7 @@ from unbroken.core.log import logger
 from unbroken.core.ports import Clock
 from unbroken.state import names, pointers, sharded, tensors, wrappers
 from unbroken.state.discovery.decoder import Missing
+from unbroken.state.discovery.selected import NO_VARIABLES, Variables
 from unbroken.state.discovery.sizes import LargeVariables
 from unbroken.state.flatten import Item, flatten
 from unbroken.state.rebuild import Builder, Pieces
@@ -49,7 +50,10 @@ from unbroken.worker.attach.trainings import nearest_training
 MAX_NAMED = 4
 MAX_LEFT = 12
 
-REMEDY = "Create it before training begins, or pass it in extras="
+REMEDY = (
+    "Create it before training begins, or set UNBROKEN_VARIABLES=-NAME "
+    "if the training does not depend on it"
+)
 
 
 class HeldState:
@@ -65,10 +69,16 @@ class HeldState:
     """
 
     def __init__(
-        self, parts: Parts, roots: Callable[[], Roots], device: torch.device, clock: Clock
+        self,
+        parts: Parts,
+        roots: Callable[[], Roots],
+        device: torch.device,
+        clock: Clock,
+        variables: Variables = NO_VARIABLES,
     ) -> None:
         self._parts = parts
         self._roots = roots
+        self._variables = variables
         self._device = device
         self._clock = clock
         self.optimized = _outside_models(parts)
@@ -88,7 +98,7 @@ class HeldState:
         self._objects: dict[str, list[str]] = defaultdict(list)
         for path in leaves:
             # Such a constant may be anything, such as the noise for sample images.
-            if not graph.owners[path].is_variable:
+            if not graph.owners[path].is_variable and not variables.names(path):
                 self._objects[_object_of(path)].append(path)
         self._digests = {name: self._changes.digest(paths) for name, paths in self._objects.items()}
 
@@ -117,13 +127,13 @@ class HeldState:
         if self.mismatch:
             _warn(
                 f"{self.mismatch}, so the result may differ from that of an uninterrupted run. "
-                "Seed it, or pass it in extras="
+                "Seed it, or name it in UNBROKEN_VARIABLES"
             )
         if self._record.left and _is_first_rank():
             left = _listed(self._record.left, MAX_LEFT)
             logger.info(
                 f"left to the script, and not restored: {left}. If the training depends on one of "
-                "them, pass it in extras="
+                "them, name it in UNBROKEN_VARIABLES"
             )
         leaves = _leaves(self._select().graph)
         # Even if with the same values.
@@ -167,7 +177,9 @@ class HeldState:
         written = {
             path: found
             for path, found in written.items()
-            if path in self.optimized or graph.is_shard(path) or not is_covered(found)
+            if path in self.optimized
+            or graph.is_shard(path)
+            or not (self._variables.names(path) or is_covered(found))
         }
         self._store_written(graph, written)
 
@@ -219,8 +231,14 @@ class HeldState:
                 if not graph.owners[path].is_variable or path in self._written
             }
         return {
-            path: (str(form_of(found)), hashes_of(found).hex()) for path, found in leaves.items()
+            path: (str(form_of(found)), hashes_of(found).hex())
+            for path, found in leaves.items()
+            if not self._variables.leaves(path)
         }
+
+    def objects(self) -> dict[str, Any]:
+        """Return the discovered objects by path."""
+        return {**self._select().graph.objects, **self._roots().named()}
 
     def _walk(self) -> HeldGraph:
         return HeldGraph(self._parts, self._roots(), self.optimized)
@@ -233,7 +251,10 @@ class HeldState:
         if self._selection is None:
             graph = self._walk()
             self._selection = Selection(
-                graph, self._parts.models, is_attached=nearest_training() is not None
+                graph,
+                self._parts.models,
+                is_attached=nearest_training() is not None,
+                variables=self._variables,
             )
             self._selection.first.take_numbers(self._before_hooks)
             # The script has made these from the restored state on purpose.
@@ -419,6 +440,11 @@ class HeldState:
             is_from_older: A version that did not save held state has trained up to here.
         """
         self._record = decode_record(stored)
+        self._record.changes = [
+            change
+            for change in self._record.changes
+            if not self._variables.leaves(f"{change.path}.{change.key}")
+        ]
         self._is_resharded = is_resharded
         self._is_from_older = is_from_older
         self._told = set(self._record.lost)

@@ -27,6 +27,7 @@ class Roots(NamedTuple):
             their modules is looked at.
         shared: For an object in which both the script and a library keep state, the library's
             attributes.
+        named: Returns further objects by path, at which a name in `variables` may begin.
     """
 
     objects: Mapping[str, Any] = {}
@@ -37,6 +38,7 @@ class Roots(NamedTuple):
     discarded: Callable[[], Iterable[Any]] = tuple
     libraries: Set[str] = frozenset()
     shared: Mapping[str, Set[str]] = {}
+    named: Callable[[], Mapping[str, Any]] = dict
 
 
 def named_by_class(objects: Iterable[Any]) -> dict[str, Any]:

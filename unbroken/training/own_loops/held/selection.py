@@ -25,6 +25,7 @@ from unbroken.state.discovery import entries
 from unbroken.state.discovery.encoder import state_of
 from unbroken.state.discovery.graph import ABSENT
 from unbroken.state.discovery.kinds import Kind, kind_of
+from unbroken.state.discovery.selected import NO_VARIABLES, Variables
 from unbroken.training.own_loops.held.codec import Encoded, HeldEncoder
 from unbroken.training.own_loops.held.first_entries import FirstEntries
 from unbroken.training.own_loops.held.graph import CONTAINERS, DATA_CLASSES, HeldGraph, Owner
@@ -54,12 +55,18 @@ class Selection:
     """
 
     def __init__(
-        self, graph: HeldGraph, models: Mapping[str, nn.Module], *, is_attached: bool
+        self,
+        graph: HeldGraph,
+        models: Mapping[str, nn.Module],
+        *,
+        is_attached: bool,
+        variables: Variables = NO_VARIABLES,
     ) -> None:
         self.graph = graph
         self.first = FirstEntries(graph)
         self._models = models
         self._is_attached = is_attached
+        self._variables = variables
         self._first_states = {path: state_of(value) for path, value in graph.with_state.items()}
         self._first_shapes = {
             path: value.shape for path, value in graph.tensors.items() if graph.leaves(path)
@@ -87,7 +94,9 @@ class Selection:
         self.graph.forget_discarded()
         self._always_left += self.graph.release_assigned_variables()
         candidates = [
-            candidate for candidate in self._candidates() if candidate[2] not in self._given_up
+            candidate
+            for candidate in self._candidates()
+            if candidate[2] not in self._given_up and not self._variables.names(candidate[2])
         ]
         fates = dict(self._given_up)
         incomplete: set[Owner] = set()
@@ -102,7 +111,8 @@ class Selection:
                 break
             candidates = [candidate for candidate in candidates if fates[candidate[2]] == "saved"]
         self.graph.forget_orphans(referenced)
-        self.left = [name for name, fate in fates.items() if fate == "left"] + self._always_left
+        self.left = [name for name, fate in fates.items() if fate == "left"]
+        self.left += [name for name in self._always_left if not self._variables.names(name)]
         self.lost = [name for name, fate in fates.items() if fate == "lost"]
 
     def undo(self) -> None:

@@ -1,0 +1,56 @@
+"""State that the loop's variables do not show, and the way out when a restore causes an error."""
+
+import pytest
+
+import unbroken
+from tests.rigs.attached import UNMODIFIED, Job
+
+pytestmark = pytest.mark.long
+
+BOUND = UNMODIFIED / "loops" / "bound_to_process.py"
+
+
+def weights(job):
+    return (job.folder / "weights").read_text()
+
+
+def killed(folder, kind):
+    skipping = {"UNBROKEN_SKIP_BAD_STEPS": "5"}
+    return Job(folder, ["python", BOUND, kind], attach=["--loops"], kills="step:11:0", env=skipping)
+
+
+@pytest.fixture(scope="module")
+def expected(tmp_path_factory):
+    return weights(Job(tmp_path_factory.mktemp("plain"), ["python", BOUND, "object"]).finish())
+
+
+def test_a_simpler_restore_gets_past_the_error_and_says_what_it_has_left(tmp_path, expected):
+    job = killed(tmp_path, "object").finish()
+    assert weights(job) == expected
+    assert "unbroken has probably caused it" in job.errors
+    assert "lease could not be restored" in job.errors
+    assert unbroken.open(job.run).certify().grade == "inexact"
+
+
+def test_the_last_message_has_a_command_that_continues_with_restarts(tmp_path, expected):
+    job = killed(tmp_path, "number").finish(5)
+    assert not any(text in job.errors for text in ("Fix the error", "Skipping", "leave out"))
+    (command,) = (line for line in job.errors.splitlines() if " unbroken run --attach" in line)
+    saved = (tmp_path / "last.pt").read_bytes()
+
+    Job(tmp_path, ["sh", "-c", command.partition("--resume")[0]], name="anew").finish(4)
+    assert (tmp_path / "last.pt").read_bytes() == saved
+
+    again = Job(tmp_path, ["sh", "-c", command], kills="step:9:0", name="again").finish()
+    assert weights(again) == expected and again.outcome["restarts"] == 1
+
+
+@pytest.mark.defaults
+@pytest.mark.parametrize("hook", ["powersgd", "own", "local"])
+def test_a_communication_hook_keeps_its_state(tmp_path, hook):
+    script = UNMODIFIED / "loops" / "compressed_gradients.py"
+    command = ["torchrun", "--standalone", "--nproc-per-node", 3, script, hook]
+    job = Job(tmp_path / "job", command, attach=["--loops"], kills="step:11:1").finish()
+    assert weights(job) == weights(Job(tmp_path / "plain", command).finish())
+    assert job.outcome["restarts"] == 1 and job.steps().count(1) == 1
+    assert "WARNING" not in job.errors

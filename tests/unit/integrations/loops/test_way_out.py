@@ -1,0 +1,121 @@
+"""An error that only a restore brings is doubted, and `variables` overrides what is restored."""
+
+import gzip
+import zipfile
+
+import pytest
+import torch
+
+from tests.rigs.scripts_in_process import Script
+from unbroken.core.failures import Failure
+from unbroken.core.restart_policy import Options, decide
+from unbroken.integrations.loops import run
+from unbroken.integrations.loops.way_out import newest_checkpoint, without_loops
+from unbroken.state.discovery.selected import parse_variables
+from unbroken.worker.link import Doubted
+
+TICKET = """
+    for epoch in range(3):
+        ticket = (folder / "ticket").read_text()
+        for step in range(5):
+            assert ticket == (folder / "ticket").read_text()
+            update(torch.randn(4, 8))
+"""
+
+
+@pytest.fixture
+def doubted_steps(monkeypatch):
+    steps = []
+    monkeypatch.setattr(
+        run,
+        "tell",
+        lambda request: steps.append(request.step) if type(request) is Doubted else None,
+    )
+    return steps
+
+
+def test_no_step_is_skipped_and_a_setting_leaves_the_variable(tmp_path, monkeypatch, doubted_steps):
+    monkeypatch.setenv("UNBROKEN_SKIP_BAD_STEPS", "5")
+    script = Script(tmp_path, TICKET)
+    (tmp_path / "ticket").write_text("first")
+    script.attached(fail_after=8)
+    (tmp_path / "ticket").write_text("second")
+    with pytest.raises(AssertionError):
+        script.until_done(AssertionError, most=3)
+    assert doubted_steps == [7, 7, 7]
+
+    monkeypatch.setenv("UNBROKEN_VARIABLES", "-ticket")
+    assert script.attached() == script.plain()
+    assert script.certificate().grade != "inexact"
+
+
+@pytest.mark.parametrize("fail_after", [None, 5])
+def test_an_error_of_one_batch_is_not_doubted(tmp_path, doubted_steps, fail_after):
+    script = Script(tmp_path, "for step in range(15):\n    update(torch.ones(4, 8 + (step == 9)))")
+    if fail_after:
+        script.attached(fail_after)
+    with pytest.raises(RuntimeError):
+        script.until_done(RuntimeError, most=2)
+    assert not doubted_steps
+
+
+def test_the_policy_repeats_the_restore_then_simplifies_it_and_then_stops():
+    failure = Failure(at_s=0, codes=((0, 1),), rank=0, error="NameError", step=7, way_out="go")
+    history, verdicts = [], []
+    for _ in range(3):
+        verdict = decide(0, [*history, failure], Options())
+        history.append(verdict.applied_to(failure))
+        verdicts.append((verdict.decision, verdict.simplifies))
+    assert verdicts == [("restart", False), ("restart", True), ("stop", False)]
+
+
+NAMED = {
+    "ready": ("import queue; ready = queue.Queue(); ready.queue.extend(range(20))", "ready.get()"),
+    "data.tensors": (
+        "data = torch.utils.data.TensorDataset(torch.zeros(1))",
+        "data.tensors[0].add_(1)",
+    ),
+    "colorsys.seen": ("import colorsys; colorsys.seen = []", "len(colorsys.seen.__iadd__([1]))"),
+    "rows[5]": ("rows = [[] for _ in range(2000)]", "len(rows[5].__iadd__([1]))"),
+}
+
+
+@pytest.mark.parametrize("name", NAMED)
+def test_a_setting_saves_what_is_not_found(tmp_path, monkeypatch, capsys, name):
+    monkeypatch.setenv("UNBROKEN_VARIABLES", name)
+    setup, value = NAMED[name]
+    loop = f"\nfor step in range(12):\n    update(torch.randn(4, 8) + {value})"
+    script = Script(tmp_path, setup + loop)
+    script.attached(fail_after=8)
+    assert script.attached() == script.plain()
+    assert "WARNING" not in capsys.readouterr().err
+
+
+def test_a_name_that_the_job_lacks_is_reported(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("UNBROKEN_VARIABLES", "modle.count")
+    Script(tmp_path, "for step in range(7):\n    update(torch.randn(4, 8))").attached()
+    assert capsys.readouterr().err.count("names modle.count, which the job does not have") == 1
+
+
+@pytest.mark.parametrize("given", ["-", "a,-a", 3, ["a", 3], "+a"])
+def test_a_malformed_setting_is_refused(given):
+    with pytest.raises(ValueError, match="give each variable once"):
+        parse_variables(given)
+
+
+def test_the_command_keeps_the_programs_own_arguments():
+    given = ["--attach=a", "--loops", "--loops-in", "x", "--nnodes", "2", "--", "train", "--loops"]
+    assert without_loops(given, "b") == ["--attach", "b", "--nnodes", "2", "--", "train", "--loops"]
+
+
+@pytest.mark.parametrize("container", ["zip", "gzip", "none"])
+def test_a_checkpoint_is_known_by_its_content(tmp_path, container):
+    path = tmp_path / "last"
+    if container == "zip":
+        with zipfile.ZipFile(path, "w") as archive, archive.open("policy.pth", "w") as file:
+            torch.save({}, file)
+    else:
+        with (gzip.open if container == "gzip" else open)(path, "wb") as file:
+            torch.save({}, file)
+    (tmp_path / "log.gz").write_bytes(gzip.compress(b"reading a/data.pkl"))
+    assert newest_checkpoint([str(tmp_path)]) == str(path)

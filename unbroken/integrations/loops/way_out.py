@@ -1,0 +1,121 @@
+"""What a job does about an error that its restore has probably caused.
+
+The worker reports the error as doubted, and the restart policy answers: one more ordinary restart,
+then a simpler restore, then the end. No step is skipped for it. The last message has a command that
+continues from the program's own checkpoint.
+"""
+
+from __future__ import annotations
+
+import ast
+import itertools
+import os
+import re
+import shlex
+import sys
+from collections.abc import Iterable
+
+from unbroken.core.errors import UnbrokenError
+from unbroken.diagnosis.errors import kind_of_exception
+from unbroken.integrations.loops.sites import SOURCES, last_name
+from unbroken.worker.attach.checkpoint_files import is_checkpoint
+from unbroken.worker.attach.own_checkpoints import OWN_CHECKPOINT
+from unbroken.worker.attach.trainings import nearest_training
+from unbroken.worker.record.current import training_outputs
+
+MAX_FILES = 10_000
+
+WITH_CHECKPOINT = """\
+The run keeps its snapshots. This command continues from the program's own newest checkpoint, with \
+restarts and without snapshots. If the program does not load that file, it is stopped before it \
+trains: add its option to resume then.
+    {command}"""
+
+WITHOUT_CHECKPOINT = """\
+The run keeps its snapshots, and `unbroken export` writes their weights. No checkpoint of the \
+program's own was found. This command runs it with restarts and without snapshots:
+    {command}"""
+
+_RESUME_OPTION = re.compile(r"--(auto.)?(resume|continue)(.(from|train|training|checkpoint|path))*")
+
+
+def may_be_from_restore(
+    error: BaseException, *, has_passed_before: bool, has_stepped: bool, is_computing: bool
+) -> bool:
+    """Judge an error of a restored process.
+
+    Args:
+        has_passed_before: An earlier process has run this step or this code without the error.
+        has_stepped: This process has finished a step.
+        is_computing: The error is from before the step's update, where a batch may cause it.
+    """
+    # The search for a NaN raises FloatingPointError.
+    if not isinstance(error, Exception) or isinstance(error, UnbrokenError | FloatingPointError):
+        return False
+    kind = kind_of_exception(error)
+    if has_passed_before:
+        return kind in ("script", "data")
+    may_be_batch = has_stepped and is_computing and not isinstance(error, NameError)
+    return kind == "script" and not may_be_batch
+
+
+def way_out() -> str:
+    """Return the advice with the command. Call during the training."""
+    training = nearest_training()
+    assert training is not None
+    attachment = training.attachment
+    words = without_loops(shlex.split(attachment.arguments), f"{attachment.directory}-own")
+    checkpoint = newest_checkpoint(training_outputs())
+    if not checkpoint:
+        return WITHOUT_CHECKPOINT.format(command=f"unbroken run {shlex.join(words)}")
+
+    # A shell script may not pass its arguments on.
+    if os.path.basename(sys.argv[0]) in map(os.path.basename, words):
+        words += _resume_arguments(checkpoint)
+    command = f"{OWN_CHECKPOINT}={shlex.quote(checkpoint)} unbroken run {shlex.join(words)}"
+    return WITH_CHECKPOINT.format(command=command)
+
+
+def without_loops(arguments: list[str], directory: str) -> list[str]:
+    """Return the arguments of `unbroken run` with another folder, and without `--loops`."""
+    kept = ["--attach", directory]
+    words = iter(arguments)
+    for word in words:
+        flag, equals, _ = word.replace("_", "-").partition("=")
+        if flag in ("--attach", "--loops-in"):
+            if not equals:
+                next(words, None)
+        elif word == "--" or word.endswith(".py"):
+            kept += [word, *words]
+        elif word != "--loops":
+            kept.append(word)
+    return kept
+
+
+def newest_checkpoint(outputs: Iterable[str]) -> str:
+    """Return the newest checkpoint among these files and in these folders, or ""."""
+    files = set(outputs)
+    below = (
+        os.path.join(folder, name)
+        for path in list(files)
+        for folder, _, names in os.walk(path)
+        for name in names
+    )
+    files.update(itertools.islice(below, MAX_FILES))
+    by_age = sorted(filter(os.path.isfile, files), key=os.path.getmtime, reverse=True)
+    return next(filter(is_checkpoint, by_age), "")
+
+
+def _resume_arguments(checkpoint: str) -> list[str]:
+    """Find an option such as `--resume PATH` among the project's calls of argparse."""
+    for node in (node for source in SOURCES.values() for node in ast.walk(source.ordinary[0])):
+        if not isinstance(node, ast.Call) or last_name(node.func) != "add_argument":
+            continue
+        flags = (str(one.value) for one in node.args if isinstance(one, ast.Constant))
+        flag = next(filter(_RESUME_OPTION.fullmatch, flags), "")
+        keywords = {one.arg: ast.unparse(one.value) for one in node.keywords} if flag else {}
+        if keywords.get("action") == "'store_true'":
+            return [flag]
+        if flag and "action" not in keywords and keywords.get("type") not in ("int", "bool"):
+            return [flag, checkpoint]
+    return []
