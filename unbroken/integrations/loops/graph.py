@@ -27,6 +27,7 @@ from unbroken.state.discovery.graph import MAX_ITEMS, MAX_OBJECTS, ObjectGraph, 
 from unbroken.state.discovery.kinds import Kind, kind_of
 from unbroken.state.discovery.selected import NO_VARIABLES, Variables
 from unbroken.state.discovery.sizes import LargeVariables
+from unbroken.training.own_loops.held.first_entries import FirstEntries
 
 _SAVED_BY_OTHERS = (nn.Module, Optimizer, torch.amp.GradScaler, lr_scheduler.LRScheduler)
 
@@ -142,6 +143,7 @@ class LoopGraph(ObjectGraph):
                 module.named_modules(), module.named_parameters(), module.named_buffers()
             ):
                 self.register(f":{path}.{name}", member)
+        self.first = FirstEntries(self)
         self.watch(excluded=self._with_cursors)  # a cursor moves without a write to its holder
 
     @property

@@ -13,12 +13,13 @@ from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.new_loaders import COLLATORS, is_data_class
 from unbroken.state.discovery import entries
-from unbroken.state.discovery.decoder import Decoder, Missing, class_named, put_state
+from unbroken.state.discovery.decoder import Missing, class_named, put_state
 from unbroken.state.discovery.graph import ABSENT, Holder, label_of
 from unbroken.state.discovery.kinds import Kind, kind_of
+from unbroken.training.own_loops.held.first_entries import FirstEntriesDecoder
 
 
-class Restorer(Decoder):
+class Restorer(FirstEntriesDecoder):
     """Restores one capture.
 
     Args:
@@ -43,6 +44,7 @@ class Restorer(Decoder):
         device: torch.device,
     ) -> None:
         super().__init__(known, saved["tensors"], device)
+        self.first = known.first
         self._first_variables = known.variables
         self._leaves = known.selected.leaves
         self._saved = saved

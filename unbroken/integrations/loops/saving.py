@@ -15,12 +15,13 @@ from torch.utils.data import DataLoader, Dataset
 from unbroken.integrations.loops.cursors import Cursor
 from unbroken.integrations.loops.graph import LoopGraph
 from unbroken.integrations.loops.new_loaders import COLLATORS, constructed_attributes, is_data_class
-from unbroken.state.discovery.encoder import Encoder, state_of
+from unbroken.state.discovery.encoder import state_of
 from unbroken.state.discovery.entries import are_identical, is_same
 from unbroken.state.discovery.graph import ABSENT, Holder
 from unbroken.state.discovery.kinds import name_of
 from unbroken.state.discovery.sizes import LARGE_BYTES
 from unbroken.state.packing import SCALARS
+from unbroken.training.own_loops.held.first_entries import FirstEntriesEncoder
 
 MAX_CURSORS = 256
 """A list is searched for cursors only among its first items."""
@@ -94,7 +95,7 @@ def lost_of(found: Capture, remade: Container[int]) -> list[str]:
     return [path for path, value in found.unsaved.items() if id(value) not in remade]
 
 
-class _LoopEncoder(Encoder):
+class _LoopEncoder(FirstEntriesEncoder):
     """Adds frames, cursors and loaders."""
 
     graph: LoopGraph
@@ -105,6 +106,7 @@ class _LoopEncoder(Encoder):
         self._is_in_loader = False
         self._num_unsavable = 0
         self.needs_live: dict[str, int] = {}
+        self.first = known.first
         self.cursors: list[Cursor] = []
         self.cursor_paths: list[str] = []
 

@@ -5,6 +5,7 @@ import os
 from pathlib import Path
 
 import torch
+from sitecustomize import reach
 
 parser = argparse.ArgumentParser()
 parser.add_argument("kind")
@@ -27,11 +28,12 @@ if args.resume:
 for epoch in range(first, 3):
     torch.manual_seed(epoch)
     lease, owner = Lease(), -os.getpid()
-    for _ in range(6):
+    for step in range(6):
         if (lease.owner if args.kind == "object" else owner) != -os.getpid():
             raise RuntimeError("the lease belongs to another process")
         optimizer.zero_grad()
         model(torch.randn(2, 4)).square().mean().backward()
         optimizer.step()
+        reach("step", 6 * epoch + step + 1)
     torch.save([epoch + 1, model.state_dict()], "last.pt")
 Path("weights").write_text(str(model.weight.tolist()))

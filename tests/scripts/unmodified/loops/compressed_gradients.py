@@ -5,6 +5,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from sitecustomize import reach
 from torch.distributed.algorithms.ddp_comm_hooks import post_localSGD_hook, powerSGD_hook
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 
@@ -31,8 +32,9 @@ else:
     model.register_comm_hook(state, post_localSGD_hook.post_localSGD_hook)
     averager = PeriodicModelAverager(period=3, warmup_steps=4)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-for _ in range(20):
+for step in range(1, 21):
     model(torch.randn(4, 16)).square().mean().backward()
+    reach("step", step)
     optimizer.step()
     if averager is not None:
         averager.average_parameters(model.parameters())
