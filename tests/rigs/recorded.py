@@ -7,13 +7,29 @@ import itertools
 import os
 import random
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import torch
 
+from unbroken.cluster.attached.service import AttachedCommand
+from unbroken.core.attachment import Attachment
+from unbroken.core.ports import SystemClock
+from unbroken.worker.attached_link import Training
 from unbroken.worker.record import current
+from unbroken.worker.record.kept_files import KeptFiles
 from unbroken.worker.record.launch_record import Process
 from unbroken.worker.record.logs import merged
+
+
+def attached_command(run, scratch, say=print, command=("job.sh",)):
+    return AttachedCommand(
+        Attachment(directory=str(run)), command, str(scratch), SystemClock(), say
+    )
+
+
+def serve_attached(links, run):
+    links.answer_attached = attached_command(run, os.path.dirname(links.path)).answer
 
 
 class RecordedJob:
@@ -26,13 +42,20 @@ class RecordedJob:
         self.folder = folder
         self.run = folder / "run"
         self.snapshots = {}
+        self.launchers = {}
+        self.said = []
         self._rounds = itertools.count()
 
     @contextlib.contextmanager
     def start(self, *arguments, launch="first", node="a", rank=0, round_=None, **more):
         name = round_ or f"round-{next(self._rounds)}"
         directory = str(self.run) if self.run.exists() else ""
-        private = self.folder / "private" / f"{node}-{launch}"
+        scratch = self.folder / "private" / f"{node}-{launch}"
+        private = scratch / "record" / "train"
+        if scratch not in self.launchers:
+            self.launchers[scratch] = attached_command(self.run, scratch, self.said.append)
+        self.launcher = self.launchers[scratch]
+        self.launcher.restart(0)
         given = {
             "arguments": arguments,
             "launch": launch,
@@ -40,14 +63,17 @@ class RecordedJob:
             "rank": rank,
             "seed": name,
             "directory": directory,
+            "ask": self._ask,
         }
         states = random.getstate(), np.random.get_state(), torch.get_rng_state()
         self.record = current.install(
             Process(private=private, program="train", is_attached=True, **given, **more)
         )
         try:
+            self.record.call(self.record.before_set_up, 1, keeps=not (rank or "is_standby" in more))
             yield
         finally:
+            self.record.call(self.record.logs.tallies.share_final)
             current.end()
             self.record.storage.share()
             random.setstate(states[0])
@@ -56,17 +82,34 @@ class RecordedJob:
             for module in [name for name in sys.modules if name.startswith("recorded_")]:
                 del sys.modules[module]
 
-    def train(self, step=0, *, run=None):
+    def _ask(self, request):
+        """Answer in another thread, which sees the real files as a launcher does."""
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(
+                self.record.call, self.launcher.answer, os.getpid(), request
+            ).result()
+
+    def finish(self):
+        """End the training at its last step."""
+        self._kept.finished(self.step)
+        self.record.call(self.record.closed)
+
+    def train(self, step=0):
         """Open the run at this step. Returns the changes that the certificate would list."""
         record = self.record
-        is_new = not self.snapshots
+        number = self._ask(Training(record.phase // 2, has_one_node=False, begins=True)).number
+        run = self.run if number == 1 else self.folder / f"run-{number}"
+        is_new = not any(phase == 2 * number - 1 for phase, _ in self.snapshots)
         self.step = step
-        record.end_set_up()
-        record.call(os.makedirs, self.run, exist_ok=True)
-        record.call((self.run / "run.json").touch)
+        record.call(record.end_set_up)
+        record.call(os.makedirs, run, exist_ok=True)
+        record.call((run / "run.json").touch)
         changes = record.call(record.changes, str(self.run))
-        record.call(record.opened, run or str(self.run), is_new=is_new, has_outputs=True)
+        record.call(record.opened, str(run), is_new=is_new, has_outputs=True)
         record.completed = lambda: self.step
+        self._kept = KeptFiles(record, number, step, record.process.rank)
+        self._kept.opened(is_new=is_new, has_one_node=False)
+        self._kept.resumed()
         if record.resumes_outputs:
             record.call(
                 record.resume_outputs,

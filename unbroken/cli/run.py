@@ -94,6 +94,9 @@ def _summary(outcome: Outcome) -> str:
         if outcome.log_dir is not None and Path(outcome.log_dir, FOLDER).is_dir():
             return f"{restarts}; see `unbroken report {outcome.log_dir}`"
         return f"{restarts}; pass --log-dir DIR to see the lost time with `unbroken report DIR`"
+    failed_runs = {failure.run.rpartition("@")[0] for failure in outcome.failures if failure.run}
+    if earlier := sorted(failed_runs - {outcome.directory}):  # the last one's ledger lacks them
+        return f"{restarts}; see `unbroken report {earlier[0]}`"
     if not outcome.end_signal and not outcome.exit_code:
         with (
             contextlib.suppress(UnbrokenError, OSError, ValueError),

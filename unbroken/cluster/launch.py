@@ -5,6 +5,8 @@ report how the job ended.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
+import itertools
 import os
 import shutil
 import signal
@@ -16,6 +18,8 @@ from functools import partial
 import msgspec
 from msgspec import Struct, structs
 
+from unbroken.cluster.attached.runs import run_is_finished
+from unbroken.cluster.attached.service import SCRATCH_PREFIX, AttachedCommand
 from unbroken.cluster.dashboard import DashboardSupervisor
 from unbroken.cluster.flags.command import Command, parse
 from unbroken.cluster.health.clients import notify
@@ -39,7 +43,7 @@ from unbroken.cluster.leader.endpoint import reports_unfinished
 from unbroken.cluster.leader.job_state import JobState
 from unbroken.cluster.leader.meeting import ElasticRendezvous, JobOfOne, Meeting
 from unbroken.cluster.leader.rendezvous import Rendezvous
-from unbroken.cluster.pool.command import SCRATCH_PREFIX, CommandPool, Delegated
+from unbroken.cluster.pool.command import CommandPool, Delegated
 from unbroken.cluster.pool.forked import ForkServer
 from unbroken.cluster.pool.hot_standby import HotStandbys
 from unbroken.cluster.pool.links import WorkerLinks
@@ -50,21 +54,20 @@ from unbroken.cluster.slurm import LocalTasks
 from unbroken.cluster.surrender import announce
 from unbroken.compat.torchrun import quieten_native_log
 from unbroken.core.attachment import ATTACHMENT, attachment_in_force
-from unbroken.core.errors import Refused, UnbrokenError
+from unbroken.core.errors import Refused
 from unbroken.core.failures import Failure, describe
 from unbroken.core.floors import warn_of_old_frameworks
 from unbroken.core.hosts import NODE_NAME_VARIABLE, NODE_TIMEOUT_VARIABLE, ROUND_VARIABLE
 from unbroken.core.log import ignore_write_errors
-from unbroken.core.ports import SystemClock, environment
+from unbroken.core.ports import SystemClock, SystemNonces, environment
 from unbroken.core.settings import early_option
 from unbroken.core.trial import trial_in_force
 from unbroken.core.unprotected import Unprotected
 from unbroken.diagnosis.causes import Surrender
 from unbroken.planner.launches import LaunchRecorder
-from unbroken.store.logs.ending import is_finished, last_events
-from unbroken.store.repository import Repository
-from unbroken.store.tiers.choose import tier_at
 from unbroken.worker.attach.plugins import export_plugins
+from unbroken.worker.attach.trainings import next_directory
+from unbroken.worker.attached_link import HandedOver, ask
 from unbroken.worker.link import LAUNCH_FILE, REPLACED_VARIABLE, Launching, tell
 
 FAILURES_FILE = "failures.json"
@@ -132,18 +135,16 @@ def _unless_unfinished(outcome: Outcome) -> Outcome:
         return outcome
     if outcome.directory is not None or outcome.exit_code or outcome.end_signal or outcome.is_spare:
         return outcome
-    try:
-        repository = Repository.open(tier_at(attachment.directory))
-        events = last_events(repository.tier, repository.lineage, repository.log.state.generations)
-    except (UnbrokenError, OSError):
+    runs = map(attachment.directory_of, itertools.count(1))
+    first = next(directory for directory in runs if not run_is_finished(directory))
+    return _unless_skipped(outcome, "" if run_is_finished(first) is None else first)
+
+
+def _unless_skipped(outcome: Outcome, skipped: str) -> Outcome:
+    if not skipped or outcome.exit_code or outcome.end_signal:
         return outcome
-    if is_finished(events):
-        return outcome
-    return structs.replace(
-        outcome,
-        exit_code=Refused.exit_code,
-        reason=f"the run in {attachment.directory} was not opened. {NOT_REOPENED}",
-    )
+    reason = f"the run in {skipped} was not opened. {NOT_REOPENED}"
+    return structs.replace(outcome, exit_code=Refused.exit_code, reason=reason)
 
 
 def _launch(
@@ -173,9 +174,9 @@ def _launch(
                     command.slurm_step, argv, links, command.endpoint.rules.timeouts, say
                 ) as vote,
             ):
-                outcome = _run(command, links, say, vote)
+                outcome = _unless_skipped(_run(command, links, say, vote), links.skipped)
         except Delegated as ended:
-            outcome = _delegated_outcome(links, ended.code)
+            outcome = _unless_skipped(_delegated_outcome(links, ended.code), links.skipped)
             restarts, failures = (
                 len(ended.failures) + outcome.restarts,
                 ended.failures + outcome.failures,
@@ -225,6 +226,45 @@ def _report_to_supervisor(command: Command, links: WorkerLinks) -> None:
     links.launch.is_supervised = command.config.max_nodes == 1
     if links.launch.is_supervised:
         links.launch.id = outer.id
+    else:
+        ask(attachment.link, HandedOver())
+
+
+def _attached_command(
+    command: Command, links: WorkerLinks, around: Surroundings
+) -> AttachedCommand | None:
+    """Begin to answer an attached command's requests. Raises Fenced if its job is running."""
+    if command.attachment is None:
+        return None
+    scratch = os.path.dirname(links.path)
+    attached = AttachedCommand(
+        command.attachment, command.program, scratch, around.clock, around.say
+    )
+    if trial_in_force() is None:
+        has_one_node = command.config.max_nodes == 1 and not command.has_rendezvous
+        attached.refuse_second_launch(has_one_node=command.attachment.is_rank and has_one_node)
+    links.answer_attached = attached.answer
+    return attached
+
+
+def _run_rest_of_command(
+    command: Command, pool: CommandPool, around: Surroundings, job: JobState
+) -> tuple[JobState, signal.Signals | None]:
+    """After a program was given up, let its parent go on as under the plain command.
+
+    Later programs get restarts of their own. Returns the launch's last state, and its stop signal.
+    """
+    last = job
+    while last.exit_code and pool.give_up():
+        around.say(f"{last.reason}. The command gets that program's exit code")
+        node = structs.replace(command.endpoint.node, id=SystemNonces().nonce())
+        endpoint = dataclasses.replace(command.endpoint, node=node)
+        launcher = Launcher(JobOfOne(endpoint, command.options, around.clock), pool, around)
+        last = launcher.run()
+        if launcher.end_signal is not None:
+            return job, launcher.end_signal
+    is_tolerated = pool.has_only_own_errors and not pool.own_code
+    return last if is_tolerated else job, None
 
 
 def _run(
@@ -233,6 +273,7 @@ def _run(
     """Run this node's launcher and its helper processes until the job ends."""
     started_s = SystemClock().monotonic()
     around = _surroundings(command, links, say)
+    attached = _attached_command(command, links, around)
     pool = _pool(command, links, around)
     around.inbox.install()
     if pool.setup.server is not None:
@@ -250,8 +291,9 @@ def _run(
             if helper is not None:
                 helper.close()
 
-    if isinstance(pool, CommandPool):
+    if isinstance(pool, CommandPool) and attached is not None:
         pool.stand_down = close_helpers
+        pool.before_start = attached.restart
     job: JobState | None = None
     gave_up: Surrender | None = None
     try:
@@ -260,6 +302,8 @@ def _run(
         if reports_unfinished(command.config) and not job.exit_code and job.round in links.stops:
             launcher.end_signal = launcher.end_signal or signal.Signals[links.stops[job.round]]
         gave_up = _surrender(command, launcher, job, around)
+        if gave_up is not None and isinstance(pool, CommandPool) and len(job.members) == 1:
+            job, launcher.end_signal = _run_rest_of_command(command, pool, around, job)
     except Interrupted as error:
         launcher.end_signal = error.signal
     except Delegated as ended:
@@ -268,6 +312,14 @@ def _run(
     finally:
         close_helpers()
         pool.clear_standbys()
+        if isinstance(pool, CommandPool):
+            pool.close()
+        if attached is not None:
+            has_succeeded = set(pool.codes.values()) == {0} and not (job and job.exit_code)
+            is_finished = has_succeeded and launcher.end_signal is None
+            if is_finished and links.launch.num_trained and trial_in_force() is None:
+                links.skipped = attached.skipped_run()
+            attached.close(is_finished=is_finished and not links.skipped)
         directory = around.monitor.directory
         committed = around.monitor.committed() if launcher.end_signal is not None else None
         unprotected = around.monitor.progress().unprotected
@@ -335,7 +387,7 @@ def _delegated_outcome(links: WorkerLinks, code: int) -> Outcome:
     """
     ended = f"the command ended with {describe(code)}"
     exit_code = code if code >= 0 else 128 - code
-    if len(links.outcomes) < sum(role == "launcher" for _, role in links.members):
+    if links.inner_paths or not links.outcomes:
         return Outcome(
             exit_code=exit_code or 1, reason=f"{ended}, and the launcher inside it did not finish"
         )
@@ -393,9 +445,7 @@ def _surroundings(command: Command, links: WorkerLinks, say: Callable[[str], Non
         if early_option("launch", "launch_record") != "off":
             os.environ.setdefault("PYTHONHASHSEED", "1")
     monitor, attachment = ProgressMonitor(links), attachment_in_force()
-    attached = (
-        "" if attachment is None else attachment.directory_of(attachment.trainings_before + 1)
-    )
+    attached = "" if attachment is None else next_directory(attachment)
     target = command.health.notify if command.health else None
     return Surroundings(
         monitor=monitor,

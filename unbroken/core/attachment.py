@@ -33,7 +33,7 @@ class Attachment(Struct, frozen=True, kw_only=True):
         arguments: Those of `unbroken run`, quoted for a shell, for advice that can be pasted.
         is_rank: A launcher has started this process as one of the job's ranks. Otherwise it is part
             of the command.
-        trainings_before: How many trainings the command had finished when that launcher started.
+        trainings_before: How many trainings that launcher's process had run before it.
         slurm_nodes: The number of Slurm tasks that attach this folder, one on each node, or 0. A
             launcher for one node joins them.
         link, supervisor: The socket and the pid of the `unbroken run` that supervises the command.

@@ -44,6 +44,7 @@ OTHER_VARIABLES = frozenset(
         *(
             "CONFIG",
             "LAUNCHER_PID",
+            "PLACEHOLDER",
             "KEEPER_PID",
             "LAUNCH_FILE",
             "STOP_SIGNALS",

@@ -25,6 +25,7 @@ from unbroken.core.pace import Pace
 from unbroken.core.ports import environment
 from unbroken.diagnosis.evidence import Evidence
 from unbroken.health.records import Finding
+from unbroken.worker.attached_link import own_placeholder
 
 LAUNCH_FILE = "UNBROKEN_LAUNCH_FILE"
 """Names the launcher's socket. The unique path also identifies this launch's processes."""
@@ -162,6 +163,7 @@ class Joined(Struct, frozen=True, tag=True):
     """A process of an attached command wants the stop signals."""
 
     role: Literal["launcher", "trainer"]
+    placeholder: int = msgspec.field(default_factory=own_placeholder)
 
 
 class Trained(Struct, frozen=True, tag=True):

@@ -6,11 +6,13 @@ import contextlib
 import os
 import re
 import runpy
+import shlex
+import shutil
 import signal
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 from unbroken.core.attachment import attachment_in_force
@@ -20,16 +22,20 @@ from unbroken.core.optional_part import OptionalPart
 from unbroken.core.ports import environment
 from unbroken.core.settings import early_option
 from unbroken.core.trial import trial_in_force
-from unbroken.worker.attach.trainings import has_run, has_trained, next_directory
+from unbroken.worker.attach.trainings import has_run, has_trained, nearest_training, next_directory
+from unbroken.worker.attached_link import ask, own_placeholder
 from unbroken.worker.link import LAUNCH_FILE, Ask, Launch, tell
-from unbroken.worker.record import shell_tools
 from unbroken.worker.record.current import end, install, is_inherited, launch_record
 from unbroken.worker.record.inputs import NOT_AVAILABLE, NOT_USED
-from unbroken.worker.record.launch_record import Process, short_digest
+from unbroken.worker.record.launch_record import LaunchRecord, Process, short_digest
 
 _RANK_ARGUMENT = re.compile(r"--local[-_]rank=\d+")
 _SHELLS = ("bash", "sh", "dash", "zsh")
 _MAX_ARGUMENT_BYTES = 100_000
+_MKDIR = """#!/bin/sh
+for word; do [ -n "$(ls -A -- "$word" 2>/dev/null)" ] && exec {real} -p "$@"; done
+exec {real} "$@"
+"""
 
 
 def begin(
@@ -37,6 +43,7 @@ def begin(
     *,
     is_standby: bool = False,
     spawned_rank: int | None = None,
+    num_spawns: int = 0,
     is_helper: bool = False,
 ) -> None:
     """Begin the record, unless it is turned off or there is no launcher.
@@ -44,6 +51,7 @@ def begin(
     Args:
         argv: The script or module, and its arguments.
         spawned_rank: The number that `torch.multiprocessing.spawn` has given this process.
+        num_spawns: How often its parent had called that function before.
         is_helper: `multiprocessing` has started this interpreter. It gets the recorded code, and
             adds nothing.
 
@@ -67,15 +75,24 @@ def begin(
         process.is_attached &= not is_helper
         if spawned_rank is not None:
             process.rank = spawned_rank
+        if num_spawns:  # the members of an ensemble must differ
+            process.seed += f"-{num_spawns}"
+            process.private = process.private.with_name(f"{process.private.name}-{num_spawns}")
         # A fork continues its parent's generators.
-        install(process, seeds=not is_helper and not is_forked)
+        _before_set_up(install(process, seeds=not is_helper and not is_forked))
 
 
-def begin_in_interpreter(module: ModuleType) -> None:
-    """Call with `sys` while an interpreter starts that the launcher has not started itself."""
-    argv = list(module.argv)
-    if argv[0] == "-m":
-        argv[0] = module.orig_argv[-len(argv)]
+def _before_set_up(record: LaunchRecord) -> None:
+    """Only the node of rank 0 keeps the job's files. All see the same ones."""
+    training = nearest_training() if record.process.is_attached else None
+    if training is not None and training.is_in_numbered_folder:
+        is_first_node = os.environb.get(b"GROUP_RANK", b"0") == b"0"
+        keeps = is_first_node and not record.process.is_standby
+        record.call(record.before_set_up, training.number, keeps=keeps)
+
+
+def begin_in_interpreter(argv: Sequence[str]) -> None:
+    """Like `begin`, while Python starts and is going to run the program by itself."""
     try:
         begin(argv, is_helper=argv[0] == "-c")
         record = launch_record()
@@ -103,6 +120,7 @@ def promote() -> None:
     if record is None or launch is None:
         return
     record.call(record.promoted, launch.round, _rank())
+    _before_set_up(record)
     if environment("LOCAL_RANK", "0") != "0":
         return
     for path in record.call(record.inputs.edited_since_read) or ():
@@ -124,7 +142,7 @@ def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process
     # All ranks need one seed without talking to each other. A command that a shell script repeats
     # needs a new one each time.
     has_launcher_rank = attachment is None or attachment.is_rank
-    seed = launch.round if has_launcher_rank else os.urandom(8).hex()
+    seed = f"{launch.round}{directory}" if has_launcher_rank else os.urandom(8).hex()
     is_child = is_child or (not has_launcher_rank and bool(environment("LOCAL_RANK")))
 
     # The supervisor's folder outlives a launcher inside the command.
@@ -139,6 +157,8 @@ def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process
     )
     num_trained = _num_trained(link)
     exists = ("://" in directory or os.path.isdir(directory)) and has_run(directory)
+    # Below a shell, the unfinished run may be another program's.
+    awaited = "" if own_placeholder() and not has_launcher_rank and not exists else launch.awaited
     return Process(
         private=folder / command,
         program=program,
@@ -147,8 +167,8 @@ def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process
         round=launch.round,
         rank=_rank(),
         seed=seed,
-        directory=directory if exists else launch.awaited,
-        must_find=bool(launch.awaited),
+        directory=directory if exists else awaited,
+        must_find=bool(awaited),
         is_attached=attachment is not None,
         takes_edits=early_option("run", "if_changed") == "continue",
         launched_s=os.path.getmtime(link),
@@ -156,6 +176,7 @@ def _describe(launch: Launch, argv: Sequence[str], *, is_child: bool) -> Process
         is_requeued=environment("SLURM_RESTART_COUNT", "0") != "0",
         has_other_nodes=environment("GROUP_WORLD_SIZE", "1") != "1",
         has_delegated=lambda: not has_trained() and _num_trained(link) > num_trained,
+        ask=partial(ask, link),
     )
 
 
@@ -190,14 +211,14 @@ def recorded_command(argv: list[str]) -> list[str]:
     """
     has_shell = os.path.basename(argv[0]) in _SHELLS
     script, *arguments = (argv[1:] if has_shell else argv) or [""]
-    if has_shell or script.endswith(".sh"):
+    is_script = has_shell or script.endswith(".sh")
+    if is_script or attachment_in_force() is not None:
         begin(argv)
     record = launch_record()
-    if record is None:
+    if record is None or not is_script:
         return argv
-    if record.process.must_find and record.process.is_attached:
-        with contextlib.suppress(OSError):
-            shell_tools.put_on_path(record.process.private.parent)
+    if record.process.directory and record.process.is_attached:
+        record.call(_let_mkdir_succeed, record.process.private.with_name("bin"))
     content = record.call(record.inputs.read_code, os.path.abspath(script))
     if content is None:
         return argv
@@ -208,3 +229,16 @@ def recorded_command(argv: list[str]) -> list[str]:
     first_line = text.partition("\n")[0]
     shell = argv[:1] if has_shell else first_line.removeprefix("#!").split()
     return [*shell, "-c", text, script, *arguments]
+
+
+def _let_mkdir_succeed(folder: Path) -> None:
+    """Give a repeated shell script a `mkdir` that accepts the folders which now hold its results.
+
+    An empty one may be a lock.
+    """
+    real = shlex.quote(shutil.which("mkdir") or "/bin/mkdir")
+    with contextlib.suppress(OSError):
+        folder.mkdir(exist_ok=True)
+        (folder / "mkdir").write_text(_MKDIR.format(real=real))
+        (folder / "mkdir").chmod(0o700)
+        os.environ["PATH"] = os.pathsep.join([str(folder), environment("PATH")])

@@ -21,6 +21,7 @@ from unbroken.core.errors import UnbrokenError
 from unbroken.core.os import die_with_parent
 from unbroken.core.ports import environment
 from unbroken.worker import recording, stages
+from unbroken.worker.attach.placeholder import fork_program
 from unbroken.worker.exits import (
     exit_code_of,
     programs_frames,
@@ -80,6 +81,19 @@ def main(argv: list[str]) -> NoReturn:
 # the script decide which loop that is. This frame is just over half of a chunk of 1 MiB, whose rest
 # holds the script's frames.
 main.__code__ = main.__code__.replace(co_stacksize=1 << 16)
+
+
+def begin_in_interpreter(module: ModuleType) -> None:
+    """Call with `sys` while an interpreter starts that the launcher has not started itself."""
+    argv = list(module.argv)
+    if argv[0] == "-m":
+        argv[0] = module.orig_argv[-len(argv)]
+    attachment = attachment_in_force()
+    if argv[0] != "-c":  # as for a child of `multiprocessing`
+        if attachment is not None and not attachment.is_rank:
+            fork_program(attachment, argv)
+        support_spawned_ranks()
+    recording.begin_in_interpreter(argv)
 
 
 def install_hooks() -> None:

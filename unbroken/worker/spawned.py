@@ -15,6 +15,7 @@ import os
 import signal
 import sys
 import threading
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -23,10 +24,12 @@ from types import FrameType
 from typing import Any, cast
 
 from unbroken.core.attachment import ATTACHMENT
+from unbroken.core.os import HANG_EXIT_CODE
 from unbroken.core.patches import Patch
-from unbroken.core.ports import stop_signals, temporary_environment
+from unbroken.core.ports import environment, stop_signals, temporary_environment
 from unbroken.worker import recording
-from unbroken.worker.exits import uncatchable
+from unbroken.worker.exits import report_error, report_exit, uncatchable
+from unbroken.worker.restarting import exit_without_unwinding
 
 _USE_AGENT_STORE = "TORCHELASTIC_USE_AGENT_STORE"
 
@@ -43,6 +46,7 @@ def support_spawned_ranks() -> None:
         return
     start = BaseProcess.start
     ranks: list[BaseProcess] = []
+    num_spawns: Counter[int] = Counter()
 
     def start_child(process: Any) -> None:
         target = process._target
@@ -50,10 +54,15 @@ def support_spawned_ranks() -> None:
         # Loader workers and pools are daemons.
         if target is not None and (is_rank or not process.daemon):
             process._target = _Child(target, launchers_port, is_rank)
+        if is_rank:
+            process._target.num_spawns = num_spawns[process._args[1]]
+            num_spawns[process._args[1]] += 1
         start(process)
         if is_rank:
             ranks.append(process)
             _forward_stop_signals(ranks)
+            if is_attached and len(ranks) == 1:
+                _fail_with_ranks(sys.modules["torch.multiprocessing.spawn"])
 
     Patch(BaseProcess, start=start_child)
 
@@ -68,6 +77,7 @@ class _Child:
     target: Callable[..., Any]
     launchers_port: str
     is_rank: bool = False
+    num_spawns: int = 0
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         for number in stop_signals():  # a forked child has inherited its parent's handlers
@@ -80,7 +90,7 @@ class _Child:
                 _create_c10d_store=partial(self._create_store, rendezvous._create_c10d_store),
             )
         if self.is_rank:
-            recording.begin(sys.argv, spawned_rank=args[1])
+            recording.begin(sys.argv, spawned_rank=args[1], num_spawns=self.num_spawns)
         return self.target(*args, **kwargs)
 
     def _create_store(
@@ -92,6 +102,23 @@ class _Child:
         """
         with temporary_environment(_USE_AGENT_STORE, str(str(port) == self.launchers_port)):
             return create(hostname, port, *args, **kwargs)
+
+
+def _fail_with_ranks(spawn: Any) -> None:
+    """Keep the script from catching the loss of a rank, after which it would not be restarted."""
+    join = spawn.ProcessContext.join
+
+    def join_or_exit(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return join(*args, **kwargs)
+        except spawn.ProcessExitedException as error:
+            is_request = os.path.isfile(environment("TORCHELASTIC_ERROR_FILE"))
+            if error.exit_code > 0 and error.exit_code != HANG_EXIT_CODE and not is_request:
+                raise
+            report_error(error)
+            exit_without_unwinding(report_exit(1))
+
+    Patch(spawn.ProcessContext, join=join_or_exit)
 
 
 def _forward_stop_signals(ranks: list[BaseProcess]) -> None:

@@ -89,7 +89,7 @@ class IdleWorkers:
         if (
             not self._knows_all_nodes
             or not links.detects_hangs
-            or links.inner_paths
+            or any(role == "launcher" for _, role in links.members)
             or not self._pool.living
         ):
             return False

@@ -1,9 +1,12 @@
 """Supervise the command of `unbroken run --attach` as a single worker.
 
-The command runs without a rank, as it would in a shell. If it trains by itself, a failure restarts
-all of it. If it starts a launcher, ours runs in that process and owns the restarts. This one then
-only passes on signals and reports how that launcher ended. If that launcher dies, the command
-starts again.
+The command runs without a rank, as it would in a shell. If it starts a launcher, ours runs in that
+process and owns the restarts. This one then only passes on signals and reports how that launcher
+ended.
+
+If a program that trains or launches fails below a shell or a driver script, its placeholder is
+*held*. The failure counts as the worker's, but `stop` and `start` act on that program alone, and
+the rest of the command keeps waiting for it. Any other failure restarts the whole command.
 """
 
 from __future__ import annotations
@@ -17,13 +20,25 @@ from collections.abc import Callable, Sequence
 import msgspec
 import torch
 
-from unbroken.cluster.pool.orphans import end_strays, wait_for_exits
+from unbroken.cluster.attached.service import SCRATCH_PREFIX
+from unbroken.cluster.pool.orphans import GONE_WITHIN_S, end_strays, wait_for_exits
+from unbroken.cluster.pool.placeholders import Placeholder, Placeholders, Verdict, judge
 from unbroken.cluster.pool.torchrun import Assignment
 from unbroken.cluster.pool.workers import Setup, WorkerPool, as_stop_signal
+from unbroken.core.errors import Refused
 from unbroken.core.failures import Failure
-from unbroken.core.os import pidfd, processes_with, signal_process, wait_any
-from unbroken.core.ports import Clock, environment
+from unbroken.core.os import (
+    PROCESS_POLL_S,
+    is_alive,
+    pidfd,
+    processes_with,
+    signal_process,
+    wait_any,
+)
+from unbroken.core.ports import Clock, environment, whole_environment
+from unbroken.worker.attached_link import Exited
 from unbroken.worker.forkserver.server import THREADS_VARIABLE
+from unbroken.worker.last_words import OUTPUT_SUFFIX
 from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE
 
 LAUNCHER_MARGIN_S = 30.0
@@ -31,8 +46,7 @@ LAUNCHER_MARGIN_S = 30.0
 after it.
 """
 
-SCRATCH_PREFIX = "unbroken-run-"
-"""Of a launcher's private folder."""
+UNFINISHED = "WARNING: the command has ended {script} before its training had finished"
 
 
 class Delegated(BaseException):
@@ -56,6 +70,8 @@ class CommandPool(WorkerPool):
     Attributes:
         stand_down: Called when the command starts a launcher, to end the helper processes that the
             launcher brings itself.
+        before_start: Called with the placeholder of the program that starts, or 0 for the command.
+        own_code: The command's exit code after `give_up`, when it is no failure any more.
     """
 
     def __init__(
@@ -72,6 +88,13 @@ class CommandPool(WorkerPool):
         self._known: set[int] = set()
         self._members: dict[int, int] = {}
         """A pidfd for each running member, by pid."""
+        self.before_start: Callable[[int], None] = lambda placeholder: None
+        self.own_code = 0
+        self._placeholders = Placeholders(self.links.answer_attached, self.links.wake)
+        self.links.answer_attached = self._placeholders.answer
+        self._held: dict[int, Placeholder] = {}
+        self._given_up: list[Placeholder] = []
+        self._is_killed = False
 
     @property
     def has_ended(self) -> bool:
@@ -96,20 +119,101 @@ class CommandPool(WorkerPool):
             and not self.links.launch.num_trained
         )
 
+    @property
+    def has_only_own_errors(self) -> bool:
+        """Whether the programs that were given up would have failed under the plain command too."""
+        return all(set(placeholder.codes) == {1} for placeholder in self._given_up)
+
     def start(self, assignment: Assignment) -> None:
-        self._has_delegated = False
-        self.links.inner_paths = []
+        # A waiting shell cannot enter a working directory that was mounted again.
+        can_go_on = all(map(is_alive, self._held)) and not self.links.launch.directory
+        if self._held and can_go_on and self._is_command_running:
+            self._start_held(assignment)
+            return
+        self.close()
+        self._has_delegated = self._is_killed = False
+        self.links.inner_paths = {}
         self.links.members = []
+        self.links.placeholders = {}
         self.links.outcomes = []
-        self.links.launch.num_trained = 0
         for fd in self._members.values():
             os.close(fd)
         self._known = set()
         self._members = {}
+        self._placeholders.remove_dead()
+        self.before_start(0)
         super().start(assignment)
+
+    def _start_held(self, assignment: Assignment) -> None:
+        links = self.links
+        self.assignment = assignment
+        self.codes = {}
+        self.left_early = []
+        self.is_started = True
+        self._remove_error_file()
+        links.inner_paths = {pid: path for pid, path in links.inner_paths.items() if is_alive(pid)}
+        first = dict(whole_environment()) | self._envs[0]
+        held = self._held
+        self._held = {}
+        for pid, placeholder in held.items():
+            if placeholder in self._given_up:
+                links.launch.awaited = links.unfinished = ""
+                self._placeholders.release(pid)
+                continue
+            if placeholder.is_training and self._training_programs().keys() == {pid}:
+                links.launch.awaited = links.launch.awaited or links.unfinished
+            self.before_start(pid)
+            # What the script has set for this program, such as its device, stays.
+            theirs = placeholder.starting.variables
+            ours = self._variables(assignment, 0)
+            placeholder.answer(
+                {name: value for name, value in ours.items() if theirs.get(name) == first.get(name)}
+            )
+
+    def give_up(self) -> bool:
+        """Make the next `start` pass a held failure on to the parent, which may have more to do.
+
+        Returns False if nothing waits.
+        """
+        failed = [placeholder for placeholder in self._held.values() if placeholder.codes]
+        # The plain command has no refusals, so the script is not prepared for one.
+        if any(placeholder.codes[-1] in (0, Refused.exit_code) for placeholder in failed):
+            return False
+        if not failed or not self._is_command_running or self.processes[0].pid in self._held:
+            return False
+        self._given_up += failed
+        return True
+
+    def close(self) -> None:
+        """End a command that is still waiting for a held program."""
+        if self._held:
+            self._held = {}
+            super().stop()
+            self.end_strays()
+
+    @property
+    def _is_command_running(self) -> bool:
+        return not self._is_killed and self.processes[0].exit_code() is None
+
+    def _training_programs(self) -> dict[int, Placeholder]:
+        with_members = set(self.links.placeholders.values())
+        known = list(self._placeholders.by_pid.items())
+        return {pid: placeholder for pid, placeholder in known if pid in with_members}
 
     def poll(self) -> None:
         super().poll()
+        if self._given_up and not self._held and self.codes.get(0, 0) > 0:
+            self.own_code = self.codes[0]
+            self.codes[0] = 0
+        self._watch_members()
+        for placeholder in self._placeholders.remove_dead():
+            if placeholder.is_training and self.living and not self._is_asked_to_end:
+                self._say(UNFINISHED.format(script=placeholder.starting.argv[0]))
+        for pid, placeholder in list(self._placeholders.by_pid.items()):
+            if placeholder.exited is not None and pid not in self._held:
+                self._program_ended(pid, placeholder, placeholder.exited)
+
+    def _watch_members(self) -> None:
         joined = list(self.links.members)
         for pid in {pid for pid, _ in joined} - self._known:
             self._known.add(pid)
@@ -118,28 +222,79 @@ class CommandPool(WorkerPool):
         ended = wait_any(list(self._members.values()), 0)
         for pid in [pid for pid, fd in self._members.items() if fd in ended]:
             os.close(self._members.pop(pid))
-        launchers = [pid for pid, role in joined if role == "launcher"]
-        if not launchers:
+        if not any(role == "launcher" for _, role in joined):
             return
         self._has_delegated = True
         if not self._has_stood_down:
             self._has_stood_down = True
             self.stand_down()
-        # A launcher reports its outcome before it exits, so the outcomes are counted after the
-        # exits.
-        num_gone = sum(pid not in self._members for pid in launchers)
-        if num_gone > len(self.links.outcomes):
-            self._launcher_died()
-
-    def _launcher_died(self) -> None:
-        """Fail at once.
-
-        A shell would go on as if the training had finished, and may exit with 0.
-        """
+        # A launcher reports its outcome before it exits. A shell would go on after its death as if
+        # the training had finished.
+        dead = (self._known - self._members.keys()).intersection(list(self.links.inner_paths))
         is_wrapper = self.processes[0].pid not in self._known
-        if is_wrapper and not self._is_asked_to_end:
-            self.kill()
-            self.codes[0] = -signal.SIGKILL
+        is_unheld = any(
+            self.links.placeholders[pid] not in self._placeholders.by_pid for pid in dead
+        )
+        if is_unheld and is_wrapper and not self._is_asked_to_end:
+            self._end_command(-signal.SIGKILL)
+
+    def _program_ended(self, pid: int, placeholder: Placeholder, exited: Exited) -> None:
+        links = self.links
+        verdict = self._judge(pid, placeholder, exited)
+        if verdict is Verdict.RESTART_PROGRAM:
+            self._held[pid] = placeholder
+            placeholder.codes.append(exited.code)
+            if self.living:
+                self.exited(0, exited.code)
+            return
+        if verdict is Verdict.RESTART_COMMAND:
+            self._end_command(exited.code)
+            return
+        if placeholder.is_training and links.stops and not self._is_asked_to_end:
+            stop_signal = links.stops.popitem()[1]
+            if not exited.is_wanted:  # the code after a training is meant for a finished one
+                links.stops[self.assignment.round] = stop_signal
+                self._end_command(0)
+                return
+            self._say(UNFINISHED.format(script=placeholder.starting.argv[0]))
+        if exited.code and not self._held:
+            self._remove_error_file()
+        self._placeholders.release(pid)
+
+    def _judge(self, pid: int, placeholder: Placeholder, exited: Exited) -> Verdict:
+        links = self.links
+        if self._is_asked_to_end:
+            return Verdict.PASS_ON
+        members = {one: role for one, role in links.members if links.placeholders[one] == pid}
+        if not members.keys().isdisjoint(list(links.inner_paths)):
+            self._say("the launcher inside the command has died")
+            return Verdict.RESTART_PROGRAM
+        if "launcher" in members.values() and links.outcomes and exited.code >= 0:
+            return Verdict.PASS_ON  # it has made its own restarts
+        has_not_reopened = placeholder.codes and placeholder.is_training and links.launch.awaited
+        if (members and links.launch.restart) or (has_not_reopened and not exited.is_wanted):
+            return Verdict.RESTART_PROGRAM
+        parent = placeholder.starting.placeholder
+        return judge(
+            exited,
+            has_trained=bool(members),
+            is_unfinished=placeholder.is_training or os.path.isfile(self._error_file),
+            is_helper=any(links.placeholders[one] == parent for one in self._members),
+            is_known_to_train=placeholder.starting.argv[0] in self._placeholders.training_scripts,
+        )
+
+    def _end_command(self, code: int) -> None:
+        self.kill()
+        self.codes[0] = code
+
+    @property
+    def _error_file(self) -> str:
+        return self.logs.files.error_files.get(0, "")
+
+    def _remove_error_file(self) -> None:
+        for path in filter(os.path.isfile, (self._error_file, self._error_file + OUTPUT_SUFFIX)):
+            with contextlib.suppress(OSError):
+                os.unlink(path)
 
     def wait(self, fds: Sequence[int], timeout_s: float) -> bool:
         return super().wait([*fds, *self._members.values()], timeout_s)
@@ -159,24 +314,40 @@ class CommandPool(WorkerPool):
         for pid, fd in self._members.items():
             if pid != self.processes[0].pid:
                 signal_process(pid, fd, as_stop_signal(sig))
-        super().send(sig)
+        programs = self._training_programs()
+        if programs and self.links.launch.restart and not self._is_asked_to_end:
+            return
+        if self.processes[0].pid not in programs or not self._members:
+            super().send(sig)
 
     def kill(self) -> None:
         self._is_in_grace = False
+        self._is_killed = True
         super().kill()
 
     def stop(self) -> None:
+        if self._is_command_running and not self._is_asked_to_end:
+            # Without a failed one, they hang or another node has failed.
+            self._held = self._held or self._training_programs()
+        else:
+            self._held = {}
+        if self._held:
+            self.is_started = False
+            self._end_held()
+            return
         is_wrapper = bool(self._known) and self.processes[0].pid not in self._known
         if is_wrapper and self._is_in_grace and self.codes.get(0) != -signal.SIGKILL:
             self.codes[0] = 0  # the signal has ended the wrapper, and the members have left in time
         super().stop()
         if not self._has_delegated or 0 not in self.codes:
             return
-        has_died = len(self.links.outcomes) < sum(
-            role == "launcher" for _, role in self.links.members
-        )
+        has_failed_itself = self._is_killed and not self._is_asked_to_end
+        if (self._given_up or has_failed_itself) and not self.links.inner_paths:
+            return
+        has_died = bool(self.links.inner_paths)
         has_left = (
             not has_died
+            and self.links.outcomes
             and self.links.launch.replaces_signalled
             and msgspec.json.decode(self.links.outcomes[-1])["end_signal"]
         )
@@ -187,11 +358,24 @@ class CommandPool(WorkerPool):
             "the launcher inside the command has " + ("died" if has_died else "left after a signal")
         )
 
+    def _end_held(self) -> None:
+        """Kill what is left of the held programs, and wait until their placeholders have asked."""
+        mark = f"{LAUNCH_FILE}={self.links.path}"
+        for pid, placeholder in self._held.items():
+            self.has_unkillable |= bool(end_strays(mark, (), self._clock, below=pid))
+            deadline_s = self._clock.monotonic() + GONE_WITHIN_S
+            while placeholder.exited is None and is_alive(pid) and not self._is_killed:
+                self._clock.sleep(PROCESS_POLL_S)
+                if self._clock.monotonic() > deadline_s:
+                    self.kill()
+
     def end_strays(self) -> None:
         """Let the workers of a dead launcher commit their step, and then remove what it
         has left.
         """
-        for path in self.links.inner_paths[len(self.links.outcomes) :]:
+        for pid, path in list(self.links.inner_paths.items()):
+            if not path or (self._held and is_alive(pid)):
+                continue
             mark = f"{LAUNCH_FILE}={path}"
             fds = [fd for _, fd in processes_with(mark)]
             wait_for_exits(fds, self._grace_s, self._clock)
@@ -200,14 +384,15 @@ class CommandPool(WorkerPool):
             end_strays(mark, (), self._clock)
             if os.path.basename(folder := os.path.dirname(path)).startswith(SCRATCH_PREFIX):
                 shutil.rmtree(folder, ignore_errors=True)
-        super().end_strays()
+        if not self._held:
+            super().end_strays()
 
     def prepare_restart(self, *, may_import: bool = True) -> None:
         """Wait until the command trains.
 
         Before that, it may be about to start a launcher, and its imports are not the workers'.
         """
-        if self._known and not self._has_delegated:
+        if self._known and not self._has_delegated and not self._training_programs():
             super().prepare_restart(may_import=may_import)
 
     def _argv(self, local: int) -> tuple[str, ...]:

@@ -6,6 +6,7 @@ import contextlib
 import os
 import socket
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import msgspec
@@ -14,9 +15,11 @@ from unbroken.core.os import peer_credentials, short_socket_path
 from unbroken.core.pace import Pace
 from unbroken.core.ports import environment
 from unbroken.diagnosis.evidence import Evidence
-from unbroken.worker import link
+from unbroken.worker import attached_link, link
 
 SEND_TIMEOUT_S = 1.0
+
+_REQUEST = link.Request | attached_link.Request
 
 
 @dataclass
@@ -54,11 +57,14 @@ class WorkerLinks:
         wanted: The runs that workers have asked for while the launch was undecided.
         members: The pids and roles of an attached command's launchers and trainers.
         outcomes: How those launchers have ended.
-        inner_paths: The sockets of those launchers.
+        placeholders: The placeholder of each of them, or 0, by pid.
+        inner_paths: The sockets of the launchers that have not reported their end, by pid.
+        answer_attached: Answers the requests of `worker/attached_link.py`, and may wait.
         stops: The signals after which workers have stopped, by attempt.
         supervisor: The socket of the `unbroken run --attach` above this launcher, which also learns
             of each run.
         unfinished: The folder of the run that was opened last, until the script ends it.
+        skipped: That of an unfinished run which the command has ended without.
     """
 
     def __init__(self, path: str, *, keeps_survivors: bool = False) -> None:
@@ -75,10 +81,15 @@ class WorkerLinks:
         self.wanted: list[bytes] = []
         self.members: list[tuple[int, str]] = []
         self.outcomes: list[str] = []
-        self.inner_paths: list[str] = []
+        self.placeholders: dict[int, int] = {}
+        self.inner_paths: dict[int, str] = {}
+        self.answer_attached: Callable[[int, attached_link.Request], attached_link.Answer] = (
+            lambda pid, request: attached_link.Answer()
+        )
         self.stops: dict[int, str] = {}
         self.supervisor = ""
         self.unfinished = ""
+        self.skipped = ""
         self.fd, self._wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._inner_runs: list[link.Opened] = []
         self._subscribers: dict[int, socket.socket] = {}
@@ -102,6 +113,12 @@ class WorkerLinks:
         """Empty `fd`. Call before looking at the reports, so that a later one is not missed."""
         with contextlib.suppress(BlockingIOError):
             os.read(self.fd, 1 << 16)
+
+    def wake(self) -> None:
+        """Make `fd` readable."""
+        if not self._is_closed:
+            with contextlib.suppress(BlockingIOError):
+                os.write(self._wake, b"\0")
 
     def send(self, pid: int, notice: link.Notice) -> None:
         """Send to a worker. One that has gone or does not read will not acknowledge it."""
@@ -131,8 +148,7 @@ class WorkerLinks:
         match request:
             case link.Report():
                 self.reports[pid] = request
-                with contextlib.suppress(BlockingIOError):
-                    os.write(self._wake, b"\0")
+                self.wake()
             case link.Opening(run) if self.launch.is_undecided and run not in self.wanted:
                 self.wanted.append(run)
             case link.Opened():
@@ -169,12 +185,15 @@ class WorkerLinks:
                 self.attempt.fits = request
             case link.Parked():
                 self.parked[pid] = request
-            case link.Joined(role):
+            case link.Joined(role, placeholder):
+                self.placeholders[pid] = placeholder
+                if role == "launcher":
+                    self.inner_paths[pid] = ""
                 self.members.append((pid, role))
             case link.Trained(number):
                 self.launch.num_trained = max(number, self.launch.num_trained)
             case link.Launching(path):
-                self.inner_paths.append(path)
+                self.inner_paths[pid] = path
             case link.OpenedInside(opened):
                 self._inner_runs = [opened]
                 self._opened(opened.directory)
@@ -182,6 +201,7 @@ class WorkerLinks:
                 self.stops[attempt] = signal
             case link.Ended(outcome):
                 self.outcomes.append(outcome)
+                self.inner_paths.pop(pid, None)
                 self._inner_runs = []
                 self.unfinished = ""
 
@@ -211,7 +231,10 @@ class WorkerLinks:
         ):
             connection.settimeout(link.TIMEOUT_S)
             pid = peer_credentials(connection)[0]
-            request = msgspec.json.decode(stream.readline(), type=link.Request)
+            request = msgspec.json.decode(stream.readline(), type=_REQUEST)
+            if isinstance(request, attached_link.Request):
+                connection.sendall(msgspec.json.encode(self.answer_attached(pid, request)) + b"\n")
+                return
             with self._lock:
                 if self._is_closed:
                     return

@@ -11,7 +11,7 @@ import os
 import signal
 from collections.abc import Collection, Iterable
 
-from unbroken.core.os import processes_with, signal_process, wait_any
+from unbroken.core.os import descendants, processes_with, signal_process, wait_any
 from unbroken.core.ports import Clock
 
 GONE_WITHIN_S = 5.0
@@ -20,16 +20,17 @@ the job.
 """
 
 
-def end_strays(mark: str, spared: Collection[int], clock: Clock) -> list[int]:
+def end_strays(mark: str, spared: Collection[int], clock: Clock, below: int = 0) -> list[int]:
     """Kill every process with `mark` ("NAME=value") in its environment and wait for them.
 
-    Returns the pids that did not exit.
+    With `below`, only the descendants of that process. Returns the pids that did not exit.
     """
     deadline_s = clock.monotonic() + GONE_WITHIN_S
     while True:
         living = {}
+        family = descendants(below) if below else None
         for pid, fd in processes_with(mark):
-            if pid in spared:
+            if pid in spared or (family is not None and pid not in family):
                 os.close(fd)
                 continue
             living[pid] = fd

@@ -166,6 +166,7 @@ class WorkerPool:
         self.vacant = set()
         self.left_early = []
         self.links.launch.awaited = self.links.launch.awaited or self.links.unfinished
+        self.links.launch.num_trained = 0
         self._envs = {
             local: self._variables(assignment, local) for local in range(len(assignment.ranks))
         }

@@ -13,6 +13,8 @@ from unbroken.core.messages import Note
 from unbroken.core.ports import Clock, environment
 from unbroken.core.records import MAIN_LINEAGE
 from unbroken.worker import link
+from unbroken.worker.attach.trainings import nearest_training
+from unbroken.worker.attached_link import own_placeholder
 
 Opened = tuple[int, str]
 """(attempt, folder) of one run that was opened."""
@@ -96,6 +98,10 @@ def must_find(directory: str, now: int, opened: Sequence[Opened] | None) -> tupl
     if now == 0 or opened is None:
         return now, ""
     before = [folder for number, folder in opened if number < now]
+    training = nearest_training()
+    # The launcher has chosen this folder, and the command's other programs do not run again.
+    if training is not None and training.is_in_numbered_folder and own_placeholder():
+        before = [folder for folder in before if folder == directory]
     again = {folder for number, folder in opened if number == now}
     if not before or (directory not in before and before[-1] in again):
         return 0, ""

@@ -11,9 +11,14 @@ import msgspec
 
 from unbroken.core.messages import Plan
 from unbroken.training.step.exchange import Exchange
-from unbroken.worker.attach.trainings import nearest_training
+from unbroken.worker.attach.trainings import has_one_node, nearest_training
+from unbroken.worker.attached_link import HandedOver
 from unbroken.worker.record.current import launch_record
+from unbroken.worker.record.kept_files import KeptFiles
 from unbroken.worker.record.logs import Length, merged
+
+_kept: KeptFiles | None = None
+"""Of the training in progress."""
 
 
 def end_set_up() -> None:
@@ -34,11 +39,13 @@ def has_compared_inputs() -> bool:
     return record is not None and record.has_compared
 
 
-def run_opened(directory: str, plan: Plan, *, is_own_loop: bool) -> None:
+def run_opened(directory: str, plan: Plan, rank: int, *, is_own_loop: bool) -> None:
     """Call once the run exists, and before a collective.
 
     A script that uses `Run` looks after its own files.
     """
+    global _kept
+    _kept = None
     if record := launch_record():
         training = nearest_training()
         root = (
@@ -53,12 +60,25 @@ def run_opened(directory: str, plan: Plan, *, is_own_loop: bool) -> None:
             has_outputs=is_own_loop,
             is_branch=root != directory,
         )
+        if training is None:
+            return
+        if is_own_loop and training.is_in_numbered_folder and root == training.directory:
+            _kept = KeptFiles(record, training.number, plan.step, rank)
+            _kept.opened(is_new=plan.source == "fresh", has_one_node=has_one_node())
+        else:
+            record.process.ask(HandedOver())
 
 
 def all_ranks_opened() -> None:
     """Call after that collective. The other ranks now add what the first one has not recorded."""
     if record := launch_record():
         record.storage.share_later()
+
+
+def run_finished(step: int) -> None:
+    """Call if the training has reached its end, before `run_closed`."""
+    if _kept is not None and launch_record():
+        _kept.finished(step)
 
 
 def run_closed() -> None:
@@ -88,12 +108,14 @@ class JobLogs:
             self._record.completed = completed
         if plan.source != "fresh":
             own = msgspec.msgpack.decode(saved, type=list[Length]) if saved else []
-            self._lengths = merged(exchange.share(own, list[Length]))
+            self._lengths = merged(exchange.share(own, list[Length]), own)
 
     def state(self) -> bytes:
         record = self._record
         if record is None:
             return b""
+        if _kept is not None:
+            _kept.reached(record.completed())
         if record.is_replaying:
             return self._saved
         lengths = record.call(record.logs.lengths, record.phase, record.completed())
@@ -105,6 +127,10 @@ class JobLogs:
         Call on all ranks. Only the first call has an effect.
         """
         is_shared = any(length.num_ranks > 1 for length in self._lengths)
+        if is_shared:  # no rank may cut before all have written the lines of their set-up
+            if self._record is not None:
+                self._record.call(self._record.logs.flush)
+            self._exchange.share(True, bool)
         self._cut(self._lengths)
         if is_shared:  # no rank may write before all have cut
             self._exchange.share(True, bool)
@@ -123,6 +149,8 @@ class JobLogs:
     def _cut(self, lengths: list[Length]) -> None:
         self._lengths = []
         record = self._record
+        if record is not None and _kept is not None:
+            _kept.resumed()
         if record is not None and record.resumes_outputs:
             record.call(
                 record.resume_outputs,

@@ -211,6 +211,7 @@ class Session:
                 recorded_launch.run_opened(
                     self.context.directory,
                     self.generation.plan,
+                    self.exchange.rank,
                     is_own_loop=self.context.is_followed,
                 )
                 self.stop.install()
@@ -218,7 +219,10 @@ class Session:
             else:
                 join()
                 recorded_launch.run_opened(
-                    self.context.directory, self.generation.plan, is_own_loop=False
+                    self.context.directory,
+                    self.generation.plan,
+                    self.exchange.rank,
+                    is_own_loop=False,
                 )
                 self.stop.install()
         except UnbrokenError as error:
@@ -396,6 +400,8 @@ class Session:
             self.checkpointer.close(timeout_s, whole=is_whole)
             if is_whole and not self._is_cut_short:
                 tell_launcher_of_end()
+                if not self.paused_by:
+                    recorded_launch.run_finished(self.counters.step)
         finally:
             recorded_launch.run_closed()
             self._release()

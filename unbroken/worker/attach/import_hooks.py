@@ -113,7 +113,7 @@ def begin_launch_record() -> None:
     is_ours = sys.argv[0] == "-m" and any(word.partition(".")[0] == "unbroken" for word in words)
     if is_program and not is_ours and "UNBROKEN_ATTACHMENT" in os.environ:
         _apply(
-            "unbroken.worker.recording:begin_in_interpreter",
+            "unbroken.worker.script:begin_in_interpreter",
             "the launch record",
             sys,
             is_needed=False,

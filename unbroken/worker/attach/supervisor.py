@@ -9,6 +9,8 @@ import threading
 
 from unbroken.core.attachment import Attachment
 from unbroken.core.os import pidfd, wait_any
+from unbroken.worker.attach.placeholder import announce_training
+from unbroken.worker.attached_link import Training, ask
 from unbroken.worker.link import Joined, tell
 
 POLL_S = 3600.0
@@ -17,12 +19,13 @@ POLL_S = 3600.0
 def join(attachment: Attachment, joined: Joined) -> int:
     """Ask for the supervisor's stop signals, and arrange to die with it.
 
-    Returns how many trainings the command has finished.
+    Returns how many trainings its program has finished.
     """
-    if (launch := tell(joined, attachment.link)) is None:
+    if tell(joined, attachment.link) is None:
         return 0
     _die_with(attachment.supervisor, os.getpid())
-    return launch.num_trained
+    announce_training()
+    return ask(attachment.link, Training(None, has_one_node=False)).index
 
 
 @functools.cache

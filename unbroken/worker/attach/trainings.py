@@ -1,7 +1,6 @@
 """Give each training of a command a run folder of its own.
 
-Trainings are numbered in the order in which the command starts them, across its processes. A
-restart repeats that order.
+The outermost launcher numbers the trainings: see `cluster/attached/numbering.py`.
 """
 
 from __future__ import annotations
@@ -13,10 +12,13 @@ from typing import NamedTuple
 
 from unbroken.core.attachment import ATTACHMENT, Attachment, attachment_in_force
 from unbroken.core.errors import Refused, UnbrokenError
+from unbroken.core.hosts import ROUND_VARIABLE
 from unbroken.core.log import logger
 from unbroken.core.ports import environment
 from unbroken.core.trial import trial_in_force
+from unbroken.worker import attached_link
 from unbroken.worker.attach.supervisor import join
+from unbroken.worker.exits import uncatchable
 from unbroken.worker.link import Ask, Joined, Trained, tell
 from unbroken.worker.standby.parking import wait_for_promotion
 
@@ -28,8 +30,14 @@ class Training(NamedTuple):
     number: int
     directory: str
 
+    @property
+    def is_in_numbered_folder(self) -> bool:
+        """False if the script, or `unbroken check`, has a run folder of its own."""
+        return self.directory == self.attachment.directory_of(self.number)
+
 
 _last_number: int | None = None
+"""The place of this process's last training in its program, counted from 1."""
 _current: Training | None = None
 
 
@@ -46,13 +54,18 @@ def nearest_training() -> Training | None:
     attachment = attachment_in_force()
     if attachment is None:
         return _current
-    return Training(attachment, _next_number(attachment), next_directory(attachment))
+    return _training(attachment, _next_place(attachment)[1])
 
 
 def next_directory(attachment: Attachment) -> str:
     """Return the run folder of the training that this process starts next."""
+    return _training(attachment, _next_place(attachment)[1]).directory
+
+
+def _training(attachment: Attachment, number: int) -> Training:
     trial = trial_in_force()  # `unbroken check` must not pass for a restart of the real run
-    return attachment.directory_of(_next_number(attachment)) if trial is None else trial.directory
+    directory = attachment.directory_of(number) if trial is None else trial.directory
+    return Training(attachment, number, directory)
 
 
 def is_resumed(directory: str) -> bool:
@@ -80,13 +93,29 @@ def has_run(directory: str) -> bool:
     return True
 
 
-def _next_number(attachment: Attachment) -> int:
-    if _last_number is not None:
-        return _last_number + 1
-    # A training is recorded at its end. By then all of its ranks have begun it, so they have read
-    # the same number.
-    launch = None if attachment.is_rank else tell(Ask(), attachment.link)
-    return 1 + (attachment.trainings_before if launch is None else launch.num_trained)
+def has_one_node() -> bool:
+    """`os.environb` is not observed, so this ties a hot standby to nothing."""
+    variables = os.environb
+    is_alone = variables.get(b"GROUP_WORLD_SIZE", b"1") == b"1"
+    return is_alone and ROUND_VARIABLE.encode() not in variables
+
+
+def _next_place(attachment: Attachment, *, begins: bool = False) -> tuple[int, int]:
+    """Return how many trainings of this program precede the next one, and that one's number."""
+    index = _last_number
+    if index is None and attachment.is_rank:
+        # A rank may be a shell script. A training is counted at its end, when all its ranks have
+        # read the same count.
+        is_worker = str(os.getppid()) == environment("UNBROKEN_LAUNCHER_PID", str(os.getppid()))
+        launch = None if is_worker else tell(Ask())
+        index = max(attachment.trainings_before, 0 if launch is None else launch.num_trained)
+    answer = attached_link.ask(
+        attachment.link, attached_link.Training(index, has_one_node(), begins)
+    )
+    if answer.refusal:
+        raise Refused(answer.refusal)
+    index = answer.index if index is None else index
+    return index, answer.number or index + 1
 
 
 @contextlib.contextmanager
@@ -108,10 +137,13 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
     assert attachment is not None, "the patches check this first"
     if not attachment.is_rank:
         wait_for_promotion("before the training begins")
-        _require_one_process(attachment)
+        with uncatchable():
+            _require_one_process(attachment)
         join(attachment, Joined("trainer"))
-    directory = own_directory or next_directory(attachment)
-    _last_number = number = _next_number(attachment)
+    with uncatchable():
+        index, number = _next_place(attachment, begins=True)
+    _last_number = index + 1
+    directory = own_directory or _training(attachment, number).directory
     if rank == 0 and own_directory:
         logger.info(f"{trainer} already uses unbroken, so its run stays in {directory}.")
     elif rank == 0 and not (_is_restart() and is_resumed(directory)):
@@ -119,12 +151,15 @@ def training(trainer: str, rank: int, *, own_directory: str = "") -> Iterator[st
     del os.environ[ATTACHMENT]
     _current = Training(attachment, number, directory)
     try:
-        yield directory
+        with uncatchable(not own_directory):
+            yield directory
     finally:
         _current = None
         os.environ[ATTACHMENT] = attachment.encoded()
-    if environment("LOCAL_RANK", "0") == "0":
-        tell(Trained(number), attachment.link)
+    attached_link.ask(attachment.link, attached_link.TrainingEnded(index))
+    tell(Trained(number), attachment.link)
+    if attachment.is_rank:
+        tell(Trained(index + 1))
 
 
 def _require_one_process(attachment: Attachment) -> None:

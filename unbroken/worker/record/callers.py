@@ -94,6 +94,17 @@ def is_importing_library() -> bool:
     return spec is not None and is_installed(spec)
 
 
+def is_loading_data() -> bool:
+    """Return True inside a dataset or a `collate_fn`."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        module = frame.f_globals.get("__name__")
+        if frame.f_code.co_name == "__getitem__" or module == "torch.utils.data._utils.fetch":
+            return True
+        frame = frame.f_back
+    return False
+
+
 def call_site(frame: FrameType) -> str:
     """Name a call in a way that an edit elsewhere in its file does not change."""
     return f"{frame.f_globals.get('__name__')}:{frame.f_code.co_name}"

@@ -29,6 +29,7 @@ def install(process: Process, *, seeds: bool = True) -> LaunchRecord:
     """Create the record and its hooks."""
     global _record, _files
     _record = LaunchRecord(process)
+    _hooks.callback(_record.storage.close)
     _files = _hooks.enter_context(FileHooks(_record))
     if seeds:
         draws = _hooks.enter_context(Draws(_record.seed, process.rank, _record.is_set_up))

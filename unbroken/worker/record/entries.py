@@ -72,12 +72,32 @@ class Polled(_Entry, frozen=True):
 
 
 class Output(_Entry, frozen=True):
-    """The job has created a path, or has replaced the content of one that `existed`."""
+    """The job has created a path, or has replaced the content of one that `existed`.
+
+    Attributes:
+        step: The number of finished steps at that time.
+        is_cache: A dataset has written it. No snapshot has a dataset's contents, so a restart needs
+            the file as it is.
+    """
 
     path: str
     phase: int
     is_folder: bool = False
     existed: bool = False
+    step: int = 0
+    is_cache: bool = False
+
+
+class Removed(_Entry, frozen=True):
+    """The job has removed or renamed a path that is not among its outputs."""
+
+    path: str
+    phase: int
+    step: int
+
+
+class Closed(_Entry, frozen=True):
+    """A process has closed its run, and was not killed in that training."""
 
 
 class Appended(_Entry, frozen=True):
@@ -104,13 +124,15 @@ class Rewritten(_Entry, frozen=True):
 
 
 class Timestamp(_Entry, frozen=True):
-    """The time as `call` has formatted it has become part of an output's name."""
+    """A time or a random name, as `call` has returned it, has become part of an output's name."""
 
     call: str
     text: str
 
 
-Entry = Started | Opened | Input | Polled | Output | Appended | Rewritten | Timestamp
+Entry = (
+    Started | Opened | Input | Polled | Output | Appended | Rewritten | Timestamp | Removed | Closed
+)
 
 
 class Line(Struct, frozen=True, array_like=True):

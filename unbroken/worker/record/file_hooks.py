@@ -7,14 +7,17 @@ process.
 from __future__ import annotations
 
 import builtins
+import errno
 import functools
 import io
 import os
 import pathlib
+import shutil
 import sys
 import sysconfig
 import time
 import tokenize
+import uuid
 from collections.abc import Callable
 from contextlib import ExitStack
 from importlib.machinery import ModuleSpec, SourceFileLoader
@@ -60,10 +63,16 @@ class FileHooks(ExitStack):
                 mkdir=self._mkdir,
                 rename=self._rename,
                 replace=self._rename,
-                symlink=self._symlink,
+                symlink=self._link,
+                link=self._link,
+                remove=self._remove,
+                unlink=self._remove,
+                rmdir=self._remove,
             )
+            self.enter_context(Patch(shutil, rmtree=Hook(shutil.rmtree, self._remove)))
         if record.has_outputs:
             self.enter_context(Patch(time, strftime=Hook(time.strftime, self._strftime)))
+            self.enter_context(Patch(uuid, uuid4=Hook(uuid.uuid4, self._uuid4)))
         if accessor := getattr(pathlib, "_NormalAccessor", None):  # Python 3.10
             self.enter_context(Patch(accessor, open=opening))
 
@@ -147,6 +156,8 @@ class FileHooks(ExitStack):
         file = self.view.find(file, for_reading=True)
         if "/site-packages/" in os.fsdecode(file):  # transformers reads thousands of its own files
             return original(file, mode, *args, **kwargs)
+        if record.is_replaying and record.logs.is_known(path := self.view.path_of(file)):
+            record.logs.read_again(path)
         if (
             record.is_set_up() and record.inputs.has_room_for(os.fsdecode(file))
         ) or os.path.basename(file) in record.inputs.names:
@@ -187,20 +198,72 @@ class FileHooks(ExitStack):
         if kwargs.get("dir_fd") is None:
             self._record.call(self.writes.made_folder, path)
 
+    def _remove(self, original: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
+        dir_fd = kwargs.get("dir_fd")
+        if self.view.pretends_to_remove(path, dir_fd):
+            return
+        self.view.before_change(path, dir_fd, if_exists=True)
+        if dir_fd is not None or not self._record.call(self._is_removed_already, path):
+            original(path, *args, **kwargs)
+
+    def _is_removed_already(self, file: Any) -> bool:
+        """Record a coming removal. Returns True if its first attempt has left nothing to do."""
+        record = self._record
+        path = self.view.path_of(file)
+        if not path or os.getpid() != record.pid or job_caller() is None:
+            return False
+        exists = os.path.lexists(path)
+        is_repeated = not exists and record.repeats.was_removed(path, record.moment)
+        if exists or is_repeated:
+            record.repeats.removed(path, record.moment)
+        return is_repeated
+
     def _rename(self, original: Callable[..., None], src: Any, dst: Any, **kwargs: Any) -> None:
-        if not kwargs and os.path.lexists(src):
+        record = self._record
+        if kwargs or record.is_inside:
+            original(src, dst, **kwargs)
+            return
+        if os.path.lexists(src):
             if self.view.pretends_to_remove(src):
+                record.outputs.show(self.view.path_of(dst))
                 return
             self.view.before_change(src)
-            self.writes.prepare(dst, replaces=True)
-        original(src, dst, **kwargs)
+            self.writes.prepare(dst, replaces=True, in_place=False)
+        if record.call(self._is_removed_already, src):
+            return
+        try:
+            original(src, dst)
+        except OSError as error:
+            is_taken = error.errno in (errno.ENOTEMPTY, errno.EEXIST)
+            if not is_taken or not record.call(self._merge_folder, src, dst):
+                raise
 
-    def _symlink(
+    def _merge_folder(self, src: Any, dst: Any) -> bool:
+        """Rename a folder to a name that the first attempt of this call has filled."""
+        if not self._record.repeats.was_created(self.view.path_of(dst), self._record.moment):
+            return False
+        shutil.copytree(src, dst, symlinks=True, copy_function=os.replace, dirs_exist_ok=True)
+        shutil.rmtree(src)
+        return True
+
+    def _link(
         self, original: Callable[..., None], src: Any, dst: Any, *args: Any, **kwargs: Any
     ) -> None:
-        target = self.writes.prepare(dst, replaces=False) if kwargs.get("dir_fd") is None else None
-        if target is None or not target.was_hidden:
-            original(src, dst, *args, **kwargs)
+        target = None
+        if kwargs.get("dir_fd") is None and kwargs.get("dst_dir_fd") is None:
+            target = self.writes.prepare(dst, replaces=False, is_exclusive=True)
+        if target is not None and target.was_hidden:
+            if self._record.is_replaying:  # training may have pointed it elsewhere since
+                return
+            self._record.call(os.unlink, dst)
+        original(src, dst, *args, **kwargs)
+
+    def _uuid4(self, original: Callable[[], uuid.UUID]) -> uuid.UUID:
+        value = original()
+        if not self._record.is_set_up():
+            return value
+        first = self._record.call(self._record.timestamps.formatted, "uuid", value.hex)
+        return uuid.UUID(first or value.hex)
 
     def _strftime(self, original: Callable[..., str], pattern: str, *moment: Any) -> str:
         text = original(pattern, *moment)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TypeVar
 
-from unbroken.worker.record.entries import Entry, Line, Opened, Started
+from unbroken.worker.record.entries import Closed, Entry, Line, Opened, Started
 
 E = TypeVar("E", bound=Entry)
 
@@ -69,6 +69,12 @@ class History:
     def last_phase(self) -> int:
         """The phase of the last training that has begun, or 0."""
         return max((opened.phase for opened in self.entries(Opened)), default=0)
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the last training has ended or stopped in good order."""
+        events = [line.entry for line in self.lines if isinstance(line.entry, Opened | Closed)]
+        return bool(events) and isinstance(events[-1], Closed)
 
 
 def _creates_run(opened: Opened) -> bool:

@@ -132,6 +132,10 @@ class Inputs:
                 self._record(path, "", may_hold=is_settings and is_older)
         return None
 
+    def was_read(self, path: str) -> bool:
+        """Return True if the set-up has read this file, and does not poll it."""
+        return path in self._seen and path not in self._polled
+
     def edited_since_read(self) -> list[str]:
         """Return the held files that this process has read, and that differ on disk now."""
         return [
@@ -183,7 +187,7 @@ class Inputs:
     def _record(self, path: str, module: str, *, may_hold: bool) -> None:
         content = _read_small(path) if may_hold and self._held_bytes < MAX_HELD_BYTES else None
         if content is None:
-            entry = Input(path, _sampled_digest(path))
+            entry = Input(path, sampled_digest(path))
             self._num_compared += 1
         else:
             entry = Input(path, _digest(content), is_held=True, module=module)
@@ -302,12 +306,15 @@ def _read_small(path: str) -> bytes | None:
     return None
 
 
-def _sampled_digest(path: str) -> str:
-    """A file's time would be cheaper, but it differs between copies, as on the nodes' own disks."""
+def sampled_digest(path: str, size: int = 0) -> str:
+    """Return a digest of three samples of a file, or of its first `size` bytes.
+
+    A file's time would be cheaper, but it differs between copies, as on the nodes' own disks.
+    """
     if not os.path.isfile(path):  # opening a pipe would block
         return ""
     with contextlib.suppress(OSError), open(path, "rb", buffering=0) as file:
-        size = os.fstat(file.fileno()).st_size
+        size = size or os.fstat(file.fileno()).st_size
         offsets = (0, max(0, size - SAMPLE_BYTES) // 2, max(0, size - SAMPLE_BYTES))
         samples = b"".join(os.pread(file.fileno(), SAMPLE_BYTES, offset) for offset in offsets)
         return f"{size} {_digest(samples)}"

@@ -17,13 +17,16 @@ from typing import Any, TypeVar
 from xxhash import xxh32_hexdigest
 
 from unbroken.core.errors import Refused, UnbrokenError
+from unbroken.core.log import logger
 from unbroken.core.optional_part import OptionalPart
 from unbroken.core.ports import SystemClock, unix_time
-from unbroken.worker.record.entries import Line, Opened, Started, is_training
+from unbroken.worker.attached_link import Answer, Repeating, Request
+from unbroken.worker.record.entries import Closed, Line, Opened, Started, is_training
 from unbroken.worker.record.history import History
 from unbroken.worker.record.inputs import Inputs, has_changed, installed_packages, recorded_inputs
 from unbroken.worker.record.logs import Length, Logs
 from unbroken.worker.record.outputs import Outputs, looks_like_checkpoint
+from unbroken.worker.record.repeats import Moment, Repeats
 from unbroken.worker.record.side_effects import SideEffects
 from unbroken.worker.record.storage import Storage
 from unbroken.worker.record.timestamps import Timestamps
@@ -52,6 +55,7 @@ class Process:
             person has started it.
         has_delegated: Returns True once a child of this process has finished the training, whose
             results it may then read.
+        ask: Reaches the launcher that keeps the job's files.
     """
 
     private: Path
@@ -72,6 +76,7 @@ class Process:
     slurm_job: str = ""
     is_requeued: bool = False
     has_delegated: Callable[[], bool] = bool
+    ask: Callable[[Request], Answer] = lambda request: Answer()
 
 
 class LaunchRecord:
@@ -88,6 +93,10 @@ class LaunchRecord:
         on_rank: Called when a hot standby learns its rank.
         after_replay: Is closed when the replay ends.
         effects: Holds back a hot standby.
+        versions: The copies that repeated code reads in place of files that have changed since.
+        unseen: The files that it has looked for, and was not shown as they are.
+        is_changed: This launch has other arguments or files than the one before.
+        put_results_back: Undoes the set-up's writes over the results of training.
     """
 
     def __init__(self, process: Process) -> None:
@@ -100,6 +109,9 @@ class LaunchRecord:
         self.on_rank: Callable[[int], None] = lambda rank: None
         self.after_replay = ExitStack()
         self.effects = SideEffects()
+        self.versions: dict[str, str] = {}
+        self.unseen: set[str] = set()
+        self.put_results_back: Callable[[], None] = lambda: None
         self._part = OptionalPart(
             "the launch record", is_own=lambda error: not isinstance(error, Refused)
         )
@@ -144,6 +156,19 @@ class LaunchRecord:
         """Return False during a training, and in a forked child."""
         return not is_training(self.phase) and os.getpid() == self.pid
 
+    @property
+    def moment(self) -> Moment:
+        return self.phase, self.completed()
+
+    def before_set_up(self, number: int, *, keeps: bool) -> None:
+        """Wait until the launcher has kept the job's files, if the run with this number exists."""
+        answer = self.process.ask(Repeating(number, self.process.private.name, keeps))
+        self.show_versions(answer.versions if self.is_replaying else {})
+
+    def show_versions(self, versions: dict[str, str]) -> None:
+        self.versions = versions
+        self.on_phase()
+
     def _load(self) -> None:
         process = self.process
         lines = self.storage.read_private()
@@ -159,6 +184,8 @@ class LaunchRecord:
         self.outputs = Outputs(
             self.storage, history, is_changed=self._is_changed, named=self._named_paths()
         )
+        self.is_changed = self._is_changed or process.takes_edits
+        self.repeats = Repeats(self.storage, history, self.outputs)
         self.logs = Logs(self.storage, history)
         if self.has_outputs:
             self.outputs.hide(self.phase)
@@ -255,7 +282,9 @@ class LaunchRecord:
     def end_set_up(self) -> None:
         """Show the real files, because the run is about to be restored."""
         self.outputs.hidden = set()
-        self.on_phase()
+        if self.is_replaying:
+            self.put_results_back()
+        self.show_versions({})
 
     def changes(self, directory: str) -> list[str]:
         """Describe the inputs that differ from those that the run was last trained with."""
@@ -310,7 +339,8 @@ class LaunchRecord:
         """End the replay, and put the outputs as they were at the restored step."""
         self.is_replaying = False
         self.after_replay.close()
-        repeats_steps = has_lost_steps or is_early or not self.history.is_new_launch
+        was_stopped = self.history.is_new_launch and self.history.is_closed
+        repeats_steps = has_lost_steps or is_early or not was_stopped
         self.logs.resume(
             lengths,
             self.phase,
@@ -318,6 +348,11 @@ class LaunchRecord:
             is_early=is_early,
             repeats_steps=repeats_steps and not self._is_new,
         )
+        if self.logs.cut and self.storage.rank == 0:
+            logger.info(
+                f"Moved the rows of repeated steps from {', '.join(sorted(self.logs.cut))} to "
+                f"{min(self.logs.cut.values())}."
+            )
         self.on_phase()
 
     def abandon_replay(self) -> None:
@@ -332,6 +367,9 @@ class LaunchRecord:
         last_step = self.completed()
         self.completed = lambda: last_step  # lets go of the run
         self.phase += 1
+        self.storage.add(Closed())
+        self.logs.flush()
+        self.logs.tallies.share_final()
         if self.has_outputs:
             self.outputs.hide(self.phase)
         self.on_phase()

@@ -1,8 +1,9 @@
 """Continue the job's text logs, with each step once.
 
 A snapshot holds the length of each log. A restart's set-up appends to the file instead of emptying
-it, so its errors stay on record. Once the state is restored, the file is cut to that length. The
-text that is cut goes to the run folder first.
+it, so its errors stay on record. Once the state is restored, the file is cut to that length, but
+only if `tallies.py` shows that the job wrote every byte after it. The text that is cut goes to the
+run folder first.
 """
 
 from __future__ import annotations
@@ -13,14 +14,14 @@ import threading
 import weakref
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import IO, Any
+from typing import IO, Any, TextIO, cast
 
 from msgspec import Struct, structs
 
-from unbroken.core.errors import UnbrokenError
 from unbroken.worker.record.entries import Appended, Entry, Opened, Rewritten, is_training
 from unbroken.worker.record.history import History
 from unbroken.worker.record.storage import Storage
+from unbroken.worker.record.tallies import Tallies
 
 MAX_LOGS = 64
 """A rank follows the logs that it has opened last. The others may get a step twice."""
@@ -33,9 +34,8 @@ class Length(Struct, frozen=True, array_like=True):
     """A log in a snapshot.
 
     Attributes:
-        inode: Tells the file from one that has replaced it, or that has the same path on another
-            node.
-        has_other_writer: The file has grown while this rank was not writing.
+        inode: Tells the file from one that has the same path on another node.
+        has_other_writer: Another process may write while this rank cuts, so it must not.
     """
 
     path: str
@@ -48,38 +48,13 @@ class Length(Struct, frozen=True, array_like=True):
 
 @dataclass
 class _Log:
-    """Another thread may open or write the file while a boundary measures it.
-
-    A lock could be inherited by a loader's worker, so a measurement names the `version` that it
-    began with.
-    """
-
-    version: int = 0
-    """Counts how often this process has opened or cut the file."""
-    measured_version: int = -1
-    measured_size: int = 0
     files: weakref.WeakSet[IO[Any]] = field(default_factory=weakref.WeakSet)
-    num_open: int = 0
     recorded_phase: int = -1
     """-1 until the file is known to be a log."""
-    has_other_writer: bool = False
 
-    def add(self, file: IO[Any], size: int) -> None:
-        """Follow a file that had this size when it was opened."""
-        if self.measured_version == self.version and not self.num_open:
-            self.has_other_writer |= size != self.measured_size
-        self.files = weakref.WeakSet([*self.files, file])  # `flush` may be reading the old set
-        self.version += 1
-
-    def measured(self, version: int, size: int, num_open: int) -> None:
-        """Keep the size at a boundary, and check that this process wrote all that was added."""
-        if size > self.measured_size:
-            positions = self.flush()  # after the size, so they include every write in it
-            if self.measured_version == self.version and len(positions) == self.num_open:
-                self.has_other_writer |= size > max(positions, default=0)
-        self.measured_size = size
-        self.num_open = num_open
-        self.measured_version = version
+    def add(self, file: IO[Any]) -> None:
+        # Another thread's `flush` may be reading the old set.
+        self.files = weakref.WeakSet([*self.files, file])
 
     def flush(self) -> list[int]:
         """Write what is buffered, which a kill would lose.
@@ -95,8 +70,11 @@ class _Log:
         return positions
 
 
-def merged(of_ranks: Iterable[Iterable[Length]]) -> list[Length]:
-    """Join the ranks' lengths. The last rank to reach the boundary has seen the rows of all."""
+def merged(of_ranks: Iterable[Iterable[Length]], own: Iterable[Length] = ()) -> list[Length]:
+    """Join the ranks' lengths. The last rank to reach the boundary has seen the rows of all.
+
+    Of several files with one path, that of this rank's `own` lengths comes last.
+    """
     lengths: dict[tuple[str, int], Length] = {}
     for length in (length for of_rank in of_ranks for length in of_rank):
         other = lengths.setdefault((length.path, length.inode), length)
@@ -108,11 +86,12 @@ def merged(of_ranks: Iterable[Iterable[Length]]) -> list[Length]:
                 has_other_writer=False,
             )
             lengths[length.path, length.inode] = joined
-    return list(lengths.values())
+    files = {(length.path, length.inode) for length in own}
+    return [lengths[file] for file in sorted(lengths, key=files.__contains__)]
 
 
 class Logs:
-    """The text files that one process has created, and appends to or keeps open."""
+    """The text files that one process appends to or keeps open."""
 
     def __init__(self, storage: Storage, history: History) -> None:
         self._storage = storage
@@ -122,7 +101,13 @@ class Logs:
             self._read(line.entry)
         self._own_earlier = {entry.path for entry in history.entries(Appended, rank=storage.rank)}
         self._rewritten = {entry.path: entry.step for entry in history.entries(Rewritten)}
-        self._size_before_set_up: dict[str, int] = {}
+        self.tallies = Tallies(storage)
+        self._before_set_up: dict[str, tuple[int, int]] = {}
+        """The size and the tally of each log when repeated code opened it."""
+        self._to_write_anew: dict[str, IO[Any]] = {}
+        self._is_read: set[str] = set()
+        self.cut: dict[str, str] = {}
+        """For each log that has lost the rows of repeated steps, where they are."""
         self._reopened_later: set[str] = set()
 
     def _read(self, entry: Entry) -> None:
@@ -139,6 +124,13 @@ class Logs:
         """Return True if an earlier start has used this file as a log while it trained."""
         return any(is_training(entry.phase) for entry in self._earlier.get(path, ()))
 
+    def is_known(self, path: str) -> bool:
+        return path in self._earlier
+
+    def read_again(self, path: str) -> None:
+        """A script that has seen its rows, as of a cache, will not write them again."""
+        self._is_read.add(path)
+
     def continues(self, path: str, *, is_replaying: bool) -> bool:
         """Return True if opening this file must not empty it."""
         if path in self._reopened_later:  # the script opens its log at its first row
@@ -152,16 +144,18 @@ class Logs:
         """Follow a text file that the job has opened for writing."""
         size = os.fstat(file.fileno()).st_size
         log = self._logs.pop(path, None)
-        if log is not None and log.recorded_phase >= 0 and not appends and is_training(phase):
+        is_rewritten = not appends or self.tallies.has_shrunk(path, size)
+        if log is not None and log.recorded_phase >= 0 and is_rewritten and is_training(phase):
             self._storage.add(Rewritten(path, step))
         if log is None or not appends:
             log = _Log()
-        log.add(file, size)
+        log.add(file)
+        self.tallies.count(path, file, size, appends=appends)
         self._logs[path] = log
         if len(self._logs) > MAX_LOGS:
             self._forget_one()
         if is_replaying and path in self._earlier:
-            self._size_before_set_up.setdefault(path, size)
+            self._before_set_up.setdefault(path, (size, self.tallies.num_bytes(path)))
             log.recorded_phase = 0
         elif appends:
             # A background thread may write a step's row after its boundary, where the length was
@@ -171,29 +165,57 @@ class Logs:
                 log.recorded_phase = phase
                 self._storage.add(Appended(path, phase, step, size, in_background))
 
+    def write_anew(self, path: str, file: IO[Any], *, now: bool) -> None:
+        """Continue a log that cannot be written in place. Until then, `file` discards its text."""
+        self._to_write_anew[path] = file
+        if now:
+            self._write_anew(path, os.path.getsize(path))
+
+    def _write_anew(self, path: str, size: int) -> None:
+        file = self._to_write_anew.pop(path)
+        with open(path, "rb") as old:
+            text = old.read()
+        # The file is empty until it is closed, so all of it is kept.
+        self.cut[path] = self._storage.keep_cut_text(path, text)
+        self.tallies.begin(path, 0, 0)
+        with open(path, "w") as new:
+            if file.closed:
+                self.tallies.count(path, new, 0, appends=True)
+                new.buffer.write(text[:size])
+                return
+            file.flush()
+            os.dup2(new.fileno(), file.fileno(), inheritable=False)
+        # Only now, because closing any descriptor of a written file ends its upload.
+        self._logs.setdefault(path, _Log(recorded_phase=0)).add(file)
+        self.tallies.count(path, file, 0, appends=True)
+        cast(TextIO, file).buffer.write(text[:size])
+        file.flush()
+
     def _forget_one(self) -> None:
         closed = [
             path for path, log in list(self._logs.items()) if all(file.closed for file in log.files)
         ]
         written_whole = [path for path in closed if self._logs[path].recorded_phase < 0]
-        del self._logs[next(iter(written_whole or closed or self._logs))]
+        self._forget(next(iter(written_whole or closed or self._logs)))
+
+    def _forget(self, path: str) -> None:
+        self._logs.pop(path, None)
+        self.tallies.forget(path)
 
     def lengths(self, phase: int, step: int) -> list[Length]:
         """Measure the logs at a boundary."""
         lengths = []
         for path, log in list(self._logs.items()):
-            version = log.version
             positions = log.flush()
             found = _status(path) if positions or log.recorded_phase >= 0 else None
             if found is None:  # written whole, or removed
-                self._logs.pop(path, None)
+                self._forget(path)
                 continue
             if positions and log.recorded_phase != phase:
                 log.recorded_phase = phase
                 self._storage.add(Appended(path, phase, step, found.st_size))
-            log.measured(version, found.st_size, len(positions))
             lengths.append(
-                Length(path, found.st_ino, found.st_size, bool(positions), log.has_other_writer)
+                Length(path, found.st_ino, found.st_size, bool(positions), has_other_writer=False)
             )
         return lengths
 
@@ -205,65 +227,84 @@ class Logs:
         Args:
             saved: The `merged` lengths of the snapshot.
             is_early: The logging of `step` is repeated too.
-            repeats_steps: If False, only the lines of this set-up are cut. Anyone may have added to
-                the file since a stop.
+            repeats_steps: If False, only the lines of this set-up are cut.
         """
-        by_file = {(length.path, length.inode): length for length in saved}
-        known = {length.path for length in saved}
-        for path in self._own_earlier | self._size_before_set_up.keys():
+        lengths = {length.path: length for length in saved}
+        for path in {*self._own_earlier, *self._before_set_up, *self._to_write_anew}:
             log = self._logs.get(path) or _Log(recorded_phase=0)
             is_open = bool(log.flush())
             if (found := _status(path)) is None:
                 continue
-            length = by_file.get((path, found.st_ino))
-            sizes = [self._size_before_set_up.get(path, found.st_size)]
-            is_replaced = (length is None and path in known) or self._rewritten.get(
-                path, -1
-            ) >= step
-            if repeats_steps and not is_replaced:
-                sizes += self._repeated_from(path, length, phase, step, is_early=is_early)
+            length = lengths.get(path)
+            floor = self.tallies.own_from(path, found.st_size)
+            size = before_set_up = self._size_without_set_up(path, found.st_size, floor)
+            if repeats_steps and self._has_only_steps(path, phase, step):
+                offsets = self._repeated_from(path, length, phase, step, is_early=is_early)
+                size = min([size, *(max(offset, floor) for offset in offsets)])
+            if path in self._to_write_anew:
+                self._write_anew(path, size)
+                continue
             if length is not None:
-                log.has_other_writer = length.has_other_writer
                 self._logs[path] = log
                 if length.is_open and not is_open:
                     self._reopened_later.add(path)
-            if not log.has_other_writer:
-                self._cut(path, min(sizes), may_remove=length is None and not is_open)
+            if length is None or not length.has_other_writer:
+                kept = self._cut(
+                    path, size, found.st_size, may_remove=length is None and not is_open
+                )
+                if kept and size < before_set_up:
+                    self.cut[path] = kept
+            found = _status(path)
+            self.tallies.begin(path, found.st_size if found else 0, floor)
             _seek_end(log)
-        self._size_before_set_up.clear()
+        self._before_set_up.clear()
+
+    def flush(self) -> None:
+        for log in list(self._logs.values()):
+            log.flush()
+
+    def _size_without_set_up(self, path: str, size: int, floor: int) -> int:
+        """Leave out the lines that repeated code has added, if they are all the job's."""
+        before, counted = self._before_set_up.get(path, (size, 0))
+        is_own = floor <= before or size - before == self.tallies.num_bytes(path) - counted
+        return before if is_own else size
+
+    def _has_only_steps(self, path: str, phase: int, step: int) -> bool:
+        """Return True if the file's end has only rows that the restart writes again."""
+        has_later_rows = any(entry.phase > phase for entry in self._earlier[path])
+        is_rewritten = self._rewritten.get(path, -1) >= step
+        return not (has_later_rows or is_rewritten or path in self._is_read)
 
     def _repeated_from(
         self, path: str, length: Length | None, phase: int, step: int, *, is_early: bool
     ) -> list[int]:
         """Return offsets at which rows begin that the restart writes again."""
-        entries = [entry for entry in self._earlier[path] if entry.phase >= phase]
+        entries = [entry for entry in self._earlier[path] if entry.phase == phase]
         if any(entry.in_background for entry in entries):
             first_repeated = step if is_early else step + 1
-            return [
-                entry.offset
-                for entry in entries
-                if entry.step >= first_repeated or entry.phase > phase
-            ]
+            return [entry.offset for entry in entries if entry.step >= first_repeated]
         if length is not None:
             return [length.size]
         # The log was begun after the snapshot.
         return [entry.offset for entry in entries if entry.step >= step]
 
-    def _cut(self, path: str, size: int, *, may_remove: bool) -> None:
-        # Then some rows are there twice.
-        with contextlib.suppress(OSError, UnbrokenError), open(path, "rb+") as file:
+    def _cut(self, path: str, size: int, old_size: int, *, may_remove: bool) -> str:
+        """Return where the text is kept, or "" if some rows will be there twice."""
+        if not 0 < old_size - size <= MAX_CUT_BYTES:
+            return ""
+        with contextlib.suppress(OSError), open(path, "rb+") as file:
             file.seek(size)
-            text = file.read(MAX_CUT_BYTES + 1)
-            if not 0 < len(text) <= MAX_CUT_BYTES:
-                return
-            self._storage.keep_cut_text(path, text)
+            kept = self._storage.keep_cut_text(path, file.read(old_size - size))
+            if os.fstat(file.fileno()).st_size != old_size:  # another job or rank came between
+                return ""
             file.truncate(size)
             if may_remove and not size:  # the script may write its header only into a new file
                 os.unlink(path)
+            return kept
+        return ""
 
 
 def _seek_end(log: _Log) -> None:
-    log.version += 1
     for file in list(log.files):
         with contextlib.suppress(OSError, ValueError):
             file.seek(0, os.SEEK_END)

@@ -18,6 +18,7 @@ from collections.abc import Iterator
 
 from unbroken.core.log import logger
 from unbroken.core.timestamps import without_time
+from unbroken.worker.record.callers import is_loading_data
 from unbroken.worker.record.entries import Appended, Opened, Output, is_training
 from unbroken.worker.record.history import History
 from unbroken.worker.record.storage import Storage
@@ -96,13 +97,15 @@ class Outputs:
 
     # Recording
 
-    def written(self, path: str, phase: int, *, existed: bool, is_folder: bool = False) -> None:
+    def written(
+        self, path: str, phase: int, step: int, *, existed: bool, is_folder: bool = False
+    ) -> None:
         """Record that the job creates or replaces a path."""
         self.hidden.discard(path)
         if (path, phase) in self._recorded or len(self._recorded) >= MAX_OUTPUTS:
             return
         if is_training(phase) and any(
-            (parent, phase) in self._recorded for parent in _parents(path)
+            (parent, phase) in self._recorded for parent in parents(path)
         ):
             return
         if not is_training(phase):
@@ -111,7 +114,7 @@ class Outputs:
             if self._num_alike[kind] > MAX_ALIKE and not _describes_run(path):
                 return
         self._recorded.add((path, phase))
-        self._own[path] = Output(path, phase, is_folder, existed)
+        self._own[path] = Output(path, phase, is_folder, existed, step, is_loading_data())
         self._storage.add(self._own[path])
         if len(self._recorded) == MAX_OUTPUTS:
             logger.warning(
@@ -123,13 +126,16 @@ class Outputs:
         """Return True if the job has written all of this file."""
         if path in self._own or path in self.earlier:
             return True
-        folders = (self._own.get(parent) or self.earlier.get(parent) for parent in _parents(path))
+        folders = (self._own.get(parent) or self.earlier.get(parent) for parent in parents(path))
         return any(folder is not None and is_training(folder.phase) for folder in folders)
+
+    def is_cache(self, path: str) -> bool:
+        return path in self.earlier and self.earlier[path].is_cache
 
     def is_inherited(self, path: str) -> bool:
         """Return True if a launch with another command has written this file, or its folder."""
         is_inherited_folder = path not in self.earlier and not self._inherited.isdisjoint(
-            _parents(path)
+            parents(path)
         )
         return is_inherited_folder or path in self._inherited
 
@@ -146,7 +152,7 @@ class Outputs:
             return True
         return any(
             parent in self.earlier and self.earlier[parent].phase > phase
-            for parent in _parents(path)
+            for parent in parents(path)
         )
 
     def holds_later(self, folder: str, phase: int) -> bool:
@@ -163,10 +169,14 @@ class Outputs:
         created = {
             path: output
             for path, output in self.earlier.items()
-            if not output.existed and output.phase >= phase
+            if not output.existed and not output.is_cache and output.phase >= phase
         }
         self.hidden = {path for path in created if self._last_phase[path] > phase}
-        with_results = {parent for path in self.hidden for parent in _parents(path)}
+        # A set-up may save step 0, which is no cache.
+        families = {numbered(path)[0] for path in self.hidden if looks_like_checkpoint(path)}
+        saves = {path for path in created if numbered(path)[0] in families} - self.hidden
+        self.hidden |= {path for path in created if not saves.isdisjoint((path, *parents(path)))}
+        with_results = {parent for path in self.hidden for parent in parents(path)}
         of_set_up = {path: output for path, output in created.items() if path not in self.hidden}
         descriptions = {
             path
@@ -192,8 +202,15 @@ class Outputs:
         self.listed_folders = {os.path.dirname(path) for path in self.hidden}
         self._lowest_hidden = {}
         for path in self.hidden:
-            family, numbers = _numbered(path)
+            family, numbers = numbered(path)
             self._lowest_hidden[family] = min(numbers, self._lowest_hidden.get(family, numbers))
+
+    def hide_tree(self, folder: str) -> None:
+        """Hide what the job has written at and below a path that the set-up means to remove."""
+        inside = folder + os.sep
+        paths = {path for path in self.earlier if path == folder or path.startswith(inside)}
+        self.hidden |= {path for path in paths if not self.is_cache(path)}
+        self.listed_folders |= set(map(os.path.dirname, paths))
 
     def show(self, path: str) -> None:
         """Stop hiding a path and all below it, also inside a hidden folder."""
@@ -212,11 +229,10 @@ class Outputs:
         """A cache, or a stop file, inside a hidden output folder can still be found by its name."""
         if path in self.hidden:
             return True
-        if self._shown and not self._shown.isdisjoint((path, *_parents(path))):
+        if self._shown and not self._shown.isdisjoint((path, *parents(path))):
             return False
         return any(
-            parent in self.hidden and self.earlier[parent].phase > phase
-            for parent in _parents(path)
+            parent in self.hidden and self.earlier[parent].phase > phase for parent in parents(path)
         )
 
     def looked_for(self, path: str, phase: int) -> None:
@@ -227,8 +243,8 @@ class Outputs:
 
     def _show_checkpoint(self, path: str, phase: int) -> None:
         """A script that knows the step of an earlier launch's checkpoint was told to go there."""
-        for checkpoint in filter(_OF_ONE_STEP.search, (path, *_parents(path))):
-            recorded = [one for one in (checkpoint, *_parents(checkpoint)) if one in self.earlier]
+        for checkpoint in filter(_OF_ONE_STEP.search, (path, *parents(path))):
+            recorded = [one for one in (checkpoint, *parents(checkpoint)) if one in self.earlier]
             if self.is_from_later(checkpoint, phase) and self._of_other_launches >= set(recorded):
                 self.show(checkpoint)
 
@@ -255,7 +271,7 @@ class Outputs:
             if os.path.dirname(other) == folder and not self.earlier[other].is_folder
         }
         self.hidden -= {other for other in beside if self._last_phase[other] == phase} | set(
-            _parents(path)
+            parents(path)
         )
 
     def is_left_out_of_listing(self, path: str) -> bool:
@@ -266,7 +282,7 @@ class Outputs:
             return True
         if path in self.earlier or path in self._own:
             return False
-        family, numbers = _numbered(path)
+        family, numbers = numbered(path)
         return family in self._lowest_hidden and numbers > self._lowest_hidden[family]
 
     def named_after_other_time(self, path: str) -> str:
@@ -300,13 +316,13 @@ def _describes_run(path: str) -> bool:
     return _DESCRIBES_RUN.search(os.path.basename(path)) is not None
 
 
-def _numbered(path: str) -> tuple[str, list[int]]:
+def numbered(path: str) -> tuple[str, list[int]]:
     folder, name = os.path.split(path)
     return os.path.join(folder, _NUMBER.sub("0", name)), [
         int(number) for number in _NUMBER.findall(name)
     ]
 
 
-def _parents(path: str) -> Iterator[str]:
+def parents(path: str) -> Iterator[str]:
     while path := path.rpartition(os.sep)[0]:
         yield path

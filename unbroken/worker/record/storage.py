@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import io
 import os
+import stat
 import threading
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -20,15 +21,18 @@ import msgspec
 
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.limits import MAX_RANKS_READ
+from unbroken.core.os import forget_pages
 from unbroken.core.ports import Tier
 from unbroken.worker.record.credentials import has_credentials
-from unbroken.worker.record.entries import Entry, Input, Line, Opened, Polled, Started
+from unbroken.worker.record.entries import Closed, Entry, Input, Line, Opened, Polled, Started
 
 FOLDER = ".launch"
 
 _CONTENTS = "contents"
-_JOURNAL = ".jsonl"
+JOURNAL = ".jsonl"
+_TALLIES = ".tallies"
 _replace = os.replace
+_open = os.open
 
 
 class Storage:
@@ -47,10 +51,12 @@ class Storage:
         self._private = private
         self._prefix = f"{FOLDER}/{program}"
         self._tier: Tier | None = None
+        self._directory = ""
+        self._descriptors: dict[str, int] = {}
         self._unwritten: list[Entry] = []
         self._shared_bytes = 0
         self._shared_contents: set[str] = set()
-        self._is_sharing = False
+        self.is_sharing = False
         self._sharing = threading.Lock()
         self._is_share_due = False
 
@@ -59,26 +65,36 @@ class Storage:
         from unbroken.store.tiers.choose import tier_at  # a first start needs it only later
 
         self._tier = tier_at(directory)
+        self._directory = directory
+
+    def close(self) -> None:
+        while self._descriptors:
+            os.close(self._descriptors.popitem()[1])
+
+    @property
+    def is_in_bucket(self) -> bool:
+        return "://" in self._directory
 
     # Reading
 
     def read_private(self) -> list[Line]:
-        paths = sorted(self._private.glob(f"*{_JOURNAL}"))
-        return [line for path in paths for line in _decoded(path.read_bytes(), Line)]
+        paths = sorted(self._private.glob(f"*{JOURNAL}"))
+        return [line for path in paths for line in decoded(path.read_bytes(), Line)]
 
     def read_shared(self) -> list[Line]:
         """Raises UnbrokenError if the run's storage fails."""
         if self._tier is None:
             return []
-        paths = [path for path in self._tier.list(self._prefix) if path.endswith(_JOURNAL)]
-        own = self._shared_path(self.rank, _JOURNAL)
+        paths = [path for path in self._tier.list(self._prefix) if path.endswith(JOURNAL)]
+        own = self._shared_path(self.rank, JOURNAL)
         chosen = [
             path for number, path in enumerate(paths) if number < MAX_RANKS_READ or path == own
         ]
-        lines = [line for path in chosen for line in _decoded(self._tier.read(path), Line)]
-        self._shared_contents |= {
-            line.entry.version for line in lines if isinstance(line.entry, Input) and line.rank == 0
-        }
+        lines = [line for path in chosen for line in decoded(self._tier.read(path), Line)]
+        contents = self._shared_path(0, f".{_CONTENTS}")
+        if self._of_this_user(contents) == contents:
+            of_rank_0 = [line.entry for line in lines if line.rank == 0]
+            self._shared_contents |= {one.version for one in of_rank_0 if isinstance(one, Input)}
         return lines
 
     def content(self, version: str) -> bytes | None:
@@ -86,12 +102,24 @@ class Storage:
         with contextlib.suppress(FileNotFoundError):
             return (self._private / _CONTENTS / version).read_bytes()
         for rank in {0, self.rank}:
-            contents = dict(
-                _decoded(self._read(self._shared_path(rank, f".{_CONTENTS}")), tuple[str, bytes])
-            )
+            path = self._of_this_user(self._shared_path(rank, f".{_CONTENTS}"))
+            contents = dict(decoded(self._read(path), tuple[str, bytes]))
             if version in contents:
                 return bytes(contents[version])
         return None
+
+    def read_tallies(self, ranks: Iterable[int] | None) -> Iterator[tuple[int, bytes, bool]]:
+        """Yield the rank and the content of each copy, and whether it is this node's."""
+        names = [f"{rank:06d}{_TALLIES}" for rank in ranks or ()]
+        for pattern in names or [f"*{_TALLIES}"]:
+            for private in self._private.glob(pattern):
+                yield int(private.stem), private.read_bytes(), True
+        if self._tier is None:
+            return
+        with contextlib.suppress(OSError, UnbrokenError):
+            paths = [f"{self._prefix}/{name}" for name in names] or self._tier.list(self._prefix)
+            for path in [path for path in paths if path.endswith(_TALLIES)][:MAX_RANKS_READ]:
+                yield int(Path(path).stem), self._read(path), False
 
     def _read(self, path: str) -> bytes:
         with contextlib.suppress(FileNotFoundError):
@@ -109,10 +137,10 @@ class Storage:
             _write(
                 self._journal,
                 "ab",
-                _encoded(Line(self.round, self.rank, entry) for entry in unwritten),
+                encoded(Line(self.round, self.rank, entry) for entry in unwritten),
             )
             del self._unwritten[: len(unwritten)]
-        if self._is_sharing:
+        if self.is_sharing:
             self.share_later()
 
     def add_content(self, version: str, content: bytes) -> Path:
@@ -125,23 +153,57 @@ class Storage:
             _replace(partial, path)
         return path
 
-    def keep_cut_text(self, path: str, text: bytes) -> None:
-        """Store what is about to be cut from a log.
+    def write_tallies(self, line: bytes) -> None:
+        if not self.is_paused:
+            with contextlib.suppress(OSError):
+                self._overwrite(f"{self._private}/{self.rank:06d}{_TALLIES}", line)
 
-        Raises UnbrokenError if the run's storage fails.
-        """
-        assert self._tier is not None, "logs are cut only once the run is open"
-        lines = [line for line in text.splitlines(keepends=True) if not has_credentials(line)]
-        self._tier.append(
-            f"{FOLDER}/cut-{self.rank}.log", b"".join([b"==> %s <==\n" % os.fsencode(path), *lines])
-        )
+    def share_tallies(self, line: bytes) -> None:
+        """Raises OSError or UnbrokenError if the run's storage fails."""
+        path = self._shared_path(self.rank, _TALLIES)
+        if self._tier is not None and self.is_in_bucket:
+            self._tier.delete(path)
+            self._tier.create(path, [line])
+        elif self._tier is not None:
+            self._overwrite(os.path.join(self._directory, path), line)
+
+    def sync_tallies(self) -> None:
+        """Start the write to the run's storage, without waiting for it."""
+        path = os.path.join(self._directory, self._shared_path(self.rank, _TALLIES))
+        with contextlib.suppress(OSError, KeyError):
+            forget_pages(self._descriptors[path])
+
+    def _overwrite(self, path: str, line: bytes) -> None:
+        """Replace a file's first line with one call."""
+        if path not in self._descriptors:
+            self._descriptors[path] = _open(path, os.O_WRONLY | os.O_CREAT, 0o666)
+        try:
+            os.pwrite(self._descriptors[path], line + b"\n", 0)
+        except OSError:  # the file server may have been restarted
+            os.close(self._descriptors.pop(path))
+            raise
+
+    def keep_cut_text(self, path: str, text: bytes) -> str:
+        """Store what is about to be cut from a log, and return where. Raises OSError otherwise."""
+        from unbroken.store.tiers.choose import local_folder
+
+        name = self._of_this_user(f"{FOLDER}/cut-{self.rank}.log")
+        kept = os.path.join(local_folder(self._directory, FOLDER), name)
+        _append_privately(kept, b"==> %s <==\n%s" % (os.fsencode(path), text))
+        return kept
+
+    def _of_this_user(self, path: str) -> str:
+        """A teammate who resumes the run cannot use the first user's private files."""
+        file = os.path.join(self._directory, path)
+        is_anothers = os.path.exists(file) and not os.access(file, os.R_OK | os.W_OK)
+        return f"{path}.{os.geteuid()}" if is_anothers else path
 
     def share_later(self) -> None:
         """Share in the background, now and after each new entry.
 
         A step must not wait for the run's storage.
         """
-        self._is_sharing = True
+        self.is_sharing = True
         if not self._is_share_due:
             self._is_share_due = True
             with contextlib.suppress(RuntimeError):  # the interpreter is shutting down
@@ -167,21 +229,23 @@ class Storage:
             file.seek(self._shared_bytes)
             data = file.read()
             lines = self._worth_sharing(
-                [line for line in _decoded(data, Line) if line.round == self.round]
+                [line for line in decoded(data, Line) if line.round == self.round]
             )
             if lines:
                 self._tier.size(RUN)  # a folder that was removed or unmounted is not created again
                 self._share_contents(self._tier, lines)
-                self._tier.append(self._shared_path(self.rank, _JOURNAL), _encoded(lines))
+                self._tier.append(self._shared_path(self.rank, JOURNAL), encoded(lines))
             self._shared_bytes += data.rfind(b"\n") + 1
 
     def _worth_sharing(self, lines: list[Line]) -> list[Line]:
         if self.rank == 0:
             return lines
-        lines = [line for line in lines if not isinstance(line.entry, Started | Opened | Polled)]
+        lines = [
+            line for line in lines if not isinstance(line.entry, Started | Opened | Closed | Polled)
+        ]
         if not any(isinstance(line.entry, Input) for line in lines):
             return lines
-        of_rank_0 = _decoded(self._read(self._shared_path(0, _JOURNAL)), Line)
+        of_rank_0 = decoded(self._read(self._shared_path(0, JOURNAL)), Line)
         known = {line.entry.path for line in of_rank_0 if isinstance(line.entry, Input)}
         return [
             line
@@ -195,6 +259,7 @@ class Storage:
             line.entry.version
             for line in lines
             if isinstance(line.entry, Input) and line.entry.is_held
+            if not self.is_in_bucket or _is_public(line.entry.path)
         }
         contents = {version: self.content(version) for version in versions - self._shared_contents}
         public = [
@@ -202,16 +267,38 @@ class Storage:
             for version, content in contents.items()
             if content is not None and not has_credentials(content)
         ]
-        if public:
-            tier.append(self._shared_path(self.rank, f".{_CONTENTS}"), _encoded(public))
+        path = self._of_this_user(self._shared_path(self.rank, f".{_CONTENTS}"))
+        if public and self.is_in_bucket:
+            tier.append(path, encoded(public))
+        elif public:
+            _append_privately(os.path.join(self._directory, path), encoded(public))
         self._shared_contents |= versions
 
     @property
     def _journal(self) -> Path:
-        return self._private / f"{self.rank:06d}{_JOURNAL}"
+        return self._private / f"{self.rank:06d}{JOURNAL}"
 
     def _shared_path(self, rank: int, suffix: str) -> str:
         return f"{self._prefix}/{rank:06d}{suffix}"
+
+
+def _is_public(path: str) -> bool:
+    """An object in a bucket has no mode."""
+    with contextlib.suppress(OSError):
+        return bool(os.stat(path).st_mode & stat.S_IROTH)
+    return False
+
+
+def _append_privately(path: str, data: bytes) -> None:
+    """Add durably to a file that only its owner can read."""
+    os.makedirs(os.path.dirname(path), exist_ok=True)
+    fd = _open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+    with io.BufferedWriter(io.FileIO(fd, "a")) as file:
+        with contextlib.suppress(OSError):  # version 0.2.0 has left it readable
+            os.fchmod(fd, 0o600)
+        file.write(data)
+        file.flush()
+        os.fsync(fd)
 
 
 def _write(path: str | Path, mode: str, data: bytes) -> None:
@@ -228,12 +315,12 @@ def _write(path: str | Path, mode: str, data: bytes) -> None:
         buffered.write(data)
 
 
-def _encoded(values: Iterable[Any]) -> bytes:
+def encoded(values: Iterable[Any]) -> bytes:
     """The first line break ends a line that a kill has torn."""
     return b"\n" + msgspec.json.Encoder().encode_lines(values)
 
 
-def _decoded(data: bytes, kind: Any) -> Iterator[Any]:
+def decoded(data: bytes, kind: Any) -> Iterator[Any]:
     decoder = msgspec.json.Decoder(kind)
     for line in filter(None, data.split(b"\n")):
         # Torn, or from a later version.

@@ -1,4 +1,4 @@
-"""Repeat the formatted times from which a set-up has named its outputs, such as Hydra's folder.
+"""Repeat the times and the random names after which a set-up has named its outputs.
 
 The clock itself keeps running, because timeouts and signed requests need it. `datetime` formats
 through `time.strftime` too.
@@ -17,10 +17,12 @@ MAX_CALLS_PER_SITE = 16
 """A function that formats more times than this writes a log."""
 
 MIN_CHARACTERS = 4
+UUID_CHARACTERS = 6
+"""Scripts often take only the start of a UUID."""
 
 
 class Timestamps:
-    """The results of `time.strftime` in one process's set-up."""
+    """The results of `time.strftime` and `uuid.uuid4` in one process's set-up."""
 
     def __init__(self, storage: Storage, history: History) -> None:
         self._storage = storage
@@ -50,6 +52,6 @@ class Timestamps:
     def created(self, path: str) -> None:
         """Record the times that are part of a new path."""
         for call, text in list(self._unused.items()):
-            if text in path:
+            if (text[:UUID_CHARACTERS] if " uuid " in call else text) in path:
                 del self._unused[call]
                 self._storage.add(Timestamp(call, text))

@@ -8,7 +8,6 @@ from __future__ import annotations
 import errno
 import os
 import pathlib
-import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from typing import Any
@@ -16,6 +15,7 @@ from typing import Any
 from unbroken.core.errors import UnbrokenError
 from unbroken.core.log import logger
 from unbroken.core.patches import Patch
+from unbroken.worker.attached_link import Continuing
 from unbroken.worker.record.callers import job_caller
 from unbroken.worker.record.entries import Output
 from unbroken.worker.record.hook import Hook
@@ -51,6 +51,7 @@ class View(ExitStack):
 
     Attributes:
         aliases: For each output that this start has named after another time, its first name.
+        replaced: The files whose whole content is from this start's repeated code.
     """
 
     def __init__(self, record: LaunchRecord) -> None:
@@ -59,6 +60,7 @@ class View(ExitStack):
         self._is_hooked = False
         self._has_announced = False
         self.aliases: dict[str, str] = {}
+        self.replaced: set[str] = set()
         record.on_phase = self._update_hooks
         self._update_hooks()
 
@@ -66,7 +68,7 @@ class View(ExitStack):
         record = self._record
         replays_inputs = record.inputs.is_restart and not record.phase
         is_needed = (
-            bool(record.outputs.hidden or self.aliases)
+            bool(record.outputs.hidden or self.aliases or record.versions)
             or record.is_replaying
             or replays_inputs
             or record.process.is_standby
@@ -79,11 +81,8 @@ class View(ExitStack):
                 access=self._access,
                 listdir=self._listdir,
                 scandir=self._scandir,
+                utime=self._stat,
             )
-            hook_os(
-                self, utime=self._stat, remove=self._remove, unlink=self._remove, rmdir=self._remove
-            )
-            self.enter_context(Patch(shutil, rmtree=Hook(shutil.rmtree, self._remove)))
         elif not is_needed:
             self.close()
         self._is_hooked = is_needed
@@ -108,16 +107,30 @@ class View(ExitStack):
         Raises FileNotFoundError for a hidden path.
         """
         record = self._record
-        if not (record.outputs.hidden or self.aliases) or record.is_inside:
+        if not self._is_hooked or record.is_inside:
             return file
         path = self.path_of(file)
+        if record.is_replaying and record.outputs.is_cache(path) and not exists(path):
+            record.process.ask(Continuing(record.call(os.path.realpath, path) or path))
+        if not (record.outputs.hidden or self.aliases or record.versions):
+            return file
+        if record.versions and (version := record.call(self._version_of, path)):
+            return version
         # A cache that is visible may need a file beside it that looks like a description of the
         # run.
         may_be_cache = for_reading and not record.outputs.is_from_later(path, record.phase)
         if not may_be_cache and record.call(self.is_hidden, path):
             record.call(self._announce, path)
+            record.unseen.add(path)
             raise absent(file)
         return path if path in self.aliases.values() else file
+
+    def _version_of(self, path: str) -> str:
+        record = self._record
+        version = record.versions.get(os.path.realpath(path), "") if job_caller() else ""
+        if version and not record.phase:
+            record.unseen.add(path)
+        return version
 
     def _announce(self, path: str) -> None:
         """A script that resumes by itself looks just like a person who wants to go back."""
@@ -188,8 +201,9 @@ class View(ExitStack):
         outputs = self._record.outputs
         if not path or not outputs.holds_later(path, self._record.phase) or job_caller() is None:
             return False
-        if path in outputs.earlier:
-            outputs.hidden.add(path)
+        if path in self.replaced:  # such as a temporary name that training has used too
+            return False
+        outputs.hide_tree(path)
         return True
 
     def _stat(self, original: Callable[..., Any], path: Any, *args: Any, **kwargs: Any) -> Any:
@@ -211,11 +225,6 @@ class View(ExitStack):
         with suppress(FileNotFoundError):
             return bool(self._stat(original, path, *args, **kwargs))
         return False
-
-    def _remove(self, original: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
-        if not self.pretends_to_remove(path, kwargs.get("dir_fd")):
-            self.before_change(path, kwargs.get("dir_fd"), if_exists=True)
-            original(path, *args, **kwargs)
 
     def _listdir(self, original: Callable[..., list[Any]], path: Any = None) -> list[Any]:
         left_out = self._record.call(self._left_out, path) or ()

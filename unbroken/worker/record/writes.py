@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import io
 import os
 import shutil
 import tempfile
@@ -13,10 +14,12 @@ import weakref
 from collections.abc import Callable
 from typing import IO, Any, NamedTuple
 
+from unbroken.worker.attached_link import Continuing, Overwriting
 from unbroken.worker.record.callers import calling_module, job_caller
 from unbroken.worker.record.entries import is_training
 from unbroken.worker.record.inputs import MAX_FILE_BYTES
 from unbroken.worker.record.launch_record import LaunchRecord
+from unbroken.worker.record.outputs import looks_like_checkpoint
 from unbroken.worker.record.side_effects import PostponedWrite, guarded_standby
 from unbroken.worker.record.view import View
 
@@ -41,7 +44,8 @@ class Target(NamedTuple):
     Attributes:
         name: What to pass to the operating system.
         continues: It is a log that must keep its rows.
-        may_be_log: All its text is the job's.
+        was_hidden: It exists, but not for the job.
+        may_be_log: It is opened as text.
     """
 
     path: str
@@ -66,15 +70,24 @@ class Writes:
         self._record = record
         self._view = view
         self._kept: set[str] = set()
+        self._announced: set[tuple[str, int]] = set()
+        record.put_results_back = self._put_results_back
         record.after_replay.callback(self._put_results_back)
 
     def open(self, open_file: Callable[..., Any], file: Any, mode: str) -> Any:
         """Open a file for writing. `open_file` has the job's arguments."""
         if self._can_postpone(file, mode):
             return self._postpone(open_file, self._view.path_of(file), mode)
-        target = self.prepare(file, replaces="w" in mode, is_text="b" not in mode)
+        target = self.prepare(
+            file, replaces="w" in mode, is_text="b" not in mode, is_exclusive="x" in mode
+        )
         if target is None:
             return open_file()
+        record = self._record
+        if target.continues and "w" in mode and not _can_write_in_place(target.path):
+            opened = open_file(opener=lambda *_: _open(os.devnull, os.O_WRONLY))
+            record.call(record.logs.write_anew, target.path, opened, now=not record.is_replaying)
+            return opened
         opened = open_file(opener=lambda _, flags: target.open(flags))
         self._follow(target, opened, mode)
         return opened
@@ -167,7 +180,8 @@ class Writes:
                 real.seek(0, os.SEEK_END)
                 self._follow(target, file, mode)
                 held.seek(start)
-                shutil.copyfileobj(held, real)
+                shutil.copyfileobj(held, getattr(file, "buffer", file))
+                file.flush()
 
         record.effects.postponed.append(PostponedWrite(path, write, is_complete, is_unchanged))
         record.effects.recreated.append(path)
@@ -176,10 +190,22 @@ class Writes:
         record.effects.catch_up()  # the promotion may have come meanwhile
         return opened
 
-    def prepare(self, file: Any, *, replaces: bool, is_text: bool = False) -> Target | None:
+    def prepare(
+        self,
+        file: Any,
+        *,
+        replaces: bool,
+        is_text: bool = False,
+        is_exclusive: bool = False,
+        in_place: bool = True,
+    ) -> Target | None:
         """Call before a file is created, replaced or appended to.
 
         Returns None if that is not recorded.
+
+        Args:
+            is_exclusive: The call fails if the path exists.
+            in_place: False for a rename.
         """
         self._view.before_change(file)
         caller = job_caller()
@@ -191,31 +217,66 @@ class Writes:
             f"{caller.f_globals.get('__name__')}.",
             replaces=replaces,
             is_text=is_text,
+            is_exclusive=is_exclusive,
+            in_place=in_place,
         )
 
-    def _prepare(self, file: Any, caller: str, *, replaces: bool, is_text: bool) -> Target | None:
+    def _prepare(
+        self,
+        file: Any,
+        caller: str,
+        *,
+        replaces: bool,
+        is_text: bool,
+        is_exclusive: bool = False,
+        in_place: bool = True,
+    ) -> Target | None:
         record = self._record
         path = self._job_path(file)
         if not path:
             return None
         path = self._first_name(path)
+        is_text = is_text and not caller.endswith(_OWN_CONTINUATION)
+        if record.is_replaying and is_text and record.logs.is_known(path):
+            record.process.ask(Continuing(os.path.realpath(path)))
         exists = os.path.lexists(path)
         if exists and not (os.path.isfile(path) or os.path.islink(path)):
             return None
         was_hidden = exists and record.outputs.is_hidden(path, record.phase)
-        is_text = is_text and not caller.endswith(_OWN_CONTINUATION)
+        if exists and is_exclusive and not was_hidden:
+            was_hidden = record.repeats.was_created(path, record.moment)
         continues = (
             exists and is_text and record.logs.continues(path, is_replaying=record.is_replaying)
         )
-        if replaces and not continues and self._is_result(path):
+        if replaces and not continues:
+            self._before_replacing(path, in_place=in_place)
+        if replaces or not exists or record.outputs.is_own(path):
+            self._written(path, existed=exists, was_hidden=was_hidden)
+        name = path if path in self._view.aliases.values() else file
+        return Target(path, name, was_hidden, continues, may_be_log=is_text)
+
+    def _before_replacing(self, path: str, *, in_place: bool) -> None:
+        record = self._record
+        if record.versions:
+            record.versions.pop(os.path.realpath(path), None)
+        if record.is_replaying:
+            self._view.replaced.add(path)
+            record.unseen.discard(path)
+        if self._is_result(path):
             self._kept.add(path)
             _keep_aside(path)
             atexit.register(record.call, record.abandon_replay)
-        is_own = replaces or not exists or record.outputs.is_own(path)
-        if is_own:
-            self._written(path, existed=exists, was_hidden=was_hidden)
-        name = path if path in self._view.aliases.values() else file
-        return Target(path, name, was_hidden, continues, may_be_log=is_text and is_own)
+        elif (path, record.phase) not in self._announced and os.path.isfile(path):
+            self._announced.add((path, record.phase))
+            is_input = record.inputs.was_read(path) and not record.outputs.is_own(path)
+            overwriting = Overwriting(
+                os.path.realpath(path),
+                in_place,
+                input_of=record.process.private.name if is_input else "",
+                # The restored state takes the place of the script's own checkpoint.
+                is_unseen=path in record.unseen and not looks_like_checkpoint(path),
+            )
+            record.process.ask(overwriting)
 
     def reuse_folder(self, file: Any) -> bool:
         """Return True if the job creates a folder that only an earlier start has made: in its
@@ -233,7 +294,10 @@ class Writes:
             and record.outputs.is_new_to_process(path)
             and record.outputs.earlier[path].phase == record.phase
         )
-        if not (record.outputs.is_hidden(path, record.phase) or (is_repeated and os.listdir(path))):
+        is_left_over = (is_repeated and bool(os.listdir(path))) or bool(
+            record.phase and record.repeats.was_created(path, record.moment)
+        )
+        if not (record.outputs.is_hidden(path, record.phase) or is_left_over):
             return False
         if path != named:  # native code and other processes use the new name too
             with contextlib.suppress(FileExistsError):
@@ -268,7 +332,7 @@ class Writes:
     ) -> None:
         record = self._record
         record.timestamps.created(path)
-        record.outputs.written(path, record.phase, existed=existed, is_folder=is_folder)
+        record.outputs.written(path, *record.moment, existed=existed, is_folder=is_folder)
         if was_hidden and record.process.is_standby:
             record.effects.recreated.append(path)
         if was_hidden and record.process.has_other_nodes:
@@ -290,9 +354,20 @@ class Writes:
         for path in self._kept | of_set_up:
             with contextlib.suppress(OSError):  # there is none, or another rank was first
                 os.replace(_kept_name(path), path)
+        self._view.replaced.clear()
 
 
 _open = os.open
+
+
+def _can_write_in_place(path: str) -> bool:
+    """A mounted bucket may only let a file be written from its start."""
+    try:
+        with io.FileIO(path, "r+") as file:
+            file.truncate(os.fstat(file.fileno()).st_size)
+    except OSError:
+        return False
+    return True
 
 
 def _kept_name(path: str) -> str:

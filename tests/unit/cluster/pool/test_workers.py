@@ -99,10 +99,12 @@ def test_workers_get_the_variables_of_torchruns_own_agent(
     assert {local: variables(config, assignment, local, inherited) for local in range(2)} == theirs
 
 
-def test_the_local_rank_is_substituted_as_by_torchrun_but_not_in_an_attached_command(tmp_path):
+def test_the_local_rank_is_substituted_as_by_torchrun_but_not_in_an_attached_command(
+    tmp_path, links
+):
     argv = ("train.py", "--a=${local_rank}", "--b=$local_rank", "$$5", "${other}")
     setup = Setup(
-        config=parse(["-m", "train"], str(tmp_path)).config, python="", argv=argv, links=None
+        config=parse(["-m", "train"], str(tmp_path)).config, python="", argv=argv, links=links
     )
     assert WorkerPool(setup, SystemClock(), print)._argv(3) == (
         "train.py",

@@ -19,6 +19,7 @@ from unbroken.cluster import inner_launchers as launchers
 from unbroken.cluster.flags.command import parse
 from unbroken.cluster.launch import Outcome
 from unbroken.core.attachment import ATTACHMENT, BOOTSTRAP, Attachment, attachment_in_force
+from unbroken.worker.attached_link import Answer
 
 
 @pytest.fixture
@@ -34,7 +35,7 @@ def job(tmp_path, links, monkeypatch):
         )
         return job.outcome, False
 
-    links.launch.num_trained = 2
+    links.answer_attached = lambda pid, request: Answer(index=2)
     (tmp_path / "train.py").touch()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(os, "environ", dict(os.environ, PYTHONPATH=f"src:{BOOTSTRAP}"))

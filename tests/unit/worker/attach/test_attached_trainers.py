@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from tests.rigs.recorded import serve_attached
 from unbroken.core.attachment import ATTACHMENT, Attachment, attachment_in_force
 from unbroken.core.errors import Refused
 from unbroken.integrations import attaching
@@ -21,6 +22,7 @@ def attach(tmp_path, links, monkeypatch):
             Attachment(directory=str(tmp_path / "run"), link=links.path, **fields).encoded(),
         )
 
+    serve_attached(links, tmp_path / "run")
     monkeypatch.setattr("unbroken.worker.attach.supervisor._die_with", lambda *_: None)
     return start_process
 
@@ -41,7 +43,8 @@ def test_trainings_are_numbered_across_the_processes_of_a_command(attach):
         assert [train(), train()] == ["run-4", "run-5"]
 
 
-def test_a_command_that_starts_fewer_processes_than_asked_for_is_refused(attach):
+def test_a_command_that_starts_fewer_processes_than_asked_for_is_refused(attach, monkeypatch):
+    monkeypatch.delenv("UNBROKEN_LAUNCH_FILE")  # under a launcher, a refusal ends the process
     attach(flags={"nnodes": "--nnodes=4"})
     with pytest.raises(Refused, match="--nnodes=4 is for the launcher inside"):
         train()

@@ -10,4 +10,7 @@ def job(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path / "project")
     job = RecordedJob(tmp_path)
     yield job
+    for launcher in job.launchers.values():
+        launcher.close(is_finished=False)
+        assert not launcher._keeping.is_off
     assert not job.record._part.is_off

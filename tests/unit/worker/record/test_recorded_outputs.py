@@ -208,10 +208,10 @@ def test_the_log_of_two_trainings_is_cut_only_in_the_second(job):
         with job.start(), open("rows", "w") as file:
             for name, first in zip("ab", firsts, strict=True):
                 print(name, file=file)
-                job.train(first, run=None if name == "a" else "second")
+                job.train(first)
                 for step in job.steps(3 if name == "a" else last):
                     print(step, file=file)
-                job.record.closed()
+                job.record.call(job.record.closed)
     assert files()["rows"].split() == list("a123b123")
 
 

@@ -1,0 +1,310 @@
+"""Answer what the processes of an attached command ask of the outermost launcher on their node."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import threading
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from unbroken.cluster.attached import second_launch
+from unbroken.cluster.attached.backup import SMALL_BYTES, Backup, spare_bytes
+from unbroken.cluster.attached.job_files import JobFiles, open_for_writing
+from unbroken.cluster.attached.keeper import FileKeeper, detach
+from unbroken.cluster.attached.numbering import Numbering, Program, identity
+from unbroken.cluster.attached.putting_back import Comparison
+from unbroken.cluster.attached.runs import RunNote, Runs
+from unbroken.core.attachment import Attachment
+from unbroken.core.errors import Refused
+from unbroken.core.optional_part import OptionalPart
+from unbroken.core.os import descendants, is_alive
+from unbroken.core.ports import Clock, unix_time, whole_environment
+from unbroken.core.runtime import runtime_directory
+from unbroken.core.settings import early_option
+from unbroken.store.tiers.choose import local_folder
+from unbroken.worker import attached_link as messages
+from unbroken.worker.attached_link import Answer
+from unbroken.worker.record.inputs import sampled_digest
+from unbroken.worker.record.launch_record import short_digest
+from unbroken.worker.record.storage import FOLDER
+
+SCRATCH_PREFIX = "unbroken-run-"
+"""Of a launcher's private folder."""
+
+CLOSE_TIMEOUT_S = 10.0
+"""A request may hang on a file server. The next launch then finishes its work."""
+
+
+class AttachedCommand:
+    """The trainings and files of one launch. Any thread may call it.
+
+    Args:
+        argv: The command.
+        scratch: The launcher's private folder.
+    """
+
+    def __init__(
+        self,
+        attachment: Attachment,
+        argv: Sequence[str],
+        scratch: str,
+        clock: Clock,
+        say: Callable[[str], None],
+    ) -> None:
+        self._directory = attachment.directory
+        self._scratch = os.path.realpath(scratch)
+        self._clock = clock
+        self._say = say
+        self._launched_s = unix_time(clock)
+        self._inherited = open_for_writing([os.getpid()])
+        self._runs = Runs(attachment, Path(scratch, "record"))
+        command = short_digest("\0".join(word + sampled_digest(word) for word in argv))
+        self._takes_edits = early_option("run", "if_changed") == "continue"
+        self._numbering = Numbering(command, self._runs, takes_edits=self._takes_edits)
+        self._launch_lock = second_launch.LaunchLock(attachment.directory)
+        self._mutex = threading.Lock()
+        self._restarted: list[int] = []
+        self._keeping = OptionalPart(
+            "the keeping of the job's files", is_own=lambda error: not isinstance(error, Refused)
+        )
+        self._awaited: dict[int, int] = {}
+        """The placeholder of each run whose set-up is being repeated."""
+        self._live: dict[int, int] = {}
+        """The placeholder of each run that is being trained."""
+        self._inputs: dict[str, Backup] = {}
+        """The first versions of the files that a set-up has read and the job has overwritten."""
+
+    def refuse_second_launch(self, *, has_one_node: bool) -> None:
+        """Raises Fenced. Call before the command starts."""
+        second_launch.refuse_on_this_host(self._directory, self._clock)
+        alone = [number for number, note in self._runs.notes().items() if note.has_one_node]
+        second_launch.refuse_on_other_hosts(map(self._runs.directory_of, alone), self._clock)
+        if has_one_node:
+            self._launch_lock.take()
+
+    def restart(self, placeholder: int) -> None:
+        """Call before a program starts again. It never waits, although a file server may hang."""
+        self._restarted.append(placeholder)
+
+    def answer(self, pid: int, request: messages.Request) -> Answer:
+        """The process waits meanwhile."""
+        with self._mutex:
+            while self._restarted:
+                self._numbering.restart(self._restarted.pop(0))
+            try:
+                if isinstance(request, messages.AboutTraining):
+                    return self._answer_about_training(pid, request)
+                return self._keeping.call(lambda: self._try_files(pid, request)) or Answer()
+            except Refused as error:
+                return Answer(refusal=str(error))
+
+    def skipped_run(self) -> str:
+        """Return an unfinished run that the command has left out, or ""."""
+        return next(iter(self._numbering.skipped()), "")
+
+    def close(self, *, is_finished: bool) -> None:
+        """Call after the command's last process."""
+        with self._launch_lock, self._keeping.guard(), contextlib.suppress(OSError):
+            if not self._mutex.acquire(timeout=CLOSE_TIMEOUT_S):
+                return
+            for backup in self._inputs.values():
+                backup.remove()
+            if "_keeper" in vars(self):
+                self._keeper.close(is_finished=is_finished)
+
+    def _answer_about_training(self, pid: int, request: messages.AboutTraining) -> Answer:
+        numbering = self._numbering
+        placeholder = request.placeholder
+        match request:
+            case messages.Starting():
+                words = identity(request.argv, request.variables, whole_environment())
+                numbering.programs[pid] = Program(words)
+            case messages.TrainingEnded():
+                numbering.ended(placeholder, request.index)
+            case messages.Training():
+                index = request.index
+                if index is None:
+                    index = numbering.next_index(placeholder)
+                    if request.begins:
+                        numbering.program(placeholder).trainer = pid
+                number = numbering.number(
+                    placeholder, index, takes=request.begins, by_order=not request.has_one_node
+                )
+                if request.begins and request.has_one_node:
+                    self._launch_lock.take()
+                return Answer(index=index, number=number)
+        return Answer()
+
+    # Files
+
+    @functools.cached_property
+    def _store(self) -> str:
+        folder = os.path.join(os.path.realpath(local_folder(self._directory, FOLDER)), FOLDER)
+        with contextlib.suppress(OSError):
+            os.mkdir(folder)
+        return os.path.join(folder, "kept")
+
+    @functools.cached_property
+    def _keeper(self) -> FileKeeper:
+        """Use it only once a run exists."""
+        return FileKeeper(self._store, {self._scratch}, self._say)
+
+    def _try_files(self, pid: int, request: messages.Request) -> Answer | None:
+        try:
+            return self._answer_about_files(pid, request)
+        except OSError as error:
+            self._say(
+                f"WARNING: could not keep or put back the job's files in {self._store}: {error}"
+            )
+            return None
+
+    def _answer_about_files(self, pid: int, request: messages.Request) -> Answer | None:
+        match request:
+            case messages.Repeating():
+                return self._repeating(request)
+            case messages.RunOpened():
+                return self._opened(pid, request)
+            case messages.Resumed() if request.number not in self._live:
+                return self._resumed(pid, request, is_repeat=True)
+            case messages.RunFinished():
+                self._finished(request)
+            case messages.HandedOver() if self._runs.notes():
+                self._awaited.clear()
+                self._keeper.settle(Comparison(is_same_code=False, open_files=self._open_files()))
+            case messages.Continuing() if self._runs.notes():
+                self._keeper.put_back_log(request.path)
+            case messages.Overwriting():
+                self._overwriting(request)
+        return None
+
+    def _repeating(self, request: messages.Repeating) -> Answer:
+        """A repeat that has failed leaves its backup, which is older and so the better one."""
+        is_anothers = self._live.get(request.number, request.placeholder) != request.placeholder
+        if request.placeholder and is_anothers:
+            return Answer()
+        if request.number in self._runs.notes() and request.keeps:
+            self._live = {
+                number: placeholder
+                for number, placeholder in self._live.items()
+                if request.placeholder not in (0, placeholder)
+            }
+            if self._numbering.has_trained(request.placeholder, request.number):
+                self._awaited[request.number] = request.placeholder
+            self._keep()
+        first = self._inputs.get(request.command)
+        files = () if first is None else first.files.values()
+        return Answer(versions={kept.path: kept.copy for kept in files if kept.is_whole})
+
+    def _keep(self) -> None:
+        if not self._keeper.is_keeping:
+            idle = [number for number in self._runs.notes() if number not in self._live]
+            self._keeper.keep(self._files_of(idle), self._open_files())
+
+    def _opened(self, pid: int, request: messages.RunOpened) -> Answer:
+        keeper = self._keeper
+        number = request.number
+        self._live.pop(number, None)
+        self._write_note(pid, request)
+        if not request.is_repeat:
+            keeper.forget_end(number)
+            return self._resumed(pid, request, is_repeat=False)
+        keeper.put_back_removed()
+        if not keeper.has_end(number, request.step):
+            return Answer()
+        self._awaited.pop(number, None)
+        has_later = self._numbering.comes_later(request.placeholder, number)
+        answer = Answer() if has_later else self._settle(pid, request, is_repeat=True)
+        answer.is_finished = True
+        is_strict = has_later and not self._takes_edits
+        answer.versions = keeper.show_end(number, request.step, is_strict=is_strict)
+        return answer
+
+    def _write_note(self, pid: int, request: messages.RunOpened) -> None:
+        before = self._runs.notes().get(request.number, RunNote())
+        others = [note.streams for one, note in self._runs.notes().items() if one in self._live]
+        words = self._numbering.program(request.placeholder).words
+        is_same = before.command == self._numbering.command and before.words <= words
+        note = RunNote(
+            words=before.words if is_same else words,
+            command=self._numbering.command,
+            has_one_node=request.has_one_node,
+            launched_s=before.launched_s or self._launched_s,
+            opened_s=before.opened_s or unix_time(self._clock),
+            folders=before.folders | {os.getcwd(), request.folder},
+            streams=before.streams | self._open_files(pid).difference(*others),
+        )
+        self._runs.write_note(request.number, note)
+
+    def _resumed(self, pid: int, request: messages.AboutRun, *, is_repeat: bool) -> Answer:
+        self._live[request.number] = request.placeholder
+        answer = self._settle(pid, request, is_repeat=is_repeat)
+        self._keeper.release()
+        return answer
+
+    def _settle(self, pid: int, request: messages.AboutRun, *, is_repeat: bool) -> Answer:
+        comparison = Comparison(
+            is_repeat=is_repeat,
+            is_same_code=not request.is_changed,
+            open_files=self._open_files(pid),
+            seekable=self._open_files(pid, alone=True),
+        )
+        self._awaited.pop(request.number, None)
+        self._keeper.settle(comparison)
+        beside = set(self._awaited.values()) - {request.placeholder}
+        if any(map(is_alive, beside)):
+            self._keep()
+        return Answer(joined=comparison.joined)
+
+    def _finished(self, request: messages.RunFinished) -> None:
+        number = request.number
+        self._live.pop(number, None)
+        if not self._keeper.has_end(number, request.step):
+            since_s = self._runs.notes()[number].opened_s
+            self._keeper.keep_end(number, request.step, self._files_of([number]), since_s)
+        if self._numbering.comes_later(request.placeholder, number):
+            self._keep()
+
+    def _overwriting(self, request: messages.Overwriting) -> None:
+        path = request.path
+        has_run = bool(self._runs.notes())
+        if request.is_unseen and has_run:
+            self._keeper.set_aside(path)
+        if request.input_of:
+            self._keep_input(request, has_run=has_run)
+        if has_run:
+            self._keeper.before_overwrite(path, in_place=request.in_place)
+
+    def _keep_input(self, request: messages.Overwriting, *, has_run: bool) -> None:
+        name = f"inputs-{request.input_of}"
+        if request.input_of not in self._inputs:
+            folder = os.path.join(self._store if has_run else self._scratch, name)
+            Backup(folder).remove()  # of a launcher that was killed
+            self._inputs[request.input_of] = Backup(folder)
+        backup = self._inputs[request.input_of]
+        status = os.lstat(request.path)
+        limit = max(SMALL_BYTES, spare_bytes(request.path))
+        if request.path not in backup.files and status.st_size <= limit:
+            kept = backup.describe(request.path, status)
+            backup.add([kept])
+            if request.in_place and kept.is_linked:
+                detach(request.path)
+
+    def _files_of(self, numbers: Sequence[int]) -> JobFiles:
+        files = JobFiles()
+        for number in numbers:
+            files.add(self._runs.notes()[number], self._runs.entries(number))
+        return files
+
+    def _open_files(self, *pids: int, alone: bool = False) -> set[str]:
+        """Return what the command's processes, or these `alone`, are writing."""
+        if not alone:
+            pids += tuple(descendants(os.getpid()))
+        runs = [os.path.realpath(self._runs.directory_of(one)) for one in self._runs.notes()]
+        ours = tuple(folder + os.sep for folder in (self._scratch, runtime_directory(), *runs))
+        return {
+            path
+            for path in open_for_writing(pids) - self._inherited
+            if not path.startswith(ours) and SCRATCH_PREFIX not in path
+        }

@@ -1,0 +1,164 @@
+"""What the processes of an attached command ask of the outermost launcher on their node.
+
+The requests use the socket of `link.py`, and `cluster/attached` answers them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+
+import msgspec
+from msgspec import Struct, field
+
+from unbroken.core.os import short_socket_path
+
+PLACEHOLDER = "UNBROKEN_PLACEHOLDER"
+"""The pid of the nearest placeholder above a process. See `attach/placeholder.py`."""
+
+
+def own_placeholder() -> int:
+    """Return 0 if this process restarts with the whole command."""
+    return int(os.environb.get(PLACEHOLDER.encode(), 0))
+
+
+class _Request(Struct, frozen=True, tag=True, kw_only=True):
+    placeholder: int = field(default_factory=own_placeholder)
+
+
+class Starting(_Request, frozen=True):
+    """A Python program of the command offers to get a placeholder."""
+
+    argv: list[str]
+    variables: dict[str, str]
+
+
+class Exited(_Request, frozen=True):
+    """A placeholder's program has ended. The answer may take as long as an outage.
+
+    Attributes:
+        is_wanted: Its parent has sent it a signal to end.
+        has_passed_data: It has read or written a stream that the command may use as data.
+    """
+
+    code: int
+    is_wanted: bool = False
+    has_passed_data: bool = False
+
+
+class Training(_Request, frozen=True):
+    """Asks for a training's number. `index` is its place in its program, if the caller knows it."""
+
+    index: int | None
+    has_one_node: bool
+    begins: bool = False
+
+
+class TrainingEnded(_Request, frozen=True):
+    """The training at this place in its program has ended."""
+
+    index: int
+
+
+class Repeating(_Request, frozen=True):
+    """A process is about to run the set-up of a run that may exist.
+
+    Attributes:
+        command: Names its launch record.
+        keeps: The files are to be backed up. A standby and the ranks of other nodes only ask.
+    """
+
+    number: int
+    command: str
+    keeps: bool
+
+
+class AboutRun(_Request, frozen=True):
+    """Rank 0 sends these. With `is_changed`, the launch has other arguments or files."""
+
+    number: int
+    step: int
+    is_changed: bool
+
+
+class RunOpened(AboutRun, frozen=True):
+    """With `is_repeat`, an earlier start has got this far too. `folder` is the working one."""
+
+    is_repeat: bool
+    has_one_node: bool
+    folder: str
+
+
+class Resumed(AboutRun, frozen=True):
+    """The last code before the restored step has been repeated."""
+
+
+class RunFinished(AboutRun, frozen=True):
+    """The training has reached its end."""
+
+
+class HandedOver(_Request, frozen=True):
+    """What the command has repeated on this node is over, and another node has rank 0."""
+
+
+class Continuing(_Request, frozen=True):
+    """Repeated code is about to open a log, or to look for a dataset's cache."""
+
+    path: str
+
+
+class Overwriting(_Request, frozen=True):
+    """Python is about to replace a file.
+
+    Attributes:
+        in_place: It is going to empty the file, and not to rename another one over it.
+        input_of: The `command` whose set-up has read it, or "".
+        is_unseen: A repeated set-up has looked for it, and was not shown this version.
+    """
+
+    path: str
+    in_place: bool
+    input_of: str = ""
+    is_unseen: bool = False
+
+
+AboutTraining = Starting | Training | TrainingEnded
+AboutFiles = Repeating | RunOpened | Resumed | RunFinished | HandedOver | Continuing | Overwriting
+Request = Exited | AboutTraining | AboutFiles
+
+
+class Answer(Struct, kw_only=True):
+    """Each request uses some of these.
+
+    Attributes:
+        variables: Tells a placeholder to start its program, with these further variables.
+        index, number: Those of the training.
+        is_finished: The run was at its end already.
+        versions: The copies to read in place of some files.
+        joined: Open files that have got their old bytes back. Writes must continue at their end.
+        refusal: Why the job must stop, or "".
+    """
+
+    variables: dict[str, str] | None = None
+    index: int = 0
+    number: int = 0
+    is_finished: bool = False
+    versions: dict[str, str] = {}
+    joined: list[str] = []
+    refusal: str = ""
+
+
+def ask(link: str, request: Request) -> Answer:
+    """Wait for the answer. It is empty if the launcher is gone, or is on another host."""
+    with (
+        contextlib.suppress(OSError, UnicodeError, msgspec.MsgspecError),
+        socket.socket(socket.AF_UNIX) as connection,
+        connection.makefile("rb") as stream,
+    ):
+        connection.settimeout(None)
+        with short_socket_path(link) as name:
+            connection.connect(name)
+        connection.sendall(msgspec.json.encode(request) + b"\n", socket.MSG_NOSIGNAL)
+        return msgspec.json.decode(stream.readline(), type=Answer)
+    return Answer()

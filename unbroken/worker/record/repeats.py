@@ -1,0 +1,58 @@
+"""Let repeated code succeed at what its first attempt has done on disk.
+
+A restart takes the script's variables back to the snapshot, but not its files. So a repeated step
+may remove a checkpoint that is gone, or create a link that is there.
+"""
+
+from __future__ import annotations
+
+from unbroken.worker.record.entries import Output, Removed
+from unbroken.worker.record.history import History
+from unbroken.worker.record.outputs import MAX_OUTPUTS, Outputs, parents
+from unbroken.worker.record.storage import Storage
+
+Moment = tuple[int, int]
+"""A phase, and the number of finished steps."""
+
+
+class Repeats:
+    """What the earlier starts have removed and created. Each is excused once."""
+
+    def __init__(self, storage: Storage, history: History, outputs: Outputs) -> None:
+        self._storage = storage
+        self._outputs = outputs
+        self._created = {(one.path, (one.phase, one.step)) for one in history.entries(Output)}
+        # In a later launch, a stop file that the job has consumed must not count again.
+        self._removed = set(history.entries(Removed, launch=history.launch))
+        self._has_removed: set[str] = set()
+        self._has_created: set[str] = set()
+
+    def removed(self, path: str, moment: Moment) -> None:
+        """Call after a removal, or after a rename for its source."""
+        if path not in self._has_removed and len(self._has_removed) < MAX_OUTPUTS:
+            self._has_removed.add(path)
+            if not self._outputs.is_own(path):
+                self._storage.add(Removed(path, *moment))
+
+    def was_removed(self, path: str, moment: Moment) -> bool:
+        """Return True if this missing path would be there, had the job not failed."""
+        outputs = self._outputs
+        if path in self._has_removed:
+            return False
+        written = [outputs.earlier[one] for one in (path, *parents(path)) if one in outputs.earlier]
+        is_older = any(
+            (output.phase, output.step) <= moment and (output.path == path or output.phase % 2)
+            for output in written
+        )
+        return (is_older and moment[0] > 0) or Removed(path, *moment) in self._removed
+
+    def was_created(self, path: str, moment: Moment) -> bool:
+        """Return True if this existing path would not be there yet, had the job not failed."""
+        if path in self._has_created:
+            return False
+        # What is inside a folder that a step has made is not recorded.
+        candidates = (path, *parents(path)) if moment[0] % 2 else (path,)
+        if not any((one, moment) in self._created for one in candidates):
+            return False
+        self._has_created.add(path)
+        return True
