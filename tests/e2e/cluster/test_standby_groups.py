@@ -2,8 +2,10 @@
 it trains.
 """
 
+import contextlib
 import os
 import signal
+import sqlite3
 
 import psutil
 import pytest
@@ -17,7 +19,7 @@ from tests.rigs.nodes import Cluster
 pytestmark = [pytest.mark.timeout(900), pytest.mark.long]
 
 SCRIPT = """
-import datetime, os, sys, time, torch
+import datetime, os, sqlite3, sys, time, torch
 import torch.distributed as dist
 from pathlib import Path
 folder, mode = Path(sys.argv[1]), sys.argv[2]
@@ -36,6 +38,8 @@ if rank == 0:
     settings.write_text("2")
 dist.barrier()
 scale = int(settings.read_text()) if settings.exists() else 1
+if mode == "table":
+    sqlite3.connect(folder / f"{rank}.db").executescript(f"drop table if exists owner; create table owner as select {os.getpid()}")
 torch.manual_seed(0)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(torch.nn.Linear(9, 9), torch.nn.Dropout()))
 optimizer = torch.optim.AdamW(model.parameters())
@@ -176,3 +180,22 @@ def test_I26_an_edit_after_the_standby_of_a_single_process_has_started_is_named_
     ) and "train.py has changed" in job.errors
     (standby,) = (one.pid for one, title in titles.items() if "hot standby" in title)
     assert (int((tmp_path / "last-0").read_text().split()[0]) == standby) == (not if_changed)
+
+
+def test_I27_standbys_of_three_ranks_clear_a_table_only_as_workers(tmp_path, plain):
+    (tmp_path / "hold-4").touch()
+    with cluster_in(tmp_path, "table", workers=3) as cluster:
+        nodes = [cluster.start(0, "--standalone", "--local-addr", "127.0.0.1", *flags(tmp_path), nodes=1)]
+        standbys = waiting(cluster, nodes, 3, "hot standby before it changes")
+        (worker,) = titled(nodes, "(rank 1)")
+        assert owner_of_table(tmp_path) == worker
+        os.kill(worker, signal.SIGKILL)
+        (tmp_path / "hold-4").unlink()
+        assert nodes[0].wait() == 0
+    assert_finished_by(standbys, tmp_path)
+    assert logs(tmp_path) == plain
+
+
+def owner_of_table(folder):
+    with contextlib.closing(sqlite3.connect(folder / "1.db")) as base:
+        return base.execute("select * from owner").fetchone()[0]

@@ -2,7 +2,8 @@
 a port.
 
 Its set-up may still use the caches of libraries and its own temporary files, and run programs that
-only read. `Writes` also lets it log.
+only read. `Writes` also lets it log. What these hooks cannot see is held by
+`standby/native_writes.py`.
 """
 
 from __future__ import annotations
@@ -109,8 +110,11 @@ class SideEffects(ExitStack):
 
     def before_change(self, path: str) -> None:
         """Call before a path is created, written, renamed or removed."""
-        if self.disturbs(path) and (standby := parking()) is not None:
-            standby.wait(f"before it changes {path}")
+        if path and (standby := guarded_standby()) is not None:
+            if self.disturbs(path):
+                standby.wait(f"before it changes {path}")
+            elif not exists(path + os.sep):  # an existing folder may hold anything
+                standby.allow(_locked_build(path) or path)
         self.catch_up()
 
     def before_read(self, path: str) -> None:
@@ -167,6 +171,15 @@ class SideEffects(ExitStack):
             return original(*args, **kwargs)
 
         self.enter_context(Patch(owner, **{name: guarded}))
+
+
+def _locked_build(path: str) -> str:
+    """Return the folder of the torch extension whose lock this is, or "".
+
+    Its compiler must not be held, because the job may need that lock.
+    """
+    folder, name = os.path.split(path)
+    return folder if name == "lock" and exists(os.path.join(folder, "build.ninja")) else ""
 
 
 def _is_trusted() -> bool:

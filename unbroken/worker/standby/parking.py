@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
 import sys
 import threading
 from collections.abc import Callable, Mapping
@@ -25,8 +26,10 @@ from setproctitle import setproctitle
 from unbroken.core.devices import VARIABLES
 from unbroken.core.os import set_oom_score
 from unbroken.core.patches import Patch
-from unbroken.diagnosis.stacks import own_stack, script_line
+from unbroken.diagnosis.stacks import current_stack, own_stack, script_line
 from unbroken.worker.link import LAUNCH_FILE, Parked, tell
+from unbroken.worker.standby.native_writes import KnownWriters, Trace
+from unbroken.worker.standby.tracer import has_data
 
 TITLE = "unbroken: hot standby"
 
@@ -36,6 +39,7 @@ OOM_SCORE = 1000
 If the node runs out of memory, the kernel would otherwise kill a worker, which is larger.
 """
 
+_KERNEL_CACHES = ("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "CUDA_CACHE_PATH")
 _MAPPING_MODULES = ("os", "collections.abc", "unbroken.core.ports")
 _current: Parking | None = None
 
@@ -81,6 +85,7 @@ class Parking:
         self._lock = threading.RLock()
         self._has_reported = False
         self._usual_oom_score: int | None = None
+        self._trace: Trace | None = None
         self._log = rules.log
         self._streams = {number: os.dup(number) for number in (1, 2)}
         self._kind: Any = type(os.environ)
@@ -99,6 +104,8 @@ class Parking:
                 os.dup2(file.fileno(), number)
         setproctitle(TITLE)
         self._usual_oom_score = set_oom_score(self._pid, OOM_SCORE)
+        if self.rules.is_guarded:
+            self._guard_files(orders)
         _current = self
         # A method of `environ`.
         self._patch = Patch(
@@ -118,6 +125,11 @@ class Parking:
             line = script_line(own_stack())
             self.report(f"{where}, at {line}" if line else where, more)
             self.is_promoted.wait()
+
+    def allow(self, path: str) -> None:
+        """Let this standby and its children change a path, and all below it."""
+        if self._trace is not None:
+            self._trace.allow(path)
 
     def settle(self, where: str) -> None:
         """Tell the launcher that this process waits, and show where in its title."""
@@ -153,6 +165,31 @@ class Parking:
                 )
                 os.write(self._streams[2], os.fsencode(f"unbroken: {text}\n"))
 
+    def _guard_files(self, orders: Connection) -> None:
+        self._trace = Trace.start(
+            orders.fileno() if self.rules.is_in_group else -1,
+            subprocess.DEVNULL if self.rules.is_quiet else self._streams[2],
+        )
+        if self._trace is None:
+            self.after_set_up.enter_context(KnownWriters(wait_for_promotion))
+            return
+        self._trace.allow(os.path.dirname(self._log))  # the launcher's private folder
+        for folder in filter(None, map(self._given.get, _KERNEL_CACHES)):
+            self._trace.allow(os.path.realpath(folder))
+        self._trace.listen(self._report_held)
+
+    def _report_held(self, native_id: int, path: str) -> None:
+        """For a child's call, name the line of the main thread."""
+        threads = {thread.native_id: thread for thread in threading.enumerate()}
+        line = script_line(
+            current_stack(threads.get(native_id, threading.main_thread()).ident or 0)
+        )
+        self.report(f"before it changes {path}" + (f", at {line}" if line else ""))
+
+    def _release(self) -> None:
+        if self._trace is not None:
+            self._trace.release()
+
     def _look_up(self, environ: Any, name: str) -> Any:
         if os.getpid() == self._pid and not self.is_promoted.is_set() and environ is os.environ:
             if name in self.rules.unknown and name not in self._names():
@@ -172,6 +209,10 @@ class Parking:
         with orders:
             while not self.is_promoted.is_set():
                 try:
+                    # Until the order is read, the tracer sees it too. Afterwards, a held call that
+                    # has the GIL would never be released.
+                    if self.rules.is_in_group and orders.poll(None) and has_data(orders.fileno()):
+                        self._release()
                     order = decode(orders.recv_bytes())
                 except (EOFError, OSError):
                     os._exit(0)
@@ -179,6 +220,8 @@ class Parking:
                     changed = {name for name, _ in self._given.items() ^ order.env.items()}
                     accepts = self.rules.is_in_group or not changed & self._read
                     if not self.rules.is_in_group:
+                        if accepts:
+                            self._release()
                         orders.send_bytes(b"accepted" if accepts else b"")
                     if accepts:
                         self._promote(order, changed, redirect)
