@@ -185,7 +185,9 @@ def test_I26_an_edit_after_the_standby_of_a_single_process_has_started_is_named_
 def test_I27_standbys_of_three_ranks_clear_a_table_only_as_workers(tmp_path, plain):
     (tmp_path / "hold-4").touch()
     with cluster_in(tmp_path, "table", workers=3) as cluster:
-        nodes = [cluster.start(0, "--standalone", "--local-addr", "127.0.0.1", *flags(tmp_path), nodes=1)]
+        nodes = [
+            cluster.start(0, "--standalone", "--local-addr", "127.0.0.1", *flags(tmp_path), nodes=1)
+        ]
         standbys = waiting(cluster, nodes, 3, "hot standby before it changes")
         (worker,) = titled(nodes, "(rank 1)")
         assert owner_of_table(tmp_path) == worker

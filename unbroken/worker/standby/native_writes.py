@@ -43,7 +43,12 @@ class Trace:
         """
         if os.uname().machine not in tracer.MACHINES:
             return None
-        temporary = ["/tmp", "/var/tmp", "/dev/shm", os.environb.get(b"TMPDIR") or b"/tmp"]
+        temporary: list[Any] = [
+            "/tmp",
+            "/var/tmp",
+            "/dev/shm",
+            os.environb.get(b"TMPDIR") or b"/tmp",
+        ]
         command: list[Any] = [sys.executable, "-IS", tracer.__file__, str(orders)]
         ours, theirs = socket.socketpair()
         with contextlib.suppress(OSError):

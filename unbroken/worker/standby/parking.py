@@ -150,6 +150,8 @@ class Parking:
         if self._has_reported or self.rules.is_quiet:
             return
         self._has_reported = True
+        if self.rules.is_guarded and self._trace is None:
+            more += ". ptrace is not available, so its native code may change the job's files"
         size = psutil.Process().memory_full_info().uss
         with self._lock:
             if not self.is_promoted.is_set():

@@ -89,6 +89,7 @@ def test_I27_a_write_waits_for_the_promotion(case):
 def test_a_standby_may_read_and_use_temporary_files(flag):
     with waiting_standby("harmless", flag) as standby:
         assert "at the run" in standby.place
+        assert ("ptrace is not available" in standby.place) == bool(flag)
         promote(standby)
 
 
