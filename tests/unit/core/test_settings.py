@@ -109,6 +109,7 @@ def test_the_table_the_typed_options_and_the_config_are_one() -> None:
     assert names == set(RunConfig.__annotations__) - {
         "interval",
         "is_paced",
+        "is_watch_set",
         "origins",
         "replay",
         "trial",
