@@ -50,7 +50,7 @@ def assert_unharmed(result):
 @pytest.mark.parametrize(
     ("seed", "wanted"),
     [
-        (1, "kill,folds,shared_best"),
+        (8, "kill,folds,shared_best"),  # the kill is in the third fold
         (2, "kill_twice,function,system_rm,saves_each_epoch,snapshot_every_3"),
         (3, "requeue,function,shared_table"),
     ],
