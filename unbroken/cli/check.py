@@ -9,12 +9,13 @@ import typer
 from unbroken.cli.output import JsonOption, console, errors_as_exit_codes, print_json, say, styled
 from unbroken.cli.progress import showing_progress
 from unbroken.core.floors import require_torch
+from unbroken.core.trial import EVENTS
 
 ADVICE = {
     "lost-state": (
         "Two resumes agree with each other, so some state is not saved. Look for counters, "
-        "iterators and generators that change during training, and pass them in extras=, or add "
-        "them to the state that the script saves."
+        "iterators and generators that change during training, and name them in "
+        "UNBROKEN_VARIABLES or extras=, or add them to the state that the script saves."
     ),
     "nondeterministic": (
         "Two resumes from one checkpoint differ too. Call "
@@ -28,8 +29,8 @@ CARRIED = (
     "loader as loader= and use run.batches()."
 )
 UNSAVED_IN_LOOPS = (
-    "--loops cannot save {}. Keep that state in Python variables and attributes, or use "
-    "unbroken.follow and pass it in extras=. See docs/attach.md#loops-without-a-trainer."
+    "--loops cannot save {}. Name that state in UNBROKEN_VARIABLES, or keep it in Python "
+    "variables and attributes. See docs/attach.md#choose-what-is-saved."
 )
 HIDDEN_IN_LOOPS = "some state that it cannot see, such as that in a file or a C extension"
 
@@ -39,11 +40,14 @@ def command(
         list[str], typer.Argument(metavar="[torchrun flags] SCRIPT [ARGS]", show_default=False)
     ],
     steps: Annotated[
-        int,
+        int | None,
         typer.Option(
-            min=2, metavar="N", help="Steps to train. The restart comes after half of them."
+            min=2,
+            metavar="N",
+            help="Steps to train. The restart comes after half of them. Default: 8, and with "
+            "--attach on through some epochs, evaluations and saves, for up to 2 minutes.",
         ),
-    ] = 8,
+    ] = None,
     scratch: Annotated[
         str | None, typer.Option(metavar="DIR", help="Where to put the temporary run folders.")
     ] = None,
@@ -54,7 +58,8 @@ def command(
     Exits with 1 if anything does.
 
     The script's run and checkpoint folders, copies and metric sinks are not changed. Other files
-    that it writes are written. A script that uses Store or DCP runs until it has saved twice.
+    that it writes are written, and with `--attach` compared and put back. A script that uses Store
+    or DCP runs until it has saved twice.
 
     Give these options before `--attach` and any torchrun flags.
     """
@@ -74,10 +79,11 @@ def command(
                 f": resumed from step {result.resumed_from}, same bits at step {result.last_step}",
             )
         )
-        console().print(
-            "State that first matters later, such as that of a per-epoch scheduler, was not "
-            "tested. Use --steps to go further."
-        )
+        if result.crossed:
+            console().print(
+                f"It went through {', '.join(map(EVENTS.__getitem__, result.crossed))}."
+            )
+        console().print("State that first matters later was not tested. Use --steps to go further.")
     else:
         difference = (
             ""
@@ -85,6 +91,8 @@ def command(
             else f": step {result.step} differs in {', '.join(result.variables)}"
         )
         console().print(styled(result.verdict, "red", difference))
+        for path in result.files:
+            console().print(f"{path} differs", markup=False)
         console().print(
             _advice(result.verdict, result.carried, has_loops="--loops" in args), markup=False
         )

@@ -9,18 +9,66 @@ from unbroken.core.ports import environment
 
 TRIAL = "UNBROKEN_TRIAL"
 
+EVENTS = {
+    "epoch": "an epoch's end",
+    "evaluation": "an evaluation",
+    "save": "the program's own save",
+}
+
+
+class Course(Struct):
+    """What an open-ended trial has met after its `kill_step`.
+
+    Attributes:
+        counts: For each of `EVENTS`, the number of steps with it.
+        points: The steps that have followed the first event of a kind. The folder is copied there.
+        cuts: See `Trial`.
+        stop_step: Where it was stopped, or None if the training has ended by itself.
+    """
+
+    counts: dict[str, int] = {}
+    points: list[int] = []
+    cuts: list[int] = []
+    stop_step: int | None = None
+
+
+class Progress(Struct):
+    """The `EVENTS` of this process since its last step, and the `cuts` of its trial."""
+
+    events: set[str] = set()
+    cuts: set[int] = set()
+
+
+PROGRESS = Progress()
+
 
 class Trial(Struct, frozen=True, kw_only=True):
     """Train in `directory` instead of the script's run folder, and exit after `last_step`.
 
     After `kill_step`, the folder is copied to each of `copies`, as a kill at that moment would
     leave it.
+
+    Attributes:
+        is_open_ended: Go on after `last_step`, as `trial_course` decides.
+        cuts: The steps after which `--loops` ends an epoch early.
+        files: The folder in which an attached program's changes to files are listed, or "".
     """
 
     directory: str
     kill_step: int
     last_step: int
     copies: tuple[str, ...] = ()
+    is_open_ended: bool = False
+    cuts: tuple[int, ...] = ()
+    files: str = ""
+
+    def copy_at(self, step: int) -> str:
+        """Return where the folder is kept as it was after this step."""
+        return f"{self.directory}.{step}"
+
+    @property
+    def course_file(self) -> str:
+        return f"{self.directory}.course"
 
     @property
     def stores(self) -> str:

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from unbroken.core.trial import PROGRESS
 from unbroken.data.evaluation import EvaluationLoaders
 from unbroken.data.framework import FrameworkLoader
 from unbroken.data.split import SplitChange
@@ -172,6 +173,7 @@ class ResumeOrder:
 
     def position_loader(self, epoch: int, done: int, *, is_mid_epoch: bool) -> None:
         """Make the loader's next iteration that of `epoch`, without its first `done` batches."""
+        PROGRESS.events.add("epoch")
         if self._loader is None:
             return
         if self._is_unplaced:

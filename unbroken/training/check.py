@@ -4,6 +4,9 @@ The script trains in a scratch folder, which is copied half-way. New processes r
 If they end elsewhere, a second resume from the same copy tells lost state, which gives the same
 wrong result twice, from nondeterminism, which does not.
 
+An attached program is resumed with its launch record, among the files that the uninterrupted run
+has left, as after a failure in its last step. It must then leave the same files.
+
 A script that saves through `Store` or DCP chooses its own steps, so the check resumes from one of
 those and compares the next.
 """
@@ -21,20 +24,33 @@ from typing import Literal
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from unbroken.checkpoint.archive import open as open_run
 from unbroken.checkpoint.writer import CheckpointWriter
 from unbroken.core.errors import CheckFailed
 from unbroken.core.ports import SystemClock, SystemNonces
-from unbroken.core.trial import TRIAL, Trial
+from unbroken.core.trial import TRIAL, Course, Trial
 from unbroken.store.paths import RUN
 from unbroken.store.repository import Repository
 from unbroken.store.tiers.disk import DiskTier
+from unbroken.training.check_files import Contents, different_files, read_contents
 from unbroken.training.own_loops.held.trial import first_held_difference
+from unbroken.worker.attach.trial_files import ChangedFiles
 
+DEFAULT_STEPS = 8
 MAX_NAMED = 8
 OUTPUT_TAIL_CHARS = 3000
 POLL_S = 0.1
+
+NOT_SAVED = (
+    "the script saved nothing: add unbroken.follow(), unbroken.Run or an UnbrokenCallback, or pass "
+    "--attach"
+)
+NOT_PROTECTED = (
+    "the script saved nothing, because no training was attached. A loop without a trainer needs "
+    "--loops. `unbroken run` says at the first step what else is missing"
+)
 
 _NO_TRACKERS = {
     "WANDB_MODE": "disabled",
@@ -54,6 +70,8 @@ class CheckResult(Struct, frozen=True, kw_only=True):
         variables: The first things that differ: "batch", "loss" and names of variables.
         carried: For lost state, the script's own variables that seem to carry data between
             iterations, and are not saved.
+        files: The program's own files that differ.
+        crossed: Which of "epoch", "evaluation" and "save" were seen in the compared steps.
     """
 
     verdict: Literal["exact", "lost-state", "nondeterministic"]
@@ -62,100 +80,158 @@ class CheckResult(Struct, frozen=True, kw_only=True):
     step: int | None = None
     variables: list[str] = []
     carried: list[str] = []
+    files: list[str] = []
+    crossed: list[str] = []
 
 
 def check(
-    command: Sequence[str], steps: int, say: Callable[[str], None], scratch: str | None = None
+    command: Sequence[str],
+    steps: int | None,
+    say: Callable[[str], None],
+    scratch: str | None = None,
 ) -> CheckResult:
     """Compare `steps` uninterrupted steps with a resume from their middle.
 
     Args:
         command: The arguments of `unbroken run`: launcher flags, the script and its arguments.
-        steps: How many steps to train.
+        steps: How many steps to train. With None, an attached job is open-ended.
         say: Receives progress messages.
         scratch: Where to create the temporary folders. They need room for about eleven checkpoints.
 
     Raises:
         CheckFailed: The script failed, saved nothing, or ended too early.
     """
+    is_attached = any(word.partition("=")[0] == "--attach" for word in command)
+    is_open_ended = is_attached and steps is None
+    steps = steps or DEFAULT_STEPS
     with tempfile.TemporaryDirectory(
         prefix="unbroken-check-", dir=scratch, ignore_cleanup_errors=True
-    ) as root:
-        paths = [
-            os.path.abspath(os.path.join(root, name))
-            for name in ("whole", "resumed", "resumed-again")
-        ]
+    ) as name:
+        root = os.path.abspath(name)
         whole = Trial(
-            directory=paths[0], kill_step=steps // 2, last_step=steps, copies=tuple(paths[1:])
+            directory=os.path.join(root, "whole"),
+            kill_step=steps // 2,
+            last_step=steps,
+            is_open_ended=is_open_ended,
+            # Outside `root`, so that the copies outlast an error in putting them back.
+            files=f"{root}.files" if is_attached else "",
         )
-        say(f"training {steps} steps without interruption")
-        _train(
-            command,
-            whole,
-            lambda saved: (
-                saved[-1] >= steps and any(whole.kill_step <= step for step in saved[:-1])
-            ),
-        )
+        trials = _Trials(command, replace(whole, copies=(whole.copy_at(whole.kill_step),)), say)
+        if not is_attached:
+            return trials.run()
+        os.mkdir(whole.files, 0o700)
+        try:
+            return trials.run()
+        finally:
+            ChangedFiles(whole.files).put_back(keeps_caches=trials.num_resumes > 0)
+
+
+class _Trials:
+    """The uninterrupted run, and the resumes that are compared with it."""
+
+    def __init__(self, command: Sequence[str], whole: Trial, say: Callable[[str], None]) -> None:
+        self.num_resumes = 0
+        self._command = command
+        self._whole = self._newest = whole
+        self._say = say
+        self._course = Course()
+
+    def run(self) -> CheckResult:
+        whole = self._whole
+        self._train_whole()
         folder = max(_folders(whole), key=lambda name: len(_saved(whole, name)), default=None)
         if folder is None:
-            raise CheckFailed(
-                "the script saved nothing: add unbroken.follow(), unbroken.Run or an "
-                "UnbrokenCallback, or pass --attach"
-            )
-        middle, last = _span(whole, folder)
-        first, second = (
-            Trial(directory=path, kill_step=middle, last_step=last if folder else steps)
-            for path in whole.copies
+            raise CheckFailed(NOT_PROTECTED if whole.files else NOT_SAVED)
+        self._folder = folder
+        middle, self._last = _span(whole, folder)
+        if whole.is_open_ended:
+            self._course = msgspec.json.decode(Path(whole.course_file).read_bytes(), type=Course)
+
+        # The later point comes first, because a resume rewrites the logs from its step on.
+        later = [step for step in self._course.points if step < self._last][-1:]
+        contents = self._contents()
+        for step in (*later, middle):
+            result = self._judge(step, contents)
+            if result.verdict != "exact":
+                break
+        return result
+
+    def _train_whole(self) -> None:
+        whole = self._whole
+        length = "for up to 2 minutes" if whole.is_open_ended else f"{whole.last_step} steps"
+        self._say(f"training {length} without interruption")
+
+        def is_enough(saved: list[int]) -> bool:
+            has_middle = any(whole.kill_step <= step for step in saved[:-1])
+            return has_middle and saved[-1] >= whole.last_step
+
+        _train(self._command, whole, is_enough)
+
+    def _judge(self, middle: int, expected: Contents) -> CheckResult:
+        whole = self._whole
+        self._say(f"resuming from step {middle} in new processes")
+        first = self._resume(middle)
+        contents = self._contents()
+        step, variables = self._compare(first, whole)
+        result = CheckResult(
+            verdict="exact",
+            resumed_from=middle,
+            last_step=self._last,
+            step=step,
+            variables=variables,
+            crossed=sorted(self._course.counts),
         )
-
-        def resume(trial: Trial) -> None:
-            if folder:
-                _copy_stores(whole, trial)
-            _train(command, trial, lambda _: max(_saved(trial, folder), default=0) >= last)
-
-        def compare(one: Trial, other: Trial) -> tuple[int | None, list[str]]:
-            compared = range(middle + 1, one.last_step + 1)
-            step, variables = _first_difference(_path(one, folder), _path(other, folder), compared)
-            held_step, held = first_held_difference(one, other, compared)
-            if held_step is None or (step is not None and step < held_step):
-                return step, variables
-            return held_step, [*held, *(variables if step == held_step else ())][:MAX_NAMED]
-
-        say(f"resuming from step {middle} in new processes")
-        resume(first)
-        step, variables = compare(first, whole)
         if unsaved := _unsaved(whole, first):  # even if it has not mattered in these few steps
-            return CheckResult(
-                verdict="lost-state",
-                resumed_from=middle,
-                last_step=last,
-                step=step,
-                variables=variables,
-                carried=unsaved,
-            )
-        if step is None:
-            return CheckResult(verdict="exact", resumed_from=middle, last_step=last)
-        say("the results differ: resuming once more, to tell lost state from nondeterminism")
-        resume(second)
-        is_repeatable = compare(first, second)[0] is None
-        if not is_repeatable:
-            return CheckResult(
-                verdict="nondeterministic",
-                resumed_from=middle,
-                last_step=last,
-                step=step,
-                variables=variables,
-            )
+            return replace(result, verdict="lost-state", carried=unsaved)
+        if step is None and not different_files(expected, contents):
+            return result
+
+        self._say("the results differ: resuming once more, to tell lost state from nondeterminism")
+        second = self._resume(middle)
+        if self._compare(first, second)[0] is not None:
+            return replace(result, verdict="nondeterministic")
+        files = different_files(expected, contents, self._contents())[:MAX_NAMED]
+        if step is None and not files:
+            return result
         listed = Path(whole.carried_file)
         carried = listed.read_text(encoding="utf-8").split()[:MAX_NAMED] if listed.exists() else []
-    return CheckResult(
-        verdict="lost-state",
-        resumed_from=middle,
-        last_step=last,
-        step=step,
-        variables=variables,
-        carried=carried,
-    )
+        return replace(result, verdict="lost-state", carried=carried, files=files)
+
+    def _resume(self, step: int) -> Trial:
+        whole, folder = self._whole, self._folder
+        last_step = self._last if folder else whole.last_step
+        if whole.is_open_ended:
+            last_step = self._course.stop_step or self._last + 1
+        trial = Trial(
+            directory=str(Path(whole.directory).with_name(f"resumed-{self.num_resumes}")),
+            kill_step=step,
+            last_step=last_step,
+            cuts=tuple(self._course.cuts),
+            files=whole.files,
+        )
+        if folder:
+            _copy_stores(whole, trial)
+        else:
+            shutil.copytree(whole.copy_at(step), trial.directory)
+            if (record := Path(self._newest.directory, ".launch")).exists():
+                record.rename(Path(trial.directory, record.name))
+        _train(self._command, trial, lambda _: max(_saved(trial, folder), default=0) >= self._last)
+        self._newest = trial
+        self.num_resumes += 1
+        return trial
+
+    def _compare(self, one: Trial, other: Trial) -> tuple[int | None, list[str]]:
+        compared = range(one.kill_step + 1, one.last_step + 1)
+        paths = _path(one, self._folder), _path(other, self._folder)
+        step, variables = _first_difference(*paths, compared)
+        held_step, held = first_held_difference(one, other, compared)
+        if held_step is None or (step is not None and step < held_step):
+            return step, variables
+        return held_step, [*held, *(variables if step == held_step else ())][:MAX_NAMED]
+
+    def _contents(self) -> Contents:
+        changes = ChangedFiles(self._whole.files).changes() if self._whole.files else {}
+        return read_contents(path for path, change in changes.items() if change.is_output)
 
 
 def _unsaved(*trials: Trial) -> list[str]:
@@ -314,4 +390,6 @@ def _first_difference(one: str, other: str, steps: range) -> tuple[int | None, l
                 key=lambda name: ([not name.startswith(prefix) for prefix in _CAUSES_FIRST], name),
             )
             return min([step, *journal.values()]), [*journal, *ordered][:MAX_NAMED]
-    return (min(steps_a ^ steps_b), ["the number of steps"]) if steps_a != steps_b else (None, [])
+    ends = max(steps_a, default=steps.start), max(steps_b, default=steps.start)
+    is_same = ends[0] == ends[1] and bool(steps_a) == bool(steps_b)
+    return (None, []) if is_same else (min(ends), ["the number of steps"])

@@ -572,7 +572,8 @@ def _of_trial(trial: Trial | None) -> dict[str, Any]:
         "copy_to": None,
         "snapshot_every": "off",
     }
-    return {"trial": trial, "lose_at_most": Interval(steps=trial.last_step), **private}
+    steps = 10**9 if trial.is_open_ended else trial.last_step
+    return {"trial": trial, "lose_at_most": Interval(steps=steps), **private}
 
 
 def _config(values: dict[str, Any], origins: tuple[str, ...] = ()) -> RunConfig:

@@ -23,6 +23,7 @@ from unbroken.core.ports import environment
 from unbroken.core.settings import early_option
 from unbroken.core.trial import trial_in_force
 from unbroken.worker.attach.trainings import has_run, has_trained, nearest_training, next_directory
+from unbroken.worker.attach.trial_files import watch_files
 from unbroken.worker.attached_link import ask, own_placeholder
 from unbroken.worker.link import LAUNCH_FILE, Ask, Launch, tell
 from unbroken.worker.record.current import end, install, is_inherited, launch_record
@@ -58,12 +59,14 @@ def begin(
     Raises:
         UnbrokenError: The run's storage fails, and this node has no copy of the record.
     """
+    if (trial := trial_in_force()) is not None:
+        watch_files(trial)
     if launch_record() is not None and spawned_rank is None:
         return
     with OptionalPart(
         "the launch record", is_own=lambda error: not isinstance(error, UnbrokenError)
     ).guard():
-        is_off = early_option("launch", "launch_record") == "off" or trial_in_force() is not None
+        is_off = early_option("launch", "launch_record") == "off" or (trial and not trial.files)
         launch = None if is_off else tell(Ask())
         if launch is None or not launch.round:
             return

@@ -54,3 +54,17 @@ def test_a_communication_hook_keeps_its_state(tmp_path, hook):
     assert weights(job) == weights(Job(tmp_path / "plain", command).finish())
     assert job.outcome["restarts"] == 1 and job.steps().count(1) == 1
     assert "WARNING" not in job.errors
+
+
+@pytest.mark.parametrize(("state", "files"), [("seen", []), ("hidden", ["out/log.txt"])])
+def test_check_goes_through_epochs_compares_the_files_and_puts_them_back(tmp_path, state, files):
+    (work := tmp_path / "work").mkdir()
+    (work / "last.pt").write_text("of an earlier job")
+    script = UNMODIFIED / "loops" / "validating.py"
+    command = ["unbroken", "check", "--json", "--attach", "run", "--loops", script, state]
+    result = Job(tmp_path, command, cwd=work).finish(len(files)).outcome
+    assert result["files"] == [str(work / name) for name in files] and result["step"] is None
+    assert result["crossed"] == ["epoch", "evaluation", "save"]
+    assert {path.name: path.read_text() for path in work.iterdir()} == {
+        "last.pt": "of an earlier job"
+    }

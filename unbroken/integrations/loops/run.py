@@ -23,6 +23,7 @@ from unbroken.core.codec.digest import text_digest
 from unbroken.core.errors import Refused, UnbrokenError
 from unbroken.core.log import logger
 from unbroken.core.optional_part import OptionalPart
+from unbroken.core.trial import PROGRESS, trial_in_force
 from unbroken.data.split import SplitChange
 from unbroken.integrations.adapter import Adapter, LoopPhase, Roots, TrainingSetup
 from unbroken.integrations.loops import frames
@@ -355,6 +356,13 @@ class LoopRun(Adapter):
             self.own_loop.safeguard.call(lambda: self._remember_top(level))
         return True
 
+    def cuts_epoch(self) -> bool:
+        """Return True if `unbroken check` ends the innermost level here, to get to what follows."""
+        if not PROGRESS.cuts or len(self._levels) == 1 or self._resuming is not None:
+            return False
+        has_trained = self._updates() > self._levels[-1].updates_before
+        return has_trained and self.own_loop.completed in PROGRESS.cuts
+
     def tested_exit(self, number: int, *, is_true: bool) -> None:
         """Called with the result of a condition under which the innermost level is left."""
         level = self._levels[-1]
@@ -387,6 +395,7 @@ class LoopRun(Adapter):
             self._num_unfollowed -= 1
             return
         level = self._levels.pop()
+        PROGRESS.events.add("epoch")
         for cursor in (level.cursor, *level.remade.values()):
             if type(cursor) is Cursor:
                 cursor.is_left = True
@@ -409,6 +418,8 @@ class LoopRun(Adapter):
             self._fail(late)
             raise
         self.exits.close()
+        if trial_in_force() is not None:  # a later training would get the same folder
+            raise SystemExit(0)
 
     def _fail(self, error: BaseException) -> None:
         """Leave without saving, because the error may have come in the middle of a step."""
@@ -677,6 +688,8 @@ class _Iterations:
 
     def __next__(self) -> Any:
         self._run.next_iteration()
+        if self._run.cuts_epoch():
+            raise StopIteration
         return next(self._cursor)
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import atexit
 import os
-import shutil
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -45,6 +44,7 @@ from unbroken.training.session.generation import Generation
 from unbroken.training.session.last_write import wait_now
 from unbroken.training.session.membership import Group
 from unbroken.training.session.stages import Stages
+from unbroken.training.session.trial_course import TrialCourse
 from unbroken.training.step.exchange import Exchange, ExchangeFailed
 from unbroken.training.step.facts import Flags
 from unbroken.training.timing import total_steps
@@ -103,6 +103,8 @@ class Session:
         self.rescuer = Rescuer(context)
         self._pace = PaceMeter(self.heartbeat, context.clock)
         self._stages = Stages(context)
+        trial = context.config.trial
+        self._trial = None if trial is None else TrialCourse(trial, context.clock)
         self._checkpointer: Checkpointer | None = None
         self._driver = driver
         self._owner = os.getpid()
@@ -248,25 +250,22 @@ class Session:
             last: No step follows, so wait until the snapshot is durable.
             put_off: Postpone a periodic snapshot to the next boundary.
         """
-        trial, step = self.context.config.trial, self.counters.step
-        if trial is not None and step in trial.saved_steps:
+        trial, step = self._trial, self.counters.step
+        if trial is not None and trial.saves(step, self.exchange):
             self.checkpointer.want(milestone=True, wait=True)
         with (
             self.heartbeat.within(Phase.SAVE),
             self.rescuer.at_boundary(self.checkpointer, is_resumable=not put_off),
         ):
             stop = self.checkpointer.boundary(flags, last=last, put_off=put_off)
-            if trial is not None and step == trial.kill_step and self.exchange.rank == 0:
-                for copy in trial.copies:
-                    shutil.copytree(
-                        self.context.directory, copy, ignore=shutil.ignore_patterns(".*")
-                    )
+            if trial is not None and self.exchange.rank == 0:
+                trial.copy(step, self.context.directory)
         if self.exchange.world_size > 1:
             self._pace.stepped(self.context.device, step, partial(total_steps, self.context))
         # Another job owns the run now, so nothing that this one computes can be saved.
         if self.context.link.fenced:
             raise Fenced(self.context.link.fenced)
-        return stop or (trial is not None and (last or step >= trial.last_step))
+        return stop or (trial is not None and (last or trial.ends_at(step)))
 
     def before_evaluation(self, flags: list[Flags]) -> None:
         """Protect the step just applied during its evaluation or save.

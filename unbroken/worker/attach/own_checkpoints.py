@@ -23,6 +23,7 @@ from unbroken.core.optional_part import OptionalPart
 from unbroken.core.patches import Patch
 from unbroken.core.ports import SystemClock, environment, unix_time
 from unbroken.worker.attach.checkpoint_files import SUFFIXES, is_checkpoint
+from unbroken.worker.attach.trial_files import before_native_save
 from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE, Ask, tell
 from unbroken.worker.record.current import before_native_write
 
@@ -221,6 +222,7 @@ def _report_calls(
     def reporting(*args: Any, **kwargs: Any) -> Any:
         target = args[position] if len(args) > position else kwargs.get("filename")
         if method is SavedFiles.saving:
+            before_native_save(target)
             before_native_write(target)
         _tell(method, getattr(target, "name", None) if hasattr(target, "write") else target)
         return theirs(*args, **kwargs)

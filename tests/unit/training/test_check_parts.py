@@ -1,0 +1,66 @@
+"""How `unbroken check` gets to an epoch's end, and compares and puts back a program's files."""
+
+import shutil
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from tests.rigs.scripts_in_process import Script
+from unbroken.core.trial import PROGRESS, Trial
+from unbroken.training.check_files import different_files, read_contents
+from unbroken.training.session.trial_course import TrialCourse
+from unbroken.worker.attach.trial_files import ChangedFiles
+
+
+@pytest.mark.parametrize(
+    ("texts", "differs"),
+    [
+        (["loss 1.5 in 3.1 s", "loss 0 in 3.2 s", "loss 0 in 3.3 s"], True),
+        (["10:31 loss 1, time: 2", "10:32 loss 1, time: 3", "10:32 loss 1, time: 3"], False),
+        (["process 1", "process 2", "process 3"], False),
+        (["loss 1", "loaded\nloss 1", "loaded\nloss 1"], False),
+    ],
+)
+def test_a_log_differs_by_what_both_resumes_repeat_apart_from_times(tmp_path, texts, differs):
+    path, contents = tmp_path / "log", []
+    for text in texts:
+        path.write_text(text)
+        contents.append(read_contents([str(path)]))
+    assert different_files(*contents) == [str(path)] * differs
+
+
+def test_a_cleared_folder_comes_back_and_only_caches_and_others_files_stay(tmp_path):
+    (tmp_path / "list").mkdir()
+    (out := tmp_path / "out").mkdir()
+    (out / "best").write_text("earlier")
+    (out / "latest").symlink_to("best")
+    files = ChangedFiles(str(tmp_path / "list"))
+    for path in (*out.iterdir(), out):
+        files.before_change(str(path), destroys=True, is_output=False)
+    shutil.rmtree(out)
+    out.mkdir()
+    for name in ("latest", "log", "cache"):
+        files.before_change(str(out / name), destroys=True, is_output=name != "cache")
+        (out / name).write_text("new")
+    (out / "other").write_text("theirs")
+    files.put_back(keeps_caches=True)
+    found = {path.name: path.read_text() for path in out.iterdir()}
+    assert found == {"best": "earlier", "latest": "earlier", "cache": "new", "other": "theirs"}
+
+
+def test_long_epochs_are_cut_and_the_trial_ends_in_time(tmp_path, monkeypatch):
+    monkeypatch.setattr(torch.nn.Module, "eval", torch.nn.Module.eval)
+    monkeypatch.setattr(PROGRESS, "cuts", set())
+    step = 0
+    trial = Trial(directory="", kill_step=4, last_step=8, is_open_ended=True)
+    course = TrialCourse(trial, SimpleNamespace(monotonic=lambda: 10.0 * step))
+    while not course.ends_at(step):
+        step += 1
+        course.saves(step, SimpleNamespace(share=lambda own, _: [own]))
+    assert (step, PROGRESS.cuts) == (17, {8, 12, 16})
+
+    text = "for epoch in range(3):\n    for _ in range(99):\n        update(torch.randn(4, 8))"
+    script = Script(tmp_path, text)
+    script.attached()
+    assert script.num_updates == 16

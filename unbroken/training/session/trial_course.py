@@ -1,0 +1,95 @@
+"""Choose the steps at which a trial of `unbroken check` saves, is copied and ends.
+
+An open-ended trial goes on until it has seen the code that runs only now and then.
+"""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from torch import nn
+
+from unbroken.core.patches import Patch
+from unbroken.core.ports import Clock
+from unbroken.core.trial import EVENTS, PROGRESS, Course, Trial
+from unbroken.training.step.exchange import Exchange
+
+MAX_TRAINING_S = 120.0
+MAX_EPOCH_S = 30.0
+NUM_EACH = 3
+"""A program that keeps two checkpoints removes one at its third save."""
+
+
+class TrialCourse:
+    """All ranks make the same calls, and get the same answers."""
+
+    def __init__(self, trial: Trial, clock: Clock) -> None:
+        self._trial = trial
+        self._clock = clock
+        self._course = Course()
+        self._began_s = self._epoch_began_s = clock.monotonic()
+        PROGRESS.cuts = set(trial.cuts)
+        if trial.is_open_ended:
+            _notice_evaluations()
+
+    def saves(self, step: int, exchange: Exchange) -> bool:
+        """Call at each boundary. Returns True if this step needs a checkpoint."""
+        if self._trial.is_open_ended:
+            self._observe(step, exchange)
+        return step in self._trial.saved_steps or step in self._course.points or self.ends_at(step)
+
+    def copy(self, step: int, directory: str) -> None:
+        """Call on one rank after each boundary."""
+        trial = self._trial
+        copies = trial.copies if step == trial.kill_step else ()
+        if step in self._course.points:
+            copies = (trial.copy_at(step),)
+        for copy in copies:
+            shutil.copytree(directory, copy, ignore=shutil.ignore_patterns(".*"))
+        if trial.is_open_ended:
+            Path(trial.course_file).write_bytes(msgspec.json.encode(self._course))
+
+    def ends_at(self, step: int) -> bool:
+        if self._trial.is_open_ended:
+            return step == self._course.stop_step
+        return step >= self._trial.last_step
+
+    def _observe(self, step: int, exchange: Exchange) -> None:
+        course = self._course
+        own = sorted(PROGRESS.events), self._clock.monotonic()
+        PROGRESS.events.clear()
+        shared = exchange.share(own, tuple[list[str], float])
+        events = {event for found, _ in shared for event in found}
+        now_s = shared[0][1]
+        if step <= self._trial.kill_step:
+            self._began_s = self._epoch_began_s = now_s
+            return
+
+        if "epoch" in events:
+            self._epoch_began_s = now_s
+        if events - course.counts.keys():
+            course.points.append(step)
+        elif now_s - self._epoch_began_s > MAX_EPOCH_S:
+            self._epoch_began_s = now_s
+            course.cuts.append(step)
+            PROGRESS.cuts.add(step)
+        for event in events:
+            course.counts[event] = course.counts.get(event, 0) + 1
+
+        has_seen_all = all(course.counts.get(event, 0) >= NUM_EACH for event in EVENTS)
+        is_enough = has_seen_all or now_s - self._began_s > MAX_TRAINING_S
+        if is_enough and step >= self._trial.last_step:
+            course.stop_step = step
+
+
+def _notice_evaluations() -> None:
+    set_mode = nn.Module.eval
+
+    def noting_eval(module: nn.Module) -> Any:
+        PROGRESS.events.add("evaluation")
+        return set_mode(module)
+
+    Patch(nn.Module, eval=noting_eval)

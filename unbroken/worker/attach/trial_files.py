@@ -1,0 +1,175 @@
+"""Under `unbroken check`, list the files that an attached program changes, and put them back after.
+
+The program writes where it always does. Before it empties, replaces or removes an earlier file, a
+copy is kept. An earlier file that it appends to or changes in place may be another job's too, so it
+stays as it is.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import os
+import re
+import shutil
+import sys
+import threading
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from unbroken.core.trial import PROGRESS, Trial
+from unbroken.worker.attach.checkpoint_files import SUFFIXES
+from unbroken.worker.attach.trainings import has_trained
+
+_CACHES = re.compile(r"/(__pycache__|\.cache|\.triton|\w+-packages|torchinductor_[^/]*)(/|$)")
+_NOT_OUTPUTS = re.compile(r"^/(dev|proc|sys|run)/|/(unbroken|torchelastic)")
+"""Only outside the working directory."""
+
+
+class Change(msgspec.Struct):
+    """One path. It `is_output` if training or a restart's set-up has written it, unlike a cache."""
+
+    path: bytes
+    existed: bool
+    is_output: bool = False
+
+
+class ChangedFiles:
+    """The list in `folder`, which all processes of all trials share."""
+
+    def __init__(self, folder: str) -> None:
+        self._folder = Path(folder)
+
+    def before_change(self, path: str, *, destroys: bool, is_output: bool) -> None:
+        """Call before a path is created or written, or with `destroys` before it is lost."""
+        with open(self._folder / "lock", "ab") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            change = self._read(path)
+            if change is None:
+                above = filter(None, (self._read(str(parent)) for parent in Path(path).parents))
+                existed = os.path.lexists(path) and all(folder.existed for folder in above)
+                if existed and not (destroys and self._keep(path)):
+                    return
+                change = Change(os.fsencode(path), existed)
+            change.is_output |= is_output
+            self._entry(path, "new").write_bytes(msgspec.msgpack.encode(change))
+            self._entry(path, "new").replace(self._entry(path, "change"))
+
+    def changes(self) -> dict[str, Change]:
+        """Return them by path, each folder after its content."""
+        entries = (entry.read_bytes() for entry in self._folder.glob("*.change"))
+        found = (msgspec.msgpack.decode(entry, type=Change) for entry in entries)
+        return dict(sorted(((os.fsdecode(one.path), one) for one in found), reverse=True))
+
+    def put_back(self, *, keeps_caches: bool) -> None:
+        """Undo the changes and remove the list. A new folder stays if it has unlisted files."""
+        changes = self.changes()
+        for path, change in changes.items():
+            if not change.existed and (change.is_output or not keeps_caches):
+                with contextlib.suppress(OSError):
+                    (os.rmdir if _is_folder(path) else os.remove)(path)
+        for path in (path for path, change in changes.items() if change.existed):
+            kept = self._entry(path, "kept")
+            has_copy = os.path.lexists(kept)
+            os.makedirs(os.path.dirname(path) if has_copy else path, exist_ok=True)
+            if has_copy:
+                if kept.is_symlink() or os.path.islink(path):
+                    Path(path).unlink(missing_ok=True)
+                shutil.copy2(kept, path, follow_symlinks=False)
+        shutil.rmtree(self._folder)
+
+    def _keep(self, path: str) -> bool:
+        """Returns False for a pipe or a device."""
+        if not os.path.isfile(path) and not os.path.islink(path):
+            return os.path.isdir(path)
+        shutil.copy2(path, self._entry(path, "kept"), follow_symlinks=False)
+        return True
+
+    def _read(self, path: str) -> Change | None:
+        entry = self._entry(path, "change")
+        return msgspec.msgpack.decode(entry.read_bytes(), type=Change) if entry.exists() else None
+
+    def _entry(self, path: str, suffix: str) -> Path:
+        return self._folder / f"{hashlib.sha256(os.fsencode(path)).hexdigest()[:32]}.{suffix}"
+
+
+class _Watcher:
+    """The audit hook of one process."""
+
+    def __init__(self, trial: Trial) -> None:
+        self._files = ChangedFiles(trial.files)
+        self._is_restart = not trial.copies
+        ours = trial.files, os.path.dirname(trial.directory)
+        self._ours = tuple(map(os.path.realpath, ours))
+        self._working = os.path.join(os.getcwd(), "")
+        self._busy_threads: set[int] = set()
+
+    def audit(self, event: str, args: tuple[Any, ...]) -> None:
+        match event:
+            case "open" if args[2] & (os.O_WRONLY | os.O_RDWR):
+                self.writing(args[0], destroys=bool(args[2] & os.O_TRUNC))
+            case "sqlite3.connect":
+                self.writing(args[0], destroys=False)
+            case "os.mkdir":
+                self._note(_located(args[0], args[2]), destroys=False)
+            case "os.link" | "os.symlink":
+                self._note(_located(args[1], args[-1]), destroys=False)
+            case "os.remove" | "os.rmdir":
+                self._note(_located(*args), destroys=True)
+            case "os.rename":
+                old, new = _located(args[0], args[2]), _located(args[1], args[3])
+                below = map(str, Path(old).rglob("*")) if _is_folder(old) else ()
+                for path in (old, *below):
+                    self._note(path, destroys=True)
+                    self._note(new + path[len(old) :], destroys=True)
+
+    def writing(self, file: Any, *, destroys: bool) -> None:
+        if isinstance(file, str | bytes | os.PathLike):
+            self._note(os.path.realpath(os.fsdecode(file)), destroys=destroys)
+
+    def _note(self, path: str, *, destroys: bool) -> None:
+        thread = threading.get_ident()
+        if thread in self._busy_threads or path.startswith(self._ours) or _CACHES.search(path):
+            return
+        if not path.startswith(self._working) and _NOT_OUTPUTS.search(path):
+            return
+        if path.endswith(SUFFIXES):
+            PROGRESS.events.add("save")
+        self._busy_threads.add(thread)
+        try:
+            is_output = self._is_restart or has_trained()
+            self._files.before_change(path, destroys=destroys, is_output=is_output)
+        finally:
+            self._busy_threads.discard(thread)
+
+
+_watcher: _Watcher | None = None
+
+
+def watch_files(trial: Trial) -> None:
+    """Call when a process starts. Idempotent."""
+    global _watcher
+    if _watcher is None and trial.files:
+        _watcher = _Watcher(trial)
+        sys.addaudithook(_watcher.audit)
+
+
+def before_native_save(file: Any) -> None:
+    """Call before a library writes a checkpoint outside Python."""
+    if _watcher is not None:
+        PROGRESS.events.add("save")
+        _watcher.writing(file, destroys=True)
+
+
+def _located(name: Any, folder_fd: int | None) -> str:
+    """Resolve all links but the last."""
+    has_folder = folder_fd is not None and folder_fd >= 0
+    path = Path(f"/proc/self/fd/{folder_fd}" if has_folder else "", os.fsdecode(name))
+    return os.path.join(os.path.realpath(path.parent), path.name)
+
+
+def _is_folder(path: str) -> bool:
+    return os.path.isdir(path) and not os.path.islink(path)
