@@ -19,6 +19,7 @@ from unbroken.core.attachment import attachment_in_force
 from unbroken.core.patches import Patch
 from unbroken.integrations.loops.frames import is_constructor_of
 from unbroken.integrations.loops.sites import SOURCES, Site, has_training_site
+from unbroken.worker.exits import uncatchable
 
 if TYPE_CHECKING:
     from unbroken.integrations.loops.run import LoopRun
@@ -109,7 +110,8 @@ class _Entered:
             return
         from unbroken.integrations.loops.run import open_run
 
-        _run, _owner = open_run(self._site, self._frame), os.getpid()
+        with uncatchable():
+            _run, _owner = open_run(self._site, self._frame), os.getpid()
         self._is_root = _run is not None
 
     def __exit__(
@@ -125,7 +127,8 @@ class _Entered:
             return
         if self._is_root:
             _run = None
-            run.end(error)
+            with uncatchable():
+                run.end(error)
         elif self._is_level:
             run.leave_level(has_failed=error is not None)
 

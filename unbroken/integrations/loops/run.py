@@ -56,6 +56,7 @@ from unbroken.worker.attach.own_checkpoints import train_without_run
 from unbroken.worker.attach.repeated_code import REPEATING
 from unbroken.worker.attach.trainings import has_run, nearest_training, training
 from unbroken.worker.attach.wrapping import process_rank
+from unbroken.worker.exits import uncatchable
 from unbroken.worker.link import Ask, Doubted, tell
 
 NOT_REACHED = (
@@ -621,7 +622,8 @@ class LoopRun(Adapter):
     def _continue_resume(self, resume: Resume, level: Level) -> None:
         depth = len(self._levels) - 1
         if level.top is not None:  # its saved iteration has ended without the saved loop inside it
-            raise self._not_reached(resume)
+            with uncatchable(leave=self.leave):
+                raise self._not_reached(resume)
         resume.skip_iterations(depth, level)
         if resume.ends_at(depth):
             self._begin_training(level.live_at_head)

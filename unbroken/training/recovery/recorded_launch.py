@@ -10,6 +10,7 @@ from collections.abc import Callable
 import msgspec
 
 from unbroken.core.messages import Plan
+from unbroken.core.trial import trial_in_force
 from unbroken.training.step.exchange import Exchange
 from unbroken.worker.attach.trainings import has_one_node, nearest_training
 from unbroken.worker.attached_link import HandedOver
@@ -156,5 +157,5 @@ class JobLogs:
                 record.resume_outputs,
                 lengths,
                 is_early=self._plan.early,
-                has_lost_steps=self._plan.last_step > self._plan.step,
+                has_lost_steps=self._plan.last_step > self._plan.step or bool(trial_in_force()),
             )

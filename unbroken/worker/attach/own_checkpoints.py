@@ -24,6 +24,7 @@ from unbroken.core.patches import Patch
 from unbroken.core.ports import SystemClock, environment, unix_time
 from unbroken.worker.attach.checkpoint_files import SUFFIXES, is_checkpoint
 from unbroken.worker.attach.trial_files import before_native_save
+from unbroken.worker.exits import uncatchable
 from unbroken.worker.link import ATTEMPT_VARIABLE, LAUNCH_FILE, Ask, tell
 from unbroken.worker.record.current import before_native_write
 
@@ -124,8 +125,9 @@ class SavedFiles:
         if self.is_training or self._resumed.exists() or not os.path.exists(path):
             return
         logger.error(STOPPED.format(path=path))
-        # The launcher does not restart after it, and `except Exception` does not catch it.
-        raise SystemExit(Refused.exit_code)
+        # The launcher does not restart after it.
+        with uncatchable():
+            raise SystemExit(Refused.exit_code)
 
 
 def _entries_beside(checkpoint: str) -> list[dict[str, Any]]:

@@ -68,7 +68,7 @@ class ChangedFiles:
         """Undo the changes and remove the list. A new folder stays if it has unlisted files."""
         changes = self.changes()
         for path, change in changes.items():
-            if not change.existed and (change.is_output or not keeps_caches):
+            if not change.existed and (change.is_output or not keeps_caches or _is_folder(path)):
                 with contextlib.suppress(OSError):
                     (os.rmdir if _is_folder(path) else os.remove)(path)
         for path in (path for path, change in changes.items() if change.existed):

@@ -1,0 +1,72 @@
+"""Loaders, handles and optimizers that a restart can misread."""
+
+from tests.generator.catalogue import habit
+
+for name, limit in (("remembered_pass", None), ("remembered_pass_left_early", 2)):
+    habit(
+        "state",
+        name,
+        4,
+        "speechbrain",
+        tags="remembering",
+        needs="own_loop",
+        excludes="remembering",
+        imports="import itertools",
+        top="""
+        class Remembering(torch.utils.data.DataLoader):
+            def __iter__(self):
+                self.newest = super().__iter__()
+                return self.newest
+        """,
+        build="validation, validated = Remembering(data[:12], 4), []",
+        epoch=f"""
+        validated.append([rows.sum().item() for rows in itertools.islice(validation, {limit})])
+        validated.append(validation.newest._num_yielded)
+        """,
+        after='Path(out, "validated.txt").write_text(str(validated))',
+    )
+habit(
+    "state",
+    "process_handles",
+    8,
+    needs="epochs",
+    imports="import psutil",
+    epoch_start="process, own_pid = psutil.Process(), os.getpid()",
+    epoch="assert process.memory_info().rss and own_pid == os.getpid()",
+)
+habit(
+    "state",
+    "data_stages",
+    8,
+    needs="own_loop",
+    batch="""
+    if step % 6 == 0:
+        extra = iter(torch.utils.data.DataLoader(data[step % 5 :], 1, shuffle=True))
+    batch = batch + 0.1 * next(extra)
+    """,
+)
+habit(
+    "state",
+    "power_sgd",
+    12,
+    needs="ddp",
+    imports="from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as power",
+    wrap="net.register_comm_hook(power.PowerSGDState(None, 1, 2, 1), power.powerSGD_hook)",
+)
+habit(
+    "state",
+    "empty_first_step",
+    6,
+    "OLMo-core",
+    needs="own_loop",
+    imports="from torch.distributed.checkpoint.state_dict import get_state_dict",
+    build="get_state_dict(model, optimizer)",
+)
+habit(
+    "state",
+    "optimizer_in_model",
+    8,
+    needs="own_loop",
+    build="model.optimizer = optimizer",
+    batch="optimizer = model.optimizer",
+)
